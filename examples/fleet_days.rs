@@ -13,9 +13,16 @@ use distributed_consistent_cache::simulation::servers::{Workload, deployment, fl
 
 fn main() {
     let numbers: Vec<u64> = std::env::args().skip(1).filter_map(|word| word.parse().ok()).collect();
-    let (first, seeds) = (numbers.first().copied().unwrap_or(0), numbers.get(1).copied().unwrap_or(1));
+    let (first, seeds) = (
+        numbers.first().copied().unwrap_or(0),
+        numbers.get(1).copied().unwrap_or(1),
+    );
     let is_deployment = std::env::args().any(|word| word == "--deployment");
-    let workload = if std::env::args().any(|word| word == "--basic") { Workload::Basic } else { Workload::Full };
+    let workload = if std::env::args().any(|word| word == "--basic") {
+        Workload::Basic
+    } else {
+        Workload::Full
+    };
     if numbers.len() == 1 {
         let (ended, log) = if is_deployment {
             deployment::run_with_log(first, workload)
@@ -28,7 +35,11 @@ fn main() {
     }
     let (began, mut broken, mut events, mut writes, mut hits) = (Instant::now(), 0_u64, 0, 0, 0);
     for seed in first..first + seeds {
-        match if is_deployment { deployment::run(seed, workload) } else { fleet::run(seed, workload) } {
+        match if is_deployment {
+            deployment::run(seed, workload)
+        } else {
+            fleet::run(seed, workload)
+        } {
             Ok(counts) => {
                 events += counts.events;
                 writes += counts.writes;

@@ -9,7 +9,9 @@ use distributed_consistent_cache::simulation::{Options, run};
 use distributed_consistent_cache::system::workers;
 
 fn main() {
-    let mut arguments = std::env::args().skip(1).map(|argument| argument.parse::<u64>().expect("a number"));
+    let mut arguments = std::env::args()
+        .skip(1)
+        .map(|argument| argument.parse::<u64>().expect("a number"));
     let (first, seeds) = (arguments.next().unwrap_or(0), arguments.next().unwrap_or(1000));
     let started = Instant::now();
     let of_seed = |seed, _: &_| run(seed, Options::default()).map_err(|violation| (seed, violation));
@@ -31,14 +33,20 @@ fn main() {
             Err((seed, violation)) => {
                 broken += 1;
                 if broken <= 12 {
-                    println!("seed {seed}: {}", violation.to_string().chars().take(60000).collect::<String>());
+                    println!(
+                        "seed {seed}: {}",
+                        violation.to_string().chars().take(60000).collect::<String>()
+                    );
                 }
             }
         }
     }
     rounds.sort_unstable();
     let seconds = started.elapsed().as_secs_f64();
-    println!("{seeds} seeds, {events} events in {seconds:.1} s; rounds at most {:?}; {broken} broken", rounds.last());
+    println!(
+        "{seeds} seeds, {events} events in {seconds:.1} s; rounds at most {:?}; {broken} broken",
+        rounds.last()
+    );
     println!("in {outgrown} seeds knowledge outgrew a node");
     std::process::exit(i32::from(broken > 0));
 }

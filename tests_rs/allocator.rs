@@ -56,10 +56,23 @@ fn check(name: &str, bytes_max: u64, sizes: &[usize], expires_at_ms: impl Fn(u64
     const PARTITIONS: u16 = 16;
     let value = vec![7; sizes.iter().copied().max().unwrap_or(0)];
     let before = TAKEN.with(Cell::get);
-    let mut node = Node::new(Peer { node: 0, incarnation: Incarnation::new(1, 0) }, bytes_max, PARTITIONS);
+    let mut node = Node::new(
+        Peer {
+            node: 0,
+            incarnation: Incarnation::new(1, 0),
+        },
+        bytes_max,
+        PARTITIONS,
+    );
     for partition in 0..PARTITIONS {
-        node.answer(&Request::Hold { partition, peers: &[], maybe_stale: false, serves: true, is_fallback: false })
-            .expect("held");
+        node.answer(&Request::Hold {
+            partition,
+            peers: &[],
+            maybe_stale: false,
+            serves: true,
+            is_fallback: false,
+        })
+        .expect("held");
     }
     let mut written = 0;
     let mut number = 0_usize;
@@ -86,7 +99,10 @@ fn check(name: &str, bytes_max: u64, sizes: &[usize], expires_at_ms: impl Fn(u64
     node.check();
     let measured = (TAKEN.with(Cell::get) - before + node.bytes_held() as i64) as f64;
     let accounted = node.stats().bytes_used as f64;
-    assert!(measured <= 1.25 * accounted + POOL_BYTES, "{name}: {measured} bytes allocated, {accounted} counted");
+    assert!(
+        measured <= 1.25 * accounted + POOL_BYTES,
+        "{name}: {measured} bytes allocated, {accounted} counted"
+    );
     assert!(
         accounted >= 0.90 * bytes_max as f64 || sizes.len() == 1,
         "{name}: a full node has {accounted} of {bytes_max}"
@@ -98,15 +114,26 @@ fn allocated_bytes_match_counted_bytes() {
     check("integers", 1 << 20, &[5], |_| None);
     check("100 bytes", 1 << 20, &[104], |_| None);
     check("awkward sizes", 1 << 20, &[0, 9, 25, 57, 121, 1000], |_| None);
-    check("many small, then few large", 1 << 20, &[&[8; 3000][..], &[100_000; 20]].concat(), |_| None);
+    check(
+        "many small, then few large",
+        1 << 20,
+        &[&[8; 3000][..], &[100_000; 20]].concat(),
+        |_| None,
+    );
     check("large", 8 << 20, &[16 * 1024, 40_000, 200_000], |_| None);
 }
 
 #[test]
 fn allocated_bytes_match_counted_bytes_with_ttls() {
     check("expiry in insertion order", 1 << 20, &[5], |number| Some(number + 1));
-    check("expiry in reverse order", 1 << 20, &[5, 104], |number| Some(1_000_000 - number));
-    check("random expiry", 1 << 20, &[5, 104], |number| Some(1 + (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32)));
-    check("every third expires", 1 << 20, &[5, 104], |number| number.is_multiple_of(3).then_some(number + 1));
+    check("expiry in reverse order", 1 << 20, &[5, 104], |number| {
+        Some(1_000_000 - number)
+    });
+    check("random expiry", 1 << 20, &[5, 104], |number| {
+        Some(1 + (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32))
+    });
+    check("every third expires", 1 << 20, &[5, 104], |number| {
+        number.is_multiple_of(3).then_some(number + 1)
+    });
     check("large", 8 << 20, &[16 * 1024, 40_000], |number| Some(number + 1));
 }

@@ -14,7 +14,12 @@ use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::{Cache, Config};
 
 fn cache(nodes: usize, replicas: usize) -> Cache {
-    Cache::new(Config::new(nodes, Some(replicas)).expect("valid").gossip_interval(None).expect("valid"))
+    Cache::new(
+        Config::new(nodes, Some(replicas))
+            .expect("valid")
+            .gossip_interval(None)
+            .expect("valid"),
+    )
 }
 
 fn name(number: usize) -> String {
@@ -50,7 +55,11 @@ fn clock_timestamp_from_before_a_clear_is_rejected_even_by_a_restarted_node() {
     let before = hybrid_clock::now().get();
     cache.clear().expect("open");
     for node in 0..3 {
-        assert!(!cache.put("report", b"made of what was there before", before).expect("answered"));
+        assert!(
+            !cache
+                .put("report", b"made of what was there before", before)
+                .expect("answered")
+        );
         cache.fail_node(node, true).expect("failed");
         cache.recover_node(node).expect("recovered");
     }
@@ -78,7 +87,14 @@ fn write_in_progress_sends_no_repair_after_a_clear() {
     let mut is_updated = false;
     while let Turn::Send(to, request) = cache.turn(&mut writing).expect("all are live") {
         if matches!(request, Request::Update { .. }) {
-            carry(to, &Request::Write { write: write(5), force: true }).expect("accepted");
+            carry(
+                to,
+                &Request::Write {
+                    write: write(5),
+                    force: true,
+                },
+            )
+            .expect("accepted");
             is_updated = true;
         }
         if matches!(request, Request::Repair { .. }) {

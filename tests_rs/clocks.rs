@@ -22,7 +22,12 @@ fn cluster_at(now_ms: u64) -> Cluster<Embedded> {
 fn write_with_ttl(cluster: &Cluster<Embedded>, ttl: Duration) {
     let write = put("key", b"value", 1, 0);
     let version = write.version.with_expiry(cluster.lifetime(Ttl::For(ttl)));
-    assert!(cluster.write(Write { version, ..write }, None, None).expect("written").newest);
+    assert!(
+        cluster
+            .write(Write { version, ..write }, None, None)
+            .expect("written")
+            .newest
+    );
 }
 
 #[test]
@@ -30,13 +35,27 @@ fn snapshot_saved_by_a_fast_clock_does_not_extend_ttls() {
     const NOW_MS: u64 = 1_800_000_000_000;
     let folder = Folder::new();
     // The offset of the saving clock, and how much of a one-minute TTL remains after the restore.
-    for (ahead_ms, left_ms) in [(0, 60_000), (-20_000, 40_000), (900, 60_900), (3_600_000, 60_000), (1 << 40, 60_000)] {
+    for (ahead_ms, left_ms) in [
+        (0, 60_000),
+        (-20_000, 40_000),
+        (900, 60_900),
+        (3_600_000, 60_000),
+        (1 << 40, 60_000),
+    ] {
         let saved = cluster_at(NOW_MS.checked_add_signed(ahead_ms).expect("valid"));
         write_with_ttl(&saved, ms(60_000));
         saved.save(folder.file()).expect("saved");
         let restored = cluster_at(NOW_MS);
-        assert_eq!(restored.restore(folder.file()).expect("restored").applied, 1, "saved {ahead_ms} ms from now");
-        assert_eq!(restored.time_left(key("key")), Ok(Some(Some(ms(left_ms)))), "saved {ahead_ms} ms from now");
+        assert_eq!(
+            restored.restore(folder.file()).expect("restored").applied,
+            1,
+            "saved {ahead_ms} ms from now"
+        );
+        assert_eq!(
+            restored.time_left(key("key")),
+            Ok(Some(Some(ms(left_ms)))),
+            "saved {ahead_ms} ms from now"
+        );
     }
 }
 
@@ -63,15 +82,36 @@ fn remove_by_clock_takes_the_stored_timestamp_if_that_is_in_another_unit() {
         // Again, now that the value is gone.
         let removed = cluster.remove_by_clock(key("key"), stamp, None, None).expect("removed");
         assert!(removed.newest && !removed.was_live);
-        assert!(!cluster.write(write, None, None).expect("refused").newest, "the same put is rejected");
+        assert!(
+            !cluster.write(write, None, None).expect("refused").newest,
+            "the same put is rejected"
+        );
         if let Some(next) = Timestamp::new(timestamp.get() + 1) {
-            assert!(cluster.write(put("key", b"value", next.get(), 0), None, None).expect("written").newest);
+            assert!(
+                cluster
+                    .write(put("key", b"value", next.get(), 0), None, None)
+                    .expect("written")
+                    .newest
+            );
         }
     }
     // For an unknown key, or one written by the clock, the tombstone has the clock's timestamp and rejects a late fill.
     let (before, stamp) = (hybrid_clock::now(), hybrid_clock::now());
-    cluster.remove_by_clock(key("never there"), stamp, None, None).expect("removed");
-    assert!(!cluster.write(put("never there", b"late", before.get(), 0), None, None).expect("refused").newest);
-    assert!(matches!(cluster.why_refused(key("never there"), at(6), false), RejectReason::ByClock(_)));
-    assert_eq!(cluster.why_refused(key("never there"), before, false), RejectReason::Older);
+    cluster
+        .remove_by_clock(key("never there"), stamp, None, None)
+        .expect("removed");
+    assert!(
+        !cluster
+            .write(put("never there", b"late", before.get(), 0), None, None)
+            .expect("refused")
+            .newest
+    );
+    assert!(matches!(
+        cluster.why_refused(key("never there"), at(6), false),
+        RejectReason::ByClock(_)
+    ));
+    assert_eq!(
+        cluster.why_refused(key("never there"), before, false),
+        RejectReason::Older
+    );
 }

@@ -8,10 +8,19 @@ use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::values::ValueCodec;
 use distributed_consistent_cache::{Cache, Config, Error};
 
-const ALL: [Compression; 4] = [Compression::None, Compression::Lz4, Compression::Zstd, Compression::ZstdDict];
+const ALL: [Compression; 4] = [
+    Compression::None,
+    Compression::Lz4,
+    Compression::Zstd,
+    Compression::ZstdDict,
+];
 
 fn config(compression: Compression) -> Config {
-    Config::new(3, Some(2)).expect("in range").gossip_interval(None).expect("none").compression(compression)
+    Config::new(3, Some(2))
+        .expect("in range")
+        .gossip_interval(None)
+        .expect("none")
+        .compression(compression)
 }
 
 fn cache(compression: Compression) -> Cache {
@@ -20,7 +29,11 @@ fn cache(compression: Compression) -> Cache {
 
 /// The bytes that a writer with this setting stores for a value.
 fn pack(given: &[u8], compression: Compression) -> Vec<u8> {
-    let put = Write::put(Key::new(b"").expect("valid"), Timestamp::MAX, Value::new(given).expect("valid"));
+    let put = Write::put(
+        Key::new(b"").expect("valid"),
+        Timestamp::MAX,
+        Value::new(given).expect("valid"),
+    );
     let packing = ValueCodec::new(&config(compression));
     let packed = packing.pack(put).expect("packed");
     packed.write().value.expect("a put").bytes().to_vec()
@@ -29,18 +42,31 @@ fn pack(given: &[u8], compression: Compression) -> Vec<u8> {
 /// The value as a node receives it: `packed` if that differs from `given`.
 fn stored<'a>(given: &'a [u8], packed: &'a [u8]) -> Value<'a> {
     let value = Value::new(given).expect("valid");
-    if packed == given { value } else { value.packed(packed).expect("valid") }
+    if packed == given {
+        value
+    } else {
+        value.packed(packed).expect("valid")
+    }
 }
 
 fn text(bytes: usize) -> Vec<u8> {
-    b"Everything that repeats can be told in fewer words. ".iter().copied().cycle().take(bytes).collect()
+    b"Everything that repeats can be told in fewer words. "
+        .iter()
+        .copied()
+        .cycle()
+        .take(bytes)
+        .collect()
 }
 
 /// Writes stored bytes directly, as a writer with another setting or with a bug would.
 fn put_stored(cache: &Cache, key: &str, value: Value<'_>, timestamp: u64) -> bool {
     let timestamp = Timestamp::new(timestamp).expect("valid");
     cache
-        .write(Write::put(Key::new(key.as_bytes()).expect("valid"), timestamp, value), None, None)
+        .write(
+            Write::put(Key::new(key.as_bytes()).expect("valid"), timestamp, value),
+            None,
+            None,
+        )
         .expect("room")
         .newest
 }
@@ -66,7 +92,10 @@ fn same_value_has_the_same_version_under_any_compression() {
     let given = text(5_000);
     for writer in ALL {
         let packed = pack(&given, writer);
-        assert!(put_stored(&cache, "key", stored(&given, &packed), 1), "the very same value is in place");
+        assert!(
+            put_stored(&cache, "key", stored(&given, &packed), 1),
+            "the very same value is in place"
+        );
     }
     assert_eq!(cache.get("key"), Ok(Some((given, 1))));
 }
@@ -81,10 +110,15 @@ fn corrupt_value_is_an_error_that_names_the_key_until_overwritten() {
         broken[last] ^= 1;
         put_stored(&cache, "some key", value.packed(&broken).expect("valid"), 1);
         for _ in 0..2 {
-            let Err(Error::Serialization(why)) = cache.get("some key") else { panic!("it was read") };
+            let Err(Error::Serialization(why)) = cache.get("some key") else {
+                panic!("it was read")
+            };
             assert!(why.contains("\"some key\"") && why.contains("corrupt"), "{why}");
         }
-        assert!(cache.put("some key", &given, 2).expect("room"), "a newer write takes its place");
+        assert!(
+            cache.put("some key", &given, 2).expect("room"),
+            "a newer write takes its place"
+        );
         assert_eq!(cache.get("some key"), Ok(Some((given.clone(), 2))));
     }
 }
@@ -92,7 +126,10 @@ fn corrupt_value_is_an_error_that_names_the_key_until_overwritten() {
 #[test]
 fn value_that_fits_only_when_compressed_is_stored() {
     let large = text(400_000);
-    let config = Config::new(1, None).expect("one").node_bytes(64 * 1024).expect("in range");
+    let config = Config::new(1, None)
+        .expect("one")
+        .node_bytes(64 * 1024)
+        .expect("in range");
     let cache = Cache::new(config.clone().compression(Compression::Lz4));
     assert!(cache.put("key", &large, 1).expect("it fits"));
     assert_eq!(cache.get("key"), Ok(Some((large.clone(), 1))));

@@ -18,7 +18,12 @@ fn accepting(url: &str, accepts: Accepts) -> Server {
     let scripts = vec!["return 1".to_owned()];
     Server::new(
         url.parse().expect("a URL"),
-        Settings { accepts, scripts, connect_timeout: LONG, ..Settings::default() },
+        Settings {
+            accepts,
+            scripts,
+            connect_timeout: LONG,
+            ..Settings::default()
+        },
     )
 }
 
@@ -50,24 +55,36 @@ fn the_database_in_the_url_is_selected_by_threads_and_loops() {
         assert_eq!(say(&first, "GET key"), "Null");
         assert_eq!(say_on(&EventLoop::new().expect("a loop"), &third, "GET key"), "three");
         let (kind, advice) = refused(&format!("{}?db=99", real.url()));
-        assert!(kind == Some(ServerErrorKind::Database) && advice.contains("out of range"), "{advice}");
+        assert!(
+            kind == Some(ServerErrorKind::Database) && advice.contains("out of range"),
+            "{advice}"
+        );
     });
 }
 
 #[test]
 fn a_deployment_accepts_a_cluster_node_and_keeps_its_connection_after_a_redirect() {
-    with_each(&["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()], |real| {
-        let node = accepting(&real.url(), Accepts::Deployment);
-        assert_eq!(connect(&node).map(|info| info.mode), Ok(Mode::Cluster));
-        let id = say(&node, "CLIENT ID");
-        node.refuse(Arc::new(ServerError::of(b"MOVED 1 127.0.0.1:1")));
-        assert_eq!((say(&node, "CLIENT ID"), node.is_down()), (id, false));
-        let with_database = accepting(&format!("{}?db=1", real.url()), Accepts::Deployment);
-        assert_eq!(connect(&with_database), Err(ServerErrorKind::Database));
-    });
+    with_each(
+        &["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()],
+        |real| {
+            let node = accepting(&real.url(), Accepts::Deployment);
+            assert_eq!(connect(&node).map(|info| info.mode), Ok(Mode::Cluster));
+            let id = say(&node, "CLIENT ID");
+            node.refuse(Arc::new(ServerError::of(b"MOVED 1 127.0.0.1:1")));
+            assert_eq!((say(&node, "CLIENT ID"), node.is_down()), (id, false));
+            let with_database = accepting(&format!("{}?db=1", real.url()), Accepts::Deployment);
+            assert_eq!(connect(&with_database), Err(ServerErrorKind::Database));
+        },
+    );
     with_each(&["--replicaof", "127.0.0.1", &free_port().to_string()], |real| {
-        assert_eq!(connect(&accepting(&real.url(), Accepts::Deployment)), Err(ServerErrorKind::Replica));
-        assert_eq!(connect(&accepting(&real.url(), Accepts::Sentinel)), Err(ServerErrorKind::NotSentinel));
+        assert_eq!(
+            connect(&accepting(&real.url(), Accepts::Deployment)),
+            Err(ServerErrorKind::Replica)
+        );
+        assert_eq!(
+            connect(&accepting(&real.url(), Accepts::Sentinel)),
+            Err(ServerErrorKind::NotSentinel)
+        );
     });
 }
 
@@ -76,7 +93,10 @@ fn a_sentinel_is_accepted_only_where_one_is_expected() {
     use std::os::unix::fs::PermissionsExt;
     for program in programs() {
         // A Sentinel needs a configuration file as its first argument, and a TCP port.
-        let (wrapper, port) = (std::env::temp_dir().join(format!("dcc-sentinel-{}", std::process::id())), free_port());
+        let (wrapper, port) = (
+            std::env::temp_dir().join(format!("dcc-sentinel-{}", std::process::id())),
+            free_port(),
+        );
         let script = format!(
             "#!/bin/sh\n: > s.conf\nexec '{}' s.conf --sentinel --unixsocket socket --logfile log --bind 127.0.0.1 --port {port}\n",
             program.display()
@@ -86,40 +106,62 @@ fn a_sentinel_is_accepted_only_where_one_is_expected() {
         let real = RealServer::start(&wrapper, &[]);
         std::fs::remove_file(&wrapper).expect("it exists");
         let info = connect(&accepting(&real.url(), Accepts::Sentinel)).expect("a Sentinel");
-        assert_eq!((info.mode, info.scripts.len(), info.value_bytes_max), (Mode::Sentinel, 0, None));
-        assert_eq!(connect(&accepting(&real.url(), Accepts::Deployment)), Err(ServerErrorKind::Sentinel));
+        assert_eq!(
+            (info.mode, info.scripts.len(), info.value_bytes_max),
+            (Mode::Sentinel, 0, None)
+        );
+        assert_eq!(
+            connect(&accepting(&real.url(), Accepts::Deployment)),
+            Err(ServerErrorKind::Sentinel)
+        );
         let with_login = real.url().replace("//", "//unknown:wrong@");
-        assert_eq!(connect(&accepting(&with_login, Accepts::Sentinel)), Err(ServerErrorKind::SentinelLogin));
+        assert_eq!(
+            connect(&accepting(&with_login, Accepts::Sentinel)),
+            Err(ServerErrorKind::SentinelLogin)
+        );
     }
 }
 
 #[test]
 fn only_missing_scripts_are_fatal() {
-    let without =
-        |names: &[&'static str]| names.iter().flat_map(|name| ["--rename-command", name, ""]).collect::<Vec<_>>();
+    let without = |names: &[&'static str]| {
+        names
+            .iter()
+            .flat_map(|name| ["--rename-command", name, ""])
+            .collect::<Vec<_>>()
+    };
     with_each(&without(&["INFO", "CONFIG", "CLIENT"]), |real| {
         let info = connect(&accepting(&real.url(), Accepts::Deployment)).expect("it is usable");
-        assert_eq!((&info.run_id, info.value_bytes_max, info.scripts.len()), (&None, None, 1));
+        assert_eq!(
+            (&info.run_id, info.value_bytes_max, info.scripts.len()),
+            (&None, None, 1)
+        );
     });
     with_each(&without(&["SCRIPT"]), |real| {
-        assert_eq!(connect(&accepting(&real.url(), Accepts::Deployment)), Err(ServerErrorKind::NoScripting));
+        assert_eq!(
+            connect(&accepting(&real.url(), Accepts::Deployment)),
+            Err(ServerErrorKind::NoScripting)
+        );
     });
 }
 
 #[test]
 fn the_advised_acl_rule_allows_what_a_cache_needs_and_nothing_dangerous() {
-    with_each(&["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()], |real| {
-        let admin = accepting(&real.url(), Accepts::Deployment);
-        assert_eq!(say(&admin, &format!("ACL SETUSER app on >pw ~dcc:* {ACL_RULE}")), "OK");
-        let allows = |command: &&str| say(&admin, &format!("ACL DRYRUN app {command}")) == "OK";
-        let needed = "SELECT 1,CLIENT TRACKING ON BCAST,CLIENT SETNAME a,CLUSTER SLOTS,ASKING,TIME,INFO server,PING,\
+    with_each(
+        &["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()],
+        |real| {
+            let admin = accepting(&real.url(), Accepts::Deployment);
+            assert_eq!(say(&admin, &format!("ACL SETUSER app on >pw ~dcc:* {ACL_RULE}")), "OK");
+            let allows = |command: &&str| say(&admin, &format!("ACL DRYRUN app {command}")) == "OK";
+            let needed = "SELECT 1,CLIENT TRACKING ON BCAST,CLIENT SETNAME a,CLUSTER SLOTS,ASKING,TIME,INFO server,PING,\
                       CLUSTER INFO,CLUSTER MYID,\
                       SCRIPT LOAD a,EVAL a 0,EVALSHA a 0,GET dcc:a,SET dcc:a b,UNLINK dcc:a,SCAN 0,HRANDFIELD dcc:a";
-        assert_eq!(needed.split(',').find(|command| !allows(command)), None);
-        let dangerous = "FLUSHALL,FLUSHDB,KEYS *,SWAPDB 0 1,CLIENT PAUSE 1,CLIENT KILL TYPE normal,CONFIG GET a,\
+            assert_eq!(needed.split(',').find(|command| !allows(command)), None);
+            let dangerous = "FLUSHALL,FLUSHDB,KEYS *,SWAPDB 0 1,CLIENT PAUSE 1,CLIENT KILL TYPE normal,CONFIG GET a,\
                          CLUSTER RESET,CLUSTER FAILOVER,SHUTDOWN,REPLICAOF NO ONE,ACL LIST,GET other";
-        assert_eq!(dangerous.split(',').find(allows), None);
-    });
+            assert_eq!(dangerous.split(',').find(allows), None);
+        },
+    );
 }
 
 #[test]
@@ -146,7 +188,11 @@ fn reconnecting_moves_threads_and_loops_to_new_connections() {
 fn a_timer_sets_the_next_turn_and_is_cancelled_by_dropping_it() {
     let event_loop = EventLoop::new().expect("a loop");
     let mut long = Box::pin(event_loop.sleep(LONG));
-    assert!(long.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_pending());
+    assert!(
+        long.as_mut()
+            .poll(&mut std::task::Context::from_waker(std::task::Waker::noop()))
+            .is_pending()
+    );
     assert!(event_loop.write().is_some_and(|due| LONG / 2 < due && due <= LONG));
     drop(long);
     assert_eq!(event_loop.write(), None);
@@ -177,11 +223,19 @@ impl CredentialProvider for Users {
 
     fn credentials(&self) -> Credentials {
         let user = self.current.lock().expect("a lock").to_owned();
-        Credentials { username: Some(user.clone()), password: user }
+        Credentials {
+            username: Some(user.clone()),
+            password: user,
+        }
     }
 
     fn refresh(&self, _: Instant) {
-        self.next.lock().expect("a lock").take().into_iter().for_each(|user| self.set(user));
+        self.next
+            .lock()
+            .expect("a lock")
+            .take()
+            .into_iter()
+            .for_each(|user| self.set(user));
     }
 }
 
@@ -192,12 +246,22 @@ fn connections_follow_a_credential_provider_without_failing_a_call() {
         for user in ["one", "two"] {
             say(&admin, &format!("ACL SETUSER {user} on >{user} ~* +@all"));
         }
-        let users = Arc::new(Users { next: Mutex::new(Some("one")), ..Users::default() });
+        let users = Arc::new(Users {
+            next: Mutex::new(Some("one")),
+            ..Users::default()
+        });
         users.set("expired");
-        let target = parse_urls(&real.url()).expect("a URL").remove(0).with_credentials(users.clone());
-        let Target::Server(endpoint) = target else { panic!("one server") };
-        let (server, event_loop) =
-            (Arc::new(Server::new(endpoint, Settings::default())), EventLoop::new().expect("a loop"));
+        let target = parse_urls(&real.url())
+            .expect("a URL")
+            .remove(0)
+            .with_credentials(users.clone());
+        let Target::Server(endpoint) = target else {
+            panic!("one server")
+        };
+        let (server, event_loop) = (
+            Arc::new(Server::new(endpoint, Settings::default())),
+            EventLoop::new().expect("a loop"),
+        );
         let both = || [say(&server, "ACL WHOAMI"), say_on(&event_loop, &server, "ACL WHOAMI")];
         assert_eq!(both(), ["one", "one"], "rejected credentials are refreshed at once");
         users.set("two");
@@ -209,7 +273,10 @@ fn connections_follow_a_credential_provider_without_failing_a_call() {
 
 /// Whether a `SET` of `bytes` bytes is rejected as too large, from a thread or from a task.
 fn is_too_large(server: &Arc<Server>, event_loop: Option<&Arc<EventLoop>>, bytes: usize) -> bool {
-    let (set, deadline) = (commands(&[&[b"SET", b"large", &vec![b'x'; bytes]]]), Instant::now() + LONG);
+    let (set, deadline) = (
+        commands(&[&[b"SET", b"large", &vec![b'x'; bytes]]]),
+        Instant::now() + LONG,
+    );
     let mut kind = None;
     let mut each = |_, reply: Reply<'_>| {
         if let Reply::Error(error) = reply {
@@ -217,7 +284,9 @@ fn is_too_large(server: &Arc<Server>, event_loop: Option<&Arc<EventLoop>>, bytes
         }
     };
     let result = match event_loop {
-        None => server.send(&set, deadline).and_then(|sent| server.receive(sent, deadline, &mut each)),
+        None => server
+            .send(&set, deadline)
+            .and_then(|sent| server.receive(sent, deadline, &mut each)),
         Some(event_loop) => event_loop.send(server, &set, LONG).and_then(|sent| {
             run(event_loop, sent.arrive())?;
             sent.lend(&mut each);
@@ -237,7 +306,10 @@ fn an_oversized_request_is_too_large_and_harms_no_other_call() {
         for hidden in [&[][..], &["--rename-command", "CONFIG", ""]] {
             with_each(&[&[limit, "2mb"], hidden].concat(), |real| {
                 let (server, event_loop) = (Arc::new(server(&real.url())), EventLoop::new().expect("a loop"));
-                assert_eq!(connect(&server).expect("it is up").value_bytes_max, hidden.is_empty().then_some(2 << 20));
+                assert_eq!(
+                    connect(&server).expect("it is up").value_bytes_max,
+                    hidden.is_empty().then_some(2 << 20)
+                );
                 let is_over = AtomicBool::new(false);
                 let outcomes = std::thread::scope(|scope| {
                     scope.spawn(|| {

@@ -15,14 +15,21 @@ type Nodes = Cluster<Embedded>;
 
 fn cluster(nodes: usize, replicas: usize, node_bytes: u64) -> Nodes {
     Cluster::new(
-        Config::new(nodes, Some(replicas)).expect("valid").node_bytes(node_bytes).expect("valid"),
+        Config::new(nodes, Some(replicas))
+            .expect("valid")
+            .node_bytes(node_bytes)
+            .expect("valid"),
         Embedded::default(),
     )
 }
 
 fn put(cluster: &Nodes, key: &str, value: &[u8], timestamp: u64) -> bool {
     let timestamp = Timestamp::new(timestamp).expect("valid");
-    let write = Write::put(Key::new(key.as_bytes()).expect("valid"), timestamp, Value::new(value).expect("valid"));
+    let write = Write::put(
+        Key::new(key.as_bytes()).expect("valid"),
+        timestamp,
+        Value::new(value).expect("valid"),
+    );
     cluster.write(write, None, None).expect("written").newest
 }
 
@@ -30,7 +37,15 @@ fn put(cluster: &Nodes, key: &str, value: &[u8], timestamp: u64) -> bool {
 fn known(cluster: &Nodes, key: &str) -> Vec<Option<u64>> {
     let key = Key::new(key.as_bytes()).expect("valid");
     let owners = cluster.owners(key).expect("open");
-    owners.iter().map(|&owner| cluster.read_at(owner, key, &mut |_, _| {}).expect("live").map(Timestamp::get)).collect()
+    owners
+        .iter()
+        .map(|&owner| {
+            cluster
+                .read_at(owner, key, &mut |_, _| {})
+                .expect("live")
+                .map(Timestamp::get)
+        })
+        .collect()
 }
 
 fn evictions(cluster: &Nodes) -> u64 {
@@ -85,15 +100,26 @@ fn repair_keeps_recent_writes_and_an_idle_cluster_sends_no_items() {
     assert!(cluster.sync().converged);
     for _ in 0..20 {
         let report = cluster.gossip();
-        assert!(report.items == 0 && report.bytes <= 64 * 5, "idle nodes send data: {report:?}");
+        assert!(
+            report.items == 0 && report.bytes <= 64 * 5,
+            "idle nodes send data: {report:?}"
+        );
     }
     let before = evictions(&cluster);
     // Gossip also stays idle while writes with rising timestamps arrive and cause evictions.
     for number in 1..2_000 {
-        assert!(put(&cluster, &format!("key {}", number * 7 % 1000), &[7; 100], (1 << 41) + number));
+        assert!(put(
+            &cluster,
+            &format!("key {}", number * 7 % 1000),
+            &[7; 100],
+            (1 << 41) + number
+        ));
         if number % 10 == 0 {
             let report = cluster.gossip();
-            assert!(report.items == 0 && report.bytes <= 64 * 5, "stable writes are gossiped: {report:?}");
+            assert!(
+                report.items == 0 && report.bytes <= 64 * 5,
+                "stable writes are gossiped: {report:?}"
+            );
         }
     }
     assert!(evictions(&cluster) > before + 1_000);
@@ -110,12 +136,20 @@ fn gossip_is_idle_within_ten_rounds_for_any_write_count_and_timestamp_order() {
         ("few", |number, _| number * 7 % 5),
     ];
     for (order, timestamp) in orders {
-        for (nodes, replicas, node_bytes, keys) in
-            [(3, 3, 1 << 24, 1_000), (3, 3, 1 << 24, 30_000), (5, 3, 1 << 17, 30_000), (20, 3, 1 << 16, 30_000)]
-        {
+        for (nodes, replicas, node_bytes, keys) in [
+            (3, 3, 1 << 24, 1_000),
+            (3, 3, 1 << 24, 30_000),
+            (5, 3, 1 << 17, 30_000),
+            (20, 3, 1 << 16, 30_000),
+        ] {
             let cluster = cluster(nodes, replicas, node_bytes);
             for number in 0..keys {
-                put(&cluster, &format!("key {}", number * 7 % (keys - keys / 3)), &[7; 20], timestamp(number, keys));
+                put(
+                    &cluster,
+                    &format!("key {}", number * 7 % (keys - keys / 3)),
+                    &[7; 20],
+                    timestamp(number, keys),
+                );
             }
             for _ in 0..10 {
                 cluster.gossip();
@@ -138,7 +172,10 @@ fn quorum_one_writes_converge_when_other_owners_have_no_room_for_markers() {
     let keys: Vec<String> = (0..60).map(|number| format!("{number:600}")).collect();
     for time in 1..50 {
         for key in &keys {
-            let (key, value) = (Key::new(key.as_bytes()).expect("valid"), Value::new(b"value").expect("valid"));
+            let (key, value) = (
+                Key::new(key.as_bytes()).expect("valid"),
+                Value::new(b"value").expect("valid"),
+            );
             let write = Write::put(key, Timestamp::new(time).expect("valid"), value);
             cluster.write(write, Some(Quorum::One), None).expect("written");
         }
@@ -146,13 +183,22 @@ fn quorum_one_writes_converge_when_other_owners_have_no_room_for_markers() {
             cluster.gossip();
         }
         let report = cluster.gossip();
-        assert!(report.converged && report.items == 0 && report.bytes <= 64 * 6, "not converged: {report:?}");
+        assert!(
+            report.converged && report.items == 0 && report.bytes <= 64 * 6,
+            "not converged: {report:?}"
+        );
         for key in &keys {
             let known = known(&cluster, key);
-            assert!(known.iter().all(|known| known.is_none_or(|known| known == time)), "older than {time}: {known:?}");
+            assert!(
+                known.iter().all(|known| known.is_none_or(|known| known == time)),
+                "older than {time}: {known:?}"
+            );
         }
     }
-    assert!(cluster.nodes().iter().any(|(_, stats)| stats.markers_lost > 0), "no marker was lost");
+    assert!(
+        cluster.nodes().iter().any(|(_, stats)| stats.markers_lost > 0),
+        "no marker was lost"
+    );
 }
 
 #[test]
@@ -167,7 +213,10 @@ fn gossip_is_idle_soon_after_a_node_of_a_large_cache_recovers() {
         cluster.gossip();
     }
     let report = cluster.gossip();
-    assert!(report.items == 0 && report.bytes <= 64 * 4, "converged nodes send data: {report:?}");
+    assert!(
+        report.items == 0 && report.bytes <= 64 * 4,
+        "converged nodes send data: {report:?}"
+    );
 }
 
 #[test]
@@ -182,7 +231,12 @@ fn acknowledged_writes_reach_every_owner_when_membership_changes_during_writes()
                     let mut number = 0;
                     while !ended.load(Ordering::Relaxed) {
                         number += 1;
-                        assert!(put(cluster, &format!("key {thread} {}", number % 300), &[thread as u8; 50], number));
+                        assert!(put(
+                            cluster,
+                            &format!("key {thread} {}", number % 300),
+                            &[thread as u8; 50],
+                            number
+                        ));
                     }
                     number
                 })
@@ -191,14 +245,23 @@ fn acknowledged_writes_reach_every_owner_when_membership_changes_during_writes()
         for change in 0..300 {
             let node = change % 5;
             match change % 3 {
-                0 => cluster.fail_node(node, true).and_then(|()| cluster.recover_node(node).map(drop)),
-                1 => cluster.fail_node(node, false).and_then(|()| cluster.recover_node(node).map(drop)),
-                _ => cluster.add_node(None).and_then(|added| cluster.remove_node(added.into())),
+                0 => cluster
+                    .fail_node(node, true)
+                    .and_then(|()| cluster.recover_node(node).map(drop)),
+                1 => cluster
+                    .fail_node(node, false)
+                    .and_then(|()| cluster.recover_node(node).map(drop)),
+                _ => cluster
+                    .add_node(None)
+                    .and_then(|added| cluster.remove_node(added.into())),
             }
             .expect("changed");
         }
         ended.store(true, Ordering::Relaxed);
-        let written: Vec<u64> = writers.into_iter().map(|writer| writer.join().expect("no panic")).collect();
+        let written: Vec<u64> = writers
+            .into_iter()
+            .map(|writer| writer.join().expect("no panic"))
+            .collect();
         assert!(cluster.sync().converged);
         for (thread, last) in written.into_iter().enumerate() {
             for number in last.saturating_sub(299).max(1)..=last {
@@ -213,7 +276,14 @@ fn acknowledged_writes_reach_every_owner_when_membership_changes_during_writes()
 #[test]
 fn memory_stays_flat_over_a_thousand_crashes_and_recoveries() {
     let cluster = cluster(3, 2, 256 * 1024);
-    let used = || cluster.nodes().iter().map(|(_, stats)| stats.bytes_used).max().expect("nodes");
+    let used = || {
+        cluster
+            .nodes()
+            .iter()
+            .map(|(_, stats)| stats.bytes_used)
+            .max()
+            .expect("nodes")
+    };
     let crash_and_recover = |crashes: usize| {
         for crash in 0..crashes {
             cluster.fail_node(crash % 3, true).expect("failed");
@@ -227,7 +297,10 @@ fn memory_stays_flat_over_a_thousand_crashes_and_recoveries() {
         used()
     };
     let (few, many) = (crash_and_recover(30), crash_and_recover(1000));
-    assert!(many <= few + few / 10, "{few} bytes after 30 incarnations, {many} after 1,000 more");
+    assert!(
+        many <= few + few / 10,
+        "{few} bytes after 30 incarnations, {many} after 1,000 more"
+    );
 }
 
 /// Puts a 100-byte value under each of `keys`, all with the same timestamp.
@@ -247,9 +320,14 @@ fn isolated_node_pulls_little_more_than_the_writes_it_missed() {
             fill(&cluster, 0..missed, 2 + change as u64);
             let moved = cluster.recover_node(1).expect("recovered");
             // A key, a value, and 42 bytes of version, dot and lengths.
-            let updates: u64 = (0..missed).map(|number| format!("key {number}").len() as u64 + 100 + 42).sum();
+            let updates: u64 = (0..missed)
+                .map(|number| format!("key {number}").len() as u64 + 100 + 42)
+                .sum();
             assert_eq!(moved.items, missed, "{entries} entries");
-            assert!(moved.bytes * 10 <= updates * 11 + 40_960, "{missed} of {entries} missed: {moved:?}");
+            assert!(
+                moved.bytes * 10 <= updates * 11 + 40_960,
+                "{missed} of {entries} missed: {moved:?}"
+            );
             assert!(cluster.sync().converged);
         }
     }
@@ -274,7 +352,11 @@ fn hundred_nodes_replicate_a_write_and_sync_a_returning_node_within_21_rounds() 
     for round in 0..10 {
         let key = format!("key {round}");
         let timestamp = Timestamp::new(2).expect("valid");
-        let write = Write::put(Key::new(key.as_bytes()).expect("valid"), timestamp, Value::new(b"new").expect("valid"));
+        let write = Write::put(
+            Key::new(key.as_bytes()).expect("valid"),
+            timestamp,
+            Value::new(b"new").expect("valid"),
+        );
         cluster.write(write, Some(Quorum::One), None).expect("written");
         assert_ne!(known(&cluster, &key), [Some(2); 3], "one owner has it");
         let rounds = rounds_until(&cluster, || known(&cluster, &key) == [Some(2); 3]);

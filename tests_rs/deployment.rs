@@ -327,15 +327,29 @@ struct Scripted {
 
 impl Scripted {
     fn answer(&self, server: NodeId, request: &Request<'_>) -> Response {
-        let is_stale = self.members.borrow().iter().any(|of| of.member_id.id == server && of.address == "stale");
+        let is_stale = self
+            .members
+            .borrow()
+            .iter()
+            .any(|of| of.member_id.id == server && of.address == "stale");
         let (epoch, address) = if is_stale { (0, "old") } else { self.primary.get() };
         match request {
-            Request::Hello => Response::Hello(Hello { is_cluster: self.is_cluster, is_primary: true, run: 1 }),
+            Request::Hello => Response::Hello(Hello {
+                is_cluster: self.is_cluster,
+                is_primary: true,
+                run: 1,
+            }),
             Request::Slots => {
                 let name = ClusterNode::from(address).name;
-                let replicas = ["old", "new"].into_iter().filter(|&of| of != address).map(|of| (name, of.into()));
+                let replicas = ["old", "new"]
+                    .into_iter()
+                    .filter(|&of| of != address)
+                    .map(|of| (name, of.into()));
                 let ranges = vec![(0, SLOTS - 1, address.into())];
-                Response::Slots(Box::new(SlotReport { ranges, replicas: replicas.collect() }))
+                Response::Slots(Box::new(SlotReport {
+                    ranges,
+                    replicas: replicas.collect(),
+                }))
             }
             Request::PrimaryEpoch(_) => Response::PrimaryEpoch { epoch, is_down: false },
             Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(address.into())),
@@ -350,16 +364,29 @@ impl Scripted {
 
     fn is_reachable(&self, server: NodeId) -> bool {
         let is_cut = |address: &str| self.unreachable.get().split(' ').any(|of| of == address);
-        self.members.borrow().iter().any(|of| of.member_id.id == server && !is_cut(&of.address))
+        self.members
+            .borrow()
+            .iter()
+            .any(|of| of.member_id.id == server && !is_cut(&of.address))
     }
 }
 
 impl Transport for Scripted {
     fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
         for batch in batches.iter_mut().filter(|batch| self.is_reachable(batch.server)) {
-            self.reads.borrow_mut().extend(matches!(batch.requests[0], Request::Read(_)).then_some(batch.is_asking));
-            let responses = batch.requests.iter().map(|request| self.answer(batch.server, request)).collect();
-            batch.reply = Ok(BatchReply { link: 1, took_us: 0, responses });
+            self.reads
+                .borrow_mut()
+                .extend(matches!(batch.requests[0], Request::Read(_)).then_some(batch.is_asking));
+            let responses = batch
+                .requests
+                .iter()
+                .map(|request| self.answer(batch.server, request))
+                .collect();
+            batch.reply = Ok(BatchReply {
+                link: 1,
+                took_us: 0,
+                responses,
+            });
         }
         // Pending once, so that a test can run something else during a round trip.
         let mut polls = [Poll::Pending, Poll::Ready(batches)].into_iter();
@@ -388,8 +415,17 @@ impl Transport for Scripted {
 
 fn connect(seeds: Seeds, primary: (u64, &'static str)) -> Client<Deployment<Scripted>> {
     let is_cluster = matches!(seeds, Seeds::Cluster(_));
-    let transport = Scripted { is_cluster, primary: primary.into(), ..Scripted::default() };
-    let config = Config { seeds, keyspace: Keyspace::new("shop:"), tombstone_ms: 1_000, timeout_ms: 250 };
+    let transport = Scripted {
+        is_cluster,
+        primary: primary.into(),
+        ..Scripted::default()
+    };
+    let config = Config {
+        seeds,
+        keyspace: Keyspace::new("shop:"),
+        tombstone_ms: 1_000,
+        timeout_ms: 250,
+    };
     let backend = Deployment::new(transport, Shared::new(Settings::default()), config);
     block_on(backend.heartbeat());
     Client::new(backend)
@@ -400,7 +436,10 @@ fn call_reaches_a_new_owner_that_its_own_heartbeat_discovers() {
     let client = connect(Seeds::Cluster(vec!["old".into()]), (0, "old"));
     client.backend.transport().primary.set((0, "new"));
     block_on(client.backend.transport().sleep(5_000));
-    assert_eq!(block_on(client.read(Key::new(b"key").expect("valid"))), Ok(Lookup::Miss(Miss::NeverSeen)));
+    assert_eq!(
+        block_on(client.read(Key::new(b"key").expect("valid"))),
+        Ok(Lookup::Miss(Miss::NeverSeen))
+    );
 }
 
 /// A cluster's client that has read a key and got these responses first, and the result of that read.
@@ -449,7 +488,11 @@ fn one_temporary_error_at_the_deadline_does_not_mark_a_primary_down() {
 #[test]
 fn stale_contact_does_not_undo_a_failover_that_another_heartbeat_found() {
     for round_trips_before in [1, 2] {
-        let backend = connect(Seeds::Cluster(vec!["old".into(), "new".into(), "stale".into()]), (0, "old")).backend;
+        let backend = connect(
+            Seeds::Cluster(vec!["old".into(), "new".into(), "stale".into()]),
+            (0, "old"),
+        )
+        .backend;
         backend.transport().primary.set((0, "new"));
         backend.transport().unreachable.set("old");
         let mut slow = pin!(backend.heartbeat());
@@ -459,7 +502,12 @@ fn stale_contact_does_not_undo_a_failover_that_another_heartbeat_found() {
         let mut is_pending = true;
         while is_pending {
             is_pending = step();
-            let primaries: Vec<_> = backend.roster().servers.into_iter().map(|of| of.member.address).collect();
+            let primaries: Vec<_> = backend
+                .roster()
+                .servers
+                .into_iter()
+                .map(|of| of.member.address)
+                .collect();
             assert_eq!(primaries, ["new"]);
         }
     }
@@ -467,7 +515,10 @@ fn stale_contact_does_not_undo_a_failover_that_another_heartbeat_found() {
 
 #[test]
 fn replaced_primary_counts_without_a_majority_only_after_its_successor_is_gone_for_long() {
-    let seeds = Seeds::Sentinel { service: "cache".into(), sentinels: ["sentinel", "stale"].map(Into::into).to_vec() };
+    let seeds = Seeds::Sentinel {
+        service: "cache".into(),
+        sentinels: ["sentinel", "stale"].map(Into::into).to_vec(),
+    };
     let backend = connect(seeds, (0, "old")).backend;
     let primary_after = |ms| {
         block_on(backend.transport().sleep(ms));
@@ -478,7 +529,10 @@ fn replaced_primary_counts_without_a_majority_only_after_its_successor_is_gone_f
     backend.transport().unreachable.set("stale");
     assert_eq!(primary_after(1_000), "new");
     backend.transport().unreachable.set("sentinel new");
-    assert_eq!([primary_after(1_000), primary_after(1_000), primary_after(9_000)], ["new", "new", "old"]);
+    assert_eq!(
+        [primary_after(1_000), primary_after(1_000), primary_after(9_000)],
+        ["new", "new", "old"]
+    );
 }
 
 #[test]

@@ -45,7 +45,9 @@ fn full() -> Cache {
 
 fn put_records(cache: &Cache) {
     for number in 0..500 {
-        cache.put(&format!("key {number}"), &record(number), 1).expect("written");
+        cache
+            .put(&format!("key {number}"), &record(number), 1)
+            .expect("written");
     }
 }
 
@@ -65,7 +67,11 @@ fn count(cache: &Cache) -> usize {
 fn train_if_due(cache: &Cache) {
     static CALLS: AtomicU64 = AtomicU64::new(0);
     let start = Instant::now() + Duration::from_secs(CALLS.fetch_add(1, Ordering::Relaxed) * 600);
-    (0..600).for_each(|seconds| cache.codec().train_if_due(&**cache, start + Duration::from_secs(seconds)));
+    (0..600).for_each(|seconds| {
+        cache
+            .codec()
+            .train_if_due(&**cache, start + Duration::from_secs(seconds))
+    });
 }
 
 /// The start and end offsets of the first snapshot block of a kind.
@@ -92,7 +98,11 @@ fn snapshot_restores_its_dictionaries_and_new_values_use_them() {
     full().save(&file.0).expect("saved");
     verify(&file).expect("intact");
     assert_eq!(
-        verify::info(&file.0).expect("intact").header.config.compression_wanted(),
+        verify::info(&file.0)
+            .expect("intact")
+            .header
+            .config
+            .compression_wanted(),
         Compression::None,
         "the cluster's own setting"
     );
@@ -104,7 +114,10 @@ fn snapshot_restores_its_dictionaries_and_new_values_use_them() {
     // No training is needed: the restored dictionary is adopted.
     train_if_due(&again);
     let stats = again.value_stats();
-    assert_eq!((stats.dictionary, stats.dictionaries, stats.trainings), (DictionaryState::InUse, 1, 0));
+    assert_eq!(
+        (stats.dictionary, stats.dictionaries, stats.trainings),
+        (DictionaryState::InUse, 1, 0)
+    );
     again.put("small", &record(1), 4).expect("written");
     assert_eq!(again.value_stats().packed, 1);
     assert_eq!(count(&again), 500);
@@ -120,7 +133,11 @@ fn restoring_a_known_dictionary_does_not_duplicate_it() {
     cache.save(&file.0).expect("saved");
     for _ in 0..2 {
         let report = cache.restore(&file.0).expect("restored");
-        assert_eq!(report.applied, report.entries + report.removes, "identical writes count as applied");
+        assert_eq!(
+            report.applied,
+            report.entries + report.removes,
+            "identical writes count as applied"
+        );
         assert_eq!(check_nodes(&cache), [1; 3]);
     }
     train_if_due(&cache);
@@ -141,7 +158,11 @@ fn snapshot_with_a_corrupt_dictionary_changes_nothing() {
         for error in [verify(&file).expect_err(what), other.restore(&file.0).expect_err(what)] {
             assert!(matches!(error, Error::Snapshot { .. }), "{what}: {error}");
         }
-        assert_eq!((other.len(), check_nodes(&other), other.dictionaries().len()), (1, vec![0; 3], 0), "{what}");
+        assert_eq!(
+            (other.len(), check_nodes(&other), other.dictionaries().len()),
+            (1, vec![0; 3], 0),
+            "{what}"
+        );
     };
     for at in (start..end).step_by(997).chain(start..start + 24) {
         let mut changed = whole.clone();
@@ -154,13 +175,18 @@ fn snapshot_with_a_corrupt_dictionary_changes_nothing() {
     // Blocks with a valid checksum that are too long, empty, or have records.
     for (stored, records) in [(DICTIONARY_BYTES_MAX + 1, 0_u32), (0, 0), (100, 1)] {
         let mut head = vec![DICTIONARY, 0, 0, 0];
-        [stored as u32, stored as u32, records].iter().for_each(|number| head.extend(number.to_le_bytes()));
+        [stored as u32, stored as u32, records]
+            .iter()
+            .for_each(|number| head.extend(number.to_le_bytes()));
         let body = vec![7; stored];
         let mut hasher = Xxh3::new();
         hasher.update(&head);
         hasher.update(&body);
         head.extend(hasher.digest().to_le_bytes());
-        refuse(&[&whole[..start], &head, &body, &whole[end..]].concat(), &format!("{stored} bytes, {records} records"));
+        refuse(
+            &[&whole[..start], &head, &body, &whole[end..]].concat(),
+            &format!("{stored} bytes, {records} records"),
+        );
     }
     fs::write(&file.0, &whole).expect("written");
     other.restore(&file.0).expect("the intact file restores");
@@ -178,7 +204,10 @@ fn restore_skips_and_counts_values_whose_dictionary_fits_on_no_node() {
     let small = Cache::new(config(Compression::Lz4).node_bytes(32 * 1024).expect("valid"));
     let report = small.restore(&file.0).expect("restored");
     assert_eq!((report.entries, report.too_large), (2, 1));
-    assert_eq!((small.get("needs it"), small.get("does not")), (Ok(None), Ok(Some((noise(1, 60), 5)))));
+    assert_eq!(
+        (small.get("needs it"), small.get("does not")),
+        (Ok(None), Ok(Some((noise(1, 60), 5))))
+    );
     assert_eq!((check_nodes(&small), small.dictionaries().len()), (vec![0; 3], 0));
 }
 
@@ -195,7 +224,11 @@ fn dictionary_trained_during_a_save_is_in_the_snapshot() {
     verify(&file).expect("intact");
     let again = Cache::new(config(Compression::Lz4).node_bytes(1 << 20).expect("valid"));
     again.restore(&file.0).expect("restored");
-    assert_eq!(again.get("before"), Ok(Some((record(7), 2))), "the dictionary is in the file");
+    assert_eq!(
+        again.get("before"),
+        Ok(Some((record(7), 2))),
+        "the dictionary is in the file"
+    );
 }
 
 #[test]
@@ -239,11 +272,15 @@ fn value_on_an_isolated_node_keeps_its_dictionary() {
     let id = cache.dictionaries()[0].id();
     // From here on, only the isolated nodes have a value that needs the first dictionary.
     let owners = cache.owners_of("old").expect("open");
-    owners.iter().for_each(|&node| cache.fail_node(node.into(), false).expect("a member"));
+    owners
+        .iter()
+        .for_each(|&node| cache.fail_node(node.into(), false).expect("a member"));
     cache.clear_all();
     train_if_due(&cache);
     assert!(cache.find(id).is_some(), "the isolated nodes still need it");
-    owners.iter().for_each(|&node| assert!(cache.recover_node(node.into()).is_ok()));
+    owners
+        .iter()
+        .for_each(|&node| assert!(cache.recover_node(node.into()).is_ok()));
     assert_eq!(cache.get("old"), Ok(Some((record(1), 5))));
 }
 
@@ -257,7 +294,9 @@ fn reads_and_writes_succeed_while_dictionaries_are_trained_and_dropped() {
             let start = Instant::now();
             for step in 0.. {
                 // Time is accelerated, so that dictionaries are trained and dropped repeatedly.
-                cache.codec().train_if_due(&**cache, start + Duration::from_secs(20 * step));
+                cache
+                    .codec()
+                    .train_if_due(&**cache, start + Duration::from_secs(20 * step));
                 std::thread::sleep(Duration::from_millis(1));
                 if over.load(Ordering::Relaxed) {
                     return;
@@ -273,7 +312,9 @@ fn reads_and_writes_succeed_while_dictionaries_are_trained_and_dropped() {
                     if let Some(found) = cache.get(&name).expect("a hit or a miss") {
                         assert_eq!(found, (value, number as u64));
                     }
-                    cache.get(&format!("{} {}", 1 - thread, number % 601)).expect("a hit or a miss");
+                    cache
+                        .get(&format!("{} {}", 1 - thread, number % 601))
+                        .expect("a hit or a miss");
                     if number % 20_000 == 10_000 {
                         cache.fail_node(thread, true).expect("a member");
                         cache.recover_node(thread).expect("a member");
@@ -296,7 +337,10 @@ fn snapshot_keeps_values_signed_and_omits_the_signing_key() {
     cache.put("key 2", &record(2).repeat(20), 1).expect("written");
     cache.save(&file.0).expect("saved");
     let bytes = fs::read(&file.0).expect("a file");
-    assert!(!bytes.windows(8).any(|window| window == &secret[..8]), "the key is in the file");
+    assert!(
+        !bytes.windows(8).any(|window| window == &secret[..8]),
+        "the key is in the file"
+    );
     let (unsigned, _) = Cache::load(&file.0).expect("loaded");
     assert!(matches!(unsigned.get("key 1"), Err(Error::Serialization(_))));
     for (letters, is_read) in [(&b"k"[..], true), (b"nk", true), (b"n", false)] {
@@ -315,13 +359,22 @@ fn snapshot_keeps_values_signed_and_omits_the_signing_key() {
 #[test]
 fn value_with_a_missing_dictionary_is_an_error_until_overwritten() {
     let (cache, bytes) = (full(), record(1));
-    let put = Write::put(key("needs it"), Timestamp::new(5).expect("valid"), Value::new(&bytes).expect("valid"));
+    let put = Write::put(
+        key("needs it"),
+        Timestamp::new(5).expect("valid"),
+        Value::new(&bytes).expect("valid"),
+    );
     let packed = cache.codec().pack(put).expect("packed");
     let stranger = Cache::new(config(Compression::Lz4));
     stranger.write(packed.write(), None, None).expect("written");
     for times in 1..3 {
-        let Err(Error::Serialization(why)) = stranger.get("needs it") else { panic!("it was read") };
-        assert!(why.contains("\"needs it\"") && why.contains("which no node has"), "{why}");
+        let Err(Error::Serialization(why)) = stranger.get("needs it") else {
+            panic!("it was read")
+        };
+        assert!(
+            why.contains("\"needs it\"") && why.contains("which no node has"),
+            "{why}"
+        );
         assert_eq!(stranger.value_stats().corrupt, times);
     }
     assert_eq!(stranger.put("needs it", b"another", 6), Ok(true));
@@ -335,23 +388,44 @@ fn signed_value_under_another_key_or_timestamp_is_rejected_but_not_deleted() {
         let at = |timestamp| Timestamp::new(timestamp).expect("valid");
         let put = Write::put(key("mine"), at(5), Value::new(&bytes).expect("valid"));
         let packed = cache.codec().pack(put).expect("packed");
-        let later = Version { timestamp: at(6), ..packed.write().version };
+        let later = Version {
+            timestamp: at(6),
+            ..packed.write().version
+        };
         for moved in [
-            Write { key: key("yours"), ..packed.write() },
-            Write { key: key("min"), ..packed.write() },
-            Write { version: later, ..packed.write() },
+            Write {
+                key: key("yours"),
+                ..packed.write()
+            },
+            Write {
+                key: key("min"),
+                ..packed.write()
+            },
+            Write {
+                version: later,
+                ..packed.write()
+            },
         ] {
             cache.write(moved, None, None).expect("written");
             let name = std::str::from_utf8(moved.key.bytes()).expect("text");
-            let Err(Error::Serialization(why)) = cache.get(name) else { panic!("it was read") };
+            let Err(Error::Serialization(why)) = cache.get(name) else {
+                panic!("it was read")
+            };
             assert!(why.contains(name) && why.contains("its signature is wrong"), "{why}");
-            assert!(cache.keys().iter().any(|there| &**there == name.as_bytes()), "it is not deleted");
+            assert!(
+                cache.keys().iter().any(|there| &**there == name.as_bytes()),
+                "it is not deleted"
+            );
             cache.remove(name, 6).expect("removed");
         }
         assert_eq!(cache.value_stats().refused, 3);
         let again = Cache::new(signed(Compression::Lz4, b"k"));
         again.write(packed.write(), None, None).expect("written");
-        assert_eq!(again.get("mine"), Ok(Some((bytes.clone(), 5))), "the original key and timestamp verify");
+        assert_eq!(
+            again.get("mine"),
+            Ok(Some((bytes.clone(), 5))),
+            "the original key and timestamp verify"
+        );
     }
 }
 

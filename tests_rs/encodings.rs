@@ -54,7 +54,10 @@ impl Steps {
         let ends = [None, Some(1 << 30), Some(1 << 42)][chance.below(3) as usize].map(Duration::from_millis);
         let version = Version::put(timestamp, chance.below(2)).with_expiry(Lifetime::new(0, ends));
         let value = vec![chance.bits() as u8; if chance.permille(120) { 64 << 10 } else { 3 }];
-        let record = Record { header: Header::new(version, written_ms, Form::Raw), value: value.into() };
+        let record = Record {
+            header: Header::new(version, written_ms, Form::Raw),
+            value: value.into(),
+        };
         let keep_ms = chance.permille(500).then_some(3_600_000);
         let by_clock = is_ahead || chance.permille(500);
         PutRequest {
@@ -67,27 +70,50 @@ impl Steps {
 
     fn remove(&mut self) -> PutRequest<'static> {
         let put = self.put(Condition::Always);
-        let header = Header { version: Version::remove(put.record.header.version.timestamp), ..put.record.header };
-        PutRequest { record: Record::without_value(header), removes_current: self.chance.permille(500), ..put }
+        let header = Header {
+            version: Version::remove(put.record.header.version.timestamp),
+            ..put.record.header
+        };
+        PutRequest {
+            record: Record::without_value(header),
+            removes_current: self.chance.permille(500),
+            ..put
+        }
     }
 
     /// A put, a remove or an eviction.
     fn change(&mut self) -> Request<'static> {
         let marker = self.chance.permille(500).then_some(SLOT);
         match self.chance.below(4) {
-            0 => Request::Put(PutRequest { marker, ..self.put(Condition::Always) }),
-            1 => Request::Put(PutRequest { marker, ..self.remove() }),
+            0 => Request::Put(PutRequest {
+                marker,
+                ..self.put(Condition::Always)
+            }),
+            1 => Request::Put(PutRequest {
+                marker,
+                ..self.remove()
+            }),
             _ => Request::Delete(KEY.into()),
         }
     }
 
     fn claim(&mut self, holder: u64, ms: u64) -> Request<'static> {
         let placeholder = (ms > 0).then(|| Header::placeholder(self.chance.bits(), self.step + 4));
-        let claim =
-            Claim { print: KeyPrint::of(KEY), slot: Some(SLOT), holder, ms, placeholder, is_only_for_miss: false };
+        let claim = Claim {
+            print: KeyPrint::of(KEY),
+            slot: Some(SLOT),
+            holder,
+            ms,
+            placeholder,
+            is_only_for_miss: false,
+        };
         Request::Edit(
             KEY.into(),
-            Box::new(Edit { change: Change::Claim(claim), cleared: self.cleared, now_ms: 1 << 40 }),
+            Box::new(Edit {
+                change: Change::Claim(claim),
+                cleared: self.cleared,
+                now_ms: 1 << 40,
+            }),
         )
     }
 }
@@ -103,7 +129,15 @@ impl Bench {
     fn new(real: &RealServer) -> Self {
         let both = Compared::new(real);
         both.send_to_real(vec![Request::Time]);
-        Self { both, plain: server(&real.url()), steps: Steps { chance: Chance::new(7), step: 10, cleared: None } }
+        Self {
+            both,
+            plain: server(&real.url()),
+            steps: Steps {
+                chance: Chance::new(7),
+                step: 10,
+                cleared: None,
+            },
+        }
     }
 
     fn text(&self, words: &[&[u8]]) -> String {
@@ -116,22 +150,43 @@ impl Bench {
         requests.push(Request::Read(KEY.into()));
         let responses = self.both.send(&requests);
         let stats = self.text(&[b"INFO", b"commandstats"]);
-        let calls =
-            stats.split_once("cmdstat_evalsha:calls=").and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
-        let result = responses.iter().find_map(|of| if let Response::Put(result) = of { Some(*result) } else { None });
+        let calls = stats
+            .split_once("cmdstat_evalsha:calls=")
+            .and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
+        let result = responses.iter().find_map(|of| {
+            if let Response::Put(result) = of {
+                Some(*result)
+            } else {
+                None
+            }
+        });
         // The TTL is not part of any response.
-        let put = requests.iter().find_map(|of| if let Request::Put(put) = of { Some(put) } else { None });
+        let put = requests
+            .iter()
+            .find_map(|of| if let Request::Put(put) = of { Some(put) } else { None });
         if let Some(put) = put.filter(|_| result == Some(PutResult::Before(None))) {
             let left = self.text(&[b"PTTL", b"shop:key"]);
-            let left_ms: i64 =
-                left.trim_matches(|of: char| !of.is_ascii_digit() && of != '-').parse().expect("a number");
-            assert!(if put.keep_ms.is_some() { left_ms > 3_000_000 } else { left_ms == -1 }, "{left}");
+            let left_ms: i64 = left
+                .trim_matches(|of: char| !of.is_ascii_digit() && of != '-')
+                .parse()
+                .expect("a number");
+            assert!(
+                if put.keep_ms.is_some() {
+                    left_ms > 3_000_000
+                } else {
+                    left_ms == -1
+                },
+                "{left}"
+            );
         }
         (result, calls.unwrap_or(0))
     }
 
     fn assert_nothing_is_staged(&self) {
-        assert_eq!(self.text(&[b"EVAL", b"return table.concat(redis.call('KEYS', '*staged*'))", b"0"]), "");
+        assert_eq!(
+            self.text(&[b"EVAL", b"return table.concat(redis.call('KEYS', '*staged*'))", b"0"]),
+            ""
+        );
     }
 }
 
@@ -141,7 +196,11 @@ fn adds_match_the_model_in_every_encoding() {
         let (mut bench, mut native) = (Bench::new(real), [0, 0]);
         let record = Record::without_value(Header::new(Version::put(Timestamp::MAX, 1), 1, Form::Raw));
         let other = PutRequest::copy(b"other"[..].into(), record, None, None);
-        let other = Request::Put(PutRequest { only: Condition::IfAbsent, uses_metadata: false, ..other });
+        let other = Request::Put(PutRequest {
+            only: Condition::IfAbsent,
+            uses_metadata: false,
+            ..other
+        });
         let mut has_met_dead = true;
         for _ in 0..250 {
             if has_met_dead {
@@ -160,7 +219,10 @@ fn adds_match_the_model_in_every_encoding() {
             has_met_dead = scripts > 0;
             native[usize::from(result == Some(PutResult::Before(None)))] += u32::from(scripts == 0);
         }
-        assert!(native.iter().all(|&count| count > 20), "{native:?} adds failed and succeeded without a script");
+        assert!(
+            native.iter().all(|&count| count > 20),
+            "{native:?} adds failed and succeeded without a script"
+        );
         bench.assert_nothing_is_staged();
     });
 }
@@ -176,14 +238,22 @@ fn fills_match_the_model_in_every_encoding() {
             // Another process may have the lease, and this one computes anyway.
             begin.extend(steps.chance.permille(150).then(|| steps.claim(2, 100_000)));
             begin.push(steps.claim(1, 100_000));
-            let Some(Response::Edited(claimed)) = both.send(&begin).pop() else { panic!("a claim is an edit") };
+            let Some(Response::Edited(claimed)) = both.send(&begin).pop() else {
+                panic!("a claim is an edit")
+            };
             let guard = claimed.record.map(|record| record.header);
             if steps.chance.permille(250) {
                 // The renewal may take a separate lease.
                 both.send(&[steps.change(), steps.claim(1, 100_000)]);
             }
             steps.advance();
-            let end = vec![Request::Put(PutRequest { guard, ..steps.put(Condition::Always) }), steps.claim(1, 0)];
+            let end = vec![
+                Request::Put(PutRequest {
+                    guard,
+                    ..steps.put(Condition::Always)
+                }),
+                steps.claim(1, 0),
+            ];
             // The last two show whether a lease was left behind.
             let after = [steps.claim(2, 0), steps.claim(3, 100_000), steps.claim(3, 0)];
             let (result, scripts) = bench.send(end);
@@ -192,7 +262,10 @@ fn fills_match_the_model_in_every_encoding() {
             stored_with[scripts as usize] += u32::from(is_new_key && result == Some(PutResult::Before(guard)));
         }
         let usual = usize::from(!bench.plain.facts().expect("it is connected").has_set_if_equal());
-        assert!(stored_with[usual] > 60, "fills of new keys by their number of script calls: {stored_with:?}");
+        assert!(
+            stored_with[usual] > 60,
+            "fills of new keys by their number of script calls: {stored_with:?}"
+        );
         bench.assert_nothing_is_staged();
     });
 }
@@ -206,14 +279,25 @@ fn batches_match_the_model() {
             (0..3).for_each(|_| steps.advance());
             let (first, mut requests) = (steps.put(Condition::Always), Vec::new());
             for _ in 0..3 + steps.chance.below(3) {
-                let mut record = if steps.chance.permille(200) { steps.remove() } else { steps.put(first.only) }.record;
+                let mut record = if steps.chance.permille(200) {
+                    steps.remove()
+                } else {
+                    steps.put(first.only)
+                }
+                .record;
                 record.value.to_mut().truncate(3);
                 let key = keys[steps.chance.below(8) as usize].clone().into();
-                requests.push(Request::Put(PutRequest { key, record, ..first.clone() }));
+                requests.push(Request::Put(PutRequest {
+                    key,
+                    record,
+                    ..first.clone()
+                }));
             }
             requests.extend(keys.iter().map(|key| Request::Read(key.clone().into())));
             requests.extend(
-                keys.iter().filter(|_| steps.chance.permille(300)).map(|key| Request::Delete(key.clone().into())),
+                keys.iter()
+                    .filter(|_| steps.chance.permille(300))
+                    .map(|key| Request::Delete(key.clone().into())),
             );
             both.send(&requests);
         }
@@ -229,11 +313,22 @@ fn staged_puts_and_markers_match_the_model() {
             let steps = &mut bench.steps;
             steps.advance();
             let record = steps.remove().record;
-            bench.both.send(&[Request::Put(PutRequest::copy(name.clone().into(), record, None, None)), steps.change()]);
+            bench.both.send(&[
+                Request::Put(PutRequest::copy(name.clone().into(), record, None, None)),
+                steps.change(),
+            ]);
             let seen = Timestamp::new(PAST_US + steps.near_now()).expect("in range");
-            let only = [Condition::Always, Condition::Always, Condition::Copy, Condition::IfNothingSince(seen)];
+            let only = [
+                Condition::Always,
+                Condition::Always,
+                Condition::Copy,
+                Condition::IfNothingSince(seen),
+            ];
             let only = only[steps.chance.below(4) as usize];
-            let mut put = PutRequest { marker: steps.chance.permille(500).then_some(SLOT), ..steps.put(only) };
+            let mut put = PutRequest {
+                marker: steps.chance.permille(500).then_some(SLOT),
+                ..steps.put(only)
+            };
             if steps.chance.permille(300) {
                 put.record.value = vec![steps.chance.bits() as u8; 64 << 10].into();
             }

@@ -40,7 +40,9 @@ fn run_with<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>, turn:
 }
 
 pub(crate) fn echo(event_loop: &Arc<EventLoop>, server: &Arc<Server>, word: &[u8]) -> SentByLoop {
-    event_loop.send(server, &commands(&[&[b"ECHO", word]]), TIMEOUT).expect("it is up")
+    event_loop
+        .send(server, &commands(&[&[b"ECHO", word]]), TIMEOUT)
+        .expect("it is up")
 }
 
 pub(crate) fn answer(event_loop: &Arc<EventLoop>, sent: &SentByLoop) -> Result<Vec<u8>, ConnectionError> {
@@ -60,7 +62,10 @@ fn replies_match_their_requests_when_other_requests_are_cancelled() {
         let (event_loop, server) = (EventLoop::new().expect("a loop"), server(&real.url()));
         for round in 0..200_u32 {
             let words: Vec<_> = (0..10).map(|number| format!("{round} {number}")).collect();
-            let sent: Vec<_> = words.iter().map(|word| echo(&event_loop, &server, word.as_bytes())).collect();
+            let sent: Vec<_> = words
+                .iter()
+                .map(|word| echo(&event_loop, &server, word.as_bytes()))
+                .collect();
             for (number, (word, sent)) in words.iter().zip(sent).enumerate() {
                 // Some requests are cancelled, a few of them before they are sent.
                 if (number as u32 + round).is_multiple_of(3) {
@@ -82,10 +87,16 @@ fn unresponsive_server_times_out_all_requests_and_is_reconnected() {
         assert_eq!(answer(&event_loop, &one), Err(ConnectionError::Timeout));
         assert_eq!(answer(&event_loop, &other), Err(ConnectionError::Timeout));
         let later = event_loop.send(&server, &commands(&[&[b"PING"]]), TIMEOUT);
-        assert!(server.is_down() && matches!(later, Err(ConnectionError::Down(_))), "later calls do not wait");
+        assert!(
+            server.is_down() && matches!(later, Err(ConnectionError::Down(_))),
+            "later calls do not wait"
+        );
         real.signal(libc::SIGCONT);
         ask_until_there(&server);
-        assert_eq!(answer(&event_loop, &echo(&event_loop, &server, b"again")).as_deref(), Ok(&b"again"[..]));
+        assert_eq!(
+            answer(&event_loop, &echo(&event_loop, &server, b"again")).as_deref(),
+            Ok(&b"again"[..])
+        );
     });
 }
 
@@ -94,7 +105,12 @@ fn request_is_known_to_be_unsent_if_the_server_closed_the_connection_first() {
     with_each(&[], |real| {
         let (event_loop, other) = (EventLoop::new().expect("a loop"), server(&real.url()));
         answer(&event_loop, &echo(&event_loop, &other, b"there")).expect("an answer");
-        ask(&server(&real.url()), &[b"CLIENT", b"KILL", b"TYPE", b"normal", b"SKIPME", b"yes"], LONG).expect("done");
+        ask(
+            &server(&real.url()),
+            &[b"CLIENT", b"KILL", b"TYPE", b"normal", b"SKIPME", b"yes"],
+            LONG,
+        )
+        .expect("done");
         let sent = echo(&event_loop, &other, b"late");
         // The loop sees the closed connection before it writes anything.
         let ended = run_with(&event_loop, sent.arrive(), || event_loop.read());

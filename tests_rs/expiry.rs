@@ -29,13 +29,22 @@ pub(super) const NOW: u64 = 1_000_000;
 pub(super) const KIB: u64 = 1024;
 
 pub(super) fn peer_of(node: u8) -> Peer {
-    Peer { node, incarnation: Incarnation::new(1 + u64::from(node), node) }
+    Peer {
+        node,
+        incarnation: Incarnation::new(1 + u64::from(node), node),
+    }
 }
 
 pub(super) fn node(number: u8, bytes: u64, peers: &[Peer]) -> Node {
     let mut node = Node::new(peer_of(number), bytes, 1);
-    node.answer(&Request::Hold { partition: 0, peers, maybe_stale: false, serves: true, is_fallback: false })
-        .expect("held");
+    node.answer(&Request::Hold {
+        partition: 0,
+        peers,
+        maybe_stale: false,
+        serves: true,
+        is_fallback: false,
+    })
+    .expect("held");
     node.tell_time(NOW);
     node
 }
@@ -66,8 +75,16 @@ pub(super) fn write(node: &mut Node, write: Write<'_>) -> Written {
 }
 
 pub(super) fn update(node: &mut Node, from: &Node, write: Write<'_>, written: &Written) {
-    let Written::Accepted { dot, .. } = *written else { panic!("{written:?}") };
-    let update = Request::Update { from: from.peer(), item: write.item(dot), stable_upto: 0, last_use: None, epoch: 0 };
+    let Written::Accepted { dot, .. } = *written else {
+        panic!("{written:?}")
+    };
+    let update = Request::Update {
+        from: from.peer(),
+        item: write.item(dot),
+        stable_upto: 0,
+        last_use: None,
+        epoch: 0,
+    };
     node.answer(&update).expect("answered");
 }
 
@@ -82,7 +99,15 @@ pub(super) fn delta(answerer: &mut Node, asker: &mut Node) -> Box<Delta> {
     };
     let (ticket, vector, epoch) = (begun.ticket, Cow::Owned(begun.vector), begun.epoch);
     let from = asker.peer();
-    let pull = Request::Pull { from, partition: 0, ticket, vector, epoch, after: None, chunk_bytes: 1 << 20 };
+    let pull = Request::Pull {
+        from,
+        partition: 0,
+        ticket,
+        vector,
+        epoch,
+        after: None,
+        chunk_bytes: 1 << 20,
+    };
     match answerer.answer(&pull).expect("answered") {
         Reply::Delta(delta) => delta,
         other => panic!("{other:?}"),
@@ -90,7 +115,11 @@ pub(super) fn delta(answerer: &mut Node, asker: &mut Node) -> Box<Delta> {
 }
 
 pub(super) fn apply(node: &mut Node, delta: Box<Delta>) {
-    node.answer(&Request::Apply { partition: 0, delta: Cow::Owned(delta) }).expect("answered");
+    node.answer(&Request::Apply {
+        partition: 0,
+        delta: Cow::Owned(delta),
+    })
+    .expect("answered");
     node.check();
 }
 
@@ -106,10 +135,17 @@ fn entry_without_ttl_has_no_expiry_overhead_and_one_with_ttl_is_counted() {
     let ((endless, _), (ending, mut node)) = (used(0), used(10));
     assert_eq!(entry_bytes(16, 104), 48 + 128);
     let more = entry_bytes(16, 104 + LIFETIME_BYTES) - entry_bytes(16, 104);
-    assert!((more + 12..=more + 228).contains(&(ending - endless)), "{ending} {endless}");
+    assert!(
+        (more + 12..=more + 228).contains(&(ending - endless)),
+        "{ending} {endless}"
+    );
     let before = node.stats().bytes_used;
     write(&mut node, put("0123456789abcdeg", &[7; 104], 1, 10));
-    assert_eq!(node.stats().bytes_used - before, entry_bytes(16, 104 + LIFETIME_BYTES) - 48 + 36, "its slot is reused");
+    assert_eq!(
+        node.stats().bytes_used - before,
+        entry_bytes(16, 104 + LIFETIME_BYTES) - 48 + 36,
+        "its slot is reused"
+    );
 }
 
 #[test]
@@ -140,7 +176,11 @@ fn expired_entries_are_reclaimed_first_in_expiry_order() {
     assert_eq!(gone, ["first", "second", "third"]);
     let stats = node.stats();
     assert_eq!((stats.expired, stats.evictions), (3, 1));
-    assert_eq!(known(&mut node, "live 0"), Known::Nothing, "then the LRU entry is evicted");
+    assert_eq!(
+        known(&mut node, "live 0"),
+        Known::Nothing,
+        "then the LRU entry is evicted"
+    );
     assert!(known(&mut node, "live 1").is_live() && known(&mut node, "later").is_live());
 }
 
@@ -159,8 +199,15 @@ fn reclaim_frees_a_bounded_number_of_entries_per_round() {
     node.answer(&Request::Reclaim).expect("answered");
     node.check();
     let stats = node.stats();
-    assert_eq!((stats.expired, stats.entries, stats.markers, stats.evictions), (1500, 0, 0, 0));
-    assert!(stats.bytes_used < empty + 2 * KIB, "{} of {empty}: tables and pages shrink", stats.bytes_used);
+    assert_eq!(
+        (stats.expired, stats.entries, stats.markers, stats.evictions),
+        (1500, 0, 0, 0)
+    );
+    assert!(
+        stats.bytes_used < empty + 2 * KIB,
+        "{} of {empty}: tables and pages shrink",
+        stats.bytes_used
+    );
 }
 
 #[test]
@@ -196,10 +243,21 @@ fn repair_sends_no_expired_value_and_preserves_expiry_times() {
     write(&mut second, put("ended", b"older", 0, 0));
     first.tell_time(NOW + 10);
     let answer = delta(&mut first, &mut second);
-    let held = answer.items.iter().map(|item| (item.key.bytes().to_vec(), item.held == Held::Evicted)).collect();
-    assert_eq!(BTreeMap::from([(b"ends".to_vec(), false), (b"ended".to_vec(), true)]), held);
+    let held = answer
+        .items
+        .iter()
+        .map(|item| (item.key.bytes().to_vec(), item.held == Held::Evicted))
+        .collect();
+    assert_eq!(
+        BTreeMap::from([(b"ends".to_vec(), false), (b"ended".to_vec(), true)]),
+        held
+    );
     apply(&mut second, answer);
-    assert_eq!(known(&mut second, "ends"), Known::Live(ends.version), "the TTL is preserved");
+    assert_eq!(
+        known(&mut second, "ends"),
+        Known::Live(ends.version),
+        "the TTL is preserved"
+    );
     assert!(!known(&mut second, "ended").is_live());
 
     // Repair does not restore a reclaimed entry.
@@ -222,10 +280,16 @@ fn same_value_takes_the_most_recently_set_ttl() {
     assert!(matches!(write(&mut node, short), Written::Same { .. }));
     let long = put("key", b"value", 1, 50);
     assert!(accepted(&write(&mut node, long)), "it expires later");
-    let Written::Contested(by) = write(&mut node, short) else { panic!("an unmarked shorter TTL must be contested") };
+    let Written::Contested(by) = write(&mut node, short) else {
+        panic!("an unmarked shorter TTL must be contested")
+    };
     assert_eq!(by, long.version);
-    let shorter =
-        Write { version: short.version.with_expiry(short.version.lifetime.after(by.lifetime).expect("once")), ..short };
+    let shorter = Write {
+        version: short
+            .version
+            .with_expiry(short.version.lifetime.after(by.lifetime).expect("once")),
+        ..short
+    };
     assert!(accepted(&write(&mut node, shorter)));
     assert_eq!(known(&mut node, "key"), Known::Live(shorter.version));
     // The marker keeps the expiry, so later writes are still compared with it.
@@ -324,7 +388,9 @@ proptest! {
 
 /// Three nodes that each own every key, in virtual time.
 pub(super) fn cluster(reads: Quorum) -> Cluster<Embedded> {
-    let config = Config::new(3, Some(3)).and_then(|config| config.read_quorum(reads)).expect("valid");
+    let config = Config::new(3, Some(3))
+        .and_then(|config| config.read_quorum(reads))
+        .expect("valid");
     Cluster::new(config, Embedded::in_virtual_time(NOW))
 }
 
@@ -379,8 +445,14 @@ fn entry_is_found_until_exactly_its_expiry_time() {
             assert_eq!(cluster.read_at(0, key("key"), &mut |_, _| {}), Ok(None));
             let gauges = cluster.gauges().expect("open");
             assert_eq!((gauges.keys, gauges.copies), (0, 0));
-            assert_eq!(cluster.touch(key("key"), Ttl::Forever), Ok(false), "touch does not revive it");
-            let removed = cluster.write(Write::remove(key("key"), at(2)), None, None).expect("removed");
+            assert_eq!(
+                cluster.touch(key("key"), Ttl::Forever),
+                Ok(false),
+                "touch does not revive it"
+            );
+            let removed = cluster
+                .write(Write::remove(key("key"), at(2)), None, None)
+                .expect("removed");
             assert!(removed.newest && !removed.was_live, "the value had already expired");
         }
     }
@@ -425,7 +497,11 @@ fn ttl_extension_counts_if_only_one_owner_received_it() {
     // The same write with a later expiry, coordinated by the owner that reads ask last.
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(100)), Some(last)));
     pass(&cluster, 10);
-    assert_eq!(read(&cluster), Some(b"value".to_vec()), "the other replicas have expired");
+    assert_eq!(
+        read(&cluster),
+        Some(b"value".to_vec()),
+        "the other replicas have expired"
+    );
 }
 
 #[test]
@@ -440,7 +516,11 @@ fn touch_wins_over_the_version_it_read_even_if_its_coordinator_lacks_that_versio
     assert_eq!(cluster.touch(key("key"), Ttl::For(ms(50))), Ok(true));
     cluster.heal().expect("healed");
     assert!(cluster.sync().converged);
-    assert_eq!(cluster.time_left(key("key")), Ok(Some(Some(ms(50)))), "the touch was acknowledged");
+    assert_eq!(
+        cluster.time_left(key("key")),
+        Ok(Some(Some(ms(50)))),
+        "the touch was acknowledged"
+    );
 }
 
 #[test]
@@ -494,7 +574,10 @@ fn putting_the_same_value_again_succeeds_and_sets_its_ttl() {
         assert!(put_in(&cluster, b"value", 1, again, None));
         assert_eq!(read(&cluster), Some(b"value".to_vec()));
     }
-    assert!(!put_in(&cluster, b"value", 0, Ttl::For(TTL_MAX), None), "an older timestamp loses, however long its TTL");
+    assert!(
+        !put_in(&cluster, b"value", 0, Ttl::For(TTL_MAX), None),
+        "an older timestamp loses, however long its TTL"
+    );
 }
 
 #[test]
@@ -529,27 +612,48 @@ fn gossip_round_reclaims_expired_entries_on_every_node_even_without_replicas() {
         pass(&cluster, 10);
         cluster.gossip();
         let stats: Vec<_> = cluster.nodes().into_iter().map(|(_, stats)| stats).collect();
-        assert_eq!(stats.iter().map(|stats| stats.expired).sum::<u64>(), 100 * replicas as u64);
-        assert_eq!(stats.iter().map(|stats| stats.entries + stats.evictions).sum::<u64>(), 0);
+        assert_eq!(
+            stats.iter().map(|stats| stats.expired).sum::<u64>(),
+            100 * replicas as u64
+        );
+        assert_eq!(
+            stats.iter().map(|stats| stats.entries + stats.evictions).sum::<u64>(),
+            0
+        );
     }
 }
 
 #[test]
 fn default_ttl_applies_to_puts_without_their_own() {
-    let config = Config::new(3, None).and_then(|config| config.default_ttl(Some(TTL_MAX))).expect("valid");
+    let config = Config::new(3, None)
+        .and_then(|config| config.default_ttl(Some(TTL_MAX)))
+        .expect("valid");
     let cache = Cache::new(config);
     assert!(cache.put("default", b"value", 1).expect("written"));
-    assert!(cache.put_with_ttl("own", b"value", 1, Some(ms(60_000))).expect("written"));
+    assert!(
+        cache
+            .put_with_ttl("own", b"value", 1, Some(ms(60_000)))
+            .expect("written")
+    );
     assert!(cache.put_with_ttl("none", b"value", 1, None).expect("written"));
     let left = |name| cache.ttl(name).expect("open").expect("found");
     assert!(left("default").is_some_and(|left| left > TTL_MAX - ms(60_000)));
     assert!(left("own").is_some_and(|left| left <= ms(60_000)));
     assert_eq!(left("none"), None);
     for ttl in [Duration::ZERO, TTL_MAX + ms(1)] {
-        assert!(matches!(cache.put_with_ttl("bad", b"value", 1, Some(ttl)), Err(Error::Invalid { .. })));
+        assert!(matches!(
+            cache.put_with_ttl("bad", b"value", 1, Some(ttl)),
+            Err(Error::Invalid { .. })
+        ));
         assert!(matches!(cache.touch("own", Some(ttl)), Err(Error::Invalid { .. })));
         let config = Config::new(3, None).expect("valid");
-        assert!(matches!(config.default_ttl(Some(ttl)), Err(Error::Invalid { argument: "default_ttl", .. })));
+        assert!(matches!(
+            config.default_ttl(Some(ttl)),
+            Err(Error::Invalid {
+                argument: "default_ttl",
+                ..
+            })
+        ));
     }
     assert_eq!(cache.get("bad"), Ok(None));
     assert!(left("own").is_some());
@@ -564,7 +668,10 @@ fn entry_size_includes_its_ttl() {
         let write = put("key", &value, 1 + u64::from(ttl_ms > 0), ttl_ms);
         node.answer(&Request::Write { write, force: false }).is_ok()
     };
-    let most = (0..16 * KIB as usize).rev().find(|&bytes| fits(&mut node, bytes, 0)).expect("some fit");
+    let most = (0..16 * KIB as usize)
+        .rev()
+        .find(|&bytes| fits(&mut node, bytes, 0))
+        .expect("some fit");
     node.check();
     assert!(!fits(&mut node, most, 10), "there is no room for its TTL");
     assert!((most - 400..most).any(|bytes| fits(&mut node, bytes, 10)));

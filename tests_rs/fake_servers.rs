@@ -100,7 +100,11 @@ fn fragmented_replies_are_reassembled_and_malformed_ones_close_the_connection() 
         match (ask(&server, &[b"GET", b"a"], LONG), found) {
             (Err(ConnectionError::Lost(why)), Err(expected)) => assert!(why.contains(expected), "{said:?}: {why}"),
             (answer, found) => {
-                assert_eq!(answer.map_err(|why| why.to_string()), found.map_err(str::to_owned), "{said:?}")
+                assert_eq!(
+                    answer.map_err(|why| why.to_string()),
+                    found.map_err(str::to_owned),
+                    "{said:?}"
+                )
             }
         }
     }
@@ -109,20 +113,40 @@ fn fragmented_replies_are_reassembled_and_malformed_ones_close_the_connection() 
 #[test]
 fn unusable_server_gives_a_specific_error_with_advice() {
     for (said, kind, advice) in [
-        ("HTTP/1.1 400 Bad Request\r\n\r\n", Some(ServerErrorKind::Foreign), "HTTP/1.1 400"),
+        (
+            "HTTP/1.1 400 Bad Request\r\n\r\n",
+            Some(ServerErrorKind::Foreign),
+            "HTTP/1.1 400",
+        ),
         ("ERROR\r\n", Some(ServerErrorKind::Foreign), "neither Valkey nor Redis"),
         ("\u{15}\u{3}\u{1}", Some(ServerErrorKind::Foreign), "speaks TLS"),
         ("+OK\r\n", Some(ServerErrorKind::Foreign), "reply to HELLO"),
         ("", None, "does not reply"),
-        ("-DENIED Redis is running in protected mode\r\n", Some(ServerErrorKind::Protected), "set a password"),
-        ("-ERR max number of clients reached\r\n", Some(ServerErrorKind::TooManyClients), "maxclients"),
+        (
+            "-DENIED Redis is running in protected mode\r\n",
+            Some(ServerErrorKind::Protected),
+            "set a password",
+        ),
+        (
+            "-ERR max number of clients reached\r\n",
+            Some(ServerErrorKind::TooManyClients),
+            "maxclients",
+        ),
         (
             "-ERR unknown command `HELLO`, with args beginning with: `3`, `AUTH`, `app`, `sesame`, \r\n",
             Some(ServerErrorKind::TooOld),
             "lacks RESP3",
         ),
-        ("%2\r\n+server\r\n+redis\r\n+version\r\n+6.0.16\r\n", Some(ServerErrorKind::TooOld), "6.2 for a fleet"),
-        ("%2\r\n+server\r\n+redis\r\n+mode\r\n+sentinel\r\n", Some(ServerErrorKind::Sentinel), "Sentinel"),
+        (
+            "%2\r\n+server\r\n+redis\r\n+version\r\n+6.0.16\r\n",
+            Some(ServerErrorKind::TooOld),
+            "6.2 for a fleet",
+        ),
+        (
+            "%2\r\n+server\r\n+redis\r\n+mode\r\n+sentinel\r\n",
+            Some(ServerErrorKind::Sentinel),
+            "Sentinel",
+        ),
         (
             "%1\r\n+version\r\n+7.2.0\r\n+OK\r\n-NOPERM no\r\n:0\r\n+OK\r\n-NOPERM no\r\n-LOADING it loads\r\n",
             Some(ServerErrorKind::Loading),
@@ -135,10 +159,16 @@ fn unusable_server_gives_a_specific_error_with_advice() {
             std::thread::sleep(2 * LONG);
         });
         let (found, words) = refused(&url.replace("//", "//app:sesame@"));
-        assert!(found == kind && words.contains(advice) && !words.contains("sesame"), "{said:?}: {found:?}: {words}");
+        assert!(
+            found == kind && words.contains(advice) && !words.contains("sesame"),
+            "{said:?}: {found:?}: {words}"
+        );
     }
     let (kind, why) = refused(&format!("valkey://127.0.0.1:{}", free_port()));
-    assert_eq!((kind, why.as_str()), (None, "connection refused, nothing listens there"));
+    assert_eq!(
+        (kind, why.as_str()),
+        (None, "connection refused, nothing listens there")
+    );
 }
 
 #[test]
@@ -163,11 +193,18 @@ fn timing_long_reply_does_not_time_out_while_it_makes_progress() {
     std::thread::scope(|scope| {
         let long = scope.spawn(|| ask(&slow, &[b"GET", b"long"], SHORT).map(|answer| answer.len()));
         std::thread::sleep(SHORT / 4);
-        assert_eq!(ask(&slow, &[b"PING"], SHORT).as_deref(), Ok(&b"PONG"[..]), "the call behind it keeps waiting");
+        assert_eq!(
+            ask(&slow, &[b"PING"], SHORT).as_deref(),
+            Ok(&b"PONG"[..]),
+            "the call behind it keeps waiting"
+        );
         assert_eq!(long.join().expect("no panic"), Ok(PARTS * STEP_BYTES));
     });
     let began = Instant::now();
-    assert_eq!(ask(&server(&says(PARTS - 2)), &[b"GET", b"long"], SHORT), Err(ConnectionError::Timeout));
+    assert_eq!(
+        ask(&server(&says(PARTS - 2)), &[b"GET", b"long"], SHORT),
+        Err(ConnectionError::Timeout)
+    );
     assert!(began.elapsed() < LONG / 2, "a stalled reply times out");
 }
 
@@ -218,12 +255,16 @@ fn panicking_caller_does_not_lose_the_replies_of_other_callers() {
     });
     let server = server(&url);
     let deadline = Instant::now() + LONG;
-    let sent = server.send(&commands(&[&[b"GET", b"a"], &[b"GET", b"b"]]), deadline).expect("sent");
+    let sent = server
+        .send(&commands(&[&[b"GET", b"a"], &[b"GET", b"b"]]), deadline)
+        .expect("sent");
     let other = server.send(&commands(&[&[b"GET", b"c"]]), deadline).expect("sent");
     let call = || server.receive(sent, deadline, &mut |_, _| panic!("expected"));
     assert!(catch_unwind(AssertUnwindSafe(call)).is_err());
     let mut answer = None;
-    server.receive(other, deadline, &mut |_, reply| answer = Some(format!("{reply:?}"))).expect("an answer");
+    server
+        .receive(other, deadline, &mut |_, reply| answer = Some(format!("{reply:?}")))
+        .expect("an answer");
     assert_eq!(answer.as_deref(), Some("Number(3)"));
 }
 
@@ -231,7 +272,10 @@ fn panicking_caller_does_not_lose_the_replies_of_other_callers() {
 fn call_that_waited_for_a_failed_attempt_finds_the_breaker_open() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("valkey://{}", silent.local_addr().expect("an address"));
-    let settings = Settings { connect_timeout: Duration::from_secs(1), ..Settings::default() };
+    let settings = Settings {
+        connect_timeout: Duration::from_secs(1),
+        ..Settings::default()
+    };
     let start = || {
         let server = Server::new(url.parse().expect("a URL"), settings.clone());
         server.start_connecting();

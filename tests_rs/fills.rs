@@ -23,7 +23,9 @@ fn two_clients() -> [TestClient; 2] {
 
 /// The fill that a read of the key begins, if any.
 fn miss(client: &TestClient) -> Option<Fill> {
-    let (found, fill) = block_on(client.get_or_begin_fill(key("key"), &[])).expect("open").expect("it applies");
+    let (found, fill) = block_on(client.get_or_begin_fill(key("key"), &[]))
+        .expect("open")
+        .expect("it applies");
     assert_eq!(found, None);
     fill
 }
@@ -35,9 +37,17 @@ fn refresh(client: &TestClient) -> Fill {
 /// Ends a fill, and returns whether its value was stored.
 fn store(client: &TestClient, fill: Fill) -> bool {
     let (value, timestamp) = ((b"computed".to_vec(), Form::Raw), fill.start.timestamp);
-    let computed = Computed { value, timestamp, lifetime: Lifetime::NONE, tags: Vec::new() };
+    let computed = Computed {
+        value,
+        timestamp,
+        lifetime: Lifetime::NONE,
+        tags: Vec::new(),
+    };
     let codec = ValueCodec::new(&Config::new(1, None).expect("valid"));
-    block_on(client.end_fills(&codec, vec![(fill, Some(computed))])).expect("open").remove(0).expect("answered")
+    block_on(client.end_fills(&codec, vec![(fill, Some(computed))]))
+        .expect("open")
+        .remove(0)
+        .expect("answered")
 }
 
 #[test]
@@ -80,6 +90,10 @@ fn refresh_replaces_a_value_from_a_faster_clock() {
     let [filler, other] = two_clients();
     let ahead = at(other.backend.time_us() + 1_000_000);
     let put = Write::put(key("key"), ahead, Value::new(b"old").expect("valid")).by_clock(true);
-    assert!(block_on(other.write(put, &WriteOptions::default())).expect("answered").newest);
+    assert!(
+        block_on(other.write(put, &WriteOptions::default()))
+            .expect("answered")
+            .newest
+    );
     assert!(store(&filler, refresh(&filler)));
 }

@@ -100,11 +100,23 @@ fn lagging_server_is_not_read_until_it_has_caught_up() {
     for down in 0..2 {
         put(&client, "user:1", "old", 1 + 10 * down as u64).expect("written");
         servers.servers.borrow_mut()[down].is_up = false;
-        assert_eq!(put(&client, "user:1", "new", 2 + 10 * down as u64).expect("written").reached, 1);
+        assert_eq!(
+            put(&client, "user:1", "new", 2 + 10 * down as u64)
+                .expect("written")
+                .reached,
+            1
+        );
         servers.servers.borrow_mut()[down].is_up = true;
-        let other = client_of(servers.another(), Settings::default(), (*client.backend.view().topology).clone());
+        let other = client_of(
+            servers.another(),
+            Settings::default(),
+            (*client.backend.view().topology).clone(),
+        );
         assert_eq!(other.backend.view().state(down as u8), State::Behind);
-        assert_eq!([get(&client, "user:1"), get(&other, "user:1")], [Ok("new".to_owned()), Ok("new".to_owned())]);
+        assert_eq!(
+            [get(&client, "user:1"), get(&other, "user:1")],
+            [Ok("new".to_owned()), Ok("new".to_owned())]
+        );
         second(&client);
         assert_eq!(client.backend.view().state(down as u8), State::Live);
         let copies = block_on(client.inspect(key("user:1"))).expect("open");
@@ -121,8 +133,15 @@ fn server_that_lost_its_hints_is_read_together_with_the_server_they_were_for() {
         put(&client, "user:1", "new", 2).expect("written");
         servers.servers.borrow_mut()[down].is_up = true;
         servers.servers.borrow_mut()[1 - down].forget_others();
-        let other = client_of(servers.another(), Settings::default(), (*client.backend.view().topology).clone());
-        assert_eq!([down, 1 - down].map(|id| other.backend.view().state(id as u8)), [State::Live, State::Cold]);
+        let other = client_of(
+            servers.another(),
+            Settings::default(),
+            (*client.backend.view().topology).clone(),
+        );
+        assert_eq!(
+            [down, 1 - down].map(|id| other.backend.view().state(id as u8)),
+            [State::Live, State::Cold]
+        );
         assert_eq!(get(&other, "user:1").as_deref(), Ok("new"));
         second(&client);
         block_on(other.backend.heartbeat());
@@ -133,12 +152,27 @@ fn server_that_lost_its_hints_is_read_together_with_the_server_they_were_for() {
 #[test]
 fn put_that_no_server_accepts_fails_and_leaves_no_hint() {
     let (servers, client) = pair();
-    servers.servers.borrow_mut().iter_mut().for_each(|server| server.is_up = false);
+    servers
+        .servers
+        .borrow_mut()
+        .iter_mut()
+        .for_each(|server| server.is_up = false);
     assert!(put(&client, "user:1", "lost", 1).is_err());
     assert_eq!(get(&client, "user:1"), Err(Miss::ServerDown));
-    servers.servers.borrow_mut().iter_mut().for_each(|server| server.is_up = true);
+    servers
+        .servers
+        .borrow_mut()
+        .iter_mut()
+        .for_each(|server| server.is_up = true);
     second(&client);
-    assert!(client.backend.view().members().iter().all(|server| server.state == State::Live));
+    assert!(
+        client
+            .backend
+            .view()
+            .members()
+            .iter()
+            .all(|server| server.state == State::Live)
+    );
     assert_eq!(get(&client, "user:1"), Err(Miss::NeverSeen));
 }
 
@@ -153,12 +187,19 @@ fn restarted_server_is_resynced_if_empty_and_not_trusted_if_stale() {
         remove(&client, "b", 2).expect("written");
         servers.restart(restarted, |server| server.memory = old);
         // Even the first reply after the restart is not trusted.
-        assert_eq!((get(&client, "a").as_deref(), get(&client, "b")), (Ok("new"), Err(Miss::Removed)));
+        assert_eq!(
+            (get(&client, "a").as_deref(), get(&client, "b")),
+            (Ok("new"), Err(Miss::Removed))
+        );
         servers.restart(restarted, |server| server.memory = Memory::default());
         assert_eq!(get(&client, "a").as_deref(), Ok("new"));
         second(&client);
         assert_eq!(client.backend.view().state(restarted as u8), State::Live);
-        assert_eq!(servers.servers.borrow()[restarted].keys().count(), 2, "a value and a tombstone");
+        assert_eq!(
+            servers.servers.borrow()[restarted].keys().count(),
+            2,
+            "a value and a tombstone"
+        );
     }
 }
 
@@ -179,7 +220,10 @@ fn removed_key_does_not_return_with_stale_data_after_its_tombstone_expires() {
         second(&client);
         second(&client);
         assert_eq!(get(&client, "user:1"), Err(Miss::NeverSeen));
-        assert!(servers.servers.borrow().iter().all(|server| server.keys().count() == 0), "no server has the key");
+        assert!(
+            servers.servers.borrow().iter().all(|server| server.keys().count() == 0),
+            "no server has the key"
+        );
     }
 }
 
@@ -188,7 +232,10 @@ fn left_after(requests: Vec<Request<'static>>) -> Option<Version> {
     let servers = Direct::new(1);
     let server = &mut servers.servers.borrow_mut()[0];
     let sweep = Request::Sweep(vec![b"key".to_vec()]);
-    requests.into_iter().chain([sweep]).for_each(|ask| drop(server.answer(ask, 1_000_000)));
+    requests
+        .into_iter()
+        .chain([sweep])
+        .for_each(|ask| drop(server.answer(ask, 1_000_000)));
     match server.answer(Request::Head(b"key".into()), 1_000_000) {
         Response::Head(header) => header.map(|header| header.version),
         other => panic!("{other:?}"),
@@ -209,7 +256,10 @@ fn clear_separates_writes_before_it_from_writes_after_it() {
     let put = |timestamp, written_ms| put_after(None, timestamp, written_ms);
     let clear = |written_ms| Request::Clear(0, Header::clear(at(0), written_ms));
     let forget = |timestamp, written_ms| Request::Forget(b"key".into(), header(timestamp, written_ms));
-    assert_eq!(left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 10)]), Some(header(1, 0).version));
+    assert_eq!(
+        left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 10)]),
+        Some(header(1, 0).version)
+    );
     assert_eq!(left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 22)]), None);
     // The server missed the clear, and learns of it from the first write made after it.
     let later = || put_after(Some(Header::clear(at(0), 20)), 1, 21);
@@ -251,7 +301,11 @@ fn server_is_resynced_again_if_emptied_again_or_down_during_its_resync() {
     block_on(client.backend.heartbeat());
     servers.leave_after(0, 3);
     block_on(client.backend.repair_tick());
-    assert_ne!(client.backend.view().state(0), State::Live, "it went down during the resync");
+    assert_ne!(
+        client.backend.view().state(0),
+        State::Live,
+        "it went down during the resync"
+    );
     servers.servers.borrow_mut()[0].is_up = true;
     second(&client);
     second(&client);
@@ -282,7 +336,11 @@ fn older_replica_is_kept_while_the_server_with_the_newer_one_is_unreachable() {
         servers.servers.borrow_mut()[0].is_up = true;
         servers.leave_after(1, messages);
         second(&client);
-        assert_eq!(servers.servers.borrow()[0].keys().count(), 1, "the other went down after {messages} messages");
+        assert_eq!(
+            servers.servers.borrow()[0].keys().count(),
+            1,
+            "the other went down after {messages} messages"
+        );
     }
 }
 
@@ -291,7 +349,11 @@ fn keys_are_rebalanced_when_servers_join_and_leave() {
     let servers = Direct::new(2);
     let (client, other) = (connect(&servers, 1), connect(&servers, 1));
     let names: Vec<String> = (0..40).map(|number| format!("user:{number}")).collect();
-    assert!(names.iter().all(|name| put(&client, name, name, 1).expect("written").newest));
+    assert!(
+        names
+            .iter()
+            .all(|name| put(&client, name, name, 1).expect("written").newest)
+    );
     servers.add();
     block_on(client.backend.add_server("sim:2", 1)).expect("a majority");
     block_on(client.backend.remove_server(0)).expect("a majority");
@@ -301,8 +363,14 @@ fn keys_are_rebalanced_when_servers_join_and_leave() {
     second(&other);
     for client in [&client, &other] {
         assert!(names.iter().all(|name| get(client, name).as_ref() == Ok(name)));
-        let members: Vec<u8> =
-            client.backend.view().topology.members.iter().map(|member| member.member_id.id).collect();
+        let members: Vec<u8> = client
+            .backend
+            .view()
+            .topology
+            .members
+            .iter()
+            .map(|member| member.member_id.id)
+            .collect();
         assert_eq!(members, [1, 2]);
     }
 }
@@ -312,7 +380,11 @@ fn only_one_of_two_adds_wins_and_touch_changes_the_expiry() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
     let add = |client: &Client<Fleet<Direct>>, value: &str| {
-        let write = Write::put(key("lock"), client.backend.stamp(), Value::new(value.as_bytes()).expect("valid"));
+        let write = Write::put(
+            key("lock"),
+            client.backend.stamp(),
+            Value::new(value.as_bytes()).expect("valid"),
+        );
         block_on(client.write(write.only(Condition::IfAbsent).by_clock(true), &WriteOptions::default()))
             .expect("written")
             .newest
@@ -347,7 +419,10 @@ fn fill_lease_has_one_holder_and_the_others_see_its_value() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
     let lease = |of: &Client<Fleet<Direct>>, holder, ms| block_on(of.lease_fill(key("row"), holder, ms)).expect("open");
-    assert_eq!((lease(&client, 1, 500), lease(&other, 2, 500)), ((true, None), (false, None)));
+    assert_eq!(
+        (lease(&client, 1, 500), lease(&other, 2, 500)),
+        ((true, None), (false, None))
+    );
     assert!(put(&client, "row", "value", 1).expect("written").newest);
     assert_eq!(lease(&client, 1, 0), (true, Some(None)));
     assert_eq!(lease(&other, 2, 500), (true, Some(None)));
@@ -360,7 +435,11 @@ fn fill_lease_has_one_holder_and_the_others_see_its_value() {
 #[test]
 fn keys_lists_all_and_clear_deletes_all_and_later_puts_succeed() {
     let (_, client) = pair();
-    assert!((1..=9).all(|number| put(&client, &format!("user:{number}"), "value", number).expect("written").newest));
+    assert!((1..=9).all(|number| {
+        put(&client, &format!("user:{number}"), "value", number)
+            .expect("written")
+            .newest
+    }));
     let mut found = 0;
     block_on(client.keys(async |live| {
         found += live.len();
@@ -369,7 +448,10 @@ fn keys_lists_all_and_clear_deletes_all_and_later_puts_succeed() {
     .expect("open");
     assert_eq!((found, block_on(client.clear())), (9, Ok(())));
     assert_eq!(get(&client, "user:9"), Err(Miss::NeverSeen));
-    assert!(put(&client, "user:9", "again", 1).expect("written").newest, "any timestamp is accepted");
+    assert!(
+        put(&client, "user:9", "again", 1).expect("written").newest,
+        "any timestamp is accepted"
+    );
     assert_eq!(get(&client, "user:9").as_deref(), Ok("again"));
     assert_eq!(
         (block_on(client.clear()), get(&client, "user:9")),
@@ -400,7 +482,10 @@ fn clear_reaches_a_server_that_was_down_and_a_client_that_missed_it() {
             servers.servers.borrow_mut()[gone].is_up = true;
         }
         for client in [&client, &other, &connect(&servers, 2)] {
-            assert_eq!((get(client, "user:1"), get(client, "user:2").as_deref()), (Err(Miss::NeverSeen), Ok("new")));
+            assert_eq!(
+                (get(client, "user:1"), get(client, "user:2").as_deref()),
+                (Err(Miss::NeverSeen), Ok("new"))
+            );
         }
         block_on(other.sync()).expect("open");
         assert_eq!(get(&other, "user:1"), Err(Miss::NeverSeen));
@@ -419,8 +504,15 @@ fn clock_timestamp_from_before_a_clear_is_rejected_but_a_write_without_one_succe
     let (other, before) = (connect(&servers, 2), client.backend.stamp());
     block_on(client.clear()).expect("written");
     for client in [&client, &other] {
-        assert!(!put(client, "report", "made of what was there before", before.get()).expect("answered").newest);
-        assert!(matches!(block_on(client.why_refused(key("now"), before, true)), RejectReason::ByClockAhead(_)));
+        assert!(
+            !put(client, "report", "made of what was there before", before.get())
+                .expect("answered")
+                .newest
+        );
+        assert!(matches!(
+            block_on(client.why_refused(key("now"), before, true)),
+            RejectReason::ByClockAhead(_)
+        ));
         assert!(put(client, "now", "value", client.backend.stamp().get()).is_ok());
         assert_eq!(get(client, "now").as_deref(), Ok("value"), "only its timestamp was old");
     }
@@ -428,9 +520,15 @@ fn clock_timestamp_from_before_a_clear_is_rejected_but_a_write_without_one_succe
     // Restored entries are copies of earlier writes, so their timestamps may predate the clear.
     let write = Write::put(key("restored"), before, Value::new(b"value").expect("valid"));
     assert!(
-        block_on(client.write(write, &WriteOptions { as_copy: true, ..WriteOptions::default() }))
-            .expect("written")
-            .newest
+        block_on(client.write(
+            write,
+            &WriteOptions {
+                as_copy: true,
+                ..WriteOptions::default()
+            }
+        ))
+        .expect("written")
+        .newest
     );
     assert_eq!(get(&other, "restored").as_deref(), Ok("value"));
 }
@@ -440,7 +538,9 @@ fn server_that_missed_a_clear_accepts_and_keeps_a_later_write_with_a_lower_times
     for down in 0..2 {
         let (servers, client) = pair();
         put(&client, "user:1", "cleared", 7).expect("written");
-        let Ok(Lookup::Hit(cleared)) = block_on(client.read(key("user:1"))) else { panic!("it was put") };
+        let Ok(Lookup::Hit(cleared)) = block_on(client.read(key("user:1"))) else {
+            panic!("it was put")
+        };
         let before = servers.servers.borrow()[down].memory.clone();
         block_on(client.clear()).expect("written");
         servers.servers.borrow_mut()[down].memory = before;
@@ -465,15 +565,32 @@ fn timestamp_ahead_of_all_owners_is_rejected_but_one_slow_clock_rejects_nothing(
     second(&client);
     // The clocks are set back, and no heartbeat has shown it yet.
     set(0, 0);
-    assert_eq!(write(&client, "user:1", Condition::Always), Ok(2), "if one accepts it, both store it");
+    assert_eq!(
+        write(&client, "user:1", Condition::Always),
+        Ok(2),
+        "if one accepts it, both store it"
+    );
     set(1, 0);
-    assert!(matches!(write(&client, "user:2", Condition::Always), Err(Error::Server { .. })));
-    assert!(matches!(block_on(client.remove_by_clock(key("user:2"), None)), Err(Error::Server { .. })));
-    assert_eq!(put(&client, "user:3", "of the user", client.backend.stamp().get()).expect("written").reached, 2);
+    assert!(matches!(
+        write(&client, "user:2", Condition::Always),
+        Err(Error::Server { .. })
+    ));
+    assert!(matches!(
+        block_on(client.remove_by_clock(key("user:2"), None)),
+        Err(Error::Server { .. })
+    ));
+    assert_eq!(
+        put(&client, "user:3", "of the user", client.backend.stamp().get())
+            .expect("written")
+            .reached,
+        2
+    );
 
     // One of three servers is known to have a slow clock, and it decides the condition.
     let servers = Direct::new(3);
-    servers.servers.borrow_mut()[1..].iter_mut().for_each(|server| server.ahead_us = 60_000_000);
+    servers.servers.borrow_mut()[1..]
+        .iter_mut()
+        .for_each(|server| server.ahead_us = 60_000_000);
     assert_eq!(write(&connect(&servers, 3), "user:1", Condition::IfAbsent), Ok(3));
 }
 
@@ -482,9 +599,22 @@ fn write_stamped_before_the_clock_went_back_is_not_sent_and_must_be_retried() {
     let (servers, client) = pair();
     let wrong = at(client.backend.stamp().get() + HOUR_MS * 1000);
     let write = Write::put(key("user:1"), wrong, Value::new(b"Ada").expect("valid")).by_clock(true);
-    assert!(!block_on(client.write(write, &WriteOptions::default())).expect("not a server error").newest);
-    assert_eq!(block_on(client.why_refused(write.key, wrong, true)), RejectReason::ByClockAhead(Duration::ZERO));
-    assert!(servers.servers.borrow().iter().all(|server| server.keys().next().is_none()));
+    assert!(
+        !block_on(client.write(write, &WriteOptions::default()))
+            .expect("not a server error")
+            .newest
+    );
+    assert_eq!(
+        block_on(client.why_refused(write.key, wrong, true)),
+        RejectReason::ByClockAhead(Duration::ZERO)
+    );
+    assert!(
+        servers
+            .servers
+            .borrow()
+            .iter()
+            .all(|server| server.keys().next().is_none())
+    );
 }
 
 #[test]
@@ -492,7 +622,13 @@ fn clear_is_not_acknowledged_if_only_a_leaving_server_accepted_it() {
     let (servers, client) = pair();
     block_on(client.backend.remove_server(1)).expect("a majority");
     servers.servers.borrow_mut()[0].is_up = false;
-    assert_eq!(block_on(client.clear()), Err(Error::Quorum { required: 1, reached: 0 }));
+    assert_eq!(
+        block_on(client.clear()),
+        Err(Error::Quorum {
+            required: 1,
+            reached: 0
+        })
+    );
 }
 
 #[test]
@@ -501,19 +637,32 @@ fn touch_does_not_revive_a_cleared_entry_and_its_memory_is_freed() {
     put(&client, "user:1", "old", 7).expect("written");
     let record = block_on(client.header(key("user:1"))).expect("open").expect("found");
     block_on(client.clear()).expect("written");
-    let options = WriteOptions { since_ms: Some(record.written_ms), ..WriteOptions::default() };
+    let options = WriteOptions {
+        since_ms: Some(record.written_ms),
+        ..WriteOptions::default()
+    };
     let write = Write::put(key("user:1"), at(7), Value::new(b"old").expect("valid"));
     assert!(!block_on(client.write(write, &options)).expect("answered").newest);
     assert_eq!(get(&client, "user:1"), Err(Miss::NeverSeen));
     (0..6).for_each(|_| second(&client));
-    assert!(servers.servers.borrow().iter().all(|server| server.keys().next().is_none()));
+    assert!(
+        servers
+            .servers
+            .borrow()
+            .iter()
+            .all(|server| server.keys().next().is_none())
+    );
 }
 
 #[test]
 fn remove_by_clock_does_not_reject_a_later_user_timestamp() {
     let (_, client) = pair();
     put(&client, "user:1", "version 7", 7).expect("written");
-    assert!(block_on(client.remove_by_clock(key("user:1"), None)).expect("written").newest);
+    assert!(
+        block_on(client.remove_by_clock(key("user:1"), None))
+            .expect("written")
+            .newest
+    );
     assert_eq!(get(&client, "user:1"), Err(Miss::Removed));
     assert!(put(&client, "user:1", "version 8", 8).expect("written").newest);
 }
@@ -523,8 +672,15 @@ fn reads_and_removes_honour_the_quorum_and_all_means_all_reachable() {
     let (servers, client) = pair();
     put(&client, "user:1", "Ada", 7).expect("written");
     servers.servers.borrow_mut()[0].is_up = false;
-    let too_few = Error::Quorum { required: 2, reached: 1 };
-    let read = |quorum| block_on(client.read_many(&[key("user:1")], Some(quorum))).expect("open").remove(0);
+    let too_few = Error::Quorum {
+        required: 2,
+        reached: 1,
+    };
+    let read = |quorum| {
+        block_on(client.read_many(&[key("user:1")], Some(quorum)))
+            .expect("open")
+            .remove(0)
+    };
     assert_eq!(read(Quorum::Count(2)), Err(too_few.clone()));
     assert!(matches!(read(Quorum::All), Ok(Lookup::Hit(_))));
     let remove = |quorum| block_on(client.remove_by_clock(key("user:1"), Some(quorum))).map(|outcome| outcome.newest);

@@ -42,11 +42,17 @@ fn tell(servers: &Direct, server: usize, ask: Request<'static>) {
 }
 
 fn held(servers: &Direct, server: usize) -> Option<Header> {
-    servers.servers.borrow()[server].held(b"key", servers.now_us()).map(|record| record.header)
+    servers.servers.borrow()[server]
+        .held(b"key", servers.now_us())
+        .map(|record| record.header)
 }
 
 fn evict(servers: &Direct, server: usize) {
-    tell(servers, server, Request::Forget(b"key".into(), held(servers, server).expect("the key exists")));
+    tell(
+        servers,
+        server,
+        Request::Forget(b"key".into(), held(servers, server).expect("the key exists")),
+    );
 }
 
 #[test]
@@ -70,7 +76,10 @@ fn hint_of_a_remove_from_before_a_clear_does_not_hide_a_later_put() {
         put(&client, "key", "new", 1).expect("written");
         evict(&servers, down);
         block_on(client.backend.repair(false));
-        assert_eq!([0, 1].map(|server| held(&servers, server).map(|held| held.version.timestamp)), [Some(at(1)); 2]);
+        assert_eq!(
+            [0, 1].map(|server| held(&servers, server).map(|held| held.version.timestamp)),
+            [Some(at(1)); 2]
+        );
     }
 }
 
@@ -78,7 +87,11 @@ fn hint_of_a_remove_from_before_a_clear_does_not_hide_a_later_put() {
 fn touch_that_read_before_learning_of_a_clear_revives_nothing() {
     for (servers, client, cleared) in either() {
         evict(&servers, cleared);
-        tell(&servers, cleared, Request::Clear(0, Header::clear(at(0), client.backend.now_ms() + 1)));
+        tell(
+            &servers,
+            cleared,
+            Request::Clear(0, Header::clear(at(0), client.backend.now_ms() + 1)),
+        );
         block_on(servers.sleep(10));
         block_on(client.touch(key("key"), Ttl::For(Duration::from_secs(60)))).expect("open");
         second(&client);
@@ -100,7 +113,9 @@ fn just_expired_value_rejects_an_older_put() {
 fn put_that_reaches_no_server_says_that_nothing_was_written() {
     let (servers, client) = pair();
     // No heartbeat has shown the outage yet.
-    let result = while_down(&servers, 0, || while_down(&servers, 1, || put(&client, "key", "new", 5)));
+    let result = while_down(&servers, 0, || {
+        while_down(&servers, 1, || put(&client, "key", "new", 5))
+    });
     assert!(matches!(result, Err(Error::NoLiveNode)), "{result:?}");
 }
 
@@ -121,8 +136,19 @@ fn minority_of_servers_cannot_change_the_membership() {
     let servers = Direct::new(3);
     let client = connect(&servers, 2);
     servers.add();
-    let added = while_down(&servers, 1, || while_down(&servers, 2, || block_on(client.backend.add_server("sim:3", 1))));
-    assert!(matches!(added, Err(Error::Quorum { required: 2, reached: 1 })), "{added:?}");
+    let added = while_down(&servers, 1, || {
+        while_down(&servers, 2, || block_on(client.backend.add_server("sim:3", 1)))
+    });
+    assert!(
+        matches!(
+            added,
+            Err(Error::Quorum {
+                required: 2,
+                reached: 1
+            })
+        ),
+        "{added:?}"
+    );
     second(&client);
     assert_eq!(client.backend.view().topology.members.len(), 3);
 }
@@ -131,7 +157,15 @@ fn minority_of_servers_cannot_change_the_membership() {
 fn membership_does_not_change_while_another_client_holds_the_lease_on_one_server() {
     let servers = Direct::new(3);
     let client = connect(&servers, 2);
-    tell(&servers, 1, Request::Lease { kind: LeaseKind::Change, holder: u64::MAX, ms: 60_000 });
+    tell(
+        &servers,
+        1,
+        Request::Lease {
+            kind: LeaseKind::Change,
+            holder: u64::MAX,
+            ms: 60_000,
+        },
+    );
     assert!(block_on(client.backend.remove_server(0)).is_err());
     servers.add();
     assert!(block_on(client.backend.add_server("sim:3", 1)).is_err());
@@ -170,7 +204,10 @@ fn server_restarted_with_stale_data_is_not_trusted_before_or_after_a_heartbeat()
         block_on(client.backend.heartbeat());
         assert_eq!(get(&client, "key").as_deref(), Ok("new"));
         evict(&servers, 1 - restarted);
-        assert!(get(&client, "key").is_err(), "a miss, not the value of the server that needs resync");
+        assert!(
+            get(&client, "key").is_err(),
+            "a miss, not the value of the server that needs resync"
+        );
     }
 }
 
@@ -184,7 +221,11 @@ fn hint_is_kept_until_its_server_has_the_write() {
             block_on(client.backend.repair(false));
             servers.leave_after(down, u64::MAX);
             block_on(client.backend.heartbeat());
-            assert_eq!(get(&client, "key").as_deref(), Ok("new"), "it went down after {messages} messages");
+            assert_eq!(
+                get(&client, "key").as_deref(),
+                Ok("new"),
+                "it went down after {messages} messages"
+            );
         }
     }
 }
@@ -218,7 +259,10 @@ fn new_ring_takes_effect_only_after_rebalancing_and_once_all_clients_know_it() {
     block_on(client.backend.add_server("sim:1", 1)).expect("a majority");
     servers.servers.borrow_mut()[1].is_full = true;
     second(&client);
-    assert!(client.backend.view().topology.is_moving(), "the new server has stored nothing");
+    assert!(
+        client.backend.view().topology.is_moving(),
+        "the new server has stored nothing"
+    );
     servers.servers.borrow_mut()[1].is_full = false;
     assert!(block_on(client.sync()).expect("open").complete);
     assert!(names.iter().all(|name| put(&other, name, "new", 2).is_ok()));
@@ -232,19 +276,36 @@ fn reply_on_an_old_connection_is_not_trusted_after_a_newer_heartbeat() {
     let earlier = link();
     servers.restart(0, |_| {});
     second(&client);
-    assert_eq!([earlier, link()].map(|link| client.backend.view().state_on(0, link)), [State::Unheard, State::Live]);
+    assert_eq!(
+        [earlier, link()].map(|link| client.backend.view().state_on(0, link)),
+        [State::Unheard, State::Live]
+    );
 }
 
 #[test]
 fn near_cache_is_trusted_half_as_long_while_a_server_is_lagging() {
     let (servers, client) = pair();
-    let near = Some(near::Settings { bytes: 1 << 20, ttl: None, staleness: Duration::from_secs(4) });
+    let near = Some(near::Settings {
+        bytes: 1 << 20,
+        ttl: None,
+        staleness: Duration::from_secs(4),
+    });
     let topology = (*client.backend.view().topology).clone();
-    let reader = client_of(servers.another(), Settings { near, ..Settings::default() }, topology);
+    let reader = client_of(
+        servers.another(),
+        Settings {
+            near,
+            ..Settings::default()
+        },
+        topology,
+    );
     let is_trusted_for_three_seconds = || {
         block_on(reader.backend.heartbeat());
         reader.backend.trust_near(|_| Some(servers.now_us()));
-        reader.near().expect("a near cache").is_trusted(servers.now_us() + 3_000_000)
+        reader
+            .near()
+            .expect("a near cache")
+            .is_trusted(servers.now_us() + 3_000_000)
     };
     assert!(is_trusted_for_three_seconds());
     while_down(&servers, 0, || put(&client, "key", "value", 1)).expect("one is up");
@@ -254,8 +315,18 @@ fn near_cache_is_trusted_half_as_long_while_a_server_is_lagging() {
 #[test]
 fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
     let (servers, writer) = pair();
-    let (near, topology) = (Some(near::Settings::default()), (*writer.backend.view().topology).clone());
-    let reader = client_of(servers.another(), Settings { near, ..Settings::default() }, topology);
+    let (near, topology) = (
+        Some(near::Settings::default()),
+        (*writer.backend.view().topology).clone(),
+    );
+    let reader = client_of(
+        servers.another(),
+        Settings {
+            near,
+            ..Settings::default()
+        },
+        topology,
+    );
     reader.backend.trust_near(|_| Some(servers.now_us()));
     let cached = || reader.read_near(key("key"), near::Usage::Counted, true, &mut |_, _| {});
     assert!(get(&reader, "key").is_err());
@@ -269,13 +340,19 @@ fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
 #[test]
 fn full_server_stays_cold_until_it_has_stored_its_resync() {
     for (servers, client, full) in either() {
-        servers.restart(full, |server| (server.memory, server.is_full) = (Memory::default(), true));
+        servers.restart(full, |server| {
+            (server.memory, server.is_full) = (Memory::default(), true)
+        });
         second(&client);
         assert_eq!(client.backend.view().state(full as u8), State::Cold);
         servers.servers.borrow_mut()[full].is_full = false;
         second(&client);
         assert_eq!(client.backend.view().state(full as u8), State::Live);
-        assert!(!while_down(&servers, 1 - full, || put(&client, "key", "older", 4)).expect("one is up").newest);
+        assert!(
+            !while_down(&servers, 1 - full, || put(&client, "key", "older", 4))
+                .expect("one is up")
+                .newest
+        );
     }
 }
 
@@ -335,8 +412,13 @@ fn resync_sends_records_to_a_full_server_that_evicts_the_least_used() {
 #[test]
 fn resync_does_not_push_records_into_a_server_that_evicts() {
     for (servers, client, full) in either() {
-        servers.restart(full, |server| (server.memory, server.is_evicting) = (Memory::default(), true));
+        servers.restart(full, |server| {
+            (server.memory, server.is_evicting) = (Memory::default(), true)
+        });
         second(&client);
-        assert_eq!((client.backend.view().state(full as u8), held(&servers, full)), (State::Live, None));
+        assert_eq!(
+            (client.backend.view().state(full as u8), held(&servers, full)),
+            (State::Live, None)
+        );
     }
 }

@@ -48,28 +48,55 @@ fn version(chance: &mut Chance) -> Version {
     if chance.permille(150) {
         return Version::remove(timestamp);
     }
-    let mut ends = || Lifetime::new(1 << 42, chance.permille(700).then(|| Duration::from_millis(1 + chance.below(4))));
+    let mut ends = || {
+        Lifetime::new(
+            1 << 42,
+            chance.permille(700).then(|| Duration::from_millis(1 + chance.below(4))),
+        )
+    };
     let lifetime = ends().after(ends()).expect("shortened once at most");
-    Version::put(timestamp, [0, 1, 1 << 31, 1 << 32, 1 << 47, u64::MAX][chance.below(6) as usize]).with_expiry(lifetime)
+    Version::put(
+        timestamp,
+        [0, 1, 1 << 31, 1 << 32, 1 << 47, u64::MAX][chance.below(6) as usize],
+    )
+    .with_expiry(lifetime)
 }
 
 fn ask(chance: &mut Chance) -> Request<'static> {
-    let member_id = MemberId { id: 1 + chance.below(2) as u8, since: 1 };
+    let member_id = MemberId {
+        id: 1 + chance.below(2) as u8,
+        since: 1,
+    };
     let names: [&[u8]; 5] = [b"a", b"b", b"", b"~c", b"\0\xFF"];
     let key = names[chance.below(5) as usize].to_vec();
     let header = Header::new(version(chance), chance.below(1 << 48), Form::of(chance.below(3) as u16));
-    let (number, clear) = (chance.below(3) as u16, Header::clear(header.version.timestamp, header.written_ms >> 1));
+    let (number, clear) = (
+        chance.below(3) as u16,
+        Header::clear(header.version.timestamp, header.written_ms >> 1),
+    );
     match chance.below(18) {
         14 if chance.permille(500) => Request::ReadClear(number),
         14 => Request::ReadMarker(number),
         15 if chance.permille(500) => Request::Purge(key.into(), clear),
         15 if chance.permille(500) => Request::ProbeWrite(number),
-        15 => Request::SetSweep(number, Sweep { cleared_ms: clear.written_ms, cursor: chance.bits(), run: 7 }),
+        15 => Request::SetSweep(
+            number,
+            Sweep {
+                cleared_ms: clear.written_ms,
+                cursor: chance.bits(),
+                run: 7,
+            },
+        ),
         16 if chance.permille(300) => Request::SetHistory(number, chance.bits()),
         16 if chance.permille(300) => Request::ReadHistory(number),
-        16 if chance.permille(300) => {
-            Request::SetEpoch(number, StoredEpoch { history_id: chance.bits(), began_us: chance.bits() }, chance.bits())
-        }
+        16 if chance.permille(300) => Request::SetEpoch(
+            number,
+            StoredEpoch {
+                history_id: chance.bits(),
+                began_us: chance.bits(),
+            },
+            chance.bits(),
+        ),
         16 if chance.permille(300) => Request::Mark(number),
         16 if chance.permille(300) => Request::ReadEpoch(number),
         0 => Request::Read(key.into()),
@@ -79,11 +106,19 @@ fn ask(chance: &mut Chance) -> Request<'static> {
         3 => Request::Heartbeat(Arc::new([MemberId { id: 1, since: 1 }, MemberId { id: 2, since: 1 }])),
         4 => Request::Brought(member_id, vec![(key, header)]),
         5 => Request::Begin(
-            if chance.permille(500) { Subject::Own(1, member_id) } else { Subject::Other(member_id) },
+            if chance.permille(500) {
+                Subject::Own(1, member_id)
+            } else {
+                Subject::Other(member_id)
+            },
             chance.below(2) + 1,
         ),
         6 => Request::End(
-            if chance.permille(500) { Subject::Own(1, member_id) } else { Subject::Other(member_id) },
+            if chance.permille(500) {
+                Subject::Own(1, member_id)
+            } else {
+                Subject::Other(member_id)
+            },
             chance.below(2) + 1,
         ),
         12 if chance.permille(400) => Request::Clear(number, clear),
@@ -95,11 +130,23 @@ fn ask(chance: &mut Chance) -> Request<'static> {
         }
         7 if chance.permille(500) => Request::Hints(member_id),
         7 => {
-            let kind = if chance.permille(500) { LeaseKind::Repair } else { LeaseKind::Fill(KeyPrint::of(&key)) };
-            Request::Lease { kind, holder: 1 + chance.below(2), ms: chance.below(2) * 100_000 }
+            let kind = if chance.permille(500) {
+                LeaseKind::Repair
+            } else {
+                LeaseKind::Fill(KeyPrint::of(&key))
+            };
+            Request::Lease {
+                kind,
+                holder: 1 + chance.below(2),
+                ms: chance.below(2) * 100_000,
+            }
         }
         _ => {
-            let value = if header.is_remove() { Vec::new() } else { chance.bits().to_be_bytes().to_vec() };
+            let value = if header.is_remove() {
+                Vec::new()
+            } else {
+                chance.bits().to_be_bytes().to_vec()
+            };
             let only = match chance.below(8) {
                 0 => Condition::IfAbsent,
                 2 => Condition::Copy,
@@ -109,9 +156,18 @@ fn ask(chance: &mut Chance) -> Request<'static> {
                 _ => Condition::Always,
             };
             let uses_metadata = chance.permille(700);
-            let missed = if uses_metadata && chance.permille(300) { vec![member_id] } else { Vec::new() };
-            let record = Record { header, value: value.into() };
-            let cleared = chance.permille(200).then(|| Header::clear(version(chance).timestamp, chance.below(1 << 47)));
+            let missed = if uses_metadata && chance.permille(300) {
+                vec![member_id]
+            } else {
+                Vec::new()
+            };
+            let record = Record {
+                header,
+                value: value.into(),
+            };
+            let cleared = chance
+                .permille(200)
+                .then(|| Header::clear(version(chance).timestamp, chance.below(1 << 47)));
             Request::Put(PutRequest {
                 key: key.into(),
                 record,
@@ -141,7 +197,14 @@ fn claim(key: Vec<u8>, placeholder: Header, cleared: Option<Header>, chance: &mu
         placeholder: chance.permille(700).then_some(placeholder),
         is_only_for_miss: chance.permille(300),
     };
-    Request::Edit(key.into(), Box::new(Edit { change: Change::Claim(claim), cleared, now_ms: 1 << 40 }))
+    Request::Edit(
+        key.into(),
+        Box::new(Edit {
+            change: Change::Claim(claim),
+            cleared,
+            now_ms: 1 << 40,
+        }),
+    )
 }
 
 /// The time of touches and increments. Values expire an hour before or after it, so that no server's TTL ends during a test.
@@ -158,33 +221,70 @@ fn edit(chance: &mut Chance) -> Request<'static> {
     let number = [1, -1, 1 << 31, (1 << 32) - 1, i64::MAX, i64::MIN][chance.below(6) as usize];
     let codec = ValueCodec::new(&Config::new(1, None).expect("valid"));
     let (value, form) = codec.counter(Key::new(b"key").expect("valid"), number);
-    let header = Header::new(Version::put(timestamp, 1).with_expiry(ends(chance)), NOW_MS + chance.below(3), form);
-    let (mut record, key) = (Record { header, value: value.into() }, b"key"[..].into());
+    let header = Header::new(
+        Version::put(timestamp, 1).with_expiry(ends(chance)),
+        NOW_MS + chance.below(3),
+        form,
+    );
+    let (mut record, key) = (
+        Record {
+            header,
+            value: value.into(),
+        },
+        b"key"[..].into(),
+    );
     let change = match chance.below(10) {
         0 => return Request::Purge(key, Header::clear(timestamp, 2 * NOW_MS)),
         1..4 => {
             match chance.below(6) {
                 0 => record = Record::without_value(Header::new(Version::remove(timestamp), NOW_MS, Form::Raw)),
-                1 => record.header = Header { form: Form::Packed, has_tags: true, ..header },
+                1 => {
+                    record.header = Header {
+                        form: Form::Packed,
+                        has_tags: true,
+                        ..header
+                    }
+                }
                 2 | 3 => record.value = vec![b'.'; [3, 13, 96, 97][chance.below(4) as usize]].into(),
                 _ => {}
             }
             return Request::Put(PutRequest::copy(key, record, None, None));
         }
         4..6 => {
-            let (lifetime, before_ms) =
-                (ends(chance), [ends(chance).expires_at_ms(), u64::MAX][chance.below(2) as usize]);
+            let (lifetime, before_ms) = (
+                ends(chance),
+                [ends(chance).expires_at_ms(), u64::MAX][chance.below(2) as usize],
+            );
             // A server would delete a value at once that a touch has made expire.
-            let lifetime = if lifetime.is_expired(NOW_MS) { Lifetime::NONE } else { lifetime };
-            Change::Touch { lifetime, tombstone_ms: 5_000, before_ms }
+            let lifetime = if lifetime.is_expired(NOW_MS) {
+                Lifetime::NONE
+            } else {
+                lifetime
+            };
+            Change::Touch {
+                lifetime,
+                tombstone_ms: 5_000,
+                before_ms,
+            }
         }
         _ => {
             let creates = [None, Some(None), Some(Some(7_200_000))][chance.below(3) as usize];
-            Change::Increment { counter: record, creates, verified: None }
+            Change::Increment {
+                counter: record,
+                creates,
+                verified: None,
+            }
         }
     };
     let cleared = chance.permille(100).then(|| Header::clear(timestamp, NOW_MS));
-    Request::Edit(key, Box::new(Edit { change, cleared, now_ms: NOW_MS }))
+    Request::Edit(
+        key,
+        Box::new(Edit {
+            change,
+            cleared,
+            now_ms: NOW_MS,
+        }),
+    )
 }
 
 /// A real server and its model.
@@ -200,15 +300,20 @@ impl Compared {
 
     /// Sends requests that the model need not see.
     pub(crate) fn send_to_real(&self, requests: Vec<Request<'static>>) {
-        block_on(self.0.execute(vec![ServerBatch::new(0, requests)])).remove(0).reply.expect("it is up");
+        block_on(self.0.execute(vec![ServerBatch::new(0, requests)]))
+            .remove(0)
+            .reply
+            .expect("it is up");
     }
 
     /// Sends requests to both, and returns the responses, which must be the same.
     pub(crate) fn send(&self, requests: &[Request<'static>]) -> Vec<Response> {
         let batches = || vec![ServerBatch::new(0, requests.to_vec())];
         let responses = |mut batches: Vec<ServerBatch<'_>>| batches.remove(0).reply.expect("it is up").responses;
-        let (said, expected) =
-            (responses(block_on(self.0.execute(batches()))), responses(block_on(self.1.execute(batches()))));
+        let (said, expected) = (
+            responses(block_on(self.0.execute(batches()))),
+            responses(block_on(self.1.execute(batches()))),
+        );
         let text = |responses: &[Response]| responses.iter().map(shown).collect::<Vec<_>>();
         assert_eq!(text(&said), text(&expected), "{requests:#?}");
         said
@@ -242,9 +347,18 @@ fn shown(answer: &Response) -> String {
         // A server returns a random subset, in any order.
         Response::Hints(hints) => format!("hints: {}", hints.is_empty()),
         Response::Heartbeat(heartbeat) => {
-            format!("{:?} {:?} {:?} {:?}", heartbeat.filled, heartbeat.missed, heartbeat.topology, heartbeat.cleared)
+            format!(
+                "{:?} {:?} {:?} {:?}",
+                heartbeat.filled, heartbeat.missed, heartbeat.topology, heartbeat.cleared
+            )
         }
-        Response::Epoch(report) => format!("{:?}", EpochReport { connection_id: 0, ..*report }),
+        Response::Epoch(report) => format!(
+            "{:?}",
+            EpochReport {
+                connection_id: 0,
+                ..*report
+            }
+        ),
         Response::Record(Some(record)) if record.value.len() > 1_000 => {
             format!("{:?} {}", record.header, digest(&record.value))
         }
@@ -260,7 +374,11 @@ fn scripts_match_their_model_even_with_large_numbers() {
             let mut requests: Vec<_> = (0..1 + chance.below(5)).map(|_| ask(&mut chance)).collect();
             if let Some(Request::Put(put)) = requests.last() {
                 let (key, held) = (put.key.clone(), put.record.header);
-                let mut fill = PutRequest { guard: Some(held), only: Condition::Always, ..put.clone() };
+                let mut fill = PutRequest {
+                    guard: Some(held),
+                    only: Condition::Always,
+                    ..put.clone()
+                };
                 fill.removes_current = false;
                 fill.record.header.version = Version::put(Timestamp::MAX, 1);
                 let placeholder = Header::placeholder(chance.bits(), chance.below(1 << 48));
@@ -268,7 +386,12 @@ fn scripts_match_their_model_even_with_large_numbers() {
                     4 | 5 => claim(key.into_owned(), placeholder, fill.cleared, &mut chance),
                     0 => Request::Guard(key, placeholder, fill.cleared),
                     1 if chance.permille(100) => Request::Put(fill),
-                    _ => Request::Renew { key, held, header: Header { written_ms: 1, ..held }, keep_ms: None },
+                    _ => Request::Renew {
+                        key,
+                        held,
+                        header: Header { written_ms: 1, ..held },
+                        keep_ms: None,
+                    },
                 });
             }
             both.send(&requests);
@@ -284,7 +407,10 @@ fn foreign_key_under_the_prefix_is_an_error_and_is_not_overwritten() {
             wire::Server::new(server.url().parse().expect("a URL"), wire::Settings::default()),
         );
         let mut commands = distributed_consistent_cache::resp::Commands::default();
-        commands.command(b"SET", 2).argument(b"shop:text").argument(b"a text of other programs, longer than a header");
+        commands
+            .command(b"SET", 2)
+            .argument(b"shop:text")
+            .argument(b"a text of other programs, longer than a header");
         commands.command(b"RPUSH", 2).argument(b"shop:list").argument(b"x");
         commands.command(b"SCRIPT", 1).argument(b"FLUSH");
         let deadline = std::time::Instant::now() + TIMEOUT;
@@ -341,9 +467,12 @@ fn killing_one_of_three_servers_loses_nothing_and_it_is_resynced_after_restart()
     let (client, other) = (connect(&urls, 2), connect(&urls, 2));
     let names: Vec<_> = (0..500).map(|number| format!("user:{number}")).collect();
     let has_all = |client: &Client<Fleet<RespTransport>>| {
-        names
-            .iter()
-            .all(|name| matches!(block_on(client.read(Key::new(name.as_bytes()).expect("valid"))), Ok(Lookup::Hit(_))))
+        names.iter().all(|name| {
+            matches!(
+                block_on(client.read(Key::new(name.as_bytes()).expect("valid"))),
+                Ok(Lookup::Hit(_))
+            )
+        })
     };
     assert!(names.iter().all(|name| put(&client, name, name) == Ok(2)));
     let mut servers_left = servers.split_off(1);
@@ -358,13 +487,20 @@ fn killing_one_of_three_servers_loses_nothing_and_it_is_resynced_after_restart()
     // Kill another server: the keys that it shared with the first must survive.
     drop(servers_left.pop());
     assert!(has_all(&other));
-    let unknown = block_on(other.backend.transport().execute(vec![ServerBatch::new(99, vec![Request::Topology])]));
+    let unknown = block_on(
+        other
+            .backend
+            .transport()
+            .execute(vec![ServerBatch::new(99, vec![Request::Topology])]),
+    );
     assert_eq!(unknown[0].reply.as_ref().err(), Some(&TransportError::Down));
 }
 
 #[test]
 fn killed_connection_fails_neither_a_read_nor_a_put() {
-    let Some(program) = programs().into_iter().next() else { return };
+    let Some(program) = programs().into_iter().next() else {
+        return;
+    };
     let real = RealServer::start(&program, &[]);
     let client = connect(&[real.url()], 1);
     put(&client, "user:1", "Ada").expect("written");
@@ -377,9 +513,11 @@ fn killed_connection_fails_neither_a_read_nor_a_put() {
                 crate::wire::ask(&other, &[b"CLIENT", b"KILL", b"TYPE", b"normal"], TIMEOUT).expect("done");
                 let before = calls.load(Ordering::Relaxed);
                 // The wait is bounded, because a failed call stops the calling loop.
-                (0..1_000).take_while(|_| calls.load(Ordering::Relaxed) < before + 2).for_each(|_| {
-                    std::thread::sleep(Duration::from_millis(5));
-                });
+                (0..1_000)
+                    .take_while(|_| calls.load(Ordering::Relaxed) < before + 2)
+                    .for_each(|_| {
+                        std::thread::sleep(Duration::from_millis(5));
+                    });
             }
         });
         while !cuts.is_finished() {

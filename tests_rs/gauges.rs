@@ -4,7 +4,13 @@ use distributed_consistent_cache::{Cache, Config, Quorum};
 
 fn cache(nodes: usize, replicas: usize) -> Cache {
     let config = Config::new(nodes, Some(replicas)).expect("valid");
-    Cache::new(config.gossip_interval(None).expect("valid").write_quorum(Quorum::All).expect("valid"))
+    Cache::new(
+        config
+            .gossip_interval(None)
+            .expect("valid")
+            .write_quorum(Quorum::All)
+            .expect("valid"),
+    )
 }
 
 #[test]
@@ -15,8 +21,14 @@ fn effective_copies_equal_the_replica_count_when_nothing_is_missing() {
         cache.put(&format!("key {number}"), b"value", number).expect("written");
     }
     let gauges = cache.gauges().expect("open");
-    assert_eq!((gauges.keys, gauges.copies, gauges.effective_copies()), (500, 1500, 3.0));
-    assert_eq!((gauges.unstable_markers, gauges.unseen_writes, gauges.oldest_unseen), (0, 0, None));
+    assert_eq!(
+        (gauges.keys, gauges.copies, gauges.effective_copies()),
+        (500, 1500, 3.0)
+    );
+    assert_eq!(
+        (gauges.unstable_markers, gauges.unseen_writes, gauges.oldest_unseen),
+        (0, 0, None)
+    );
 }
 
 #[test]
@@ -27,7 +39,9 @@ fn writes_missed_in_a_network_partition_are_counted_until_it_heals() {
     }
     cache.cut(&[0], &[1, 2]).expect("split");
     for number in 10..20 {
-        cache.put(&format!("key {number}"), b"new", number + 100).expect("written");
+        cache
+            .put(&format!("key {number}"), b"new", number + 100)
+            .expect("written");
     }
     cache.remove("key 15", 200).expect("removed");
     let gauges = cache.gauges().expect("open");
@@ -38,7 +52,10 @@ fn writes_missed_in_a_network_partition_are_counted_until_it_heals() {
     cache.heal().expect("healed");
     assert!(cache.sync().converged);
     let gauges = cache.gauges().expect("open");
-    assert_eq!((gauges.effective_copies(), gauges.unseen_writes, gauges.oldest_unseen), (3.0, 0, None));
+    assert_eq!(
+        (gauges.effective_copies(), gauges.unseen_writes, gauges.oldest_unseen),
+        (3.0, 0, None)
+    );
 }
 
 #[test]

@@ -45,7 +45,10 @@ struct Interleaved {
 
 impl Interleaved {
     fn new() -> Self {
-        Self { places: std::array::from_fn(|_| Mutex::new(None)), incarnations: AtomicU64::new(0) }
+        Self {
+            places: std::array::from_fn(|_| Mutex::new(None)),
+            incarnations: AtomicU64::new(0),
+        }
     }
 
     fn hold(&self, to: Peer, wait: Wait) -> Result<MutexGuard<'_, Option<Node>>, Unread> {
@@ -100,7 +103,10 @@ impl Runtime for Interleaved {
     }
 
     fn stop(&self, node: NodeId) -> Option<Node> {
-        self.places[usize::from(node)].lock().expect("no thread panicked").take()
+        self.places[usize::from(node)]
+            .lock()
+            .expect("no thread panicked")
+            .take()
     }
 }
 
@@ -115,7 +121,10 @@ fn remove(cluster: &Nodes, key: &str, timestamp: u64) -> bool {
 }
 
 fn write(cluster: &Nodes, key: &str, timestamp: u64, value: Option<&[u8]>) -> bool {
-    let (key, timestamp) = (Key::new(key.as_bytes()).expect("valid"), Timestamp::new(timestamp).expect("valid"));
+    let (key, timestamp) = (
+        Key::new(key.as_bytes()).expect("valid"),
+        Timestamp::new(timestamp).expect("valid"),
+    );
     let write = match value {
         Some(value) => Write::put(key, timestamp, Value::new(value).expect("valid")),
         None => Write::remove(key, timestamp),
@@ -125,7 +134,13 @@ fn write(cluster: &Nodes, key: &str, timestamp: u64, value: Option<&[u8]>) -> bo
 
 /// The timestamp that a read returns; 0 for a miss.
 fn get(cluster: &Nodes, key: &str) -> u64 {
-    match cluster.read(Key::new(key.as_bytes()).expect("valid"), true, None, Wait::Blocking, &mut |_, _| {}) {
+    match cluster.read(
+        Key::new(key.as_bytes()).expect("valid"),
+        true,
+        None,
+        Wait::Blocking,
+        &mut |_, _| {},
+    ) {
         Answer::Hit(timestamp) => timestamp.get(),
         Answer::Miss => 0,
         other => panic!("{other:?}"),
@@ -138,7 +153,10 @@ fn writer(cluster: &Nodes, key: &str, timestamps: impl IntoIterator<Item = u64>)
         // A superseded put does not guarantee that the newer write is readable yet.
         let is_newest = put(cluster, key, timestamp, 100);
         let found = get(cluster, key);
-        assert!(!is_newest || found >= timestamp, "{key}@{timestamp} was acknowledged, and a read gave {found}");
+        assert!(
+            !is_newest || found >= timestamp,
+            "{key}@{timestamp} was acknowledged, and a read gave {found}"
+        );
     }
 }
 
@@ -150,19 +168,36 @@ fn settle_and_check(cluster: &Nodes, expected: &[(&str, u64)]) {
     let rounds = (1..=ROUNDS_MAX).find(|_| cluster.gossip().converged);
     assert!(rounds.is_some(), "not converged after {ROUNDS_MAX} rounds");
     for &(key, timestamp) in expected {
-        assert_eq!(get(cluster, key), timestamp, "{key} is not the newest acknowledged write");
+        assert_eq!(
+            get(cluster, key),
+            timestamp,
+            "{key} is not the newest acknowledged write"
+        );
         let key = Key::new(key.as_bytes()).expect("valid");
         for owner in cluster.owners(key).expect("open") {
             let mut known = Known::Nothing;
             let view = cluster.view();
-            let looked = cluster.runtime().read(view.peer(owner), key, false, Wait::Blocking, &mut |_, _| {});
+            let looked = cluster
+                .runtime()
+                .read(view.peer(owner), key, false, Wait::Blocking, &mut |_, _| {});
             looked.into_iter().for_each(|read| known = read.known);
-            let live = if let Known::Live(version) = known { version.timestamp.get() } else { 0 };
-            assert_eq!(live, timestamp, "owner {owner} does not hold the newest acknowledged write");
+            let live = if let Known::Live(version) = known {
+                version.timestamp.get()
+            } else {
+                0
+            };
+            assert_eq!(
+                live, timestamp,
+                "owner {owner} does not hold the newest acknowledged write"
+            );
         }
     }
     for (member, stats) in cluster.nodes() {
-        assert!(stats.bytes_used <= stats.bytes_max, "node {}: {stats:?}", member.peer.node);
+        assert!(
+            stats.bytes_used <= stats.bytes_max,
+            "node {}: {stats:?}",
+            member.peer.node
+        );
     }
 }
 
@@ -181,7 +216,9 @@ fn interleave(seed: u64, orders: usize, threads: &[fn(&Nodes)], then: fn(&Nodes)
             shuttle::thread::spawn(move || thread(&cluster))
         };
         let running: Vec<_> = threads.iter().map(run).collect();
-        running.into_iter().for_each(|thread| thread.join().expect("no thread panicked"));
+        running
+            .into_iter()
+            .for_each(|thread| thread.join().expect("no thread panicked"));
         then(&cluster);
     });
 }
@@ -207,7 +244,9 @@ fn crash_and_recovery_lose_no_acknowledged_write() {
         cluster.recover_node(node.into()).expect("a member");
         cluster.gossip();
     };
-    interleave(1, 500, &[writes_a_and_b, writes_b_and_a, changes], |cluster| settle_and_check(cluster, &WRITTEN));
+    interleave(1, 500, &[writes_a_and_b, writes_b_and_a, changes], |cluster| {
+        settle_and_check(cluster, &WRITTEN)
+    });
 }
 
 #[test]
@@ -218,7 +257,9 @@ fn isolated_node_catches_up_with_acknowledged_writes() {
         cluster.gossip();
         cluster.recover_node(node.into()).expect("a member");
     };
-    interleave(2, 500, &[writes_a_and_b, writes_b_and_a, changes], |cluster| settle_and_check(cluster, &WRITTEN));
+    interleave(2, 500, &[writes_a_and_b, writes_b_and_a, changes], |cluster| {
+        settle_and_check(cluster, &WRITTEN)
+    });
 }
 
 #[test]
@@ -227,7 +268,9 @@ fn joining_and_leaving_nodes_lose_no_acknowledged_write() {
         let node = cluster.add_node(None).expect("room for one more");
         cluster.remove_node(usize::from(node) - 1).expect("a member");
     };
-    interleave(3, 300, &[writes_a_and_b, writes_b_and_a, changes], |cluster| settle_and_check(cluster, &WRITTEN));
+    interleave(3, 300, &[writes_a_and_b, writes_b_and_a, changes], |cluster| {
+        settle_and_check(cluster, &WRITTEN)
+    });
 }
 
 #[test]
@@ -247,7 +290,9 @@ fn newer_remove_wins_in_every_interleaving() {
         cluster.gossip();
         cluster.recover_node(0).expect("a member");
     };
-    interleave(4, 500, &[removes, puts, changes], |cluster| settle_and_check(cluster, &[("a", 0), ("b", 2)]));
+    interleave(4, 500, &[removes, puts, changes], |cluster| {
+        settle_and_check(cluster, &[("a", 0), ("b", 2)])
+    });
 }
 
 /// Writes every second one of eight large keys twice. Together they exceed the nodes' capacity.
@@ -271,7 +316,10 @@ fn eviction_during_writes_and_gossip_respects_capacity_and_revives_no_older_valu
         settle_and_check(cluster, &[]);
         for number in 0..8 {
             let found = get(cluster, &format!("large {number}"));
-            assert!(found == 0 || found == 2, "large {number}@{found} is older than what was acknowledged");
+            assert!(
+                found == 0 || found == 2,
+                "large {number}@{found} is older than what was acknowledged"
+            );
         }
     });
 }
@@ -303,5 +351,7 @@ fn non_blocking_write_resumes_where_it_stopped() {
         cluster.fail_node(1, true).expect("a member");
         cluster.recover_node(1).expect("a member");
     };
-    interleave(6, 500, &[busy, writes, changes], |cluster| settle_and_check(cluster, &[("old", 1), ("a", 6)]));
+    interleave(6, 500, &[busy, writes, changes], |cluster| {
+        settle_and_check(cluster, &[("old", 1), ("a", 6)])
+    });
 }

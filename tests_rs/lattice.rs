@@ -16,11 +16,17 @@ use distributed_consistent_cache::model::version::{Timestamp, Version};
 use proptest::prelude::*;
 
 fn peer_of(node: u8) -> Peer {
-    Peer { node, incarnation: Incarnation::new(1 + u64::from(node), node) }
+    Peer {
+        node,
+        incarnation: Incarnation::new(1 + u64::from(node), node),
+    }
 }
 
 fn dots() -> impl Strategy<Value = Vec<Dot>> {
-    let dot = (0..3u8, 1..12u64).prop_map(|(node, counter)| Dot { incarnation: peer_of(node).incarnation, counter });
+    let dot = (0..3u8, 1..12u64).prop_map(|(node, counter)| Dot {
+        incarnation: peer_of(node).incarnation,
+        counter,
+    });
     prop::collection::vec(dot, 0..30)
 }
 
@@ -83,11 +89,18 @@ type Update = (u8, u8, u64, Option<(u8, Lifetime)>);
 fn lifetimes() -> impl Strategy<Value = Lifetime> {
     let ends = |seconds| Lifetime::new(0, Some(Duration::from_secs(seconds)));
     let shortened = move |seconds| Lifetime::after(ends(seconds), ends(9)).expect("shortened once");
-    prop_oneof![Just(Lifetime::NONE), (1..4u64).prop_map(ends), (1..4u64).prop_map(shortened)]
+    prop_oneof![
+        Just(Lifetime::NONE),
+        (1..4u64).prop_map(ends),
+        (1..4u64).prop_map(shortened)
+    ]
 }
 
 fn dot_of(number: usize, &(peer, ..): &Update) -> Dot {
-    Dot { incarnation: peer_of(1 + peer).incarnation, counter: number as u64 + 1 }
+    Dot {
+        incarnation: peer_of(1 + peer).incarnation,
+        counter: number as u64 + 1,
+    }
 }
 
 fn deliver(node: &mut Node, number: usize, &(peer, key, timestamp, value): &Update) {
@@ -96,12 +109,25 @@ fn deliver(node: &mut Node, number: usize, &(peer, key, timestamp, value): &Upda
     let lifetime = value.map_or(Lifetime::NONE, |(_, lifetime)| lifetime);
     let value = value.map(|_| Value::new(&bytes).expect("valid"));
     let timestamp = Timestamp::new(timestamp).expect("valid");
-    let version =
-        value.map_or(Version::remove(timestamp), |value| Version::put(timestamp, value.digest()).with_expiry(lifetime));
+    let version = value.map_or(Version::remove(timestamp), |value| {
+        Version::put(timestamp, value.digest()).with_expiry(lifetime)
+    });
     let dot = dot_of(number, &(peer, key, timestamp.get(), None));
     let held = value.map_or(Held::Removed, Held::Live);
-    let item = Item { key: Key::new(&name).expect("valid"), version, dot, held };
-    node.answer(&Request::Update { from, item, stable_upto: 0, last_use: None, epoch: 0 }).expect("answered");
+    let item = Item {
+        key: Key::new(&name).expect("valid"),
+        version,
+        dot,
+        held,
+    };
+    node.answer(&Request::Update {
+        from,
+        item,
+        stable_upto: 0,
+        last_use: None,
+        epoch: 0,
+    })
+    .expect("answered");
 }
 
 fn state(node: &Node) -> Vec<(Vec<u8>, Known)> {

@@ -17,35 +17,136 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("snapshot", &["model", "system", "telemetry"]),
     ("embedded/protocol", &["model", "system"]),
     ("embedded/gossip", &["model", "embedded/protocol"]),
-    ("embedded/node", &["model", "system", "telemetry", "values", "embedded/protocol"]),
-    ("embedded/runtime", &["model", "system", "telemetry", "embedded/protocol", "embedded/node"]),
+    (
+        "embedded/node",
+        &["model", "system", "telemetry", "values", "embedded/protocol"],
+    ),
+    (
+        "embedded/runtime",
+        &["model", "system", "telemetry", "embedded/protocol", "embedded/node"],
+    ),
     (
         "embedded/cluster",
-        &["model", "system", "telemetry", "values", "ring", "store", "observe", "snapshot", "embedded"],
+        &[
+            "model",
+            "system",
+            "telemetry",
+            "values",
+            "ring",
+            "store",
+            "observe",
+            "snapshot",
+            "embedded",
+        ],
     ),
     ("resp", &[]),
     ("wire", &["model", "system", "resp"]),
-    ("near", &["model", "system", "telemetry", "store", "ring", "embedded/protocol", "embedded/node"]),
+    (
+        "near",
+        &[
+            "model",
+            "system",
+            "telemetry",
+            "store",
+            "ring",
+            "embedded/protocol",
+            "embedded/node",
+        ],
+    ),
     ("remote/protocol", &["model", "wire"]),
-    ("remote/transport", &["model", "system", "resp", "wire", "remote/protocol"]),
-    ("remote/backend", &["model", "system", "telemetry", "values", "store", "wire", "near", "remote/protocol"]),
-    ("remote/fleet", &["model", "telemetry", "ring", "remote/protocol", "remote/backend"]),
+    (
+        "remote/transport",
+        &["model", "system", "resp", "wire", "remote/protocol"],
+    ),
+    (
+        "remote/backend",
+        &[
+            "model",
+            "system",
+            "telemetry",
+            "values",
+            "store",
+            "wire",
+            "near",
+            "remote/protocol",
+        ],
+    ),
+    (
+        "remote/fleet",
+        &["model", "telemetry", "ring", "remote/protocol", "remote/backend"],
+    ),
     (
         "remote",
-        &["model", "system", "telemetry", "values", "store", "observe", "snapshot", "resp", "wire", "near", "remote"],
+        &[
+            "model",
+            "system",
+            "telemetry",
+            "values",
+            "store",
+            "observe",
+            "snapshot",
+            "resp",
+            "wire",
+            "near",
+            "remote",
+        ],
     ),
     ("fleet", &["remote"]),
     (
         "simulation",
-        &["store", "snapshot", "model", "telemetry", "values", "ring", "wire", "near", "remote", "embedded", "system"],
+        &[
+            "store",
+            "snapshot",
+            "model",
+            "telemetry",
+            "values",
+            "ring",
+            "wire",
+            "near",
+            "remote",
+            "embedded",
+            "system",
+        ],
     ),
     ("monitor", &["store", "observe", "model", "system", "telemetry"]),
-    ("api", &["store", "snapshot", "model", "system", "telemetry", "values", "embedded", "remote"]),
-    ("remote/deployment", &["model", "system", "telemetry", "remote/protocol", "remote/backend"]),
-    ("remote/client", &["model", "telemetry", "values", "store", "near", "remote/protocol", "remote/backend"]),
+    (
+        "api",
+        &[
+            "store",
+            "snapshot",
+            "model",
+            "system",
+            "telemetry",
+            "values",
+            "embedded",
+            "remote",
+        ],
+    ),
+    (
+        "remote/deployment",
+        &["model", "system", "telemetry", "remote/protocol", "remote/backend"],
+    ),
+    (
+        "remote/client",
+        &[
+            "model",
+            "telemetry",
+            "values",
+            "store",
+            "near",
+            "remote/protocol",
+            "remote/backend",
+        ],
+    ),
     ("py/pickle", &["model", "system", "values", "py"]),
-    ("py/views", &["observe", "model", "telemetry", "embedded/cluster", "remote", "py"]),
-    ("py/simulation", &["model", "system", "values", "embedded/runtime", "simulation", "py"]),
+    (
+        "py/views",
+        &["observe", "model", "telemetry", "embedded/cluster", "remote", "py"],
+    ),
+    (
+        "py/simulation",
+        &["model", "system", "values", "embedded/runtime", "simulation", "py"],
+    ),
     (
         "py",
         &[
@@ -67,14 +168,24 @@ const MAY_USE: &[(&str, &[&str])] = &[
 
 /// The sans-I/O modules: they take time and randomness as arguments, and must not name anything in `FOREIGN`.
 const SANS_IO: [&str; 4] = ["ring", "embedded/node", "embedded/gossip", "embedded/protocol"];
-const FOREIGN: [&str; 7] = ["std::time", "std::thread", "std::net", "log::", "pyo3", "rayon", "system::lock"];
+const FOREIGN: [&str; 7] = [
+    "std::time",
+    "std::thread",
+    "std::net",
+    "log::",
+    "pyo3",
+    "rayon",
+    "system::lock",
+];
 
 /// Size limits, for one job per file and readable functions. Tests, data tables and Python docstrings are exempt.
 const FILE_LINES_MAX: usize = 450;
 const FUNCTION_LINES_MAX: usize = 70;
 
 fn sources(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).expect("a folder of sources").map(|entry| entry.expect("an entry").path());
+    let entries = fs::read_dir(folder)
+        .expect("a folder of sources")
+        .map(|entry| entry.expect("an entry").path());
     entries
         .flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] })
         .filter(|path| path.extension().is_some_and(|end| end == "rs"))
@@ -87,26 +198,48 @@ fn root() -> PathBuf {
 
 /// The layer of a path: the longest matching prefix.
 fn layer_of(path: &str) -> &'static str {
-    let is_in = |layer: &&str| path.strip_prefix(*layer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    let is_in = |layer: &&str| {
+        path.strip_prefix(*layer)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
     let layers = MAY_USE.iter().map(|(layer, _)| *layer).filter(is_in);
-    layers.max_by_key(|layer| layer.len()).unwrap_or_else(|| panic!("{path} is in no layer"))
+    layers
+        .max_by_key(|layer| layer.len())
+        .unwrap_or_else(|| panic!("{path} is in no layer"))
 }
 
 #[test]
 fn modules_import_only_from_lower_layers() {
-    let map =
-        include_str!("../src/README.md").split("```text").nth(1).and_then(|map| map.split("```").next()).unwrap_or("");
+    let map = include_str!("../src/README.md")
+        .split("```text")
+        .nth(1)
+        .and_then(|map| map.split("```").next())
+        .unwrap_or("");
     let files = files();
     for (file, used) in &imports(&files) {
         // A file such as `embedded/mod.rs` only lists its engine's submodules.
-        let Some(layer) = files.contains_key(file).then(|| file.join("/")).filter(|name| name != "embedded") else {
+        let Some(layer) = files
+            .contains_key(file)
+            .then(|| file.join("/"))
+            .filter(|name| name != "embedded")
+        else {
             continue;
         };
         let layer = layer_of(&layer);
         let (_, allowed) = MAY_USE.iter().find(|(name, _)| *name == layer).expect("a layer");
-        for other in used.iter().map(|other| layer_of(&other.join("/"))).filter(|&other| other != layer) {
-            let is_allowed = allowed.iter().any(|name| other == *name || other.starts_with(&format!("{name}/")));
-            assert!(is_allowed, "{} uses {other}, which is not below it:\n{map}", file.join("/"));
+        for other in used
+            .iter()
+            .map(|other| layer_of(&other.join("/")))
+            .filter(|&other| other != layer)
+        {
+            let is_allowed = allowed
+                .iter()
+                .any(|name| other == *name || other.starts_with(&format!("{name}/")));
+            assert!(
+                is_allowed,
+                "{} uses {other}, which is not below it:\n{map}",
+                file.join("/")
+            );
         }
     }
 }
@@ -116,18 +249,30 @@ fn only_the_engine_chooses_a_backend() {
     let files = files();
     for (file, used) in &imports(&files) {
         let name = file.join("/");
-        let may_name_one = ["remote/selection", "remote/connect", "remote/fleet", "remote/deployment", "simulation"];
+        let may_name_one = [
+            "remote/selection",
+            "remote/connect",
+            "remote/fleet",
+            "remote/deployment",
+            "simulation",
+        ];
         let backend = used
             .iter()
             .map(|other| other.join("/"))
             .find(|other| other.starts_with("remote/fleet") || other.starts_with("remote/deployment"));
-        assert!(backend.is_none() || may_name_one.iter().any(|path| name.starts_with(path)), "{name} uses {backend:?}");
+        assert!(
+            backend.is_none() || may_name_one.iter().any(|path| name.starts_with(path)),
+            "{name} uses {backend:?}"
+        );
     }
 }
 
 #[test]
 fn sans_io_modules_use_no_clock_thread_or_log() {
-    for (file, code) in files().iter().filter(|(file, _)| file.len() > 1 || file[0] != "embedded") {
+    for (file, code) in files()
+        .iter()
+        .filter(|(file, _)| file.len() > 1 || file[0] != "embedded")
+    {
         let is_sans_io = SANS_IO.contains(&layer_of(&file.join("/")));
         for line in code.lines().filter(|_| is_sans_io) {
             for foreign in FOREIGN {
@@ -140,8 +285,20 @@ fn sans_io_modules_use_no_clock_thread_or_log() {
 #[test]
 fn python_is_called_only_through_wrappers_that_are_safe_at_shutdown() {
     for (file, code) in files().iter().filter(|(file, _)| file[0] == "py") {
-        for of_pyo3 in [".call((", ".call0(", ".call1(", ".call_method", ".try_iter(", ".str()", "PyErr::warn"] {
-            assert!(!code.contains(of_pyo3), "{} has {of_pyo3}: see py/runtime/unwinding.rs", file.join("/"));
+        for of_pyo3 in [
+            ".call((",
+            ".call0(",
+            ".call1(",
+            ".call_method",
+            ".try_iter(",
+            ".str()",
+            "PyErr::warn",
+        ] {
+            assert!(
+                !code.contains(of_pyo3),
+                "{} has {of_pyo3}: see py/runtime/unwinding.rs",
+                file.join("/")
+            );
         }
     }
 }
@@ -152,7 +309,10 @@ fn the_gil_is_released_only_through_the_wrapper_that_provides_enough_stack() {
 
     for (file, code) in files().iter().filter(|(file, _)| file[0] == "py") {
         let name = file.join("/");
-        assert!(!code.contains(".detach(") || exempt.contains(&name.as_str()), "{name}: use `without_gil`");
+        assert!(
+            !code.contains(".detach(") || exempt.contains(&name.as_str()),
+            "{name}: use `without_gil`"
+        );
     }
 }
 
@@ -165,7 +325,11 @@ fn the_module_declares_that_it_needs_no_gil() {
 fn every_source_file_has_a_module_header() {
     for path in sources(&root()) {
         let text = fs::read_to_string(&path).expect("a source");
-        assert!(text.starts_with("//!") || text.starts_with("#![doc = include_str!"), "no //!: {}", path.display());
+        assert!(
+            text.starts_with("//!") || text.starts_with("#![doc = include_str!"),
+            "no //!: {}",
+            path.display()
+        );
     }
 }
 
@@ -175,7 +339,13 @@ fn lines_of(text: &str) -> Vec<&str> {
     let (mut is_for_python, mut is_table) = (false, false);
     let counts = |line: &&str| {
         is_for_python = (is_for_python || line.trim() == "#[pymethods]") && *line != "}";
-        let begins = ["const ", "static ", "pub const ", "pub(crate) const ", "pub(super) const "];
+        let begins = [
+            "const ",
+            "static ",
+            "pub const ",
+            "pub(crate) const ",
+            "pub(super) const ",
+        ];
         is_table = if is_table {
             *line != "];"
         } else {
@@ -193,14 +363,22 @@ fn functions<'t>(lines: &[&'t str]) -> Vec<(&'t str, usize)> {
         let is_head = before
             .split_whitespace()
             .all(|word| word.starts_with("pub") || ["const", "unsafe", "async", "extern", "\"C\""].contains(&word));
-        is_head.then(|| (line.len() - line.trim_start().len(), name.split(['(', '<']).next().unwrap_or_default()))
+        is_head.then(|| {
+            (
+                line.len() - line.trim_start().len(),
+                name.split(['(', '<']).next().unwrap_or_default(),
+            )
+        })
     };
     let length = |from: usize, indent: usize| {
         let ends =
             |line: &&str| line.len() - line.trim_start().len() == indent && line.trim_end().ends_with(['}', ';']);
         lines[from..].iter().position(ends).map_or(0, |last| last + 1)
     };
-    let found = lines.iter().enumerate().filter_map(|(at, line)| begins(line).map(|found| (at, found)));
+    let found = lines
+        .iter()
+        .enumerate()
+        .filter_map(|(at, line)| begins(line).map(|found| (at, found)));
     found.map(|(at, (indent, name))| (name, length(at, indent))).collect()
 }
 
@@ -209,11 +387,17 @@ fn files_and_functions_are_within_the_size_limits() {
     let mut long = BTreeSet::new();
     for path in sources(&root()) {
         let text = fs::read_to_string(&path).expect("a source");
-        let (lines, name) = (lines_of(&text), path.strip_prefix(root()).expect("a source").display().to_string());
+        let (lines, name) = (
+            lines_of(&text),
+            path.strip_prefix(root()).expect("a source").display().to_string(),
+        );
         if lines.len() > FILE_LINES_MAX {
             long.insert((name.clone(), format!("has {} lines", lines.len())));
         }
-        for (function, length) in functions(&lines).into_iter().filter(|&(_, length)| length > FUNCTION_LINES_MAX) {
+        for (function, length) in functions(&lines)
+            .into_iter()
+            .filter(|&(_, length)| length > FUNCTION_LINES_MAX)
+        {
             long.insert((name.clone(), format!("{function} has {length} lines")));
         }
     }
@@ -233,7 +417,10 @@ type Module = Vec<String>;
 
 fn module_of(path: &Path) -> Module {
     let relative = path.strip_prefix(root()).expect("a source").with_extension("");
-    let mut names: Module = relative.iter().map(|name| name.to_string_lossy().into_owned()).collect();
+    let mut names: Module = relative
+        .iter()
+        .map(|name| name.to_string_lossy().into_owned())
+        .collect();
     if names.last().is_some_and(|last| last == "mod" || last == "lib") {
         names.pop();
     }
@@ -252,7 +439,9 @@ fn code_of(path: &Path) -> String {
 
 /// Parses a `use` tree such as `a::b::{c, d::e}`, or a path in an expression, into `found`. Returns the length parsed.
 fn paths(text: &str, before: &[&str], found: &mut Vec<Module>) -> usize {
-    let word = text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
+    let word = text
+        .find(|c: char| !c.is_alphanumeric() && c != '_')
+        .unwrap_or(text.len());
     let path = [before, &[&text[..word]]].concat();
     if let Some(rest) = text[word..].strip_prefix("::{") {
         let mut at = 0;
@@ -285,10 +474,20 @@ fn files_used(module: &Module, code: &str, files: &BTreeMap<Module, String>) -> 
             paths(&code[at..], &[], &mut found);
             for path in found {
                 let ups = path.iter().take_while(|name| *name == "super").count();
-                let from = if ups == 0 { Module::new() } else { module[..module.len().saturating_sub(ups)].to_vec() };
+                let from = if ups == 0 {
+                    Module::new()
+                } else {
+                    module[..module.len().saturating_sub(ups)].to_vec()
+                };
                 let whole = [from, path[ups.max(1)..].to_vec()].concat();
-                let file = (0..=whole.len()).rev().map(|len| &whole[..len]).find(|file| files.contains_key(*file));
-                used.extend(file.filter(|file| file != module && !file.is_empty()).map(<[String]>::to_vec));
+                let file = (0..=whole.len())
+                    .rev()
+                    .map(|len| &whole[..len])
+                    .find(|file| files.contains_key(*file));
+                used.extend(
+                    file.filter(|file| file != module && !file.is_empty())
+                        .map(<[String]>::to_vec),
+                );
             }
         }
     }
@@ -318,12 +517,18 @@ fn cycle<'a>(
 /// Every file except the crate root, with its code.
 fn files() -> BTreeMap<Module, String> {
     let all = sources(&root());
-    all.iter().map(|path| (module_of(path), code_of(path))).filter(|(file, _)| !file.is_empty()).collect()
+    all.iter()
+        .map(|path| (module_of(path), code_of(path)))
+        .filter(|(file, _)| !file.is_empty())
+        .collect()
 }
 
 /// The files that each file uses.
 fn imports(files: &BTreeMap<Module, String>) -> BTreeMap<Module, BTreeSet<Module>> {
-    files.iter().map(|(file, code)| (file.clone(), files_used(file, code, files))).collect()
+    files
+        .iter()
+        .map(|(file, code)| (file.clone(), files_used(file, code, files)))
+        .collect()
 }
 
 #[test]

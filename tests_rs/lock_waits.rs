@@ -12,7 +12,10 @@ use distributed_consistent_cache::model::key::Key;
 /// Starts `call` while the only node is locked, and returns the count of waits after it. The node stays locked until a
 /// wait is counted, or for `hold_max`.
 fn waits_of(call: fn(&Cluster<Embedded>), hold_max: Duration) -> u64 {
-    let config = Config::new(1, None).expect("valid").gossip_interval(None).expect("valid");
+    let config = Config::new(1, None)
+        .expect("valid")
+        .gossip_interval(None)
+        .expect("valid");
     let cluster = Cluster::new(config, Embedded::default());
     let (runtime, peer) = (cluster.runtime(), cluster.view().peer(0));
     thread::scope(|scope| {
@@ -31,7 +34,12 @@ fn waits_of(call: fn(&Cluster<Embedded>), hold_max: Duration) -> u64 {
 #[test]
 fn batch_of_reads_that_waits_is_counted() {
     let read_many = |cluster: &Cluster<Embedded>| {
-        cluster.read_many(&[Key::new(b"key").expect("valid")], None, Wait::Blocking, &mut |_, _, _| {});
+        cluster.read_many(
+            &[Key::new(b"key").expect("valid")],
+            None,
+            Wait::Blocking,
+            &mut |_, _, _| {},
+        );
     };
     assert_eq!(waits_of(read_many, Duration::from_secs(60)), 1);
 }

@@ -18,14 +18,21 @@ type Nodes = Cluster<Embedded>;
 const KIB: u64 = 1024;
 
 fn cluster(nodes: usize, replicas: usize, node_bytes: u64) -> Nodes {
-    let config = Config::new(nodes, Some(replicas)).expect("valid").node_bytes(node_bytes).expect("valid");
+    let config = Config::new(nodes, Some(replicas))
+        .expect("valid")
+        .node_bytes(node_bytes)
+        .expect("valid");
     Cluster::new(config, Embedded::default())
 }
 
 /// Puts a value, optionally through the node `via`.
 fn put(cluster: &Nodes, key: &str, value: &[u8], timestamp: u64, via: Option<NodeId>) -> Result<bool, Error> {
     let timestamp = Timestamp::new(timestamp).expect("valid");
-    let write = Write::put(Key::new(key.as_bytes()).expect("valid"), timestamp, Value::new(value).expect("valid"));
+    let write = Write::put(
+        Key::new(key.as_bytes()).expect("valid"),
+        timestamp,
+        Value::new(value).expect("valid"),
+    );
     cluster.write(write, None, via).map(|outcome| outcome.newest)
 }
 
@@ -41,7 +48,10 @@ fn get(cluster: &Nodes, key: &str) -> Option<u64> {
 /// Checks that no node uses more than its capacity.
 fn check_bound(cluster: &Nodes) {
     for (member, stats) in cluster.nodes() {
-        assert!(stats.bytes_used <= stats.bytes_max, "{member:?} uses too much: {stats:?}");
+        assert!(
+            stats.bytes_used <= stats.bytes_max,
+            "{member:?} uses too much: {stats:?}"
+        );
         // Also check the node's internal invariants.
         let _ = distributed_consistent_cache::embedded::runtime::Runtime::visit(
             cluster.runtime(),
@@ -66,7 +76,11 @@ fn longest(cluster: &Nodes, key: &str, timestamp: u64) -> usize {
     let (mut fitting, mut too_long) = (0, 16 * KIB as usize);
     while too_long - fitting > 1 {
         let middle = fitting.midpoint(too_long);
-        if fits(middle) { fitting = middle } else { too_long = middle }
+        if fits(middle) {
+            fitting = middle
+        } else {
+            too_long = middle
+        }
     }
     fitting
 }
@@ -77,7 +91,10 @@ fn largest_value_still_fits_after_many_writes_with_many_replicas_and_few_timesta
         let fresh = longest(&cluster(100, replicas, 16 * KIB), "large", 1 << 40);
         let cluster = cluster(100, replicas, 16 * KIB);
         for number in 0..2_000 {
-            let (key, bytes) = (format!("k{}", mix(number) % 400), [0, 30, 60][(mix(number) >> 9) as usize % 3]);
+            let (key, bytes) = (
+                format!("k{}", mix(number) % 400),
+                [0, 30, 60][(mix(number) >> 9) as usize % 3],
+            );
             put(&cluster, &key, &vec![7; bytes], mix(number) >> 12 & 7, None).expect("small values are never refused");
             if number % 100 == 0 {
                 cluster.gossip();
@@ -90,7 +107,10 @@ fn largest_value_still_fits_after_many_writes_with_many_replicas_and_few_timesta
             cluster.gossip();
         }
         let report = cluster.gossip();
-        assert!(report.items == 0 && report.bytes <= 64 * 100, "{replicas} replicas: {report:?}");
+        assert!(
+            report.items == 0 && report.bytes <= 64 * 100,
+            "{replicas} replicas: {report:?}"
+        );
         assert_eq!(longest(&cluster, "large", 1 << 40), fresh, "{replicas} replicas");
         for number in 0..50 {
             let key = format!("new {number}");
@@ -98,7 +118,10 @@ fn largest_value_still_fits_after_many_writes_with_many_replicas_and_few_timesta
             assert_eq!(get(&cluster, &key), Some(1 << 50));
         }
         check_bound(&cluster);
-        assert!(cluster.nodes().iter().all(|(member, _)| member.state == State::Live), "no node was outgrown");
+        assert!(
+            cluster.nodes().iter().all(|(member, _)| member.state == State::Live),
+            "no node was outgrown"
+        );
     }
 }
 
@@ -112,9 +135,15 @@ fn version_vectors_take_at_most_an_eighth_of_a_mebibyte_with_many_replicas() {
         }
         cluster.gossip();
         let report = cluster.sync();
-        assert!(report.converged && report.rounds <= 8, "{replicas} replicas: {report:?}");
+        assert!(
+            report.converged && report.rounds <= 8,
+            "{replicas} replicas: {report:?}"
+        );
         for (_, stats) in cluster.nodes() {
-            assert!(stats.vector_bytes <= stats.bytes_max / 8, "{replicas} replicas: {stats:?}");
+            assert!(
+                stats.vector_bytes <= stats.bytes_max / 8,
+                "{replicas} replicas: {stats:?}"
+            );
         }
     }
 }
@@ -124,7 +153,10 @@ fn of_two_sizes(nodes: usize) -> Nodes {
     let cluster = cluster(nodes, nodes, 16 * KIB);
     for node in (1..nodes).step_by(2) {
         cluster.remove_node(node).expect("others are left");
-        assert_eq!(usize::from(cluster.add_node(Some(4096 * KIB)).expect("it comes again")), node);
+        assert_eq!(
+            usize::from(cluster.add_node(Some(4096 * KIB)).expect("it comes again")),
+            node
+        );
     }
     cluster
 }
@@ -140,14 +172,29 @@ fn crash_again_and_again(nodes: usize, crashes: u64, keys: u64, away: impl Fn(&N
         // A value that fits in a fresh node is not rejected by a node with much metadata.
         for number in 0..if crash % 10 == 0 { 6 } else { 0 } {
             timestamp += 1;
-            let is_put = put(&cluster, &format!("large {number}"), &vec![7; fresh - 16], timestamp, Some(1));
-            assert!(!matches!(is_put, Err(Error::ValueTooLarge { .. })), "crash {crash}: {is_put:?}");
+            let is_put = put(
+                &cluster,
+                &format!("large {number}"),
+                &vec![7; fresh - 16],
+                timestamp,
+                Some(1),
+            );
+            assert!(
+                !matches!(is_put, Err(Error::ValueTooLarge { .. })),
+                "crash {crash}: {is_put:?}"
+            );
             check_bound(&cluster);
         }
         for number in 0..keys {
             timestamp += 1;
             // An isolated node makes a quorum of all fail.
-            let _ = put(&cluster, &format!("k{number}"), &timestamp.to_le_bytes(), timestamp, Some(1));
+            let _ = put(
+                &cluster,
+                &format!("k{number}"),
+                &timestamp.to_le_bytes(),
+                timestamp,
+                Some(1),
+            );
             check_bound(&cluster);
         }
         cluster.fail_node(1, true).expect("failed");
@@ -164,7 +211,10 @@ fn crash_again_and_again(nodes: usize, crashes: u64, keys: u64, away: impl Fn(&N
         check_bound(&cluster);
     }
     assert!(cluster.sync().converged);
-    assert!(cluster.nodes().iter().all(|(member, _)| member.state == State::Live), "all have come back");
+    assert!(
+        cluster.nodes().iter().all(|(member, _)| member.state == State::Live),
+        "all have come back"
+    );
     let report = cluster.gossip();
     assert!(report.items == 0 && report.bytes <= 64 * nodes as u64, "{report:?}");
     // A value that fits in a fresh node fits again, on every node.

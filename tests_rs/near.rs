@@ -13,7 +13,10 @@ use distributed_consistent_cache::telemetry::counters::Miss;
 const SECOND: u64 = 1_000_000;
 
 fn near() -> Near {
-    let near = Near::new(Settings { bytes: 1 << 20, ..Settings::default() });
+    let near = Near::new(Settings {
+        bytes: 1 << 20,
+        ..Settings::default()
+    });
     near.trust(Some((1, 0)), 0);
     near
 }
@@ -43,8 +46,18 @@ fn value(timestamp: u64) -> Here {
 
 #[test]
 fn only_keys_in_the_scope_are_cached_and_a_new_scope_voids_reads_in_flight() {
-    let pace = Pace { window_pushes: 10, window_us: 0, retry_us: SECOND };
-    let near = Near::with_pace(Settings { bytes: 1 << 20, ..Settings::default() }, Some(pace));
+    let pace = Pace {
+        window_pushes: 10,
+        window_us: 0,
+        retry_us: SECOND,
+    };
+    let near = Near::with_pace(
+        Settings {
+            bytes: 1 << 20,
+            ..Settings::default()
+        },
+        Some(pace),
+    );
     near.trust(Some((1, 0)), 0);
     for name in ["page:1", "session:1"] {
         fetch(&near, name, 5);
@@ -59,7 +72,10 @@ fn only_keys_in_the_scope_are_cached_and_a_new_scope_voids_reads_in_flight() {
     for name in ["page:1", "session:1"] {
         fetch(&near, name, 6);
     }
-    assert_eq!([read(&near, "page:1", 2), read(&near, "session:1", 2)], [value(6), Here::Unknown]);
+    assert_eq!(
+        [read(&near, "page:1", 2), read(&near, "session:1", 2)],
+        [value(6), Here::Unknown]
+    );
 
     let untracked = near.begin(key("session:1"));
     assert!(near.review(1 + SECOND, || 0) && near.scope().is_all());
@@ -153,7 +169,10 @@ fn cache_is_flushed_when_the_set_of_servers_changes() {
 
 #[test]
 fn entries_expire_by_their_own_ttl_and_by_the_near_cache_ttl() {
-    let near = Near::new(Settings { ttl: Some(Duration::from_millis(10)), ..Settings::default() });
+    let near = Near::new(Settings {
+        ttl: Some(Duration::from_millis(10)),
+        ..Settings::default()
+    });
     near.trust(Some((1, 0)), 0);
     let at = |name: &str, now_ms| near.read(key(name), (Usage::Counted, true), 1, || now_ms, &mut |_, _| {});
     fetch(&near, "a", 5);
@@ -161,20 +180,32 @@ fn entries_expire_by_their_own_ttl_and_by_the_near_cache_ttl() {
     let lifetime = Lifetime::new(1, Some(Duration::from_millis(3)));
     let timestamp = Timestamp::new(1).expect("in range");
     let write = Write::put_expiring(key("b"), timestamp, Value::new(b"a value").expect("valid"), lifetime);
-    near.insert(near.begin(key("b")), write.key, write.version, write.value.expect("a put"), 1);
+    near.insert(
+        near.begin(key("b")),
+        write.key,
+        write.version,
+        write.value.expect("a put"),
+        1,
+    );
     assert_eq!((at("b", 3), at("b", 4)), (value(1), Here::Unknown));
 }
 
 #[test]
 fn least_recently_used_entry_is_evicted() {
-    let near = Near::new(Settings { bytes: 64 << 10, ..Settings::default() });
+    let near = Near::new(Settings {
+        bytes: 64 << 10,
+        ..Settings::default()
+    });
     near.trust(Some((1, 0)), 0);
     fetch(&near, "used", 1);
     for number in 0..5_000 {
         fetch(&near, &format!("key {number}"), 1);
         assert_eq!(read(&near, "used", 1), value(1));
     }
-    assert_eq!((read(&near, "key 0", 1), read(&near, "key 4999", 1)), (Here::Unknown, value(1)));
+    assert_eq!(
+        (read(&near, "key 0", 1), read(&near, "key 4999", 1)),
+        (Here::Unknown, value(1))
+    );
     assert!(near.report(1).bytes_used <= 64 << 10);
 }
 
@@ -199,7 +230,10 @@ fn concurrent_invalidation_and_fetch_never_leave_a_stale_value() {
                 newest.store(written, std::sync::atomic::Ordering::SeqCst);
                 near.invalidate(key("a"));
                 if let Here::Value(timestamp) = read(&near, "a", 1) {
-                    assert!(timestamp.get() >= written, "{timestamp} is cached, but the servers have {written}");
+                    assert!(
+                        timestamp.get() >= written,
+                        "{timestamp} is cached, but the servers have {written}"
+                    );
                 }
             }
         });

@@ -16,10 +16,23 @@ use proptest::prelude::*;
 const PARTITIONS: u16 = 4;
 
 fn node(bytes_max: u64) -> Node {
-    let mut node = Node::new(Peer { node: 0, incarnation: Incarnation::new(1, 0) }, bytes_max, PARTITIONS);
+    let mut node = Node::new(
+        Peer {
+            node: 0,
+            incarnation: Incarnation::new(1, 0),
+        },
+        bytes_max,
+        PARTITIONS,
+    );
     for partition in 0..PARTITIONS {
-        node.answer(&Request::Hold { partition, peers: &[], maybe_stale: false, serves: true, is_fallback: false })
-            .expect("held");
+        node.answer(&Request::Hold {
+            partition,
+            peers: &[],
+            maybe_stale: false,
+            serves: true,
+            is_fallback: false,
+        })
+        .expect("held");
     }
     node
 }
@@ -29,7 +42,11 @@ fn at(timestamp: u64) -> Timestamp {
 }
 
 fn put(node: &mut Node, key: &[u8], value: &[u8], timestamp: u64) -> Result<Written, Error> {
-    let write = Write::put(Key::new(key).expect("valid"), at(timestamp), Value::new(value).expect("valid"));
+    let write = Write::put(
+        Key::new(key).expect("valid"),
+        at(timestamp),
+        Value::new(value).expect("valid"),
+    );
     match node.answer(&Request::Write { write, force: false })? {
         Reply::Written(written) => Ok(written),
         other => panic!("{other:?}"),
@@ -172,9 +189,14 @@ proptest! {
 #[test]
 fn entry_takes_one_slot_and_one_rounded_up_block() {
     // A 48-byte slot, and key + value + 8 bytes rounded up to 16, at least 32. A large block counts 16 more.
-    for (key, value, block) in
-        [(1, 0, 32), (8, 16, 32), (8, 17, 48), (16, 104, 128), (16, 105, 144), (8, 16_376, 16_416)]
-    {
+    for (key, value, block) in [
+        (1, 0, 32),
+        (8, 16, 32),
+        (8, 17, 48),
+        (16, 104, 128),
+        (16, 105, 144),
+        (8, 16_376, 16_416),
+    ] {
         assert_eq!(entry_bytes(key, value), 48 + block, "{key} and {value} bytes");
     }
 }
@@ -191,7 +213,10 @@ fn overhead_is_at_most_80_bytes_for_a_16_byte_key_and_100_byte_value() {
     let stats = node.stats();
     assert!(stats.entries >= 5500, "{stats:?}");
     assert!(stats.bytes_used / stats.entries - 116 <= 80, "{stats:?}");
-    assert_eq!(get(&mut node, format!("{:016}", 19_999).as_bytes(), false), Some((pickle, 1)));
+    assert_eq!(
+        get(&mut node, format!("{:016}", 19_999).as_bytes(), false),
+        Some((pickle, 1))
+    );
 }
 
 #[test]
@@ -202,7 +227,10 @@ fn value_that_can_never_fit_evicts_nothing() {
     }
     let before = node.stats();
     let bytes_max = entry_bytes_max(64 * 1024) as usize;
-    assert!(matches!(put(&mut node, b"large", &vec![0; bytes_max], 1), Err(Error::ValueTooLarge { .. })));
+    assert!(matches!(
+        put(&mut node, b"large", &vec![0; bytes_max], 1),
+        Err(Error::ValueTooLarge { .. })
+    ));
     assert_eq!(node.stats(), before);
     put(&mut node, b"large", &vec![0; bytes_max - 200], 1).expect("room, when all else is evicted");
     node.check();

@@ -129,7 +129,15 @@ impl Saved {
     /// Copies a request, if redelivering it could have an effect.
     fn copy_of(request: &Request<'_>) -> Option<Self> {
         Some(match request {
-            Request::Pull { from, partition, ticket, vector, epoch, after, chunk_bytes } => Self::Pull {
+            Request::Pull {
+                from,
+                partition,
+                ticket,
+                vector,
+                epoch,
+                after,
+                chunk_bytes,
+            } => Self::Pull {
                 from: *from,
                 partition: *partition,
                 ticket: *ticket,
@@ -138,13 +146,32 @@ impl Saved {
                 after: *after,
                 chunk_bytes: *chunk_bytes,
             },
-            Request::Apply { partition, delta } => Self::Apply { partition: *partition, delta: Box::clone(delta) },
-            Request::InSync { with, partitions, prints, epoch } => {
-                Self::InSync { with: *with, partitions: partitions.to_vec(), prints: prints.clone(), epoch: *epoch }
-            }
-            Request::Audit { listing } => Self::Audit { listing: Listing::clone(listing) },
-            Request::Redot { partition, older } => Self::Redot { partition: *partition, older: Older::clone(older) },
-            Request::Audited { with, done } => Self::Audited { with: *with, done: done.to_vec() },
+            Request::Apply { partition, delta } => Self::Apply {
+                partition: *partition,
+                delta: Box::clone(delta),
+            },
+            Request::InSync {
+                with,
+                partitions,
+                prints,
+                epoch,
+            } => Self::InSync {
+                with: *with,
+                partitions: partitions.to_vec(),
+                prints: prints.clone(),
+                epoch: *epoch,
+            },
+            Request::Audit { listing } => Self::Audit {
+                listing: Listing::clone(listing),
+            },
+            Request::Redot { partition, older } => Self::Redot {
+                partition: *partition,
+                older: Older::clone(older),
+            },
+            Request::Audited { with, done } => Self::Audited {
+                with: *with,
+                done: done.to_vec(),
+            },
             _ => return None,
         })
     }
@@ -152,7 +179,15 @@ impl Saved {
     fn request(&self) -> Request<'_> {
         use std::borrow::Cow::{Borrowed, Owned};
         match self {
-            Self::Pull { from, partition, ticket, vector, epoch, after, chunk_bytes } => Request::Pull {
+            Self::Pull {
+                from,
+                partition,
+                ticket,
+                vector,
+                epoch,
+                after,
+                chunk_bytes,
+            } => Request::Pull {
                 from: *from,
                 partition: *partition,
                 ticket: *ticket,
@@ -161,17 +196,37 @@ impl Saved {
                 after: *after,
                 chunk_bytes: *chunk_bytes,
             },
-            Self::Apply { partition, delta } => Request::Apply { partition: *partition, delta: Borrowed(delta) },
-            Self::InSync { with, partitions, prints, epoch } => {
-                Request::InSync { with: *with, partitions: Borrowed(partitions), prints: prints.clone(), epoch: *epoch }
-            }
-            Self::Audit { listing } => Request::Audit { listing: Borrowed(listing) },
-            Self::Redot { partition, older } => Request::Redot { partition: *partition, older: Borrowed(older) },
-            Self::Audited { with, done } => Request::Audited { with: *with, done: Borrowed(done) },
+            Self::Apply { partition, delta } => Request::Apply {
+                partition: *partition,
+                delta: Borrowed(delta),
+            },
+            Self::InSync {
+                with,
+                partitions,
+                prints,
+                epoch,
+            } => Request::InSync {
+                with: *with,
+                partitions: Borrowed(partitions),
+                prints: prints.clone(),
+                epoch: *epoch,
+            },
+            Self::Audit { listing } => Request::Audit {
+                listing: Borrowed(listing),
+            },
+            Self::Redot { partition, older } => Request::Redot {
+                partition: *partition,
+                older: Borrowed(older),
+            },
+            Self::Audited { with, done } => Request::Audited {
+                with: *with,
+                done: Borrowed(done),
+            },
             Self::Repair { items } => Request::Repair { items: Borrowed(items) },
-            Self::Release { partition, vector } => {
-                Request::Release { partition: *partition, vector: Owned(vector.clone()) }
-            }
+            Self::Release { partition, vector } => Request::Release {
+                partition: *partition,
+                vector: Owned(vector.clone()),
+            },
         }
     }
 }
@@ -184,7 +239,10 @@ struct Before {
 
 impl Before {
     fn of(node: &Node) -> Self {
-        let clocks: Vec<_> = node.partitions().filter_map(|id| Some((id, node.vector(id)?.0.clone()))).collect();
+        let clocks: Vec<_> = node
+            .partitions()
+            .filter_map(|id| Some((id, node.vector(id)?.0.clone())))
+            .collect();
         let mut versions = HashMap::new();
         for &(id, _) in &clocks {
             node.each(id, |key, known, _| {
@@ -219,10 +277,15 @@ impl<'a> Scenario<'a> {
         let count = 2 + bytes.below(2) as NodeId;
         let partitions = 1 + bytes.below(usize::from(PARTITIONS_MAX)) as u16;
         let bytes_max = 1024 * (16 + bytes.below(49) as u64);
-        let peer_of = |node| Peer { node, incarnation: Incarnation::new(u64::from(node) + 1, node) };
+        let peer_of = |node| Peer {
+            node,
+            incarnation: Incarnation::new(u64::from(node) + 1, node),
+        };
         let mut scenario = Self {
             bytes,
-            nodes: (0..count).map(|node| Node::new(peer_of(node), bytes_max, partitions)).collect(),
+            nodes: (0..count)
+                .map(|node| Node::new(peer_of(node), bytes_max, partitions))
+                .collect(),
             partitions,
             incarnations: u64::from(SILENT_FROM + SILENT),
             epoch: 0,
@@ -270,7 +333,9 @@ impl<'a> Scenario<'a> {
     /// One of 48 keys; every fourth is long.
     fn a_key(&mut self) -> Vec<u8> {
         let number = self.bytes.below(48);
-        format!("key {number}").repeat(if number % 4 == 3 { 40 } else { 1 }).into_bytes()
+        format!("key {number}")
+            .repeat(if number % 4 == 3 { 40 } else { 1 })
+            .into_bytes()
     }
 
     /// From 0 bytes to 32 KB; some have a pickle header.
@@ -333,9 +398,23 @@ impl<'a> Scenario<'a> {
             None => Write::remove(name, timestamp),
         };
         let (to, before) = (self.nodes[at].peer(), self.nodes[at].stats());
-        match self.ask(to, &Request::Write { write, force: how & 8 != 0 }) {
-            Some(Ok(Reply::Written(Written::Accepted { dot, stable_upto, epoch, .. }))) => {
-                assert_eq!(dot.incarnation, to.incarnation, "a coordinator gave a dot of another incarnation");
+        match self.ask(
+            to,
+            &Request::Write {
+                write,
+                force: how & 8 != 0,
+            },
+        ) {
+            Some(Ok(Reply::Written(Written::Accepted {
+                dot,
+                stable_upto,
+                epoch,
+                ..
+            }))) => {
+                assert_eq!(
+                    dot.incarnation, to.incarnation,
+                    "a coordinator gave a dot of another incarnation"
+                );
                 let named = (KeyPrint::of(name.bytes()), write.version);
                 let same = self.names.insert((name.hash().partition(self.partitions), dot), named);
                 // The check after the message has already recorded this dot, and catches any earlier use.
@@ -343,7 +422,16 @@ impl<'a> Scenario<'a> {
                 let mut seen_by = NodeSet::new();
                 seen_by.insert(to.node);
                 let version = write.version;
-                let accepted = Accepted { coordinator: to, key, value, version, dot, stable_upto, epoch, seen_by };
+                let accepted = Accepted {
+                    coordinator: to,
+                    key,
+                    value,
+                    version,
+                    dot,
+                    stable_upto,
+                    epoch,
+                    seen_by,
+                };
                 keep(&mut self.accepted, accepted);
             }
             Some(Ok(Reply::Written(Written::Contested(by)))) => {
@@ -363,17 +451,40 @@ impl<'a> Scenario<'a> {
     /// Delivers a write to one owner, possibly as a duplicate.
     fn update(&mut self) {
         let (number, at) = (self.bytes.below(self.accepted.len()), self.a_node());
-        let Some(accepted) = self.accepted.remove(number) else { return };
+        let Some(accepted) = self.accepted.remove(number) else {
+            return;
+        };
         let to = self.nodes[at].peer();
         if to.node != accepted.coordinator.node {
-            let Accepted { coordinator: from, version, dot, stable_upto, epoch, .. } = accepted;
+            let Accepted {
+                coordinator: from,
+                version,
+                dot,
+                stable_upto,
+                epoch,
+                ..
+            } = accepted;
             let key = Key::new(&accepted.key).expect("valid");
             let held = match &accepted.value {
                 Some(value) => Held::Live(Value::new(value).expect("valid")),
                 None => Held::Removed,
             };
-            let item = Item { key, version, dot, held };
-            let reply = self.ask(to, &Request::Update { from, item, stable_upto, last_use: None, epoch });
+            let item = Item {
+                key,
+                version,
+                dot,
+                held,
+            };
+            let reply = self.ask(
+                to,
+                &Request::Update {
+                    from,
+                    item,
+                    stable_upto,
+                    last_use: None,
+                    epoch,
+                },
+            );
             let mut accepted = accepted;
             match reply {
                 Some(Ok(Reply::Seen { all_stable, newer, .. })) => {
@@ -381,9 +492,15 @@ impl<'a> Scenario<'a> {
                         accepted.seen_by.insert(to.node);
                     }
                     if let Some(items) = newer {
-                        assert!(items.iter().all(|item| item.version > version), "a newer item is not newer");
+                        assert!(
+                            items.iter().all(|item| item.version > version),
+                            "a newer item is not newer"
+                        );
                         let other = self.a_node();
-                        keep(&mut self.messages, (self.nodes[other].peer(), Saved::Repair { items: *items }));
+                        keep(
+                            &mut self.messages,
+                            (self.nodes[other].peer(), Saved::Repair { items: *items }),
+                        );
                     }
                 }
                 Some(Ok(Reply::Unknown)) => {}
@@ -397,9 +514,25 @@ impl<'a> Scenario<'a> {
     /// Sends a coordinator the commit notice for one of its writes.
     fn settle(&mut self) {
         let number = self.bytes.below(self.accepted.len());
-        let Some(&Accepted { coordinator, ref key, dot, seen_by, .. }) = self.accepted.get(number) else { return };
+        let Some(&Accepted {
+            coordinator,
+            ref key,
+            dot,
+            seen_by,
+            ..
+        }) = self.accepted.get(number)
+        else {
+            return;
+        };
         let partition = Key::new(key).expect("valid").hash().partition(self.partitions);
-        self.ask(coordinator, &Request::CommitNotice { partition, dot, seen_by });
+        self.ask(
+            coordinator,
+            &Request::CommitNotice {
+                partition,
+                dot,
+                seen_by,
+            },
+        );
     }
 
     fn begin_exchange(&mut self) {
@@ -411,13 +544,18 @@ impl<'a> Scenario<'a> {
         let shared: Vec<PartitionId> = (0..self.partitions).collect();
         let exchange = AntiEntropy::new(asker, answerer, &shared);
         let audits = self.bytes.byte() % 2 == 1;
-        keep(&mut self.exchanges, if audits { exchange.with_audit() } else { exchange });
+        keep(
+            &mut self.exchanges,
+            if audits { exchange.with_audit() } else { exchange },
+        );
     }
 
     /// Delivers some messages of an exchange. Each arrives once or twice, or is lost, which aborts the exchange.
     fn go_on_with_exchange(&mut self) {
         let number = self.bytes.below(self.exchanges.len());
-        let Some(mut exchange) = self.exchanges.remove(number) else { return };
+        let Some(mut exchange) = self.exchanges.remove(number) else {
+            return;
+        };
         for _ in 0..=self.bytes.below(32) {
             let Some((to, request)) = exchange.next() else { return };
             if let Some(saved) = Saved::copy_of(&request) {
@@ -441,7 +579,9 @@ impl<'a> Scenario<'a> {
     /// Redelivers a saved message, to its target or to another node, with its own ticket or a wrong one.
     fn deliver_again(&mut self) {
         let (number, how, at) = (self.bytes.below(self.messages.len()), self.bytes.byte(), self.a_node());
-        let Some((mut to, mut saved)) = self.messages.get(number).cloned() else { return };
+        let Some((mut to, mut saved)) = self.messages.get(number).cloned() else {
+            return;
+        };
         let is_wrong = match &mut saved {
             Saved::Apply { delta, .. } if how < 64 => {
                 delta.ticket += 1 << 32;
@@ -492,7 +632,9 @@ impl<'a> Scenario<'a> {
     fn share_use(&mut self) {
         let from = self.nodes[self.bytes.below(self.nodes.len())].peer();
         let to = self.a_node();
-        let Some(Ok(Reply::Touches { batch, .. })) = self.ask(from, &Request::TakeTouches) else { return };
+        let Some(Ok(Reply::Touches { batch, .. })) = self.ask(from, &Request::TakeTouches) else {
+            return;
+        };
 
         if let Some(Ok(Reply::Evicted(evicted))) = self.ask(self.nodes[to].peer(), &Request::Touch { touches: &batch })
         {
@@ -528,7 +670,16 @@ impl<'a> Scenario<'a> {
         let me = self.nodes[at].peer();
         let peers: Vec<Peer> = self.nodes.iter().map(Node::peer).filter(|&peer| peer != me).collect();
         for partition in 0..self.partitions {
-            self.ask(me, &Request::Hold { partition, peers: &peers, maybe_stale, serves: true, is_fallback: false });
+            self.ask(
+                me,
+                &Request::Hold {
+                    partition,
+                    peers: &peers,
+                    maybe_stale,
+                    serves: true,
+                    is_fallback: false,
+                },
+            );
         }
     }
 
@@ -545,7 +696,13 @@ impl<'a> Scenario<'a> {
         let incarnations: Vec<Peer> = self.nodes.iter().map(Node::peer).chain(known.iter().copied()).collect();
         for node in 0..self.nodes.len() {
             if node == at || which & 16 != 0 {
-                self.ask(self.nodes[node].peer(), &Request::Meet { incarnations: &incarnations, epoch: self.epoch });
+                self.ask(
+                    self.nodes[node].peer(),
+                    &Request::Meet {
+                        incarnations: &incarnations,
+                        epoch: self.epoch,
+                    },
+                );
             }
         }
     }
@@ -553,7 +710,9 @@ impl<'a> Scenario<'a> {
     /// Releases a partition if another node has seen all of it, either now or when the message was saved.
     fn release(&mut self) {
         let (at, other, partition) = (self.a_node(), self.a_node(), self.a_partition());
-        let Some((vector, _)) = self.nodes[other].vector(partition) else { return };
+        let Some((vector, _)) = self.nodes[other].vector(partition) else {
+            return;
+        };
         let (to, vector) = (self.nodes[at].peer(), vector.clone());
         let saved = Saved::Release { partition, vector };
         if self.bytes.byte() % 2 == 1 {
@@ -567,7 +726,10 @@ impl<'a> Scenario<'a> {
         let at = self.a_node();
         let Peer { node, .. } = self.nodes[at].peer();
         self.incarnations += 1;
-        let peer = Peer { node, incarnation: Incarnation::new(self.incarnations, node) };
+        let peer = Peer {
+            node,
+            incarnation: Incarnation::new(self.incarnations, node),
+        };
         self.nodes[at] = Node::new(peer, self.nodes[at].stats().bytes_max, self.partitions);
         self.hold_all(at, true);
     }

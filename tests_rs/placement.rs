@@ -23,7 +23,10 @@ const FULLEST_WHILE_ONE_IS_DOWN_MAX: (f64, f64) = (1.30, 1.36);
 
 /// 1, 2, 3, 5 and N replicas, where there are enough nodes.
 fn replicas_of(nodes: u8) -> impl Iterator<Item = u8> {
-    [1, 2, 3, 5].into_iter().filter(move |&replicas| replicas < nodes).chain([nodes])
+    [1, 2, 3, 5]
+        .into_iter()
+        .filter(move |&replicas| replicas < nodes)
+        .chain([nodes])
 }
 
 fn ids(nodes: u8) -> NodeSet {
@@ -81,8 +84,13 @@ fn check_even(ring: &Ring) {
 /// The share of (partition, node) pairs that are new, times `nodes`.
 fn moved(before: &Ring, after: &Ring, nodes: u8) -> f64 {
     let owners = |ring: &Ring, partition| ring.owners(partition, ring.members()).collect::<NodeSet>();
-    assert_eq!((before.partitions(), before.replicas()), (after.partitions(), after.replicas()));
-    let gained: usize = (0..before.partitions()).map(|p| owners(after, p).difference(owners(before, p)).len()).sum();
+    assert_eq!(
+        (before.partitions(), before.replicas()),
+        (after.partitions(), after.replicas())
+    );
+    let gained: usize = (0..before.partitions())
+        .map(|p| owners(after, p).difference(owners(before, p)).len())
+        .sum();
     gained as f64 * f64::from(nodes) / (f64::from(before.partitions()) * f64::from(before.replicas()))
 }
 
@@ -90,14 +98,22 @@ fn moved(before: &Ring, after: &Ring, nodes: u8) -> f64 {
 fn check_removal(before: &Ring, nodes: u8, gone: u8) {
     let after = ring(before.partitions(), before.replicas(), without(nodes, gone));
     let moved = moved(before, &after, nodes);
-    assert!(moved <= MOVED_MAX, "{nodes} nodes, {} replicas, without {gone}: moved {moved} / N", before.replicas());
+    assert!(
+        moved <= MOVED_MAX,
+        "{nodes} nodes, {} replicas, without {gone}: moved {moved} / N",
+        before.replicas()
+    );
     check_even(&after);
 }
 
 #[test]
 fn partition_count_is_high_enough_for_balance_and_low_enough_to_fit() {
     let check = |nodes, replicas, node_bytes, partitions| {
-        assert_eq!(partition_count(nodes, replicas, node_bytes), partitions, "{nodes} x {replicas} x {node_bytes}");
+        assert_eq!(
+            partition_count(nodes, replicas, node_bytes),
+            partitions,
+            "{nodes} x {replicas} x {node_bytes}"
+        );
     };
     check(1, 1, MIB, 64);
     check(3, 3, MIB, 66);
@@ -122,7 +138,10 @@ fn version_vectors_take_at_most_three_percent_of_a_mebibyte_or_an_eighth_with_ma
             let partitions = u64::from(partition_count(nodes, replicas, MIB));
             let clocks = partitions * u64::from(replicas) / u64::from(nodes);
             let full = clocks * (150 + 48 * u64::from(replicas).saturating_sub(3));
-            assert!(clocks * 150 <= 31_457 && full <= 131_072, "{nodes} nodes, {replicas} replicas");
+            assert!(
+                clocks * 150 <= 31_457 && full <= 131_072,
+                "{nodes} nodes, {replicas} replicas"
+            );
             assert!((27..=2000).contains(&partitions), "{nodes} nodes, {replicas} replicas");
             // If each node holds nearly everything, there can be fewer partitions than nodes.
             assert!(partitions % u64::from(nodes) == 0 || partitions < u64::from(nodes) && replicas > 50);
@@ -139,12 +158,19 @@ fn no_node_holds_much_more_than_its_share() {
             let (copies, primaries) = loads(&ring, ring.members());
             if ring.partitions() < u16::from(nodes) {
                 // If each node holds nearly everything, there are too few partitions for each node to be a primary.
-                assert!(primaries.iter().all(|&of_node| of_node <= 1), "{nodes} nodes, {replicas} replicas");
+                assert!(
+                    primaries.iter().all(|&of_node| of_node <= 1),
+                    "{nodes} nodes, {replicas} replicas"
+                );
                 continue;
             }
             assert!(fullest_over_mean(&primaries, usize::from(nodes)) <= FULLEST_MAX);
             // Consecutively numbered nodes hold exactly the same number of replicas.
-            assert_eq!(fullest_over_mean(&copies, usize::from(nodes)), 1.0, "{nodes} nodes, {replicas} replicas");
+            assert_eq!(
+                fullest_over_mean(&copies, usize::from(nodes)),
+                1.0,
+                "{nodes} nodes, {replicas} replicas"
+            );
         }
     }
 }
@@ -157,7 +183,10 @@ fn adding_or_removing_a_node_moves_little_more_than_its_own_replicas() {
             if nodes < 100 {
                 let after = ring(before.partitions(), replicas, ids(nodes + 1));
                 let moved = moved(&before, &after, nodes);
-                assert!(moved <= 1.0, "{nodes} nodes, {replicas} replicas, one more: moved {moved} / N");
+                assert!(
+                    moved <= 1.0,
+                    "{nodes} nodes, {replicas} replicas, one more: moved {moved} / N"
+                );
                 check_even(&after);
             }
             // Every node of a small ring, and one varying node of a large one. The ignored test below tries all.
@@ -188,8 +217,15 @@ fn cache_that_grows_from_three_nodes_to_ten_stays_balanced() {
             let ring = ring(partitions, replicas, ids(nodes));
             let (copies, primaries) = loads(&ring, ring.members());
             let even = |copies: u16| u32::from(copies.div_ceil(u16::from(nodes)));
-            assert_eq!(copies.iter().copied().max(), Some(even(partitions * u16::from(replicas))), "{nodes} nodes");
-            assert!(primaries.iter().all(|&first| first <= even(partitions) + 1), "{nodes} nodes");
+            assert_eq!(
+                copies.iter().copied().max(),
+                Some(even(partitions * u16::from(replicas))),
+                "{nodes} nodes"
+            );
+            assert!(
+                primaries.iter().all(|&first| first <= even(partitions) + 1),
+                "{nodes} nodes"
+            );
         }
     }
 }
@@ -214,7 +250,9 @@ fn gaps_in_node_ids_add_some_movement_but_keep_the_balance() {
         let mut before = ring(partitions, replicas, members);
         let (mut draw, mut sum) = (1u64, 0.0);
         let mut pick = |from: NodeSet| {
-            draw = draw.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            draw = draw
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             from.iter().nth((draw >> 33) as usize % from.len()).unwrap_or_default()
         };
         for _ in 0..40 {
@@ -226,7 +264,11 @@ fn gaps_in_node_ids_add_some_movement_but_keep_the_balance() {
             before = after;
         }
         // One node left and one joined, so the minimum possible is 2.
-        assert!(sum / 40.0 <= moved_mean_max, "{nodes} of {below} ids, {replicas} replicas: moved {} / N", sum / 40.0);
+        assert!(
+            sum / 40.0 <= moved_mean_max,
+            "{nodes} of {below} ids, {replicas} replicas: moved {} / N",
+            sum / 40.0
+        );
     };
     check(5, 6, 3, 2.2);
     check(10, 12, 3, 2.2);
@@ -245,7 +287,10 @@ fn owners_are_distinct_and_as_many_as_possible() {
             for partition in 0..ring.partitions() {
                 let owners: Vec<_> = ring.owners(partition, live).collect();
                 let distinct: NodeSet = owners.iter().copied().collect();
-                assert_eq!((owners.len(), distinct.len()), (usize::from(replicas).min(live.len()), owners.len()));
+                assert_eq!(
+                    (owners.len(), distinct.len()),
+                    (usize::from(replicas).min(live.len()), owners.len())
+                );
                 assert!(distinct.difference(live).is_empty());
             }
         }
@@ -263,7 +308,10 @@ fn node_failure_moves_nothing_between_healthy_nodes() {
                 let mut before: Vec<_> = ring.owners(partition, live).collect();
                 before.retain(|&node| node != failing);
                 let after: Vec<_> = ring.owners(partition, left).collect();
-                assert!(after.starts_with(&before), "partition {partition} of {live:?} without {failing}");
+                assert!(
+                    after.starts_with(&before),
+                    "partition {partition} of {live:?} without {failing}"
+                );
             }
         }
     }
@@ -277,7 +325,10 @@ fn load_of_a_failed_node_is_spread_over_many_nodes() {
             for failed in 0..nodes {
                 let (copies, primaries) = loads(&ring, without(nodes, failed));
                 let others = usize::from(nodes) - 1;
-                let fullest = (fullest_over_mean(&copies, others), fullest_over_mean(&primaries, others));
+                let fullest = (
+                    fullest_over_mean(&copies, others),
+                    fullest_over_mean(&primaries, others),
+                );
                 let (copies_max, primaries_max) = FULLEST_WHILE_ONE_IS_DOWN_MAX;
                 assert!(
                     fullest.0 <= copies_max && fullest.1 <= primaries_max,
@@ -338,7 +389,10 @@ fn the_order_of_the_members_does_not_matter() {
 
 #[test]
 fn only_the_proportion_of_the_weights_matters() {
-    assert_eq!(weighted(80, 3, &[(0, 1), (1, 2), (2, 1), (3, 1)]), weighted(80, 3, &[(0, 7), (1, 14), (2, 7), (3, 7)]));
+    assert_eq!(
+        weighted(80, 3, &[(0, 1), (1, 2), (2, 1), (3, 1)]),
+        weighted(80, 3, &[(0, 7), (1, 14), (2, 7), (3, 7)])
+    );
 }
 
 #[test]
@@ -374,8 +428,16 @@ fn key_hashes_are_stable_across_releases() {
 fn key_owners_are_stable_across_releases() {
     let ring = ring(partition_count(5, 3, MIB), 3, ids(5));
     let check = |key: &str, partition: u16, owners: [u8; 3], walk_end: [u8; 2]| {
-        assert_eq!(KeyHash::of(key.as_bytes()).partition(ring.partitions()), partition, "{key:?}");
-        assert_eq!(ring.preference_list(partition), [&owners[..], &walk_end[..]].concat(), "{key:?}");
+        assert_eq!(
+            KeyHash::of(key.as_bytes()).partition(ring.partitions()),
+            partition,
+            "{key:?}"
+        );
+        assert_eq!(
+            ring.preference_list(partition),
+            [&owners[..], &walk_end[..]].concat(),
+            "{key:?}"
+        );
         assert_eq!(ring.owners(partition, ids(5)).collect::<Vec<_>>(), owners, "{key:?}");
     };
     check("", 4, [2, 3, 4], [1, 0]);
@@ -392,14 +454,24 @@ fn key_owners_are_stable_across_releases() {
 #[test]
 fn placement_is_stable_across_releases() {
     let check = |ring: Ring, expected: u64| {
-        let walks: Vec<u8> =
-            (0..ring.partitions()).flat_map(|partition| ring.preference_list(partition).to_vec()).collect();
-        assert_eq!(KeyHash::of(&walks), KeyHash(expected), "{:?}, {} replicas", ring.members(), ring.replicas());
+        let walks: Vec<u8> = (0..ring.partitions())
+            .flat_map(|partition| ring.preference_list(partition).to_vec())
+            .collect();
+        assert_eq!(
+            KeyHash::of(&walks),
+            KeyHash(expected),
+            "{:?}, {} replicas",
+            ring.members(),
+            ring.replicas()
+        );
     };
     check(ring(64, 1, ids(1)), 0x27c4_2304_8f7d_cddc);
     check(ring(80, 3, ids(5)), 0x5907_c94d_3f63_750d);
     check(ring(80, 3, without(5, 2)), 0xb332_af42_08de_d4a8);
     check(ring(1600, 1, without(100, 7)), 0x8615_a94f_b3dc_6b71);
     check(ring(1600, 3, ids(100)), 0xb928_22f9_3029_0042);
-    check(weighted(96, 2, &[(0, 1), (1, 2), (4, 3), (9, 5)]), 0xf562_64ee_e78a_8a5e);
+    check(
+        weighted(96, 2, &[(0, 1), (1, 2), (4, 3), (9, 5)]),
+        0xf562_64ee_e78a_8a5e,
+    );
 }

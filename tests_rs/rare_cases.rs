@@ -20,16 +20,23 @@ use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::{Cache, Config, Error, Quorum};
 
 fn peer_of(number: u64, node: NodeId) -> Peer {
-    Peer { node, incarnation: Incarnation::new(number, node) }
+    Peer {
+        node,
+        incarnation: Incarnation::new(number, node),
+    }
 }
 
 fn put<'a>(name: &'a str, value: &'a [u8], timestamp: u64) -> Write<'a> {
-    let (key, value) = (Key::new(name.as_bytes()).expect("valid"), Value::new(value).expect("valid"));
+    let (key, value) = (
+        Key::new(name.as_bytes()).expect("valid"),
+        Value::new(value).expect("valid"),
+    );
     Write::put(key, Timestamp::new(timestamp).expect("valid"), value)
 }
 
 fn known(node: &mut Node, name: &str) -> Known {
-    node.get(Key::new(name.as_bytes()).expect("valid"), false, &mut |_, _| {}).known
+    node.get(Key::new(name.as_bytes()).expect("valid"), false, &mut |_, _| {})
+        .known
 }
 
 #[test]
@@ -53,8 +60,14 @@ fn repeating_a_write_restores_its_evicted_value() {
         write(&mut node, put(&format!("other {number}"), &[2; 3_000], 5));
     }
     assert!(matches!(known(&mut node, "key"), Known::Marker(_)), "it was evicted");
-    assert!(matches!(write(&mut node, put("key", &[1; 3_000], 5)), Written::Accepted { .. }));
-    assert!(matches!(known(&mut node, "key"), Known::Live(_)), "the write was acknowledged, and is read");
+    assert!(matches!(
+        write(&mut node, put("key", &[1; 3_000], 5)),
+        Written::Accepted { .. }
+    ));
+    assert!(
+        matches!(known(&mut node, "key"), Known::Live(_)),
+        "the write was acknowledged, and is read"
+    );
     node.check();
 }
 
@@ -63,12 +76,24 @@ fn dot_above_a_gap_is_not_counted_as_seen_by_another_vector() {
     let (mine, other) = (Incarnation::new(1, 0), Incarnation::new(2, 1));
     let (mut vector, mut stable) = (VersionVector::new(), VersionVector::new());
     for counter in [1, 3] {
-        vector.see(Dot { incarnation: other, counter });
+        vector.see(Dot {
+            incarnation: other,
+            counter,
+        });
     }
-    vector.see(Dot { incarnation: mine, counter: 7 });
-    stable.see(Dot { incarnation: other, counter: 1 });
+    vector.see(Dot {
+        incarnation: mine,
+        counter: 7,
+    });
+    stable.see(Dot {
+        incarnation: other,
+        counter: 1,
+    });
     assert!(!vector.is_of(mine, &stable));
-    stable.see(Dot { incarnation: other, counter: 3 });
+    stable.see(Dot {
+        incarnation: other,
+        counter: 3,
+    });
     assert!(vector.is_of(mine, &stable));
 }
 
@@ -92,9 +117,24 @@ fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
     let (view, write) = (view(), put("key", b"value", 1));
     let routes = Routes::new(&view);
     let mut put = Put::new(write, Quorum::All, &routes);
-    let dot = Dot { incarnation: Incarnation::new(1, 0), counter: 1 };
-    let accepted = Written::Accepted { dot, stable_upto: 0, before: Known::Nothing, touches_due: false, epoch: 0 };
-    let seen = || Ok(Reply::Seen { before: Known::Nothing, all_stable: true, newer: None });
+    let dot = Dot {
+        incarnation: Incarnation::new(1, 0),
+        counter: 1,
+    };
+    let accepted = Written::Accepted {
+        dot,
+        stable_upto: 0,
+        before: Known::Nothing,
+        touches_due: false,
+        epoch: 0,
+    };
+    let seen = || {
+        Ok(Reply::Seen {
+            before: Known::Nothing,
+            all_stable: true,
+            newer: None,
+        })
+    };
     let (first, _) = next(&mut put, &routes).expect("a write");
     put.reply(first, Ok(Reply::Written(accepted))).expect("no error");
     let (second, _) = next(&mut put, &routes).expect("an update");
@@ -105,7 +145,15 @@ fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
     assert!(put.is_outdated(&routes));
     put.restart(&routes);
     let (again, _) = next(&mut put, &routes).expect("a write");
-    put.reply(again, Ok(Reply::Written(Written::Same { dot, stable_upto: 0, epoch: 0 }))).expect("no error");
+    put.reply(
+        again,
+        Ok(Reply::Written(Written::Same {
+            dot,
+            stable_upto: 0,
+            epoch: 0,
+        })),
+    )
+    .expect("no error");
     let (told, _) = next(&mut put, &routes).expect("an update");
     put.reply(told, Err(Unreached::Timeout)).expect("no error");
     let (told, _) = next(&mut put, &routes).expect("an update");
@@ -113,7 +161,13 @@ fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
     let (_, seen_by) = next(&mut put, &routes).expect("a commit notice");
     assert_eq!(
         seen_by,
-        Some(vec![first.node, third.node].into_iter().collect::<std::collections::BTreeSet<_>>().into_iter().collect())
+        Some(
+            vec![first.node, third.node]
+                .into_iter()
+                .collect::<std::collections::BTreeSet<_>>()
+                .into_iter()
+                .collect()
+        )
     );
 }
 
@@ -130,7 +184,10 @@ fn restarted_write_that_may_have_been_accepted_is_not_reported_as_unwritten() {
     assert!(put.is_outdated(&routes));
     // No node is left when the write restarts.
     let all_failed = Routes::new(&view.with_members(|members| {
-        members.iter_mut().flatten().for_each(|member| member.state = State::Failed);
+        members
+            .iter_mut()
+            .flatten()
+            .for_each(|member| member.state = State::Failed);
     }));
     put.restart(&all_failed);
     assert!(next(&mut put, &all_failed).is_none());
@@ -142,8 +199,13 @@ fn restarted_write_that_may_have_been_accepted_is_not_reported_as_unwritten() {
 fn incarnation_ends_when_a_node_fails_but_not_when_it_is_isolated() {
     let view = view();
     let present = view.peer(1);
-    let incarnation_in =
-        |view: &View| view.incarnations().iter().find(|peer| peer.node == 1).expect("known").incarnation;
+    let incarnation_in = |view: &View| {
+        view.incarnations()
+            .iter()
+            .find(|peer| peer.node == 1)
+            .expect("known")
+            .incarnation
+    };
     assert_eq!(incarnation_in(&view), present.incarnation);
     let with = |state: State| {
         view.with_members(|members| {
@@ -154,8 +216,15 @@ fn incarnation_ends_when_a_node_fails_but_not_when_it_is_isolated() {
                 .for_each(|member| member.state = state);
         })
     };
-    assert_eq!(incarnation_in(&with(State::CutOff)), present.incarnation, "it keeps its memory");
-    assert!(incarnation_in(&with(State::Failed)) > present.incarnation, "its memory is gone");
+    assert_eq!(
+        incarnation_in(&with(State::CutOff)),
+        present.incarnation,
+        "it keeps its memory"
+    );
+    assert!(
+        incarnation_in(&with(State::Failed)) > present.incarnation,
+        "its memory is gone"
+    );
 }
 
 #[test]
@@ -165,28 +234,60 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
     let before = View::new(&config, 1, &[Incarnation::new(1, 0)]);
     let (old, new) = (before.peer(0), peer_of(2, 1));
     let view = before.with_members(|members| {
-        members[1] =
-            Some(Member { peer: new, state: State::Live, bytes_max: 16 * 1024, leaving: false, is_outgrown: false });
+        members[1] = Some(Member {
+            peer: new,
+            state: State::Live,
+            bytes_max: 16 * 1024,
+            leaving: false,
+            is_outgrown: false,
+        });
         members[0].as_mut().expect("found").leaving = true;
     });
     let routes = Routes::new(&view);
-    assert_eq!((routes.owner(0, 0), routes.owner(0, 1), routes.serving(0, 0)), (Some(new), None, Some(old)));
+    assert_eq!(
+        (routes.owner(0, 0), routes.owner(0, 1), routes.serving(0, 0)),
+        (Some(new), None, Some(old))
+    );
     let mut nodes = [old, new].map(|peer| Node::new(peer, 16 * 1024, 1));
     let ask = |node: &mut Node, request: &Request<'_>| node.answer(request).expect("answered");
     ask(
         &mut nodes[0],
-        &Request::Hold { partition: 0, peers: &[], maybe_stale: false, serves: true, is_fallback: false },
+        &Request::Hold {
+            partition: 0,
+            peers: &[],
+            maybe_stale: false,
+            serves: true,
+            is_fallback: false,
+        },
     );
     let remove = Write::remove(Key::new(b"key").expect("valid"), Timestamp::new(20).expect("valid"));
     assert!(matches!(
-        ask(&mut nodes[0], &Request::Write { write: remove, force: false }),
+        ask(
+            &mut nodes[0],
+            &Request::Write {
+                write: remove,
+                force: false
+            }
+        ),
         Reply::Written(Written::Accepted { .. })
     ));
     for (at, peer, maybe_stale) in [(0, new, false), (1, old, true)] {
-        ask(&mut nodes[at], &Request::Meet { incarnations: view.incarnations(), epoch: view.epoch() });
         ask(
             &mut nodes[at],
-            &Request::Hold { partition: 0, peers: &[peer], maybe_stale, serves: true, is_fallback: false },
+            &Request::Meet {
+                incarnations: view.incarnations(),
+                epoch: view.epoch(),
+            },
+        );
+        ask(
+            &mut nodes[at],
+            &Request::Hold {
+                partition: 0,
+                peers: &[peer],
+                maybe_stale,
+                serves: true,
+                is_fallback: false,
+            },
         );
     }
     // Node 0 can coordinate, but updates to it are lost.
@@ -198,40 +299,89 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
         };
         put.reply(to, reply).expect("no error");
     }
-    assert!(!put.outcome(&routes, || 0).expect("ended").newest, "it was removed later");
-    assert_eq!(known(&mut nodes[1], "key"), Known::Nothing, "the late value is not stored");
+    assert!(
+        !put.outcome(&routes, || 0).expect("ended").newest,
+        "it was removed later"
+    );
+    assert_eq!(
+        known(&mut nodes[1], "key"),
+        Known::Nothing,
+        "the late value is not stored"
+    );
 }
 
 #[test]
 fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
     let (mine, peer) = (peer_of(1, 0), peer_of(2, 1));
     let mut node = Node::new(mine, 16 * 1024, 1);
-    node.answer(&Request::Hold { partition: 0, peers: &[peer], maybe_stale: false, serves: true, is_fallback: false })
-        .expect("held");
+    node.answer(&Request::Hold {
+        partition: 0,
+        peers: &[peer],
+        maybe_stale: false,
+        serves: true,
+        is_fallback: false,
+    })
+    .expect("held");
     // The peer sees none of these writes, and their markers exceed the limit.
     for number in 0..400 {
         let name = format!("key {number}");
         let write = put(&name, &[0; 100], 1000);
         node.answer(&Request::Write { write, force: false }).expect("written");
     }
-    assert_eq!(node.lost_watermark(0).map(Timestamp::get), Some(1000), "markers were lost");
+    assert_eq!(
+        node.lost_watermark(0).map(Timestamp::get),
+        Some(1000),
+        "markers were lost"
+    );
     // Only every second write of the peer arrives, so the vectors of seen and lost dots fill the node.
     for counter in (1..900).step_by(2) {
         let name = format!("another {counter}");
         let key = Key::new(name.as_bytes()).expect("valid");
         let version = Version::remove(Timestamp::new(counter).expect("valid"));
-        let item = Item { key, version, dot: Dot { incarnation: peer.incarnation, counter }, held: Held::Removed };
-        let update = Request::Update { from: peer, item, stable_upto: 0, last_use: None, epoch: 0 };
+        let item = Item {
+            key,
+            version,
+            dot: Dot {
+                incarnation: peer.incarnation,
+                counter,
+            },
+            held: Held::Removed,
+        };
+        let update = Request::Update {
+            from: peer,
+            item,
+            stable_upto: 0,
+            last_use: None,
+            epoch: 0,
+        };
         node.answer(&update).expect("answered");
     }
     let vector = Cow::Owned(VersionVector::new());
-    let pull =
-        Request::Pull { from: peer, partition: 0, ticket: 1, vector, epoch: 0, after: None, chunk_bytes: 1 << 20 };
-    let Ok(Reply::Delta(delta)) = node.answer(&pull) else { panic!("an answer") };
+    let pull = Request::Pull {
+        from: peer,
+        partition: 0,
+        ticket: 1,
+        vector,
+        epoch: 0,
+        after: None,
+        chunk_bytes: 1 << 20,
+    };
+    let Ok(Reply::Delta(delta)) = node.answer(&pull) else {
+        panic!("an answer")
+    };
     let lost = delta.lost.expect("the pull reply reports the lost markers").lost;
-    let first = Dot { incarnation: mine.incarnation, counter: 1 };
-    let theirs = Dot { incarnation: peer.incarnation, counter: 899 };
-    assert!(lost.dots.has(first) && lost.dots.has(theirs) && lost.lost_watermark.get() >= 1000, "{lost:?}");
+    let first = Dot {
+        incarnation: mine.incarnation,
+        counter: 1,
+    };
+    let theirs = Dot {
+        incarnation: peer.incarnation,
+        counter: 899,
+    };
+    assert!(
+        lost.dots.has(first) && lost.dots.has(theirs) && lost.lost_watermark.get() >= 1000,
+        "{lost:?}"
+    );
     assert!(
         !node.is_outgrown() && node.lost_watermark(0).is_some(),
         "the peer has seen nothing, so the loss stays recorded"
@@ -251,15 +401,23 @@ fn network_partition_affects_only_its_two_nodes_of_a_hundred() {
             .flat_map(|from| (0..100).map(move |to| (from, to)))
             .filter(|&(from, to)| routes.is_cut(from, to))
             .collect();
-        assert_eq!(cut, [(one.min(other), one.max(other)), (one.max(other), one.min(other))]);
+        assert_eq!(
+            cut,
+            [(one.min(other), one.max(other)), (one.max(other), one.min(other))]
+        );
     }
 }
 
 #[test]
 fn conditional_write_succeeds_even_if_overwritten_before_it_is_replicated() {
-    let config = Config::new(2, Some(2)).expect("valid").gossip_interval(None).expect("valid");
+    let config = Config::new(2, Some(2))
+        .expect("valid")
+        .gossip_interval(None)
+        .expect("valid");
     let cache = Cache::new(config);
-    let mut writing = cache.begin(put("count", b"1", 1).only(Condition::IfAbsent), None, None).expect("it fits");
+    let mut writing = cache
+        .begin(put("count", b"1", 1).only(Condition::IfAbsent), None, None)
+        .expect("it fits");
     let outcome = loop {
         match cache.turn(&mut writing).expect("all are live") {
             Turn::Send(to, request) => {
@@ -267,7 +425,9 @@ fn conditional_write_succeeds_even_if_overwritten_before_it_is_replicated() {
                     // Another caller has read the 1, and successfully writes the 2.
                     assert!(cache.put("count", b"2", 2).expect("written"));
                 }
-                writing.reply(to, cache.runtime().carry(to, &request, Wait::Blocking)).expect("answered");
+                writing
+                    .reply(to, cache.runtime().carry(to, &request, Wait::Blocking))
+                    .expect("answered");
             }
             Turn::Pause(_) => {}
             Turn::Done(outcome) => break outcome,

@@ -18,8 +18,17 @@ use super::expiry::{key, put};
 const KEYS: usize = 400;
 
 fn cache(nodes: usize, replicas: usize, reads: Quorum, writes: Quorum) -> Cache {
-    let config = Config::new(nodes, Some(replicas)).expect("valid").gossip_interval(None).expect("valid");
-    Cache::new(config.read_quorum(reads).expect("valid").write_quorum(writes).expect("valid"))
+    let config = Config::new(nodes, Some(replicas))
+        .expect("valid")
+        .gossip_interval(None)
+        .expect("valid");
+    Cache::new(
+        config
+            .read_quorum(reads)
+            .expect("valid")
+            .write_quorum(writes)
+            .expect("valid"),
+    )
 }
 
 fn name(number: usize) -> String {
@@ -38,7 +47,10 @@ fn fill(cache: &Cache) {
 fn check_filled(cache: &Cache, when: &str) {
     let names: Vec<String> = (0..KEYS).map(name).collect();
     let many = cache.get_many(&names.iter().map(String::as_str).collect::<Vec<_>>());
-    let keys: Vec<Key<'_>> = names.iter().map(|name| Key::new(name.as_bytes()).expect("valid")).collect();
+    let keys: Vec<Key<'_>> = names
+        .iter()
+        .map(|name| Key::new(name.as_bytes()).expect("valid"))
+        .collect();
     let in_one_visit = cache.read_many(&keys, None, Wait::Blocking, &mut |_, _, _| {});
     let hit = Answer::Hit(Timestamp::new(10).expect("valid"));
     for (number, answer) in in_one_visit.into_iter().enumerate() {
@@ -49,9 +61,19 @@ fn check_filled(cache: &Cache, when: &str) {
         let found = (number % 2 == 0).then(|| (b"value".to_vec(), 10));
         assert_eq!(cache.get(key).expect("answered"), found, "{key} {when}");
         assert_eq!(of_many.expect("answered"), found, "{key} in get_many {when}");
-        assert!(!cache.put(key, b"late", 5).expect("answered"), "a late put of {key} {when}");
-        assert!(!cache.remove(key, 4).expect("answered"), "a late remove of {key} {when}");
-        assert_eq!(cache.get(key).expect("answered"), found, "{key} after late writes {when}");
+        assert!(
+            !cache.put(key, b"late", 5).expect("answered"),
+            "a late put of {key} {when}"
+        );
+        assert!(
+            !cache.remove(key, 4).expect("answered"),
+            "a late remove of {key} {when}"
+        );
+        assert_eq!(
+            cache.get(key).expect("answered"),
+            found,
+            "{key} after late writes {when}"
+        );
         let said = cache.explain(Key::new(key.as_bytes()).expect("valid")).expect("open");
         assert_eq!(said.answer, Ok(cache_time(found.as_ref())), "{key} explained {when}");
     }
@@ -69,9 +91,18 @@ fn check_writes(cache: &Cache, when: &str) {
             number % 4 != 0 || cache.touch(&key, Some(Duration::from_secs(1000))).expect("answered"),
             "{key} {when}"
         );
-        assert!(number % 4 != 1 || cache.put(&key, b"newer", 30).expect("written"), "{key} {when}");
-        assert!(number % 4 != 2 || cache.remove(&key, 30).expect("answered"), "{key} was live {when}");
-        assert!(number % 4 != 3 || !cache.remove(&key, 30).expect("answered"), "{key} was removed {when}");
+        assert!(
+            number % 4 != 1 || cache.put(&key, b"newer", 30).expect("written"),
+            "{key} {when}"
+        );
+        assert!(
+            number % 4 != 2 || cache.remove(&key, 30).expect("answered"),
+            "{key} was live {when}"
+        );
+        assert!(
+            number % 4 != 3 || !cache.remove(&key, 30).expect("answered"),
+            "{key} was removed {when}"
+        );
     }
     check_written(cache, when);
 }
@@ -83,7 +114,12 @@ fn check_written(cache: &Cache, when: &str) {
             1 => Some((b"newer".to_vec(), 30)),
             _ => None,
         };
-        assert_eq!(cache.get(&name(number)).expect("answered"), found, "{} {when}", name(number));
+        assert_eq!(
+            cache.get(&name(number)).expect("answered"),
+            found,
+            "{} {when}",
+            name(number)
+        );
     }
 }
 
@@ -95,13 +131,19 @@ fn check_move(nodes: usize, replicas: usize, quorum: Quorum, when: &str, change:
     check_filled(&cache, "before");
     change(&cache);
     let view = cache.view();
-    assert!((0..view.partitions()).any(|id| !view.serving(id).is_empty()), "nothing moves {when}");
+    assert!(
+        (0..view.partitions()).any(|id| !view.serving(id).is_empty()),
+        "nothing moves {when}"
+    );
     check_filled(&cache, &when);
     check_writes(&cache, &when);
     assert!(cache.sync().converged);
     check_written(&cache, &format!("{when}, after the rebalance"));
     let view = cache.view();
-    assert!((0..view.partitions()).all(|id| view.holders(id).is_empty()), "something is still held {when}");
+    assert!(
+        (0..view.partitions()).all(|id| view.holders(id).is_empty()),
+        "something is still held {when}"
+    );
 }
 
 #[test]
@@ -116,8 +158,12 @@ fn planned_joins_and_leaves_do_not_affect_reads_or_writes() {
                 cache.admit_node(None).expect("joined");
             };
             check_move(nodes, replicas, quorum, "while a node joins", join);
-            check_move(nodes, replicas, quorum, "while three nodes join", |cache| (0..3).for_each(|_| join(cache)));
-            check_move(nodes, replicas, quorum, "while a node leaves", |cache| cache.retire_node(1).expect("leaves"));
+            check_move(nodes, replicas, quorum, "while three nodes join", |cache| {
+                (0..3).for_each(|_| join(cache))
+            });
+            check_move(nodes, replicas, quorum, "while a node leaves", |cache| {
+                cache.retire_node(1).expect("leaves")
+            });
             check_move(nodes, replicas, quorum, "while one joins and two leave", |cache| {
                 cache.retire_node(0).expect("leaves");
                 join(cache);
@@ -180,7 +226,12 @@ fn serving_former_owner_that_becomes_an_owner_again_is_still_synced() {
     fill(&cache);
     let joined = cache.admit_node(None).expect("joined");
     cache.retire_node(joined.into()).expect("leaves");
-    assert!(cache.nodes()[..2].iter().all(|(_, stats)| stats.unsynced_partitions == 0), "they missed nothing");
+    assert!(
+        cache.nodes()[..2]
+            .iter()
+            .all(|(_, stats)| stats.unsynced_partitions == 0),
+        "they missed nothing"
+    );
     for _ in 0..4 {
         cache.admit_node(None).expect("joined");
     }
@@ -198,7 +249,10 @@ fn entries_held_only_by_a_leaving_node_reach_the_existing_owners() {
 
 /// A cluster with every key put at `timestamp`, whose current owners have not pulled any of them.
 fn cluster_that_moves(names: &[String], timestamp: u64) -> Cluster<Embedded> {
-    let config = Config::new(4, Some(1)).expect("valid").gossip_interval(None).expect("valid");
+    let config = Config::new(4, Some(1))
+        .expect("valid")
+        .gossip_interval(None)
+        .expect("valid");
     let cluster = Cluster::new(config, Embedded::default());
     for name in names {
         assert!(is_newest(&cluster, name, timestamp));
@@ -211,7 +265,10 @@ fn cluster_that_moves(names: &[String], timestamp: u64) -> Cluster<Embedded> {
 }
 
 fn is_newest(cluster: &Cluster<Embedded>, name: &str, timestamp: u64) -> bool {
-    cluster.write(put(name, b"value", timestamp, 0), None, None).expect("written").newest
+    cluster
+        .write(put(name, b"value", timestamp, 0), None, None)
+        .expect("written")
+        .newest
 }
 
 #[test]
@@ -219,7 +276,9 @@ fn remove_by_clock_during_a_rebalance_does_not_reject_a_later_user_timestamp() {
     let names: Vec<String> = (0..KEYS).map(name).collect();
     let cluster = cluster_that_moves(&names, 10);
     for name in &names {
-        let removed = cluster.remove_by_clock(key(name), hybrid_clock::now(), None, None).expect("removed");
+        let removed = cluster
+            .remove_by_clock(key(name), hybrid_clock::now(), None, None)
+            .expect("removed");
         assert!(removed.newest && removed.was_live, "{name} was there");
         assert!(!is_newest(&cluster, name, 10), "{name} is removed");
         assert!(is_newest(&cluster, name, 11), "{name} again");
@@ -235,7 +294,13 @@ fn reject_reason_is_found_when_only_former_owners_hold_the_key() {
     let cluster = cluster_that_moves(&names, 1 << 62);
     for name in &names {
         let now = hybrid_clock::now();
-        assert!(!is_newest(&cluster, name, now.get()), "{name} has a timestamp in another unit");
-        assert!(matches!(cluster.why_refused(key(name), now, true), RejectReason::ByOtherUnit(_)), "{name}");
+        assert!(
+            !is_newest(&cluster, name, now.get()),
+            "{name} has a timestamp in another unit"
+        );
+        assert!(
+            matches!(cluster.why_refused(key(name), now, true), RejectReason::ByOtherUnit(_)),
+            "{name}"
+        );
     }
 }

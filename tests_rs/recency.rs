@@ -28,7 +28,10 @@ impl Zipf {
             sum += (rank as f64).powf(-0.99);
             sum
         });
-        Self { sums: sums.collect(), chance: Chance::new(seed) }
+        Self {
+            sums: sums.collect(),
+            chance: Chance::new(seed),
+        }
     }
 
     fn next(&mut self) -> usize {
@@ -60,7 +63,10 @@ fn hits(cluster: &Cluster<Embedded>, zipf: &mut Zipf, calls: usize, gossip_every
 /// Hits per thousand reads before a node fails, and in the second after it. At ten gossip rounds a second and 5,000
 /// calls per round, a second is 50,000 calls.
 fn around_a_failure(nodes: usize, replicas: usize, failed: NodeId) -> (usize, usize) {
-    let config = Config::new(nodes, Some(replicas)).expect("valid").node_bytes(256 * 1024).expect("valid");
+    let config = Config::new(nodes, Some(replicas))
+        .expect("valid")
+        .node_bytes(256 * 1024)
+        .expect("valid");
     let cluster = Cluster::new(config, Embedded::default());
     let mut zipf = Zipf::new(failed.into());
     hits(&cluster, &mut zipf, 150_000, 5_000);
@@ -75,7 +81,11 @@ fn hot_hits(cluster: &Cluster<Embedded>, chance: &mut Chance, calls: usize) -> u
     let (mut hits, mut reads) = (0, 0);
     for _ in 0..calls {
         let is_read = chance.permille(750);
-        let name = if is_read { format!("hot {}", chance.below(HOT)) } else { format!("cold {}", chance.bits()) };
+        let name = if is_read {
+            format!("hot {}", chance.below(HOT))
+        } else {
+            format!("cold {}", chance.bits())
+        };
         let key = Key::new(name.as_bytes()).expect("valid");
         let take = &mut |_, _: BorrowedValue<'_>| {};
         let is_hit = is_read && matches!(cluster.read(key, true, None, Wait::Blocking, take), Answer::Hit(_));
@@ -91,14 +101,20 @@ fn hot_hits(cluster: &Cluster<Embedded>, chance: &mut Chance, calls: usize) -> u
 
 #[test]
 fn hot_set_survives_the_failure_of_its_primary_during_write_only_traffic() {
-    let config = Config::new(5, Some(2)).expect("valid").node_bytes(512 * 1024).expect("valid");
+    let config = Config::new(5, Some(2))
+        .expect("valid")
+        .node_bytes(512 * 1024)
+        .expect("valid");
     let cluster = Cluster::new(config, Embedded::default());
     let mut chance = Chance::new(1);
     hot_hits(&cluster, &mut chance, 100_000);
     let before = hot_hits(&cluster, &mut chance, 20_000);
     cluster.fail_node(1, true).expect("failed");
     let after = hot_hits(&cluster, &mut chance, 5_000);
-    assert!(before > 950 && after * 100 >= before * 97, "{before} hits in a thousand before, {after} after");
+    assert!(
+        before > 950 && after * 100 >= before * 97,
+        "{before} hits in a thousand before, {after} after"
+    );
 }
 
 #[test]
@@ -106,6 +122,9 @@ fn hit_rate_stays_above_97_percent_of_its_level_in_the_second_after_a_failure() 
     for (nodes, replicas, failed) in [(10, 2, 0), (10, 2, 7), (10, 3, 3), (20, 3, 11)] {
         let (before, after) = around_a_failure(nodes, replicas, failed);
         assert!(before > 400, "{before} hits in a thousand: the caches are not warm");
-        assert!(after * 100 >= before * 97, "{nodes} nodes, {replicas} replicas: {before} before, {after} after");
+        assert!(
+            after * 100 >= before * 97,
+            "{nodes} nodes, {replicas} replicas: {before} before, {after} after"
+        );
     }
 }

@@ -38,26 +38,44 @@ pub(crate) type TestClient = Client<Deployment<Connections>>;
 
 impl Connections {
     fn answer(&self, id: NodeId, requests: &[Request<'_>]) -> Option<BatchReply> {
-        let number: usize = self.members.borrow().iter().find(|of| of.member_id.id == id)?.address.parse().ok()?;
+        let number: usize = self
+            .members
+            .borrow()
+            .iter()
+            .find(|of| of.member_id.id == id)?
+            .address
+            .parse()
+            .ok()?;
         let (mut servers, now_us) = (self.servers.servers.borrow_mut(), self.now_us());
         let is_cluster = servers.len() > 1;
         let server = Some(&mut servers[number]).filter(|server| server.is_up && !self.is_cut.get())?;
         let link = server.run;
         let answer = |request: &Request<'_>| match request {
-            Request::Hello => Response::Hello(Hello { is_cluster, is_primary: true, run: server.run }),
+            Request::Hello => Response::Hello(Hello {
+                is_cluster,
+                is_primary: true,
+                run: server.run,
+            }),
             Request::Time => Response::Time(server.clock_us(now_us)),
             Request::Memory => Response::Memory(None),
             Request::ClusterInfo | Request::NodeName => Response::Done,
             Request::Slots => {
                 let ranges = vec![(0, SLOTS / 2, "0".into()), (SLOTS / 2 + 1, SLOTS - 1, "1".into())];
-                Response::Slots(Box::new(SlotReport { ranges, replicas: vec![] }))
+                Response::Slots(Box::new(SlotReport {
+                    ranges,
+                    replicas: vec![],
+                }))
             }
             Request::ReadClear(_) if self.is_cluster_down.get() => {
                 Response::Retry(ServerError::of(b"CLUSTERDOWN").into())
             }
             _ => server.answer(request.clone().into_owned(), now_us),
         };
-        Some(BatchReply { link, took_us: 0, responses: requests.iter().map(answer).collect() })
+        Some(BatchReply {
+            link,
+            took_us: 0,
+            responses: requests.iter().map(answer).collect(),
+        })
     }
 }
 
@@ -100,7 +118,12 @@ pub(crate) fn connect(servers: &Direct) -> TestClient {
         is_cluster_down: Cell::default(),
     };
     let (seeds, keyspace) = (Seeds::Server("0".into()), Keyspace::new("shop:"));
-    let config = Config { seeds, keyspace, tombstone_ms: 60_000, timeout_ms: 250 };
+    let config = Config {
+        seeds,
+        keyspace,
+        tombstone_ms: 60_000,
+        timeout_ms: 250,
+    };
     let backend = Deployment::new(transport, Shared::new(Settings::default()), config);
     block_on(backend.heartbeat());
     Client::new(backend)
@@ -146,8 +169,17 @@ fn clear_raises_unless_every_primary_stores_it_and_is_delivered_later() {
         let servers = Direct::new(2);
         let client = connect(&servers);
         servers.servers.borrow_mut()[down].is_up = false;
-        assert_eq!(block_on(client.clear()), Err(Error::Quorum { required: 2, reached: 1 }));
-        assert!(!client.backend.shared().journal.needs_clear(), "the marker is copied, and later writes stay");
+        assert_eq!(
+            block_on(client.clear()),
+            Err(Error::Quorum {
+                required: 2,
+                reached: 1
+            })
+        );
+        assert!(
+            !client.backend.shared().journal.needs_clear(),
+            "the marker is copied, and later writes stay"
+        );
         servers.servers.borrow_mut()[down].is_up = true;
         tick(&client);
         assert_eq!(servers.servers.borrow()[down].cleared, client.backend.last_clear());
@@ -302,7 +334,10 @@ fn stored_values_are_no_misses_if_a_second_quarantine_begins_during_the_wait() {
         servers.restart(second, |_| {});
         block_on(client.backend.heartbeat());
         let found = block_on(read).expect("open");
-        assert!(found.iter().all(|lookup| matches!(lookup, Ok(Lookup::Hit(_)))), "{found:?}");
+        assert!(
+            found.iter().all(|lookup| matches!(lookup, Ok(Lookup::Hit(_)))),
+            "{found:?}"
+        );
         assert_eq!(servers.now_us() - began_us, 3_000_000);
     }
 }

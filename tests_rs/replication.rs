@@ -21,11 +21,21 @@ use crate::replication_faults::{at, key, peer_of, put};
 const SMALL: u64 = 16 * 1024;
 
 fn dot(of: Peer, counter: u64) -> Dot {
-    Dot { incarnation: of.incarnation, counter }
+    Dot {
+        incarnation: of.incarnation,
+        counter,
+    }
 }
 
 fn hold(node: &mut Node, peers: &[Peer], maybe_stale: bool) {
-    node.answer(&Request::Hold { partition: 0, peers, maybe_stale, serves: true, is_fallback: false }).expect("held");
+    node.answer(&Request::Hold {
+        partition: 0,
+        peers,
+        maybe_stale,
+        serves: true,
+        is_fallback: false,
+    })
+    .expect("held");
 }
 
 /// A synced node that holds its only partition together with `peers`.
@@ -44,7 +54,14 @@ fn write(node: &mut Node, write: Write<'_>) -> u64 {
 }
 
 fn update(node: &mut Node, from: Peer, item: Item<'_>, epoch: u64) -> Reply {
-    node.answer(&Request::Update { from, item, stable_upto: 0, last_use: None, epoch }).expect("answered")
+    node.answer(&Request::Update {
+        from,
+        item,
+        stable_upto: 0,
+        last_use: None,
+        epoch,
+    })
+    .expect("answered")
 }
 
 fn known(node: &mut Node, name: &str) -> Known {
@@ -65,7 +82,15 @@ fn begin(node: &mut Node) -> Begun {
 /// The reply of `answerer` to a pull with the version vector in `begun`.
 fn ask(answerer: &mut Node, from: Peer, begun: &Begun) -> Box<Delta> {
     let (ticket, vector, epoch) = (begun.ticket, Cow::Borrowed(&begun.vector), begun.epoch);
-    let pull = Request::Pull { from, partition: 0, ticket, vector, epoch, after: None, chunk_bytes: 1 << 20 };
+    let pull = Request::Pull {
+        from,
+        partition: 0,
+        ticket,
+        vector,
+        epoch,
+        after: None,
+        chunk_bytes: 1 << 20,
+    };
     match answerer.answer(&pull).expect("answered") {
         Reply::Delta(delta) => delta,
         other => panic!("{other:?}"),
@@ -74,7 +99,10 @@ fn ask(answerer: &mut Node, from: Peer, begun: &Begun) -> Box<Delta> {
 
 fn apply(node: &mut Node, delta: &Delta) -> bool {
     let delta = Cow::Owned(Box::new(delta.clone()));
-    matches!(node.answer(&Request::Apply { partition: 0, delta }), Ok(Reply::Applied(true)))
+    matches!(
+        node.answer(&Request::Apply { partition: 0, delta }),
+        Ok(Reply::Applied(true))
+    )
 }
 
 /// Runs a complete pull. Returns whether the reply was applied.
@@ -116,10 +144,20 @@ fn replies_from_before_regaining_a_partition_do_not_make_a_node_synced() {
     meet(&mut asker, &all, 2);
     hold(&mut asker, &[second, third], true);
     assert!(!apply(&mut asker, &late), "the reply is from an earlier epoch");
-    assert!(pull(&mut asker, &mut third_unsynced) && !is_synced(&asker), "the second may have newer writes");
+    assert!(
+        pull(&mut asker, &mut third_unsynced) && !is_synced(&asker),
+        "the second may have newer writes"
+    );
     for (epoch, is_trusted) in [(1, false), (2, true)] {
         let (partitions, prints) = (Cow::Owned(vec![0]), asker.fingerprints(&[0]));
-        asker.answer(&Request::InSync { with: second, partitions, prints, epoch }).expect("answered");
+        asker
+            .answer(&Request::InSync {
+                with: second,
+                partitions,
+                prints,
+                epoch,
+            })
+            .expect("answered");
         assert_eq!(is_synced(&asker), is_trusted, "compared in epoch {epoch}");
     }
 }
@@ -152,8 +190,16 @@ fn audit_is_postponed_until_the_version_vectors_match() {
     let mut node = node(first, &[second]);
     write(&mut node, put("key", b"value", 1));
     let mut compared = |seen| {
-        let briefs = Cow::Owned(vec![Brief { partition: 0, due: 1, seen, held: 0 }]);
-        match node.answer(&Request::CompareBriefs { from: second.node, briefs }) {
+        let briefs = Cow::Owned(vec![Brief {
+            partition: 0,
+            due: 1,
+            seen,
+            held: 0,
+        }]);
+        match node.answer(&Request::CompareBriefs {
+            from: second.node,
+            briefs,
+        }) {
             Ok(Reply::BriefsCompared(answers)) => answers[0],
             other => panic!("{other:?}"),
         }
@@ -167,7 +213,11 @@ fn audit_is_postponed_until_the_version_vectors_match() {
 /// Three owners. The first removed "key" at 500 and lost the tombstone. The others have not received the remove yet.
 fn owners_of_a_lost_remove() -> ([Node; 3], Item<'static>) {
     let all @ [first, second, third] = [peer_of(1, 0), peer_of(2, 1), peer_of(3, 2)];
-    let mut owners = [node(first, &[second, third]), Node::new(second, 64 * SMALL, 1), node(third, &[first, second])];
+    let mut owners = [
+        node(first, &[second, third]),
+        Node::new(second, 64 * SMALL, 1),
+        node(third, &[first, second]),
+    ];
     hold(&mut owners[1], &[first, third], false);
     owners.iter_mut().for_each(|owner| meet(owner, &all, 0));
     let remove = Write::remove(key("key"), at(500));
@@ -191,7 +241,11 @@ fn gossip(one: &mut Node, other: &mut Node) {
     for _ in 0..2 {
         let mut exchange = AntiEntropy::new(one.peer(), other.peer(), &[0]).with_audit();
         while let Some((to, request)) = exchange.next() {
-            let reply = if to == one.peer() { one.answer(&request) } else { other.answer(&request) };
+            let reply = if to == one.peer() {
+                one.answer(&request)
+            } else {
+                other.answer(&request)
+            };
             exchange.reply(Ok(reply.expect("answered")));
         }
     }
@@ -237,7 +291,11 @@ fn audit_deletes_a_write_older_than_a_lost_remove_while_its_coordinator_is_down(
 fn assert_audit_removes(first: &mut Node, second: &mut Node, remove: Item<'_>) {
     update(second, first.peer(), remove, 0);
     assert!(matches!(known(first, "key"), Known::Live(_)));
-    assert_eq!(first.fingerprint(&[0]), second.fingerprint(&[0]), "a pull would transfer nothing");
+    assert_eq!(
+        first.fingerprint(&[0]),
+        second.fingerprint(&[0]),
+        "a pull would transfer nothing"
+    );
     gossip(first, second);
     gossip(second, first);
     assert_eq!(known(first, "key"), Known::Marker(remove.version));
@@ -247,7 +305,12 @@ fn assert_audit_removes(first: &mut Node, second: &mut Node, remove: Item<'_>) {
 fn write_above_the_lost_watermark_triggers_no_audit() {
     let ([mut first, second, _], _) = owners_of_a_lost_remove();
     write(&mut first, put("key", b"value", 2000));
-    update(&mut first, second.peer(), put("another", b"value", 2000).item(dot(second.peer(), 1)), 0);
+    update(
+        &mut first,
+        second.peer(),
+        put("another", b"value", 2000).item(dot(second.peer(), 1)),
+        0,
+    );
     assert!(!first.has_audit_due(second.peer().node, 0));
 }
 
@@ -265,7 +328,11 @@ fn owners_converge_when_each_counts_the_others_write_as_seen_without_receiving_i
         holder
     };
     let (mut older, mut newer) = (holder(first, second, 1), holder(second, first, 2));
-    assert_eq!(older.fingerprint(&[0]), newer.fingerprint(&[0]), "a pull would transfer nothing");
+    assert_eq!(
+        older.fingerprint(&[0]),
+        newer.fingerprint(&[0]),
+        "a pull would transfer nothing"
+    );
     gossip(&mut older, &mut newer);
     for node in [&mut older, &mut newer] {
         assert!(matches!(known(node, "key"), Known::Live(version) if version.timestamp == at(2)));
@@ -289,11 +356,17 @@ fn audit_distinguishes_values_with_different_expiry_times() {
         };
         let (mut asker, mut answerer) = (of(first, second, one), of(second, first, other));
         let partitions = Cow::Borrowed(&[0 as PartitionId][..]);
-        let briefs = match asker.answer(&Request::Brief { with: second.node, partitions }) {
+        let briefs = match asker.answer(&Request::Brief {
+            with: second.node,
+            partitions,
+        }) {
             Ok(Reply::Briefs(Some((briefs, _)))) => briefs,
             other => panic!("{other:?}"),
         };
-        match answerer.answer(&Request::CompareBriefs { from: first.node, briefs: Cow::Owned(briefs) }) {
+        match answerer.answer(&Request::CompareBriefs {
+            from: first.node,
+            briefs: Cow::Owned(briefs),
+        }) {
             Ok(Reply::BriefsCompared(answers)) => answers[0],
             other => panic!("{other:?}"),
         }
@@ -311,7 +384,13 @@ fn peer_vector_counts_for_stability_only_in_the_same_membership_epoch() {
         write(&mut node, put("key", b"value", 1));
         let fingerprint = node.fingerprint(&[0]);
         let partitions = Cow::Borrowed(&[0 as PartitionId][..]);
-        node.answer(&Request::Compare { from: second, partitions, fingerprint, epoch }).expect("answered");
+        node.answer(&Request::Compare {
+            from: second,
+            partitions,
+            fingerprint,
+            epoch,
+        })
+        .expect("answered");
         let stable_upto = write(&mut node, put("other", b"value", 1));
         assert_eq!(stable_upto, u64::from(counts), "a peer in epoch {epoch}");
     }
@@ -353,7 +432,10 @@ fn partition_is_not_released_while_it_has_writes_that_others_have_not_seen() {
     let covered = node.vector(0).expect("held").0.clone();
     write(&mut node, put("other", b"value", 1));
     let mut release = |vector: &VersionVector| {
-        let released = node.answer(&Request::Release { partition: 0, vector: Cow::Borrowed(vector) });
+        let released = node.answer(&Request::Release {
+            partition: 0,
+            vector: Cow::Borrowed(vector),
+        });
         matches!(released, Ok(Reply::Released(true)))
     };
     assert!(!release(&covered));
@@ -371,7 +453,15 @@ fn second_dot_of_a_write_is_sent_to_a_peer_that_has_seen_the_first() {
     }
     let mut vector = VersionVector::new();
     vector.see(dot(second, 1));
-    let delta = ask(&mut node, second, &Begun { ticket: 1, vector, epoch: 0 });
+    let delta = ask(
+        &mut node,
+        second,
+        &Begun {
+            ticket: 1,
+            vector,
+            epoch: 0,
+        },
+    );
     assert_eq!(delta.items.len(), 1);
 }
 
@@ -395,14 +485,23 @@ fn repair_does_not_restore_an_evicted_value() {
 
 /// A remove that `by` accepted as its write number `counter`.
 fn removed(by: Peer, counter: u64) -> Item<'static> {
-    Item { key: key("key"), version: Version::remove(at(counter)), dot: dot(by, counter), held: Held::Removed }
+    Item {
+        key: key("key"),
+        version: Version::remove(at(counter)),
+        dot: dot(by, counter),
+        held: Held::Removed,
+    }
 }
 
 /// The start of a pull by a node that has seen these writes of `of`.
 fn seen(of: Peer, counters: &[u64]) -> Begun {
     let mut vector = VersionVector::new();
     counters.iter().for_each(|&counter| vector.see(dot(of, counter)));
-    Begun { ticket: 1, vector, epoch: 0 }
+    Begun {
+        ticket: 1,
+        vector,
+        epoch: 0,
+    }
 }
 
 #[test]
@@ -434,7 +533,10 @@ fn ended_incarnation_is_not_closed_until_all_owners_have_seen_all_its_writes() {
     delta.vector = seen(third, &[1, 2]).vector;
     assert!(apply(&mut node, &delta));
     let delta = ask(&mut node, second, &seen(third, &[1]));
-    assert!(delta.stable.has(dot(third, 1)) && !delta.stable.has(dot(third, 2)), "the second has not seen it");
+    assert!(
+        delta.stable.has(dot(third, 1)) && !delta.stable.has(dot(third, 2)),
+        "the second has not seen it"
+    );
 }
 
 #[test]
@@ -449,7 +551,13 @@ fn duplicate_update_does_not_revive_a_stable_marker() {
     }
     // The write is stable, but its marker remains because an older marker is ahead of it.
     let next = put("next", b"value", 5).item(dot(second, 2));
-    let update_of = |item| Request::Update { from: second, item, stable_upto: 1, last_use: None, epoch: 0 };
+    let update_of = |item| Request::Update {
+        from: second,
+        item,
+        stable_upto: 1,
+        last_use: None,
+        epoch: 0,
+    };
     node.answer(&update_of(next)).expect("answered");
     assert!(matches!(known(&mut node, "own"), Known::Marker(_)) && matches!(known(&mut node, "key"), Known::Marker(_)));
     node.answer(&update_of(item)).expect("answered");
@@ -484,13 +592,21 @@ fn write_between_two_chunks_of_a_pull_is_not_seen_until_it_arrives() {
     });
     let names: Vec<String> = (0..30).map(|number| format!("key {number}")).collect();
     let large = vec![0; 100_000];
-    names.iter().for_each(|name| _ = write(&mut answerer, put(name, &large, 1)));
+    names
+        .iter()
+        .for_each(|name| _ = write(&mut answerer, put(name, &large, 1)));
     let (mut exchange, mut is_overwritten) = (AntiEntropy::new(first, second, &[0]), false);
     while let Some((to, request)) = exchange.next() {
         if matches!(request, Request::Pull { after: Some(_), .. }) && !std::mem::replace(&mut is_overwritten, true) {
-            names.iter().for_each(|name| _ = write(&mut answerer, put(name, b"newer", 2)));
+            names
+                .iter()
+                .for_each(|name| _ = write(&mut answerer, put(name, b"newer", 2)));
         }
-        let reply = if to == first { asker.answer(&request) } else { answerer.answer(&request) };
+        let reply = if to == first {
+            asker.answer(&request)
+        } else {
+            answerer.answer(&request)
+        };
         exchange.reply(Ok(reply.expect("answered")));
     }
     assert!(is_overwritten && pull(&mut asker, &mut answerer));
@@ -503,8 +619,16 @@ fn write_between_two_chunks_of_a_pull_is_not_seen_until_it_arrives() {
 fn tombstone_that_does_not_fit_raises_the_lost_watermark() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let (mut node, name) = (node(first, &[second]), "k".repeat(SMALL as usize));
-    update(&mut node, second, Write::remove(key(&name), at(7)).item(dot(second, 1)), 0);
-    assert_eq!((known(&mut node, &name), node.lost_watermark(0)), (Known::Nothing, Some(at(7))));
+    update(
+        &mut node,
+        second,
+        Write::remove(key(&name), at(7)).item(dot(second, 1)),
+        0,
+    );
+    assert_eq!(
+        (known(&mut node, &name), node.lost_watermark(0)),
+        (Known::Nothing, Some(at(7)))
+    );
 }
 
 #[test]

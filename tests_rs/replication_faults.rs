@@ -21,14 +21,23 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const SMALL: u64 = 16 * 1024;
 
 pub(crate) fn peer_of(number: u64, node: u8) -> Peer {
-    Peer { node, incarnation: Incarnation::new(number, node) }
+    Peer {
+        node,
+        incarnation: Incarnation::new(number, node),
+    }
 }
 
 /// A synced node that holds its only partition together with `peers`.
 fn node(peer: Peer, bytes: u64, peers: &[Peer]) -> Node {
     let mut node = Node::new(peer, bytes, 1);
-    node.answer(&Request::Hold { partition: 0, peers, maybe_stale: false, serves: true, is_fallback: false })
-        .expect("held");
+    node.answer(&Request::Hold {
+        partition: 0,
+        peers,
+        maybe_stale: false,
+        serves: true,
+        is_fallback: false,
+    })
+    .expect("held");
     node
 }
 
@@ -52,7 +61,14 @@ fn write(node: &mut Node, write: Write<'_>) -> Dot {
 }
 
 fn update(node: &mut Node, from: Peer, item: Item<'_>) -> Reply {
-    node.answer(&Request::Update { from, item, stable_upto: 0, last_use: None, epoch: 0 }).expect("answered")
+    node.answer(&Request::Update {
+        from,
+        item,
+        stable_upto: 0,
+        last_use: None,
+        epoch: 0,
+    })
+    .expect("answered")
 }
 
 fn known(node: &mut Node, name: &str) -> Known {
@@ -72,7 +88,15 @@ fn begin(node: &mut Node) -> Begun {
 
 fn ask(answerer: &mut Node, asker: Peer, begun: &Begun, after: Option<u64>) -> Box<Delta> {
     let (ticket, vector, epoch) = (begun.ticket, Cow::Borrowed(&begun.vector), begun.epoch);
-    let pull = Request::Pull { from: asker, partition: 0, ticket, vector, epoch, after, chunk_bytes: CHUNK_BYTES };
+    let pull = Request::Pull {
+        from: asker,
+        partition: 0,
+        ticket,
+        vector,
+        epoch,
+        after,
+        chunk_bytes: CHUNK_BYTES,
+    };
     match answerer.answer(&pull).expect("answered") {
         Reply::Delta(delta) => delta,
         other => panic!("{other:?}"),
@@ -111,15 +135,38 @@ fn pull_reply_is_rejected_by_the_next_incarnation_of_the_puller() {
 fn delayed_update_does_not_reach_a_restarted_node() {
     let runtime = Embedded::default();
     let (first, peer) = (runtime.start(0, SMALL, 1), peer_of(9, 1));
-    let old = Peer { node: 0, incarnation: first };
+    let old = Peer {
+        node: 0,
+        incarnation: first,
+    };
     runtime.stop(0);
-    let new = Peer { node: 0, incarnation: runtime.start(0, SMALL, 1) };
-    let hold = Request::Hold { partition: 0, peers: &[peer], maybe_stale: true, serves: true, is_fallback: false };
+    let new = Peer {
+        node: 0,
+        incarnation: runtime.start(0, SMALL, 1),
+    };
+    let hold = Request::Hold {
+        partition: 0,
+        peers: &[peer],
+        maybe_stale: true,
+        serves: true,
+        is_fallback: false,
+    };
     runtime.carry(new, &hold, Wait::Blocking).expect("held");
-    let item = put("key", b"value", 1).item(Dot { incarnation: peer.incarnation, counter: 1 });
-    let late = Request::Update { from: peer, item, stable_upto: 0, last_use: None, epoch: 0 };
+    let item = put("key", b"value", 1).item(Dot {
+        incarnation: peer.incarnation,
+        counter: 1,
+    });
+    let late = Request::Update {
+        from: peer,
+        item,
+        stable_upto: 0,
+        last_use: None,
+        epoch: 0,
+    };
     assert_eq!(runtime.carry(old, &late, Wait::Blocking).err(), Some(Unreached::Down));
-    let read = runtime.read(new, key("key"), false, Wait::Blocking, &mut |_, _| {}).expect("alive");
+    let read = runtime
+        .read(new, key("key"), false, Wait::Blocking, &mut |_, _| {})
+        .expect("alive");
     assert_eq!(read.known, Known::Nothing);
 }
 
@@ -127,7 +174,10 @@ fn delayed_update_does_not_reach_a_restarted_node() {
 fn update_from_an_ended_incarnation_changes_nothing() {
     let (dead, present) = (peer_of(1, 1), peer_of(5, 1));
     let mut node = node(peer_of(2, 0), SMALL, &[present]);
-    let item = put("key", b"value", 1).item(Dot { incarnation: dead.incarnation, counter: 1 });
+    let item = put("key", b"value", 1).item(Dot {
+        incarnation: dead.incarnation,
+        counter: 1,
+    });
     assert!(matches!(update(&mut node, dead, item), Reply::Unknown));
     assert_eq!(known(&mut node, "key"), Known::Nothing);
     let begun = begin(&mut node);
@@ -145,7 +195,10 @@ fn pulled_value_that_does_not_fit_leaves_a_marker_that_rejects_older_writes() {
     assert!(pull(&mut full_node, &mut answerer));
     assert!(matches!(known(&mut full_node, "key"), Known::Marker(version) if version.timestamp == at(5)));
     // An older write of the key, which was delayed in flight.
-    let item = put("key", b"old", 4).item(Dot { incarnation: other.incarnation, counter: 9 });
+    let item = put("key", b"old", 4).item(Dot {
+        incarnation: other.incarnation,
+        counter: 9,
+    });
     update(&mut full_node, other, item);
     assert!(matches!(known(&mut full_node, "key"), Known::Marker(version) if version.timestamp == at(5)));
 }
@@ -189,7 +242,10 @@ fn dropped_unconfirmed_entry_is_not_replaced_by_an_older_write() {
     // The third has seen everything that the first lost, but not the entry dropped here.
     let begun = begin(&mut forgetful);
     ask(&mut other, third, &begun, None);
-    let older = put("key", b"older", 30).item(Dot { incarnation: third.incarnation, counter: 1 });
+    let older = put("key", b"older", 30).item(Dot {
+        incarnation: third.incarnation,
+        counter: 1,
+    });
     update(&mut other, third, older);
     assert!(!is_live_at(&mut other, "key", 30), "the dropped value was newer");
 }
@@ -200,7 +256,10 @@ fn marker_does_not_confirm_a_live_entry() {
     let mut other = node(second, SMALL, &[forgetful.peer(), third]);
     let dot = write(&mut other, put("key", b"value", 40));
     // The node that lost markers has seen this very write, but holds only its marker.
-    let item = Item { held: Held::Evicted, ..put("key", b"value", 40).item(dot) };
+    let item = Item {
+        held: Held::Evicted,
+        ..put("key", b"value", 40).item(dot)
+    };
     update(&mut forgetful, second, item);
     let begun = begin(&mut other);
     let delta = ask(&mut forgetful, second, &begun, None);
@@ -216,16 +275,24 @@ fn markers_dropped_while_applying_a_pull_raise_the_lost_watermark() {
     let mut small = node(asker, SMALL, &[answerer, third]);
     let mut large = node(answerer, 64 * SMALL, &[asker, third]);
     for number in 0..8 {
-        write(&mut large, Write::remove(key(&format!("{number:0>600}")), at(10 + number)));
+        write(
+            &mut large,
+            Write::remove(key(&format!("{number:0>600}")), at(10 + number)),
+        );
     }
     assert!(pull(&mut small, &mut large));
-    let lost_watermark = small.lost_watermark(0).expect("there is no room for eight such markers");
+    let lost_watermark = small
+        .lost_watermark(0)
+        .expect("there is no room for eight such markers");
     assert!(lost_watermark >= at(10));
     // The watermark must be at or above every dropped marker, or a peer could bring back an older value.
     for number in 0..8 {
         let name = format!("{number:0>600}");
         if known(&mut small, &name) == Known::Nothing {
-            assert!(at(10 + number) <= lost_watermark, "a marker was dropped above the lost watermark");
+            assert!(
+                at(10 + number) <= lost_watermark,
+                "a marker was dropped above the lost watermark"
+            );
         }
     }
 }
@@ -233,9 +300,17 @@ fn markers_dropped_while_applying_a_pull_raise_the_lost_watermark() {
 #[test]
 fn write_below_the_lost_watermark_is_stored_as_a_marker_and_stays_one() {
     let (mut forgetful, second, third) = forgetful();
-    let item = |counter| put("gone", b"stale", 40).item(Dot { incarnation: second.incarnation, counter });
+    let item = |counter| {
+        put("gone", b"stale", 40).item(Dot {
+            incarnation: second.incarnation,
+            counter,
+        })
+    };
     update(&mut forgetful, second, item(1));
-    assert!(!is_live_at(&mut forgetful, "gone", 40), "it may be older than the marker that was dropped");
+    assert!(
+        !is_live_at(&mut forgetful, "gone", 40),
+        "it may be older than the marker that was dropped"
+    );
     // Again, as a duplicate update and through a pull.
     update(&mut forgetful, second, item(1));
     let mut other = node(second, SMALL, &[forgetful.peer(), third]);
@@ -243,7 +318,10 @@ fn write_below_the_lost_watermark_is_stored_as_a_marker_and_stays_one() {
     pull(&mut forgetful, &mut other);
     assert!(!is_live_at(&mut forgetful, "gone", 40));
     // A write above the lost watermark cannot be stale.
-    let item = put("gone", b"new", 60).item(Dot { incarnation: second.incarnation, counter: 9 });
+    let item = put("gone", b"new", 60).item(Dot {
+        incarnation: second.incarnation,
+        counter: 9,
+    });
     update(&mut forgetful, second, item);
     assert!(is_live_at(&mut forgetful, "gone", 60));
 }
@@ -254,7 +332,10 @@ fn coordinator_that_evicted_a_newer_write_gets_it_back_from_a_replica() {
     let mut coordinator = node(forgets, SMALL, &[remembers]);
     let mut owner = node(remembers, SMALL, &[forgets]);
     // Both saw the newer write; the coordinator has evicted it, and it was stable.
-    let newer = put("key", b"newer", 9).item(Dot { incarnation: forgets.incarnation, counter: 1 });
+    let newer = put("key", b"newer", 9).item(Dot {
+        incarnation: forgets.incarnation,
+        counter: 1,
+    });
     update(&mut owner, forgets, newer);
     let dot = write(&mut coordinator, put("other", b"value", 1));
     assert_eq!(dot.counter, 1, "its vector says that it has seen the newer write");
@@ -262,8 +343,14 @@ fn coordinator_that_evicted_a_newer_write_gets_it_back_from_a_replica() {
 
     // On an update, the owner replies with its newer version under a new dot.
     let reply = update(&mut owner, forgets, put("key", b"older", 3).item(dot));
-    let Reply::Seen { newer: Some(items), .. } = reply else { panic!("{reply:?}") };
-    coordinator.answer(&Request::Repair { items: Cow::Borrowed(&items) }).expect("answered");
+    let Reply::Seen { newer: Some(items), .. } = reply else {
+        panic!("{reply:?}")
+    };
+    coordinator
+        .answer(&Request::Repair {
+            items: Cow::Borrowed(&items),
+        })
+        .expect("answered");
     assert!(is_live_at(&mut coordinator, "key", 9));
 
     // Without the update, the owner pulls, and then the coordinator pulls the re-dotted version.
@@ -283,7 +370,10 @@ fn node_that_lost_a_newer_marker_coordinates_only_when_forced() {
         let write = put("key", b"value", timestamp);
         forgetful.answer(&Request::Write { write, force }).expect("room")
     };
-    assert!(matches!(ask(50, false), Reply::Written(Written::Unsynced)), "the marker that was lost may be newer");
+    assert!(
+        matches!(ask(50, false), Reply::Written(Written::Unsynced)),
+        "the marker that was lost may be newer"
+    );
     assert!(matches!(ask(50, true), Reply::Written(Written::Accepted { .. })));
     assert!(matches!(ask(51, false), Reply::Written(Written::Accepted { .. })));
 }
@@ -293,11 +383,22 @@ fn late_repair_does_not_replace_a_marker_below_the_lost_watermark() {
     let (mut forgetful, second, _) = forgetful();
     // A marker of an older remove takes the place of the one that was lost.
     let remove = Write::remove(key("gone"), at(24));
-    update(&mut forgetful, second, remove.item(Dot { incarnation: second.incarnation, counter: 1 }));
+    update(
+        &mut forgetful,
+        second,
+        remove.item(Dot {
+            incarnation: second.incarnation,
+            counter: 1,
+        }),
+    );
     assert!(matches!(known(&mut forgetful, "gone"), Known::Marker(version) if version.timestamp == at(24)));
     let before = (known(&mut forgetful, "gone"), forgetful.fingerprint(&[0]));
     // The lost marker has timestamp 50. With a new dot, an older version would reach owners that have dropped it.
-    for late in [put("gone", b"value", 26), Write::remove(key("gone"), at(26)), put("gone", b"value", 60)] {
+    for late in [
+        put("gone", b"value", 26),
+        Write::remove(key("gone"), at(26)),
+        put("gone", b"value", 60),
+    ] {
         repair(&mut forgetful, second, late);
         assert_eq!((known(&mut forgetful, "gone"), forgetful.fingerprint(&[0])), before);
     }
@@ -306,24 +407,40 @@ fn late_repair_does_not_replace_a_marker_below_the_lost_watermark() {
 #[test]
 fn repair_below_the_lost_watermark_replaces_an_older_value_with_a_marker() {
     let (mut forgetful, second, _) = forgetful();
-    forgetful.answer(&Request::Write { write: put("gone", b"value", 24), force: true }).expect("room");
+    forgetful
+        .answer(&Request::Write {
+            write: put("gone", b"value", 24),
+            force: true,
+        })
+        .expect("room");
     repair(&mut forgetful, second, put("gone", b"value", 26));
     assert!(matches!(known(&mut forgetful, "gone"), Known::Marker(version) if version.timestamp == at(26)));
 }
 
 fn repair(node: &mut Node, from: Peer, newer: Write<'_>) {
     let mut items = Items::default();
-    items.push(newer.item(Dot { incarnation: from.incarnation, counter: 2 }));
-    node.answer(&Request::Repair { items: Cow::Owned(items) }).expect("answered");
+    items.push(newer.item(Dot {
+        incarnation: from.incarnation,
+        counter: 2,
+    }));
+    node.answer(&Request::Repair {
+        items: Cow::Owned(items),
+    })
+    .expect("answered");
 }
 
 /// The partitions for which `node` has an audit due with a partner.
 fn due(node: &mut Node, with: Peer) -> Vec<u16> {
-    let brief = Request::Brief { with: with.node, partitions: Cow::Borrowed(&[0, 1]) };
+    let brief = Request::Brief {
+        with: with.node,
+        partitions: Cow::Borrowed(&[0, 1]),
+    };
     match node.answer(&brief).expect("answered") {
-        Reply::Briefs(briefs) => {
-            briefs.into_iter().flat_map(|(briefs, _)| briefs).map(|brief| brief.partition).collect()
-        }
+        Reply::Briefs(briefs) => briefs
+            .into_iter()
+            .flat_map(|(briefs, _)| briefs)
+            .map(|brief| brief.partition)
+            .collect(),
         other => panic!("unexpected reply: {other:?}"),
     }
 }
@@ -358,7 +475,10 @@ fn new_holder_triggers_an_audit_of_that_partition_with_that_holder() {
         .expect("held");
     assert_eq!((due(&mut lister, second), due(&mut lister, third)), (vec![], vec![1]));
     // An audit for an older trigger does not settle the newer one.
-    let audited = |due| Request::Audited { with: third.node, done: Cow::Owned(vec![(1, due)]) };
+    let audited = |due| Request::Audited {
+        with: third.node,
+        done: Cow::Owned(vec![(1, due)]),
+    };
     lister.answer(&audited(0)).expect("answered");
     assert_eq!(due(&mut lister, third), [1]);
     lister.answer(&audited(1)).expect("answered");
@@ -369,14 +489,21 @@ fn new_holder_triggers_an_audit_of_that_partition_with_that_holder() {
 fn pull_that_reports_more_dots_than_items_triggers_an_audit() {
     let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
     for (writes_of_one_key, is_due) in [(1, false), (2, true)] {
-        let (mut small, mut large) = (node(asker, 64 * SMALL, &[answerer]), node(answerer, 64 * SMALL, &[asker]));
+        let (mut small, mut large) = (
+            node(asker, 64 * SMALL, &[answerer]),
+            node(answerer, 64 * SMALL, &[asker]),
+        );
         for timestamp in 1..=writes_of_one_key {
             write(&mut large, put("key", b"value", timestamp));
         }
         let begun = begin(&mut small);
         let delta = ask(&mut large, asker, &begun, None);
         assert!(apply(&mut small, &delta));
-        assert_eq!(!due(&mut small, answerer).is_empty(), is_due, "{writes_of_one_key} writes");
+        assert_eq!(
+            !due(&mut small, answerer).is_empty(),
+            is_due,
+            "{writes_of_one_key} writes"
+        );
     }
 }
 
@@ -393,17 +520,27 @@ fn audit_distinguishes_two_keys_with_the_same_hash() {
         panic!("no listing");
     };
     assert_eq!(listing.held.len(), 1);
-    let Reply::Older(older) = other.answer(&Request::Audit { listing: Cow::Borrowed(&listing) }).expect("answered")
+    let Reply::Older(older) = other
+        .answer(&Request::Audit {
+            listing: Cow::Borrowed(&listing),
+        })
+        .expect("answered")
     else {
         panic!("no answer");
     };
-    assert!(older.keys.is_empty() && !older.again, "another key is neither older nor newer: {older:?}");
+    assert!(
+        older.keys.is_empty() && !older.again,
+        "another key is neither older nor newer: {older:?}"
+    );
 }
 
 #[test]
 fn lost_chunk_of_a_pull_loses_no_write() {
     let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
-    let (mut small, mut large) = (node(asker, 64 * SMALL, &[answerer]), node(answerer, 64 * SMALL, &[asker]));
+    let (mut small, mut large) = (
+        node(asker, 64 * SMALL, &[answerer]),
+        node(answerer, 64 * SMALL, &[asker]),
+    );
     let names: Vec<String> = (0..300).map(|number| format!("key {number}")).collect();
     for name in &names {
         write(&mut large, put(name, &[7; 2_000], 1));
@@ -433,7 +570,10 @@ fn lost_chunk_of_a_pull_loses_no_write() {
 #[test]
 fn write_delivered_in_a_later_chunk_is_recorded_as_seen() {
     let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
-    let (mut small, mut large) = (node(asker, 64 * SMALL, &[answerer]), node(answerer, 64 * SMALL, &[asker]));
+    let (mut small, mut large) = (
+        node(asker, 64 * SMALL, &[answerer]),
+        node(answerer, 64 * SMALL, &[asker]),
+    );
     for number in 0..200 {
         write(&mut large, put(&format!("key {number}"), &[7; 2_000], 1));
     }
@@ -442,9 +582,13 @@ fn write_delivered_in_a_later_chunk_is_recorded_as_seen() {
     let next = first.next.expect("more than one chunk");
     assert!(apply(&mut small, &first));
     // A peer asks the puller for digests, which records the items received so far as seen.
-    let look = Request::Digest { partitions: Cow::Borrowed(&[0]) };
+    let look = Request::Digest {
+        partitions: Cow::Borrowed(&[0]),
+    };
     small.answer(&look).expect("looked");
-    let late = (0..).map(|number| format!("late {number}")).find(|name| key(name).hash().0 > next);
+    let late = (0..)
+        .map(|number| format!("late {number}"))
+        .find(|name| key(name).hash().0 > next);
     let late = late.expect("one of many");
     write(&mut large, put(&late, b"value", 2));
     // The write arrives in the last chunk, which still carries the version vector of the first.
@@ -471,9 +615,17 @@ fn items_of_an_aborted_pull_are_visible_to_the_next_comparison() {
     let mut last = node(other, 64 * SMALL, &[asker, answerer]);
     let fingerprint = last.fingerprint(&[0]);
     let from = last.peer();
-    let compare = Request::Compare { from, partitions: Cow::Borrowed(&[0]), fingerprint, epoch: 0 };
+    let compare = Request::Compare {
+        from,
+        partitions: Cow::Borrowed(&[0]),
+        fingerprint,
+        epoch: 0,
+    };
     let compared = middle.answer(&compare).expect("answered");
-    assert!(matches!(compared, Reply::Compared { prints: Some(_), .. }), "{compared:?}");
+    assert!(
+        matches!(compared, Reply::Compared { prints: Some(_), .. }),
+        "{compared:?}"
+    );
     assert!(pull(&mut last, &mut middle));
     assert!(first.items.iter().all(|item| is_live_at(
         &mut last,
@@ -490,15 +642,28 @@ fn late_pull_reply_does_not_revive_a_value_that_was_overwritten_and_evicted() {
     let begun = begin(&mut small);
     let late = ask(&mut large, asker, &begun, None);
     // Meanwhile a newer write arrives, becomes stable, and is evicted.
-    let newer = put("key", b"new", 2).item(Dot { incarnation: answerer.incarnation, counter: old.counter + 1 });
+    let newer = put("key", b"new", 2).item(Dot {
+        incarnation: answerer.incarnation,
+        counter: old.counter + 1,
+    });
     let upto = old.counter + 1;
     small
-        .answer(&Request::Update { from: answerer, item: newer, stable_upto: upto, last_use: None, epoch: 0 })
+        .answer(&Request::Update {
+            from: answerer,
+            item: newer,
+            stable_upto: upto,
+            last_use: None,
+            epoch: 0,
+        })
         .expect("seen");
     for number in 0..6 {
         write(&mut small, put(&format!("own {number}"), &[7; 4_000], 1));
     }
-    assert_eq!(known(&mut small, "key"), Known::Nothing, "no marker: every owner has seen it");
+    assert_eq!(
+        known(&mut small, "key"),
+        Known::Nothing,
+        "no marker: every owner has seen it"
+    );
     assert!(!apply(&mut small, &late));
     assert_eq!(known(&mut small, "key"), Known::Nothing);
 }
@@ -509,7 +674,14 @@ fn equal_versions_with_different_dots_are_one_entry() {
     let mut node = node(first, SMALL, &[second, third]);
     let version = Version::put(at(1), Value::new(b"value").expect("valid").digest());
     for from in [second, third, second] {
-        update(&mut node, from, put("key", b"value", 1).item(Dot { incarnation: from.incarnation, counter: 1 }));
+        update(
+            &mut node,
+            from,
+            put("key", b"value", 1).item(Dot {
+                incarnation: from.incarnation,
+                counter: 1,
+            }),
+        );
         assert_eq!(known(&mut node, "key"), Known::Live(version));
     }
     assert_eq!(node.stats().entries, 1);
@@ -525,7 +697,10 @@ fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
     let newest = put("key", b"newest", 9);
     let dot = write(&mut coordinator, newest);
     update(&mut far, first, newest.item(dot));
-    assert!(pull(&mut far, &mut coordinator), "the coordinator learns that the third has seen it");
+    assert!(
+        pull(&mut far, &mut coordinator),
+        "the coordinator learns that the third has seen it"
+    );
     let older = put("key", b"older", 1);
     let older_dot = write(&mut late, older);
     // The older write reaches the coordinator at once, and the third late.
@@ -534,11 +709,24 @@ fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
     assert!(pull(&mut late, &mut coordinator), "and the second");
     // All have seen the newest write, but not all have seen what the second wrote before receiving it.
     let other = put("other", b"value", 10);
-    let accepted = coordinator.answer(&Request::Write { write: other, force: false }).expect("room");
-    let Reply::Written(Written::Accepted { dot, stable_upto, .. }) = accepted else { panic!("{accepted:?}") };
+    let accepted = coordinator
+        .answer(&Request::Write {
+            write: other,
+            force: false,
+        })
+        .expect("room");
+    let Reply::Written(Written::Accepted { dot, stable_upto, .. }) = accepted else {
+        panic!("{accepted:?}")
+    };
     assert_eq!(stable_upto, 0, "the third would evict the newest without a marker");
-    far.answer(&Request::Update { from: first, item: other.item(dot), stable_upto, last_use: None, epoch: 0 })
-        .expect("answered");
+    far.answer(&Request::Update {
+        from: first,
+        item: other.item(dot),
+        stable_upto,
+        last_use: None,
+        epoch: 0,
+    })
+    .expect("answered");
     for number in 0..1_000 {
         write(&mut far, put(&format!("filler {number}"), &[7; 100], 11 + number));
     }

@@ -16,13 +16,20 @@ fn seen_by_others(value: Value) -> Value {
         Value::Array(elements) | Value::Set(elements) => {
             Value::Array(elements.into_iter().map(seen_by_others).collect())
         }
-        Value::Map(pairs) => {
-            Value::Map(pairs.into_iter().map(|(key, value)| (seen_by_others(key), seen_by_others(value))).collect())
-        }
+        Value::Map(pairs) => Value::Map(
+            pairs
+                .into_iter()
+                .map(|(key, value)| (seen_by_others(key), seen_by_others(value)))
+                .collect(),
+        ),
         // The first element of a push says its kind.
         Value::Push { kind, data } => {
             let kind = Value::BulkString(kind.to_string().into_bytes());
-            Value::Array(std::iter::once(kind).chain(data.into_iter().map(seen_by_others)).collect())
+            Value::Array(
+                std::iter::once(kind)
+                    .chain(data.into_iter().map(seen_by_others))
+                    .collect(),
+            )
         }
         other => other,
     }
@@ -39,9 +46,12 @@ fn seen_by_us(reply: Reply<'_>) -> Value {
         Reply::Bool(is_true) => Value::Boolean(is_true),
         Reply::Double(number) => Value::Double(number),
         Reply::List(elements) | Reply::Push(elements) => Value::Array(elements.map(seen_by_us).collect()),
-        Reply::Map(elements) => {
-            Value::Map(elements.pairs().map(|(key, value)| (seen_by_us(key), seen_by_us(value))).collect())
-        }
+        Reply::Map(elements) => Value::Map(
+            elements
+                .pairs()
+                .map(|(key, value)| (seen_by_us(key), seen_by_us(value)))
+                .collect(),
+        ),
     }
 }
 
@@ -153,9 +163,13 @@ fn errors_pushes_and_attributes_are_distinguished() {
     };
     assert_eq!(read(b"-ERR no\r\n"), Reply::Error(b"ERR no"));
     assert_eq!(read(b"!6\r\nERR no\r\n"), Reply::Error(b"ERR no"));
-    let Reply::Push(said) = read(b">2\r\n+invalidate\r\n*1\r\n$1\r\nk\r\n") else { panic!("it is a push") };
+    let Reply::Push(said) = read(b">2\r\n+invalidate\r\n*1\r\n$1\r\nk\r\n") else {
+        panic!("it is a push")
+    };
     assert_eq!(said.len(), 2);
-    let Reply::List(mut keys) = read(b"|1\r\n+ttl\r\n:3\r\n*1\r\n|0\r\n$1\r\nk\r\n") else { panic!("it is a list") };
+    let Reply::List(mut keys) = read(b"|1\r\n+ttl\r\n:3\r\n*1\r\n|0\r\n$1\r\nk\r\n") else {
+        panic!("it is a list")
+    };
     assert_eq!((keys.next(), keys.next()), (Some(Reply::Bytes(b"k")), None));
 }
 

@@ -19,7 +19,10 @@ use distributed_consistent_cache::{Cache, Config};
 use proptest::prelude::*;
 
 fn cache(nodes: usize, replicas: usize) -> Cache {
-    let config = Config::new(nodes, Some(replicas)).expect("valid").node_bytes(4 << 20).expect("valid");
+    let config = Config::new(nodes, Some(replicas))
+        .expect("valid")
+        .node_bytes(4 << 20)
+        .expect("valid");
     Cache::new(config.gossip_interval(None).expect("valid"))
 }
 
@@ -39,7 +42,17 @@ fn twins() -> impl Iterator<Item = &'static str> {
 /// Removes every entry that is not newer than `timestamp`, and returns their number.
 fn clear(cache: &Cache, timestamp: u64) -> usize {
     let cleared = cache.clear_older(at(timestamp), &mut || true);
-    assert!(matches!(cleared, Cleared { is_over: true, error: None, .. }), "{cleared:?}");
+    assert!(
+        matches!(
+            cleared,
+            Cleared {
+                is_over: true,
+                error: None,
+                ..
+            }
+        ),
+        "{cleared:?}"
+    );
     cleared.removed
 }
 
@@ -108,19 +121,42 @@ fn snapshot_has_the_newest_version_of_each_colliding_key() {
 
 #[test]
 fn chunked_pull_returns_both_colliding_keys_and_terminates() {
-    let [asker, answerer] = [0, 1].map(|node| Peer { node, incarnation: Incarnation::new(1 + u64::from(node), node) });
+    let [asker, answerer] = [0, 1].map(|node| Peer {
+        node,
+        incarnation: Incarnation::new(1 + u64::from(node), node),
+    });
     let mut node = Node::new(answerer, 1 << 20, 1);
-    node.answer(&Request::Hold { partition: 0, peers: &[asker], maybe_stale: false, serves: true, is_fallback: false })
-        .expect("held");
+    node.answer(&Request::Hold {
+        partition: 0,
+        peers: &[asker],
+        maybe_stale: false,
+        serves: true,
+        is_fallback: false,
+    })
+    .expect("held");
     for key in twins() {
-        let write = Write::put(Key::new(key.as_bytes()).expect("valid"), at(1), Value::new(b"value").expect("valid"));
+        let write = Write::put(
+            Key::new(key.as_bytes()).expect("valid"),
+            at(1),
+            Value::new(b"value").expect("valid"),
+        );
         node.answer(&Request::Write { write, force: false }).expect("room");
     }
     let (vector, mut after, mut heard) = (VersionVector::new(), None, Vec::new());
     loop {
         let vector = std::borrow::Cow::Borrowed(&vector);
-        let pull = Request::Pull { from: asker, partition: 0, ticket: 1, vector, epoch: 0, after, chunk_bytes: 0 };
-        let Ok(Reply::Delta(delta)) = node.answer(&pull) else { panic!("no answer to a pull") };
+        let pull = Request::Pull {
+            from: asker,
+            partition: 0,
+            ticket: 1,
+            vector,
+            epoch: 0,
+            after,
+            chunk_bytes: 0,
+        };
+        let Ok(Reply::Delta(delta)) = node.answer(&pull) else {
+            panic!("no answer to a pull")
+        };
         heard.extend(delta.items.iter().map(|item| item.key.bytes().to_vec()));
         assert!(heard.len() <= 2 * KEYS_OF_ONE_HASH.len(), "an item is sent repeatedly");
         after = delta.next;
@@ -128,7 +164,10 @@ fn chunked_pull_returns_both_colliding_keys_and_terminates() {
             break;
         }
     }
-    assert_eq!(heard.iter().map(|key| text(key)).collect::<BTreeSet<_>>(), twins().collect());
+    assert_eq!(
+        heard.iter().map(|key| text(key)).collect::<BTreeSet<_>>(),
+        twins().collect()
+    );
 }
 
 #[test]
@@ -141,11 +180,17 @@ fn scans_read_all_holders_and_not_only_the_owners() {
     cache.admit_node(None).expect("joins");
     let report = cache.save(&file.0).expect("saved");
     assert_eq!(report.entries, 1000);
-    assert_eq!((cache.len(), cache.keys().len(), cache.gauges().expect("open").keys), (1000, 1000, 1000));
+    assert_eq!(
+        (cache.len(), cache.keys().len(), cache.gauges().expect("open").keys),
+        (1000, 1000, 1000)
+    );
     // Likewise for the nodes that take over from a leaving one.
     cache.retire_node(0).expect("leaves");
     assert_eq!(cache.save(&file.0).expect("saved").entries, 1000);
-    assert_eq!((cache.len(), cache.keys().len(), cache.gauges().expect("open").keys), (1000, 1000, 1000));
+    assert_eq!(
+        (cache.len(), cache.keys().len(), cache.gauges().expect("open").keys),
+        (1000, 1000, 1000)
+    );
     assert_eq!(clear(&cache, 2000), 1000);
     assert!(cache.sync().converged);
     assert!(cache.is_empty());
@@ -153,7 +198,10 @@ fn scans_read_all_holders_and_not_only_the_owners() {
 
 #[test]
 fn entry_held_only_by_an_unsynced_owner_is_not_listed() {
-    let config = Config::new(3, Some(3)).expect("valid").node_bytes(32 << 10).expect("valid");
+    let config = Config::new(3, Some(3))
+        .expect("valid")
+        .node_bytes(32 << 10)
+        .expect("valid");
     let cache = Cache::new(config.gossip_interval(None).expect("valid"));
     cache.put("old", b"value", 1).expect("written");
     assert!(cache.sync().converged);
@@ -163,12 +211,19 @@ fn entry_held_only_by_an_unsynced_owner_is_not_listed() {
         cache.put(&format!("key {number}"), &[0; 100], 2).expect("written");
     }
     assert!(cache.readmit_node(0).expect("a member"));
-    assert_eq!(cache.read_at(0, Key::new(b"old").expect("valid"), &mut |_, _| {}), Ok(Some(at(1))));
+    assert_eq!(
+        cache.read_at(0, Key::new(b"old").expect("valid"), &mut |_, _| {}),
+        Ok(Some(at(1)))
+    );
     assert_eq!(cache.get("old"), Ok(None));
     let keys = cache.keys();
     assert!(!keys.is_empty() && keys.len() == cache.len());
     for key in keys {
-        assert!(cache.get(text(&key)).expect("answered").is_some(), "{} is found", text(&key));
+        assert!(
+            cache.get(text(&key)).expect("answered").is_some(),
+            "{} is found",
+            text(&key)
+        );
     }
 }
 
@@ -194,7 +249,11 @@ fn scan_does_not_wait_for_an_undetected_failed_node() {
         cache.put(&format!("key {number}"), b"value", number).expect("written");
     }
     cache.runtime().stop(1);
-    assert_eq!((cache.len(), cache.keys().len()), (100, 100), "each key has another replica");
+    assert_eq!(
+        (cache.len(), cache.keys().len()),
+        (100, 100),
+        "each key has another replica"
+    );
     assert_eq!(cache.gauges().expect("open").keys, 100);
 }
 
@@ -211,7 +270,10 @@ fn scan_can_be_interrupted_and_clear_reports_its_progress() {
         steps += 1;
         steps <= 2
     });
-    assert!(!cleared.is_over && cleared.error.is_none() && cleared.removed > 0, "{cleared:?}");
+    assert!(
+        !cleared.is_over && cleared.error.is_none() && cleared.removed > 0,
+        "{cleared:?}"
+    );
     assert_eq!(cache.len(), 30_000 - cleared.removed);
     cache.close();
     assert!(cache.clear_older(at(30_000), &mut || true).error.is_some());
@@ -259,10 +321,14 @@ fn no_older_entry_survives_a_clear_while_nodes_fail_and_recover() {
     while_nodes_fail_and_recover(&cache, || {
         for round in 1..=15 {
             for number in 0..KEYS {
-                cache.put(&format!("key {number}"), b"value", 2 * round).expect("written");
+                cache
+                    .put(&format!("key {number}"), b"value", 2 * round)
+                    .expect("written");
             }
             clear(&cache, 2 * round + 1);
-            let left = (0..KEYS).filter(|number| cache.get(&format!("key {number}")).expect("read").is_some()).count();
+            let left = (0..KEYS)
+                .filter(|number| cache.get(&format!("key {number}")).expect("read").is_some())
+                .count();
             assert_eq!(left, 0, "in round {round}");
         }
     });

@@ -17,8 +17,15 @@ pub(crate) fn programs() -> Vec<PathBuf> {
         return std::env::split_paths(&named).collect();
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let on_path = |name: &str| std::env::split_paths(&path).map(|folder| folder.join(name)).find(|file| file.is_file());
-    [on_path("valkey-server"), on_path("redis-server")].into_iter().flatten().collect()
+    let on_path = |name: &str| {
+        std::env::split_paths(&path)
+            .map(|folder| folder.join(name))
+            .find(|file| file.is_file())
+    };
+    [on_path("valkey-server"), on_path("redis-server")]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Runs a test with each kind of server.
@@ -36,7 +43,11 @@ pub(crate) fn with_each(options: &[&str], test: impl Fn(&RealServer)) {
 /// Runs a test with each kind of server, and with the releases that `DCC_REDIS_6_2` and `DCC_REDIS_8` name.
 pub(crate) fn with_each_release(test: impl Fn(&RealServer)) {
     with_each(&[], &test);
-    for program in ["DCC_REDIS_6_2", "DCC_REDIS_8"].into_iter().filter_map(std::env::var_os).map(PathBuf::from) {
+    for program in ["DCC_REDIS_6_2", "DCC_REDIS_8"]
+        .into_iter()
+        .filter_map(std::env::var_os)
+        .map(PathBuf::from)
+    {
         println!("with {}", program.display());
         test(&RealServer::start(&program, &[]));
     }
@@ -66,7 +77,12 @@ impl RealServer {
         fs::create_dir_all(&folder).expect("a folder");
         let options: Vec<String> = options.iter().map(|&option| option.to_owned()).collect();
         let process = run(program, &folder, &options);
-        let mut server = Self { process, program: program.to_owned(), options, folder };
+        let mut server = Self {
+            process,
+            program: program.to_owned(),
+            options,
+            folder,
+        };
         server.listens().then_some(server)
     }
 
@@ -77,7 +93,11 @@ impl RealServer {
             if self.process.try_wait().is_ok_and(|ended| ended.is_some()) {
                 return false;
             }
-            assert!(began.elapsed() < Duration::from_secs(30), "{} does not listen", self.program.display());
+            assert!(
+                began.elapsed() < Duration::from_secs(30),
+                "{} does not listen",
+                self.program.display()
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
         true
@@ -125,7 +145,16 @@ impl Drop for RealServer {
 
 fn run(program: &Path, folder: &Path, options: &[String]) -> Child {
     let mut command = Command::new(program);
-    command.current_dir(folder).args(["--port", "0", "--unixsocket", "socket", "--save", "", "--logfile", "log"]);
+    command.current_dir(folder).args([
+        "--port",
+        "0",
+        "--unixsocket",
+        "socket",
+        "--save",
+        "",
+        "--logfile",
+        "log",
+    ]);
     command
         .args(["--bind", "127.0.0.1"])
         .args(options)
@@ -137,5 +166,8 @@ fn run(program: &Path, folder: &Path, options: &[String]) -> Child {
 
 /// A port that is currently free.
 pub(crate) fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port()
+    TcpListener::bind("127.0.0.1:0")
+        .and_then(|listener| listener.local_addr())
+        .expect("a port")
+        .port()
 }

@@ -10,7 +10,12 @@ use distributed_consistent_cache::{Cache, Compression, Error};
 
 use crate::values::{Shelf, config, key, record, register, signed};
 
-const ALL: [Compression; 4] = [Compression::None, Compression::Lz4, Compression::Zstd, Compression::ZstdDict];
+const ALL: [Compression; 4] = [
+    Compression::None,
+    Compression::Lz4,
+    Compression::Zstd,
+    Compression::ZstdDict,
+];
 
 /// A signed value, and the cache that holds its dictionary.
 struct Made {
@@ -25,24 +30,44 @@ fn made(compression: Compression) -> Made {
     if compression == Compression::ZstdDict {
         register(&cache, record);
     }
-    let given = if compression == Compression::ZstdDict { record(7) } else { record(7).repeat(40) };
+    let given = if compression == Compression::ZstdDict {
+        record(7)
+    } else {
+        record(7).repeat(40)
+    };
     let at = Timestamp::new(5).expect("valid");
     let put = Write::put(key("mine"), at, Value::new(&given).expect("valid"));
     let packed = cache.codec().pack(put).expect("packed");
-    let (bytes, version) = (packed.write().value.expect("a put").bytes().to_vec(), packed.write().version);
+    let (bytes, version) = (
+        packed.write().value.expect("a put").bytes().to_vec(),
+        packed.write().version,
+    );
     drop(packed);
-    Made { given, packed: bytes, version, cache }
+    Made {
+        given,
+        packed: bytes,
+        version,
+        cache,
+    }
 }
 
 /// Rebuilds the original value from unpacked bytes.
 fn whole(bytes: &[u8], form: Form) -> Vec<u8> {
-    let value = if form == Form::Unframed { Value::unframed(bytes) } else { Value::new(bytes) };
+    let value = if form == Form::Unframed {
+        Value::unframed(bytes)
+    } else {
+        Value::new(bytes)
+    };
     value.expect("valid").whole().into_owned()
 }
 
 /// Unpacks a stored value as a reader with these signing keys would.
 fn read(made: &Made, letters: &[u8], name: &str, version: Version, stored: Value<'_>) -> Result<Vec<u8>, String> {
-    let config = if letters.is_empty() { config(Compression::Lz4) } else { signed(Compression::Lz4, letters) };
+    let config = if letters.is_empty() {
+        config(Compression::Lz4)
+    } else {
+        signed(Compression::Lz4, letters)
+    };
     match ValueCodec::new(&config).unpack(key(name), version, stored, &*made.cache) {
         Ok((bytes, form)) => Ok(whole(&bytes, form)),
         Err(Error::Serialization(why)) => Err(why),
@@ -58,8 +83,15 @@ fn packed(bytes: &[u8]) -> Value<'_> {
 fn signed_value_is_read_under_its_own_key_and_timestamp() {
     for compression in ALL {
         let made = made(compression);
-        assert_eq!(read(&made, b"k", "mine", made.version, packed(&made.packed)), Ok(made.given.clone()));
-        assert_eq!(read(&made, b"nk", "mine", made.version, packed(&made.packed)), Ok(made.given.clone()), "two keys");
+        assert_eq!(
+            read(&made, b"k", "mine", made.version, packed(&made.packed)),
+            Ok(made.given.clone())
+        );
+        assert_eq!(
+            read(&made, b"nk", "mine", made.version, packed(&made.packed)),
+            Ok(made.given.clone()),
+            "two keys"
+        );
     }
 }
 
@@ -67,7 +99,10 @@ fn signed_value_is_read_under_its_own_key_and_timestamp() {
 fn signed_value_is_rejected_under_another_secret_key_or_timestamp_and_without_a_secret() {
     for compression in ALL {
         let made = made(compression);
-        let later = Version { timestamp: Timestamp::new(6).expect("valid"), ..made.version };
+        let later = Version {
+            timestamp: Timestamp::new(6).expect("valid"),
+            ..made.version
+        };
         for (letters, name, version) in [
             (&b"n"[..], "mine", made.version),
             (b"", "mine", made.version),
@@ -94,9 +129,15 @@ fn signed_value_is_rejected_if_a_bit_flips_or_its_length_changes() {
             for bit in 0..8 {
                 let mut changed = made.packed.clone();
                 changed[at] ^= 1 << bit;
-                assert!(read(&made, b"k", "mine", made.version, packed(&changed)).is_err(), "bit {bit} of byte {at}");
+                assert!(
+                    read(&made, b"k", "mine", made.version, packed(&changed)).is_err(),
+                    "bit {bit} of byte {at}"
+                );
             }
-            assert!(read(&made, b"k", "mine", made.version, packed(&made.packed[..at])).is_err(), "truncated at {at}");
+            assert!(
+                read(&made, b"k", "mine", made.version, packed(&made.packed[..at])).is_err(),
+                "truncated at {at}"
+            );
         }
         let longer = [&made.packed[..], b"."].concat();
         assert!(read(&made, b"k", "mine", made.version, packed(&longer)).is_err());
@@ -128,15 +169,25 @@ fn value_is_not_unpacked_with_a_dictionary_that_it_was_not_signed_with() {
     let reads = |dictionary: &Dictionary| {
         let library = Shelf(Some(dictionary.clone()));
         let packing = ValueCodec::new(&signed(Compression::Lz4, b"k"));
-        let version = Version { digest: made.version.digest, ..made.version };
-        packing.unpack(key("mine"), version, packed(&made.packed), &library).map(|(bytes, form)| whole(&bytes, form))
+        let version = Version {
+            digest: made.version.digest,
+            ..made.version
+        };
+        packing
+            .unpack(key("mine"), version, packed(&made.packed), &library)
+            .map(|(bytes, form)| whole(&bytes, form))
     };
     assert_eq!(reads(&theirs), Ok(made.given.clone()));
     for at in (0..theirs.bytes().len()).step_by(7) {
         let mut bytes = theirs.bytes().to_vec();
         bytes[at] ^= 1;
-        let Err(Error::Serialization(why)) = reads(&Dictionary::new(&bytes)) else { panic!("byte {at}: it was read") };
-        assert!(why.contains("is refused: its signature is wrong") || why.contains("which no node has"), "{why}");
+        let Err(Error::Serialization(why)) = reads(&Dictionary::new(&bytes)) else {
+            panic!("byte {at}: it was read")
+        };
+        assert!(
+            why.contains("is refused: its signature is wrong") || why.contains("which no node has"),
+            "{why}"
+        );
     }
 }
 
@@ -164,7 +215,10 @@ fn false_declared_length_allocates_no_memory() {
             assert!(said.contains(why), "{said}");
             if why != "corrupt" {
                 let written = cache.write(Write::put(key("key"), Timestamp::MAX, packed(&forged)), None, None);
-                assert!(matches!(written, Err(Error::UnpacksTooLarge { .. })), "an unreadable value is not stored");
+                assert!(
+                    matches!(written, Err(Error::UnpacksTooLarge { .. })),
+                    "an unreadable value is not stored"
+                );
             }
         }
     }
@@ -180,7 +234,16 @@ fn highly_compressible_value_round_trips_up_to_64_times_the_node_size() {
             assert_eq!(cache.get("key"), Ok(Some((zeros[..length].to_vec(), length as u64))));
         }
         let longer = vec![0; zeros.len() + 1];
-        assert!(matches!(cache.put("key", &longer, 1 << 40), Err(Error::UnpacksTooLarge { .. })));
-        assert!(cache.get("key").expect("open").is_some_and(|(value, _)| value.len() == zeros.len()), "it stays");
+        assert!(matches!(
+            cache.put("key", &longer, 1 << 40),
+            Err(Error::UnpacksTooLarge { .. })
+        ));
+        assert!(
+            cache
+                .get("key")
+                .expect("open")
+                .is_some_and(|(value, _)| value.len() == zeros.len()),
+            "it stays"
+        );
     }
 }

@@ -35,7 +35,13 @@ fn every_seed_that_ever_failed_passes() {
         }
     }
     for (seed, nodes, replicas) in ONCE_BROKEN_OF {
-        if let Err(violation) = run(seed, Options { nodes: Some(nodes), replicas: Some(replicas) }) {
+        if let Err(violation) = run(
+            seed,
+            Options {
+                nodes: Some(nodes),
+                replicas: Some(replicas),
+            },
+        ) {
             panic!("seed {seed} with {nodes} nodes and {replicas} replicas: {violation}");
         }
     }
@@ -64,7 +70,16 @@ fn run_without_faults_answers_every_call_and_loses_nothing() {
     let config = Config::new(3, Some(2)).expect("valid");
     let mut world = World::new(7, config, Weather::FINE, 100_000);
     for number in 0..100_u64 {
-        world.call(number * 1_000, 0, Operation::Put { key: b"key", value: b"value", timestamp: number, ttl: None });
+        world.call(
+            number * 1_000,
+            0,
+            Operation::Put {
+                key: b"key",
+                value: b"value",
+                timestamp: number,
+                ttl: None,
+            },
+        );
         world.call(number * 1_000 + 500, 1, Operation::Get { key: b"key" });
     }
     world.run_until(200_000);
@@ -77,9 +92,30 @@ fn run_without_faults_answers_every_call_and_loses_nothing() {
 fn acknowledged_write_survives_the_crash_of_all_owners_but_one() {
     let config = Config::new(3, Some(3)).expect("valid");
     let mut world = World::new(7, config, Weather::FINE, 100_000);
-    world.call(1_000, 0, Operation::Put { key: b"key", value: b"value", timestamp: 1, ttl: None });
-    world.plan(50_000, Fault::Crash { node: 0, noticed_us: 10_000 });
-    world.plan(60_000, Fault::Crash { node: 1, noticed_us: 10_000 });
+    world.call(
+        1_000,
+        0,
+        Operation::Put {
+            key: b"key",
+            value: b"value",
+            timestamp: 1,
+            ttl: None,
+        },
+    );
+    world.plan(
+        50_000,
+        Fault::Crash {
+            node: 0,
+            noticed_us: 10_000,
+        },
+    );
+    world.plan(
+        60_000,
+        Fault::Crash {
+            node: 1,
+            noticed_us: 10_000,
+        },
+    );
     world.call(200_000, 2, Operation::Get { key: b"key" });
     world.run_until(300_000);
     let counts = world.settle(|_| false).expect("no violation");
@@ -92,13 +128,32 @@ fn expired_entry_is_a_miss_and_touch_works_only_before_expiry() {
     let mut world = World::new(7, config, Weather::FINE, 100_000);
     world.skew(vec![0, 3, 5]);
     let ttl = |ms| Some(Duration::from_millis(ms));
-    let put = |key| Operation::Put { key, value: b"value", timestamp: 1, ttl: ttl(100) };
+    let put = |key| Operation::Put {
+        key,
+        value: b"value",
+        timestamp: 1,
+        ttl: ttl(100),
+    };
     world.call(0, 0, put(b"ends"));
     world.call(0, 0, put(b"is touched"));
-    world.call(50_000, 1, Operation::Touch { key: b"is touched", ttl: ttl(200) });
+    world.call(
+        50_000,
+        1,
+        Operation::Touch {
+            key: b"is touched",
+            ttl: ttl(200),
+        },
+    );
     world.call(80_000, 2, Operation::Get { key: b"ends" });
     world.call(110_000, 1, Operation::Get { key: b"ends" });
-    world.call(110_000, 1, Operation::Touch { key: b"ends", ttl: None });
+    world.call(
+        110_000,
+        1,
+        Operation::Touch {
+            key: b"ends",
+            ttl: None,
+        },
+    );
     world.call(120_000, 0, Operation::Get { key: b"ends" });
     world.call(220_000, 0, Operation::Get { key: b"is touched" });
     world.call(260_000, 0, Operation::Get { key: b"is touched" });
@@ -111,13 +166,25 @@ fn expired_entry_is_a_miss_and_touch_works_only_before_expiry() {
 #[test]
 fn save_and_restore_during_membership_changes_lose_nothing_and_overwrite_nothing_newer() {
     let names: Vec<Vec<u8>> = (0..50).map(|number| format!("key {number}").into_bytes()).collect();
-    let config = Config::new(3, Some(1)).expect("valid").node_bytes(1 << 18).expect("valid");
+    let config = Config::new(3, Some(1))
+        .expect("valid")
+        .node_bytes(1 << 18)
+        .expect("valid");
     for events in [0, 1, 7, 40] {
         let mut world = World::new(7, config.clone(), Weather::FINE, 20_000);
         world.expect_no_failure();
         for number in 0..400_u64 {
             let key = &names[number as usize * 7 % names.len()];
-            world.call(number * 1_000, 0, Operation::Put { key, value: b"value", timestamp: number, ttl: None });
+            world.call(
+                number * 1_000,
+                0,
+                Operation::Put {
+                    key,
+                    value: b"value",
+                    timestamp: number,
+                    ttl: None,
+                },
+            );
             world.call(number * 1_000 + 500, 1, Operation::Get { key });
         }
         for round in 0..3 {
@@ -139,14 +206,34 @@ fn save_and_restore_during_membership_changes_lose_nothing_and_overwrite_nothing
 #[test]
 fn invariants_hold_with_many_keys_while_one_node_crashes_and_one_joins() {
     let names: Vec<Vec<u8>> = (0..3_000).map(|number| format!("key {number}").into_bytes()).collect();
-    let config = Config::new(3, Some(2)).expect("valid").node_bytes(1 << 20).expect("valid");
+    let config = Config::new(3, Some(2))
+        .expect("valid")
+        .node_bytes(1 << 20)
+        .expect("valid");
     let mut world = World::new(7, config, Weather::FINE, 50_000);
-    world.fill(names.iter().map(|name| (&name[..], &b"value"[..], 1))).expect("no violation");
+    world
+        .fill(names.iter().map(|name| (&name[..], &b"value"[..], 1)))
+        .expect("no violation");
     for number in 0..100_u64 {
         let key = &names[number as usize * 31 % names.len()];
-        world.call(number * 5_000, 0, Operation::Put { key, value: b"newer", timestamp: 1 + number % 3, ttl: None });
+        world.call(
+            number * 5_000,
+            0,
+            Operation::Put {
+                key,
+                value: b"newer",
+                timestamp: 1 + number % 3,
+                ttl: None,
+            },
+        );
     }
-    world.plan(50_000, Fault::Crash { node: 1, noticed_us: 10_000 });
+    world.plan(
+        50_000,
+        Fault::Crash {
+            node: 1,
+            noticed_us: 10_000,
+        },
+    );
     world.plan(100_000, Fault::Recover { node: 1 });
     world.plan(200_000, Fault::Save { events: 10 });
     world.plan(300_000, Fault::Join { bytes: 1 << 20 });

@@ -49,7 +49,9 @@ impl Folder {
 
     fn names(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.0).expect("a folder").flatten();
-        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+        entries
+            .map(|entry| entry.file_name().to_string_lossy().into_owned())
+            .collect()
     }
 }
 
@@ -119,7 +121,10 @@ fn unpack(key: Key<'_>, version: Version, value: Value<'_>) -> Vec<u8> {
 
 /// Encodes a snapshot of `contents`, with `each` records per block.
 fn written(contents: &Contents, each: usize) -> Vec<u8> {
-    let header = Header { config: config(3, 2, 1 << 20), saved_at_us: 1 };
+    let header = Header {
+        config: config(3, 2, 1 << 20),
+        saved_at_us: 1,
+    };
     let mut writer = Writer::new(Vec::new(), &header).expect("memory");
     for some in contents.iter().collect::<Vec<_>>().chunks(each) {
         let mut builder = Builder::default();
@@ -143,7 +148,10 @@ fn arbitrary_contents() -> impl Strategy<Value = Contents> {
             Some(value) => Version::put(at(time), Value::new(value).expect("valid").digest()),
             None => Version::remove(at(time)),
         };
-        drawn.into_iter().map(|(key, (value, time))| (key.into_bytes(), (version(&value, time), value))).collect()
+        drawn
+            .into_iter()
+            .map(|(key, (value, time))| (key.into_bytes(), (version(&value, time), value)))
+            .collect()
     })
 }
 
@@ -195,12 +203,18 @@ proptest! {
 
 /// A snapshot with one block of arbitrary bytes, and valid checksums.
 fn forged(body: &[u8], lz4: bool, unpacked: u32, records: u32) -> Vec<u8> {
-    let mut bytes = Header { config: config(1, 1, 1 << 20), saved_at_us: 0 }.encode();
+    let mut bytes = Header {
+        config: config(1, 1, 1 << 20),
+        saved_at_us: 0,
+    }
+    .encode();
     let mut chain = Xxh3::new();
     chain.update(&bytes);
     let mut block = |kind: u8, compression: u8, body: &[u8], unpacked: u32, records: u32| {
         let mut head = vec![kind, compression, 0, 0];
-        [body.len() as u32, unpacked, records].iter().for_each(|number| head.extend(number.to_le_bytes()));
+        [body.len() as u32, unpacked, records]
+            .iter()
+            .for_each(|number| head.extend(number.to_le_bytes()));
         let checksum = xxh3_64(&[&head, body].concat());
         bytes.extend([&head, &checksum.to_le_bytes()[..], body].concat());
         checksum
@@ -214,8 +228,15 @@ fn forged(body: &[u8], lz4: bool, unpacked: u32, records: u32) -> Vec<u8> {
 }
 
 fn some_contents() -> Contents {
-    let put = |value: &[u8]| (Version::put(at(1), Value::new(value).expect("valid").digest()), Some(value.to_vec()));
-    (0..100).map(|number| (name(number).into_bytes(), put(&[7; 100]))).collect()
+    let put = |value: &[u8]| {
+        (
+            Version::put(at(1), Value::new(value).expect("valid").digest()),
+            Some(value.to_vec()),
+        )
+    };
+    (0..100)
+        .map(|number| (name(number).into_bytes(), put(&[7; 100])))
+        .collect()
 }
 
 #[test]
@@ -236,16 +257,33 @@ fn every_changed_byte_and_truncation_of_a_small_snapshot_is_detected() {
 fn missing_duplicated_or_reordered_blocks_are_detected() {
     let contents = some_contents();
     let bytes = written(&contents, 50);
-    let header = Header { config: config(3, 2, 1 << 20), saved_at_us: 1 }.encode().len();
+    let header = Header {
+        config: config(3, 2, 1 << 20),
+        saved_at_us: 1,
+    }
+    .encode()
+    .len();
     let length = |at: usize| 24 + u32::from_le_bytes(bytes[at + 4..at + 8].try_into().expect("four")) as usize;
     let (first, second) = (header..header + length(header), header + length(header)..);
     let second = second.start..second.start + length(second.start);
     let footer = &bytes[second.end..];
     let (head, first, second) = (&bytes[..header], &bytes[first], &bytes[second]);
-    assert_eq!(read(&[head, first, second, footer].concat()).expect("as it was").1, contents);
-    for parts in [&[second, first][..], &[first], &[second], &[first, first], &[first, second, second], &[]] {
+    assert_eq!(
+        read(&[head, first, second, footer].concat()).expect("as it was").1,
+        contents
+    );
+    for parts in [
+        &[second, first][..],
+        &[first],
+        &[second],
+        &[first, first],
+        &[first, second, second],
+        &[],
+    ] {
         let changed = [head, &parts.concat(), footer].concat();
-        let Err(Fault::Format { why, .. }) = read(&changed) else { panic!("not detected") };
+        let Err(Fault::Format { why, .. }) = read(&changed) else {
+            panic!("not detected")
+        };
         assert_eq!(why, "blocks are missing, duplicated or out of order");
     }
 }
@@ -253,7 +291,12 @@ fn missing_duplicated_or_reordered_blocks_are_detected() {
 #[test]
 fn length_beyond_the_end_of_the_file_is_not_allocated() {
     let bytes = written(&some_contents(), 50);
-    let header = Header { config: config(3, 2, 1 << 20), saved_at_us: 1 }.encode().len();
+    let header = Header {
+        config: config(3, 2, 1 << 20),
+        saved_at_us: 1,
+    }
+    .encode()
+    .len();
     let mut changed = bytes.clone();
     changed[header + 4..header + 12].fill(0xff); // 4 GiB stored, 4 GiB unpacked
     changed[header + 1] = 0;
@@ -274,25 +317,48 @@ fn unknown_format_error_names_both_format_versions() {
 
 #[test]
 fn unknown_header_fields_are_ignored() {
-    let mut header = Header { config: config(3, 2, 1 << 20), saved_at_us: 5 }.encode();
+    let mut header = Header {
+        config: config(3, 2, 1 << 20),
+        saved_at_us: 5,
+    }
+    .encode();
     let known = Header::decode(&header).expect("intact");
     header.truncate(header.len() - 8);
     header.extend(b"what a later release says");
     header[10] += 25;
     header.extend(xxh3_64(&header).to_le_bytes());
-    assert_eq!(Header::length(header[..PREFIX_BYTES].try_into().expect("twelve")).expect("known"), header.len());
+    assert_eq!(
+        Header::length(header[..PREFIX_BYTES].try_into().expect("twelve")).expect("known"),
+        header.len()
+    );
     assert_eq!(Header::decode(&header).expect("the rest is left unread"), known);
 }
 
 #[test]
 fn every_configuration_round_trips() {
     use std::time::Duration;
-    let quorums = [Quorum::One, Quorum::Majority, Quorum::All, Quorum::Count(1), Quorum::Count(2)];
-    for (writes, reads) in quorums.iter().flat_map(|writes| quorums.iter().map(move |reads| (*writes, *reads))) {
+    let quorums = [
+        Quorum::One,
+        Quorum::Majority,
+        Quorum::All,
+        Quorum::Count(1),
+        Quorum::Count(2),
+    ];
+    for (writes, reads) in quorums
+        .iter()
+        .flat_map(|writes| quorums.iter().map(move |reads| (*writes, *reads)))
+    {
         for interval in [None, Some(Duration::from_millis(1)), Some(Duration::from_secs(3600))] {
-            let config = config(100, 2, 1 << 40).write_quorum(writes).and_then(|config| config.read_quorum(reads));
-            let config = config.and_then(|config| config.gossip_interval(interval)).expect("valid");
-            let header = Header { config, saved_at_us: u64::MAX };
+            let config = config(100, 2, 1 << 40)
+                .write_quorum(writes)
+                .and_then(|config| config.read_quorum(reads));
+            let config = config
+                .and_then(|config| config.gossip_interval(interval))
+                .expect("valid");
+            let header = Header {
+                config,
+                saved_at_us: u64::MAX,
+            };
             assert_eq!(Header::decode(&header.encode()).expect("intact"), header);
         }
     }
@@ -303,7 +369,13 @@ fn hundred_thousand_entries_are_restored_with_all_replicas() {
     let folder = Folder::new();
     let saved = cache(5, 3, 32 << 20);
     for number in 0..100_000 {
-        saved.put(&name(number), name(number).repeat(number % 20).as_bytes(), number as u64).expect("written");
+        saved
+            .put(
+                &name(number),
+                name(number).repeat(number % 20).as_bytes(),
+                number as u64,
+            )
+            .expect("written");
     }
     for number in (0..100_000).step_by(100) {
         saved.remove(&name(number), number as u64).expect("removed");
@@ -315,7 +387,10 @@ fn hundred_thousand_entries_are_restored_with_all_replicas() {
 
     let (again, report) = Cache::load(folder.file()).expect("loaded");
     assert_eq!(again.config(), saved.config());
-    assert_eq!((report.entries, report.removes, report.applied), (99_000, 1_000, 100_000));
+    assert_eq!(
+        (report.entries, report.removes, report.applied),
+        (99_000, 1_000, 100_000)
+    );
     assert_eq!((report.superseded, report.too_large), (0, 0));
     for number in 0..100_000 {
         let value = name(number).repeat(number % 20).into_bytes();
@@ -334,8 +409,15 @@ fn large_values_and_long_or_empty_keys_round_trip() {
     let folder = Folder::new();
     let saved = cache(3, 2, 64 << 20);
     let long = "k".repeat(KEY_BYTES_MAX);
-    let noise: Vec<u8> = (0..5_000_000_u64).map(|n| (n.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8).collect();
-    for (key, value) in [("", &b""[..]), (&long, b"long"), ("zeros", &[0; 3_000_000]), ("noise", &noise)] {
+    let noise: Vec<u8> = (0..5_000_000_u64)
+        .map(|n| (n.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8)
+        .collect();
+    for (key, value) in [
+        ("", &b""[..]),
+        (&long, b"long"),
+        ("zeros", &[0; 3_000_000]),
+        ("noise", &noise),
+    ] {
         saved.put(key, value, i64::MAX as u64).expect("written");
     }
     saved.save(folder.file()).expect("saved");
@@ -349,7 +431,14 @@ fn large_values_and_long_or_empty_keys_round_trip() {
 fn restore_keeps_newer_entries_in_the_cache() {
     let folder = Folder::new();
     let saved = cache(3, 2, 1 << 20);
-    for key in ["newer", "older", "same", "removed later", "removed before", "only there"] {
+    for key in [
+        "newer",
+        "older",
+        "same",
+        "removed later",
+        "removed before",
+        "only there",
+    ] {
         saved.put(key, b"saved", 5).expect("written");
     }
     saved.remove("gone", 5).expect("removed");
@@ -388,7 +477,9 @@ fn order(cache: &Cache, node: usize) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
     cache
         .runtime()
-        .visit(cache.view().peer(node as u8), Wait::Blocking, &mut |node| keys = node.keys_by_use())
+        .visit(cache.view().peer(node as u8), Wait::Blocking, &mut |node| {
+            keys = node.keys_by_use()
+        })
         .expect("it is live");
     keys.reverse();
     keys
@@ -431,7 +522,11 @@ fn lru_order_is_nearly_restored_with_fewer_replicas_than_nodes() {
         let moved = |(key, place): (_, i64)| place.abs_diff(places[key]);
         let farthest = before.iter().zip(0..).map(moved).max().expect("not empty");
         assert_eq!(before.len(), after.len());
-        assert!(farthest < before.len() as u64 / 20, "node {node}: one of {} moved by {farthest}", before.len());
+        assert!(
+            farthest < before.len() as u64 / 20,
+            "node {node}: one of {} moved by {farthest}",
+            before.len()
+        );
     }
 }
 
@@ -453,9 +548,14 @@ fn smaller_cache_restores_the_most_recently_used_entries() {
     let kept = small.len();
     assert!((1_500..4_000).contains(&kept), "{kept} were kept");
     for number in 0..500 {
-        assert!(small.get(&name(number)).expect("read").is_some(), "{number} was read last");
+        assert!(
+            small.get(&name(number)).expect("read").is_some(),
+            "{number} was read last"
+        );
     }
-    let coldest = (500..10_000).filter(|&number| small.get(&name(number)).expect("read").is_some()).count();
+    let coldest = (500..10_000)
+        .filter(|&number| small.get(&name(number)).expect("read").is_some())
+        .count();
     assert_eq!(coldest, 0, "colder entries pushed out warmer ones");
 }
 
@@ -471,7 +571,11 @@ fn snapshot_restores_into_any_node_and_replica_count() {
         let other = cache(nodes, replicas, 4 << 20);
         assert_eq!(other.restore(folder.file()).expect("restored").applied, 5_000);
         let gauges = other.gauges().expect("open");
-        assert_eq!((gauges.keys, gauges.copies), (5_000, 5_000 * replicas as u64), "{nodes} nodes");
+        assert_eq!(
+            (gauges.keys, gauges.copies),
+            (5_000, 5_000 * replicas as u64),
+            "{nodes} nodes"
+        );
     }
 }
 
@@ -568,10 +672,20 @@ fn corrupt_file_changes_nothing() {
         ([&whole[..], b"!"].concat(), whole.len() as u64),
     ] {
         fs::write(folder.file(), bytes).expect("written");
-        let Err(Error::Snapshot { path, at, why }) = other.restore(folder.file()) else { panic!("it was restored") };
+        let Err(Error::Snapshot { path, at, why }) = other.restore(folder.file()) else {
+            panic!("it was restored")
+        };
         assert_eq!((path, at), (folder.file(), place), "{why}");
-        let said = Error::Snapshot { path: folder.file(), at, why }.to_string();
-        assert!(said.contains(&format!("at byte {place}: ")) && said.ends_with("; nothing was changed"), "{said}");
+        let said = Error::Snapshot {
+            path: folder.file(),
+            at,
+            why,
+        }
+        .to_string();
+        assert!(
+            said.contains(&format!("at byte {place}: ")) && said.ends_with("; nothing was changed"),
+            "{said}"
+        );
     }
     // Corrupt the last block's final byte, just before the footer. The earlier blocks must not be applied either.
     let mut changed = whole.clone();
@@ -589,7 +703,9 @@ fn file_modified_during_a_restore_is_detected() {
         (0..2_000).flat_map(move |n| (number * 7919 + n).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes())
     };
     for number in 0..1_000 {
-        saved.put(&name(number), &noise(number as u64).collect::<Vec<_>>(), 1).expect("written");
+        saved
+            .put(&name(number), &noise(number as u64).collect::<Vec<_>>(), 1)
+            .expect("written");
     }
     saved.save(folder.file()).expect("saved");
     let other = cache(1, 1, 64 << 20);
@@ -609,14 +725,14 @@ fn file_modified_during_a_restore_is_detected() {
             Err(error) => break error,
         }
     };
-    let Error::BrokenOff { done, of, cause } = &broken_off else { panic!("{broken_off}") };
+    let Error::BrokenOff { done, of, cause } = &broken_off else {
+        panic!("{broken_off}")
+    };
     assert!(*done > 0 && done < of && *of == 1_000);
     assert!(matches!(**cause, Error::Snapshot { .. }));
-    assert!(
-        broken_off
-            .to_string()
-            .ends_with(&format!("; {done} of 1000 records were restored before that, and are in the cache"))
-    );
+    assert!(broken_off.to_string().ends_with(&format!(
+        "; {done} of 1000 records were restored before that, and are in the cache"
+    )));
     assert_eq!(other.len() as u64, *done);
 }
 
@@ -650,8 +766,16 @@ fn file_overwritten_with_another_snapshot_during_a_restore_is_detected() {
             Err(error) => break error,
         }
     };
-    assert!(matches!(&broken_off, Error::BrokenOff { done, of: 1_000, .. } if *done < 1_000), "{broken_off}");
-    assert!((0..1_000).all(|number| restored.get(&name(number)).expect("answered").is_none_or(|(_, at)| at == 1)));
+    assert!(
+        matches!(&broken_off, Error::BrokenOff { done, of: 1_000, .. } if *done < 1_000),
+        "{broken_off}"
+    );
+    assert!((0..1_000).all(|number| {
+        restored
+            .get(&name(number))
+            .expect("answered")
+            .is_none_or(|(_, at)| at == 1)
+    }));
 }
 
 #[test]
@@ -686,7 +810,14 @@ fn restore_interrupted_by_close_reports_its_progress() {
     let saved = cache(1, 1, 64 << 20);
     for number in 0..100_000 {
         saved
-            .put(&name(number), &(number as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes().repeat(20), 1)
+            .put(
+                &name(number),
+                &(number as u64)
+                    .wrapping_mul(0x9E37_79B9_7F4A_7C15)
+                    .to_le_bytes()
+                    .repeat(20),
+                1,
+            )
             .expect("written");
     }
     saved.save(folder.file()).expect("saved");
@@ -699,7 +830,14 @@ fn restore_interrupted_by_close_reports_its_progress() {
     assert!(done < 100_000, "the restore took only one step");
     other.close();
     let error = restoring.step().expect_err("closed");
-    assert_eq!(error, Error::BrokenOff { done, of: 100_000, cause: Box::new(Error::Closed) });
+    assert_eq!(
+        error,
+        Error::BrokenOff {
+            done,
+            of: 100_000,
+            cause: Box::new(Error::Closed)
+        }
+    );
     assert!(error.to_string().starts_with("the cache was closed; "));
 }
 
@@ -708,7 +846,11 @@ fn os_errors_include_the_path() {
     let folder = Folder::new();
     let cache = cache(1, 1, 1 << 20);
     let missing = folder.0.join("missing").join("file");
-    for result in [cache.save(&missing).map(drop), cache.restore(&missing).map(drop), Cache::load(&missing).map(drop)] {
+    for result in [
+        cache.save(&missing).map(drop),
+        cache.restore(&missing).map(drop),
+        Cache::load(&missing).map(drop),
+    ] {
         assert!(matches!(result, Err(Error::File { path, os_error: Some(2), .. }) if path == missing));
     }
     for result in [cache.save(&folder.0).map(drop), cache.restore(&folder.0).map(drop)] {
@@ -813,9 +955,15 @@ fn save_during_writes_and_node_failures_invents_nothing_and_misses_nothing() {
     let cache = cache(5, 3, 16 << 20);
     const STILL: usize = 10_000;
     for number in 0..STILL {
-        cache.put(&format!("still {number}"), name(number).as_bytes(), 1).expect("written");
         cache
-            .put(&format!("busy {}", number % 1000), &0_u64.to_le_bytes().repeat(1 + number % 30), 0)
+            .put(&format!("still {number}"), name(number).as_bytes(), 1)
+            .expect("written");
+        cache
+            .put(
+                &format!("busy {}", number % 1000),
+                &0_u64.to_le_bytes().repeat(1 + number % 30),
+                0,
+            )
             .expect("written");
     }
     let is_over = AtomicBool::new(false);
@@ -848,18 +996,28 @@ fn save_during_writes_and_node_failures_invents_nothing_and_misses_nothing() {
             cache.save(folder.file()).expect("saved");
             let (_, contents) = read(&fs::read(folder.file()).expect("a file")).expect("intact");
             for number in 0..STILL {
-                let found = contents.get(format!("still {number}").as_bytes()).expect("it is missing");
-                assert_eq!((found.0.timestamp, found.1.as_deref()), (at(1), Some(name(number).as_bytes())));
+                let found = contents
+                    .get(format!("still {number}").as_bytes())
+                    .expect("it is missing");
+                assert_eq!(
+                    (found.0.timestamp, found.1.as_deref()),
+                    (at(1), Some(name(number).as_bytes()))
+                );
             }
             for number in 0..1000_u64 {
-                let (version, value) = contents.get(format!("busy {number}").as_bytes()).expect("it is missing");
+                let (version, value) = contents
+                    .get(format!("busy {number}").as_bytes())
+                    .expect("it is missing");
                 let (value, time) = (value.as_ref().expect("never removed"), version.timestamp.get());
                 let written = if time == 0 {
                     0_u64.to_le_bytes().to_vec()
                 } else {
                     [number.to_le_bytes(), time.to_le_bytes()].concat()
                 };
-                assert!(value.chunks(written.len()).all(|chunk| chunk == written), "busy {number} at {time}");
+                assert!(
+                    value.chunks(written.len()).all(|chunk| chunk == written),
+                    "busy {number} at {time}"
+                );
             }
             assert_eq!(contents.len(), STILL + 1000);
         }
@@ -871,7 +1029,9 @@ fn saved_entry_keeps_its_version() {
     let folder = Folder::new();
     let saved = cache(3, 2, 1 << 20);
     let key = Key::new(b"key").expect("valid");
-    saved.write(Write::put(key, at(3), Value::new(b"value").expect("valid")), None, None).expect("written");
+    saved
+        .write(Write::put(key, at(3), Value::new(b"value").expect("valid")), None, None)
+        .expect("written");
     saved.save(folder.file()).expect("saved");
     let (_, contents) = read(&fs::read(folder.file()).expect("a file")).expect("intact");
     let version = Version::put(at(3), Value::new(b"value").expect("valid").digest());
@@ -887,10 +1047,17 @@ fn restore_advances_the_clock_past_the_save_time() {
     let folder = Folder::new();
     let saved = cache(1, 1, 1 << 20);
     let ahead = Cache::now() + 3_600_000_000;
-    saved.put("key", b"by a vector that was ahead", ahead - 1).expect("written");
+    saved
+        .put("key", b"by a vector that was ahead", ahead - 1)
+        .expect("written");
     let mut bytes = Vec::new();
-    let header = Header { config: config(1, 1, 1 << 20), saved_at_us: ahead };
-    Writer::new(&mut bytes, &header).and_then(Writer::finish).expect("memory");
+    let header = Header {
+        config: config(1, 1, 1 << 20),
+        saved_at_us: ahead,
+    };
+    Writer::new(&mut bytes, &header)
+        .and_then(Writer::finish)
+        .expect("memory");
     fs::write(folder.file(), bytes).expect("written");
     saved.restore(folder.file()).expect("restored");
     assert!(Cache::now() > ahead);
@@ -958,13 +1125,23 @@ fn save_misses_no_entry_that_is_rebalanced_meanwhile() {
     let folder = Folder::new();
     let all = (0..14).flat_map(|step| (0..4).flat_map(move |look| [false, true].map(|joins| (step, look, joins))));
     for (step, look, joins) in all {
-        let meddling = Meddling { meddles_in: AtomicI64::new(-1), joins, ..Meddling::default() };
+        let meddling = Meddling {
+            meddles_in: AtomicI64::new(-1),
+            joins,
+            ..Meddling::default()
+        };
         let cluster = Arc::new(Cluster::new(config(3, 1, 1 << 20), meddling));
         cluster.runtime().cluster.set(Arc::downgrade(&cluster)).expect("once");
         cluster.runtime().meddles_in.store(-1, Ordering::Relaxed);
         for number in 0..500 {
             let (key, value) = (name(number), Value::new(b"value").expect("valid"));
-            cluster.write(Write::put(Key::new(key.as_bytes()).expect("valid"), at(1), value), None, None).expect("put");
+            cluster
+                .write(
+                    Write::put(Key::new(key.as_bytes()).expect("valid"), at(1), value),
+                    None,
+                    None,
+                )
+                .expect("put");
         }
         let mut saving = cluster.begin_save(folder.file()).expect("begun");
         for now in 0.. {

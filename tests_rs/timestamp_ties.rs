@@ -27,16 +27,27 @@ const VALUES: [&[u8]; 2] = [b"rendered at 12:00", b"rendered at 12:05"];
 /// Runs `check` with each of two values as the expired one and the other as the live one, to cover both digest orders.
 fn both(check: impl Fn(Write<'static>, Write<'static>)) {
     let [first, second] = VALUES;
-    for (expired, live, ttl_ms) in [(first, second, 0), (second, first, 0), (first, second, 60), (second, first, 60)] {
+    for (expired, live, ttl_ms) in [
+        (first, second, 0),
+        (second, first, 0),
+        (first, second, 60),
+        (second, first, 60),
+    ] {
         check(put("key", expired, 7, 10), put("key", live, 7, ttl_ms));
     }
 }
 
 /// A node that accepted `write` as its first write, 20 ms ago. A value with a 10 ms TTL has expired there.
 fn holding(number: u8, write: Write<'_>) -> Node {
-    let peers = [peer_of(0), peer_of(1)].into_iter().filter(|peer| peer.node != number).collect::<Vec<_>>();
+    let peers = [peer_of(0), peer_of(1)]
+        .into_iter()
+        .filter(|peer| peer.node != number)
+        .collect::<Vec<_>>();
     let mut node = node(number, 64 * KIB, &peers);
-    assert!(matches!(super::expiry::write(&mut node, write), Written::Accepted { .. }));
+    assert!(matches!(
+        super::expiry::write(&mut node, write),
+        Written::Accepted { .. }
+    ));
     node.tell_time(NOW + 20);
     node
 }
@@ -55,14 +66,23 @@ fn items(node: &Node, write: Write<'_>, counter: u64) -> Items {
 fn expired_value_rejects_no_write_with_its_timestamp() {
     both(|expired, live| {
         let mut holder = holding(0, expired);
-        assert!(matches!(super::expiry::write(&mut holder, live), Written::Accepted { .. }));
+        assert!(matches!(
+            super::expiry::write(&mut holder, live),
+            Written::Accepted { .. }
+        ));
         assert_eq!(known(&mut holder, "key"), Known::Live(live.version));
-        assert!(matches!(super::expiry::write(&mut holder, expired), Written::Superseded), "and does not return");
+        assert!(
+            matches!(super::expiry::write(&mut holder, expired), Written::Superseded),
+            "and does not return"
+        );
         // Once reclaimed it is a marker, which rejects nothing either.
         let mut holder = holding(0, expired);
         holder.answer(&Request::Reclaim).expect("answered");
         assert_eq!(known(&mut holder, "key"), Known::Marker(expired.version));
-        assert!(matches!(super::expiry::write(&mut holder, live), Written::Accepted { .. }));
+        assert!(matches!(
+            super::expiry::write(&mut holder, live),
+            Written::Accepted { .. }
+        ));
         holder.check();
     });
 }
@@ -89,7 +109,11 @@ fn expired_value_loses_in_updates_pulls_and_repairs_in_either_order() {
             // A repair by a caller that read both.
             let (mut holder, other) = (holding(0, held), holding(1, comes));
             let items = items(&other, comes, 1);
-            holder.answer(&Request::Repair { items: Cow::Borrowed(&items) }).expect("answered");
+            holder
+                .answer(&Request::Repair {
+                    items: Cow::Borrowed(&items),
+                })
+                .expect("answered");
             assert_eq!(known(&mut holder, "key"), Known::Live(live.version), "repair");
         }
     });
@@ -100,10 +124,17 @@ fn audit_treats_the_expired_value_as_older() {
     both(|expired, live| {
         let listing = |version: Version| {
             let name = KeyName(key("key").hash(), digest(b"key"));
-            Listing { partition: 0, vector: VersionVector::new(), held: vec![(name, version)], is_last: true }
+            Listing {
+                partition: 0,
+                vector: VersionVector::new(),
+                held: vec![(name, version)],
+                is_last: true,
+            }
         };
         let older = |held, listed: Write<'_>| {
-            let audit = Request::Audit { listing: Cow::Owned(listing(listed.version)) };
+            let audit = Request::Audit {
+                listing: Cow::Owned(listing(listed.version)),
+            };
             match holding(0, held).answer(&audit).expect("answered") {
                 Reply::Older(older) => (older.keys.len(), older.again),
                 other => panic!("{other:?}"),
@@ -180,7 +211,11 @@ fn versions() -> impl Strategy<Value = Version> {
             let endless = Lifetime::NONE.after(before).expect("valid");
             Lifetime::new(0, ttl).after(endless).expect("valid")
         });
-        if digest == 0 { Version::remove(timestamp) } else { Version::put(timestamp, digest).with_expiry(lifetime) }
+        if digest == 0 {
+            Version::remove(timestamp)
+        } else {
+            Version::put(timestamp, digest).with_expiry(lifetime)
+        }
     })
 }
 

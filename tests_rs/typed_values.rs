@@ -14,13 +14,23 @@ struct User {
 }
 
 fn cache() -> Cache {
-    Cache::new(Config::new(3, Some(2)).expect("valid").gossip_interval(None).expect("valid"))
+    Cache::new(
+        Config::new(3, Some(2))
+            .expect("valid")
+            .gossip_interval(None)
+            .expect("valid"),
+    )
 }
 
 #[test]
 fn struct_round_trips() {
     let scores = BTreeMap::from([("chess".to_owned(), 1.5)]);
-    let user = User { name: "Ada".to_owned(), age: Some(36), tags: vec!["x".to_owned(), "x".to_owned()], scores };
+    let user = User {
+        name: "Ada".to_owned(),
+        age: Some(36),
+        tags: vec!["x".to_owned(), "x".to_owned()],
+        scores,
+    };
     let cache = cache();
     assert_eq!(cache.put_value("user", &user, 7), Ok(true));
     assert_eq!(cache.get_value::<User>("user"), Ok(Some((user, 7))));
@@ -35,9 +45,18 @@ fn pickle_written_by_python_is_read() {
                    \x94]\x94(\x8c\x01x\x94h\x06e\x8c\x06scores\x94}\x94u.";
     let cache = cache();
     assert_eq!(cache.put("user", pickle, 1), Ok(true));
-    let user = User { name: "Ada".to_owned(), age: None, tags: vec!["x".to_owned(); 2], scores: BTreeMap::new() };
+    let user = User {
+        name: "Ada".to_owned(),
+        age: None,
+        tags: vec!["x".to_owned(); 2],
+        scores: BTreeMap::new(),
+    };
     assert_eq!(cache.get_value::<User>("user"), Ok(Some((user, 1))));
-    assert_eq!(cache.get("user"), Ok(Some((pickle.to_vec(), 1))), "the bytes are unchanged");
+    assert_eq!(
+        cache.get("user"),
+        Ok(Some((pickle.to_vec(), 1))),
+        "the bytes are unchanged"
+    );
 }
 
 #[test]

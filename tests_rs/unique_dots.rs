@@ -15,7 +15,10 @@ use distributed_consistent_cache::model::write::Write;
 
 #[test]
 fn dot_is_not_reused_after_a_partition_was_released() {
-    let peer_of = |node| Peer { node, incarnation: Incarnation::new(1 + u64::from(node), node) };
+    let peer_of = |node| Peer {
+        node,
+        incarnation: Incarnation::new(1 + u64::from(node), node),
+    };
     let mut nodes = [0, 1].map(|node| Node::new(peer_of(node), 64 * 1024, 1));
     for (node, peer) in [(0, 1), (1, 0)] {
         nodes[node]
@@ -38,14 +41,28 @@ fn dot_is_not_reused_after_a_partition_was_released() {
     };
     // The peer receives the first write, but not the second.
     let (first, write) = put(&mut nodes[0], b"a");
-    let item = Item { key: write.key, version: write.version, dot: first, held: Held::Live(write.value.expect("put")) };
+    let item = Item {
+        key: write.key,
+        version: write.version,
+        dot: first,
+        held: Held::Live(write.value.expect("put")),
+    };
     nodes[1]
-        .answer(&Request::Update { from: peer_of(0), item, stable_upto: 0, last_use: None, epoch: 0 })
+        .answer(&Request::Update {
+            from: peer_of(0),
+            item,
+            stable_upto: 0,
+            last_use: None,
+            epoch: 0,
+        })
         .expect("seen");
     let (second, _) = put(&mut nodes[0], b"b");
     // Release the partition, as if other nodes had seen both writes.
     let vector = nodes[0].vector(0).expect("held").0.clone();
-    let released = nodes[0].answer(&Request::Release { partition: 0, vector: Cow::Owned(vector) });
+    let released = nodes[0].answer(&Request::Release {
+        partition: 0,
+        vector: Cow::Owned(vector),
+    });
     assert!(matches!(released, Ok(Reply::Released(true))));
     // The node regains the partition, and pulls first from the peer that has seen only the first write.
     nodes[0]

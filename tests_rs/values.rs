@@ -15,7 +15,12 @@ use distributed_consistent_cache::values::ValueCodec;
 use distributed_consistent_cache::{Cache, Compression, Config, Error, SigningKey};
 use proptest::prelude::*;
 
-const ALL: [Compression; 4] = [Compression::None, Compression::Lz4, Compression::Zstd, Compression::ZstdDict];
+const ALL: [Compression; 4] = [
+    Compression::None,
+    Compression::Lz4,
+    Compression::Zstd,
+    Compression::ZstdDict,
+];
 
 /// A library that returns this dictionary for every id.
 pub(crate) struct Shelf(pub(crate) Option<Dictionary>);
@@ -45,7 +50,11 @@ impl Library for Shelf {
 }
 
 pub(crate) fn config(codec: Compression) -> Config {
-    Config::new(3, Some(2)).expect("valid").gossip_interval(None).expect("valid").compression(codec)
+    Config::new(3, Some(2))
+        .expect("valid")
+        .gossip_interval(None)
+        .expect("valid")
+        .compression(codec)
 }
 
 fn secret(letter: u8) -> SigningKey {
@@ -53,7 +62,9 @@ fn secret(letter: u8) -> SigningKey {
 }
 
 pub(crate) fn signed(codec: Compression, letters: &[u8]) -> Config {
-    config(codec).signing_keys(letters.iter().map(|&letter| secret(letter)).collect()).expect("one or two")
+    config(codec)
+        .signing_keys(letters.iter().map(|&letter| secret(letter)).collect())
+        .expect("one or two")
 }
 
 fn at(timestamp: u64) -> Timestamp {
@@ -75,7 +86,12 @@ pub(crate) fn record(number: usize) -> Vec<u8> {
         ["red", "green", "blue"][number % 3],
         number as f64 / 7.0,
     );
-    [&b"\x80\x05\x95"[..], &(body.len() as u64).to_le_bytes(), body.as_bytes()].concat()
+    [
+        &b"\x80\x05\x95"[..],
+        &(body.len() as u64).to_le_bytes(),
+        body.as_bytes(),
+    ]
+    .concat()
 }
 
 /// Incompressible bytes.
@@ -128,7 +144,9 @@ fn trained(config: &Config) -> ValueCodec {
 }
 
 fn settings() -> Vec<ValueCodec> {
-    ALL.iter().flat_map(|&codec| [trained(&config(codec)), trained(&signed(codec, b"k"))]).collect()
+    ALL.iter()
+        .flat_map(|&codec| [trained(&config(codec)), trained(&signed(codec, b"k"))])
+        .collect()
 }
 
 /// Bytes of many kinds: noise, runs, repeated pieces; framed as a pickle or not.
@@ -141,7 +159,11 @@ fn values() -> impl Strategy<Value = Vec<u8>> {
     ];
     let bytes = prop::collection::vec(piece, 0..4).prop_map(|pieces| pieces.concat());
     (bytes, any::<bool>()).prop_map(|(bytes, framed)| {
-        if framed { [&b"\x80\x05\x95"[..], &(bytes.len() as u64).to_le_bytes(), &bytes].concat() } else { bytes }
+        if framed {
+            [&b"\x80\x05\x95"[..], &(bytes.len() as u64).to_le_bytes(), &bytes].concat()
+        } else {
+            bytes
+        }
     })
 }
 
@@ -228,7 +250,10 @@ fn decompression_bomb_is_rejected_before_allocating() {
         }
         bomb.extend([rest as u8, 0, 1, 2, 3]);
         let error = unpack(&packing, "key", Version::put(at(1), 0), stored(&bomb, Form::Packed)).expect_err("a bomb");
-        assert!(error.to_string().contains("the declared size is impossibly large"), "{error}");
+        assert!(
+            error.to_string().contains("the declared size is impossibly large"),
+            "{error}"
+        );
     }
     // A value that declares a small size but holds megabytes of zeros: no more than the declared size is written.
     let zeros = vec![0; 8 << 20];
@@ -236,9 +261,15 @@ fn decompression_bomb_is_rejected_before_allocating() {
         let writer = ValueCodec::new(&config(codec));
         let (packed, form, version) = pack(&writer, "key", 1, &zeros);
         assert!(packed.len() < zeros.len() / 200, "packed to {} bytes", packed.len());
-        assert_eq!(unpack(&writer, "key", version, stored(&packed, form)), Ok(zeros.clone()));
+        assert_eq!(
+            unpack(&writer, "key", version, stored(&packed, form)),
+            Ok(zeros.clone())
+        );
         let lies = [&packed[..1], &[100], &packed[5..]].concat();
-        assert!(matches!(unpack(&writer, "key", version, stored(&lies, form)), Err(Error::Serialization(_))));
+        assert!(matches!(
+            unpack(&writer, "key", version, stored(&lies, form)),
+            Err(Error::Serialization(_))
+        ));
     }
 }
 
@@ -262,12 +293,20 @@ fn caches_with_different_settings_read_each_others_values() {
     // One of the caches has a dictionary, which the others get from the nodes.
     register(&caches[3], record);
     for (writer, by) in caches.iter().zip(ALL) {
-        for (name, bytes) in [("small", record(1)), ("large", record(1).repeat(50)), ("huge", record(2).repeat(1000))] {
+        for (name, bytes) in [
+            ("small", record(1)),
+            ("large", record(1).repeat(50)),
+            ("huge", record(2).repeat(1000)),
+        ] {
             let name = format!("{name} by {by:?}");
             assert_eq!(writer.put(&name, &bytes, 1), Ok(true));
             for reader in &caches {
                 assert_eq!(reader.get(&name), Ok(Some((bytes.clone(), 1))), "{name}");
-                assert_eq!(reader.put(&name, &bytes, 1), Ok(true), "the same write, however it is packed");
+                assert_eq!(
+                    reader.put(&name, &bytes, 1),
+                    Ok(true),
+                    "the same write, however it is packed"
+                );
             }
         }
     }
@@ -315,8 +354,14 @@ fn only_values_signed_with_a_known_key_are_read() {
 fn signature_is_valid_for_one_key_and_one_timestamp() {
     let packing = ValueCodec::new(&signed(Compression::None, b"k"));
     let (packed, form, version) = pack(&packing, "key", 5, b"value");
-    assert_eq!(unpack(&packing, "key", version, stored(&packed, form)), Ok(b"value".to_vec()));
-    let later = Version { timestamp: at(6), ..version };
+    assert_eq!(
+        unpack(&packing, "key", version, stored(&packed, form)),
+        Ok(b"value".to_vec())
+    );
+    let later = Version {
+        timestamp: at(6),
+        ..version
+    };
     for (name, version) in [("kez", version), ("ke", version), ("", version), ("key", later)] {
         let refused = unpack(&packing, name, version, stored(&packed, form));
         assert!(matches!(refused, Err(Error::Serialization(_))), "{refused:?}");
@@ -329,7 +374,9 @@ fn signature_is_valid_for_one_key_and_one_timestamp() {
 #[test]
 fn signing_keys_are_16_to_64_bytes_and_never_printed() {
     for bytes in [0, 15, 65] {
-        let error = SigningKey::new(&vec![b's'; bytes]).expect_err("a bad length").to_string();
+        let error = SigningKey::new(&vec![b's'; bytes])
+            .expect_err("a bad length")
+            .to_string();
         assert_eq!(
             error,
             format!("signing_key is a key of {bytes} bytes, but must be of 16 to 64 bytes; nothing was done")
@@ -345,7 +392,9 @@ fn signing_keys_are_16_to_64_bytes_and_never_printed() {
 pub(crate) fn register(cache: &Cache, record: impl Fn(usize) -> Vec<u8>) {
     let trainings = cache.value_stats().trainings;
     for number in 0.. {
-        cache.put(&format!("sample {number}"), &record(number), 1).expect("written");
+        cache
+            .put(&format!("sample {number}"), &record(number), 1)
+            .expect("written");
         if number % 100 == 0 {
             // Reading "old" keeps it from being evicted.
             cache.get("old").expect("a hit or a miss");
@@ -370,7 +419,10 @@ pub(crate) fn check_nodes(cache: &Cache) -> Vec<usize> {
             node.check();
             counts.push(node.dictionaries().len());
         };
-        cache.runtime().visit(member.peer, Wait::Blocking, look).expect("it is up");
+        cache
+            .runtime()
+            .visit(member.peer, Wait::Blocking, look)
+            .expect("it is up");
     }
     counts
 }
@@ -386,11 +438,16 @@ fn trained_dictionary_reaches_every_node_that_joins_or_recovers() {
     assert_eq!(cache.value_stats().dictionary, DictionaryState::Collecting(0));
     cache.put("before", &record(5), 1).expect("written");
     register(&cache, record);
-    assert_eq!((cache.value_stats().dictionary, check_nodes(&cache)), (DictionaryState::InUse, vec![1; 3]));
+    assert_eq!(
+        (cache.value_stats().dictionary, check_nodes(&cache)),
+        (DictionaryState::InUse, vec![1; 3])
+    );
 
     let before = cache.value_stats();
     for number in 0..2000 {
-        cache.put(&format!("key {number}"), &record(number), 1).expect("written");
+        cache
+            .put(&format!("key {number}"), &record(number), 1)
+            .expect("written");
     }
     let after = cache.value_stats();
     let ratio = (after.bytes_in - before.bytes_in) as f64 / (after.bytes_out - before.bytes_out) as f64;
@@ -414,7 +471,11 @@ fn trained_dictionary_reaches_every_node_that_joins_or_recovers() {
     assert!(hits > 1000, "{hits} of 2000");
     cache.put("key 7", &record(7), 1).expect("written");
     cache.add_node(Some(16 * 1024)).expect("room");
-    assert_eq!(check_nodes(&cache), [1, 1, 1, 1, 0], "a node without room has no dictionary");
+    assert_eq!(
+        check_nodes(&cache),
+        [1, 1, 1, 1, 0],
+        "a node without room has no dictionary"
+    );
     assert_eq!(cache.get("key 7"), Ok(Some((record(7), 1))));
 }
 
@@ -422,9 +483,15 @@ fn trained_dictionary_reaches_every_node_that_joins_or_recovers() {
 fn nodes_without_room_for_a_dictionary_get_plain_zstandard() {
     let cache = dictionary_cache(16 * 1024);
     let stats = cache.value_stats();
-    assert_eq!((stats.compression, stats.dictionary), (Compression::Zstd, DictionaryState::Off));
+    assert_eq!(
+        (stats.compression, stats.dictionary),
+        (Compression::Zstd, DictionaryState::Off)
+    );
     cache.put("key", &record(1).repeat(20), 1).expect("written");
-    assert_eq!((cache.get("key"), cache.value_stats().packed), (Ok(Some((record(1).repeat(20), 1))), 1));
+    assert_eq!(
+        (cache.get("key"), cache.value_stats().packed),
+        (Ok(Some((record(1).repeat(20), 1))), 1)
+    );
 }
 
 /// Another kind of record.
@@ -451,7 +518,11 @@ fn dictionary_is_retrained_when_values_change_and_the_old_one_is_kept_while_need
     assert_eq!((cache.value_stats().dictionaries, check_nodes(&cache)), (2, vec![2; 3]));
 
     let start = Instant::now();
-    let train_if_due = |seconds| cache.codec().train_if_due(&*cache, start + Duration::from_secs(seconds));
+    let train_if_due = |seconds| {
+        cache
+            .codec()
+            .train_if_due(&*cache, start + Duration::from_secs(seconds))
+    };
     // The key is read repeatedly, so it is not evicted.
     for seconds in 0..100 {
         train_if_due(seconds);
@@ -460,7 +531,11 @@ fn dictionary_is_retrained_when_values_change_and_the_old_one_is_kept_while_need
     assert_eq!(cache.value_stats().dictionaries, 2, "a value still needs it");
     cache.clear_all();
     train_if_due(200);
-    assert_eq!(cache.value_stats().dictionaries, 2, "one check is not enough to drop it");
+    assert_eq!(
+        cache.value_stats().dictionaries,
+        2,
+        "one check is not enough to drop it"
+    );
     train_if_due(202);
     assert_eq!((cache.value_stats().dictionaries, check_nodes(&cache)), (1, vec![1; 3]));
     cache.put("new", &reading(1), 3).expect("written");
@@ -478,11 +553,19 @@ fn dictionary_is_kept_between_packing_a_value_and_putting_it() {
     register(&cache, reading);
     cache.clear_all();
     let start = Instant::now();
-    (0..200).for_each(|seconds| cache.codec().train_if_due(&*cache, start + Duration::from_secs(seconds)));
+    (0..200).for_each(|seconds| {
+        cache
+            .codec()
+            .train_if_due(&*cache, start + Duration::from_secs(seconds))
+    });
     assert_eq!(cache.value_stats().dictionaries, 2);
     cache.write(packed.write(), None, None).expect("written");
     drop(packed);
-    (200..400).for_each(|seconds| cache.codec().train_if_due(&*cache, start + Duration::from_secs(seconds)));
+    (200..400).for_each(|seconds| {
+        cache
+            .codec()
+            .train_if_due(&*cache, start + Duration::from_secs(seconds))
+    });
     assert_eq!(cache.get("late"), Ok(Some((bytes, 2))));
 }
 
@@ -492,7 +575,9 @@ fn missing_dictionary_is_an_error_that_names_the_key() {
     let (packed, form, version) = pack(&packing, "key", 1, &record(3));
     assert_eq!(form, Form::Packed);
     let stranger = ValueCodec::new(&config(Compression::Lz4));
-    let error = unpack(&stranger, "key", version, stored(&packed, form)).expect_err("no dictionary").to_string();
+    let error = unpack(&stranger, "key", version, stored(&packed, form))
+        .expect_err("no dictionary")
+        .to_string();
     assert!(error.contains("\"key\"") && error.contains("dictionary"), "{error}");
     assert_eq!(stranger.stats().corrupt, 1);
 }
@@ -514,7 +599,9 @@ fn timing_background_training_stops_when_the_cache_is_closed() {
     for pause_ms in [0, 50, 120, 200] {
         let cache = Cache::new(config(Compression::ZstdDict));
         for number in 0..12_000 {
-            cache.put(&format!("key {number}"), &record(number), 1).expect("written");
+            cache
+                .put(&format!("key {number}"), &record(number), 1)
+                .expect("written");
         }
         std::thread::sleep(Duration::from_millis(pause_ms));
         let started = Instant::now();
@@ -522,7 +609,11 @@ fn timing_background_training_stops_when_the_cache_is_closed() {
         assert!(started.elapsed() < Duration::from_secs(5));
         let trainings = cache.value_stats().trainings;
         std::thread::sleep(Duration::from_millis(150));
-        assert_eq!(cache.value_stats().trainings, trainings, "nothing is trained once it is closed");
+        assert_eq!(
+            cache.value_stats().trainings,
+            trainings,
+            "nothing is trained once it is closed"
+        );
     }
 }
 
@@ -534,7 +625,8 @@ pub(crate) trait ClearAll {
 impl ClearAll for Cache {
     fn clear_all(&self) {
         for name in self.keys() {
-            self.remove(std::str::from_utf8(&name).expect("text"), 2).expect("removed");
+            self.remove(std::str::from_utf8(&name).expect("text"), 2)
+                .expect("removed");
         }
     }
 }

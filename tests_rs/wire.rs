@@ -93,7 +93,10 @@ fn large_values_arrive_intact_during_other_calls() {
     with_each(&[], |real| {
         let server = server(&real.url());
         let large: Vec<u8> = (0..20_000_000_u32).map(|number| (number % 251) as u8).collect();
-        assert_eq!(ask(&server, &[b"SET", b"large", &large], LONG).as_deref(), Ok(&b"OK"[..]));
+        assert_eq!(
+            ask(&server, &[b"SET", b"large", &large], LONG).as_deref(),
+            Ok(&b"OK"[..])
+        );
         std::thread::scope(|scope| {
             for thread in 0..4_usize {
                 let (server, large) = (&server, &large);
@@ -101,10 +104,17 @@ fn large_values_arrive_intact_during_other_calls() {
                     for _ in 0..5 {
                         let key: &[u8] = if thread == 0 { b"large" } else { b"none" };
                         let answer = ask(server, &[b"GET", key], LONG).expect("an answer");
-                        assert!(if thread == 0 { answer == *large } else { answer == b"Null" });
+                        assert!(if thread == 0 {
+                            answer == *large
+                        } else {
+                            answer == b"Null"
+                        });
                         let part = &large[thread..large.len() / 4];
                         let key = format!("part:{thread}");
-                        assert_eq!(ask(server, &[b"SET", key.as_bytes(), part], LONG).as_deref(), Ok(&b"OK"[..]));
+                        assert_eq!(
+                            ask(server, &[b"SET", key.as_bytes(), part], LONG).as_deref(),
+                            Ok(&b"OK"[..])
+                        );
                         assert!(ask(server, &[b"GET", key.as_bytes()], LONG).as_deref() == Ok(part));
                     }
                 });
@@ -122,10 +132,17 @@ fn timing_hung_server_delays_one_call_and_is_reconnected() {
         real.signal(libc::SIGSTOP);
         let began = Instant::now();
         assert_eq!(ask(&server, &[b"GET", b"key"], SHORT), Err(ConnectionError::Timeout));
-        assert!(began.elapsed() >= SHORT && began.elapsed() < LONG, "{:?}", began.elapsed());
+        assert!(
+            began.elapsed() >= SHORT && began.elapsed() < LONG,
+            "{:?}",
+            began.elapsed()
+        );
         let began = Instant::now();
         for _ in 0..100 {
-            assert!(matches!(ask(&server, &[b"GET", b"key"], LONG), Err(ConnectionError::Down(_))));
+            assert!(matches!(
+                ask(&server, &[b"GET", b"key"], LONG),
+                Err(ConnectionError::Down(_))
+            ));
         }
         assert!(began.elapsed() < SHORT, "{:?}", began.elapsed());
         assert!(server.health().down.is_some());
@@ -190,7 +207,12 @@ fn killed_connection_gives_errors_and_never_another_callers_reply() {
                 while answered.load(Ordering::Relaxed) < so_far + 100 {
                     std::thread::sleep(Duration::from_millis(1));
                 }
-                ask(&other, &[b"CLIENT", b"KILL", b"TYPE", b"normal", b"SKIPME", b"yes"], LONG).expect("an answer");
+                ask(
+                    &other,
+                    &[b"CLIENT", b"KILL", b"TYPE", b"normal", b"SKIPME", b"yes"],
+                    LONG,
+                )
+                .expect("an answer");
             }
             is_over.store(true, Ordering::Relaxed);
         });
@@ -211,14 +233,24 @@ pub(crate) fn refused(url: &str) -> (Option<ServerErrorKind>, String) {
 fn misconfigured_servers_are_rejected_with_advice() {
     with_each(&["--requirepass", "sesame"], |real| {
         assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::NoPassword));
-        assert_eq!(refused(&real.url().replace("//", "//:open@")).0, Some(ServerErrorKind::WrongPassword));
+        assert_eq!(
+            refused(&real.url().replace("//", "//:open@")).0,
+            Some(ServerErrorKind::WrongPassword)
+        );
         let server = server(&real.url().replace("//", "//:sesame@"));
         assert_eq!(ask(&server, &[b"ECHO", b"in"], LONG).as_deref(), Ok(&b"in"[..]));
-        ask(&server, &[b"ACL", b"SETUSER", b"app", b"on", b">s/me", b"~*", b"+get"], LONG).expect("an answer");
+        ask(
+            &server,
+            &[b"ACL", b"SETUSER", b"app", b"on", b">s/me", b"~*", b"+get"],
+            LONG,
+        )
+        .expect("an answer");
         let app = self::server(&real.url().replace("//", "//app:s%2Fme@"));
         assert!(app.connect(Instant::now() + LONG).expect("logged in").run_id.is_none());
     });
-    with_each(&["--cluster-enabled", "yes"], |real| assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::Cluster)));
+    with_each(&["--cluster-enabled", "yes"], |real| {
+        assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::Cluster))
+    });
     with_each(&["--replicaof", "127.0.0.1", &free_port().to_string()], |real| {
         assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::Replica))
     });
@@ -232,7 +264,9 @@ fn server_that_became_a_replica_is_down_until_it_accepts_writes_again() {
         ask(&operator, &[b"REPLICAOF", b"127.0.0.1", b"1"], LONG).expect("an answer");
         let error = ask(&server, &[b"SET", b"a", b"2"], LONG).expect("an answer");
         assert!(error.starts_with(b"Error"));
-        server.refuse(Arc::new(ServerError::of(b"READONLY You can't write against a read only replica.")));
+        server.refuse(Arc::new(ServerError::of(
+            b"READONLY You can't write against a read only replica.",
+        )));
         for _ in 0..3 {
             assert!(
                 matches!(ask(&server, &[b"GET", b"a"], LONG), Err(ConnectionError::Refused(why)) if why.kind == ServerErrorKind::Replica)
@@ -247,7 +281,10 @@ fn server_that_became_a_replica_is_down_until_it_accepts_writes_again() {
 #[test]
 fn scripts_are_loaded_on_each_connection() {
     with_each(&[], |real| {
-        let settings = Settings { scripts: vec!["return ARGV[1]".to_owned()], ..Settings::default() };
+        let settings = Settings {
+            scripts: vec!["return ARGV[1]".to_owned()],
+            ..Settings::default()
+        };
         let server = Server::new(real.url().parse().expect("a URL"), settings);
         let facts = server.connect(Instant::now() + LONG).expect("it is up");
         let name = facts.scripts[0].as_bytes();
@@ -255,7 +292,12 @@ fn scripts_are_loaded_on_each_connection() {
         assert_eq!(run().as_deref(), Ok(&b"done"[..]));
         ask(&server, &[b"SCRIPT", b"FLUSH"], LONG).expect("an answer");
         assert!(run().is_ok_and(|answer| answer.starts_with(b"Error")));
-        ask(&server, &[b"CLIENT", b"KILL", b"TYPE", b"normal", b"SKIPME", b"no"], LONG).expect("an answer");
+        ask(
+            &server,
+            &[b"CLIENT", b"KILL", b"TYPE", b"normal", b"SKIPME", b"no"],
+            LONG,
+        )
+        .expect("an answer");
         ask_until_there(&server);
         assert_eq!(run().as_deref(), Ok(&b"done"[..]));
     });
@@ -268,9 +310,20 @@ fn push_messages_reach_the_callback() {
         let tell = Arc::clone(&told);
         let on_push: distributed_consistent_cache::wire::OnPush =
             Arc::new(move |said| tell.lock().expect("a lock").push(format!("{:?}", said.last())));
-        let settings = Settings { on_push: Some(on_push), ..Settings::default() };
-        let (server, other) = (Server::new(real.url().parse().expect("a URL"), settings), server(&real.url()));
-        ask(&server, &[b"CLIENT", b"TRACKING", b"ON", b"BCAST", b"PREFIX", b"shop:"], LONG).expect("an answer");
+        let settings = Settings {
+            on_push: Some(on_push),
+            ..Settings::default()
+        };
+        let (server, other) = (
+            Server::new(real.url().parse().expect("a URL"), settings),
+            server(&real.url()),
+        );
+        ask(
+            &server,
+            &[b"CLIENT", b"TRACKING", b"ON", b"BCAST", b"PREFIX", b"shop:"],
+            LONG,
+        )
+        .expect("an answer");
         for key in [&b"shop:1"[..], b"other:1", b"shop:2"] {
             ask(&other, &[b"SET", key, b"1"], LONG).expect("an answer");
         }
@@ -307,13 +360,18 @@ fn forked_child_opens_its_own_connection_and_the_parent_keeps_its_own() {
                 scope.spawn(move || {
                     let word = format!("{thread}");
                     while !is_over.load(Ordering::Relaxed) {
-                        assert_eq!(ask(server, &[b"ECHO", word.as_bytes()], LONG).as_deref(), Ok(word.as_bytes()));
+                        assert_eq!(
+                            ask(server, &[b"ECHO", word.as_bytes()], LONG).as_deref(),
+                            Ok(word.as_bytes())
+                        );
                     }
                 });
             }
             for _ in 0..20 {
                 let deadline = Instant::now() + LONG;
-                let sent = server.send(&commands(&[&[b"ECHO", b"parent"]]), deadline).expect("sent");
+                let sent = server
+                    .send(&commands(&[&[b"ECHO", b"parent"]]), deadline)
+                    .expect("sent");
                 in_child(|| {
                     assert_eq!(ask(&server, &[b"ECHO", b"child"], LONG).as_deref(), Ok(&b"child"[..]));
                     assert_eq!(server.health().connections, 1);
@@ -334,9 +392,15 @@ fn certificates(folder: &Path) -> Option<[String; 3]> {
         openssl req -newkey rsa:2048 -nodes -keyout own.key -out own.csr -subj /CN=localhost &&
         printf subjectAltName=DNS:localhost > names &&
         openssl x509 -req -in own.csr -CA ca.pem -CAkey ca.key -CAcreateserial -out own.pem -days 2 -extfile names";
-    let made = Command::new("sh").args(["-c", make]).current_dir(folder).output().expect("a shell");
+    let made = Command::new("sh")
+        .args(["-c", make])
+        .current_dir(folder)
+        .output()
+        .expect("a shell");
     let file = |name| folder.join(name).display().to_string();
-    made.status.success().then(|| [file("ca.pem"), file("own.pem"), file("own.key")])
+    made.status
+        .success()
+        .then(|| [file("ca.pem"), file("own.pem"), file("own.key")])
 }
 
 #[test]
@@ -350,14 +414,26 @@ fn tls_verifies_both_server_and_client_certificates() {
     for program in files.iter().flat_map(|_| programs()) {
         let [authority, own, key] = files.as_ref().expect("there are some");
         let port = free_port().to_string();
-        let options =
-            ["--tls-port", &port, "--tls-ca-cert-file", authority, "--tls-cert-file", own, "--tls-key-file", key];
+        let options = [
+            "--tls-port",
+            &port,
+            "--tls-ca-cert-file",
+            authority,
+            "--tls-cert-file",
+            own,
+            "--tls-key-file",
+            key,
+        ];
         let Some(_real) = RealServer::try_start(&program, &options) else {
             println!("{} has no TLS", program.display());
             continue;
         };
         let url = format!("valkeys://localhost:{port}?cacert={authority}");
-        assert_eq!(refused(&url).0, Some(ServerErrorKind::Certificate), "a client certificate is required");
+        assert_eq!(
+            refused(&url).0,
+            Some(ServerErrorKind::Certificate),
+            "a client certificate is required"
+        );
         let url = format!("{url}&cert={own}&key={key}");
         assert_eq!(
             refused(&url.replace("localhost", "127.0.0.1")).0,

@@ -6,9 +6,9 @@
 
 #![no_main]
 
+use distributed_consistent_cache::model::hash::digest;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::record::Record;
-use distributed_consistent_cache::model::hash::digest;
 use libfuzzer_sys::fuzz_target;
 
 fn record(bytes: &[u8]) {

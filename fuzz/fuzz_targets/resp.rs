@@ -46,7 +46,9 @@ fn read(reply: Reply<'_>) -> usize {
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    let Some((&half, bytes)) = bytes.split_first() else { return };
+    let Some((&half, bytes)) = bytes.split_first() else {
+        return;
+    };
     let at_once = ends(bytes, bytes.len().max(1));
     assert_eq!(at_once, ends(bytes, 1));
     assert_eq!(at_once, ends(bytes, usize::from(half) + 1));

@@ -11,15 +11,15 @@ use std::sync::{Arc, OnceLock};
 
 use distributed_consistent_cache::Config;
 use distributed_consistent_cache::embedded::cluster::Cluster;
+use distributed_consistent_cache::embedded::runtime::embedded::Embedded;
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::value::Value;
+use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::monitor::Values;
 use distributed_consistent_cache::monitor::serve::say;
 use distributed_consistent_cache::observe::Observe;
-use distributed_consistent_cache::embedded::runtime::embedded::Embedded;
 use distributed_consistent_cache::values::ValueCodec;
-use distributed_consistent_cache::model::version::Timestamp;
 use libfuzzer_sys::fuzz_target;
 use measured::{Counting, measure};
 
@@ -47,13 +47,18 @@ fuzz_target!(|bytes: &[u8]| {
         }
         (Arc::new(cluster), Arc::new(move || packing.stats()))
     });
-    let Some((&head, asked)) = bytes.split_first() else { return };
+    let Some((&head, asked)) = bytes.split_first() else {
+        return;
+    };
     // Most servers are bound to loopback.
     let is_open = head % 8 == 0;
     let at = (!is_open).then_some(IpAddr::V4(Ipv4Addr::LOCALHOST));
     let (said, taken) = measure(|| say(cluster, Arc::clone(values), at, asked).expect("a runtime"));
     let answers = check(&said, asked.windows(5).any(|part| part == b"HEAD "));
-    assert!(taken.peak <= (1 + answers.len()) * BYTES_AN_ANSWER + BYTES_A_BYTE * asked.len(), "{answers:?}: {taken:?}");
+    assert!(
+        taken.peak <= (1 + answers.len()) * BYTES_AN_ANSWER + BYTES_A_BYTE * asked.len(),
+        "{answers:?}: {taken:?}"
+    );
     let lower = asked.to_ascii_lowercase();
     let names = |name: &[u8]| lower.windows(name.len()).any(|part| part == name);
     if !is_open && !names(b"localhost") && !names(b"127.") && !names(b"[") {
@@ -66,9 +71,15 @@ fuzz_target!(|bytes: &[u8]| {
 fn check(mut said: &[u8], asks_heads: bool) -> Vec<u16> {
     let mut answers = Vec::new();
     while !said.is_empty() {
-        let end = said.windows(4).position(|part| part == b"\r\n\r\n").expect("the end of headers");
+        let end = said
+            .windows(4)
+            .position(|part| part == b"\r\n\r\n")
+            .expect("the end of headers");
         let head = std::str::from_utf8(&said[..end]).expect("headers are text");
-        let status = head.strip_prefix("HTTP/1.1 ").or_else(|| head.strip_prefix("HTTP/1.0 ")).expect("a status");
+        let status = head
+            .strip_prefix("HTTP/1.1 ")
+            .or_else(|| head.strip_prefix("HTTP/1.0 "))
+            .expect("a status");
         let status: u16 = status.get(..3).expect("a number").parse().expect("a number");
         assert!([200, 400, 403, 404, 405, 414, 431, 503].contains(&status), "{head}");
         let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name));

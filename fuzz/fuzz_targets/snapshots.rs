@@ -10,12 +10,12 @@
 
 use distributed_consistent_cache::Config;
 use distributed_consistent_cache::model::value::{Form, Value};
+use distributed_consistent_cache::model::version::Version;
 use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::snapshot::block::Builder;
 use distributed_consistent_cache::snapshot::reader::{Next, Reader};
 use distributed_consistent_cache::snapshot::writer::Writer;
 use distributed_consistent_cache::snapshot::{Fault, Header};
-use distributed_consistent_cache::model::version::Version;
 use libfuzzer_sys::fuzz_target;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -28,11 +28,16 @@ fn read(bytes: &[u8]) -> Result<(Header, Vec<Record>), Fault> {
     loop {
         match reader.go_on()? {
             Next::Block(packed) => {
-                assert!(packed.unpacked_bytes() <= 255 * bytes.len() as u64, "a block is too large for its file");
+                assert!(
+                    packed.unpacked_bytes() <= 255 * bytes.len() as u64,
+                    "a block is too large for its file"
+                );
                 let block = packed.unpack()?;
                 block.check()?;
                 for write in block.writes() {
-                    let Write { key, version, value, .. } = write?;
+                    let Write {
+                        key, version, value, ..
+                    } = write?;
                     let value = value.map(|value| (value.form(), value.bytes().to_vec()));
                     records.push((key.bytes().to_vec(), version, value));
                 }
@@ -43,7 +48,10 @@ fn read(bytes: &[u8]) -> Result<(Header, Vec<Record>), Fault> {
 }
 
 fn header() -> Header {
-    Header { config: Config::new(3, Some(2)).expect("valid"), saved_at_us: 1 }
+    Header {
+        config: Config::new(3, Some(2)).expect("valid"),
+        saved_at_us: 1,
+    }
 }
 
 /// A file with one block of these bytes, and valid checksums.
@@ -53,7 +61,9 @@ fn forged(body: &[u8], compression: u8, unpacked: u32, records: u32) -> Vec<u8> 
     chain.update(&bytes);
     let mut block = |kind: u8, compression: u8, body: &[u8], unpacked: u32, records: u32| {
         let mut head = vec![kind, compression, 0, 0];
-        [body.len() as u32, unpacked, records].iter().for_each(|number| head.extend(number.to_le_bytes()));
+        [body.len() as u32, unpacked, records]
+            .iter()
+            .for_each(|number| head.extend(number.to_le_bytes()));
         let checksum = xxh3_64(&[&head, body].concat());
         bytes.extend([&head, &checksum.to_le_bytes()[..], body].concat());
         checksum
@@ -66,13 +76,25 @@ fn forged(body: &[u8], compression: u8, unpacked: u32, records: u32) -> Vec<u8> 
 }
 
 fuzz_target!(|input: &[u8]| {
-    let Some((&kind, rest)) = input.split_first() else { return };
+    let Some((&kind, rest)) = input.split_first() else {
+        return;
+    };
     let number = |at: usize| u32::from(rest.get(at).copied().unwrap_or_default());
     let bytes = match kind {
         0 => rest.to_vec(),
         1 => [&header().encode(), rest].concat(),
-        2 => forged(rest.get(1..).unwrap_or_default(), 0, rest.len().saturating_sub(1) as u32, number(0)),
-        _ => forged(rest.get(3..).unwrap_or_default(), 1, number(0) << 8 | number(1), number(2)),
+        2 => forged(
+            rest.get(1..).unwrap_or_default(),
+            0,
+            rest.len().saturating_sub(1) as u32,
+            number(0),
+        ),
+        _ => forged(
+            rest.get(3..).unwrap_or_default(),
+            1,
+            number(0) << 8 | number(1),
+            number(2),
+        ),
     };
     let Ok((header, records)) = read(&bytes) else { return };
     let mut builder = Builder::default();

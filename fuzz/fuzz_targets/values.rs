@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::OnceLock;
 
+use distributed_consistent_cache::embedded::protocol::item::{Held, Item, Items};
 use distributed_consistent_cache::embedded::protocol::version_vector::{Dot, Incarnation};
 use distributed_consistent_cache::model::config::parse_bytes;
-use distributed_consistent_cache::model::value::{ENVELOPE_BYTES, Value};
-use distributed_consistent_cache::embedded::protocol::item::{Held, Item, Items};
 use distributed_consistent_cache::model::key::Key;
+use distributed_consistent_cache::model::value::{ENVELOPE_BYTES, Value};
 use distributed_consistent_cache::model::version::{Timestamp, Version};
 use distributed_consistent_cache::{Cache, Config};
 use libfuzzer_sys::fuzz_target;
@@ -56,8 +56,16 @@ fn items(bytes: &[u8]) {
             1 => (Held::Removed, Version::remove(timestamp)),
             _ => (Held::Live(value), Version::put(timestamp, value.digest())),
         };
-        let dot = Dot { incarnation: Incarnation::new(1, head), counter: pushed.len() as u64 + 1 };
-        let item = Item { key: Key::new(key).expect("short"), version, dot, held };
+        let dot = Dot {
+            incarnation: Incarnation::new(1, head),
+            counter: pushed.len() as u64 + 1,
+        };
+        let item = Item {
+            key: Key::new(key).expect("short"),
+            version,
+            dot,
+            held,
+        };
         items.push(item);
         pushed.push(item);
     }

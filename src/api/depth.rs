@@ -26,17 +26,32 @@ struct Seen {
 
 impl Seen {
     /// A number, or another small scalar.
-    const SMALL: Self = Self { depth: 0, bytes: 0, is_named: false };
+    const SMALL: Self = Self {
+        depth: 0,
+        bytes: 0,
+        is_named: false,
+    };
 
     const fn container(depth: u32) -> Self {
-        Self { depth, bytes: 0, is_named: false }
+        Self {
+            depth,
+            bytes: 0,
+            is_named: false,
+        }
     }
 }
 
 /// Fails with a reason unless the pickle is plain data of bounded depth.
 pub(super) fn check(pickle: &[u8]) -> Result<(), &'static str> {
     let copied_max = pickle.len().saturating_mul(COPIES_MAX).saturating_add(COPIED_FREE);
-    let mut scan = Scan { rest: pickle, stack: Vec::new(), marks: Vec::new(), memo: Vec::new(), copied: 0, copied_max };
+    let mut scan = Scan {
+        rest: pickle,
+        stack: Vec::new(),
+        marks: Vec::new(),
+        memo: Vec::new(),
+        copied: 0,
+        copied_max,
+    };
     while let Some(opcode) = scan.byte() {
         if opcode == b'.' {
             return if scan.stack.len() == 1 { Ok(()) } else { Err(BROKEN) };
@@ -120,7 +135,11 @@ impl Scan<'_> {
     }
 
     fn number(&mut self, bytes: usize) -> Option<usize> {
-        let little = self.take(bytes)?.iter().rev().fold(0u64, |sum, &byte| sum << 8 | u64::from(byte));
+        let little = self
+            .take(bytes)?
+            .iter()
+            .rev()
+            .fold(0u64, |sum, &byte| sum << 8 | u64::from(byte));
         usize::try_from(little).ok()
     }
 
@@ -144,7 +163,13 @@ impl Scan<'_> {
 
     fn pop_to_mark(&mut self) -> Option<u32> {
         let start = self.marks.pop().filter(|&start| start <= self.stack.len())?;
-        Some(self.stack.drain(start..).map(|seen| seen.depth).max().unwrap_or_default())
+        Some(
+            self.stack
+                .drain(start..)
+                .map(|seen| seen.depth)
+                .max()
+                .unwrap_or_default(),
+        )
     }
 
     fn put_in(&mut self, count: usize) -> Option<()> {
@@ -191,7 +216,11 @@ impl Scan<'_> {
             return Err(SHARED);
         }
         self.copied = self.copied.saturating_add(seen.bytes);
-        if self.copied > self.copied_max { Err(GROWS) } else { Ok(()) }
+        if self.copied > self.copied_max {
+            Err(GROWS)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -208,13 +237,20 @@ mod tests {
             b"\x80\x03}q\x00(X\x01\x00\x00\x00aq\x01K\x01u.",
             b"\x80\x05\x8c\x01a\x94h\x00\x86\x94.",
         ];
-        plain.iter().for_each(|pickle| assert_eq!(check(pickle), Ok(()), "{pickle:?}"));
+        plain
+            .iter()
+            .for_each(|pickle| assert_eq!(check(pickle), Ok(()), "{pickle:?}"));
     }
 
     #[test]
     fn copies_of_a_reused_string_are_limited() {
         let uses = |bytes: usize, times: usize| -> Vec<u8> {
-            let name = [&b"\x80\x05]\x94(X"[..], &(bytes as u32).to_le_bytes(), &b"a".repeat(bytes), b"\x94"];
+            let name = [
+                &b"\x80\x05]\x94(X"[..],
+                &(bytes as u32).to_le_bytes(),
+                &b"a".repeat(bytes),
+                b"\x94",
+            ];
             [&name.concat()[..], &b"h\x01".repeat(times), b"e."].concat()
         };
         assert_eq!(check(&uses(100, 10_000)), Ok(()));
@@ -247,9 +283,18 @@ mod tests {
         assert_eq!(check(&deep), Err("it is nested too deeply"));
         assert_eq!(check(b"\x80\x05\x8c\x02os\x94\x8c\x06system\x94\x93."), Err(NOT_PLAIN));
         assert_eq!(check(b"\x80\x05]\x94h\x00h\x00\x86."), Err(SHARED));
-        for broken in
-            [&b""[..], b"\x80", b"\x80\x05K", b"N", b"a.", b"e.", b"\x85.", b"X\xff\xff\xff\xff.", b"NN.", b"h\x05."]
-        {
+        for broken in [
+            &b""[..],
+            b"\x80",
+            b"\x80\x05K",
+            b"N",
+            b"a.",
+            b"e.",
+            b"\x85.",
+            b"X\xff\xff\xff\xff.",
+            b"NN.",
+            b"h\x05.",
+        ] {
             assert_eq!(check(broken), Err(BROKEN), "{broken:?}");
         }
     }

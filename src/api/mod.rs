@@ -83,7 +83,10 @@ impl Cache {
     /// ignored, and dictionaries are trained only by calling [`ValueCodec::train_if_due`] on [`Cache::codec`].
     #[must_use]
     pub fn with_codec(&self, config: &Config) -> Self {
-        Self { store: Arc::clone(&self.store), codec: Arc::new(ValueCodec::new(config)) }
+        Self {
+            store: Arc::clone(&self.store),
+            codec: Arc::new(ValueCodec::new(config)),
+        }
     }
 
     /// The codec that compresses and signs its values.
@@ -157,7 +160,10 @@ impl Cache<Servers> {
     /// # Errors
     /// Those of [`Servers::connect`].
     pub fn connect(urls: &[String], options: Options, config: &Config) -> Result<Self, Error> {
-        Ok(Self { store: Servers::connect(urls, options)?, codec: Arc::new(ValueCodec::new(config)) })
+        Ok(Self {
+            store: Servers::connect(urls, options)?,
+            codec: Arc::new(ValueCodec::new(config)),
+        })
     }
 }
 
@@ -197,7 +203,9 @@ impl<S: Store> Cache<S> {
 
     fn put_expiring(&self, key: &str, value: &[u8], timestamp: u64, ttl: Ttl) -> Result<bool, Error> {
         let (key, timestamp, value) = (Key::new(key.as_bytes())?, check(timestamp)?, Value::new(value)?);
-        let packed = self.codec.pack(Write::put_expiring(key, timestamp, value, self.store.lifetime(ttl)))?;
+        let packed = self
+            .codec
+            .pack(Write::put_expiring(key, timestamp, value, self.store.lifetime(ttl)))?;
         Ok(self.store.write(packed.write(), None)?.newest)
     }
 
@@ -229,7 +237,9 @@ impl<S: Store> Cache<S> {
         let mut taken = None;
         let take = &mut |read: Read, lent: BorrowedValue<'_>| taken = Some((lent.keep(), read.known.version()));
         let answer = self.store.read(key, true, None, take);
-        let (Some(timestamp), Some((kept, Some(version)))) = (answer?, taken) else { return Ok(None) };
+        let (Some(timestamp), Some((kept, Some(version)))) = (answer?, taken) else {
+            return Ok(None);
+        };
         let (bytes, form) = self.codec.unpack(key, version, kept.value(), &*self.store)?;
         let bytes = match Value::stored(&bytes, form).envelope() {
             Some(envelope) => [&envelope, &bytes[..]].concat(),
@@ -243,7 +253,9 @@ impl<S: Store> Cache<S> {
     /// # Errors
     /// Those of [`Cache::put`].
     pub fn remove(&self, key: &str, timestamp: u64) -> Result<bool, Error> {
-        let outcome = self.store.write(Write::remove(Key::new(key.as_bytes())?, check(timestamp)?), None)?;
+        let outcome = self
+            .store
+            .write(Write::remove(Key::new(key.as_bytes())?, check(timestamp)?), None)?;
         Ok(outcome.newest && outcome.was_live)
     }
 
@@ -276,16 +288,25 @@ impl<S: Store> Cache<S> {
     /// # Errors
     /// [`Error::Serialization`] for any other value, and those of [`Cache::get`].
     pub fn get_value<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(T, u64)>, Error> {
-        let Some((pickle, timestamp)) = self.get(key)? else { return Ok(None) };
+        let Some((pickle, timestamp)) = self.get(key)? else {
+            return Ok(None);
+        };
         let wrong = |why: String| Error::Serialization(format!("the value of {} cannot be read: {why}", Quoted(key)));
         depth::check(&pickle).map_err(|why| wrong(why.to_owned()))?;
         let value = serde_pickle::from_slice(&pickle, serde_pickle::DeOptions::new());
-        value.map(|value| Some((value, timestamp))).map_err(|why| wrong(why.to_string()))
+        value
+            .map(|value| Some((value, timestamp)))
+            .map_err(|why| wrong(why.to_string()))
     }
 
     /// Calls [`Cache::put`] for each item, in parallel on all cores. The results are in the order of the items.
     pub fn put_many(&self, items: &[(&str, &[u8], u64)]) -> Vec<Result<bool, Error>> {
-        workers::divide(|| items.par_iter().map(|(key, value, timestamp)| self.put(key, value, *timestamp)).collect())
+        workers::divide(|| {
+            items
+                .par_iter()
+                .map(|(key, value, timestamp)| self.put(key, value, *timestamp))
+                .collect()
+        })
     }
 
     /// Calls [`Cache::get`] for each key, in parallel on all cores. The results are in the order of the keys.

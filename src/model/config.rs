@@ -90,7 +90,11 @@ impl SigningKey {
             Some(artifact) => format!("a key of {} bytes that {artifact}", secret.len()),
             None => format!("a key of {} bytes", secret.len()),
         };
-        Err(Error::Invalid { argument: "signing_key", value, expected: "of 16 to 64 bytes".to_owned() })
+        Err(Error::Invalid {
+            argument: "signing_key",
+            value,
+            expected: "of 16 to 64 bytes".to_owned(),
+        })
     }
 
     /// Its bytes.
@@ -112,7 +116,11 @@ pub const SIGNING_KEYS_MAX: usize = 2;
 pub(crate) fn check_signing_key_count(count: usize) -> Result<(), Error> {
     if count > SIGNING_KEYS_MAX {
         let (value, expected) = (format!("{count} keys"), "one key or two".to_owned());
-        return Err(Error::Invalid { argument: "signing_key", value, expected });
+        return Err(Error::Invalid {
+            argument: "signing_key",
+            value,
+            expected,
+        });
     }
     Ok(())
 }
@@ -191,7 +199,11 @@ impl Config {
         if let Some(interval) = interval.filter(|interval| !(least..=most).contains(interval)) {
             let value = format!("{} s", interval.as_secs_f64());
             let expected = "from 0.001 s to 3600 s, or None".to_owned();
-            return Err(Error::Invalid { argument: "gossip_interval", value, expected });
+            return Err(Error::Invalid {
+                argument: "gossip_interval",
+                value,
+                expected,
+            });
         }
         self.gossip_interval = interval;
         Ok(self)
@@ -289,7 +301,11 @@ impl Config {
 pub(crate) fn check_node_bytes(argument: &'static str, bytes: u64) -> Result<u64, Error> {
     if !(NODE_BYTES_MIN..=NODE_BYTES_MAX).contains(&bytes) {
         let expected = format!("from {NODE_BYTES_MIN} bytes (16KiB) to {NODE_BYTES_MAX} (1TiB)");
-        return Err(Error::Invalid { argument, value: format!("{bytes} bytes"), expected });
+        return Err(Error::Invalid {
+            argument,
+            value: format!("{bytes} bytes"),
+            expected,
+        });
     }
     Ok(bytes)
 }
@@ -298,7 +314,11 @@ fn within(argument: &'static str, value: usize, least: usize, most: usize) -> Re
     if (least..=most).contains(&value) {
         return Ok(value);
     }
-    Err(Error::Invalid { argument, value: value.to_string(), expected: format!("from {least} to {most}") })
+    Err(Error::Invalid {
+        argument,
+        value: value.to_string(),
+        expected: format!("from {least} to {most}"),
+    })
 }
 
 /// Parses a size: bytes, or a number with a case-insensitive unit, as in `"64KiB"`, `"512m"` or `"1.5 GB"`. `KiB`,
@@ -306,7 +326,9 @@ fn within(argument: &'static str, value: usize, least: usize, most: usize) -> Re
 /// tools. `kB`, `MB`, `GB` and `TB` are powers of 1000. `None` if the text is not a size.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
-    let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let split = text
+        .find(|c: char| !c.is_ascii_digit() && c != '.')
+        .unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
     let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 1,
@@ -350,7 +372,17 @@ mod tests {
         ] {
             assert_eq!(parse_bytes(text), Some(bytes), "{text}");
         }
-        for text in ["", "MiB", "1 mibs", "m", "-1", "1e3", "1..5", "99999999TiB", "1\u{212a}"] {
+        for text in [
+            "",
+            "MiB",
+            "1 mibs",
+            "m",
+            "-1",
+            "1e3",
+            "1..5",
+            "99999999TiB",
+            "1\u{212a}",
+        ] {
             assert_eq!(parse_bytes(text), None, "{text}");
         }
     }
@@ -358,7 +390,10 @@ mod tests {
     #[test]
     fn range_error_names_the_argument_and_its_range() {
         let error = Config::new(3, Some(4)).expect_err("more replicas than nodes");
-        assert_eq!(error.to_string(), "replicas is 4, but must be from 1 to 3; nothing was done");
+        assert_eq!(
+            error.to_string(),
+            "replicas is 4, but must be from 1 to 3; nothing was done"
+        );
         assert!(Config::new(0, None).is_err() && Config::new(101, None).is_err());
         assert_eq!(Config::new(2, None).expect("valid").replicas(), 2);
     }

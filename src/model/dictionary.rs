@@ -32,7 +32,11 @@ impl Dictionary {
 
     /// A dictionary of these bytes.
     pub fn new(bytes: &[u8]) -> Self {
-        Self { id: hash::digest(bytes) as DictionaryId, hash: *blake3::hash(bytes).as_bytes(), bytes: bytes.into() }
+        Self {
+            id: hash::digest(bytes) as DictionaryId,
+            hash: *blake3::hash(bytes).as_bytes(),
+            bytes: bytes.into(),
+        }
     }
 
     /// Its id: 32 bits of the digest of its bytes.

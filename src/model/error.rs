@@ -169,11 +169,18 @@ pub enum Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Invalid { argument, value, expected } => {
+            Self::Invalid {
+                argument,
+                value,
+                expected,
+            } => {
                 write!(f, "{argument} is {value}, but must be {expected}; nothing was done")
             }
             Self::KeyTooLarge { bytes, bytes_max } => {
-                write!(f, "the key has {bytes} bytes in UTF-8, the maximum is {bytes_max}; nothing was written")
+                write!(
+                    f,
+                    "the key has {bytes} bytes in UTF-8, the maximum is {bytes_max}; nothing was written"
+                )
             }
             Self::ValueTooLarge { key, bytes, bytes_max } => {
                 match key {
@@ -183,7 +190,10 @@ impl fmt::Display for Error {
                          owners has room for {bytes_max}: raise node_capacity, or the capacity of added nodes (on \
                          servers: maxmemory)"
                     )?,
-                    None => write!(f, "the value takes {bytes} bytes, the maximum is {bytes_max} at any capacity")?,
+                    None => write!(
+                        f,
+                        "the value takes {bytes} bytes, the maximum is {bytes_max} at any capacity"
+                    )?,
                 }
                 f.write_str("; nothing was written and nothing was evicted")
             }
@@ -219,7 +229,10 @@ impl fmt::Display for Error {
                     Self::File { path, why, .. } => write!(f, "{}: {why}", shown(path))?,
                     other => write!(f, "{other}")?,
                 }
-                write!(f, "; {done} of {of} records were restored before that, and are in the cache")
+                write!(
+                    f,
+                    "; {done} of {of} records were restored before that, and are in the cache"
+                )
             }
             Self::Url { why } => write!(f, "{why}; nothing was connected"),
             Self::Unreachable { why } => write!(f, "no server can be used: {why}"),

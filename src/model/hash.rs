@@ -33,7 +33,11 @@ impl KeyHash {
     #[inline]
     pub fn of(key: &[u8]) -> Self {
         let hash = SipHasher13::new_with_keys(KEY_SEED.0, KEY_SEED.1).hash(key);
-        Self(if cfg!(feature = "few-hashes") { hash & FEW_BITS } else { hash })
+        Self(if cfg!(feature = "few-hashes") {
+            hash & FEW_BITS
+        } else {
+            hash
+        })
     }
 
     /// The low half, which distinguishes the keys of one partition.
@@ -60,7 +64,11 @@ pub struct KeyPrint(pub u128);
 impl KeyPrint {
     /// The fingerprint of a key.
     pub fn of(key: &[u8]) -> Self {
-        Self(sip128::SipHasher24::new_with_keys(KEY_SEED.1, KEY_SEED.0).hash(key).as_u128())
+        Self(
+            sip128::SipHasher24::new_with_keys(KEY_SEED.1, KEY_SEED.0)
+                .hash(key)
+                .as_u128(),
+        )
     }
 }
 

@@ -20,13 +20,17 @@ static LAST: AtomicU64 = AtomicU64::new(0);
 pub fn now() -> Timestamp {
     let wall = wall_us();
     let next = |last: u64| wall.max(last + 1);
-    let last = LAST.update_if(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last))).unwrap_or_default();
+    let last = LAST
+        .update_if(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)))
+        .unwrap_or_default();
     Timestamp::new(next(last)).unwrap_or(Timestamp::MAX)
 }
 
 /// Microseconds since 1970 by the system's clock.
 fn wall_us() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_micros() as u64)
 }
 
 /// The current reading of [`now`], in microseconds since 1970, without consuming a timestamp.
@@ -59,7 +63,9 @@ pub const fn was_of_clock(timestamp: Timestamp) -> bool {
 pub fn age(timestamp: Timestamp) -> Option<Duration> {
     const CENTURY_US: u64 = 946_684_800_000_000;
     let (then, now) = (timestamp.get(), reading_us());
-    (CENTURY_US..=now).contains(&then).then(|| Duration::from_micros(now - then))
+    (CENTURY_US..=now)
+        .contains(&then)
+        .then(|| Duration::from_micros(now - then))
 }
 
 /// Advances the clock past a timestamp from any process, so that every later timestamp is newer. Ignores one that
@@ -128,14 +134,21 @@ fn steady_us() -> u64 {
     // SAFETY: it writes one `timespec`, which `time` is; any thread may call it at any time.
     let answer = unsafe { libc::clock_gettime(STEADY, &raw mut time) };
     // Fall back, on a system too old for this clock, to one that stops during suspend.
-    if answer == 0 { time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000 } else { awake_us() }
+    if answer == 0 {
+        time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000
+    } else {
+        awake_us()
+    }
 }
 
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 use awake_us as steady_us;
 
 /// Monotonic microseconds by the standard library's clock, which on some systems stops during suspend.
-#[cfg_attr(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")), inline)]
+#[cfg_attr(
+    not(any(target_os = "linux", target_os = "android", target_vendor = "apple")),
+    inline
+)]
 fn awake_us() -> u64 {
     static BEGAN: OnceLock<std::time::Instant> = OnceLock::new();
     BEGAN.get_or_init(std::time::Instant::now).elapsed().as_micros() as u64
@@ -198,7 +211,10 @@ mod tests {
             assert!(observe(other).is_none() && !is_of_clock(other), "{other}");
         }
         assert_eq!(observe(at(wall_us())), None, "it is not ahead");
-        assert!(now().get() < before.get() + 3_600_000_000, "the clock followed a timestamp in another unit");
+        assert!(
+            now().get() < before.get() + 3_600_000_000,
+            "the clock followed a timestamp in another unit"
+        );
         let times: Vec<_> = (0..1000).map(|_| now()).collect();
         assert!(times.is_sorted_by(|a, b| a < b) && times.iter().all(|&time| is_of_clock(time)));
     }

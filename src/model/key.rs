@@ -24,15 +24,24 @@ impl<'a> Key<'a> {
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Result<Self, Error> {
         if bytes.len() > KEY_BYTES_MAX {
-            return Err(Error::KeyTooLarge { bytes: bytes.len(), bytes_max: KEY_BYTES_MAX });
+            return Err(Error::KeyTooLarge {
+                bytes: bytes.len(),
+                bytes_max: KEY_BYTES_MAX,
+            });
         }
-        Ok(Self { bytes, hash: KeyHash::of(bytes) })
+        Ok(Self {
+            bytes,
+            hash: KeyHash::of(bytes),
+        })
     }
 
     /// A key from a node's memory, whose length was checked when it was written.
     #[inline]
     pub(crate) fn stored(bytes: &'a [u8]) -> Self {
-        Self { bytes, hash: KeyHash::of(bytes) }
+        Self {
+            bytes,
+            hash: KeyHash::of(bytes),
+        }
     }
 
     /// An already checked key with its known hash.
@@ -61,6 +70,9 @@ mod tests {
     #[test]
     fn key_length_limit_is_64_kib() {
         assert!(Key::new(&vec![b'k'; KEY_BYTES_MAX]).is_ok());
-        assert!(matches!(Key::new(&vec![b'k'; KEY_BYTES_MAX + 1]), Err(Error::KeyTooLarge { .. })));
+        assert!(matches!(
+            Key::new(&vec![b'k'; KEY_BYTES_MAX + 1]),
+            Err(Error::KeyTooLarge { .. })
+        ));
     }
 }

@@ -17,7 +17,10 @@ impl Read {
     #[inline]
     #[must_use]
     pub const fn at(self, now_ms: u64) -> Self {
-        Self { known: self.known.at(now_ms), ..self }
+        Self {
+            known: self.known.at(now_ms),
+            ..self
+        }
     }
 }
 

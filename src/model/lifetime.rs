@@ -40,7 +40,10 @@ pub struct Lifetime(NonZeroU64);
 impl fmt::Debug for Lifetime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let expires_at_ms = self.expires().then(|| self.expires_at_ms());
-        f.debug_struct("Lifetime").field("expires_at_ms", &expires_at_ms).field("shortened", &self.shortened()).finish()
+        f.debug_struct("Lifetime")
+            .field("expires_at_ms", &expires_at_ms)
+            .field("shortened", &self.shortened())
+            .finish()
     }
 }
 
@@ -89,7 +92,11 @@ impl Lifetime {
     /// This lifetime with an expiry `ms` earlier, as if it had been set by a clock that is this far behind.
     #[must_use]
     pub fn sooner_by(self, ms: u64) -> Self {
-        if self.expires() { Self::of(self.shortened(), self.expires_at_ms().saturating_sub(ms)) } else { self }
+        if self.expires() {
+            Self::of(self.shortened(), self.expires_at_ms().saturating_sub(ms))
+        } else {
+            self
+        }
     }
 
     /// Whether it never expires and was never shortened.
@@ -124,7 +131,11 @@ impl Lifetime {
 
     /// The remaining TTL at this time; `None` if it never expires.
     pub const fn left(self, now_ms: u64) -> Option<Duration> {
-        if self.expires() { Some(Duration::from_millis(self.expires_at_ms().saturating_sub(now_ms))) } else { None }
+        if self.expires() {
+            Some(Duration::from_millis(self.expires_at_ms().saturating_sub(now_ms)))
+        } else {
+            None
+        }
     }
 
     /// The encoding for storage and messages.
@@ -156,7 +167,11 @@ pub enum Ttl {
 pub fn check_ttl(argument: &'static str, ttl: Duration) -> Result<Duration, Error> {
     if ttl.is_zero() || ttl > TTL_MAX {
         let expected = format!("above 0 and at most {} seconds (100 years)", TTL_MAX.as_secs());
-        return Err(Error::Invalid { argument, value: format!("{} s", ttl.as_secs_f64()), expected });
+        return Err(Error::Invalid {
+            argument,
+            value: format!("{} s", ttl.as_secs_f64()),
+            expected,
+        });
     }
     Ok(ttl)
 }
@@ -171,7 +186,11 @@ mod tests {
     fn result_is_marked_by_the_top_bit_and_stays_one_after_a_touch() {
         let result = Lifetime::new(0, Some(9 * SECOND)).of_result();
         assert_eq!(u64::from_le_bytes(result.to_bytes()), 1 << 63 | 9_000);
-        assert!(Lifetime::new(0, Some(SECOND)).after(result).is_some_and(Lifetime::is_of_result));
+        assert!(
+            Lifetime::new(0, Some(SECOND))
+                .after(result)
+                .is_some_and(Lifetime::is_of_result)
+        );
         assert!(!Lifetime::NONE.is_of_result() && !Lifetime::NONE.of_result().expires());
     }
 
@@ -186,7 +205,10 @@ mod tests {
                 }
             }
         }
-        assert!(ends(1) < ends(2) && ends(2) < Lifetime::NONE, "a later expiry wins without adjustment");
+        assert!(
+            ends(1) < ends(2) && ends(2) < Lifetime::NONE,
+            "a later expiry wins without adjustment"
+        );
         assert_eq!(ends(2).after(ends(1)), Some(ends(2)));
     }
 
@@ -213,7 +235,10 @@ mod tests {
         assert!(!short.is_expired(1001) && short.is_expired(1002));
         assert_eq!(short.left(1001), Some(Duration::from_millis(1)));
         assert!(!Lifetime::new(1000, None).is_expired(u64::MAX) && !Lifetime::NONE.is_expired(u64::MAX));
-        assert_eq!(short.sooner_by(2), Lifetime::new(998, Some(Duration::from_micros(1500))));
+        assert_eq!(
+            short.sooner_by(2),
+            Lifetime::new(998, Some(Duration::from_micros(1500)))
+        );
         assert!(short.sooner_by(u64::MAX).is_expired(1) && Lifetime::NONE.sooner_by(5).is_none());
         assert!(Lifetime::new(0, None).is_none() && !short.is_none() && !Lifetime::of(1, NEVER_MS).is_none());
     }

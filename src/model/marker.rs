@@ -44,8 +44,10 @@ pub fn is_hidden(key: &[u8]) -> bool {
 /// Whether a write invalidates the results that have used its key, unless it is a fill. An `add` replaces nothing.
 #[inline]
 pub fn is_invalidation(write: &Write<'_>) -> bool {
-    !matches!(write.only, Condition::Copy | Condition::IfAbsent | Condition::IfAbsentAgain)
-        && !write.key.bytes().starts_with(TAG)
+    !matches!(
+        write.only,
+        Condition::Copy | Condition::IfAbsent | Condition::IfAbsentAgain
+    ) && !write.key.bytes().starts_with(TAG)
 }
 
 /// The marker of a key. It is in this cluster slot, so that one pipeline can change both.
@@ -60,9 +62,17 @@ pub fn lend_of_key<T>(key: &[u8], slot: u16, with: impl FnOnce([&[u8]; 4]) -> T)
         return with([KEY, &hash_tag(slot), key, &[]]);
     }
     // The marker must be UTF-8 too, so a character of up to four bytes is not split.
-    let end =
-        KEY_BYTES_MAX - (KEY_BYTES_MAX - 2..=KEY_BYTES_MAX).rev().take_while(|&at| key[at] & 0xC0 == 0x80).count();
-    with([KEY, &hash_tag(slot), &key[..end], format!("#{:016x}", KeyHash::of(key).0).as_bytes()])
+    let end = KEY_BYTES_MAX
+        - (KEY_BYTES_MAX - 2..=KEY_BYTES_MAX)
+            .rev()
+            .take_while(|&at| key[at] & 0xC0 == 0x80)
+            .count();
+    with([
+        KEY,
+        &hash_tag(slot),
+        &key[..end],
+        format!("#{:016x}", KeyHash::of(key).0).as_bytes(),
+    ])
 }
 
 /// The key of a key marker, or its shortened form. `None` for any other marker.
@@ -78,16 +88,22 @@ pub fn key_hash_of(marker: &[u8]) -> Option<KeyHash> {
     if key.len() <= KEY_BYTES_MAX {
         return Some(KeyHash::of(key));
     }
-    u64::from_str_radix(std::str::from_utf8(key.last_chunk::<16>()?).ok()?, 16).ok().map(KeyHash)
+    u64::from_str_radix(std::str::from_utf8(key.last_chunk::<16>()?).ok()?, 16)
+        .ok()
+        .map(KeyHash)
 }
 
 /// A hash tag of four characters from `@` to `O`. Their low halves are 16 bits, and a CRC is linear in those.
 fn hash_tag(slot: u16) -> [u8; HASH_TAG_BYTES] {
     /// The bits that give slot 0, and those to flip for each bit of the slot.
     const SLOT_0: u16 = 0x1bf2;
-    const FLIPS: [u16; 14] =
-        [0x1afa, 0x6ed, 0x277b, 0x110c, 0x2a91, 0x39c0, 0x1f63, 0x277f, 0x1104, 0x2208, 0x1bea, 0x4cd, 0x233b, 0x198c];
-    let bits = FLIPS.iter().enumerate().fold(SLOT_0, |bits, (at, flip)| bits ^ (flip * (slot >> at & 1)));
+    const FLIPS: [u16; 14] = [
+        0x1afa, 0x6ed, 0x277b, 0x110c, 0x2a91, 0x39c0, 0x1f63, 0x277f, 0x1104, 0x2208, 0x1bea, 0x4cd, 0x233b, 0x198c,
+    ];
+    let bits = FLIPS
+        .iter()
+        .enumerate()
+        .fold(SLOT_0, |bits, (at, flip)| bits ^ (flip * (slot >> at & 1)));
     let letter = |shift: u16| b'@' | (bits >> shift & 15) as u8;
     [b'{', letter(12), letter(8), letter(4), letter(0), b'}']
 }
@@ -115,7 +131,10 @@ impl<'a> Dependency<'a> {
         }
         let namespace = || Some(std::str::from_utf8(marker).ok()?.rsplit_once(NAMESPACE)?.1.as_bytes());
         let tag = || marker.strip_prefix(TAG).map(Self::Tag);
-        key_of(marker).map(Self::Key).or_else(tag).or_else(|| namespace().map(Self::Namespace))
+        key_of(marker)
+            .map(Self::Key)
+            .or_else(tag)
+            .or_else(|| namespace().map(Self::Namespace))
     }
 
     /// Why a value is a miss after this marker has changed, as a sentence.
@@ -138,7 +157,14 @@ mod tests {
 
     #[test]
     fn key_marker_gives_the_hash_of_a_key_of_any_length() {
-        for text in ["", "price(7)", &"k".repeat(200), &"k".repeat(201), &"€".repeat(500), &"long key ".repeat(50)] {
+        for text in [
+            "",
+            "price(7)",
+            &"k".repeat(200),
+            &"k".repeat(201),
+            &"€".repeat(500),
+            &"long key ".repeat(50),
+        ] {
             let key = Key::new(text.as_bytes()).expect("short enough");
             let marker = of_key(key, 7);
             assert_eq!(key_hash_of(&marker), Some(key.hash()));

@@ -28,7 +28,11 @@ impl NodeSet {
     /// If the id is not below [`NodeSet::IDS`].
     #[inline]
     pub fn insert(&mut self, node: NodeId) -> bool {
-        assert!(usize::from(node) < Self::IDS, "node id {node} is not below {}", Self::IDS);
+        assert!(
+            usize::from(node) < Self::IDS,
+            "node id {node} is not below {}",
+            Self::IDS
+        );
         let added = !self.contains(node);
         self.0 |= 1 << node;
         added

@@ -54,14 +54,16 @@ const fn stays(c: char) -> bool {
 }
 
 fn escape(text: &str, f: &mut fmt::Formatter<'_>, stays: impl Fn(char) -> bool) -> fmt::Result {
-    text.chars().try_for_each(|c| if stays(c) { f.write_char(c) } else { escaped(c, f) })
+    text.chars()
+        .try_for_each(|c| if stays(c) { f.write_char(c) } else { escaped(c, f) })
 }
 
 fn show(text: &str, f: &mut fmt::Formatter<'_>, stays: impl Fn(char) -> bool) -> fmt::Result {
     let escape = |part: &str, f: &mut fmt::Formatter<'_>| escape(part, f, &stays);
-    let (Some((head, _)), Some((tail, _))) =
-        (text.char_indices().nth(HEAD), text.char_indices().rev().nth(TAIL.saturating_sub(1)))
-    else {
+    let (Some((head, _)), Some((tail, _))) = (
+        text.char_indices().nth(HEAD),
+        text.char_indices().rev().nth(TAIL.saturating_sub(1)),
+    ) else {
         return escape(text, f);
     };
     if tail <= head {
@@ -88,10 +90,16 @@ mod tests {
     fn control_characters_are_escaped_and_letters_are_not() {
         for (text, shown) in [
             ("user:1", "user:1"),
-            ("caf\u{e9} e\u{301} \u{1f980} it's \"so\" C:\\x", "caf\u{e9} e\u{301} \u{1f980} it's \"so\" C:\\x"),
+            (
+                "caf\u{e9} e\u{301} \u{1f980} it's \"so\" C:\\x",
+                "caf\u{e9} e\u{301} \u{1f980} it's \"so\" C:\\x",
+            ),
             ("a\nb\r\t\0", "a\\nb\\r\\t\\0"),
             ("\u{1b}[31m\u{7f}\u{9b}", "\\u{1b}[31m\\u{7f}\\u{9b}"),
-            ("\u{202e}txt\u{2066}\u{2028}\u{feff}", "\\u{202e}txt\\u{2066}\\u{2028}\\u{feff}"),
+            (
+                "\u{202e}txt\u{2066}\u{2028}\u{feff}",
+                "\\u{202e}txt\\u{2066}\\u{2028}\\u{feff}",
+            ),
         ] {
             assert_eq!(Shown(text).to_string(), shown);
             assert_eq!(ShownWhole(text).to_string(), shown);

@@ -7,7 +7,9 @@ const MISREAD_BYTE_ORDER_MARK: &str = "\u{ef}\u{bb}\u{bf}";
 
 /// Removes a byte order mark and surrounding whitespace.
 pub(crate) fn trim(text: &str) -> &str {
-    text.trim_start_matches(BYTE_ORDER_MARK).trim_start_matches(MISREAD_BYTE_ORDER_MARK).trim()
+    text.trim_start_matches(BYTE_ORDER_MARK)
+        .trim_start_matches(MISREAD_BYTE_ORDER_MARK)
+        .trim()
 }
 
 /// Reads the usual words for true and false, in any letter case.

@@ -46,7 +46,11 @@ pub fn mask(text: &str) -> Cow<'_, str> {
         masked.extend([&text[end..token.start], &format!("<token#{hash:06x}>")]);
         end = token.end;
     }
-    if masked.is_empty() { Cow::Borrowed(text) } else { Cow::Owned(masked + &text[end..]) }
+    if masked.is_empty() {
+        Cow::Borrowed(text)
+    } else {
+        Cow::Owned(masked + &text[end..])
+    }
 }
 
 /// The positions of the tokens in `text`, in order. Tokens are ASCII.
@@ -62,9 +66,19 @@ pub fn find(text: &[u8]) -> Vec<Range<usize>> {
 
 /// The first `bytes_max` bytes of `text`, without a last part that may be the start of a token but is too short to tell.
 pub fn cut(text: &[u8], bytes_max: usize) -> &[u8] {
-    let Some((head, [next, ..])) = text.split_at_checked(bytes_max) else { return text };
-    let last_run = head.iter().rev().take_while(|byte| is_in_token(byte) && is_in_token(next)).count();
-    if last_run < 2 * TOKEN_BYTES_MIN { &head[..bytes_max - last_run] } else { head }
+    let Some((head, [next, ..])) = text.split_at_checked(bytes_max) else {
+        return text;
+    };
+    let last_run = head
+        .iter()
+        .rev()
+        .take_while(|byte| is_in_token(byte) && is_in_token(next))
+        .count();
+    if last_run < 2 * TOKEN_BYTES_MIN {
+        &head[..bytes_max - last_run]
+    } else {
+        head
+    }
 }
 
 fn is_in_token(byte: &u8) -> bool {
@@ -87,10 +101,24 @@ fn token_in(text: &[u8], stretch: &[Range<usize>]) -> Option<Range<usize>> {
     let bytes = |piece: &Range<usize>| &text[piece.clone()];
     let first = stretch.iter().find(|piece| !is_word(bytes(piece)))?;
     let last = stretch.iter().rfind(|piece| !is_word(bytes(piece)))?;
-    let random: usize = stretch.iter().map(bytes).filter(|piece| looks_random(piece)).map(<[u8]>::len).sum();
+    let random: usize = stretch
+        .iter()
+        .map(bytes)
+        .filter(|piece| looks_random(piece))
+        .map(<[u8]>::len)
+        .sum();
     let label = &bytes(first)[..first.len().saturating_sub(SESSION_ID_BYTES)];
-    let start = first.start + if is_word(label) && label[0].is_ascii_lowercase() { label.len() } else { 0 };
-    let random_min = if last.end - start >= TOKEN_BYTES_MIN { RANDOM_BYTES_MIN } else { SURELY_RANDOM_BYTES };
+    let start = first.start
+        + if is_word(label) && label[0].is_ascii_lowercase() {
+            label.len()
+        } else {
+            0
+        };
+    let random_min = if last.end - start >= TOKEN_BYTES_MIN {
+        RANDOM_BYTES_MIN
+    } else {
+        SURELY_RANDOM_BYTES
+    };
     (random >= random_min).then_some(start..last.end)
 }
 
@@ -102,7 +130,10 @@ fn is_word(piece: &[u8]) -> bool {
 }
 
 fn is_pronounceable(word: &[u8]) -> bool {
-    word.len() < UNREADABLE_BYTES && word.split(is_vowel).all(|consonants| consonants.len() < CONSONANTS_UNREADABLE)
+    word.len() < UNREADABLE_BYTES
+        && word
+            .split(is_vowel)
+            .all(|consonants| consonants.len() < CONSONANTS_UNREADABLE)
 }
 
 fn is_vowel(letter: &u8) -> bool {
@@ -113,7 +144,12 @@ fn is_vowel(letter: &u8) -> bool {
 fn looks_random(piece: &[u8]) -> bool {
     let (name, rest) = piece.split_at(piece.iter().take_while(|byte| byte.is_ascii_alphabetic()).count());
     let is_number = |digits: &[u8]| digits.len() < UNREADABLE_BYTES && digits.iter().all(u8::is_ascii_digit);
-    let is_time = name.is_empty() && rest.strip_suffix(b"Z").unwrap_or(rest).splitn(2, |&at| at == b'T').all(is_number);
+    let is_time = name.is_empty()
+        && rest
+            .strip_suffix(b"Z")
+            .unwrap_or(rest)
+            .splitn(2, |&at| at == b'T')
+            .all(is_number);
     let is_hex = !name.is_empty() && !rest.is_empty() && piece.len() >= 4 && piece.iter().all(u8::is_ascii_hexdigit);
     let is_padding = piece.len() >= TOKEN_BYTES_MIN && piece.iter().all(|byte| *byte == piece[0]);
     !is_padding && !is_time && (is_hex || !is_name(name) || !is_number(rest))
@@ -138,13 +174,27 @@ mod tests {
     #[test]
     fn a_token_is_found_without_the_words_around_it() {
         for (before, token, after) in [
-            (":1:django.contrib.sessions.cache", "8kq0x3n5v7b2m9c4z1l6j8h3g5f7d2s0", ""),
-            (":1:django.contrib.sessions.cached_db", "kqxnvbmczljhgfdsakqxnvbmczljhgfd", ""),
+            (
+                ":1:django.contrib.sessions.cache",
+                "8kq0x3n5v7b2m9c4z1l6j8h3g5f7d2s0",
+                "",
+            ),
+            (
+                ":1:django.contrib.sessions.cached_db",
+                "kqxnvbmczljhgfdsakqxnvbmczljhgfd",
+                "",
+            ),
             ("celery-task-meta-", "1b9d6bcd-bbfd-4b2d-9b5d-ab8dfbbd4bed", ".claim"),
             ("caf\u{e9}:/reset/", "Zk3-_q9XbT0v-abc-Lw7Yh2", "/confirm"),
         ] {
             let key = [before, token, after].concat();
-            assert_eq!(find(key.as_bytes()).into_iter().map(|token| &key[token]).collect::<Vec<_>>(), [token]);
+            assert_eq!(
+                find(key.as_bytes())
+                    .into_iter()
+                    .map(|token| &key[token])
+                    .collect::<Vec<_>>(),
+                [token]
+            );
             assert_eq!(mask(&mask(&key)), mask(&key));
         }
     }

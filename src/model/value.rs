@@ -93,13 +93,21 @@ impl<'a> Value<'a> {
                 bytes_max: VALUE_BYTES_MAX as u64,
             });
         }
-        Ok(Self { bytes, form, packed_digest })
+        Ok(Self {
+            bytes,
+            form,
+            packed_digest,
+        })
     }
 
     /// A value from a node's memory, which one of the other constructors has checked.
     #[inline]
     pub(crate) const fn stored(bytes: &'a [u8], form: Form) -> Self {
-        Self { bytes, form, packed_digest: 0 }
+        Self {
+            bytes,
+            form,
+            packed_digest: 0,
+        }
     }
 
     /// The bytes as stored.
@@ -167,9 +175,12 @@ mod tests {
 
     #[test]
     fn bytes_that_only_look_like_an_envelope_stay_as_they_are() {
-        for bytes in
-            [&b""[..], b"\x80\x05\x95", b"\x80\x05\x95\x05\0\0\0\0\0\0\0K\x01K.", b"any bytes that are no pickle"]
-        {
+        for bytes in [
+            &b""[..],
+            b"\x80\x05\x95",
+            b"\x80\x05\x95\x05\0\0\0\0\0\0\0K\x01K.",
+            b"any bytes that are no pickle",
+        ] {
             let value = Value::new(bytes).expect("short");
             assert_eq!((&*value.whole(), value.is_unframed()), (bytes, false));
         }

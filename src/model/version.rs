@@ -84,7 +84,9 @@ pub struct Version {
 impl Ord for Version {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
-        self.timestamp.cmp(&other.timestamp).then_with(|| self.cmp_at_one_time(other))
+        self.timestamp
+            .cmp(&other.timestamp)
+            .then_with(|| self.cmp_at_one_time(other))
     }
 }
 
@@ -101,19 +103,31 @@ impl Version {
     /// The version of a put with this value digest and no TTL.
     #[inline]
     pub const fn put(timestamp: Timestamp, digest: u64) -> Self {
-        Self { timestamp, digest: capped(digest), lifetime: Lifetime::NONE }
+        Self {
+            timestamp,
+            digest: capped(digest),
+            lifetime: Lifetime::NONE,
+        }
     }
 
     /// The version of a remove.
     #[inline]
     pub const fn remove(timestamp: Timestamp) -> Self {
-        Self { timestamp, digest: REMOVED, lifetime: Lifetime::NONE }
+        Self {
+            timestamp,
+            digest: REMOVED,
+            lifetime: Lifetime::NONE,
+        }
     }
 
     /// What the write does.
     #[inline]
     pub const fn kind(self) -> Kind {
-        if self.digest == REMOVED { Kind::Remove } else { Kind::Put }
+        if self.digest == REMOVED {
+            Kind::Remove
+        } else {
+            Kind::Put
+        }
     }
 
     /// This version with another lifetime.
@@ -126,7 +140,9 @@ impl Version {
     #[inline]
     fn cmp_at_one_time(&self, other: &Self) -> Ordering {
         let by_kind = self.kind().cmp(&other.kind());
-        by_kind.then(self.lifetime.cmp(&other.lifetime)).then(self.digest.cmp(&other.digest))
+        by_kind
+            .then(self.lifetime.cmp(&other.lifetime))
+            .then(self.digest.cmp(&other.digest))
     }
 
     /// Whether this put, made after another with the same timestamp, should win although it sorts lower. It should if
@@ -178,16 +194,26 @@ mod tests {
     fn later_put_with_a_later_expiry_can_always_win() {
         let put = |digest, expires_at_ms, shortened: bool| {
             let lifetime = Lifetime::new(0, Some(Duration::from_millis(expires_at_ms)));
-            let lifetime = if shortened { lifetime.after(Lifetime::NONE).expect("shortened once") } else { lifetime };
+            let lifetime = if shortened {
+                lifetime.after(Lifetime::NONE).expect("shortened once")
+            } else {
+                lifetime
+            };
             Version::put(Timestamp::default(), digest).with_expiry(lifetime)
         };
         for (known, expires_at_ms) in [(put(9, 5, false), 6), (put(9, 5, true), 6), (put(9, 5, true), 600)] {
             let later = put(1, expires_at_ms, false);
             let wins = later.with_expiry(later.lifetime.after(known.lifetime).expect("it does not shorten"));
             assert!(later > known || later.may_supersede(known), "{known:?}");
-            assert!(wins > known && wins.lifetime.expires_at_ms() == expires_at_ms, "{known:?}");
+            assert!(
+                wins > known && wins.lifetime.expires_at_ms() == expires_at_ms,
+                "{known:?}"
+            );
         }
-        assert!(put(9, 5, false).may_supersede(put(9, 60, false)), "the same value again");
+        assert!(
+            put(9, 5, false).may_supersede(put(9, 60, false)),
+            "the same value again"
+        );
         assert!(
             !put(9, 5, false).may_supersede(put(1, 60, false)) && !put(9, 5, false).may_supersede(put(1, 5, false))
         );

@@ -49,7 +49,9 @@ impl Condition {
     /// would take that for an eviction, and the condition would hold.
     #[inline]
     pub fn may_be_cleared(self, last_clear: Option<Timestamp>) -> bool {
-        self.seen().zip(last_clear).is_some_and(|(seen, cleared)| seen <= cleared || !is_of_clock(seen))
+        self.seen()
+            .zip(last_clear)
+            .is_some_and(|(seen, cleared)| seen <= cleared || !is_of_clock(seen))
     }
 
     /// The condition for a retry of a write whose outcome is unknown.
@@ -95,7 +97,13 @@ impl<'a> Write<'a> {
     /// A write with an existing version.
     #[inline(always)]
     pub const fn new(key: Key<'a>, version: Version, value: Option<Value<'a>>) -> Self {
-        Self { key, version, value, only: Condition::Always, by_clock: false }
+        Self {
+            key,
+            version,
+            value,
+            only: Condition::Always,
+            by_clock: false,
+        }
     }
 
     /// A put. Its digest is computed here, once for all owners.
@@ -133,7 +141,11 @@ impl<'a> Write<'a> {
     /// The bytes of the value and its TTL.
     #[inline(always)]
     pub fn value_bytes(&self) -> usize {
-        let lifetime = if self.version.lifetime.is_none() { 0 } else { LIFETIME_BYTES };
+        let lifetime = if self.version.lifetime.is_none() {
+            0
+        } else {
+            LIFETIME_BYTES
+        };
         self.value.map_or(0, |value| value.bytes().len()) + lifetime
     }
 }

@@ -70,7 +70,10 @@ pub(super) struct Listening {
 
 impl Listening {
     pub(super) fn new(socket: TcpListener) -> Self {
-        Self { entry: Entry::new(&socket), socket }
+        Self {
+            entry: Entry::new(&socket),
+            socket,
+        }
     }
 }
 

@@ -89,12 +89,20 @@ pub fn prometheus(openmetrics: &str) -> String {
         if line.starts_with("# UNIT ") || line == "# EOF" {
             continue;
         }
-        let described = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' ').map(|rest| ("HELP", rest)));
-        let typed = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ').map(|rest| ("TYPE", rest)));
+        let described = line
+            .strip_prefix("# HELP ")
+            .and_then(|rest| rest.split_once(' ').map(|rest| ("HELP", rest)));
+        let typed = line
+            .strip_prefix("# TYPE ")
+            .and_then(|rest| rest.split_once(' ').map(|rest| ("TYPE", rest)));
         let written = match described.or(typed) {
             Some((what, (name, rest))) => {
                 // The type follows its help.
-                let kind = if what == "HELP" { lines.peek().copied().unwrap_or("") } else { line };
+                let kind = if what == "HELP" {
+                    lines.peek().copied().unwrap_or("")
+                } else {
+                    line
+                };
                 let total = if kind.ends_with(" counter") { "_total" } else { "" };
                 let rest = if rest == "info" { "gauge" } else { rest };
                 let info = if kind.ends_with(" info") { "_info" } else { "" };
@@ -120,8 +128,12 @@ impl Collector for Moment {
 }
 
 fn version(to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
-    let mut info =
-        to.encode_descriptor("dcc_build", "The version of distributed-consistent-cache", None, MetricType::Info)?;
+    let mut info = to.encode_descriptor(
+        "dcc_build",
+        "The version of distributed-consistent-cache",
+        None,
+        MetricType::Info,
+    )?;
     info.encode_info(&[("version", env!("CARGO_PKG_VERSION"))])
 }
 
@@ -130,7 +142,9 @@ type Read<T> = fn(&T) -> u64;
 
 /// A node's label: its number, or a server's address.
 fn label(node: &NodeReport) -> String {
-    node.server.as_ref().map_or_else(|| node.node.to_string(), |server| server.address.clone())
+    node.server
+        .as_ref()
+        .map_or_else(|| node.node.to_string(), |server| server.address.clone())
 }
 
 impl Moment {
@@ -145,17 +159,57 @@ impl Moment {
         self.misses(to)?;
         let (values, bytes) = (&self.values, Some(Unit::Bytes));
         let of_values: [(&str, &str, Option<Unit>, u64); 6] = [
-            ("dcc_values_tried", "Values that were large enough to compress", None, values.tried),
-            ("dcc_values_packed", "Values that were stored compressed", None, values.packed),
-            ("dcc_values_in", "Bytes of values before compression", bytes.clone(), values.bytes_in),
-            ("dcc_values_out", "Bytes of the same values as stored", bytes, values.bytes_out),
-            ("dcc_values_corrupt", "Values that could not be decompressed", None, values.corrupt),
-            ("dcc_values_refused", "Values that failed signature verification", None, values.refused),
+            (
+                "dcc_values_tried",
+                "Values that were large enough to compress",
+                None,
+                values.tried,
+            ),
+            (
+                "dcc_values_packed",
+                "Values that were stored compressed",
+                None,
+                values.packed,
+            ),
+            (
+                "dcc_values_in",
+                "Bytes of values before compression",
+                bytes.clone(),
+                values.bytes_in,
+            ),
+            (
+                "dcc_values_out",
+                "Bytes of the same values as stored",
+                bytes,
+                values.bytes_out,
+            ),
+            (
+                "dcc_values_corrupt",
+                "Values that could not be decompressed",
+                None,
+                values.corrupt,
+            ),
+            (
+                "dcc_values_refused",
+                "Values that failed signature verification",
+                None,
+                values.refused,
+            ),
         ];
         let of_gossip = [
             ("dcc_gossip_rounds", "Gossip rounds", None, self.report.gossip_rounds),
-            ("dcc_gossip_items", "Entries and markers transferred by gossip", None, self.report.gossip_items),
-            ("dcc_gossip", "Bytes transferred by gossip", Some(Unit::Bytes), self.report.gossip_bytes),
+            (
+                "dcc_gossip_items",
+                "Entries and markers transferred by gossip",
+                None,
+                self.report.gossip_items,
+            ),
+            (
+                "dcc_gossip",
+                "Bytes transferred by gossip",
+                Some(Unit::Bytes),
+                self.report.gossip_bytes,
+            ),
         ];
         for (name, help, unit, count) in of_values.into_iter().chain(of_gossip.into_iter().filter(|_| are_nodes)) {
             let mut counter = to.encode_descriptor(name, help, unit.as_ref(), MetricType::Counter)?;
@@ -175,19 +229,25 @@ impl Moment {
                 })
                 .collect();
             let labels = [("call", call.name())];
-            times.encode_family(&labels)?.encode_histogram::<NoLabelSet>(*sum, before, &buckets, None)?;
+            times
+                .encode_family(&labels)?
+                .encode_histogram::<NoLabelSet>(*sum, before, &buckets, None)?;
         }
         Ok(())
     }
 
     /// One counter for each node. The name of a byte counter ends with its unit.
     fn count(&self, to: &mut DescriptorEncoder<'_>, name: &str, help: &str, read: Read<Activity>) -> Result<(), Error> {
-        let (name, unit) = name.strip_suffix("_bytes").map_or((name, None), |name| (name, Some(&Unit::Bytes)));
+        let (name, unit) = name
+            .strip_suffix("_bytes")
+            .map_or((name, None), |name| (name, Some(&Unit::Bytes)));
         let name = format!("dcc_{name}");
         let mut family = to.encode_descriptor(&name, help, unit, MetricType::Counter)?;
         for node in &self.report.nodes {
             let (labels, count) = ([("node", label(node))], read(&node.activity));
-            family.encode_family(&labels)?.encode_counter::<NoLabelSet, u64, u64>(&count, None)?;
+            family
+                .encode_family(&labels)?
+                .encode_counter::<NoLabelSet, u64, u64>(&count, None)?;
         }
         Ok(())
     }
@@ -209,8 +269,12 @@ impl Moment {
     /// The metrics of the nodes' contents.
     fn nodes(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let gauges: [(&str, &str, Read<NodeStats>); 4] = [
-            ("dcc_markers", "Markers of removed or evicted keys", |holds| holds.markers),
-            ("dcc_partitions", "Partitions that the node holds", |holds| holds.partitions),
+            ("dcc_markers", "Markers of removed or evicted keys", |holds| {
+                holds.markers
+            }),
+            ("dcc_partitions", "Partitions that the node holds", |holds| {
+                holds.partitions
+            }),
             (
                 "dcc_unsynced_partitions",
                 "Partitions in which the node has not yet pulled the writes that it missed",
@@ -224,11 +288,25 @@ impl Moment {
         ];
         let (nodes, bytes) = (&self.report.nodes, Some(&Unit::Bytes));
         let live = nodes.iter().map(|node| (node, u64::from(node.is_live)));
-        each_node(to, "dcc_node_live", "1 if the node answers, 0 if it is down", None, live)?;
+        each_node(
+            to,
+            "dcc_node_live",
+            "1 if the node answers, 0 if it is down",
+            None,
+            live,
+        )?;
         // A server may have no limit, or not say what it is.
-        let limited = nodes.iter().filter(|node| node.server.is_none() || node.holds.bytes_max > 0);
+        let limited = nodes
+            .iter()
+            .filter(|node| node.server.is_none() || node.holds.bytes_max > 0);
         let capacity = limited.map(|node| (node, node.holds.bytes_max));
-        each_node(to, "dcc_capacity", "Capacity of the node, 0 while it has failed", bytes, capacity)?;
+        each_node(
+            to,
+            "dcc_capacity",
+            "Capacity of the node, 0 while it has failed",
+            bytes,
+            capacity,
+        )?;
         // The entries of servers are known once the keys have been counted.
         if self.report.fleet.is_none() || self.gauges.is_some() {
             let entries = nodes.iter().map(|node| (node, node.holds.entries));
@@ -256,16 +334,39 @@ impl Moment {
     fn cache(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let live = self.report.nodes.iter().filter(|node| node.is_live).count();
         let mut one = |name: &str, help: &str, unit: Option<Unit>, value: f64| {
-            to.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?.encode_gauge(&value)
+            to.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?
+                .encode_gauge(&value)
         };
-        one("dcc_nodes", "Nodes that belong to the cache", None, self.report.nodes.len() as f64)?;
+        one(
+            "dcc_nodes",
+            "Nodes that belong to the cache",
+            None,
+            self.report.nodes.len() as f64,
+        )?;
         one("dcc_live_nodes", "Nodes that answer", None, live as f64)?;
-        one("dcc_replicas", "Configured replicas per entry", None, self.replicas.into())?;
-        let Some((gauges, counted_ago)) = self.gauges else { return Ok(()) };
+        one(
+            "dcc_replicas",
+            "Configured replicas per entry",
+            None,
+            self.replicas.into(),
+        )?;
+        let Some((gauges, counted_ago)) = self.gauges else {
+            return Ok(());
+        };
         one("dcc_keys", "Live keys", None, gauges.keys as f64)?;
-        one("dcc_copies", "Replicas of the newest values on live owners", None, gauges.copies as f64)?;
+        one(
+            "dcc_copies",
+            "Replicas of the newest values on live owners",
+            None,
+            gauges.copies as f64,
+        )?;
         if let Some(mean) = gauges.in_use.mean() {
-            one("dcc_copies_in_use", "Mean replicas of the most recently used third of the keys", None, mean)?;
+            one(
+                "dcc_copies_in_use",
+                "Mean replicas of the most recently used third of the keys",
+                None,
+                mean,
+            )?;
         }
         one(
             "dcc_unseen_writes",
@@ -273,11 +374,21 @@ impl Moment {
             None,
             gauges.unseen_writes as f64,
         )?;
-        one("dcc_unstable_markers", "Markers that must be kept", None, gauges.unstable_markers as f64)?;
+        one(
+            "dcc_unstable_markers",
+            "Markers that must be kept",
+            None,
+            gauges.unstable_markers as f64,
+        )?;
         let oldest = gauges.oldest_unseen.map_or(Some(Duration::ZERO), age);
         if let Some(age) = oldest {
             let help = "Age of the oldest write that not every live owner has seen, 0 when there is none";
-            one("dcc_oldest_unseen_write_age", help, Some(Unit::Seconds), age.as_secs_f64())?;
+            one(
+                "dcc_oldest_unseen_write_age",
+                help,
+                Some(Unit::Seconds),
+                age.as_secs_f64(),
+            )?;
         }
         let help = "Age of the counts of keys, replicas, markers and unseen writes, which are taken at most once a second and \
          at most 5 % of the time";

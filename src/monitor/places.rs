@@ -71,7 +71,10 @@ pub(super) struct Places {
 
 impl Places {
     pub(super) const fn new(most: usize) -> Self {
-        Self { most, taken: RefCell::new(Vec::new()) }
+        Self {
+            most,
+            taken: RefCell::new(Vec::new()),
+        }
     }
 
     /// Takes a slot for a new connection. [`Places::leave`] must release it.
@@ -91,7 +94,10 @@ impl Places {
     /// Evicts the connection that has been idle longest, preferring one that is not waiting.
     pub(super) fn have_one_give_way(&self) {
         let mut taken = self.taken.borrow_mut();
-        let longest = taken.iter().enumerate().min_by_key(|(_, place)| (place.is_waiting(), place.asked.get()));
+        let longest = taken
+            .iter()
+            .enumerate()
+            .min_by_key(|(_, place)| (place.is_waiting(), place.asked.get()));
         if let Some((at, _)) = longest {
             taken.remove(at).gives_way.notify_one();
         }

@@ -20,8 +20,14 @@ pub(super) struct Process {
 impl Process {
     /// The current process.
     pub(super) fn this() -> Self {
-        let arguments: Vec<_> = std::env::args_os().take(3).map(|word| word.to_string_lossy().into_owned()).collect();
-        Self { id: std::process::id(), program: program(&arguments) }
+        let arguments: Vec<_> = std::env::args_os()
+            .take(3)
+            .map(|word| word.to_string_lossy().into_owned())
+            .collect();
+        Self {
+            id: std::process::id(),
+            program: program(&arguments),
+        }
     }
 }
 
@@ -38,7 +44,10 @@ fn program(arguments: &[String]) -> String {
 }
 
 fn base(path: &str) -> &str {
-    Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(path)
+    Path::new(path)
+        .file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or(path)
 }
 
 #[cfg(test)]
@@ -51,7 +60,10 @@ mod tests {
             let arguments: Vec<_> = arguments.iter().map(|&word| word.to_owned()).collect();
             assert_eq!(program(&arguments), expected);
         };
-        check(&["/usr/bin/python3", "/srv/shop/app.py", "--password"], "python3 app.py");
+        check(
+            &["/usr/bin/python3", "/srv/shop/app.py", "--password"],
+            "python3 app.py",
+        );
         check(&["/usr/bin/python3", "-m", "celery"], "python3 -m celery");
         check(&["/usr/bin/python3", "-c", "secret()"], "python3");
         check(&["python"], "python");

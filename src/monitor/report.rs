@@ -64,7 +64,11 @@ struct ByCall<T> {
 
 impl<T> ByCall<T> {
     fn new(of: impl Fn(Call) -> T) -> Self {
-        Self { get: of(Call::Get), put: of(Call::Put), remove: of(Call::Remove) }
+        Self {
+            get: of(Call::Get),
+            put: of(Call::Put),
+            remove: of(Call::Remove),
+        }
     }
 }
 
@@ -136,7 +140,9 @@ pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &
         effective_copies: counted.map(|gauges| gauges.effective_copies()),
         copies_in_use: counted.and_then(|gauges| gauges.in_use.mean()),
         unseen_writes: counted.map(|gauges| gauges.unseen_writes),
-        oldest_unseen: counted.and_then(|gauges| gauges.oldest_unseen).map(|oldest| oldest.get()),
+        oldest_unseen: counted
+            .and_then(|gauges| gauges.oldest_unseen)
+            .map(|oldest| oldest.get()),
         counted_ago: ago.map(|ago| ago.as_secs_f64()),
         values: Figures(values.figures()),
         latency: ByCall::new(|call| report.latency[call as usize]),
@@ -170,8 +176,14 @@ struct Explained {
 /// # Errors
 /// [`Error::KeyTooLarge`] and [`Error::Closed`].
 pub fn explain(engine: &dyn Observe, key: &str) -> Result<impl Serialize + use<>, Error> {
-    let Explanation { partition, owners, answer, reason, sentence, near } =
-        engine.explain(Key::new(key.as_bytes())?)?;
+    let Explanation {
+        partition,
+        owners,
+        answer,
+        reason,
+        sentence,
+        near,
+    } = engine.explain(Key::new(key.as_bytes())?)?;
     let timestamp = answer.ok().flatten().map(|timestamp| timestamp.get());
     Ok(Explained {
         key: key.to_owned(),

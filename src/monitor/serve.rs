@@ -137,7 +137,11 @@ pub fn serve(
         return Err(error);
     }
 
-    let server = Arc::new(Server { address, running: Mutex::new(Some((end, thread))), ended: has_ended });
+    let server = Arc::new(Server {
+        address,
+        running: Mutex::new(Some((end, thread))),
+        ended: has_ended,
+    });
     engine.attach(Arc::clone(&server) as Arc<dyn Service>);
     Ok(server)
 }
@@ -154,7 +158,9 @@ struct Site {
 
 async fn accept(listening: inherited::Listening, site: Rc<Site>, ended: watch::Receiver<()>) {
     let inherited::Listening { entry, socket } = listening;
-    let Ok(listener) = tokio::net::TcpListener::from_std(socket) else { return };
+    let Ok(listener) = tokio::net::TcpListener::from_std(socket) else {
+        return;
+    };
     let places = Rc::new(Places::new(CONNECTIONS_MAX));
     let mut talks = JoinSet::new();
     let accepting = async {
@@ -230,7 +236,9 @@ async fn talk(stream: TcpStream, site: Rc<Site>, place: Rc<ConnectionSlot>, mut 
 /// The HTTP settings.
 fn http() -> http1::Builder {
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIME).max_buf_size(HEADER_BYTES_MAX);
+    http.timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIME)
+        .max_buf_size(HEADER_BYTES_MAX);
     http
 }
 
@@ -246,12 +254,20 @@ pub fn say(
     asked: &[u8],
 ) -> io::Result<Vec<u8>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let site = Site { engine: Arc::downgrade(engine), values, listening_at, counting: Arc::new(Semaphore::new(1)) };
+    let site = Site {
+        engine: Arc::downgrade(engine),
+        values,
+        listening_at,
+        counting: Arc::new(Semaphore::new(1)),
+    };
     let (mut said, site) = (Vec::new(), &site);
     let service = service_fn(|request| async move { Ok::<_, Infallible>(site.answer(&request).await) });
     // A client's protocol error is ignored.
-    let _ =
-        runtime.block_on(http().half_close(true).serve_connection(in_memory::Talk { asked, said: &mut said }, service));
+    let _ = runtime.block_on(
+        http()
+            .half_close(true)
+            .serve_connection(in_memory::Talk { asked, said: &mut said }, service),
+    );
     runtime.shutdown_background();
     Ok(said)
 }
@@ -265,11 +281,18 @@ impl Site {
             return text(StatusCode::FORBIDDEN, why);
         }
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, "Only GET and HEAD: nothing can be changed here.\n");
-            answer.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
+            let mut answer = text(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "Only GET and HEAD: nothing can be changed here.\n",
+            );
+            answer
+                .headers_mut()
+                .insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
             return answer;
         }
-        let Some(engine) = self.engine.upgrade().filter(|engine| !engine.is_closed()) else { return gone() };
+        let Some(engine) = self.engine.upgrade().filter(|engine| !engine.is_closed()) else {
+            return gone();
+        };
         match request.uri().path() {
             "/" => page(),
             "/healthz" if !engine.is_up() => text(StatusCode::SERVICE_UNAVAILABLE, "Every node is down.\n"),
@@ -305,11 +328,18 @@ impl Site {
 
     /// Whether a request is meant for this server, and not sent here under another name.
     fn is_ours(&self, request: &Request<Incoming>) -> bool {
-        let Some(listening_at) = self.listening_at else { return true };
+        let Some(listening_at) = self.listening_at else {
+            return true;
+        };
         let ours = |name: &str| hosts::is_own(name, listening_at);
         let mut named = request.headers().get_all(header::HOST).iter();
-        let (Some(host), None) = (named.next(), named.next()) else { return false };
-        let authority = request.uri().authority().is_none_or(|authority| ours(authority.as_str()));
+        let (Some(host), None) = (named.next(), named.next()) else {
+            return false;
+        };
+        let authority = request
+            .uri()
+            .authority()
+            .is_none_or(|authority| ours(authority.as_str()));
         authority && host.to_str().is_ok_and(ours)
     }
 
@@ -346,15 +376,23 @@ impl Site {
 
 fn wants_openmetrics(request: &Request<Incoming>) -> bool {
     let accepted = request.headers().get_all(header::ACCEPT).iter();
-    accepted.filter_map(|accept| accept.to_str().ok()).any(|accept| accept.contains("application/openmetrics-text"))
+    accepted
+        .filter_map(|accept| accept.to_str().ok())
+        .any(|accept| accept.contains("application/openmetrics-text"))
 }
 
 /// The key of a query such as `key=user%3A1`.
 fn key(query: &str) -> Result<String, &'static str> {
     let given = query.split('&').find_map(|pair| pair.strip_prefix("key="));
     let given = given.ok_or("the key is missing: use /api/explain.json?key=..")?;
-    let spaced: Cow<'_, str> = if given.contains('+') { given.replace('+', " ").into() } else { given.into() };
-    let key = percent_decode_str(&spaced).decode_utf8().map_err(|_| "the key is not in UTF-8")?;
+    let spaced: Cow<'_, str> = if given.contains('+') {
+        given.replace('+', " ").into()
+    } else {
+        given.into()
+    };
+    let key = percent_decode_str(&spaced)
+        .decode_utf8()
+        .map_err(|_| "the key is not in UTF-8")?;
     Ok(key.into_owned())
 }
 
@@ -364,7 +402,10 @@ const HEADERS: [(header::HeaderName, &str); 5] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::X_FRAME_OPTIONS, "DENY"),
     (header::REFERRER_POLICY, "no-referrer"),
-    (header::CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
+    (
+        header::CONTENT_SECURITY_POLICY,
+        "default-src 'none'; frame-ancestors 'none'",
+    ),
 ];
 
 fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> HttpResponse {
@@ -375,7 +416,9 @@ fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Htt
     }
     let same_origin = HeaderValue::from_static("same-origin");
     answer.headers_mut().insert("cross-origin-resource-policy", same_origin);
-    answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    answer
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     answer
 }
 
@@ -409,7 +452,11 @@ fn page() -> HttpResponse {
     // Hashers have random keys.
     let nonce = std::hash::RandomState::new();
     let nonce = format!("{:016x}{:016x}", nonce.hash_one(0), nonce.hash_one(1));
-    let mut page = answer(StatusCode::OK, "text/html; charset=utf-8", PAGE.replace("NONCE", &nonce));
+    let mut page = answer(
+        StatusCode::OK,
+        "text/html; charset=utf-8",
+        PAGE.replace("NONCE", &nonce),
+    );
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; connect-src 'self'; img-src data:; \
          base-uri 'none'; form-action 'none'; frame-ancestors 'none'"

@@ -28,7 +28,9 @@ impl Near {
     /// Adapts the scope to the hits and pushes so far, and returns whether it has changed. The listeners must then follow.
     /// Call it about once a second, from one thread.
     pub fn review(&self, now_us: u64, random: impl FnOnce() -> u64) -> bool {
-        let Some(scope) = self.payoff.review(&self.scope(), self.served(), now_us, random) else { return false };
+        let Some(scope) = self.payoff.review(&self.scope(), self.served(), now_us, random) else {
+            return false;
+        };
         self.flush(Some(scope));
         self.trusted_until_us.store(0, Ordering::Release);
         true
@@ -41,7 +43,10 @@ impl Near {
 
     /// Why some or all keys are not cached. `None` while the scope is all keys.
     pub fn scope_report(&self, now_us: u64) -> Option<ScopeReport> {
-        let (cause, scope) = (self.payoff.cause()?, Some(self.scope()).filter(|scope| !scope.is_all())?);
+        let (cause, scope) = (
+            self.payoff.cause()?,
+            Some(self.scope()).filter(|scope| !scope.is_all())?,
+        );
         let text = |prefix: &[u8]| tokens::mask(&String::from_utf8_lossy(prefix)).into_owned();
         Some(ScopeReport {
             prefixes: scope.prefixes().map(text).collect(),

@@ -39,7 +39,11 @@ impl Meter {
         if let Some(mut waiting) = self.waiting.try_lock()
             && waiting.len() < WAITING_MAX
         {
-            waiting.push(Sample { key: key.bytes().into(), version, at_us });
+            waiting.push(Sample {
+                key: key.bytes().into(),
+                version,
+                at_us,
+            });
         }
     }
 

@@ -71,7 +71,11 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { bytes: 64 << 20, ttl: None, staleness: Duration::from_secs(2) }
+        Self {
+            bytes: 64 << 20,
+            ttl: None,
+            staleness: Duration::from_secs(2),
+        }
     }
 }
 
@@ -198,7 +202,11 @@ impl Near {
         let read = match self.node.read_shared(|node| Some(node.get_shared(key, promote, visit))) {
             Some(read) => read,
             None => {
-                let node = if waits { Some(self.node.lock()) } else { self.node.try_lock() };
+                let node = if waits {
+                    Some(self.node.lock())
+                } else {
+                    self.node.try_lock()
+                };
                 let Some(mut node) = node else { return Here::Busy };
                 let read = node.get(key, promote, visit);
                 self.node.end_read(node);
@@ -341,12 +349,14 @@ impl Near {
                 if is_changed {
                     self.invalidate_all();
                 }
-                self.trusted_until_us.store(tracked_us.saturating_add(staleness_us), Ordering::Release);
+                self.trusted_until_us
+                    .store(tracked_us.saturating_add(staleness_us), Ordering::Release);
             }
             None if is_changed || !self.is_trusted(now_us) => {
                 self.trusted_until_us.store(0, Ordering::Release);
                 self.invalidate_all();
-                self.trusted_until_us.store(now_us.saturating_add(staleness_us / 2), Ordering::Release);
+                self.trusted_until_us
+                    .store(now_us.saturating_add(staleness_us / 2), Ordering::Release);
             }
             None => {}
         }
@@ -412,13 +422,21 @@ impl Near {
 
 /// A standalone node that owns every partition.
 fn empty_node(bytes: u64) -> Node {
-    let peer = Peer { node: 0, incarnation: Incarnation::new(1, 0) };
+    let peer = Peer {
+        node: 0,
+        incarnation: Incarnation::new(1, 0),
+    };
     let partitions = partition_count(1, 1, bytes);
     let mut node = Node::new(peer, bytes, partitions);
     for partition in 0..partitions {
         // This cannot fail, because the node has no peers.
-        let _ =
-            node.answer(&Request::Hold { partition, peers: &[], maybe_stale: false, serves: true, is_fallback: false });
+        let _ = node.answer(&Request::Hold {
+            partition,
+            peers: &[],
+            maybe_stale: false,
+            serves: true,
+            is_fallback: false,
+        });
     }
     node
 }
@@ -429,6 +447,8 @@ fn encode_miss(why: Miss) -> Version {
 }
 
 fn decode_miss(version: Version) -> Option<Miss> {
-    let number = usize::try_from(version.timestamp.get()).ok().filter(|_| version.kind() == Kind::Remove)?;
+    let number = usize::try_from(version.timestamp.get())
+        .ok()
+        .filter(|_| version.kind() == Kind::Remove)?;
     Miss::ALL.get(number).copied()
 }

@@ -96,7 +96,10 @@ impl Payoff {
             hit_keys: &state.hit_keys,
             pushed_keys: &state.pushed_keys,
         };
-        let changed = match state.policy.review(pace, scope, &window, self.lost_hits.load(Relaxed), now_us, random) {
+        let changed = match state
+            .policy
+            .review(pace, scope, &window, self.lost_hits.load(Relaxed), now_us, random)
+        {
             Verdict::Wait => return None,
             Verdict::Keep => None,
             Verdict::Change(scope) => Some(scope),
@@ -114,7 +117,12 @@ impl Payoff {
     }
 
     fn begin_window(&self, state: &mut State, policy: Policy, hits: u64) {
-        *state = State { policy, hits_before: hits, pushes_before: self.pushes(), ..State::default() };
+        *state = State {
+            policy,
+            hits_before: hits,
+            pushes_before: self.pushes(),
+            ..State::default()
+        };
         self.ticket_limit.store(u64::MAX, Relaxed);
     }
 

@@ -36,7 +36,11 @@ pub struct Pace {
 
 impl Default for Pace {
     fn default() -> Self {
-        Self { window_pushes: 1000, window_us: 2_000_000, retry_us: 60_000_000 }
+        Self {
+            window_pushes: 1000,
+            window_us: 2_000_000,
+            retry_us: 60_000_000,
+        }
     }
 }
 
@@ -95,7 +99,11 @@ impl Policy {
         now_us: u64,
         random: impl FnOnce() -> u64,
     ) -> Verdict {
-        if self.cause.take_if(|of| now_us >= of.retry_at_us || lost_hits >= of.retry_at_lost).is_some() {
+        if self
+            .cause
+            .take_if(|of| now_us >= of.retry_at_us || lost_hits >= of.retry_at_lost)
+            .is_some()
+        {
             (self.window_began_us, self.windows) = (Some(now_us), 0);
             return Verdict::Change(Scope::all());
         }
@@ -106,9 +114,19 @@ impl Policy {
         }
         self.window_began_us = Some(now_us);
         let hit_worth = PUSHES_PER_HIT * WARM_UP.get(self.windows).unwrap_or(&1.0);
-        let hits = window.hit_keys.weighted(window.hits).map(|(key, count)| (key, count * hit_worth));
-        let pushes = window.pushed_keys.weighted(window.pushes).map(|(key, count)| (key, -count));
-        let samples: Vec<_> = if is_full { hits.chain(pushes).collect() } else { Vec::new() };
+        let hits = window
+            .hit_keys
+            .weighted(window.hits)
+            .map(|(key, count)| (key, count * hit_worth));
+        let pushes = window
+            .pushed_keys
+            .weighted(window.pushes)
+            .map(|(key, count)| (key, -count));
+        let samples: Vec<_> = if is_full {
+            hits.chain(pushes).collect()
+        } else {
+            Vec::new()
+        };
         let best = scope.best_part(&samples, window.pushes as f64 / 100.0);
         // A change flushes the cache, and drops any family whose hits the sample has missed.
         let unsampled = window.hits as f64 * PUSHES_PER_HIT / (SAMPLES_MAX / 2) as f64;
@@ -153,8 +171,17 @@ mod tests {
 
     impl Process {
         fn new() -> Self {
-            let policy = Policy { window_began_us: Some(0), ..Policy::default() };
-            Self { policy, scope: Scope::all(), now_us: 0, lost_hits: 0, random: 0 }
+            let policy = Policy {
+                window_began_us: Some(0),
+                ..Policy::default()
+            };
+            Self {
+                policy,
+                scope: Scope::all(),
+                now_us: 0,
+                lost_hits: 0,
+                random: 0,
+            }
         }
 
         /// Lets time pass, and reviews a window with this many hits and pushes under these prefixes.
@@ -165,9 +192,23 @@ mod tests {
                 sampler
             });
             self.now_us += seconds * SECOND;
-            let (window, random) = (Window { hits: hits.1, pushes: pushes.1, hit_keys, pushed_keys }, self.random);
-            let verdict =
-                self.policy.review(Pace::default(), &self.scope, &window, self.lost_hits, self.now_us, || random);
+            let (window, random) = (
+                Window {
+                    hits: hits.1,
+                    pushes: pushes.1,
+                    hit_keys,
+                    pushed_keys,
+                },
+                self.random,
+            );
+            let verdict = self.policy.review(
+                Pace::default(),
+                &self.scope,
+                &window,
+                self.lost_hits,
+                self.now_us,
+                || random,
+            );
             if let Verdict::Change(scope) = verdict {
                 self.scope = scope;
             }
@@ -179,7 +220,9 @@ mod tests {
         }
 
         fn seconds_until_it_listens(&mut self) -> usize {
-            (1..=2000).find(|_| self.after(1, ("k", 0), ("k", 0)).is_all()).expect("it tries again")
+            (1..=2000)
+                .find(|_| self.after(1, ("k", 0), ("k", 0)).is_all())
+                .expect("it tries again")
         }
     }
 
@@ -194,7 +237,9 @@ mod tests {
     fn cold_cache_gets_time_to_warm_up() {
         let windows_kept = |hits| {
             let mut process = Process::new();
-            (0..10).take_while(|_| process.after(2, ("k", hits), ("k", 1000)).is_all()).count()
+            (0..10)
+                .take_while(|_| process.after(2, ("k", hits), ("k", 1000)).is_all())
+                .count()
         };
         assert_eq!([50, 150, 300, 500].map(windows_kept), [0, 1, 2, 10]);
     }
@@ -204,9 +249,16 @@ mod tests {
         let mut process = Process::new();
         let scope = process.after(2, ("page:", 10_000), ("session:", 1000));
         assert!(scope.contains(b"page:1") && !scope.contains(b"session:1"));
-        assert_eq!(*process.policy.cause.as_ref().expect("it shrank").most_pushed, *b"session:");
+        assert_eq!(
+            *process.policy.cause.as_ref().expect("it shrank").most_pushed,
+            *b"session:"
+        );
         assert!(process.after(2, ("page:", 10), ("page:", 1000)).is_empty());
-        assert!(Process::new().after(2, ("page:", 1_000_000), ("session:", 1000)).is_all());
+        assert!(
+            Process::new()
+                .after(2, ("page:", 1_000_000), ("session:", 1000))
+                .is_all()
+        );
     }
 
     #[test]

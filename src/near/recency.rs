@@ -80,7 +80,10 @@ impl Default for Recency {
             shift: AtomicU32::new(SHORT_SHIFT),
             generation: AtomicU32::new(0),
             covers_replicas: AtomicBool::new(false),
-            queue: Mutex::new(Queue { budget: BUDGET_PER_REFILL, ..Queue::default() }),
+            queue: Mutex::new(Queue {
+                budget: BUDGET_PER_REFILL,
+                ..Queue::default()
+            }),
             due_us: AtomicU64::new(u64::MAX),
             exhausted_until_us: AtomicU64::new(0),
             last_queued_us: AtomicU64::new(0),
@@ -122,8 +125,16 @@ impl Recency {
         // The next hit of the key tries again.
         let Some(mut queue) = self.queue.try_lock() else { return };
 
-        let shift = if self.covers_replicas() { SHORT_SHIFT } else { self.shift.load(Relaxed) };
-        let budget_max = if self.covers_replicas() { BUDGET_SAVED_MAX } else { BUDGET_PER_REFILL };
+        let shift = if self.covers_replicas() {
+            SHORT_SHIFT
+        } else {
+            self.shift.load(Relaxed)
+        };
+        let budget_max = if self.covers_replicas() {
+            BUDGET_SAVED_MAX
+        } else {
+            BUDGET_PER_REFILL
+        };
         let refills = (now_us >> shift).saturating_sub(queue.refilled_us >> shift);
         queue.budget = budget_max.min(queue.budget + refills * BUDGET_PER_REFILL);
         queue.refilled_us = queue.refilled_us.max(now_us);
@@ -140,13 +151,20 @@ impl Recency {
         if queue.bytes > QUEUE_BYTES_MAX {
             return;
         }
-        queue.keys.push_back(UsedKey { name: key.bytes().into(), is_served });
+        queue.keys.push_back(UsedKey {
+            name: key.bytes().into(),
+            is_served,
+        });
         queue.bytes += queued_bytes(key.bytes());
 
         let (slot, mark) = self.slot(key, now_us);
         slot.store(mark, Relaxed);
 
-        let delay_us = if self.covers_replicas() { OVERDUE_US } else { BATCHING_US };
+        let delay_us = if self.covers_replicas() {
+            OVERDUE_US
+        } else {
+            BATCHING_US
+        };
         self.due_us.fetch_min(now_us + delay_us, Relaxed);
         self.last_queued_us.store(now_us, Relaxed);
     }
@@ -191,7 +209,8 @@ impl Recency {
 
     /// Chooses between periods of half a second and of half a minute.
     pub fn set_short_periods(&self, are_short: bool) {
-        self.shift.store(if are_short { SHORT_SHIFT } else { LONG_SHIFT }, Relaxed);
+        self.shift
+            .store(if are_short { SHORT_SHIFT } else { LONG_SHIFT }, Relaxed);
     }
 
     /// Adapts the period to the part of a server's entries that has turned over since the last call, about a second ago.
@@ -232,7 +251,9 @@ mod tests {
         let recency = Recency::default();
         let hot = Key::stored(b"hot");
 
-        (0..2_000_000).step_by(1000).for_each(|now_us| recency.note_near_hit(hot, now_us));
+        (0..2_000_000)
+            .step_by(1000)
+            .for_each(|now_us| recency.note_near_hit(hot, now_us));
         assert_eq!(recency.take(usize::MAX).len(), 4);
 
         for number in 0..50_000_u32 {

@@ -58,9 +58,16 @@ mod tests {
             for number in 0..240_000 {
                 sampler.offer(ticket(number), if number % period == 0 { b"rare" } else { b"usual" });
             }
-            let rare: f64 = sampler.weighted(240_000).filter(|(key, _)| *key == b"rare").map(|(_, count)| count).sum();
+            let rare: f64 = sampler
+                .weighted(240_000)
+                .filter(|(key, _)| *key == b"rare")
+                .map(|(_, count)| count)
+                .sum();
             assert!((SAMPLES_MAX / 2 - 2..=SAMPLES_MAX).contains(&sampler.keys.len()));
-            assert!((rare * period as f64 / 240_000.0 - 1.0).abs() < 0.25, "{rare} for one in {period}");
+            assert!(
+                (rare * period as f64 / 240_000.0 - 1.0).abs() < 0.25,
+                "{rare} for one in {period}"
+            );
         }
     }
 }

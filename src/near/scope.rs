@@ -70,20 +70,36 @@ impl Scope {
         let is_marker = |key: &[u8]| MARKERS.iter().any(|prefix| key.starts_with(prefix));
         let mut families = Vec::new();
         for prefix in self.prefixes() {
-            let own = samples.iter().copied().filter(|(key, _)| key.starts_with(prefix) && !is_marker(key));
+            let own = samples
+                .iter()
+                .copied()
+                .filter(|(key, _)| key.starts_with(prefix) && !is_marker(key));
             families.extend(best_families(&own.collect::<Vec<_>>(), prefix.len(), gain_min));
         }
         families.sort_by(|one, other| other.1.total_cmp(&one.1));
-        let mut prefixes: Vec<_> = families.iter().take(FAMILIES_MAX).map(|family| family.0).chain(MARKERS).collect();
+        let mut prefixes: Vec<_> = families
+            .iter()
+            .take(FAMILIES_MAX)
+            .map(|family| family.0)
+            .chain(MARKERS)
+            .collect();
         prefixes.sort_unstable();
         prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
         let best = Self(prefixes.into_iter().map(Box::from).collect());
-        if best.worth(samples) > gain_min { best } else { Self(Vec::new()) }
+        if best.worth(samples) > gain_min {
+            best
+        } else {
+            Self(Vec::new())
+        }
     }
 
     /// What listening to it is worth.
     pub(super) fn worth(&self, samples: &[Sample<'_>]) -> f64 {
-        samples.iter().filter(|(key, _)| self.contains(key)).map(|(_, worth)| worth).sum()
+        samples
+            .iter()
+            .filter(|(key, _)| self.contains(key))
+            .map(|(_, worth)| worth)
+            .sum()
     }
 }
 
@@ -91,7 +107,10 @@ impl Scope {
 pub(super) fn most_pushed<'k>(samples: &[Sample<'k>]) -> &'k [u8] {
     let mut pushes: Vec<_> = samples.iter().copied().filter(|(_, worth)| *worth < 0.0).collect();
     let (half, mut family) = (sum(&pushes) / 2.0, &[][..]);
-    while let Some(child) = children(&pushes, family.len()).into_iter().find(|(_, of)| sum(of) < half) {
+    while let Some(child) = children(&pushes, family.len())
+        .into_iter()
+        .find(|(_, of)| sum(of) < half)
+    {
         (family, pushes) = child;
     }
     family
@@ -103,7 +122,9 @@ fn sum(parts: &[(&[u8], f64)]) -> f64 {
 
 /// The families that pay, among keys that share their first `depth` bytes.
 fn best_families<'k>(samples: &[Sample<'k>], depth: usize, gain_min: f64) -> Vec<Family<'k>> {
-    let Some((key, _)) = samples.iter().find(|(_, worth)| *worth > 0.0) else { return Vec::new() };
+    let Some((key, _)) = samples.iter().find(|(_, worth)| *worth > 0.0) else {
+        return Vec::new();
+    };
     let whole = sum(samples);
     let mut parts = Vec::new();
     if samples.iter().any(|(_, worth)| *worth < 0.0) {
@@ -113,7 +134,11 @@ fn best_families<'k>(samples: &[Sample<'k>], depth: usize, gain_min: f64) -> Vec
     }
     // The whole also has the keys that the sample lacks, so its parts must be clearly better.
     let is_whole_best = whole > gain_min && sum(&parts) <= whole + gain_min * parts.len() as f64;
-    if is_whole_best { vec![(&key[..depth], whole)] } else { parts }
+    if is_whole_best {
+        vec![(&key[..depth], whole)]
+    } else {
+        parts
+    }
 }
 
 /// Groups keys by the segment after their first `depth` bytes. Keys that continue with an id are left out.
@@ -122,7 +147,11 @@ fn children<'k>(samples: &[Sample<'k>], depth: usize) -> BTreeMap<&'k [u8], Vec<
     for &(key, worth) in samples {
         // The arguments of a memoized call are ids.
         let has_arguments = key[..depth].last().is_some_and(|byte| b"([".contains(byte));
-        if let Some(at) = key[depth..].iter().position(u8::is_ascii_punctuation).filter(|_| !has_arguments) {
+        if let Some(at) = key[depth..]
+            .iter()
+            .position(u8::is_ascii_punctuation)
+            .filter(|_| !has_arguments)
+        {
             groups.entry(&key[..=depth + at]).or_default().push((key, worth));
         }
     }
@@ -144,9 +173,14 @@ mod tests {
     fn keys(patterns: &[(&str, f64)]) -> Vec<(String, f64)> {
         let key = |pattern: &str, number: u8| {
             let word = [b'a' + number / 10, b'a' + number % 10].map(char::from);
-            pattern.replace('#', &number.to_string()).replace('@', &String::from_iter(word))
+            pattern
+                .replace('#', &number.to_string())
+                .replace('@', &String::from_iter(word))
         };
-        patterns.iter().flat_map(|&(pattern, worth)| (0..100).map(move |at| (key(pattern, at), worth))).collect()
+        patterns
+            .iter()
+            .flat_map(|&(pattern, worth)| (0..100).map(move |at| (key(pattern, at), worth)))
+            .collect()
     }
 
     fn samples(keys: &[(String, f64)]) -> Vec<Sample<'_>> {
@@ -154,7 +188,11 @@ mod tests {
     }
 
     fn text(scope: &Scope) -> String {
-        scope.prefixes().map(String::from_utf8_lossy).collect::<Vec<_>>().join(" ")
+        scope
+            .prefixes()
+            .map(String::from_utf8_lossy)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
@@ -162,16 +200,29 @@ mod tests {
         let sessions = (":1:django.contrib.sessions.cache#", -9.0);
         for (patterns, expected) in [
             (&[("shop.price(#)", 1.0), sessions][..], "dcc:namespace: dcc:tag: shop."),
-            (&[(":1:product:#", 1.0), sessions], ":1:product: dcc:namespace: dcc:tag:"),
-            (&[("app_page_#", 1.0), ("app_rate_#", -1.0)], "app_page_ dcc:namespace: dcc:tag:"),
+            (
+                &[(":1:product:#", 1.0), sessions],
+                ":1:product: dcc:namespace: dcc:tag:",
+            ),
+            (
+                &[("app_page_#", 1.0), ("app_rate_#", -1.0)],
+                "app_page_ dcc:namespace: dcc:tag:",
+            ),
             (&[("a.f('@')", 1.0), ("a.g('@')", -2.0)], "a.f( dcc:namespace: dcc:tag:"),
             (&[("dcc:own:#", 1.0), sessions], "dcc:"),
             (&[("dcc:tag:#", 1.0), sessions], "dcc:namespace: dcc:tag:"),
             (&[("page:#", 1.0), ("dcc:tag:#", -2.0)], ""),
             (&[("user:#", 1.0), ("user:#", -2.0)], ""),
-            (&[("user:x0123456789abcde:a:#", 1.0), ("user:x0123456789abcde:b:#", -2.0)], ""),
+            (
+                &[("user:x0123456789abcde:a:#", 1.0), ("user:x0123456789abcde:b:#", -2.0)],
+                "",
+            ),
         ] {
-            assert_eq!(text(&Scope::all().best_part(&samples(&keys(patterns)), 10.0)), expected, "{patterns:?}");
+            assert_eq!(
+                text(&Scope::all().best_part(&samples(&keys(patterns)), 10.0)),
+                expected,
+                "{patterns:?}"
+            );
         }
     }
 
@@ -196,7 +247,10 @@ mod tests {
         assert_eq!(narrow.best_part(&samples(&keys(&[("a:b:#", 1.0)])), 10.0), narrow);
         let mut many = keys(&[("#", -99.0), ("@:", 20.0)]);
         many.truncate(130);
-        assert_eq!(Scope::all().best_part(&samples(&many), 10.0).prefixes().count(), FAMILIES_MAX + MARKERS.len());
+        assert_eq!(
+            Scope::all().best_part(&samples(&many), 10.0).prefixes().count(),
+            FAMILIES_MAX + MARKERS.len()
+        );
     }
 
     #[test]

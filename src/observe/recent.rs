@@ -59,7 +59,11 @@ impl Recent {
         }
         let began = Instant::now();
         let Some(gauges) = count()? else { return Ok(None) };
-        *self.last.lock() = Some(Counted { gauges, ended: Instant::now(), took: began.elapsed() });
+        *self.last.lock() = Some(Counted {
+            gauges,
+            ended: Instant::now(),
+            took: began.elapsed(),
+        });
         Ok(Some((gauges, Duration::ZERO)))
     }
 

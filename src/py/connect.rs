@@ -77,24 +77,46 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
     let format = Format::new(given.serializer, given.decode)?;
     let config = values_of(&given)?;
     let copies = given.copy.map_or(Ok(true), |copy| convert::truth("copy", copy))?;
-    let guards_sets = given.guard_sets.map_or(Ok(false), |guards| convert::truth("guard_sets", guards))?;
-    let near_adaptive = given.near_adaptive.map_or(Ok(true), |adapts| convert::truth("near_adaptive", adapts))?;
+    let guards_sets = given
+        .guard_sets
+        .map_or(Ok(false), |guards| convert::truth("guard_sets", guards))?;
+    let near_adaptive = given
+        .near_adaptive
+        .map_or(Ok(true), |adapts| convert::truth("near_adaptive", adapts))?;
     let (unsigned, credentials) = (given.unsigned, given.credentials);
     // `Cache.local` checks its options with an invalid URL, so a bad option is reported first.
-    let targets = urls.iter().map(|url| parse_urls(url)).collect::<Result<Vec<_>, _>>().map(|lists| lists.concat());
-    let options = options_of(targets.as_ref().map_or(urls.len(), Vec::len), targets.as_deref().unwrap_or(&[]), given)?;
+    let targets = urls
+        .iter()
+        .map(|url| parse_urls(url))
+        .collect::<Result<Vec<_>, _>>()
+        .map(|lists| lists.concat());
+    let options = options_of(
+        targets.as_ref().map_or(urls.len(), Vec::len),
+        targets.as_deref().unwrap_or(&[]),
+        given,
+    )?;
     let mut targets = targets.map_err(|why| raise(Error::Url { why: why.to_string() }))?;
     if cfg!(windows) && targets.iter().any(Target::is_local) {
         return Err(not_on_windows(py, "unix://"));
     }
     let only_local = check_safe(&targets, &format, config.keys().is_empty(), unsigned)?;
     let options = Options { only_local, ..options };
-    let refresher = credentials.map(|given| Refresher::start(given, options.connect_timeout.is_some())).transpose()?;
+    let refresher = credentials
+        .map(|given| Refresher::start(given, options.connect_timeout.is_some()))
+        .transpose()?;
     if let Some(refresher) = &refresher {
-        targets = targets.into_iter().map(|target| target.with_credentials(refresher.provider())).collect();
+        targets = targets
+            .into_iter()
+            .map(|target| target.with_credentials(refresher.provider()))
+            .collect();
     }
-    let servers = connecting(py, move |go_on| Servers::connect_with(targets, options, near_adaptive, go_on))?;
-    let (engine, codec) = (Engine::Servers(servers.map_err(raise)?), Arc::new(ValueCodec::new(&config)));
+    let servers = connecting(py, move |go_on| {
+        Servers::connect_with(targets, options, near_adaptive, go_on)
+    })?;
+    let (engine, codec) = (
+        Engine::Servers(servers.map_err(raise)?),
+        Arc::new(ValueCodec::new(&config)),
+    );
     let cache = Cache::of(py, engine, format, codec, copies, guards_sets)?;
     if let Some(refresher) = refresher {
         cache.background()?.credentials.get_or_init(|| refresher);
@@ -127,22 +149,32 @@ pub(super) fn connect_locally<'py>(
         bytes = node_capacity.map(local_capacity).transpose()?.or(bytes);
     }
 
-    py.import("distributed_consistent_cache._local")?.run_method("connect", (name, bytes, options))
+    py.import("distributed_consistent_cache._local")?
+        .run_method("connect", (name, bytes, options))
 }
 
 fn local_memory(memory: &Bound<'_, PyAny>) -> PyResult<u64> {
     let bytes = convert::size("memory", memory)?;
     let is_fit = (LOCAL_BYTES_MIN..=NODE_BYTES_MAX).contains(&bytes);
-    if is_fit { Ok(bytes) } else { Err(convert::out_of_range("memory", memory, "from 8 MiB to 1 TiB")) }
+    if is_fit {
+        Ok(bytes)
+    } else {
+        Err(convert::out_of_range("memory", memory, "from 8 MiB to 1 TiB"))
+    }
 }
 
 /// A server's memory for a `node_capacity`. It accepts what in-process nodes accept, so that only the URL has to change.
 fn local_capacity(capacity: &Bound<'_, PyAny>) -> PyResult<u64> {
     let bytes = convert::size("node_capacity", capacity)?;
-    Config::new(1, None).and_then(|config| config.node_bytes(bytes)).map_err(raise)?;
+    Config::new(1, None)
+        .and_then(|config| config.node_bytes(bytes))
+        .map_err(raise)?;
 
     if bytes < LOCAL_BYTES_MIN {
-        log_once(log::Level::Warn, "node_capacity is too small for a server, so each gets 8 MiB: pass at least that");
+        log_once(
+            log::Level::Warn,
+            "node_capacity is too small for a server, so each gets 8 MiB: pass at least that",
+        );
     }
     Ok(bytes.max(LOCAL_BYTES_MIN))
 }
@@ -160,7 +192,9 @@ pub(super) fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
     };
     let all = urls.iterate()?.map(text).collect::<PyResult<Vec<_>>>()?;
     if all.is_empty() {
-        Err(PyValueError::new_err("urls is empty: pass at least one server URL; nothing was connected"))
+        Err(PyValueError::new_err(
+            "urls is empty: pass at least one server URL; nothing was connected",
+        ))
     } else {
         Ok(all)
     }
@@ -207,9 +241,18 @@ fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> P
     let clock = timestamps::given_clock(given.clock)?;
     let near = near_of(&given)?;
     let reporting = reporting_of(&given)?;
-    let mut options = Options { only_looks: given.read_only, clock, near, reporting, ..Options::default() };
+    let mut options = Options {
+        only_looks: given.read_only,
+        clock,
+        near,
+        reporting,
+        ..Options::default()
+    };
     options.timeout = targets.iter().find_map(Target::timeout).unwrap_or(options.timeout);
-    options.connect_timeout = targets.iter().find_map(Target::connect_timeout).or(options.connect_timeout);
+    options.connect_timeout = targets
+        .iter()
+        .find_map(Target::connect_timeout)
+        .or(options.connect_timeout);
     if let Some(replicas) = given.replicas {
         let most = servers.min(100) as u64;
         let count = convert::whole("replicas", replicas, 1..=most, &format!("from 1 to {most}"))?;
@@ -217,22 +260,34 @@ fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> P
     }
     let replicas = options.replicas.unwrap_or(servers.min(2) as u8);
     if let Some(prefix) = given.prefix {
-        let Ok(text) = prefix.cast::<PyString>() else { return Err(convert::wrong_type("prefix", "str", prefix)) };
+        let Ok(text) = prefix.cast::<PyString>() else {
+            return Err(convert::wrong_type("prefix", "str", prefix));
+        };
         options.prefix = text.to_string_lossy().into_owned();
     }
     let seconds = |argument, given: &Bound<'_, PyAny>| {
         let time = convert::duration(argument, given)?;
         let is_fit = (Duration::from_millis(1)..=Duration::from_secs(10 * 365 * 86_400)).contains(&time);
-        if is_fit { Ok(time) } else { Err(convert::out_of_range(argument, given, "from 0.001 seconds to 10 years")) }
+        if is_fit {
+            Ok(time)
+        } else {
+            Err(convert::out_of_range(argument, given, "from 0.001 seconds to 10 years"))
+        }
     };
     if let Some(timeout) = given.timeout {
         options.timeout = seconds("timeout", timeout)?;
     }
     if let Given(Some(timeout)) = given.connect_timeout {
-        options.connect_timeout = if timeout.is_none() { None } else { Some(seconds("connect_timeout", &timeout)?) };
+        options.connect_timeout = if timeout.is_none() {
+            None
+        } else {
+            Some(seconds("connect_timeout", &timeout)?)
+        };
     }
     if let Some(choice) = given.on_data_loss {
-        let text = choice.cast::<PyString>().map_err(|_| convert::wrong_type("on_data_loss", "str", choice))?;
+        let text = choice
+            .cast::<PyString>()
+            .map_err(|_| convert::wrong_type("on_data_loss", "str", choice))?;
         options.on_data_loss = match &*text.to_string_lossy() {
             "replay" => OnDataLoss::Replay,
             "clear" => OnDataLoss::Clear,
@@ -257,7 +312,9 @@ fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> P
 
 /// How summaries are published; `None` if that is turned off.
 fn reporting_of(given: &Arguments<'_, '_>) -> PyResult<Option<Reporting>> {
-    let shows_keys = given.report_keys.map_or(Ok(true), |shows| convert::truth("report_keys", shows))?;
+    let shows_keys = given
+        .report_keys
+        .map_or(Ok(true), |shows| convert::truth("report_keys", shows))?;
     let interval = match &given.report_interval {
         Given(None) => REPORT_INTERVAL,
         Given(Some(given)) if given.is_none() => return Ok(None),
@@ -274,7 +331,11 @@ fn near_of(given: &Arguments<'_, '_>) -> PyResult<Option<near::Settings>> {
     if let Some(staleness) = given.staleness {
         settings.staleness = convert::duration("staleness", staleness)?;
         if !STALENESS.contains(&settings.staleness) {
-            return Err(convert::out_of_range("staleness", staleness, "from 0.1 seconds to a day"));
+            return Err(convert::out_of_range(
+                "staleness",
+                staleness,
+                "from 0.1 seconds to a day",
+            ));
         }
     }
     if let Some(ttl) = given.near_ttl
@@ -282,11 +343,17 @@ fn near_of(given: &Arguments<'_, '_>) -> PyResult<Option<near::Settings>> {
     {
         settings.ttl = Some(ttl);
     }
-    let Given(Some(bytes)) = &given.near else { return Ok(Some(settings)) };
+    let Given(Some(bytes)) = &given.near else {
+        return Ok(Some(settings));
+    };
     if bytes.is_none() {
         return Ok(None);
     }
     settings.bytes = convert::size("near", bytes)?;
     let is_fit = (64 << 10..=1 << 40).contains(&settings.bytes);
-    if is_fit { Ok(Some(settings)) } else { Err(convert::out_of_range("near", bytes, "from 64 KiB to 1 TiB, or None")) }
+    if is_fit {
+        Ok(Some(settings))
+    } else {
+        Err(convert::out_of_range("near", bytes, "from 64 KiB to 1 TiB, or None"))
+    }
 }

@@ -30,7 +30,9 @@ use crate::remote::engine::Servers;
 /// A key: a `str` that UTF-8 can encode, at most 64 KiB of it.
 #[inline]
 pub(super) fn key<'a>(key: &'a Bound<'_, PyAny>) -> PyResult<Key<'a>> {
-    let Ok(text) = key.cast::<PyString>() else { return Err(wrong_type("key", "str", key)) };
+    let Ok(text) = key.cast::<PyString>() else {
+        return Err(wrong_type("key", "str", key));
+    };
     Key::new(text.to_str().map_err(|error| no_utf8(key, error))?.as_bytes()).map_err(raise)
 }
 
@@ -39,17 +41,24 @@ pub(super) fn key<'a>(key: &'a Bound<'_, PyAny>) -> PyResult<Key<'a>> {
 fn no_utf8(key: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
     if error.is_instance_of::<PyUnicodeEncodeError>(key.py()) {
         // If the reason cannot be set, the error is raised without it.
-        let _ = error.value(key.py()).setattr("reason", "surrogates not allowed in a key; nothing was done");
+        let _ = error
+            .value(key.py())
+            .setattr("reason", "surrogates not allowed in a key; nothing was done");
     }
     error
 }
 
 /// A key's text, to be hashed later.
 pub(super) fn text_of_key(key: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyString>> {
-    let text = key.cast_into::<PyString>().map_err(|error| wrong_type("key", "str", &error.into_inner()))?;
+    let text = key
+        .cast_into::<PyString>()
+        .map_err(|error| wrong_type("key", "str", &error.into_inner()))?;
     match text.to_str().map_err(|error| no_utf8(text.as_any(), error))?.len() {
         ..=KEY_BYTES_MAX => Ok(text),
-        bytes => Err(raise(Error::KeyTooLarge { bytes, bytes_max: KEY_BYTES_MAX })),
+        bytes => Err(raise(Error::KeyTooLarge {
+            bytes,
+            bytes_max: KEY_BYTES_MAX,
+        })),
     }
 }
 
@@ -79,13 +88,23 @@ pub(super) fn timestamp_of_clear(given: &Bound<'_, PyAny>) -> PyResult<Timestamp
 /// An expected timestamp: the one that `get` returned, or -1 for a miss.
 pub(super) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
     let Some(number) = index(given)? else {
-        let expected = if may_be_time(given)? { "the int timestamp that get() returned" } else { "int" };
+        let expected = if may_be_time(given)? {
+            "the int timestamp that get() returned"
+        } else {
+            "int"
+        };
         return Err(wrong_type("expected", expected, given));
     };
     match number.extract::<i64>() {
         Ok(-1) => Ok(Condition::IfAbsent),
-        Ok(seen @ 0..) => Ok(Condition::IfNothingSince(Timestamp::new(seen.unsigned_abs()).unwrap_or_default())),
-        _ => Err(out_of_range("expected", given, "a timestamp from 0 to 2**63-1, or -1 for no value")),
+        Ok(seen @ 0..) => Ok(Condition::IfNothingSince(
+            Timestamp::new(seen.unsigned_abs()).unwrap_or_default(),
+        )),
+        _ => Err(out_of_range(
+            "expected",
+            given,
+            "a timestamp from 0 to 2**63-1, or -1 for no value",
+        )),
     }
 }
 
@@ -104,14 +123,25 @@ const TIME_ADVICE: &str = "Pass cache.now(), or microseconds since 1970: int(tim
 fn unusual_timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
     let Some(number) = index(given)? else {
         let error = wrong_type("timestamp", "int or None", given);
-        let advice = if may_be_time(given)? { TIME_ADVICE } else { "For an expiry time, pass ttl=" };
+        let advice = if may_be_time(given)? {
+            TIME_ADVICE
+        } else {
+            "For an expiry time, pass ttl="
+        };
         return Err(PyTypeError::new_err(format!("{}. {advice}", error.value(given.py()))));
     };
     if let Some(timestamp) = number.extract::<u64>().ok().and_then(Timestamp::new) {
         return Ok(timestamp);
     }
-    let said = format!("timestamp is {}, but must be from 0 to 2**63-1; nothing was done", shown(&number));
-    let error = if number.lt(0)? { PyValueError::new_err(said) } else { PyOverflowError::new_err(said) };
+    let said = format!(
+        "timestamp is {}, but must be from 0 to 2**63-1; nothing was done",
+        shown(&number)
+    );
+    let error = if number.lt(0)? {
+        PyValueError::new_err(said)
+    } else {
+        PyOverflowError::new_err(said)
+    };
     Err(made(given.py(), error))
 }
 
@@ -138,8 +168,12 @@ pub(super) fn size(argument: &'static str, size: &Bound<'_, PyAny>) -> PyResult<
     if let Ok(text) = size.cast::<PyString>() {
         return parse_bytes(&text.to_string_lossy()).ok_or_else(|| out_of_range(argument, size, example));
     }
-    let Some(bytes) = index(size)? else { return Err(wrong_type(argument, "int or str", size)) };
-    bytes.extract::<u64>().map_err(|_| out_of_range(argument, &bytes, &range()))
+    let Some(bytes) = index(size)? else {
+        return Err(wrong_type(argument, "int or str", size));
+    };
+    bytes
+        .extract::<u64>()
+        .map_err(|_| out_of_range(argument, &bytes, &range()))
 }
 
 /// A count: an int. One that is negative or beyond 2**32 is out of any range: `expected` says which.
@@ -166,8 +200,14 @@ pub(super) fn real(
     range: RangeInclusive<f64>,
     expected: &str,
 ) -> PyResult<f64> {
-    let Some((number, given)) = number(given)? else { return Err(wrong_type(argument, "float or int", given)) };
-    if range.contains(&number) { Ok(number) } else { Err(out_of_range(argument, &given, expected)) }
+    let Some((number, given)) = number(given)? else {
+        return Err(wrong_type(argument, "float or int", given));
+    };
+    if range.contains(&number) {
+        Ok(number)
+    } else {
+        Err(out_of_range(argument, &given, expected))
+    }
 }
 
 /// The number of a node of this cluster.
@@ -176,7 +216,12 @@ pub(super) fn node(cluster: &Cluster<Embedded>, node: &Bound<'_, PyAny>) -> PyRe
     let number = node.extract::<u32>().map_or(usize::MAX, |number| number as usize);
     let view = cluster.view();
     let nodes = || view.members().map(|member| member.peer.node).collect();
-    view.find(number).map_err(|_| raise(Error::NoSuchNode { node: shown(&node), nodes: nodes() }))?;
+    view.find(number).map_err(|_| {
+        raise(Error::NoSuchNode {
+            node: shown(&node),
+            nodes: nodes(),
+        })
+    })?;
     Ok(number)
 }
 
@@ -185,7 +230,12 @@ pub(super) fn server(servers: &Servers, node: &Bound<'_, PyAny>) -> PyResult<Nod
     let node = int("node", node)?;
     let nodes: Vec<_> = servers.status().iter().map(|server| server.id).collect();
     let id = node.extract::<NodeId>().ok().filter(|id| nodes.contains(id));
-    id.ok_or_else(|| raise(Error::NoSuchNode { node: shown(&node), nodes }))
+    id.ok_or_else(|| {
+        raise(Error::NoSuchNode {
+            node: shown(&node),
+            nodes,
+        })
+    })
 }
 
 /// A quorum: `"one"`, `"majority"`, `"all"`, or how many.
@@ -195,10 +245,16 @@ pub(super) fn quorum(argument: &'static str, quorum: &Bound<'_, PyAny>, replicas
             "one" => Ok(Quorum::One),
             "majority" => Ok(Quorum::Majority),
             "all" => Ok(Quorum::All),
-            _ => Err(out_of_range(argument, quorum, "\"one\", \"majority\", \"all\" or an int")),
+            _ => Err(out_of_range(
+                argument,
+                quorum,
+                "\"one\", \"majority\", \"all\" or an int",
+            )),
         };
     }
-    let Some(quorum) = index(quorum)? else { return Err(wrong_type(argument, "int or str", quorum)) };
+    let Some(quorum) = index(quorum)? else {
+        return Err(wrong_type(argument, "int or str", quorum));
+    };
     let range = 1..=u64::from(replicas);
     // At most the replicas, of which there are at most 100.
     whole(argument, &quorum, range, &format!("from 1 to {replicas}")).map(|count| Quorum::Count(count as u8))
@@ -247,7 +303,11 @@ pub(super) fn compression(name: &Bound<'_, PyAny>) -> PyResult<Compression> {
         "lz4" => Ok(Compression::Lz4),
         "zstd" => Ok(Compression::Zstd),
         "zstd-dict" => Ok(Compression::ZstdDict),
-        _ => Err(out_of_range("compression", name, "\"lz4\", \"zstd\", \"zstd-dict\" or None")),
+        _ => Err(out_of_range(
+            "compression",
+            name,
+            "\"lz4\", \"zstd\", \"zstd-dict\" or None",
+        )),
     }
 }
 
@@ -307,8 +367,11 @@ pub(super) fn given_ttl(argument: &'static str, given: &Bound<'_, PyAny>) -> PyR
     }
     // A positive TTL below a nanosecond must not become 0.
     let ttl = Duration::try_from_secs_f64(number).ok().filter(|_| number > 0.0);
-    let ttl = ttl.map(|ttl| ttl.max(Duration::from_nanos(1))).filter(|&ttl| check_ttl(argument, ttl).is_ok());
-    ttl.map(Ttl::For).ok_or_else(|| out_of_range(argument, &given, TTL_EXPECTED))
+    let ttl = ttl
+        .map(|ttl| ttl.max(Duration::from_nanos(1)))
+        .filter(|&ttl| check_ttl(argument, ttl).is_ok());
+    ttl.map(Ttl::For)
+        .ok_or_else(|| out_of_range(argument, &given, TTL_EXPECTED))
 }
 
 /// A length of time of 0 or more: seconds, or a `timedelta`.
@@ -335,7 +398,11 @@ pub(super) fn check_iterable(argument: &str, expected: &str, given: &Bound<'_, P
         Some(method) => !method.is_none(),
         None => class.hasattr("__getitem__")?,
     };
-    if is_iterable { Ok(()) } else { Err(wrong_type(argument, expected, given)) }
+    if is_iterable {
+        Ok(())
+    } else {
+        Err(wrong_type(argument, expected, given))
+    }
 }
 
 /// An int: an `int` or an object with `__index__`, but not a `bool`.
@@ -385,7 +452,11 @@ fn number<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, Py
             // A `Decimal` beyond the range of floats silently becomes infinity. A value that cannot be compared is trusted.
             let is = |inside: PyResult<bool>| inside.unwrap_or(false);
             let is_beyond = number.is_infinite() && (is(given.lt(&float)) || is(given.gt(&float)));
-            Ok(Some(if is_beyond { (f64::NAN, given.clone()) } else { (number, float) }))
+            Ok(Some(if is_beyond {
+                (f64::NAN, given.clone())
+            } else {
+                (number, float)
+            }))
         }
     }
 }
@@ -402,7 +473,9 @@ fn seconds<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, P
         if given.getattr("dtype")?.getattr("name")?.eq("timedelta64")? {
             return Ok(None);
         }
-        given.run_method("astype", ("timedelta64[us]",))?.run_method("item", ())?
+        given
+            .run_method("astype", ("timedelta64[us]",))?
+            .run_method("item", ())?
     } else {
         given.clone()
     };
@@ -416,8 +489,15 @@ fn seconds<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, P
 /// Whether a value converts to a number but is not one: a `bool`, numpy text, or a value that numpy converts with a warning or
 /// by dropping its unit.
 fn is_none_of_ours(given: &Bound<'_, PyAny>) -> bool {
-    const OF_NUMPY: [&str; 7] =
-        ["bool", "bool_", "timedelta64", "datetime64", "complex64", "complex128", "clongdouble"];
+    const OF_NUMPY: [&str; 7] = [
+        "bool",
+        "bool_",
+        "timedelta64",
+        "datetime64",
+        "complex64",
+        "complex128",
+        "clongdouble",
+    ];
     given.is_instance_of::<PyBool>()
         || given.is_instance_of::<PyString>()
         || given.is_instance_of::<PyBytes>()
@@ -431,11 +511,17 @@ fn is_of_numpy(given: &Bound<'_, PyAny>, names: &[&str]) -> bool {
 }
 
 pub(super) fn out_of_range(argument: &str, given: &Bound<'_, PyAny>, expected: &str) -> PyErr {
-    let said = format!("{argument} is {}, but must be {expected}; nothing was done", shown(given));
+    let said = format!(
+        "{argument} is {}, but must be {expected}; nothing was done",
+        shown(given)
+    );
     made(given.py(), PyValueError::new_err(said))
 }
 
 pub(super) fn wrong_type(argument: &str, expected: &str, given: &Bound<'_, PyAny>) -> PyErr {
-    let said = format!("{argument} must be {expected}, not {}; nothing was done", type_name(given));
+    let said = format!(
+        "{argument} must be {expected}, not {}; nothing was done",
+        type_name(given)
+    );
     made(given.py(), PyTypeError::new_err(said))
 }

@@ -85,7 +85,10 @@ impl Refresher {
             return Err(convert::wrong_type("credentials", "a callable or None", callable));
         }
         let latest = Arc::new(Latest {
-            credentials: ArcSwap::from_pointee(Credentials { username: None, password: String::new() }),
+            credentials: ArcSwap::from_pointee(Credentials {
+                username: None,
+                password: String::new(),
+            }),
             version: AtomicU64::new(0),
             fetches: AtomicU64::new(0),
             is_wanted: AtomicBool::new(false),
@@ -94,8 +97,14 @@ impl Refresher {
             thread: ArcSwapOption::empty(),
         });
         let slot = CredentialSlot(Arc::clone(&latest));
-        let refresher = Self { callable: callable.clone().unbind(), latest };
-        callable.py().import(MODULE)?.run_method("start", (callable, slot, must_succeed))?;
+        let refresher = Self {
+            callable: callable.clone().unbind(),
+            latest,
+        };
+        callable
+            .py()
+            .import(MODULE)?
+            .run_method("start", (callable, slot, must_succeed))?;
         Ok(refresher)
     }
 
@@ -106,7 +115,10 @@ impl Refresher {
     /// Starts the thread again in a forked child.
     pub(super) fn restart(&self, py: Python<'_>) {
         let arguments = (self.callable.bind(py), CredentialSlot(Arc::clone(&self.latest)));
-        if let Err(error) = py.import(MODULE).and_then(|module| module.run_method("restart", arguments)) {
+        if let Err(error) = py
+            .import(MODULE)
+            .and_then(|module| module.run_method("restart", arguments))
+        {
             log::warn!("credentials are not refreshed in this process: {}", error.value(py));
         }
     }
@@ -155,7 +167,11 @@ impl CredentialSlot {
             while !latest.is_stopped.load(Ordering::SeqCst) {
                 let backoff = least.saturating_mul(2_u32.saturating_pow(latest.futile_fetches.load(Ordering::Relaxed)));
                 let is_wanted = latest.is_wanted.load(Ordering::SeqCst);
-                let due = if is_wanted { backoff.min(REJECTED_PAUSE_MAX).min(most) } else { most };
+                let due = if is_wanted {
+                    backoff.min(REJECTED_PAUSE_MAX).min(most)
+                } else {
+                    most
+                };
                 let Some(left) = due.checked_sub(began.elapsed()) else {
                     latest.futile_fetches.fetch_add(is_wanted.into(), Ordering::Relaxed);
                     latest.is_wanted.store(false, Ordering::SeqCst);

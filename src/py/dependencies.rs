@@ -36,8 +36,15 @@ fn stamp((marker, timestamp): (Vec<u8>, Timestamp)) -> Stamp {
 
 /// A value's timestamp, its remaining seconds and its stamps.
 fn described((version, stamps): (Version, Vec<u8>), now_ms: u64) -> Option<(u64, f64, Vec<Stamp>)> {
-    let left = version.lifetime.left(now_ms).map_or(f64::INFINITY, |left| left.as_secs_f64());
-    Some((version.timestamp.get(), left, tags::read(&stamps)?.into_iter().map(stamp).collect()))
+    let left = version
+        .lifetime
+        .left(now_ms)
+        .map_or(f64::INFINITY, |left| left.as_secs_f64());
+    Some((
+        version.timestamp.get(),
+        left,
+        tags::read(&stamps)?.into_iter().map(stamp).collect(),
+    ))
 }
 
 impl Cache {
@@ -56,7 +63,9 @@ pub(super) fn note_recording_getter(getter: impl FnOnce() -> PyResult<Py<PyAny>>
 
 #[inline(never)]
 fn is_recording(py: Python<'_>) -> bool {
-    RECORDING.get().is_some_and(|get| !call(get.bind(py), &[]).is_ok_and(|found| found.is_none()))
+    RECORDING
+        .get()
+        .is_some_and(|get| !call(get.bind(py), &[]).is_ok_and(|found| found.is_none()))
 }
 
 #[pymethods]
@@ -79,7 +88,10 @@ impl Cache {
                 let of = |key| {
                     let mut kept = None;
                     let found = Store::read(&**cluster, key, false, None, &mut |read, lent| {
-                        kept = read.known.version().map(|version| (version, tags_of(lent.value()).to_vec()));
+                        kept = read
+                            .known
+                            .version()
+                            .map(|version| (version, tags_of(lent.value()).to_vec()));
                     });
                     described(found.ok()?.and(kept)?, now_ms)
                 };
@@ -89,7 +101,10 @@ impl Cache {
         };
         Caller::reading(slf, executor).answer(move || async move {
             let all = servers.client.stamps_of(&as_keys(&keys)?).await;
-            Ok(Vec::from_iter(all.into_iter().map(|found| described(found?, servers.client.backend.now_ms()))))
+            Ok(Vec::from_iter(
+                all.into_iter()
+                    .map(|found| described(found?, servers.client.backend.now_ms())),
+            ))
         })
     }
 
@@ -104,8 +119,10 @@ impl Cache {
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let (py, cache) = (slf.py(), slf.get());
-        let (keys, seen): (Vec<_>, Vec<_>) =
-            used.into_iter().map(|(key, of)| (key, of.and_then(Timestamp::new))).unzip();
+        let (keys, seen): (Vec<_>, Vec<_>) = used
+            .into_iter()
+            .map(|(key, of)| (key, of.and_then(Timestamp::new)))
+            .unzip();
         let keys = keys_of(&keys)?;
         let servers = match cache.engine()? {
             Engine::Nodes(cluster) => {
@@ -118,7 +135,10 @@ impl Cache {
         let empty = "".into_bound_py_any(py)?;
         let encoded = cache.format.encode(&empty)?;
         let (value, codec) = (encoded.value()?, Arc::clone(&cache.codec));
-        let new = NewMarker { value: (value.bytes().to_vec(), value.form()), ttl: convert::ttl(Some(ttl))? };
+        let new = NewMarker {
+            value: (value.bytes().to_vec(), value.form()),
+            ttl: convert::ttl(Some(ttl))?,
+        };
         Caller::writing(slf, executor).answer(move || async move {
             let used: Vec<_> = as_keys(&keys)?.into_iter().zip(seen).collect();
             let all = servers.client.mark_keys(&codec, &used, &new).await?;

@@ -49,7 +49,9 @@ impl Engine {
     /// Asks the engine to keep this many bytes of its capacity free, and returns how many are. It does not wait.
     pub(super) fn lend(&self, bytes: usize) -> usize {
         match self {
-            Self::Nodes(cluster) => cluster.runtime().lend(bytes.div_ceil(cluster.view().live().len().max(1))),
+            Self::Nodes(cluster) => cluster
+                .runtime()
+                .lend(bytes.div_ceil(cluster.view().live().len().max(1))),
             Self::Servers(servers) => servers.near().map_or(0, |near| near.lend(bytes)),
         }
     }

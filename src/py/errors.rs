@@ -44,7 +44,12 @@ struct Kind {
 }
 
 const fn kind(name: &'static str, doc: &'static str, also_value_error: bool) -> Kind {
-    Kind { name, doc, also_value_error, class: PyOnceLock::new() }
+    Kind {
+        name,
+        doc,
+        also_value_error,
+        class: PyOnceLock::new(),
+    }
 }
 
 static CACHE_ERROR: Kind = kind(
@@ -60,15 +65,22 @@ static VALUE_TOO_LARGE: Kind = kind(
      was evicted.",
     true,
 );
-static KEY_TOO_LARGE: Kind =
-    kind("KeyTooLargeError", "The key has more than 64 KiB in UTF-8. Nothing was written.", true);
+static KEY_TOO_LARGE: Kind = kind(
+    "KeyTooLargeError",
+    "The key has more than 64 KiB in UTF-8. Nothing was written.",
+    true,
+);
 static NO_LIVE_NODE: Kind = kind(
     "NoLiveNodeError",
     "No node or server that could store the key is usable. Nothing was written.\n\
      On servers, an unconditional write is retried when they are back.",
     false,
 );
-static NODE_DOWN: Kind = kind("NodeDownError", "The node that was addressed is down. Nothing was done.", false);
+static NODE_DOWN: Kind = kind(
+    "NodeDownError",
+    "The node that was addressed is down. Nothing was done.",
+    false,
+);
 static QUORUM: Kind = kind(
     "QuorumError",
     "Fewer replicas responded than the quorum requires. A write that some of\n\
@@ -139,7 +151,9 @@ impl Kind {
             let body = PyDict::new(py);
             body.set_item("__module__", MODULE)?;
             body.set_item("__doc__", self.doc)?;
-            let class = py.get_type::<PyType>().run((self.name, PyTuple::new(py, bases)?, body))?;
+            let class = py
+                .get_type::<PyType>()
+                .run((self.name, PyTuple::new(py, bases)?, body))?;
             Ok::<_, PyErr>(class.cast_into::<PyType>()?.unbind())
         };
         Ok(self.class.get_or_try_init(py, make)?.bind(py))
@@ -160,7 +174,9 @@ pub(super) fn timestamp_warning(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> 
 
 /// Adds every exception to the module.
 pub(super) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    KINDS.iter().try_for_each(|kind| module.add(kind.name, kind.class(module.py())?))?;
+    KINDS
+        .iter()
+        .try_for_each(|kind| module.add(kind.name, kind.class(module.py())?))?;
     module.add("InternalError", internal_error(module.py())?)
 }
 
@@ -179,7 +195,10 @@ fn internal_error(py: Python<'_>) -> PyResult<Bound<'_, PyType>> {
         "A bug in this package. The call may be partly done. The cache stays open,\n\
          but should be replaced with a new one.",
     )?;
-    let method = py.import("functools")?.getattr("partialmethod")?.run((wrap_pyfunction!(describe, py)?,))?;
+    let method = py
+        .import("functools")?
+        .getattr("partialmethod")?
+        .run((wrap_pyfunction!(describe, py)?,))?;
     class.setattr("__str__", method)?;
     Ok(class)
 }
@@ -253,7 +272,9 @@ fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> 
             Some(number) if cfg!(windows) => PyOSError::new_err((0, why.to_owned(), path.to_owned(), number)),
             Some(number) => {
                 let said = py.import("os").and_then(|os| os.run_method("strerror", (number,)));
-                let said = said.and_then(|said| said.extract::<String>()).unwrap_or_else(|_| why.to_owned());
+                let said = said
+                    .and_then(|said| said.extract::<String>())
+                    .unwrap_or_else(|_| why.to_owned());
                 // A longer path cannot name a file, so it need not be returned whole.
                 if path.len() > PATH_BYTES_MAX {
                     PyOSError::new_err((number, said, Shown(&path.to_string_lossy()).to_string()))
@@ -299,7 +320,9 @@ pub(super) fn is_cache_error(py: Python<'_>, error: &PyErr) -> bool {
 
 /// Whether a read failed in a way that makes a read-through call compute the value.
 pub(super) fn is_unreadable(py: Python<'_>, error: &PyErr) -> bool {
-    [&SERIALIZATION, &QUORUM].iter().any(|kind| kind.class(py).is_ok_and(|class| error.is_instance(py, class)))
+    [&SERIALIZATION, &QUORUM]
+        .iter()
+        .any(|kind| kind.class(py).is_ok_and(|class| error.is_instance(py, class)))
 }
 
 /// Whether an error during pickling or unpickling is about the value. Those are the errors of the pickle module and the types

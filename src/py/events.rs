@@ -53,7 +53,10 @@ impl Event {
     fn __repr__(&self, py: Python<'_>) -> PyResult<String> {
         let node = self.node.map_or_else(|| "None".to_owned(), |node| node.to_string());
         let details = self.details.bind(py).repr()?;
-        Ok(format!("Event(kind='{}', node={node}, details={details}, dropped={})", self.kind, self.dropped))
+        Ok(format!(
+            "Event(kind='{}', node={node}, details={details}, dropped={})",
+            self.kind, self.dropped
+        ))
     }
 
     // The dict is what can be cleared.
@@ -89,7 +92,12 @@ impl Event {
                 details.set_item("bytes", bytes)?;
                 ("evicted", Some(*node))
             }
-            What::Server { node, address, became, trouble } => {
+            What::Server {
+                node,
+                address,
+                became,
+                trouble,
+            } => {
                 details.set_item("address", address)?;
                 if *became == Became::Down {
                     details.set_item("trouble", trouble)?;
@@ -108,8 +116,17 @@ impl Event {
                 ("value_too_large", None)
             }
         };
-        let time = event.at.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
-        Ok(Self { kind, time, node, details: details.unbind(), dropped: event.dropped })
+        let time = event
+            .at
+            .duration_since(UNIX_EPOCH)
+            .map_or(0.0, |since| since.as_secs_f64());
+        Ok(Self {
+            kind,
+            time,
+            node,
+            details: details.unbind(),
+            dropped: event.dropped,
+        })
     }
 }
 
@@ -129,7 +146,10 @@ impl Listeners {
     /// `OSError` if no thread can be started. The callback is then not called.
     pub(super) fn add(self: &Arc<Self>, py: Python<'_>, engine: &Engine, callback: Py<PyAny>) -> PyResult<()> {
         self.run(py, engine).map_err(|error| {
-            let message = format!("cannot start the callback thread: {}; nothing was done", error.value(py));
+            let message = format!(
+                "cannot start the callback thread: {}; nothing was done",
+                error.value(py)
+            );
             let raised = made(py, PyOSError::new_err(message));
             raised.set_cause(py, Some(error));
             raised
@@ -156,7 +176,10 @@ impl Listeners {
         };
         let start = || {
             let threads = py.import("distributed_consistent_cache._threads")?;
-            threads.run_method("start_thread", ("cache-events", threads.getattr("listen")?, Py::new(py, feed)?))?;
+            threads.run_method(
+                "start_thread",
+                ("cache-events", threads.getattr("listen")?, Py::new(py, feed)?),
+            )?;
             Ok(())
         };
         start().inspect_err(|_| self.is_running.store(false, Ordering::Release))
@@ -213,12 +236,18 @@ impl Listeners {
     }
 
     fn all(&self, py: Python<'_>) -> Vec<Py<PyAny>> {
-        self.callbacks.lock().iter().map(|callback| callback.clone_ref(py)).collect()
+        self.callbacks
+            .lock()
+            .iter()
+            .map(|callback| callback.clone_ref(py))
+            .collect()
     }
 
     /// For Python's garbage collector: a callback may keep the cache.
     pub(super) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
-        let Some(callbacks) = self.callbacks.try_lock() else { return Ok(()) };
+        let Some(callbacks) = self.callbacks.try_lock() else {
+            return Ok(());
+        };
         callbacks.iter().try_for_each(|callback| visit.call(callback))
     }
 
@@ -263,7 +292,9 @@ impl Feed {
             // They are no longer called, and may keep an object alive that other code waits for.
             self.listeners.clear();
         }
-        heard.map(|heard| heard.iter().map(|event| Event::new(py, event)).collect()).transpose()
+        heard
+            .map(|heard| heard.iter().map(|event| Event::new(py, event)).collect())
+            .transpose()
     }
 
     /// Returns the registered callbacks.
@@ -276,10 +307,16 @@ impl Feed {
 fn tell_evictions(cluster: &Cluster<Embedded>, before: &mut Vec<(NodeId, u64, u64)>) {
     let now = cluster.evicted();
     for &(node, entries, bytes) in &now {
-        let (had, had_bytes) =
-            before.iter().find(|(other, ..)| *other == node).map_or((0, 0), |&(_, entries, bytes)| (entries, bytes));
+        let (had, had_bytes) = before
+            .iter()
+            .find(|(other, ..)| *other == node)
+            .map_or((0, 0), |&(_, entries, bytes)| (entries, bytes));
         if entries > had {
-            let what = What::Evicted { node, entries: entries - had, bytes: bytes.saturating_sub(had_bytes) };
+            let what = What::Evicted {
+                node,
+                entries: entries - had,
+                bytes: bytes.saturating_sub(had_bytes),
+            };
             cluster.events().tell(|| what);
         }
     }

@@ -62,7 +62,12 @@ pub(super) struct Fill {
 impl Fill {
     fn new(open: Open, start: FillStart) -> Self {
         let (remaining, timestamp) = (seconds_left(start.time_left), start.timestamp.get());
-        Self { is_granted: start.is_granted, remaining, timestamp, state: Mutex::new(Some((open, None))) }
+        Self {
+            is_granted: start.is_granted,
+            remaining,
+            timestamp,
+            state: Mutex::new(Some((open, None))),
+        }
     }
 
     pub(super) fn on_servers(servers: &Arc<Servers>, fill: client::fill::Fill) -> Self {
@@ -89,8 +94,16 @@ pub(super) fn serialized(
     let handle = cache.handle()?;
     let encoded = handle.format.encode(value)?;
     let value = encoded.value()?;
-    let value = (shortage::joined(Need::Value, &[value.bytes()]).map_err(raise)?, value.form());
-    Ok(Computed { value, timestamp, lifetime: handle.store().lifetime(ttl), tags })
+    let value = (
+        shortage::joined(Need::Value, &[value.bytes()]).map_err(raise)?,
+        value.form(),
+    );
+    Ok(Computed {
+        value,
+        timestamp,
+        lifetime: handle.store().lifetime(ttl),
+        tags,
+    })
 }
 
 #[pymethods]
@@ -113,7 +126,9 @@ impl Fill {
     ) -> PyResult<()> {
         let (timestamp, ttl) = (convert::timestamp(timestamp)?, convert::ttl(ttl)?);
         let tags = tags::write(
-            stamps.iter().map(|(marker, stamp)| (marker.as_bytes(), Timestamp::new(*stamp).unwrap_or_default())),
+            stamps
+                .iter()
+                .map(|(marker, stamp)| (marker.as_bytes(), Timestamp::new(*stamp).unwrap_or_default())),
         );
         self.hold(serialized(cache.get(), value, timestamp, ttl, tags)?);
         Ok(())
@@ -130,9 +145,10 @@ impl Fill {
         let (least, ttl) = (convert::ttl(Some(least))?, convert::ttl(Some(ttl))?);
         let keys = markers.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
         let are_done: Vec<bool> = match &mut *self.state.lock() {
-            Some((Open::Server(servers, fill), _)) => {
-                keys.iter().map(|&key| servers.client.extend_marker(fill, key, least, ttl)).collect()
-            }
+            Some((Open::Server(servers, fill), _)) => keys
+                .iter()
+                .map(|&key| servers.client.extend_marker(fill, key, least, ttl))
+                .collect(),
             // In the process, the marker of a key has no TTL.
             _ => keys.iter().map(|key| marker::key_of(key.bytes()).is_some()).collect(),
         };
@@ -181,14 +197,23 @@ impl Cache {
         let keys = keys_of(&keys)?;
         let servers = match slf.get().engine()? {
             Engine::Nodes(cluster) => {
-                let begin = |key| cluster.begin_fill(key).map(|(fill, start)| Fill::new(Open::Node(fill), start));
-                return on_nodes(slf.py(), || as_keys(&keys)?.into_iter().map(begin).collect::<Result<Vec<_>, _>>());
+                let begin = |key| {
+                    cluster
+                        .begin_fill(key)
+                        .map(|(fill, start)| Fill::new(Open::Node(fill), start))
+                };
+                return on_nodes(slf.py(), || {
+                    as_keys(&keys)?.into_iter().map(begin).collect::<Result<Vec<_>, _>>()
+                });
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
         Caller::writing(slf, executor).answer(move || async move {
             let fills = servers.client.begin_fills(&as_keys(&keys)?).await?;
-            Ok(fills.into_iter().map(|fill| Fill::on_servers(&servers, fill)).collect::<Vec<_>>())
+            Ok(fills
+                .into_iter()
+                .map(|fill| Fill::on_servers(&servers, fill))
+                .collect::<Vec<_>>())
         })
     }
 
@@ -216,10 +241,17 @@ impl Cache {
             _ => Err(raise(Error::Closed)),
         };
         let fills: Vec<(_, Option<Computed>)> = states.map(on_servers).collect::<PyResult<_>>()?;
-        let bytes: usize = fills.iter().filter_map(|(_, of)| of.as_ref()).map(|of| of.value.0.len()).sum();
+        let bytes: usize = fills
+            .iter()
+            .filter_map(|(_, of)| of.as_ref())
+            .map(|of| of.value.0.len())
+            .sum();
         let end = move || async move { servers.client.end_fills(&codec, fills).await };
-        Caller { is_long: bytes >= LARGE_BYTES, ..Caller::writing(slf, executor) }
-            .run(end, |cache, all| results_of(cache.py(), all))
+        Caller {
+            is_long: bytes >= LARGE_BYTES,
+            ..Caller::writing(slf, executor)
+        }
+        .run(end, |cache, all| results_of(cache.py(), all))
     }
 
     /// Serializes a value now, for a later write. Raises as `put` does.
@@ -238,7 +270,9 @@ impl Cache {
     /// timestamp `known` or is written after this call. Does nothing for nodes.
     fn _remove_later_unless(&self, key: &Bound<'_, PyAny>, known: Option<u64>) -> PyResult<()> {
         if let Engine::Servers(servers) = self.engine()? {
-            servers.client.remove_later_unless(convert::key(key)?, known.and_then(Timestamp::new));
+            servers
+                .client
+                .remove_later_unless(convert::key(key)?, known.and_then(Timestamp::new));
         }
         Ok(())
     }
@@ -263,7 +297,12 @@ impl Cache {
 
     /// The time by which TTLs are measured, in milliseconds since 1970.
     pub(super) fn _ttl_clock_ms(&self) -> PyResult<u64> {
-        Ok(self.engine()?.store().lifetime(Ttl::For(Duration::from_millis(1))).expires_at_ms() - 1)
+        Ok(self
+            .engine()?
+            .store()
+            .lifetime(Ttl::For(Duration::from_millis(1)))
+            .expires_at_ms()
+            - 1)
     }
 
     /// The default TTL in seconds, or None.

@@ -53,7 +53,10 @@ impl Seen {
             (Some(text), timestamp.get() as i64)
         };
         let missing = (self.is_next_missing && self.is_complete()).then_some((None, -1));
-        PyTuple::new(py, Vec::from_iter(self.markers.iter().take(self.count).map(entry).chain(missing)))
+        PyTuple::new(
+            py,
+            Vec::from_iter(self.markers.iter().take(self.count).map(entry).chain(missing)),
+        )
     }
 }
 
@@ -84,7 +87,10 @@ impl LastGeneration {
         }
         fence(Ordering::Release);
         let words = [version.timestamp.get(), version.digest, generation.0, generation.1];
-        self.words.iter().zip(words).for_each(|(word, value)| word.store(value, Ordering::Relaxed));
+        self.words
+            .iter()
+            .zip(words)
+            .for_each(|(word, value)| word.store(value, Ordering::Relaxed));
         self.sequence.store(sequence + 2, Ordering::Release);
     }
 }
@@ -111,7 +117,12 @@ impl Levels {
             let name = name.to_str().map_or_else(|_| "?".repeat(KEY_BYTES_MAX), str::to_owned);
             let marker: Box<[u8]> = format!("dcc:namespace:{name}").into_bytes().into();
             let (hash, name) = (KeyHash::of(&marker), format!("{name}:").into_bytes().into());
-            Level { marker, hash, name, last: LastGeneration::default() }
+            Level {
+                marker,
+                hash,
+                name,
+                last: LastGeneration::default(),
+            }
         };
         Self(names.iter().map(level).collect())
     }
@@ -185,7 +196,9 @@ impl Level {
             value => value?,
         };
         let text = value.cast_exact::<PyString>().ok().and_then(|text| text.to_str().ok());
-        let number = text.and_then(|text| text.as_bytes().try_into().ok()).map(u128::from_le_bytes);
+        let number = text
+            .and_then(|text| text.as_bytes().try_into().ok())
+            .map(u128::from_le_bytes);
         let generation = number.map(|number| (number as u64, (number >> 64) as u64));
         if let (Some(generation), Some(version)) = (generation, read.known.version()) {
             self.last.set(version, generation);

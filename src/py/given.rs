@@ -30,7 +30,9 @@ pub(super) fn shown(value: &Bound<'_, PyAny>) -> String {
 /// A key of any type, with its random tokens masked.
 pub(super) fn key(key: &Bound<'_, PyAny>) -> String {
     // A string is masked before it is shortened, which could split a token.
-    let text = key.cast::<PyString>().map_or_else(|_| shown(key), |key| shown(&mask_tokens(key)));
+    let text = key
+        .cast::<PyString>()
+        .map_or_else(|_| shown(key), |key| shown(&mask_tokens(key)));
     tokens::mask(&text).into_owned()
 }
 
@@ -50,12 +52,17 @@ fn named(value: &Bound<'_, PyAny>) -> String {
 
 /// A type's name for a message, or "unknown" if that cannot be read.
 pub(super) fn type_name(value: &Bound<'_, PyAny>) -> String {
-    value.get_type().name().map_or_else(|_| "unknown".to_owned(), |name| Shown(&name.to_string_lossy()).to_string())
+    value.get_type().name().map_or_else(
+        |_| "unknown".to_owned(),
+        |name| Shown(&name.to_string_lossy()).to_string(),
+    )
 }
 
 /// The message of a foreign exception, or its class name if the message cannot be read.
 pub(super) fn text_of(error: &Bound<'_, PyAny>) -> String {
-    error.text().map_or_else(|_| type_name(error), |text| Shown(&text.to_string_lossy()).to_string())
+    error
+        .text()
+        .map_or_else(|_| type_name(error), |text| Shown(&text.to_string_lossy()).to_string())
 }
 
 /// The `repr` of a value of a built-in type or a subclass, using only the built-in type's methods.
@@ -72,11 +79,16 @@ fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
         let bits: usize = of(&int, "bit_length").ok()?.extract().ok()?;
         if bits <= BITS_MAX {
             let digits = text(of(&int, "__repr__"))?;
-            let begun = digits.get(..LETTERS_MAX as usize).map(|begun| format!("{begun}... ({} digits)", digits.len()));
+            let begun = digits
+                .get(..LETTERS_MAX as usize)
+                .map(|begun| format!("{begun}... ({} digits)", digits.len()));
             return Some(begun.unwrap_or(digits));
         }
         let is_negative: bool = int.run_method("__lt__", (value, 0)).ok()?.extract().ok()?;
-        return Some(format!("{} of {bits} bits", if is_negative { "a negative int" } else { "an int" }));
+        return Some(format!(
+            "{} of {bits} bits",
+            if is_negative { "a negative int" } else { "an int" }
+        ));
     }
     if value.is_instance_of::<PyFloat>() {
         return text(of(&py.get_type::<PyFloat>(), "__repr__"));
@@ -88,8 +100,10 @@ fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
         return cut(value, &py.get_type::<PyBytes>(), "bytes");
     }
     let parts = |parts: &mut dyn Iterator<Item = Bound<'_, PyAny>>, count: usize| {
-        let mut parts: Vec<String> =
-            parts.take(PARTS_MAX).map(|part| plain(&part, depth + 1).unwrap_or_else(|| named(&part))).collect();
+        let mut parts: Vec<String> = parts
+            .take(PARTS_MAX)
+            .map(|part| plain(&part, depth + 1).unwrap_or_else(|| named(&part)))
+            .collect();
         if count > PARTS_MAX {
             parts.push("...".to_owned());
         }
@@ -111,8 +125,14 @@ fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
 /// The `repr` of the start of a text, and the length of the whole.
 fn cut(value: &Bound<'_, PyAny>, class: &Bound<'_, PyType>, unit: &str) -> Option<String> {
     let length: isize = class.run_method("__len__", (value,)).ok()?.extract().ok()?;
-    let begun = class.run_method("__getitem__", (value, PySlice::new(value.py(), 0, LETTERS_MAX, 1))).ok()?;
+    let begun = class
+        .run_method("__getitem__", (value, PySlice::new(value.py(), 0, LETTERS_MAX, 1)))
+        .ok()?;
     let said = class.run_method("__repr__", (begun,)).ok()?;
     let said = said.cast::<PyString>().ok()?.to_string_lossy().into_owned();
-    Some(if length > LETTERS_MAX { format!("{said}... ({length} {unit})") } else { said })
+    Some(if length > LETTERS_MAX {
+        format!("{said}... ({length} {unit})")
+    } else {
+        said
+    })
 }

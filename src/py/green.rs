@@ -56,7 +56,9 @@ fn driver(py: Python<'_>) -> PyResult<Option<(Bound<'_, PyAny>, Bound<'_, LoopEx
         return Ok(None);
     }
     // It is gone during shutdown.
-    let Some(green) = modules.get_item(intern!(py, "distributed_consistent_cache._green"))? else { return Ok(None) };
+    let Some(green) = modules.get_item(intern!(py, "distributed_consistent_cache._green"))? else {
+        return Ok(None);
+    };
     let driver = green.run_method("current_driver", ())?;
     if driver.is_none() {
         return Ok(None);
@@ -67,7 +69,9 @@ fn driver(py: Python<'_>) -> PyResult<Option<(Bound<'_, PyAny>, Bound<'_, LoopEx
 
 /// The `sleep` function of gevent or eventlet, if the caller is a greenlet that may switch to its hub.
 pub(super) fn hub_sleep(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
-    driver(py)?.map(|(driver, _)| driver.getattr("library")?.getattr("sleep")).transpose()
+    driver(py)?
+        .map(|(driver, _)| driver.getattr("library")?.getattr("sleep"))
+        .transpose()
 }
 
 /// Runs a call that may wait for a server, and lets other threads or greenlets run meanwhile.
@@ -88,7 +92,14 @@ pub(super) fn wait_and_catch<T: Send>(py: Python<'_>, run: impl FnOnce() -> T + 
         other => return (py.without_gil(run), other.err()),
     };
     let (id, waker) = executor.get().0.new_waker();
-    let call = Rc::new(GreenCall { driver: driver.unbind(), id, waker, thrown: Cell::new(None) });
-    let result = with_scheduler(Some(Rc::clone(&call) as _), || executor.get().0.during(|| stack::in_own_frame(run)));
+    let call = Rc::new(GreenCall {
+        driver: driver.unbind(),
+        id,
+        waker,
+        thrown: Cell::new(None),
+    });
+    let result = with_scheduler(Some(Rc::clone(&call) as _), || {
+        executor.get().0.during(|| stack::in_own_frame(run))
+    });
     (result, call.thrown.take())
 }

@@ -155,7 +155,10 @@ impl<'c> Handle<'c> {
     /// Decompresses and verifies the cache's values.
     #[inline]
     pub(super) fn unpacker(self) -> Unpacker<'c> {
-        Unpacker { codec: self.codec, library: self.store() }
+        Unpacker {
+            codec: self.codec,
+            library: self.store(),
+        }
     }
 
     /// The timestamp of a write: the caller's, or else the clock's next.
@@ -220,7 +223,11 @@ impl Cache {
     /// Borrows the parts that a call needs.
     #[inline]
     pub(super) fn handle(&self) -> PyResult<Handle<'_>> {
-        Ok(Handle { engine: self.engine()?, format: &self.format, codec: &self.codec })
+        Ok(Handle {
+            engine: self.engine()?,
+            format: &self.format,
+            codec: &self.codec,
+        })
     }
 
     /// The in-process cluster, or an error for a cache on servers.
@@ -259,9 +266,11 @@ impl Cache {
         default: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyTuple>> {
         match found {
-            Some((version, fetched)) => {
-                hit(py, self.format.decode(py, self.handle()?.unpacker(), fetched, key)?, version.timestamp)
-            }
+            Some((version, fetched)) => hit(
+                py,
+                self.format.decode(py, self.handle()?.unpacker(), fetched, key)?,
+                version.timestamp,
+            ),
             None if default.is_none() => Ok(self.miss.bind(py).clone()),
             None => miss(py, default.unwrap_or(py.None().bind(py))),
         }
@@ -281,7 +290,10 @@ impl Cache {
 
     /// The hot values, unless a fork has left them locked.
     pub(super) fn usable_hot(&self) -> Option<&HotValues> {
-        self.background.as_ref().filter(|background| !background.is_lost()).map(|_| &*self.hot)
+        self.background
+            .as_ref()
+            .filter(|background| !background.is_lost())
+            .map(|_| &*self.hot)
     }
 
     /// Drops the hot values.
@@ -301,7 +313,9 @@ impl Cache {
 
 impl Drop for Cache {
     fn drop(&mut self) {
-        let (Some(engine), Some(background)) = (self.engine.take(), self.background.take()) else { return };
+        let (Some(engine), Some(background)) = (self.engine.take(), self.background.take()) else {
+            return;
+        };
         if background.is_lost() {
             // The parent's threads may have been changing this state during the fork, so it cannot be dropped safely.
             std::mem::forget((engine, background));

@@ -13,7 +13,11 @@ pub(super) struct KeyText {
 impl KeyText {
     #[inline]
     pub(super) const fn new() -> Self {
-        Self { inline: [0; INLINE_BYTES], len: 0, spilled: Vec::new() }
+        Self {
+            inline: [0; INLINE_BYTES],
+            len: 0,
+            spilled: Vec::new(),
+        }
     }
 
     #[inline]

@@ -24,7 +24,9 @@ const KEYS_A_TURN: u32 = 2048;
 
 /// How many live keys there are.
 pub(super) fn len(py: Python<'_>, store: &dyn Store) -> PyResult<usize> {
-    interruptible(py, |go_on| store.count_keys(go_on))?.map_err(raise)?.ok_or_else(|| raise(Error::Closed))
+    interruptible(py, |go_on| store.count_keys(go_on))?
+        .map_err(raise)?
+        .ok_or_else(|| raise(Error::Closed))
 }
 
 /// Removes all entries that are not newer than this. An error that stops it early says how many were removed.
@@ -32,12 +34,19 @@ pub(super) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestam
     store.check_open().map_err(raise)?;
     let call = Call::begin(&CLEAR);
     let (cleared, raised) = with_signals(py, |go_on| store.clear_older(timestamp, go_on));
-    let Cleared { removed, error, of_other_unit, .. } = cleared;
+    let Cleared {
+        removed,
+        error,
+        of_other_unit,
+        ..
+    } = cleared;
     let told = || match &of_other_unit {
         Some(key) => timestamps::explain_rejection(py, store, Key::new(key).map_err(raise)?, timestamp, false).1,
         None => Ok(()),
     };
-    let Some(error) = raised.or_else(|| error.map(raise)).or_else(|| told().err()) else { return Ok(removed) };
+    let Some(error) = raised.or_else(|| error.map(raise)).or_else(|| told().err()) else {
+        return Ok(removed);
+    };
     Err(call.after(py, error, removed))
 }
 
@@ -65,8 +74,16 @@ struct IterState {
 impl KeyIterator {
     pub(super) fn of(cache: Bound<'_, Cache>) -> PyResult<Self> {
         cache.get().engine()?.store().check_open().map_err(raise)?;
-        let place = IterState { next: 0, found: VecDeque::new(), handed_out: 0, since_turn: 0 };
-        Ok(Self { cache: Mutex::new(Some(cache.unbind())), place: Mutex::new(place) })
+        let place = IterState {
+            next: 0,
+            found: VecDeque::new(),
+            handed_out: 0,
+            since_turn: 0,
+        };
+        Ok(Self {
+            cache: Mutex::new(Some(cache.unbind())),
+            place: Mutex::new(place),
+        })
     }
 }
 
@@ -102,14 +119,20 @@ impl KeyIterator {
                 {
                     return key.map(Some);
                 }
-                if std::mem::take(&mut place.since_turn) >= KEYS_A_TURN { None } else { Some(place.next) }
+                if std::mem::take(&mut place.since_turn) >= KEYS_A_TURN {
+                    None
+                } else {
+                    Some(place.next)
+                }
             };
             let Some(from) = from else {
                 py.without_gil(|| {});
                 py.check_signals()?;
                 continue;
             };
-            let Some(cache) = self.cache.lock().as_ref().map(|cache| cache.clone_ref(py)) else { return Ok(None) };
+            let Some(cache) = self.cache.lock().as_ref().map(|cache| cache.clone_ref(py)) else {
+                return Ok(None);
+            };
             let store = cache.get().engine()?.store();
             let some = wait_for(py, || store.some_keys(from))?.map_err(raise)?;
             py.check_signals()?;

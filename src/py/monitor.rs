@@ -57,7 +57,9 @@ impl ServerHandle {
         let ports = port.map_or(Ok(0..=0), ports_of)?;
         engine.check_open().map_err(raise)?;
         // A name may have to be asked for on the network.
-        let addresses = py.without_gil(|| addresses(&host)).map_err(|error| os_error(&error, &host, &ports))?;
+        let addresses = py
+            .without_gil(|| addresses(&host))
+            .map_err(|error| os_error(&error, &host, &ports))?;
         if let Some(remote) = addresses.iter().find(|address| !address.ip().is_loopback())
             && !allow_remote
         {
@@ -73,7 +75,10 @@ impl ServerHandle {
         let server = py.without_gil(|| {
             let mut taken = None;
             for port in ports.clone() {
-                let at: Vec<_> = addresses.iter().map(|address| SocketAddr::new(address.ip(), port)).collect();
+                let at: Vec<_> = addresses
+                    .iter()
+                    .map(|address| SocketAddr::new(address.ip(), port))
+                    .collect();
                 match serve::serve(engine, Arc::clone(&values), &at, allow_remote) {
                     Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => taken = Some(error),
                     served => return served,
@@ -82,7 +87,11 @@ impl ServerHandle {
             Err(taken.unwrap_or_else(|| std::io::ErrorKind::AddrInUse.into()))
         });
         let server = server.map_err(|error| os_error(&error, &host, &ports))?;
-        Ok(Self { server: Some(server), host, generation: process::generation() })
+        Ok(Self {
+            server: Some(server),
+            host,
+            generation: process::generation(),
+        })
     }
 
     fn server(&self) -> PyResult<&Arc<serve::Server>> {
@@ -116,7 +125,9 @@ impl Drop for ServerHandle {
 
 /// One port, or several of which the first that is free is taken.
 fn ports_of(port: &Bound<'_, PyAny>) -> PyResult<RangeInclusive<u16>> {
-    let Ok(range) = port.cast::<PyRange>() else { return port_of(port).map(|port| port..=port) };
+    let Ok(range) = port.cast::<PyRange>() else {
+        return port_of(port).map(|port| port..=port);
+    };
     if range.step()? != 1 || range.stop()? <= range.start()? {
         return Err(convert::out_of_range(
             "port",
@@ -124,7 +135,10 @@ fn ports_of(port: &Bound<'_, PyAny>) -> PyResult<RangeInclusive<u16>> {
             "a range of ports that goes up by 1, such as range(9100, 9110)",
         ));
     }
-    let (first, last) = (range.start()?.into_pyobject(port.py())?, (range.stop()? - 1).into_pyobject(port.py())?);
+    let (first, last) = (
+        range.start()?.into_pyobject(port.py())?,
+        (range.stop()? - 1).into_pyobject(port.py())?,
+    );
     Ok(port_of(first.as_any())?..=port_of(last.as_any())?)
 }
 
@@ -142,7 +156,10 @@ fn parents() -> PyErr {
 
 fn addresses(host: &str) -> std::io::Result<Vec<SocketAddr>> {
     let unknown = |why: &str| std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, why.to_owned());
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let bare = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
     // A resolver may take no name for every address of this machine, and does not expect null characters.
     if bare.is_empty() || bare.contains('\0') {
         return Err(unknown("the host name is unknown"));
@@ -150,13 +167,24 @@ fn addresses(host: &str) -> std::io::Result<Vec<SocketAddr>> {
     let mut addresses: Vec<SocketAddr> = (bare, 0).to_socket_addrs()?.collect();
     // The older kind first, as most programs try it first.
     addresses.sort_by_key(SocketAddr::is_ipv6);
-    if addresses.is_empty() { Err(unknown("the host has no address")) } else { Ok(addresses) }
+    if addresses.is_empty() {
+        Err(unknown("the host has no address"))
+    } else {
+        Ok(addresses)
+    }
 }
 
 fn os_error(error: &std::io::Error, host: &str, ports: &RangeInclusive<u16>) -> PyErr {
     let (first, last) = (ports.start(), ports.end());
-    let ports = if first == last { format!("port {first}") } else { format!("ports {first} to {last}") };
-    let message = format!("cannot serve at {}, {ports}: {error}; nothing was started", Quoted(host));
+    let ports = if first == last {
+        format!("port {first}")
+    } else {
+        format!("ports {first} to {last}")
+    };
+    let message = format!(
+        "cannot serve at {}, {ports}: {error}; nothing was started",
+        Quoted(host)
+    );
     match error.raw_os_error() {
         Some(number) => PyOSError::new_err((number, message)),
         None => PyOSError::new_err(message),
@@ -217,12 +245,16 @@ impl ServerHandle {
     }
 
     fn __repr__(&self) -> String {
-        let Ok(server) = self.server() else { return "<Server of another process>".to_owned() };
+        let Ok(server) = self.server() else {
+            return "<Server of another process>".to_owned();
+        };
         let closed = if server.has_ended() { ", closed" } else { "" };
         format!("<Server at {}{closed}>", self.url_of(server))
     }
 
     fn __reduce__(&self) -> PyResult<()> {
-        Err(PyTypeError::new_err("a Server cannot be pickled: it belongs to this process"))
+        Err(PyTypeError::new_err(
+            "a Server cannot be pickled: it belongs to this process",
+        ))
     }
 }

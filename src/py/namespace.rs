@@ -42,7 +42,11 @@ impl Scope {
         }
         let write_key = |text: &mut KeyText| {
             text.push(prefix.bytes());
-            Ok(key.cast::<PyString>()?.to_str().map(|key| text.push(key.as_bytes())).is_ok())
+            Ok(key
+                .cast::<PyString>()?
+                .to_str()
+                .map(|key| text.push(key.as_bytes()))
+                .is_ok())
         };
         let call = Call::new(GET, options.shares, prefix.bytes(), &atoms);
         reader.get_call(
@@ -63,7 +67,10 @@ impl Scope {
     /// names: those of the namespace and the ones around it, outermost first.
     #[new]
     fn new(cache: Py<Cache>, names: Vec<Bound<'_, PyString>>) -> Self {
-        Self { cache, levels: Levels::new(&names) }
+        Self {
+            cache,
+            levels: Levels::new(&names),
+        }
     }
 
     /// See `Cache.get`.
@@ -76,9 +83,18 @@ impl Scope {
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (options, mut seen) = (slf.get().cache.get().read_options(read_quorum, copy)?, Seen::default());
-        match slf.get().read((key, default), Options { asks_servers: true, ..options }, &mut seen)? {
+        match slf.get().read(
+            (key, default),
+            Options {
+                asks_servers: true,
+                ..options
+            },
+            &mut seen,
+        )? {
             Some(found) => Ok(found),
-            None => slf.as_any().run_method("_get", (key, default, read_quorum, copy, seen.entries(slf.py())?)),
+            None => slf
+                .as_any()
+                .run_method("_get", (key, default, read_quorum, copy, seen.entries(slf.py())?)),
         }
     }
 
@@ -91,7 +107,8 @@ impl Scope {
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (options, mut seen) = (self.cache.get().read_options(read_quorum, copy)?, Seen::default());
-        self.read((key, default), options, &mut seen)?.map_or_else(|| NoHit::object(key.py(), None, &seen), Ok)
+        self.read((key, default), options, &mut seen)?
+            .map_or_else(|| NoHit::object(key.py(), None, &seen), Ok)
     }
 
     /// Returns a fresh value if this process has it, or a `_NoHit`. options:
@@ -111,7 +128,12 @@ impl Scope {
         }
         let freshness = Freshness::of(&ttl, stale.as_ref(), refresh_ahead.as_ref());
         let options = self.cache.get().read_options(None, copy.as_ref())?;
-        let read = ReadThrough { levels: Some(&self.levels), freshness, options, hits: None };
+        let read = ReadThrough {
+            levels: Some(&self.levels),
+            freshness,
+            options,
+            hits: None,
+        };
         read.find_object(self.cache.bind(key.py()), key)
     }
 

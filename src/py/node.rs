@@ -27,7 +27,11 @@ pub(super) struct NodeHandle {
 impl NodeHandle {
     /// Writes that go through this node.
     fn by(&self) -> PyResult<By<'_>> {
-        Ok(By { cluster: self.cache.get().cluster()?, quorum: None, via: Some(self.id) })
+        Ok(By {
+            cluster: self.cache.get().cluster()?,
+            quorum: None,
+            via: Some(self.id),
+        })
     }
 }
 
@@ -76,7 +80,11 @@ impl NodeHandle {
         };
 
         match found.map_err(raise)? {
-            Some(timestamp) => hit(py, cache.format.decode(py, cache.handle()?.unpacker(), taken, key)?, timestamp),
+            Some(timestamp) => hit(
+                py,
+                cache.format.decode(py, cache.handle()?.unpacker(), taken, key)?,
+                timestamp,
+            ),
             None => miss(py, default.unwrap_or(py.None().bind(py))),
         }
     }

@@ -40,7 +40,15 @@ impl NoHit {
         seen: &Seen,
     ) -> PyResult<Bound<'py, PyAny>> {
         let markers = seen.entries(py)?.unbind();
-        Ok(Bound::new(py, Self { found: found.map(Bound::unbind), fill: None, markers })?.into_any())
+        Ok(Bound::new(
+            py,
+            Self {
+                found: found.map(Bound::unbind),
+                fill: None,
+                markers,
+            },
+        )?
+        .into_any())
     }
 
     /// For a key outside all namespaces that was read from the servers too.
@@ -49,7 +57,15 @@ impl NoHit {
         fill: Option<Bound<'py, Fill>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (py, fill) = (found.py(), fill.map(Bound::unbind));
-        Ok(Bound::new(py, Self { found: Some(found.unbind()), fill, markers: PyTuple::empty(py).unbind() })?.into_any())
+        Ok(Bound::new(
+            py,
+            Self {
+                found: Some(found.unbind()),
+                fill,
+                markers: PyTuple::empty(py).unbind(),
+            },
+        )?
+        .into_any())
     }
 }
 
@@ -89,7 +105,9 @@ fn margin_seconds(
         _ => None,
     };
     let stale = stale.map_or(Some(0.0), seconds)?;
-    let Some(fraction) = refresh_ahead else { return Some(stale) };
+    let Some(fraction) = refresh_ahead else {
+        return Some(stale);
+    };
     let fraction = fraction.cast_exact::<PyFloat>().ok()?.value();
     if !(0.0..1.0).contains(&fraction) || ttl.is_callable() {
         return None;
@@ -232,7 +250,8 @@ fn count(hits: &Striped<AtomicU64>) {
     if FREE_THREADED {
         hits.increment();
     } else {
-        hits.own().store(hits.own().load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+        hits.own()
+            .store(hits.own().load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 }
 

@@ -64,8 +64,13 @@ pub(super) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
 /// NoLiveNodeError if no server can be scanned.
 #[pyfunction]
 pub(super) fn list_caches(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
-    let targets = urls_of(urls)?.iter().map(|url| parse_urls(url)).collect::<Result<Vec<_>, _>>();
-    let targets = targets.map_err(|why| raise(Error::Url { why: why.to_string() }))?.concat();
+    let targets = urls_of(urls)?
+        .iter()
+        .map(|url| parse_urls(url))
+        .collect::<Result<Vec<_>, _>>();
+    let targets = targets
+        .map_err(|why| raise(Error::Url { why: why.to_string() }))?
+        .concat();
     interruptible(py, |should_continue| Servers::list_caches(&targets, should_continue))?.map_err(raise)
 }
 
@@ -80,8 +85,10 @@ pub(super) fn list_caches(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<V
 pub(super) fn survey_servers<'py>(py: Python<'py>, cache: &Bound<'py, Cache>) -> PyResult<Bound<'py, PyDict>> {
     let servers = cache.get().on_servers()?;
     let survey = interruptible(py, |should_continue| servers.survey(should_continue))?.map_err(raise)?;
-    let summaries =
-        survey.summaries.iter().map(|(period, id, text)| (period, PyBytes::new(py, id), PyBytes::new(py, text)));
+    let summaries = survey
+        .summaries
+        .iter()
+        .map(|(period, id, text)| (period, PyBytes::new(py, id), PyBytes::new(py, text)));
     let found = PyDict::new(py);
     found.set_item("summaries", summaries.collect::<Vec<_>>())?;
     found.set_item("prefix", survey.prefix)?;
@@ -104,9 +111,10 @@ fn with_progress<T: Send>(
     }
     let (progress, mut reported) = (progress.map(|progress| progress.clone().unbind()), 0);
     let mut report_progress = |py: Python<'_>, done: u32| match &progress {
-        Some(progress) if done > reported => {
-            progress.bind(py).run((done - std::mem::replace(&mut reported, done),)).map(drop)
-        }
+        Some(progress) if done > reported => progress
+            .bind(py)
+            .run((done - std::mem::replace(&mut reported, done),))
+            .map(drop),
         _ => Ok(()),
     };
     let percent = || (servers.progress() * 100.0) as u32;
@@ -114,7 +122,11 @@ fn with_progress<T: Send>(
     let mut has_begun = false;
     let watch = |py: Python<'_>| {
         has_begun |= percent() < 100;
-        if has_begun { report_progress(py, percent()) } else { Ok(()) }
+        if has_begun {
+            report_progress(py, percent())
+        } else {
+            Ok(())
+        }
     };
     match watched(py, watch, |go_on| run(servers, go_on)) {
         (_, Some(raised)) => Err(raised),
@@ -151,10 +163,19 @@ pub(super) fn check_servers<'py>(
     for (copies, name) in NAMES {
         report.set_item(name, checked.count(copies))?;
     }
-    let name = |copies: Copies| NAMES.iter().find(|(other, _)| *other == copies).map_or("", |(_, name)| name);
+    let name = |copies: Copies| {
+        NAMES
+            .iter()
+            .find(|(other, _)| *other == copies)
+            .map_or("", |(_, name)| name)
+    };
     let named = checked.named.iter().map(|(key, copies, servers)| {
         let servers: Vec<u32> = servers.iter().map(|&server| server.into()).collect();
-        (tokens::mask(&String::from_utf8_lossy(key)).into_owned(), name(*copies), servers)
+        (
+            tokens::mask(&String::from_utf8_lossy(key)).into_owned(),
+            name(*copies),
+            servers,
+        )
     });
     report.set_item("named", named.collect::<Vec<_>>())?;
     Ok(report)
@@ -171,5 +192,7 @@ pub(super) fn repair_servers(
     cache: &Bound<'_, Cache>,
     progress: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<SyncReport> {
-    with_progress(py, cache, progress, |servers, go_on| servers.sync(go_on))?.map(SyncReport::from).map_err(raise)
+    with_progress(py, cache, progress, |servers, go_on| servers.sync(go_on))?
+        .map(SyncReport::from)
+        .map_err(raise)
 }

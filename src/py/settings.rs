@@ -115,7 +115,9 @@ fn parse_text<'py>(py: Python<'py>, name: &str, syntax: Syntax, text: &str) -> P
 
     parsed.unwrap_or_else(|| {
         let text = shown(&PyString::new(py, &text));
-        Err(PyTypeError::new_err(format!("{name} must be {expected}, not str {text}; nothing was done")))
+        Err(PyTypeError::new_err(format!(
+            "{name} must be {expected}, not str {text}; nothing was done"
+        )))
     })
 }
 
@@ -127,7 +129,9 @@ pub(super) fn optional<'py>(name: &str, value: Option<&Bound<'py, PyAny>>) -> Py
 
 /// Parses an argument for which `None` differs from the default.
 pub(super) fn nullable<'py>(name: &str, value: Given<'py>) -> PyResult<Given<'py>> {
-    let Given(Some(value)) = value else { return Ok(Given(None)) };
+    let Given(Some(value)) = value else {
+        return Ok(Given(None));
+    };
     parse(name, &value).map(Given)
 }
 

@@ -29,11 +29,15 @@ pub(super) fn save(py: Python<'_>, engine: &Engine, path: &Bound<'_, PyAny>) -> 
     let path = convert::path(path)?;
     match engine {
         Engine::Nodes(cluster) => {
-            let mut saving = py.without_gil(|| cluster.begin_save(path).map(Box::new)).map_err(raise)?;
+            let mut saving = py
+                .without_gil(|| cluster.begin_save(path).map(Box::new))
+                .map_err(raise)?;
             to_the_end(py, || saving.step())
         }
         Engine::Servers(servers) => {
-            let mut saving = py.without_gil(|| servers.begin_save(path).map(Box::new)).map_err(raise)?;
+            let mut saving = py
+                .without_gil(|| servers.begin_save(path).map(Box::new))
+                .map_err(raise)?;
             to_the_end(py, || saving.step())
         }
     }
@@ -61,11 +65,15 @@ pub(super) fn restore(
     let path = convert::path(path)?;
     match engine {
         Engine::Nodes(cluster) => {
-            let mut restoring = py.without_gil(|| cluster.begin_restore(path).map(Box::new)).map_err(raise)?;
+            let mut restoring = py
+                .without_gil(|| cluster.begin_restore(path).map(Box::new))
+                .map_err(raise)?;
             restored(py, &mut restoring)
         }
         Engine::Servers(servers) => {
-            let mut restoring = py.without_gil(|| servers.begin_restore(path, codec).map(Box::new)).map_err(raise)?;
+            let mut restoring = py
+                .without_gil(|| servers.begin_restore(path, codec).map(Box::new))
+                .map_err(raise)?;
             restored(py, &mut restoring)
         }
     }
@@ -74,7 +82,9 @@ pub(super) fn restore(
 fn restored<T: Target + Send>(py: Python<'_>, restoring: &mut Restoring<T>) -> PyResult<(RestoreReport, PyResult<()>)> {
     loop {
         if let Some(report) = py.without_gil(|| restoring.step()).map_err(raise)? {
-            let told = restoring.ahead().map_or(Ok(()), |ahead| timestamps::tell_ahead(py, ahead));
+            let told = restoring
+                .ahead()
+                .map_or(Ok(()), |ahead| timestamps::tell_ahead(py, ahead));
             return Ok((report.into(), told));
         }
         if let Err(error) = py.check_signals() {
@@ -119,9 +129,18 @@ pub(super) fn load<'py>(
     for (name, saved) in [("write_quorum", config.writes()), ("read_quorum", config.reads())] {
         set(name, quorum(py, saved, owners)?)?;
     }
-    set("gossip_interval", config.interval().map(|interval| interval.as_secs_f64()).into_pyobject(py)?)?;
+    set(
+        "gossip_interval",
+        config
+            .interval()
+            .map(|interval| interval.as_secs_f64())
+            .into_pyobject(py)?,
+    )?;
     set("compression", config.compression_wanted().name().into_pyobject(py)?)?;
-    set("default_ttl", config.ttl().as_ref().map(Duration::as_secs_f64).into_pyobject(py)?)?;
+    set(
+        "default_ttl",
+        config.ttl().as_ref().map(Duration::as_secs_f64).into_pyobject(py)?,
+    )?;
     if let Some(overrides) = overrides {
         arguments.update(overrides.as_mapping())?;
     }
@@ -130,7 +149,11 @@ pub(super) fn load<'py>(
         // The caller will not get it.
         cache.run_method("close", ())?;
         let is_of_file = is_cache_error(py, &error) || error.is_instance_of::<PyOSError>(py);
-        return Err(if is_of_file { error } else { saying(py, error, "load closed the cache that it made") });
+        return Err(if is_of_file {
+            error
+        } else {
+            saying(py, error, "load closed the cache that it made")
+        });
     }
     Ok(cache)
 }
@@ -205,15 +228,30 @@ pub(super) struct SaveReport {
 
 impl From<stats::SaveReport> for SaveReport {
     fn from(report: stats::SaveReport) -> Self {
-        let stats::SaveReport { entries, removes, bytes, seconds } = report;
-        Self { entries, removes, bytes, seconds }
+        let stats::SaveReport {
+            entries,
+            removes,
+            bytes,
+            seconds,
+        } = report;
+        Self {
+            entries,
+            removes,
+            bytes,
+            seconds,
+        }
     }
 }
 
 #[pymethods]
 impl SaveReport {
     fn __repr__(&self) -> String {
-        let Self { entries, removes, bytes, seconds } = self;
+        let Self {
+            entries,
+            removes,
+            bytes,
+            seconds,
+        } = self;
         format!("SaveReport(entries={entries}, removes={removes}, bytes={bytes}, seconds={seconds:.6})")
     }
 }
@@ -244,15 +282,42 @@ pub(super) struct RestoreReport {
 
 impl From<stats::RestoreReport> for RestoreReport {
     fn from(report: stats::RestoreReport) -> Self {
-        let stats::RestoreReport { entries, removes, applied, expired, superseded, too_large, bytes, seconds } = report;
-        Self { entries, removes, applied, expired, superseded, too_large, bytes, seconds }
+        let stats::RestoreReport {
+            entries,
+            removes,
+            applied,
+            expired,
+            superseded,
+            too_large,
+            bytes,
+            seconds,
+        } = report;
+        Self {
+            entries,
+            removes,
+            applied,
+            expired,
+            superseded,
+            too_large,
+            bytes,
+            seconds,
+        }
     }
 }
 
 #[pymethods]
 impl RestoreReport {
     fn __repr__(&self) -> String {
-        let Self { entries, removes, applied, expired, superseded, too_large, bytes, seconds } = self;
+        let Self {
+            entries,
+            removes,
+            applied,
+            expired,
+            superseded,
+            too_large,
+            bytes,
+            seconds,
+        } = self;
         format!(
             "RestoreReport(entries={entries}, removes={removes}, applied={applied}, expired={expired}, \
              superseded={superseded}, too_large={too_large}, bytes={bytes}, seconds={seconds:.6})"
@@ -332,7 +397,15 @@ fn quorum_text(quorum: Quorum) -> String {
 #[pymethods]
 impl SnapshotInfo {
     fn __repr__(&self) -> String {
-        let Self { format, entries, removes, nodes, replicas, file_bytes, .. } = self;
+        let Self {
+            format,
+            entries,
+            removes,
+            nodes,
+            replicas,
+            file_bytes,
+            ..
+        } = self;
         format!(
             "SnapshotInfo(format={format}, entries={entries}, removes={removes}, nodes={nodes}, replicas={replicas}, \
              file_bytes={file_bytes})"

@@ -21,7 +21,9 @@ impl Stamp {
     /// The write. It hashes the value, so a large one is passed here without the GIL.
     #[inline]
     pub(super) fn put<'a>(self, key: Key<'a>, value: Value<'a>) -> Write<'a> {
-        Write::put_expiring(key, self.timestamp, value, self.lifetime).only(self.only).by_clock(self.by_clock)
+        Write::put_expiring(key, self.timestamp, value, self.lifetime)
+            .only(self.only)
+            .by_clock(self.by_clock)
     }
 }
 
@@ -34,10 +36,16 @@ pub(super) struct OwnedPut {
 
 impl OwnedPut {
     pub(super) fn new(key: Key<'_>, value: Value<'_>, stamp: Stamp) -> Self {
-        Self { key: key.bytes().to_vec(), value: (value.bytes().to_vec(), value.form()), stamp }
+        Self {
+            key: key.bytes().to_vec(),
+            value: (value.bytes().to_vec(), value.form()),
+            stamp,
+        }
     }
 
     pub(super) fn write(&self) -> Result<Write<'_>, Error> {
-        Ok(self.stamp.put(Key::new(&self.key)?, Value::stored(&self.value.0, self.value.1)))
+        Ok(self
+            .stamp
+            .put(Key::new(&self.key)?, Value::stored(&self.value.0, self.value.1)))
     }
 }

@@ -74,7 +74,10 @@ const DURATION_ARGUMENTS: [&str; 4] = ["ttl", "stale", "timeout", "negative_ttl"
 /// seconds, or math.inf for no expiry.
 #[pyfunction(name = "_seconds")]
 pub(super) fn seconds(name: &str, given: &Bound<'_, PyAny>) -> PyResult<f64> {
-    let name = DURATION_ARGUMENTS.into_iter().find(|known| *known == name).unwrap_or("seconds");
+    let name = DURATION_ARGUMENTS
+        .into_iter()
+        .find(|known| *known == name)
+        .unwrap_or("seconds");
     match convert::given_ttl(name, given)? {
         Ttl::For(time) => Ok(time.as_secs_f64()),
         Ttl::Forever | Ttl::OfCache => Ok(f64::INFINITY),
@@ -106,7 +109,10 @@ pub(super) fn explain_rejection(
     by_clock: bool,
 ) -> (RejectReason, PyResult<()>) {
     let (reason, thrown) = wait_and_catch(py, || store.why_refused(key, tried, by_clock));
-    (reason, thrown.map_or_else(|| tell(py, store, key, tried, by_clock, reason), Err))
+    (
+        reason,
+        thrown.map_or_else(|| tell(py, store, key, tried, by_clock, reason), Err),
+    )
 }
 
 /// Repeats an unconditional put that was rejected, if it lost only to clock skew: see [`retry_after_skew`].
@@ -127,7 +133,11 @@ pub(super) fn retry_put<E>(
     };
     let again = || {
         let timestamp = store.now();
-        ready(write_at(timestamp).map(|outcome| Attempt { timestamp, by_clock: true, outcome }))
+        ready(write_at(timestamp).map(|outcome| Attempt {
+            timestamp,
+            by_clock: true,
+            outcome,
+        }))
     };
     block_on(retry_after_skew(first, Condition::Always, why, again)).map(|(last, _)| last.outcome)
 }
@@ -135,15 +145,26 @@ pub(super) fn retry_put<E>(
 /// Warns about a write if it was rejected for a reason that deserves it.
 #[inline]
 pub(super) fn tell_written(py: Python<'_>, store: &dyn Store, key: Key<'_>, (tried, reason): &Written) -> PyResult<()> {
-    reason.map_or(Ok(()), |reason| tell(py, store, key, tried.timestamp, tried.by_clock, reason))
+    reason.map_or(Ok(()), |reason| {
+        tell(py, store, key, tried.timestamp, tried.by_clock, reason)
+    })
 }
 
 /// Warns once if a put with a clock's timestamp has replaced a value with a small one. Fails if warnings are errors.
 #[inline]
 pub(super) fn tell_replaced(py: Python<'_>, store: &dyn Store, key: Key<'_>, put: Attempt) -> PyResult<()> {
-    let Outcome { newest, was_live, was_numbered, .. } = put.outcome;
+    let Outcome {
+        newest,
+        was_live,
+        was_numbered,
+        ..
+    } = put.outcome;
     let is_mixed = was_numbered && was_live && newest && hybrid_clock::was_of_clock(put.timestamp);
-    if is_mixed { warn_replaced(py, store, key, put.timestamp) } else { Ok(()) }
+    if is_mixed {
+        warn_replaced(py, store, key, put.timestamp)
+    } else {
+        Ok(())
+    }
 }
 
 #[cold]
@@ -203,7 +224,11 @@ fn tell(
             format_duration(by)
         ),
     };
-    if store.told().is_first(refused) { warn(py, &what) } else { Ok(()) }
+    if store.told().is_first(refused) {
+        warn(py, &what)
+    } else {
+        Ok(())
+    }
 }
 
 /// Warns that a snapshot came from a machine whose clock was ahead.

@@ -8,7 +8,10 @@ use crate::remote::targets::{self, Target};
 /// Split a list of server URLs as `Cache.connect` does. Does not validate them.
 #[pyfunction]
 pub(super) fn split_urls(text: &Bound<'_, PyString>) -> Vec<String> {
-    targets::split_urls(&text.to_string_lossy()).into_iter().map(str::to_owned).collect()
+    targets::split_urls(&text.to_string_lossy())
+        .into_iter()
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Replace the passwords of all URLs in a text with `**`.
@@ -29,5 +32,8 @@ pub(super) fn urls_use_network(text: &Bound<'_, PyString>) -> bool {
 #[pyfunction]
 pub(super) fn urls_timeout(text: &Bound<'_, PyString>) -> Option<f64> {
     let targets = targets::parse_urls(&text.to_string_lossy()).ok()?;
-    targets.iter().find_map(Target::timeout).map(|timeout| timeout.as_secs_f64())
+    targets
+        .iter()
+        .find_map(Target::timeout)
+        .map(|timeout| timeout.as_secs_f64())
 }

@@ -13,7 +13,10 @@ use crate::model::ids::NodeId;
 const OWN_KEYS_MAX: u64 = 10;
 
 fn is_volatile(server: &ServerState) -> bool {
-    server.memory.as_ref().is_some_and(|memory| memory.bytes_max > 0 && memory.policy.starts_with("volatile"))
+    server
+        .memory
+        .as_ref()
+        .is_some_and(|memory| memory.bytes_max > 0 && memory.policy.starts_with("volatile"))
 }
 
 impl Servers {
@@ -23,22 +26,39 @@ impl Servers {
             .iter()
             .find(|audit| audit.server == server)
             .copied()
-            .unwrap_or(Audit { server, ..Audit::default() })
+            .unwrap_or(Audit {
+                server,
+                ..Audit::default()
+            })
     }
 
     /// Asks each server with a memory limit for the settings that may need advice.
     pub(super) async fn audit(&self) {
         let roster = self.backend().roster();
         let batch = |server: &ServerState| {
-            server.memory.as_ref().filter(|memory| memory.bytes_max > 0 && server.state > State::Unheard)?;
+            server
+                .memory
+                .as_ref()
+                .filter(|memory| memory.bytes_max > 0 && server.state > State::Unheard)?;
             let limit =
                 (self.last_audit(server.id()).lacks_client_limit != Some(false)).then_some(Request::ClientLimit);
-            let requests: Vec<_> =
-                limit.into_iter().chain(is_volatile(server).then_some(Request::KeysWithoutTtl)).collect();
+            let requests: Vec<_> = limit
+                .into_iter()
+                .chain(is_volatile(server).then_some(Request::KeysWithoutTtl))
+                .collect();
             (!requests.is_empty()).then(|| ServerBatch::new(server.id(), requests))
         };
-        let mut audits: Vec<_> = roster.servers.iter().map(|server| self.last_audit(server.id())).collect();
-        for batch in self.backend().transport().execute(roster.servers.iter().filter_map(batch).collect()).await {
+        let mut audits: Vec<_> = roster
+            .servers
+            .iter()
+            .map(|server| self.last_audit(server.id()))
+            .collect();
+        for batch in self
+            .backend()
+            .transport()
+            .execute(roster.servers.iter().filter_map(batch).collect())
+            .await
+        {
             let (Some(audit), Ok(reply)) = (audits.iter_mut().find(|of| of.server == batch.server), batch.reply) else {
                 continue;
             };
@@ -67,6 +87,9 @@ impl Servers {
             (is_volatile(server) && has_immortal_keys, VOLATILE),
             (audit.lacks_client_limit == Some(true), NO_CLIENT_LIMIT),
         ];
-        findings.into_iter().filter_map(|(applies, advice)| applies.then_some(advice)).collect()
+        findings
+            .into_iter()
+            .filter_map(|(applies, advice)| applies.then_some(advice))
+            .collect()
     }
 }

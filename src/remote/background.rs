@@ -80,18 +80,23 @@ impl Servers {
 
     fn trust_near(&self) {
         let Some(near) = self.near() else { return };
-        self.backend().trust_near(|member_id| self.trackers.tracked_us(member_id, near));
+        self.backend()
+            .trust_near(|member_id| self.trackers.tracked_us(member_id, near));
     }
 }
 
 /// The cache, unless it was closed or dropped.
 fn open(servers: &Weak<Servers>) -> Option<Arc<Servers>> {
-    servers.upgrade().filter(|servers| !servers.backend().shared().is_closed())
+    servers
+        .upgrade()
+        .filter(|servers| !servers.backend().shared().is_closed())
 }
 
 /// The pause between two heartbeats. A lagging server must be noticed before near-cache entries exceed their staleness bound.
 pub(crate) fn heartbeat_pause(settings: &Settings) -> Duration {
-    settings.near.map_or(HEARTBEAT, |near| HEARTBEAT.min(near.staleness / 2))
+    settings
+        .near
+        .map_or(HEARTBEAT, |near| HEARTBEAT.min(near.staleness / 2))
 }
 
 /// Waits for a wake-up until the next heartbeat is due. Meanwhile it sends the touches of a fleet that may evict.
@@ -124,5 +129,6 @@ fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) 
         }
     }
     std::thread::sleep(CLOSE_GRACE);
-    weak.upgrade().inspect(|servers| servers.backend().transport().disconnect());
+    weak.upgrade()
+        .inspect(|servers| servers.backend().transport().disconnect());
 }

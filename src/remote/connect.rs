@@ -88,11 +88,25 @@ const ATTEMPT_MIN: Duration = Duration::from_secs(1);
 /// Both backends for these targets. Neither is connected yet.
 fn backends(targets: &[Target], replicas: u8, options: &Options, near_adaptive: bool) -> Result<Selection, Error> {
     let address = |endpoint: &Endpoint| Arc::<str>::from(endpoint.to_string());
-    let servers =
-        targets.iter().filter_map(|target| if let Target::Server(server) = target { Some(server) } else { None });
+    let servers = targets.iter().filter_map(|target| {
+        if let Target::Server(server) = target {
+            Some(server)
+        } else {
+            None
+        }
+    });
     let given: Vec<Endpoint> = servers.cloned().collect();
     let (seeds, template, sentinels) = match (targets, &given[..]) {
-        ([Target::Sentinel { sentinels, service, primary }], _) => {
+        (
+            [
+                Target::Sentinel {
+                    sentinels,
+                    service,
+                    primary,
+                },
+            ],
+            _,
+        ) => {
             let seeds = Seeds::Sentinel {
                 service: service.as_str().into(),
                 sentinels: sentinels.iter().map(address).collect(),
@@ -110,14 +124,21 @@ fn backends(targets: &[Target], replicas: u8, options: &Options, near_adaptive: 
         }
     };
     let tombstone_ms = u64::try_from(options.remember_removes.as_millis()).unwrap_or(u64::MAX);
-    let addresses: Vec<String> =
-        given.iter().chain(given.is_empty().then_some(template)).map(Endpoint::to_string).collect();
+    let addresses: Vec<String> = given
+        .iter()
+        .chain(given.is_empty().then_some(template))
+        .map(Endpoint::to_string)
+        .collect();
     let topology = Topology::first(&addresses, replicas, tombstone_ms)?;
 
     let attempt = ATTEMPT_MIN.max(options.timeout.saturating_mul(4));
     let connect_timeout = options.connect_timeout.map_or(attempt, |limit| limit.min(attempt));
     let transport = || {
-        let settings = wire::Settings { connect_timeout, accepts: Accepts::Deployment, ..wire::Settings::default() };
+        let settings = wire::Settings {
+            connect_timeout,
+            accepts: Accepts::Deployment,
+            ..wire::Settings::default()
+        };
         RespTransport::new(given.clone(), &options.prefix, options.timeout, settings).only_local(options.only_local)
     };
     let shared = Shared::new(Settings {
@@ -130,15 +151,27 @@ fn backends(targets: &[Target], replicas: u8, options: &Options, near_adaptive: 
         on_data_loss: options.on_data_loss,
     });
     let timeout_ms = u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX / 2000);
-    let config = Config { seeds, keyspace: Keyspace::new(&options.prefix), tombstone_ms, timeout_ms };
-    let deployment =
-        Deployment::new(transport().for_deployment(template.clone(), sentinels), Arc::clone(&shared), config);
+    let config = Config {
+        seeds,
+        keyspace: Keyspace::new(&options.prefix),
+        tombstone_ms,
+        timeout_ms,
+    };
+    let deployment = Deployment::new(
+        transport().for_deployment(template.clone(), sentinels),
+        Arc::clone(&shared),
+        config,
+    );
     let fleet = Fleet::new(transport(), Arc::clone(&shared), topology);
     Ok(Selection::new(shared, deployment, fleet, given.len() > 1))
 }
 
 fn invalid(argument: &'static str, value: impl ToString, expected: impl Into<String>) -> Error {
-    Error::Invalid { argument, value: value.to_string(), expected: expected.into() }
+    Error::Invalid {
+        argument,
+        value: value.to_string(),
+        expected: expected.into(),
+    }
 }
 
 impl Servers {
@@ -195,11 +228,18 @@ impl Servers {
             return Err(invalid("replicas", replicas, format!("from 1 to {count}")));
         }
         if options.timeout < Duration::from_millis(1) {
-            return Err(invalid("timeout", format!("{} s", options.timeout.as_secs_f64()), "at least a millisecond"));
+            return Err(invalid(
+                "timeout",
+                format!("{} s", options.timeout.as_secs_f64()),
+                "at least a millisecond",
+            ));
         }
         let reporting = options.reporting.filter(|_| !options.only_looks);
-        let servers =
-            Arc::new(Self::new(backends(&targets, replicas, &options, near_adaptive)?, options.default_ttl, reporting));
+        let servers = Arc::new(Self::new(
+            backends(&targets, replicas, &options, near_adaptive)?,
+            options.default_ttl,
+            reporting,
+        ));
         let (read_only, began) = (options.only_looks, Instant::now());
         block_on(servers.backend().heartbeat());
         block_on(servers.client.recover());
@@ -231,7 +271,11 @@ impl Servers {
     /// # Errors
     /// [`Error::Url`], [`Error::Unreachable`] if no server can be scanned, and [`Error::Closed`] if `should_continue` stopped it.
     pub fn list_caches(targets: &[Target], should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
-        let options = Options { only_looks: true, timeout: ATTEMPT_MIN, ..Options::default() };
+        let options = Options {
+            only_looks: true,
+            timeout: ATTEMPT_MIN,
+            ..Options::default()
+        };
         let servers = Self::new(backends(targets, 1, &options, false)?, None, None);
         block_on(servers.backend().heartbeat());
         servers.find_prefixes(should_continue)
@@ -249,8 +293,12 @@ impl Servers {
                 return Ok(());
             }
             if all.iter().all(|server| server.is_misconfigured()) || began.elapsed() >= patience {
-                let why = all.iter().map(|server| format!("{}: {}", server.address, server.trouble()));
-                return Err(Error::Unreachable { why: why.collect::<Vec<_>>().join("; ") });
+                let why = all
+                    .iter()
+                    .map(|server| format!("{}: {}", server.address, server.trouble()));
+                return Err(Error::Unreachable {
+                    why: why.collect::<Vec<_>>().join("; "),
+                });
             }
             if !should_continue() {
                 return Err(Error::Closed);
@@ -265,7 +313,13 @@ impl Servers {
     /// that, for at most one heartbeat interval.
     fn wait_until_in_sync(&self, should_continue: ShouldContinue<'_>) -> Result<(), Error> {
         let (began, mut should_continue) = (Instant::now(), throttled(should_continue));
-        let all_need_resync = || self.backend().roster().servers.iter().all(|server| server.state < State::Behind);
+        let all_need_resync = || {
+            self.backend()
+                .roster()
+                .servers
+                .iter()
+                .all(|server| server.state < State::Behind)
+        };
         while self.backend().is_fleet() && all_need_resync() && began.elapsed() < Duration::from_millis(HEARTBEAT_MS) {
             std::thread::sleep(Duration::from_millis(1));
             if !should_continue() {

@@ -56,7 +56,11 @@ pub struct Servers {
 impl Servers {
     pub(super) fn new(backend: Selection, default_ttl: Option<Duration>, reporting: Option<Reporting>) -> Self {
         Self {
-            client: Client { default_ttl, profile: Profile::new(reporting.is_some()), ..Client::new(backend) },
+            client: Client {
+                default_ttl,
+                profile: Profile::new(reporting.is_some()),
+                ..Client::new(backend)
+            },
             events: Arc::default(),
             warned: WarnOnce::default(),
             recent: Recent::default(),
@@ -114,7 +118,12 @@ impl Servers {
         let roster = self.backend().roster();
         let status = |server: &ServerState| ServerStatus {
             findings: self.findings(server),
-            evictions: self.evictions.load().iter().find(|of| of.0 == server.id()).map(|of| of.1),
+            evictions: self
+                .evictions
+                .load()
+                .iter()
+                .find(|of| of.0 == server.id())
+                .map(|of| of.1),
             ..self.backend().status(&roster, server)
         };
         roster.servers.iter().map(status).collect()
@@ -130,26 +139,46 @@ impl Servers {
         let shown = endpoint.to_string();
         block_on(backend.ready())?;
         let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&shown))?;
-        let unreachable = |why: ConnectionError| Error::Unreachable { why: format!("{shown}: {why}") };
+        let unreachable = |why: ConnectionError| Error::Unreachable {
+            why: format!("{shown}: {why}"),
+        };
         let (address, run) = fleet.transport().introduce(endpoint).map_err(unreachable)?;
-        let same = backend.roster().servers.into_iter().find(|server| run != 0 && server.run == run);
+        let same = backend
+            .roster()
+            .servers
+            .into_iter()
+            .find(|server| run != 0 && server.run == run);
         match same {
             Some(same) if same.member.address == address && !backend.is_fleet() => return Ok(same.id()),
             Some(same) if same.member.address != address => {
-                return Err(Error::Unreachable { why: format!("{address}: {}", same_as(&same.member.address)) });
+                return Err(Error::Unreachable {
+                    why: format!("{address}: {}", same_as(&same.member.address)),
+                });
             }
             _ => {}
         }
         if !backend.is_fleet()
-            && let Some(single) = backend.roster().servers.iter().find(|of| of.state != State::Live || of.run == 0)
+            && let Some(single) = backend
+                .roster()
+                .servers
+                .iter()
+                .find(|of| of.state != State::Live || of.run == 0)
         {
             let why = "a fleet can only start from a server that is up and reports its run_id in INFO";
-            return Err(Error::Unreachable { why: format!("{}: {why}", single.member.address) });
+            return Err(Error::Unreachable {
+                why: format!("{}: {why}", single.member.address),
+            });
         }
         block_on(backend.found_fleet());
         block_on(fleet.add_server(&address, 1))?;
-        let joined = self.status().into_iter().find(|server| server.address == address).map(|server| server.id);
-        joined.ok_or_else(|| Error::Unreachable { why: format!("{address}: another process has removed it again") })
+        let joined = self
+            .status()
+            .into_iter()
+            .find(|server| server.address == address)
+            .map(|server| server.id);
+        joined.ok_or_else(|| Error::Unreachable {
+            why: format!("{address}: another process has removed it again"),
+        })
     }
 
     /// Removes a server of a fleet. Its keys move to the other servers in the background.
@@ -162,7 +191,11 @@ impl Servers {
         let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&server.to_string()))?;
         if !backend.is_fleet() {
             let expected = "a server of a fleet: the only server cannot be removed".to_owned();
-            return Err(Error::Invalid { argument: "server", value: server.to_string(), expected });
+            return Err(Error::Invalid {
+                argument: "server",
+                value: server.to_string(),
+                expected,
+            });
         }
         block_on(fleet.remove_server(server))
     }
@@ -211,9 +244,14 @@ impl Servers {
         each(raw(&self.reported));
         each(self.client.profile.lock());
         let shared = self.backend().shared();
-        [shared.journal.lock(), shared.history.lock(), shared.epoch.lock(), shared.leases.lock()]
-            .into_iter()
-            .for_each(each);
+        [
+            shared.journal.lock(),
+            shared.history.lock(),
+            shared.epoch.lock(),
+            shared.leases.lock(),
+        ]
+        .into_iter()
+        .for_each(each);
     }
 
     /// Drops what refers to the parent's threads, in a forked child.
@@ -241,7 +279,11 @@ impl Servers {
 fn managed_by_servers(server: &str) -> Error {
     let expected =
         "added to or removed from a fleet: change a Cluster or a Sentinel service with the servers' own tools";
-    Error::Invalid { argument: "server", value: server.to_owned(), expected: expected.to_owned() }
+    Error::Invalid {
+        argument: "server",
+        value: server.to_owned(),
+        expected: expected.to_owned(),
+    }
 }
 
 /// What the last check found out about a server.

@@ -19,26 +19,59 @@ impl ServerEvents {
     /// Starts from the current states, which cause no events. The exception is a server that went down since `initial`.
     pub(super) fn new(roster: &Roster, initial: &[(NodeId, State)], now: &[ServerStatus]) -> Self {
         let was_up = |id| initial.iter().any(|&(of, state)| of == id && state > State::Down);
-        let known =
-            |of: &ServerStatus| (of.id, if of.state == State::Down && was_up(of.id) { State::Live } else { of.state });
-        Self { epoch: roster.epoch, servers: now.iter().map(known).collect() }
+        let known = |of: &ServerStatus| {
+            (
+                of.id,
+                if of.state == State::Down && was_up(of.id) {
+                    State::Live
+                } else {
+                    of.state
+                },
+            )
+        };
+        Self {
+            epoch: roster.epoch,
+            servers: now.iter().map(known).collect(),
+        }
     }
 
     /// Emits an event for each change since the last call.
     pub(super) fn report(&mut self, roster: &Roster, servers: Vec<ServerStatus>, events: &Events) {
         if self.epoch != roster.epoch {
-            let addresses = || roster.servers.iter().map(|server| server.member.address.clone()).collect();
-            events.tell(|| What::RingChanged { servers: addresses(), is_moving: roster.is_rebalancing() });
+            let addresses = || {
+                roster
+                    .servers
+                    .iter()
+                    .map(|server| server.member.address.clone())
+                    .collect()
+            };
+            events.tell(|| What::RingChanged {
+                servers: addresses(),
+                is_moving: roster.is_rebalancing(),
+            });
         }
         self.epoch = roster.epoch;
         let mut reported = Vec::with_capacity(self.servers.len());
         for now in servers {
-            let before = self.servers.iter().find(|(id, _)| *id == now.id).map(|&(_, state)| state);
+            let before = self
+                .servers
+                .iter()
+                .find(|(id, _)| *id == now.id)
+                .map(|&(_, state)| state);
             // Until it answers a heartbeat, it keeps its last known state.
-            let state = if now.state == State::Unheard { before.unwrap_or(State::Unheard) } else { now.state };
+            let state = if now.state == State::Unheard {
+                before.unwrap_or(State::Unheard)
+            } else {
+                now.state
+            };
             for became in before.map_or(&[][..], |before| changes(before, state)) {
                 let (node, address, trouble) = (now.id, now.address.clone(), now.trouble());
-                events.tell(|| What::Server { node, address, became: *became, trouble });
+                events.tell(|| What::Server {
+                    node,
+                    address,
+                    became: *became,
+                    trouble,
+                });
             }
             reported.push((now.id, state));
         }

@@ -57,7 +57,12 @@ impl LocalExecutor {
     pub fn new() -> io::Result<Self> {
         let connections = EventLoop::new()?;
         let (woken, pending) = (Arc::default(), Mutex::default());
-        Ok(Self(Arc::new(Inner { connections, woken, pending, next_id: AtomicU64::new(0) })))
+        Ok(Self(Arc::new(Inner {
+            connections,
+            woken,
+            pending,
+            next_id: AtomicU64::new(0),
+        })))
     }
 
     /// The descriptor for the loop to watch. When it is readable, call [`LocalExecutor::turn`].
@@ -74,14 +79,27 @@ impl LocalExecutor {
     /// Starts a task and polls it once. Returns its id if it is still pending; a turn is then due.
     pub fn begin(&self, future: Task, is_write: bool) -> Option<u64> {
         let (id, waker) = self.new_waker();
-        self.poll(id, PendingTask { future, waker, is_write })
+        self.poll(
+            id,
+            PendingTask {
+                future,
+                waker,
+                is_write,
+            },
+        )
     }
 
     /// An id and its waker. For a future that its caller polls itself, in [`LocalExecutor::during`], each turn after a wake-up
     /// reports the id.
     pub fn new_waker(&self) -> (u64, Waker) {
         let id = self.0.next_id.fetch_add(1, Ordering::Relaxed);
-        (id, Waker::from(Arc::new(TaskWaker { id, woken: Arc::clone(&self.0.woken) })))
+        (
+            id,
+            Waker::from(Arc::new(TaskWaker {
+                id,
+                woken: Arc::clone(&self.0.woken),
+            })),
+        )
     }
 
     /// Runs code whose requests use this executor's connections.
@@ -97,7 +115,11 @@ impl LocalExecutor {
     /// Cancels a task, unless it writes.
     pub fn leave(&self, id: u64) {
         let mut pending = self.0.pending.lock();
-        let cancelled = if pending.get(&id).is_some_and(|task| !task.is_write) { pending.remove(&id) } else { None };
+        let cancelled = if pending.get(&id).is_some_and(|task| !task.is_write) {
+            pending.remove(&id)
+        } else {
+            None
+        };
         drop(pending);
         drop(cancelled);
     }

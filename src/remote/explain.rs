@@ -36,9 +36,17 @@ impl Servers {
             Ok(Lookup::Hit(_)) if is_invalid => (Ok(None), Some(INVALIDATED), invalid.unwrap_or_default()),
             Ok(Lookup::Hit(record)) => {
                 let timestamp = record.header.version.timestamp;
-                (Ok(Some(timestamp)), None, format!("a get finds the value of timestamp {}", timestamp.get()))
+                (
+                    Ok(Some(timestamp)),
+                    None,
+                    format!("a get finds the value of timestamp {}", timestamp.get()),
+                )
             }
-            Ok(Lookup::Miss(why)) => (Ok(None), Some(why.name()), format!("a get misses: {}", describe_miss(why))),
+            Ok(Lookup::Miss(why)) => (
+                Ok(None),
+                Some(why.name()),
+                format!("a get misses: {}", describe_miss(why)),
+            ),
             Err(Error::Closed) => return Err(Error::Closed),
             Err(error) => {
                 let sentence = format!("a get fails: {error}");
@@ -47,15 +55,27 @@ impl Servers {
         };
         let mut owners: Vec<_> = owners.iter().map(|replica| owner_report(replica, now_ms)).collect();
         let mut holders: Vec<_> = owners.iter_mut().filter(|owner| owner.knows == "live").collect();
-        let requests =
-            holders.iter().map(|owner| (owner.node, Monitoring::RecordBytes(key.bytes().to_vec()))).collect();
+        let requests = holders
+            .iter()
+            .map(|owner| (owner.node, Monitoring::RecordBytes(key.bytes().to_vec())))
+            .collect();
         for (owner, words) in holders.iter_mut().zip(block_on(self.monitor(requests, true))) {
             let bytes = words.and_then(|words| std::str::from_utf8(words.first()?).ok()?.parse::<usize>().ok());
             owner.value_bytes = bytes.and_then(|bytes| bytes.checked_sub(HEADER_BYTES));
         }
         let is_hit = matches!(answer, Ok(Some(_)));
-        let near = self.client.near().map(|near| self.explain_near(near, key, is_hit, is_invalid));
-        Ok(Explanation { partition, owners, answer, reason, sentence, near })
+        let near = self
+            .client
+            .near()
+            .map(|near| self.explain_near(near, key, is_hit, is_invalid));
+        Ok(Explanation {
+            partition,
+            owners,
+            answer,
+            reason,
+            sentence,
+            near,
+        })
     }
 
     /// Names the dependency that has invalidated a key's value.
@@ -66,8 +86,11 @@ impl Servers {
         };
         let stamps = tags::read(tags_of(Value::stored(&record.value, record.header.form)))?;
         let markers: Vec<_> = stamps.iter().map(|(marker, _)| Key::stored(marker)).collect();
-        let found =
-            backend.read_many(&markers, Fetch::Header, None).await.into_iter().map(|read| match read.ok()?.lookup {
+        let found = backend
+            .read_many(&markers, Fetch::Header, None)
+            .await
+            .into_iter()
+            .map(|read| match read.ok()?.lookup {
                 Lookup::Hit(record) => Some(record.header.version.timestamp),
                 Lookup::Miss(_) => None,
             });
@@ -99,7 +122,9 @@ impl Servers {
 fn owner_report(replica: &Replica, now_ms: u64) -> OwnerReport {
     let held = replica.held.flatten();
     let is_over = held.is_some_and(|held| held.is_over(now_ms));
-    let left = held.filter(|_| !is_over).and_then(|held| held.version.lifetime.left(now_ms));
+    let left = held
+        .filter(|_| !is_over)
+        .and_then(|held| held.version.lifetime.left(now_ms));
     OwnerReport {
         node: replica.server,
         state: replica.state.name(),
@@ -112,7 +137,9 @@ fn owner_report(replica: &Replica, now_ms: u64) -> OwnerReport {
             _ => "live",
         },
         timestamp: held.map(|held| held.version.timestamp.get()),
-        age: held.and_then(|held| age(held.version.timestamp)).map(|age| age.as_secs_f64()),
+        age: held
+            .and_then(|held| age(held.version.timestamp))
+            .map(|age| age.as_secs_f64()),
         ttl: left.map(|left| left.as_secs_f64()),
         ..OwnerReport::default()
     }

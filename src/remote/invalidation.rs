@@ -66,18 +66,28 @@ impl Trackers {
             // connected to the old primary.
             let is_same = |of: &ServerState| (of.member.member_id, of.run) == (*member_id, tracker.run);
             let stays = tracker.scope == scope
-                && roster.servers.iter().any(|of| is_same(of) && of.member.address == tracker.address);
+                && roster
+                    .servers
+                    .iter()
+                    .any(|of| is_same(of) && of.member.address == tracker.address);
             tracker.is_stopped.store(!stays, Ordering::Relaxed);
             stays
         });
-        for ServerState { member: Member { member_id, address, .. }, run, .. } in roster.up() {
+        for ServerState {
+            member: Member { member_id, address, .. },
+            run,
+            ..
+        } in roster.up()
+        {
             if scope.is_empty() || trackers.contains_key(member_id) {
                 continue;
             }
             let (keyspace, target) = (transport.keyspace().clone(), Arc::clone(near));
             let (echoes, finished_us) = (Arc::clone(&backend.shared().echoes), AtomicU64::new(0));
             let on_push = move |push: List<'_>| echoes.pace(&finished_us, || apply_push(&target, &keyspace, push));
-            let Some(server) = transport.listener(address, Arc::new(on_push)) else { continue };
+            let Some(server) = transport.listener(address, Arc::new(on_push)) else {
+                continue;
+            };
             let tracker = Arc::new(Tracker {
                 address: address.clone(),
                 run: *run,
@@ -167,9 +177,15 @@ impl Listener {
     fn enable_tracking(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
         let mut commands = Commands::default();
         let count = 3 + 2 * self.tracker.scope.prefixes().count();
-        commands.command(b"CLIENT", count).argument(b"TRACKING").argument(b"ON").argument(b"BCAST");
+        commands
+            .command(b"CLIENT", count)
+            .argument(b"TRACKING")
+            .argument(b"ON")
+            .argument(b"BCAST");
         for prefix in self.tracker.scope.prefixes() {
-            commands.argument(b"PREFIX").argument(&self.keyspace.of(prefix).concat());
+            commands
+                .argument(b"PREFIX")
+                .argument(&self.keyspace.of(prefix).concat());
         }
         let connection = self.request(&commands)?;
         if self.tracker.run != 0 && run_of(&connection) != self.tracker.run {

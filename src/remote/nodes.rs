@@ -30,7 +30,10 @@ impl Servers {
 
         let roster = backend.roster();
         let ids = backend.owners_of(backend.partition_of(key));
-        let mut owners: Vec<_> = ids.iter().filter_map(|&id| roster.up().find(|server| server.id() == id)).collect();
+        let mut owners: Vec<_> = ids
+            .iter()
+            .filter_map(|&id| roster.up().find(|server| server.id() == id))
+            .collect();
 
         // A read prefers the servers that are in sync.
         owners.sort_by_key(|server| server.state != State::Live);
@@ -58,10 +61,17 @@ impl Servers {
         }
 
         let requests = vec![Request::Read(Cow::Borrowed(key.bytes()))];
-        let batch = ServerBatch { is_background: true, ..ServerBatch::new(node, requests) };
-        let reply = block_on(backend.transport().execute(vec![batch])).pop().and_then(|batch| batch.reply.ok());
+        let batch = ServerBatch {
+            is_background: true,
+            ..ServerBatch::new(node, requests)
+        };
+        let reply = block_on(backend.transport().execute(vec![batch]))
+            .pop()
+            .and_then(|batch| batch.reply.ok());
         let response = reply.ok_or(Error::NodeDown { node })?.responses.pop();
-        let Some(Response::Record(Some(record))) = response else { return Ok(None) };
+        let Some(Response::Record(Some(record))) = response else {
+            return Ok(None);
+        };
 
         let header = record.header;
         let is_cleared = backend.last_clear().is_some_and(|clear| clear.clears(&header));
@@ -70,7 +80,13 @@ impl Servers {
         }
 
         let value = Value::stored(&record.value, header.form);
-        visit(Read { known: Known::Live(header.version), synced: true }, BorrowedValue::Now(value));
+        visit(
+            Read {
+                known: Known::Live(header.version),
+                synced: true,
+            },
+            BorrowedValue::Now(value),
+        );
         Ok(Some(header.version.timestamp))
     }
 
@@ -104,10 +120,21 @@ impl Servers {
     ) -> Result<SyncReport, Error> {
         let began = Instant::now();
         // The caller ignores the result of a cancelled sync.
-        let repaired = block_on_while(self.client.sync(), throttled(should_continue)).transpose()?.unwrap_or_default();
+        let repaired = block_on_while(self.client.sync(), throttled(should_continue))
+            .transpose()?
+            .unwrap_or_default();
 
         let converged = is_converged(&repaired);
-        self.events.tell(|| What::SyncFinished { items: repaired.hints, converged });
-        Ok(SyncReport { rounds: 1, items: repaired.hints, bytes: 0, converged, seconds: began.elapsed().as_secs_f64() })
+        self.events.tell(|| What::SyncFinished {
+            items: repaired.hints,
+            converged,
+        });
+        Ok(SyncReport {
+            rounds: 1,
+            items: repaired.hints,
+            bytes: 0,
+            converged,
+            seconds: began.elapsed().as_secs_f64(),
+        })
     }
 }

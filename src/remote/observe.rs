@@ -26,42 +26,73 @@ const SAMPLE_SCAN_STEPS: usize = 2;
 impl Servers {
     fn count(&self, steps_max: usize, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
         block_on(self.count_evictions());
-        let Some(tally) = block_on(self.client.count_keys(steps_max, throttled(go_on)))? else { return Ok(None) };
+        let Some(tally) = block_on(self.client.count_keys(steps_max, throttled(go_on)))? else {
+            return Ok(None);
+        };
         let unseen_writes = self.status().iter().filter_map(|server| server.missed).sum();
         let [keys, copies] = [tally.keys, tally.replicas].map(|count| count.round() as u64);
 
         self.entries.store(tally.entries.into());
-        Ok(Some(Gauges { keys, copies, in_use: tally.in_use, unseen_writes, ..Gauges::default() }))
+        Ok(Some(Gauges {
+            keys,
+            copies,
+            in_use: tally.in_use,
+            unseen_writes,
+            ..Gauges::default()
+        }))
     }
 
     fn report(&self, status: ServerStatus) -> NodeReport {
         let (is_live, trouble, advice) = (status.is_up(), status.trouble(), status.advice());
-        let ServerStatus { id: node, address, state, health, memory, evictions, missed, .. } = status;
+        let ServerStatus {
+            id: node,
+            address,
+            state,
+            health,
+            memory,
+            evictions,
+            missed,
+            ..
+        } = status;
         let health = health.as_ref();
         let server = ServerReport {
             address,
             trouble,
             advice,
-            round_trip: health.and_then(|health| health.round_trip).map(|time| time.as_secs_f64()),
+            round_trip: health
+                .and_then(|health| health.round_trip)
+                .map(|time| time.as_secs_f64()),
             missed,
             breaker_open: health.is_some_and(|health| health.down.is_some()),
             connections: health.map_or(0, |health| health.connections),
         };
         // The memory figures of a server that is down are out of date.
-        let mut holds = memory.filter(|_| is_live).map_or_else(NodeStats::default, |memory| NodeStats {
-            bytes_used: memory.bytes_used,
-            bytes_max: memory.bytes_max,
-            ..NodeStats::default()
-        });
+        let mut holds = memory
+            .filter(|_| is_live)
+            .map_or_else(NodeStats::default, |memory| NodeStats {
+                bytes_used: memory.bytes_used,
+                bytes_max: memory.bytes_max,
+                ..NodeStats::default()
+            });
         if is_live && let Some(&(_, entries)) = self.entries.load().iter().find(|(id, _)| *id == node) {
             holds.entries = entries;
         }
 
-        let activity = self
-            .client
-            .counters
-            .activity(node, &NodeStats { evictions: evictions.unwrap_or(0), ..NodeStats::default() });
-        NodeReport { node, state: state.name(), is_live, holds, activity, server: Some(server) }
+        let activity = self.client.counters.activity(
+            node,
+            &NodeStats {
+                evictions: evictions.unwrap_or(0),
+                ..NodeStats::default()
+            },
+        );
+        NodeReport {
+            node,
+            state: state.name(),
+            is_live,
+            holds,
+            activity,
+            server: Some(server),
+        }
     }
 }
 
@@ -76,7 +107,12 @@ impl Observe for Servers {
         let mut report = Statistics {
             epoch: self.backend().roster().epoch.into(),
             latency: Call::ALL.map(|call| self.client.counters.latency(call)),
-            fleet: Some(self.backend().shared().counts.report(self.backend().shared().journal.report())),
+            fleet: Some(
+                self.backend()
+                    .shared()
+                    .counts
+                    .report(self.backend().shared().journal.report()),
+            ),
             ..Statistics::default()
         };
         for node in &nodes {
@@ -84,7 +120,10 @@ impl Observe for Servers {
             report.holds.hold(&node.holds);
         }
         report.near = self.client.near().map(|near| near.report(self.backend().now_us()));
-        report.near_scope = self.client.near().and_then(|near| near.scope_report(self.backend().now_us()));
+        report.near_scope = self
+            .client
+            .near()
+            .and_then(|near| near.scope_report(self.backend().now_us()));
         // Near-cache hits belong to no server.
         report.total.hits += report.near.map_or(0, |near| near.hits);
         Statistics { nodes, ..report }
@@ -102,7 +141,12 @@ impl Observe for Servers {
             first: 0,
         });
         let (epoch, partitions, replicas) = (roster.epoch.into(), roster.partitions, roster.replicas);
-        let mut ring = RingReport { epoch, partitions, replicas, nodes: on_ring.collect() };
+        let mut ring = RingReport {
+            epoch,
+            partitions,
+            replicas,
+            nodes: on_ring.collect(),
+        };
         for partition in 0..partitions {
             // No server stands in for one that is down.
             let owners = self.backend().owners_of(partition);

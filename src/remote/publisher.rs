@@ -40,18 +40,32 @@ pub(super) struct Publisher {
 impl Publisher {
     pub(super) fn new(settings: Option<Reporting>) -> Self {
         let [process, period, due_us, used_us] = [const { AtomicU64::new(0) }; 4];
-        Self { settings, process, period, due_us, used_us, kept: ArcSwap::default() }
+        Self {
+            settings,
+            process,
+            period,
+            due_us,
+            used_us,
+            kept: ArcSwap::default(),
+        }
     }
 
     /// Keeps a summary in place of an earlier one of its period.
     pub(super) fn keep(&self, summary: Published) {
-        let before = self.kept.load().iter().find(|kept| kept.period + 1 == summary.period).cloned();
+        let before = self
+            .kept
+            .load()
+            .iter()
+            .find(|kept| kept.period + 1 == summary.period)
+            .cloned();
         self.kept.store(Arc::new(before.into_iter().chain([summary]).collect()));
     }
 
     /// Makes a forked child a process of its own.
     pub(super) fn in_child(&self) {
-        [&self.process, &self.period, &self.due_us, &self.used_us].iter().for_each(|number| number.store(0, Relaxed));
+        [&self.process, &self.period, &self.due_us, &self.used_us]
+            .iter()
+            .for_each(|number| number.store(0, Relaxed));
         self.kept.store(Arc::default());
     }
 }
@@ -64,8 +78,16 @@ mod tests {
     fn last_summary_of_the_previous_period_is_kept_too() {
         let publisher = Publisher::new(None);
         let keep = |period, json: u8| {
-            publisher.keep(Published { period, json: vec![json] });
-            publisher.kept.load().iter().map(|kept| kept.json[0]).collect::<Vec<_>>()
+            publisher.keep(Published {
+                period,
+                json: vec![json],
+            });
+            publisher
+                .kept
+                .load()
+                .iter()
+                .map(|kept| kept.json[0])
+                .collect::<Vec<_>>()
         };
         assert_eq!([keep(7, 1), keep(7, 2)], [[1], [2]]);
         assert_eq!([keep(8, 3), keep(8, 4), keep(9, 5)], [[2, 3], [2, 4], [4, 5]]);

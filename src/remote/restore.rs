@@ -51,15 +51,30 @@ impl IntoServers<'_> {
     /// Recompresses a value without its dictionary, because servers store none. Returns `None` if it cannot be
     /// unpacked.
     fn repack(&self, write: &Write<'_>) -> Option<(Vec<u8>, Form)> {
-        let (bytes, form) = self.codec.unpack(write.key, write.version, write.value?, self.servers).ok()?;
-        let packed = self.codec.pack(Write { value: Some(Value::stored(&bytes, form)), ..*write }).ok()?;
+        let (bytes, form) = self
+            .codec
+            .unpack(write.key, write.version, write.value?, self.servers)
+            .ok()?;
+        let packed = self
+            .codec
+            .pack(Write {
+                value: Some(Value::stored(&bytes, form)),
+                ..*write
+            })
+            .ok()?;
         let value = packed.write().value?;
         Some((value.bytes().to_vec(), value.form()))
     }
 
     fn write_all(&self, writes: &[Write<'_>], each: &mut dyn FnMut(Fate)) -> Result<(), Error> {
-        let options = WriteOptions { as_copy: true, ..WriteOptions::default() };
-        for (write, result) in writes.iter().zip(block_on(self.servers.client.write_many(writes, &options))?) {
+        let options = WriteOptions {
+            as_copy: true,
+            ..WriteOptions::default()
+        };
+        for (write, result) in writes
+            .iter()
+            .zip(block_on(self.servers.client.write_many(writes, &options))?)
+        {
             let is_expired = write.version.lifetime.is_expired(self.servers.backend().now_ms());
             each(match self.servers.client.count_write(write, result)?.newest {
                 true if write.value.is_some() && is_expired => Fate::Expired,
@@ -87,18 +102,26 @@ impl Target for IntoServers<'_> {
     }
 
     fn learn(&mut self, dictionary: &Dictionary) {
-        self.servers.snapshot_dictionaries.rcu(|known| known.iter().chain([dictionary]).cloned().collect::<Vec<_>>());
+        self.servers
+            .snapshot_dictionaries
+            .rcu(|known| known.iter().chain([dictionary]).cloned().collect::<Vec<_>>());
     }
 
     fn write(&mut self, writes: Writes<'_, '_>, each: &mut dyn FnMut(Fate)) -> Result<(), Error> {
         let writes = writes.collect::<Result<Vec<_>, _>>()?;
         let needs_dictionary = |write: &Write<'_>| write.value.and_then(layout::dictionary_of).is_some();
-        let repacked: Vec<_> = writes.iter().map(|write| needs_dictionary(write).then(|| self.repack(write))).collect();
+        let repacked: Vec<_> = writes
+            .iter()
+            .map(|write| needs_dictionary(write).then(|| self.repack(write)))
+            .collect();
         let mut ready = Vec::with_capacity(writes.len());
         for (write, repacked) in writes.iter().zip(&repacked) {
             match repacked {
                 None => ready.push(*write),
-                Some(Some((bytes, form))) => ready.push(Write { value: Some(Value::stored(bytes, *form)), ..*write }),
+                Some(Some((bytes, form))) => ready.push(Write {
+                    value: Some(Value::stored(bytes, *form)),
+                    ..*write
+                }),
                 Some(None) => each(Fate::TooLarge),
             }
         }

@@ -73,7 +73,13 @@ impl Servers {
         // This also refreshes the memory figures.
         block_on(self.backend().heartbeat());
         let saved_at_us = self.backend().now_ms().saturating_mul(1000);
-        let output = Output::new(path.as_ref(), &Header { config: self.as_config()?, saved_at_us })?;
+        let output = Output::new(
+            path.as_ref(),
+            &Header {
+                config: self.as_config()?,
+                saved_at_us,
+            },
+        )?;
         Ok(Saving {
             servers: self,
             output: Some(output),
@@ -90,11 +96,21 @@ impl Servers {
     fn as_config(&self) -> Result<Config, Error> {
         let (roster, settings) = (self.backend().roster(), &self.backend().shared().settings);
         let (nodes, copies) = (roster.servers.len(), usize::from(roster.replicas));
-        let used = roster.servers.iter().filter_map(|of| of.memory.as_ref()).map(|memory| memory.bytes_used).max();
+        let used = roster
+            .servers
+            .iter()
+            .filter_map(|of| of.memory.as_ref())
+            .map(|memory| memory.bytes_used)
+            .max();
         let bytes = used.map_or(NODE_BYTES, |used| used.saturating_mul(2).min(NODE_BYTES_MAX));
-        let config =
-            Config::new(nodes, Some(copies.min(nodes)))?.node_bytes(bytes)?.default_ttl(self.client.default_ttl)?;
-        let quorums = |config: Config| config.write_quorum(settings.write_quorum)?.read_quorum(settings.read_quorum);
+        let config = Config::new(nodes, Some(copies.min(nodes)))?
+            .node_bytes(bytes)?
+            .default_ttl(self.client.default_ttl)?;
+        let quorums = |config: Config| {
+            config
+                .write_quorum(settings.write_quorum)?
+                .read_quorum(settings.read_quorum)
+        };
         // There may be fewer servers than a quorum needs.
         Ok(quorums(config.clone()).unwrap_or(config))
     }
@@ -122,13 +138,17 @@ impl Saving<'_> {
 
     /// Reads a batch of keys and appends their records. Large values make the batch smaller.
     fn write_batch(&mut self) -> Result<(), Error> {
-        let count = (4 * BLOCK_BYTES / self.entry_bytes.max(1)).clamp(1, STEP_KEYS_MAX).min(self.found.len());
+        let count = (4 * BLOCK_BYTES / self.entry_bytes.max(1))
+            .clamp(1, STEP_KEYS_MAX)
+            .min(self.found.len());
         let names = self.found.split_off(self.found.len() - count);
         let keys: Vec<Key<'_>> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
         let mut bytes_all = 0;
         block_on(self.servers.backend().ready())?;
         for (key, newest) in keys.iter().zip(block_on(self.servers.backend().newest_records(&keys))) {
-            let Some(Record { header, value }) = newest else { continue };
+            let Some(Record { header, value }) = newest else {
+                continue;
+            };
             if !header.is_remove() && header.is_over(self.servers.backend().now_ms()) {
                 continue;
             }
@@ -138,8 +158,17 @@ impl Saving<'_> {
             }
             let value = (!header.is_remove()).then(|| Value::stored(&value, header.form));
             // A server cannot compute the digest of a counter that it has added to, and a snapshot checks it.
-            let digest = value.filter(|value| value.form() == Form::Raw).map_or(header.version.digest, Value::digest);
-            self.builder.push(key.bytes(), Version { digest, ..header.version }, value);
+            let digest = value
+                .filter(|value| value.form() == Form::Raw)
+                .map_or(header.version.digest, Value::digest);
+            self.builder.push(
+                key.bytes(),
+                Version {
+                    digest,
+                    ..header.version
+                },
+                value,
+            );
             bytes_all += bytes + record::HEAD_BYTES_MAX;
         }
         self.entry_bytes = bytes_all / count;

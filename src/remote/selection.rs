@@ -66,7 +66,13 @@ impl Selection {
         has_several_urls: bool,
     ) -> Self {
         let [is_fleet, is_undecided] = [has_several_urls; 2].map(AtomicBool::new);
-        Self { shared, deployment, fleet, is_fleet, is_undecided }
+        Self {
+            shared,
+            deployment,
+            fleet,
+            is_fleet,
+            is_undecided,
+        }
     }
 
     #[inline]
@@ -85,16 +91,25 @@ impl Selection {
         let same = earlier.find(|other| server.run != 0 && other.run == server.run);
         let is_quarantined = self.shared.history.is_suspect(server.id(), None, None, self.now_us());
         let health = self.transport().health(server.id());
-        let is_refusing = health.as_ref().is_some_and(|of| matches!(of.down, Some((_, ConnectionError::Refused(_)))));
+        let is_refusing = health
+            .as_ref()
+            .is_some_and(|of| matches!(of.down, Some((_, ConnectionError::Refused(_)))));
         ServerStatus {
             is_quarantined,
             id: server.id(),
             address: server.member.address.clone(),
             same_as: same.map(|same| same.member.address.clone()),
-            state: if is_quarantined { server.state.min(State::Unheard) } else { server.state },
+            state: if is_quarantined {
+                server.state.min(State::Unheard)
+            } else {
+                server.state
+            },
             findings: Vec::new(),
             // A server that refuses the client was reached.
-            problem: server.problem.clone().filter(|problem| !(is_refusing && problem.is_announced_address())),
+            problem: server
+                .problem
+                .clone()
+                .filter(|problem| !(is_refusing && problem.is_announced_address())),
             health,
             memory: server.memory.clone(),
             evictions: None,
@@ -105,7 +120,11 @@ impl Selection {
 
     /// Whether the servers hold a cache with this prefix.
     pub(super) fn exists(&self) -> bool {
-        if self.is_fleet() { self.fleet.roster().epoch > 0 } else { self.deployment.has_metadata() }
+        if self.is_fleet() {
+            self.fleet.roster().epoch > 0
+        } else {
+            self.deployment.has_metadata()
+        }
     }
 
     /// Turns a single server into a fleet of one, so that another server can join it.
@@ -118,7 +137,9 @@ impl Selection {
 
     async fn switch_to_fleet(&self) {
         // The server may have lost the marker.
-        self.deployment.last_clear().inspect(|&cleared| self.fleet.note_clear(cleared));
+        self.deployment
+            .last_clear()
+            .inspect(|&cleared| self.fleet.note_clear(cleared));
         self.fleet.join().await;
         self.is_fleet.store(true, Ordering::Release);
         self.shared.flush_near();
@@ -128,13 +149,26 @@ impl Selection {
     /// Asks the given servers whether they are cluster nodes.
     async fn decide(&self) {
         let roster = self.fleet.roster();
-        let batches = roster.servers.iter().map(|server| ServerBatch::new(server.id(), vec![Request::Hello])).collect();
-        let replies = self.fleet.transport().execute(batches).await.into_iter().filter_map(|batch| batch.reply.ok());
+        let batches = roster
+            .servers
+            .iter()
+            .map(|server| ServerBatch::new(server.id(), vec![Request::Hello]))
+            .collect();
+        let replies = self
+            .fleet
+            .transport()
+            .execute(batches)
+            .await
+            .into_iter()
+            .filter_map(|batch| batch.reply.ok());
         let hellos: Vec<_> = replies.flat_map(|reply| reply.responses).collect();
         if hellos.is_empty() {
             return;
         }
-        if hellos.iter().all(|hello| matches!(hello, Response::Hello(hello) if hello.is_cluster)) {
+        if hellos
+            .iter()
+            .all(|hello| matches!(hello, Response::Hello(hello) if hello.is_cluster))
+        {
             self.deployment.transport().copy_failures(self.fleet.transport());
             self.deployment.heartbeat().await;
             self.is_fleet.store(false, Ordering::Release);
@@ -219,9 +253,19 @@ impl Backend for Selection {
             return error;
         }
         let roster = self.roster();
-        let causes: Vec<_> = roster.servers.iter().filter_map(|server| self.status(&roster, server).cause()).collect();
-        let causes = if causes.is_empty() { "the key's server did not answer".to_owned() } else { causes.join("; ") };
-        Error::Unreachable { why: format!("{causes}; {NOT_WRITTEN}") }
+        let causes: Vec<_> = roster
+            .servers
+            .iter()
+            .filter_map(|server| self.status(&roster, server).cause())
+            .collect();
+        let causes = if causes.is_empty() {
+            "the key's server did not answer".to_owned()
+        } else {
+            causes.join("; ")
+        };
+        Error::Unreachable {
+            why: format!("{causes}; {NOT_WRITTEN}"),
+        }
     }
 
     async fn ready(&self) -> Result<(), Error> {

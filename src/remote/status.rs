@@ -54,13 +54,21 @@ impl ServerStatus {
             Some((_, ConnectionError::Refused(error))) => Some(error),
             _ => None,
         });
-        down.into_iter().chain(health.and_then(|health| health.refused.as_ref())).map(|error| &**error)
+        down.into_iter()
+            .chain(health.and_then(|health| health.refused.as_ref()))
+            .map(|error| &**error)
     }
 
     /// Its address and why a call to it fails, if that is known. It may refuse logins while older connections still work.
     pub(super) fn cause(&self) -> Option<String> {
-        let refused_login = || self.errors().find(|error| error.kind.is_authentication()).map(ServerError::to_string);
-        let why = Some(self.trouble()).filter(|trouble| !trouble.is_empty()).or_else(refused_login)?;
+        let refused_login = || {
+            self.errors()
+                .find(|error| error.kind.is_authentication())
+                .map(ServerError::to_string)
+        };
+        let why = Some(self.trouble())
+            .filter(|trouble| !trouble.is_empty())
+            .or_else(refused_login)?;
         Some(format!("{}: {why}", self.address))
     }
 
@@ -72,11 +80,26 @@ impl ServerStatus {
 
     /// What is wrong with its configuration, and what to do about it.
     pub fn advice(&self) -> Vec<String> {
-        let errors = self.errors().filter(|error| needs_operator(error.kind)).map(ServerError::advice);
-        let (problem, same) = (self.problem.as_ref().map(Problem::to_string), self.same_as.as_deref().map(same_as));
-        let found = self.memory.as_ref().and_then(of_memory).into_iter().chain(of_clock(self.ahead_us));
+        let errors = self
+            .errors()
+            .filter(|error| needs_operator(error.kind))
+            .map(ServerError::advice);
+        let (problem, same) = (
+            self.problem.as_ref().map(Problem::to_string),
+            self.same_as.as_deref().map(same_as),
+        );
+        let found = self
+            .memory
+            .as_ref()
+            .and_then(of_memory)
+            .into_iter()
+            .chain(of_clock(self.ahead_us));
         let found = found.chain(self.findings.iter().copied());
-        errors.chain(problem).chain(same).chain(found.map(str::to_owned)).collect()
+        errors
+            .chain(problem)
+            .chain(same)
+            .chain(found.map(str::to_owned))
+            .collect()
     }
 
     /// Whether it answered the last request.
@@ -104,7 +127,10 @@ impl ServerStatus {
 
 /// The advice for a server that is in the fleet under two addresses.
 pub(super) fn same_as(other: &str) -> String {
-    format!("it is the same server as {}, so its two replicas are not independent: name each server once", Shown(other))
+    format!(
+        "it is the same server as {}, so its two replicas are not independent: name each server once",
+        Shown(other)
+    )
 }
 
 /// Whether an error stays until an operator changes something.
@@ -153,7 +179,11 @@ pub(super) fn log_advice(servers: &[ServerStatus]) {
     for server in servers.iter().filter(is_connected) {
         for advice in server.advice() {
             // Almost every server lacks a client limit, and few ever suffer from that.
-            let level = if advice == NO_CLIENT_LIMIT { log::Level::Info } else { log::Level::Warn };
+            let level = if advice == NO_CLIENT_LIMIT {
+                log::Level::Info
+            } else {
+                log::Level::Warn
+            };
             log_once(level, &format!("{}: {advice}", Shown(&server.address)));
         }
     }

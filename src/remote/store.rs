@@ -25,7 +25,11 @@ use crate::telemetry::stats::SyncReport;
 /// being restored has some.
 impl Library for Servers {
     fn find(&self, id: DictionaryId) -> Option<Dictionary> {
-        self.snapshot_dictionaries.load().iter().find(|known| known.id() == id).cloned()
+        self.snapshot_dictionaries
+            .load()
+            .iter()
+            .find(|known| known.id() == id)
+            .cloned()
     }
 
     fn unpacked_bytes_max(&self) -> u64 {
@@ -100,7 +104,11 @@ impl Store for Servers {
             goes_on = go_on();
             if goes_on { Ok(()) } else { Err(Error::Closed) }
         }));
-        if goes_on { counted.map(|()| Some(count)) } else { Ok(None) }
+        if goes_on {
+            counted.map(|()| Some(count))
+        } else {
+            Ok(None)
+        }
     }
 
     fn clear(&self) -> Result<(), Error> {
@@ -115,7 +123,9 @@ impl Store for Servers {
                 return Err(Error::Closed);
             }
             let removes: Vec<_> = live.iter().map(|(key, _)| Write::remove(*key, timestamp)).collect();
-            for (write, ended) in removes.iter().zip(self.client.write_many(&removes, &WriteOptions::default()).await?)
+            for (write, ended) in removes
+                .iter()
+                .zip(self.client.write_many(&removes, &WriteOptions::default()).await?)
             {
                 let outcome = self.client.count_write(write, ended)?;
                 cleared.removed += usize::from(outcome.newest && outcome.was_live);

@@ -61,8 +61,15 @@ impl Servers {
                 .find(|server| server.state == State::Live)
                 .map(|server| server.id());
         }
-        let owner = backend.owners_of(slot_of(&[&backend.transport().keyspace().summaries(period)])).pop()?;
-        backend.roster().servers.iter().any(|of| of.id() == owner && of.state == State::Live).then_some(owner)
+        let owner = backend
+            .owners_of(slot_of(&[&backend.transport().keyspace().summaries(period)]))
+            .pop()?;
+        backend
+            .roster()
+            .servers
+            .iter()
+            .any(|of| of.id() == owner && of.state == State::Live)
+            .then_some(owner)
     }
 
     /// This process's id, and the period that it is counting.
@@ -82,28 +89,50 @@ impl Servers {
         let mut near_scope = self.near().and_then(|near| near.scope_report(backend.now_us()));
         if let Some(scope) = near_scope.as_mut().filter(|_| !settings.shows_keys) {
             // Their number still tells a paused near cache from one that keeps some keys.
-            scope.prefixes.iter_mut().chain([&mut scope.most_pushed]).for_each(String::clear);
+            scope
+                .prefixes
+                .iter_mut()
+                .chain([&mut scope.most_pushed])
+                .for_each(String::clear);
         }
         let summary = Summary {
             format: 1,
             version: env!("CARGO_PKG_VERSION"),
             pid: std::process::id(),
             time_ms,
-            cleared_ms: backend.last_clear().map_or(0, |cleared| cleared.version.timestamp.get() / 1000),
+            cleared_ms: backend
+                .last_clear()
+                .map_or(0, |cleared| cleared.version.timestamp.get() / 1000),
             pending: backend.shared().journal.report().pending,
-            staleness: self.client.near().map(|near| near.report(backend.now_us()).staleness).unwrap_or_default(),
+            staleness: self
+                .client
+                .near()
+                .map(|near| near.report(backend.now_us()).staleness)
+                .unwrap_or_default(),
             near_scope,
-            keys: self.client.profile.summary(settings.shows_keys, self.client.near_hits(), time_ms),
+            keys: self
+                .client
+                .profile
+                .summary(settings.shows_keys, self.client.near_hits(), time_ms),
         };
-        let summary = Published { period, json: json(&summary)? };
+        let summary = Published {
+            period,
+            json: json(&summary)?,
+        };
         self.publisher.keep(summary.clone());
         Some(summary)
     }
 
     fn batch_of(&self, Published { period, json }: Published) -> Option<ServerBatch<'static>> {
         let ttl_ms = ((period + 2) * PERIOD_MS).checked_sub(self.backend().time_us() / 1000)?;
-        let requests = [Monitoring::Publish(period, self.publishing().0, json), Monitoring::Expire(period, ttl_ms)];
-        Some(ServerBatch::new(self.home_of(period)?, requests.map(Request::Monitor).into()))
+        let requests = [
+            Monitoring::Publish(period, self.publishing().0, json),
+            Monitoring::Expire(period, ttl_ms),
+        ];
+        Some(ServerBatch::new(
+            self.home_of(period)?,
+            requests.map(Request::Monitor).into(),
+        ))
     }
 
     /// Publishes the summary if it is due. Call it after each heartbeat.
@@ -118,7 +147,9 @@ impl Servers {
         let is_due = now_us.saturating_sub(publisher.due_us.load(Relaxed)) >= interval_us || current != period;
         let has_news = is_due && self.client.profile.is_dirty();
         if has_news {
-            [&publisher.due_us, &publisher.used_us].iter().for_each(|time| time.store(now_us, Relaxed));
+            [&publisher.due_us, &publisher.used_us]
+                .iter()
+                .for_each(|time| time.store(now_us, Relaxed));
         }
         let mut summaries = self.evicted_summaries(now_us).await;
         summaries.extend(has_news.then(|| self.new_summary()).flatten());
@@ -144,7 +175,10 @@ impl Servers {
         let kept = self.publisher.kept.load_full();
         let ask = |summary| {
             let &Published { period, .. } = summary;
-            Some((summary, (self.home_of(period)?, Monitoring::HasSummary(period, process))))
+            Some((
+                summary,
+                (self.home_of(period)?, Monitoring::HasSummary(period, process)),
+            ))
         };
         let (summaries, requests): (Vec<&Published>, Vec<_>) = kept.iter().filter_map(ask).unzip();
         let replies = summaries.into_iter().zip(self.monitor(requests, false).await);
@@ -164,8 +198,15 @@ impl Servers {
 
     /// Whether a server has used most of its memory.
     pub(super) fn may_evict(&self) -> bool {
-        let memories = self.backend().roster().servers.into_iter().filter_map(|server| server.memory);
-        memories.into_iter().any(|memory| memory.bytes_max > 0 && memory.bytes_used > memory.bytes_max / 4 * 3)
+        let memories = self
+            .backend()
+            .roster()
+            .servers
+            .into_iter()
+            .filter_map(|server| server.memory);
+        memories
+            .into_iter()
+            .any(|memory| memory.bytes_max > 0 && memory.bytes_used > memory.bytes_max / 4 * 3)
     }
 
     /// Sends each request to its server. A result is `None` if the server refuses it or does not answer.
@@ -178,7 +219,11 @@ impl Servers {
             is_background,
             ..ServerBatch::new(server, vec![Request::Monitor(request)])
         };
-        let batches = self.backend().transport().execute(requests.into_iter().map(batch).collect()).await;
+        let batches = self
+            .backend()
+            .transport()
+            .execute(requests.into_iter().map(batch).collect())
+            .await;
         let words = |batch: ServerBatch<'_>| match batch.reply.ok()?.responses.pop()? {
             Response::Words(words) => Some(words),
             _ => None,

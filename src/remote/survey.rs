@@ -45,7 +45,9 @@ impl Servers {
 
     /// One page of a scan, and the next cursor.
     fn page(&self, server: NodeId, request: Monitoring) -> Option<(Vec<Vec<u8>>, u64)> {
-        let mut words = block_on(self.monitor(vec![(server, request)], false)).pop()??.into_iter();
+        let mut words = block_on(self.monitor(vec![(server, request)], false))
+            .pop()??
+            .into_iter();
         let cursor = number(&words.next()?)?;
         Some((words.collect(), cursor))
     }
@@ -67,15 +69,23 @@ impl Servers {
         };
         for server in self.up() {
             let sections = ["stats", "replication"].map(|section| (server, Monitoring::Info(section)));
-            let words = block_on(self.monitor(sections.into(), false)).into_iter().flatten().flatten();
-            survey.info.push((server, String::from_utf8_lossy(&words.collect::<Vec<_>>().concat()).into_owned()));
+            let words = block_on(self.monitor(sections.into(), false))
+                .into_iter()
+                .flatten()
+                .flatten();
+            survey.info.push((
+                server,
+                String::from_utf8_lossy(&words.collect::<Vec<_>>().concat()).into_owned(),
+            ));
             for period in [current, current.saturating_sub(1)] {
                 // In a cluster, every primary but one answers with a redirect.
                 let mut cursor = 0;
                 while let Some((words, next)) = self.page(server, Monitoring::Summaries(period, cursor)) {
                     bytes += words.iter().map(Vec::len).sum::<usize>();
                     let mut words = words.into_iter();
-                    survey.summaries.extend(std::iter::from_fn(|| Some((period, words.next()?, words.next()?))));
+                    survey
+                        .summaries
+                        .extend(std::iter::from_fn(|| Some((period, words.next()?, words.next()?))));
                     cursor = next;
                     if !should_continue() {
                         return Err(Error::Closed);
@@ -98,7 +108,12 @@ impl Servers {
         for server in self.backend().roster().servers.iter().map(ServerState::id) {
             let mut cursor = 0;
             while let Some((names, next)) = self.page(server, Monitoring::MetadataKeys(cursor)) {
-                prefixes.extend(names.iter().filter_map(|name| prefix_of_metadata(name)).map(str::to_owned));
+                prefixes.extend(
+                    names
+                        .iter()
+                        .filter_map(|name| prefix_of_metadata(name))
+                        .map(str::to_owned),
+                );
                 (cursor, is_scanned) = (next, true);
                 if !should_continue() {
                     return Err(Error::Closed);
@@ -112,7 +127,9 @@ impl Servers {
                 trouble if trouble.is_empty() => format!("{}: it refuses SCAN, so name the prefix", server.address),
                 trouble => format!("{}: {trouble}", server.address),
             });
-            return Err(Error::Unreachable { why: why.collect::<Vec<_>>().join("; ") });
+            return Err(Error::Unreachable {
+                why: why.collect::<Vec<_>>().join("; "),
+            });
         }
         Ok(prefixes.into_iter().collect())
     }
@@ -124,22 +141,36 @@ impl Servers {
             summaries.is_some_and(|(words, _)| !words.is_empty())
                 || block_on(self.backend().scan(server, 0)).is_some_and(|(keys, _)| !keys.is_empty())
         };
-        self.evictions.load().iter().filter(|(_, evicted)| *evicted > 0).any(has_traces)
+        self.evictions
+            .load()
+            .iter()
+            .filter(|(_, evicted)| *evicted > 0)
+            .any(has_traces)
     }
 
     /// Asks each server how many keys it has evicted.
     pub(super) async fn count_evictions(&self) {
         let servers = self.up();
-        let requests = servers.iter().map(|&server| (server, Monitoring::Info("stats"))).collect();
+        let requests = servers
+            .iter()
+            .map(|&server| (server, Monitoring::Info("stats")))
+            .collect();
         let count = |words: Option<Vec<Vec<u8>>>| {
             let info = words?.concat();
-            number(info.split(|&byte| byte == b'\n').find_map(|line| line.strip_prefix(b"evicted_keys:"))?.trim_ascii())
+            number(
+                info.split(|&byte| byte == b'\n')
+                    .find_map(|line| line.strip_prefix(b"evicted_keys:"))?
+                    .trim_ascii(),
+            )
         };
         let replies = servers.into_iter().zip(self.monitor(requests, false).await);
         let mut counts: Vec<_> = replies.filter_map(|(id, words)| Some((id, count(words)?))).collect();
         // A server that does not answer keeps its count, or its metric would look like a restart.
         let (roster, before) = (self.backend().roster(), self.evictions.load());
-        for known in before.iter().filter(|known| roster.servers.iter().any(|server| server.id() == known.0)) {
+        for known in before
+            .iter()
+            .filter(|known| roster.servers.iter().any(|server| server.id() == known.0))
+        {
             if counts.iter().all(|(id, _)| *id != known.0) {
                 counts.push(*known);
             }

@@ -43,7 +43,9 @@ impl Commands {
         // Many are flags or single digits, and a copy of a constant size needs no call.
         match *bytes {
             [] => self.bytes.extend_from_slice(b"$0\r\n\r\n"),
-            [byte] => self.bytes.extend_from_slice(&[b'$', b'1', b'\r', b'\n', byte, b'\r', b'\n']),
+            [byte] => self
+                .bytes
+                .extend_from_slice(&[b'$', b'1', b'\r', b'\n', byte, b'\r', b'\n']),
             _ => {
                 self.head(b'$', bytes.len());
                 self.bytes.extend_from_slice(bytes);
@@ -96,7 +98,9 @@ impl Commands {
         let digit = |number: usize| b'0' + (number % 10) as u8;
         match len {
             0..10 => self.bytes.extend_from_slice(&[kind, digit(len), b'\r', b'\n']),
-            10..100 => self.bytes.extend_from_slice(&[kind, digit(len / 10), digit(len), b'\r', b'\n']),
+            10..100 => self
+                .bytes
+                .extend_from_slice(&[kind, digit(len / 10), digit(len), b'\r', b'\n']),
             _ => {
                 let (digits, from) = decimal(len as u64);
                 self.bytes.push(kind);
@@ -136,7 +140,10 @@ impl Commands {
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(KEPT_BYTES_MAX);
-        *self = Self { bytes: std::mem::take(&mut self.bytes), ..Self::default() };
+        *self = Self {
+            bytes: std::mem::take(&mut self.bytes),
+            ..Self::default()
+        };
     }
 }
 
@@ -164,7 +171,10 @@ mod tests {
             let mut commands = Commands::default();
             commands.command(b"X", 1).number(number);
             let digits = number.to_string();
-            assert_eq!(commands.bytes(), format!("*2\r\n$1\r\nX\r\n${}\r\n{digits}\r\n", digits.len()).as_bytes());
+            assert_eq!(
+                commands.bytes(),
+                format!("*2\r\n$1\r\nX\r\n${}\r\n{digits}\r\n", digits.len()).as_bytes()
+            );
         }
     }
 

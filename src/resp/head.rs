@@ -66,7 +66,10 @@ pub(super) fn line(bytes: &[u8], searched: usize) -> Result<Option<(&[u8], usize
 
 /// The error, if the first byte is not a RESP type.
 fn no_reply(bytes: &[u8]) -> Option<Malformed> {
-    bytes.first().filter(|kind| !b"+-:$!=*~%>|_#,(".contains(kind)).map(|&kind| Malformed::Type(kind))
+    bytes
+        .first()
+        .filter(|kind| !b"+-:$!=*~%>|_#,(".contains(kind))
+        .map(|&kind| Malformed::Type(kind))
 }
 
 impl<'a> Head<'a> {
@@ -98,7 +101,9 @@ impl<'a> Head<'a> {
 fn blob(blob: Blob, len: &[u8]) -> Result<Head<'_>, Malformed> {
     match number(len) {
         Some(-1) => Ok(Head::Null),
-        Some(len) => usize::try_from(len).map(|len| Head::Blob(blob, len)).map_err(|_| Malformed::Line),
+        Some(len) => usize::try_from(len)
+            .map(|len| Head::Blob(blob, len))
+            .map_err(|_| Malformed::Line),
         None => Err(Malformed::Line),
     }
 }
@@ -107,16 +112,25 @@ fn many(many: Many, len: &[u8]) -> Result<Head<'_>, Malformed> {
     match number(len) {
         Some(-1) if many == Many::List => Ok(Head::Null),
         Some(len) => {
-            let elements = if matches!(many, Many::Map | Many::Attributes) { len.checked_mul(2) } else { Some(len) };
+            let elements = if matches!(many, Many::Map | Many::Attributes) {
+                len.checked_mul(2)
+            } else {
+                Some(len)
+            };
             let elements = elements.and_then(|elements| usize::try_from(elements).ok());
-            elements.map(|elements| Head::Many(many, elements)).ok_or(Malformed::Line)
+            elements
+                .map(|elements| Head::Many(many, elements))
+                .ok_or(Malformed::Line)
         }
         None => Err(Malformed::Line),
     }
 }
 
 fn is_whole_number(text: &[u8]) -> bool {
-    let digits = text.strip_prefix(b"-").or_else(|| text.strip_prefix(b"+")).unwrap_or(text);
+    let digits = text
+        .strip_prefix(b"-")
+        .or_else(|| text.strip_prefix(b"+"))
+        .unwrap_or(text);
     !digits.is_empty() && digits.iter().all(u8::is_ascii_digit)
 }
 
@@ -131,11 +145,18 @@ fn number(text: &[u8]) -> Option<i64> {
         return None;
     }
     let is_negative = text[0] == b'-';
-    let digits = text.iter().filter(|byte| byte.is_ascii_digit()).map(|digit| i64::from(digit - b'0'));
+    let digits = text
+        .iter()
+        .filter(|byte| byte.is_ascii_digit())
+        .map(|digit| i64::from(digit - b'0'));
     digits.into_iter().try_fold(0_i64, |number, digit| {
         // Accumulate a negative number downwards, because `i64::MIN` has no positive counterpart.
         let number = number.checked_mul(10)?;
-        if is_negative { number.checked_sub(digit) } else { number.checked_add(digit) }
+        if is_negative {
+            number.checked_sub(digit)
+        } else {
+            number.checked_add(digit)
+        }
     })
 }
 
@@ -149,10 +170,27 @@ mod tests {
 
     #[test]
     fn number_parses_valid_integers_and_rejects_the_rest() {
-        for text in ["0", "-0", "+7", "99", "007", "9223372036854775807", "-9223372036854775808"] {
+        for text in [
+            "0",
+            "-0",
+            "+7",
+            "99",
+            "007",
+            "9223372036854775807",
+            "-9223372036854775808",
+        ] {
             assert_eq!(number(text.as_bytes()), text.parse().ok(), "{text}");
         }
-        for text in ["", "-", "+", "+-1", "1 ", "a", "9223372036854775808", "-9223372036854775809"] {
+        for text in [
+            "",
+            "-",
+            "+",
+            "+-1",
+            "1 ",
+            "a",
+            "9223372036854775808",
+            "-9223372036854775809",
+        ] {
             assert_eq!(number(text.as_bytes()), None, "{text}");
         }
     }

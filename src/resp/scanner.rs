@@ -46,7 +46,14 @@ impl Scanner {
     pub const fn new(bytes_max: usize) -> Self {
         let mut missing = [0; DEPTH_MAX + 1];
         missing[0] = 1;
-        Self { bytes_max, at: 0, searched: 0, is_after_blob: false, missing, depth: 0 }
+        Self {
+            bytes_max,
+            at: 0,
+            searched: 0,
+            is_after_blob: false,
+            missing,
+            depth: 0,
+        }
     }
 
     /// A scanner for `count` elements of a reply that is known to be complete.
@@ -64,7 +71,9 @@ impl Scanner {
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, Malformed> {
         loop {
             if self.is_after_blob {
-                let Some(end) = bytes.get(self.at - END.len()..self.at) else { return Ok(None) };
+                let Some(end) = bytes.get(self.at - END.len()..self.at) else {
+                    return Ok(None);
+                };
                 if end != END {
                     return Err(Malformed::Line);
                 }
@@ -90,7 +99,9 @@ impl Scanner {
 
     /// A lower bound on the missing bytes. Grow the buffer as they arrive, not because they are announced.
     pub fn missing(&self, arrived: usize) -> usize {
-        (self.at + usize::from(!self.is_after_blob)).saturating_sub(arrived).max(1)
+        (self.at + usize::from(!self.is_after_blob))
+            .saturating_sub(arrived)
+            .max(1)
     }
 
     fn element(&mut self, head: Head<'_>, line_len: usize) -> Result<(), Malformed> {
@@ -121,7 +132,13 @@ impl Scanner {
     /// Checks that `more` further bytes stay within the limit.
     fn within(&self, more: usize) -> Result<(), Malformed> {
         let is_within = self.at.saturating_add(more) <= self.bytes_max;
-        if is_within { Ok(()) } else { Err(Malformed::ReplyTooLong { bytes_max: self.bytes_max }) }
+        if is_within {
+            Ok(())
+        } else {
+            Err(Malformed::ReplyTooLong {
+                bytes_max: self.bytes_max,
+            })
+        }
     }
 }
 
@@ -147,10 +164,18 @@ mod tests {
             (b"$2\r\nabc\r\n", Err(Malformed::Line)),
             (b"+OK\n", Err(Malformed::Line)),
         ] {
-            assert_eq!(Scanner::new(100).scan(bytes), found, "{}", String::from_utf8_lossy(bytes));
+            assert_eq!(
+                Scanner::new(100).scan(bytes),
+                found,
+                "{}",
+                String::from_utf8_lossy(bytes)
+            );
         }
         assert_eq!(Scanner::default().scan(&b"*1\r\n".repeat(DEPTH_MAX)), Ok(None));
-        assert_eq!(Scanner::default().scan(&b"*1\r\n".repeat(DEPTH_MAX + 1)), Err(Malformed::TooDeep));
+        assert_eq!(
+            Scanner::default().scan(&b"*1\r\n".repeat(DEPTH_MAX + 1)),
+            Err(Malformed::TooDeep)
+        );
         let endless = vec![b'+'; 2 * crate::resp::LINE_BYTES_MAX];
         assert_eq!(Scanner::default().scan(&endless), Err(Malformed::LineTooLong));
     }

@@ -30,7 +30,10 @@ use crate::model::node_set::NodeSet;
 /// partitions keep shares even after membership changes; few keep the version vectors small. So it is the target that
 /// the constants below set, capped by the version vectors that a node has room for.
 pub fn partition_count(nodes: u8, replicas: u8, node_bytes: u64) -> u16 {
-    assert!(nodes > 0 && replicas > 0, "a cache has at least one node and one replica");
+    assert!(
+        nodes > 0 && replicas > 0,
+        "a cache has at least one node and one replica"
+    );
     let (nodes, replicas) = (u64::from(nodes), u64::from(replicas));
     let with_many = VECTOR_BYTES + REPLICA_BYTES * replicas.saturating_sub(3);
     let fitting = node_bytes / VECTOR_PART_MAX / with_many;
@@ -108,7 +111,10 @@ impl Ring {
     /// If there are no partitions, replicas or members, if an id is above [`Ring::ID_MAX`] or there twice, or if a
     /// weight is 0.
     pub fn new(partitions: u16, replicas: u8, members: &[(NodeId, u64)]) -> Ring {
-        assert!(partitions > 0 && replicas > 0 && !members.is_empty(), "a ring needs partitions, replicas and members");
+        assert!(
+            partitions > 0 && replicas > 0 && !members.is_empty(),
+            "a ring needs partitions, replicas and members"
+        );
         let mut ids = NodeSet::new();
         for &(node, weight) in members {
             assert!(node <= Self::ID_MAX, "node id {node} is above {}", Self::ID_MAX);
@@ -116,7 +122,11 @@ impl Ring {
             assert!(ids.insert(node), "node {node} is there twice");
         }
         let lists = placement::place(usize::from(partitions), usize::from(replicas), members);
-        let ring = Ring { replicas: usize::from(replicas), members: ids, lists };
+        let ring = Ring {
+            replicas: usize::from(replicas),
+            members: ids,
+            lists,
+        };
         debug_assert_eq!(ring.partitions(), partitions);
         ring
     }
@@ -150,7 +160,11 @@ impl Ring {
     /// fewer.
     #[inline]
     pub fn owners(&self, partition: u16, live: NodeSet) -> impl Iterator<Item = NodeId> + '_ {
-        self.preference_list(partition).iter().copied().filter(move |&node| live.contains(node)).take(self.replicas)
+        self.preference_list(partition)
+            .iter()
+            .copied()
+            .filter(move |&node| live.contains(node))
+            .take(self.replicas)
     }
 
     /// Panics unless every preference list names every member exactly once.
@@ -158,7 +172,11 @@ impl Ring {
         for partition in 0..self.partitions() {
             let list = self.preference_list(partition);
             let named: NodeSet = list.iter().copied().collect();
-            assert_eq!((named, list.len()), (self.members, self.members.len()), "the list of partition {partition}");
+            assert_eq!(
+                (named, list.len()),
+                (self.members, self.members.len()),
+                "the list of partition {partition}"
+            );
         }
     }
 }

@@ -65,11 +65,19 @@ impl Shares {
             by_node[usize::from(node)] = if part >= each * weight_left {
                 copies_left -= each;
                 weight_left -= weight;
-                Share { whole: each as u32, least: each as u32, most: each as u32 }
+                Share {
+                    whole: each as u32,
+                    least: each as u32,
+                    most: each as u32,
+                }
             } else {
                 let most = (part * 9 / (weight_left * 8)).max(part.div_ceil(weight_left)).min(each);
                 let least = part * 9 / (weight_left * 10);
-                Share { whole: (part / weight_left) as u32, least: least as u32, most: most as u32 }
+                Share {
+                    whole: (part / weight_left) as u32,
+                    least: least as u32,
+                    most: most as u32,
+                }
             };
         }
         Self { members, by_node }
@@ -108,13 +116,21 @@ fn bound(everybody: &PreferenceLists, copies: usize, shares: &Shares) -> Prefere
         while owners.len() < copies {
             // Every node below its bound already owns it, so pick the node that is least above its share.
             let above = |node: &NodeId| i64::from(held[usize::from(*node)]) - i64::from(shares.of(*node).whole);
-            let node = fallbacks.iter().min_by_key(above).expect("there are at least as many members as replicas");
+            let node = fallbacks
+                .iter()
+                .min_by_key(above)
+                .expect("there are at least as many members as replicas");
             fallbacks.remove(node);
             held[usize::from(node)] += 1;
             owners.push(node);
         }
         nodes.extend(owners);
-        nodes.extend(everybody.list(partition).iter().filter(|&&node| fallbacks.contains(node)));
+        nodes.extend(
+            everybody
+                .list(partition)
+                .iter()
+                .filter(|&&node| fallbacks.contains(node)),
+        );
     }
     PreferenceLists::given(nodes, shares.members.len(), copies, shares.ids())
 }
@@ -127,7 +143,9 @@ fn level_copies(lists: &mut PreferenceLists, shares: &Shares) {
             let wanted = wants(shares.of(node)).saturating_sub(lists.held[usize::from(node)]);
             let can_give = |other| lists.held[usize::from(other)] > keeps(shares.of(other));
             if wanted > 0 && shares.members.iter().any(can_give) {
-                lists.take(node, wanted, &order_of(node, lists.partitions()), |other| keeps(shares.of(other)));
+                lists.take(node, wanted, &order_of(node, lists.partitions()), |other| {
+                    keeps(shares.of(other))
+                });
             }
         }
     };
@@ -140,7 +158,9 @@ fn level_primaries(lists: &mut PreferenceLists, shares: &Shares) {
     for node in shares.members {
         let wanted = shares.of(node).least.saturating_sub(lists.primaries[usize::from(node)]);
         if wanted > 0 {
-            lists.lead(node, wanted, &order_of(node, lists.partitions()), |other| shares.of(other).least);
+            lists.lead(node, wanted, &order_of(node, lists.partitions()), |other| {
+                shares.of(other).least
+            });
         }
     }
     for node in shares.members {

@@ -33,7 +33,14 @@ impl PreferenceLists {
     /// The lists after inserting the nodes below `ids`, in order.
     pub(super) fn of_all(partitions: usize, replicas: usize, ids: usize) -> Self {
         let nodes = vec![0; partitions * ids];
-        let mut lists = Self { nodes, room: ids, length: 0, copies: 0, held: vec![0; ids], primaries: vec![0; ids] };
+        let mut lists = Self {
+            nodes,
+            room: ids,
+            length: 0,
+            copies: 0,
+            held: vec![0; ids],
+            primaries: vec![0; ids],
+        };
         for node in 0..ids as NodeId {
             lists.enter(node, partitions, replicas);
         }
@@ -42,7 +49,14 @@ impl PreferenceLists {
 
     /// Wraps existing lists of `length` nodes each, of which the first `copies` are owners.
     pub(super) fn given(nodes: Vec<NodeId>, length: usize, copies: usize, ids: usize) -> Self {
-        let mut lists = Self { nodes, room: length, length, copies, held: vec![0; ids], primaries: vec![0; ids] };
+        let mut lists = Self {
+            nodes,
+            room: length,
+            length,
+            copies,
+            held: vec![0; ids],
+            primaries: vec![0; ids],
+        };
         for list in lists.nodes.chunks_exact(length) {
             lists.primaries[usize::from(list[0])] += 1;
             for &owner in &list[..copies] {
@@ -111,14 +125,20 @@ impl PreferenceLists {
             let (owners, fallbacks) = list.split_at_mut(self.copies);
             let spare = |owner: NodeId| self.held[usize::from(owner)].saturating_sub(keeps(owner));
             // On a tie take the last, because the primary is read first and should stay.
-            let Some((position, giver)) = owners.iter().copied().enumerate().max_by_key(|&(_, owner)| spare(owner))
+            let Some((position, giver)) = owners
+                .iter()
+                .copied()
+                .enumerate()
+                .max_by_key(|&(_, owner)| spare(owner))
             else {
                 return;
             };
             if spare(giver) == 0 || owners.contains(&node) {
                 continue;
             }
-            let Some(place) = fallbacks.iter().position(|&other| other == node) else { continue };
+            let Some(place) = fallbacks.iter().position(|&other| other == node) else {
+                continue;
+            };
             fallbacks[..=place].rotate_right(1);
             fallbacks[0] = giver;
             owners[position] = node;
@@ -142,7 +162,9 @@ impl PreferenceLists {
             if first == node || self.primaries[usize::from(first)] <= keeps(first) {
                 continue;
             }
-            let Some(position) = owners.iter().position(|&owner| owner == node) else { continue };
+            let Some(position) = owners.iter().position(|&owner| owner == node) else {
+                continue;
+            };
             owners.swap(0, position);
             hand_over(&mut self.primaries, first, node);
             wanted -= 1;
@@ -180,7 +202,10 @@ impl PreferenceLists {
         while step > 0 {
             let (before, partition, heir) = steps[step];
             let list = self.list_mut(partition);
-            let position = list.iter().position(|&owner| owner == heir).expect("an heir is an owner");
+            let position = list
+                .iter()
+                .position(|&owner| owner == heir)
+                .expect("an heir is an owner");
             list.swap(0, position);
             hand_over(&mut self.primaries, steps[before].2, heir);
             step = before;
@@ -209,7 +234,9 @@ pub(super) fn order_of(node: NodeId, partitions: usize) -> Vec<u16> {
 
 /// A node's point on every partition.
 fn virtual_nodes(node: NodeId, partitions: usize) -> Vec<u64> {
-    (0..partitions as u64).map(|partition| point(&[u64::from(node), partition])).collect()
+    (0..partitions as u64)
+        .map(|partition| point(&[u64::from(node), partition]))
+        .collect()
 }
 
 /// All partitions in an order drawn from the points (Fisher and Yates).

@@ -44,7 +44,11 @@ pub struct Loss {
 /// # Errors
 /// More than 1 % of the recently used keys were lost, or a call failed.
 pub fn run(seed: u64) -> Result<Loss, Violation> {
-    let violation = |what| Violation { invariant: "I22", at_us: 0, what };
+    let violation = |what| Violation {
+        invariant: "I22",
+        at_us: 0,
+        what,
+    };
     let loss = Violation::or_panic(|| Run::new(seed)?.count_loss())?.map_err(|error| violation(error.to_string()))?;
 
     if loss.lost_keys * 100 > loss.recent_keys * LOST_PERCENT_MAX {
@@ -74,7 +78,12 @@ impl Run {
 
         // The clock stands still, so the order of uses cannot rely on it.
         let cluster = Cluster::new(config, Embedded::in_virtual_time(1));
-        Ok(Self { cluster, chance, capacity: NODE_ENTRIES * nodes / replicas, history: Vec::new() })
+        Ok(Self {
+            cluster,
+            chance,
+            capacity: NODE_ENTRIES * nodes / replicas,
+            history: Vec::new(),
+        })
     }
 
     fn count_loss(mut self) -> Result<Loss, Error> {
@@ -116,7 +125,13 @@ impl Run {
     }
 
     fn read(&self, key: u64, promote: bool) -> Result<bool, Error> {
-        let answer = self.cluster.read(Key::new(&key.to_be_bytes())?, promote, None, Wait::Blocking, &mut |_, _| {});
+        let answer = self.cluster.read(
+            Key::new(&key.to_be_bytes())?,
+            promote,
+            None,
+            Wait::Blocking,
+            &mut |_, _| {},
+        );
         Ok(answer.found()?.is_some())
     }
 
@@ -141,7 +156,10 @@ impl Run {
 
         for member in self.cluster.view().members() {
             // Every node is live.
-            let _ = self.cluster.runtime().visit(member.peer, Wait::Blocking, &mut |node| node.check());
+            let _ = self
+                .cluster
+                .runtime()
+                .visit(member.peer, Wait::Blocking, &mut |node| node.check());
         }
         Ok(())
     }

@@ -79,8 +79,11 @@ impl Builder {
     pub fn reserve(&mut self, bytes: usize) -> Result<(), Fault> {
         let more = record::HEAD_BYTES_MAX + bytes;
         // A long record is alone in its block, so do not double the capacity.
-        let reserved =
-            if bytes > BLOCK_BYTES { self.body.try_reserve_exact(more) } else { self.body.try_reserve(more) };
+        let reserved = if bytes > BLOCK_BYTES {
+            self.body.try_reserve_exact(more)
+        } else {
+            self.body.try_reserve(more)
+        };
         reserved.map_err(|_| Fault::NoMemory(bytes as u64))
     }
 
@@ -104,7 +107,15 @@ impl Builder {
 /// # Errors
 /// [`Fault::NoMemory`].
 pub fn seal_dictionary(dictionary: &Dictionary) -> Result<Sealed, Fault> {
-    Sealed::new(DICTIONARY, dictionary.bytes(), 0, Totals { blocks: 1, ..Totals::default() })
+    Sealed::new(
+        DICTIONARY,
+        dictionary.bytes(),
+        0,
+        Totals {
+            blocks: 1,
+            ..Totals::default()
+        },
+    )
 }
 
 /// An encoded block, ready to be written.
@@ -122,7 +133,9 @@ impl Sealed {
         if kind == FOOTER || !compress(body, &mut bytes) {
             compression = PLAIN;
             bytes.truncate(HEAD_BYTES);
-            bytes.try_reserve_exact(body.len()).map_err(|_| Fault::NoMemory(body.len() as u64))?;
+            bytes
+                .try_reserve_exact(body.len())
+                .map_err(|_| Fault::NoMemory(body.len() as u64))?;
             bytes.extend_from_slice(body);
         }
         (bytes[0], bytes[1]) = (kind, compression);
@@ -133,7 +146,11 @@ impl Sealed {
         }
         let checksum = checksum(&bytes[..16], &bytes[HEAD_BYTES..]);
         bytes[16..HEAD_BYTES].copy_from_slice(&checksum.to_le_bytes());
-        Ok(Self { bytes, checksum, totals })
+        Ok(Self {
+            bytes,
+            checksum,
+            totals,
+        })
     }
 }
 
@@ -270,7 +287,12 @@ impl Packed {
             }
             _ => stored,
         };
-        Ok(Block { at, kind: head.kind(), body, records: head.records() })
+        Ok(Block {
+            at,
+            kind: head.kind(),
+            body,
+            records: head.records(),
+        })
     }
 }
 
@@ -296,7 +318,11 @@ impl Block {
 
     /// Its writes, in their order; none when it holds a dictionary.
     pub fn writes(&self) -> impl Iterator<Item = Result<Write<'_>, Fault>> {
-        let body = if self.kind == DICTIONARY { &[][..] } else { &self.body[..] };
+        let body = if self.kind == DICTIONARY {
+            &[][..]
+        } else {
+            &self.body[..]
+        };
         let (mut rest, mut number) = (body, 0_u32);
         std::iter::from_fn(move || {
             if rest.is_empty() && number == self.records {
@@ -320,9 +346,16 @@ impl Block {
     /// [`Fault::Format`] for the first invalid record.
     pub fn check(&self) -> Result<Totals, Fault> {
         if self.kind == DICTIONARY {
-            return Ok(Totals { blocks: 1, ..Totals::default() });
+            return Ok(Totals {
+                blocks: 1,
+                ..Totals::default()
+            });
         }
-        let mut totals = Totals { blocks: 1, record_bytes: self.body.len() as u64, ..Totals::default() };
+        let mut totals = Totals {
+            blocks: 1,
+            record_bytes: self.body.len() as u64,
+            ..Totals::default()
+        };
         for write in self.writes() {
             let write = write?;
             if !record::is_true(&write) {

@@ -55,7 +55,12 @@ impl NewFile {
         remove_abandoned(folder, &prefix_of(name));
         let (temporary, file) = create_temporary(folder, &prefix_of(name))?;
         // From here on, any failure removes the temporary file.
-        let new = Self { path: path.clone(), temporary, file, is_kept: false };
+        let new = Self {
+            path: path.clone(),
+            temporary,
+            file,
+            is_kept: false,
+        };
         // Where files cannot be locked, an abandoned one stays.
         let _ = new.file.try_lock();
         if let Some(old) = old {
@@ -148,7 +153,9 @@ fn take_after(new: &File, old: &fs::Metadata) -> io::Result<()> {
 }
 
 fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|folder| !folder.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 /// The prefix of temporary file names.
@@ -183,12 +190,19 @@ fn remove_abandoned(folder: &Path, prefix: &str) {
         let is_temporary = is_temporary(entry.file_name().as_encoded_bytes(), prefix)
             && entry.file_type().is_ok_and(|kind| kind.is_file());
         let is_old = || {
-            let age = entry.metadata().and_then(|found| found.modified()).ok().and_then(|then| then.elapsed().ok());
+            let age = entry
+                .metadata()
+                .and_then(|found| found.modified())
+                .ok()
+                .and_then(|then| then.elapsed().ok());
             age.is_some_and(|age| age > ABANDONED_AFTER)
         };
         if is_temporary
             && is_old()
-            && OpenOptions::new().write(true).open(entry.path()).is_ok_and(|file| file.try_lock().is_ok())
+            && OpenOptions::new()
+                .write(true)
+                .open(entry.path())
+                .is_ok_and(|file| file.try_lock().is_ok())
         {
             let _ = fs::remove_file(entry.path());
         }
@@ -197,10 +211,16 @@ fn remove_abandoned(folder: &Path, prefix: &str) {
 
 /// Whether a file is named as `create_temporary` names them: `<process>-<number>.dccache` after the prefix, in digits.
 fn is_temporary(name: &[u8], prefix: &str) -> bool {
-    let numbers =
-        name.strip_prefix(prefix.as_bytes()).and_then(|rest| rest.strip_suffix(b".dccache")).unwrap_or_default();
+    let numbers = name
+        .strip_prefix(prefix.as_bytes())
+        .and_then(|rest| rest.strip_suffix(b".dccache"))
+        .unwrap_or_default();
     let mut parts = numbers.split(|&byte| byte == b'-');
-    let mut is_number = || parts.next().is_some_and(|part| !part.is_empty() && part.iter().all(u8::is_ascii_digit));
+    let mut is_number = || {
+        parts
+            .next()
+            .is_some_and(|part| !part.is_empty() && part.iter().all(u8::is_ascii_digit))
+    };
     is_number() && is_number() && parts.next().is_none()
 }
 
@@ -259,11 +279,19 @@ impl Source {
     /// [`Fault`].
     pub fn info(&self) -> Result<Info, Fault> {
         let (header, bytes) = read_header(&mut self.from(0)?, self.length)?;
-        let Some(at) = self.length.checked_sub(FOOTER_BYTES_ALL as u64).filter(|&at| at >= bytes.len() as u64) else {
+        let Some(at) = self
+            .length
+            .checked_sub(FOOTER_BYTES_ALL as u64)
+            .filter(|&at| at >= bytes.len() as u64)
+        else {
             return Err(Fault::format(self.length, ENDS_HERE));
         };
         let totals = read_footer(&mut self.from(at)?, at)?;
-        Ok(Info { header, totals, file_bytes: self.length })
+        Ok(Info {
+            header,
+            totals,
+            file_bytes: self.length,
+        })
     }
 
     fn from(&self, at: u64) -> Result<BufReader<File>, Fault> {

@@ -68,11 +68,20 @@ impl Fault {
     /// Converts it to the public error for the file at this path.
     pub fn of(self, path: &Path) -> Error {
         match self {
-            Self::NoMemory(bytes) => Error::OutOfMemory { what: Need::File, bytes },
-            Self::Format { at, why } => Error::Snapshot { path: path.to_owned(), at, why },
-            Self::File(error) => {
-                Error::File { path: path.to_owned(), os_error: error.raw_os_error(), why: error.to_string() }
-            }
+            Self::NoMemory(bytes) => Error::OutOfMemory {
+                what: Need::File,
+                bytes,
+            },
+            Self::Format { at, why } => Error::Snapshot {
+                path: path.to_owned(),
+                at,
+                why,
+            },
+            Self::File(error) => Error::File {
+                path: path.to_owned(),
+                os_error: error.raw_os_error(),
+                why: error.to_string(),
+            },
         }
     }
 }
@@ -101,7 +110,12 @@ impl Header {
         bytes.extend((BODY_BYTES as u16).to_le_bytes());
         bytes.extend(self.saved_at_us.to_le_bytes());
         bytes.extend(config.bytes_of_a_node().to_le_bytes());
-        bytes.extend(config.interval().map_or(0, |interval| interval.as_nanos() as u64).to_le_bytes());
+        bytes.extend(
+            config
+                .interval()
+                .map_or(0, |interval| interval.as_nanos() as u64)
+                .to_le_bytes(),
+        );
         bytes.extend([config.nodes(), config.replicas()]);
         bytes.extend(quorum_bytes(config.writes()));
         bytes.extend(quorum_bytes(config.reads()));
@@ -125,7 +139,11 @@ impl Header {
     /// [`Fault::Format`] if the file is not a snapshot, or is in another format.
     pub fn length(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, Fault> {
         if prefix[..8] != MAGIC {
-            let at = prefix.iter().zip(MAGIC).position(|(is, should)| *is != should).unwrap_or_default();
+            let at = prefix
+                .iter()
+                .zip(MAGIC)
+                .position(|(is, should)| *is != should)
+                .unwrap_or_default();
             return Err(Fault::format(at as u64, "it is not a snapshot"));
         }
         let format = u16::from_le_bytes([prefix[8], prefix[9]]);
@@ -164,7 +182,10 @@ impl Header {
         let config = config.and_then(|config| config.default_ttl((ttl > 0).then(|| Duration::from_nanos(ttl))));
         let config =
             config.map_err(|_| Fault::format(PREFIX_BYTES as u64, "the saved configuration is out of range"))?;
-        Ok(Self { config, saved_at_us: word(body, 0) })
+        Ok(Self {
+            config,
+            saved_at_us: word(body, 0),
+        })
     }
 }
 
@@ -210,7 +231,11 @@ fn quorum([kind, count]: [u8; 2]) -> Result<Quorum, Error> {
         1 => Ok(Quorum::Majority),
         2 => Ok(Quorum::All),
         3 => Ok(Quorum::Count(count)),
-        _ => Err(Error::Invalid { argument: "a quorum", value: kind.to_string(), expected: "from 0 to 3".to_owned() }),
+        _ => Err(Error::Invalid {
+            argument: "a quorum",
+            value: kind.to_string(),
+            expected: "from 0 to 3".to_owned(),
+        }),
     }
 }
 

@@ -37,7 +37,12 @@ impl Output {
         let started = Instant::now();
         let file = NewFile::create(path).map_err(|error| Fault::from(error).of(path))?;
         let writer = Writer::new(file, header).map_err(|fault| fault.of(path))?;
-        Ok(Self { path: path.to_owned(), started, writer, synced: 0 })
+        Ok(Self {
+            path: path.to_owned(),
+            started,
+            writer,
+            synced: 0,
+        })
     }
 
     /// Converts a fault to the public error for this file.
@@ -52,7 +57,10 @@ impl Output {
     pub fn write(&mut self, block: &Sealed) -> Result<(), Error> {
         self.writer.write(block).map_err(|fault| fault.of(&self.path))?;
         if self.writer.bytes() - self.synced > SYNC_BYTES {
-            self.writer.to().sync().map_err(|error| Fault::from(error).of(&self.path))?;
+            self.writer
+                .to()
+                .sync()
+                .map_err(|error| Fault::from(error).of(&self.path))?;
             self.synced = self.writer.bytes();
         }
         Ok(())
@@ -63,21 +71,31 @@ impl Output {
     /// # Errors
     /// [`Error::File`], and [`Error::FileReplaced`]: the file was written, but may not survive a power loss.
     pub fn finish(self) -> Result<SaveReport, Error> {
-        let Self { path, started, writer, .. } = self;
+        let Self {
+            path, started, writer, ..
+        } = self;
         let (file, totals, bytes) = writer.finish().map_err(|fault| fault.of(&path))?;
         if let Some(error) = file.finish().map_err(|error| Fault::from(error).of(&path))? {
             say_not_synced(&path, &error)?;
         }
         let (entries, removes, seconds) = (totals.entries, totals.removes, started.elapsed().as_secs_f64());
         log::info!("saved {entries} entries and {removes} removes, {bytes} bytes");
-        Ok(SaveReport { entries, removes, bytes, seconds })
+        Ok(SaveReport {
+            entries,
+            removes,
+            bytes,
+            seconds,
+        })
     }
 }
 
 /// Reports that the folder could not be synced after the rename. Only a warning where syncing is not possible at all.
 fn say_not_synced(path: &Path, error: &io::Error) -> Result<(), Error> {
     let why = error.to_string();
-    if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported) {
+    if matches!(
+        error.kind(),
+        ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported
+    ) {
         let path = path.to_string_lossy();
         log::warn!(
             "saved {}; its directory cannot be synced, so a power failure may undo the save: {why}",
@@ -85,5 +103,9 @@ fn say_not_synced(path: &Path, error: &io::Error) -> Result<(), Error> {
         );
         return Ok(());
     }
-    Err(Error::FileReplaced { path: path.to_owned(), os_error: error.raw_os_error(), why })
+    Err(Error::FileReplaced {
+        path: path.to_owned(),
+        os_error: error.raw_os_error(),
+        why,
+    })
 }

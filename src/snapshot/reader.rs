@@ -31,7 +31,14 @@ impl<R: Read> Reader<R> {
         let (header, bytes) = read_header(&mut from, length)?;
         let mut chain = Xxh3::new();
         chain.update(&bytes);
-        Ok(Self { from, header, at: bytes.len() as u64, length, blocks: 0, chain })
+        Ok(Self {
+            from,
+            header,
+            at: bytes.len() as u64,
+            length,
+            blocks: 0,
+            chain,
+        })
     }
 
     /// The header.
@@ -131,13 +138,21 @@ pub(super) fn read_footer(from: &mut impl Read, at: u64) -> Result<Totals, Fault
     fill(from, &mut stored, at + HEAD_BYTES as u64)?;
     let head = Head::new(head);
     if head.check().is_err() || head.kind() != FOOTER || head.stored_bytes() != FOOTER_BYTES as u64 {
-        return Err(Fault::format(at, "the footer is missing: the file is damaged or truncated"));
+        return Err(Fault::format(
+            at,
+            "the footer is missing: the file is damaged or truncated",
+        ));
     }
     Ok(totals_of(&Packed { at, head, stored }.unpack()?.body))
 }
 
 fn totals_of(body: &[u8]) -> Totals {
-    Totals { blocks: word(body, 0), entries: word(body, 8), removes: word(body, 16), record_bytes: word(body, 24) }
+    Totals {
+        blocks: word(body, 0),
+        entries: word(body, 8),
+        removes: word(body, 16),
+        record_bytes: word(body, 24),
+    }
 }
 
 fn fill(from: &mut impl Read, to: &mut [u8], at: u64) -> Result<(), Fault> {

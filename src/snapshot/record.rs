@@ -76,7 +76,11 @@ pub fn decode<'a>(from: &mut &'a [u8]) -> Result<Write<'a>, &'static str> {
         REMOVED => Version::remove(timestamp),
         _ => Version::put(timestamp, u64::from_le_bytes(*take::<8>(from)?)),
     };
-    let lifetime = if has_lifetime { Lifetime::from_bytes(*take::<8>(from)?) } else { Lifetime::NONE };
+    let lifetime = if has_lifetime {
+        Lifetime::from_bytes(*take::<8>(from)?)
+    } else {
+        Lifetime::NONE
+    };
     if lifetime.is_none() && has_lifetime {
         return Err("its expiry time is out of range");
     }
@@ -104,7 +108,9 @@ pub fn decode<'a>(from: &mut &'a [u8]) -> Result<Write<'a>, &'static str> {
 #[inline]
 pub fn is_true(write: &Write<'_>) -> bool {
     match write.value {
-        Some(value) => write.version.is_same_value(Version::put(write.version.timestamp, value.digest())),
+        Some(value) => write
+            .version
+            .is_same_value(Version::put(write.version.timestamp, value.digest())),
         None => write.version.kind() == Kind::Remove,
     }
 }
@@ -165,7 +171,11 @@ mod tests {
             put(b"key", b"value", 1),
             put(b"pickle", pickle, i64::MAX as u64),
             put(&long[..KEY_BYTES_MAX], &long, 7),
-            Write::put(key(b"packed"), at(8), Value::packed_before(b"smaller", 99).expect("short")),
+            Write::put(
+                key(b"packed"),
+                at(8),
+                Value::packed_before(b"smaller", 99).expect("short"),
+            ),
             Write::put_expiring(key(b"ends"), at(8), Value::new(b"value").expect("short"), ends),
             Write::remove(key("schlüssel".as_bytes()), at(9)),
         ];
@@ -176,7 +186,10 @@ mod tests {
         let mut rest = &bytes[..];
         for write in &writes {
             let back = decode(&mut rest).expect("whole");
-            assert_eq!((back.key, back.version, back.value), (write.key, write.version, write.value));
+            assert_eq!(
+                (back.key, back.version, back.value),
+                (write.key, write.version, write.value)
+            );
             assert!(is_true(&back));
         }
         assert!(rest.is_empty());
@@ -185,7 +198,12 @@ mod tests {
     #[test]
     fn malformed_records_are_rejected() {
         let mut good = Vec::new();
-        encode(&mut good, b"key", Version::put(at(1), 0), Some(Value::new(b"value").expect("short")));
+        encode(
+            &mut good,
+            b"key",
+            Version::put(at(1), 0),
+            Some(Value::new(b"value").expect("short")),
+        );
         let changed = |at: usize, to: u8| {
             let mut bytes = good.clone();
             bytes[at] = to;
@@ -196,7 +214,10 @@ mod tests {
         let mut with_expiry = good.clone();
         with_expiry[0] |= WITH_LIFETIME;
         with_expiry.splice(19..19, [0; 8]);
-        assert_eq!(decode(&mut &with_expiry[..]).err(), Some("its expiry time is out of range"));
+        assert_eq!(
+            decode(&mut &with_expiry[..]).err(),
+            Some("its expiry time is out of range")
+        );
         assert_eq!(changed(0, 3), Some("its tag is not known"));
         assert_eq!(changed(0, REMOVED), Some("its length is out of range"));
         assert_eq!(changed(2, 6), Some("it ends early"));
@@ -205,14 +226,22 @@ mod tests {
         for end in 0..good.len() {
             assert_eq!(decode(&mut &good[..end]).err(), Some("it ends early"), "{end}");
         }
-        assert!(!is_true(&decode(&mut &good[..]).expect("whole")), "a digest of 0 is not the value's");
+        assert!(
+            !is_true(&decode(&mut &good[..]).expect("whole")),
+            "a digest of 0 is not the value's"
+        );
     }
 
     #[test]
     fn raw_record_with_a_pickle_envelope_is_rejected() {
         let pickle = b"\x80\x05\x95\x04\0\0\0\0\0\0\0K\x01K.";
         let mut bytes = Vec::new();
-        encode(&mut bytes, b"key", Version::put(at(1), 0), Some(Value::stored(pickle, Form::Raw)));
+        encode(
+            &mut bytes,
+            b"key",
+            Version::put(at(1), 0),
+            Some(Value::stored(pickle, Form::Raw)),
+        );
         assert_eq!(decode(&mut &bytes[..]).err(), Some("its value has an invalid encoding"));
     }
 }

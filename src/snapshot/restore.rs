@@ -119,7 +119,15 @@ impl<T: Target> Restoring<T> {
         target.check_open()?;
         let (started, verifying) = (Instant::now(), Verifying::begin(path)?);
         let report = RestoreReport::default();
-        Ok(Self { target, started, verifying, applying: None, ahead_ms: 0, newest: None, report })
+        Ok(Self {
+            target,
+            started,
+            verifying,
+            applying: None,
+            ahead_ms: 0,
+            newest: None,
+            report,
+        })
     }
 
     /// Runs the restore to completion.
@@ -143,14 +151,19 @@ impl<T: Target> Restoring<T> {
         if self.applying.is_none() {
             self.target.check_open()?;
             if let Some(info) = self.verifying.step()? {
-                self.begin_to_apply(&info).map_err(|fault| fault.of(&self.verifying.path))?;
+                self.begin_to_apply(&info)
+                    .map_err(|fault| fault.of(&self.verifying.path))?;
             }
             return Ok(None);
         }
         let stepped = self.apply();
         stepped.map_err(|cause| match self.done() {
             0 => cause,
-            done => Error::BrokenOff { done, of: self.records(), cause: Box::new(cause) },
+            done => Error::BrokenOff {
+                done,
+                of: self.records(),
+                cause: Box::new(cause),
+            },
         })
     }
 
@@ -192,7 +205,9 @@ impl<T: Target> Restoring<T> {
     }
 
     fn apply(&mut self) -> Result<Option<RestoreReport>, Error> {
-        let Some(applying) = &mut self.applying else { return Ok(None) };
+        let Some(applying) = &mut self.applying else {
+            return Ok(None);
+        };
         if let Some(block) = applying.ready.pop_front() {
             let from = applying.written;
             let is_last = from + RECORDS_A_STEP >= block.records();
@@ -213,7 +228,9 @@ impl<T: Target> Restoring<T> {
 
     /// Decompresses the next blocks, after checking that they have not changed since verification.
     fn read(&mut self) -> Result<(), Error> {
-        let Some(applying) = &mut self.applying else { return Ok(()) };
+        let Some(applying) = &mut self.applying else {
+            return Ok(());
+        };
         let path = &self.verifying.path;
         let (packed, footer) = read_some(&mut applying.reader).map_err(|fault| fault.of(path))?;
         let verified = self.verifying.checksums.get(applying.blocks..).unwrap_or_default();
@@ -236,14 +253,24 @@ impl<T: Target> Restoring<T> {
             self.target.learn(&dictionary);
             return Ok(());
         }
-        let Self { target, verifying, ahead_ms, newest, report, .. } = self;
+        let Self {
+            target,
+            verifying,
+            ahead_ms,
+            newest,
+            report,
+            ..
+        } = self;
         let some = || block.writes().skip(from).take(RECORDS_A_STEP);
         // Check for future timestamps first, because the target is borrowed while it writes.
         for write in some().flatten() {
             if let Some(by) = target.observe(write.version.timestamp).filter(|&by| by > AHEAD_MIN)
                 && newest.as_ref().is_none_or(|newest| by > newest.by)
             {
-                *newest = Some(Ahead { key: String::from_utf8_lossy(write.key.bytes()).into_owned(), by });
+                *newest = Some(Ahead {
+                    key: String::from_utf8_lossy(write.key.bytes()).into_owned(),
+                    by,
+                });
             }
         }
         let mut writes = some().map(|write| {
@@ -260,7 +287,13 @@ impl<T: Target> Restoring<T> {
     }
 
     fn tell(&self) {
-        let RestoreReport { applied, expired, superseded, too_large, .. } = self.report;
+        let RestoreReport {
+            applied,
+            expired,
+            superseded,
+            too_large,
+            ..
+        } = self.report;
         if let Some(Ahead { key, by }) = &self.newest {
             let key = Quoted(key);
             log::warn!(

@@ -39,7 +39,13 @@ impl Verifying {
         let path = path.as_ref().to_owned();
         let opened = Source::open(&path).and_then(|source| Ok((source.read()?, source)));
         let (reader, source) = opened.map_err(|fault| fault.of(&path))?;
-        Ok(Self { path, source, reader, totals: Totals::default(), checksums: Vec::new() })
+        Ok(Self {
+            path,
+            source,
+            reader,
+            totals: Totals::default(),
+            checksums: Vec::new(),
+        })
     }
 
     /// The number of blocks verified so far.
@@ -65,10 +71,17 @@ impl Verifying {
         }
         let Some(footer) = footer else { return Ok(None) };
         if footer != self.totals {
-            return Err(Fault::format(self.source.length(), "the footer's record counts do not match the file"));
+            return Err(Fault::format(
+                self.source.length(),
+                "the footer's record counts do not match the file",
+            ));
         }
         let header = self.reader.header().clone();
-        Ok(Some(Info { header, totals: footer, file_bytes: self.source.length() }))
+        Ok(Some(Info {
+            header,
+            totals: footer,
+            file_bytes: self.source.length(),
+        }))
     }
 }
 
@@ -78,7 +91,9 @@ impl Verifying {
 /// [`Error::File`] and [`Error::Snapshot`].
 pub fn info(path: impl AsRef<Path>) -> Result<Info, Error> {
     let path = path.as_ref();
-    Source::open(path).and_then(|source| source.info()).map_err(|fault| fault.of(path))
+    Source::open(path)
+        .and_then(|source| source.info())
+        .map_err(|fault| fault.of(path))
 }
 
 /// Reads a batch of blocks, and the footer if it is reached.

@@ -31,7 +31,12 @@ impl<W: Write> Writer<W> {
         to.write_all(&header)?;
         let mut chain = Xxh3::new();
         chain.update(&header);
-        Ok(Self { to, totals: Totals::default(), chain, bytes: header.len() as u64 })
+        Ok(Self {
+            to,
+            totals: Totals::default(),
+            chain,
+            bytes: header.len() as u64,
+        })
     }
 
     /// Writes a block.
@@ -61,7 +66,12 @@ impl<W: Write> Writer<W> {
     /// # Errors
     /// [`Fault::File`].
     pub fn finish(mut self) -> Result<(W, Totals, u64), Fault> {
-        let footer = Sealed::new(FOOTER, &footer_body(self.totals, self.chain.digest()), 0, Totals::default())?;
+        let footer = Sealed::new(
+            FOOTER,
+            &footer_body(self.totals, self.chain.digest()),
+            0,
+            Totals::default(),
+        )?;
         self.to.write_all(&footer.bytes)?;
         self.to.flush()?;
         Ok((self.to, self.totals, self.bytes + footer.bytes.len() as u64))
@@ -80,7 +90,13 @@ impl Totals {
 
 pub(super) fn footer_body(totals: Totals, chain: u64) -> [u8; FOOTER_BYTES] {
     let mut body = [0; FOOTER_BYTES];
-    let words = [totals.blocks, totals.entries, totals.removes, totals.record_bytes, chain];
+    let words = [
+        totals.blocks,
+        totals.entries,
+        totals.removes,
+        totals.record_bytes,
+        chain,
+    ];
     for (place, word) in body.chunks_exact_mut(8).zip(words) {
         place.copy_from_slice(&word.to_le_bytes());
     }

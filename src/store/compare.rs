@@ -8,7 +8,9 @@ use crate::model::write::{Condition, Write};
 /// Chooses the timestamp of a conditional put: the clock's, or the user's version plus one. Either is above the
 /// expected one. The flag says whether it is the clock's.
 pub fn of_put(only: Condition, now: impl FnOnce() -> Timestamp) -> (bool, Timestamp) {
-    let Condition::IfNothingSince(seen) = only else { return (true, now()) };
+    let Condition::IfNothingSince(seen) = only else {
+        return (true, now());
+    };
     let next = Timestamp::new(seen.get() + 1).unwrap_or(Timestamp::MAX);
     let now = is_of_clock(seen).then(now).filter(|&now| now >= next);
     (now.is_some(), now.unwrap_or(next))
@@ -18,5 +20,7 @@ pub fn of_put(only: Condition, now: impl FnOnce() -> Timestamp) -> (bool, Timest
 /// entry's own so that the user's next version is not rejected.
 pub fn remove(key: Key<'_>, only: Condition, seen: Option<Timestamp>, now: Timestamp) -> Write<'_> {
     let own = seen.filter(|&seen| !is_of_clock(seen) || seen > now);
-    Write::remove(key, own.unwrap_or(now)).only(only).by_clock(own.is_none())
+    Write::remove(key, own.unwrap_or(now))
+        .only(only)
+        .by_clock(own.is_none())
 }

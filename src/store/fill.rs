@@ -40,6 +40,9 @@ impl Computed {
     /// Those of [`ValueCodec::pack`].
     pub fn pack<'a>(&'a self, key: Key<'a>, codec: &ValueCodec) -> Result<Packed<'a>, Error> {
         let value = Value::stored(&self.value.0, self.value.1);
-        codec.pack_with(Write::put_expiring(key, self.timestamp, value, self.lifetime), &self.tags)
+        codec.pack_with(
+            Write::put_expiring(key, self.timestamp, value, self.lifetime),
+            &self.tags,
+        )
     }
 }

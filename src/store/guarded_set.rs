@@ -47,7 +47,10 @@ pub enum Deletion {
 
 /// The name of a key's delete record, before an engine adds what keeps the two together.
 pub fn record_name(key: Key<'_>, deletion: Deletion) -> Vec<u8> {
-    let (KeyPrint(print), kind) = (KeyPrint::of(key.bytes()), if deletion == Deletion::Release { 'r' } else { 'i' });
+    let (KeyPrint(print), kind) = (
+        KeyPrint::of(key.bytes()),
+        if deletion == Deletion::Release { 'r' } else { 'i' },
+    );
     format!("{RECORD_PREFIX}{kind}{:024x}", print >> 32).into_bytes()
 }
 
@@ -62,7 +65,10 @@ pub fn is_delete_record(key: &[u8]) -> bool {
 /// # Errors
 /// Those of [`Key::new`].
 pub fn record_writes(names: &[Vec<u8>], at: Timestamp) -> Result<Vec<Write<'_>>, Error> {
-    names.iter().map(|name| Ok(Write::remove(Key::new(name)?, at).only(Condition::Copy).by_clock(true))).collect()
+    names
+        .iter()
+        .map(|name| Ok(Write::remove(Key::new(name)?, at).only(Condition::Copy).by_clock(true)))
+        .collect()
 }
 
 /// What became of a guarded set.
@@ -111,12 +117,23 @@ impl History {
     /// Whether a set or an add loses after a miss at this time.
     pub fn beats(&self, missed: Timestamp, is_add: bool) -> bool {
         // A cache without guarded sets leaves only the key's own tombstone.
-        let is_removed = self.last.is_some_and(|last| last.kind() == Kind::Remove && last.timestamp >= missed);
+        let is_removed = self
+            .last
+            .is_some_and(|last| last.kind() == Kind::Remove && last.timestamp >= missed);
         // A fleet dates the tombstone after the record, and the miss can fall in between.
-        let is_of_release =
-            |at: Timestamp| self.last.is_some_and(|last| last.timestamp.get() <= at.get() + SLOW_READ_US);
-        let is_released = self.released.is_some_and(|at| at >= missed || is_add && is_of_release(at));
-        self.invalidated >= Some(missed) || if is_add { is_removed && !is_released } else { is_removed || is_released }
+        let is_of_release = |at: Timestamp| {
+            self.last
+                .is_some_and(|last| last.timestamp.get() <= at.get() + SLOW_READ_US)
+        };
+        let is_released = self
+            .released
+            .is_some_and(|at| at >= missed || is_add && is_of_release(at));
+        self.invalidated >= Some(missed)
+            || if is_add {
+                is_removed && !is_released
+            } else {
+                is_removed || is_released
+            }
     }
 }
 
@@ -132,14 +149,19 @@ pub async fn histories(engine: &impl Guarding, keys: &[Key<'_>]) -> Result<Vec<H
     let records = names.iter().map(|name| Key::new(name)).collect::<Result<Vec<_>, _>>()?;
     let (versions, cleared) = engine.versions(keys, &records).await?;
     let at = |index: usize| versions[keys.len() + index].map(|version| version.timestamp);
-    let history =
-        |index| History { last: versions[index], invalidated: at(2 * index).max(cleared), released: at(2 * index + 1) };
+    let history = |index| History {
+        last: versions[index],
+        invalidated: at(2 * index).max(cleared),
+        released: at(2 * index + 1),
+    };
     Ok((0..keys.len()).map(history).collect())
 }
 
 /// Whether a miss at this time still guards a set. One from the future was dated by a clock that has been corrected since.
 pub fn is_recent(missed: Timestamp, now: Timestamp) -> bool {
-    now.get().checked_sub(missed.get()).is_some_and(|age_us| age_us <= MISS_AGE_MAX_US)
+    now.get()
+        .checked_sub(missed.get())
+        .is_some_and(|age_us| age_us <= MISS_AGE_MAX_US)
 }
 
 /// The next write of a put that has this history, or its verdict.
@@ -148,12 +170,26 @@ fn after_check<'a>(put: Write<'a>, history: History, now: Timestamp) -> Result<W
     if history.beats(missed, is_add) {
         return Err(Verdict::Lost);
     }
-    let Some(held) = history.last.map(|last| last.timestamp).filter(|&held| held >= missed) else { return Ok(put) };
+    let Some(held) = history.last.map(|last| last.timestamp).filter(|&held| held >= missed) else {
+        return Ok(put);
+    };
     let above = Timestamp::new(held.get() + 1).filter(|above| above.get() <= now.get() + AHEAD_MAX_US);
-    let version = Version { timestamp: above.ok_or(Verdict::Unguarded)?, ..put.version };
+    let version = Version {
+        timestamp: above.ok_or(Verdict::Unguarded)?,
+        ..put.version
+    };
     // A delete can take the timestamp of the value that it removes, so a set needs the condition too.
-    let only = if is_add { Condition::IfAbsent } else { Condition::IfNothingSince(held) };
-    Ok(Write { version, only, by_clock: false, ..put })
+    let only = if is_add {
+        Condition::IfAbsent
+    } else {
+        Condition::IfNothingSince(held)
+    };
+    Ok(Write {
+        version,
+        only,
+        by_clock: false,
+        ..put
+    })
 }
 
 /// The verdict of a write, or `None` if the key's history must decide.
@@ -190,7 +226,14 @@ pub async fn put_after_misses(
             let keys: Vec<_> = to_check.iter().map(|&index| puts[index].key).collect();
             let all = match histories(engine, &keys).await {
                 // The write fails too, and is retried as any put is.
-                Err(_) if round == 0 => vec![History { last: None, invalidated: None, released: None }; keys.len()],
+                Err(_) if round == 0 => vec![
+                    History {
+                        last: None,
+                        invalidated: None,
+                        released: None
+                    };
+                    keys.len()
+                ],
                 all => all?,
             };
             for (index, history) in std::mem::take(&mut to_check).into_iter().zip(all) {
@@ -203,7 +246,10 @@ pub async fn put_after_misses(
         if to_write.is_empty() {
             break;
         }
-        let packed = to_write.iter().map(|&(_, write)| codec.pack(write)).collect::<Result<Vec<_>, _>>()?;
+        let packed = to_write
+            .iter()
+            .map(|&(_, write)| codec.pack(write))
+            .collect::<Result<Vec<_>, _>>()?;
         let writes: Vec<_> = packed.iter().map(Packed::write).collect();
         let outcomes = engine.write_each(&writes).await;
         for ((index, write), outcome) in std::mem::take(&mut to_write).into_iter().zip(outcomes) {

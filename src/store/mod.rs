@@ -161,7 +161,11 @@ pub trait Store: Library + Send + Sync {
             error
         {
             let key = || String::from_utf8_lossy(key.bytes()).into_owned();
-            self.events().tell(|| What::ValueTooLarge { key: key(), bytes, bytes_max });
+            self.events().tell(|| What::ValueTooLarge {
+                key: key(),
+                bytes,
+                bytes_max,
+            });
         }
     }
 
@@ -226,7 +230,12 @@ pub struct Cleared {
 
 impl Cleared {
     /// The result for an empty cache.
-    pub const NOTHING: Self = Self { removed: 0, is_over: true, error: None, of_other_unit: None };
+    pub const NOTHING: Self = Self {
+        removed: 0,
+        is_over: true,
+        error: None,
+        of_other_unit: None,
+    };
 
     /// Combines this result with a later one.
     #[must_use]

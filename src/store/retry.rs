@@ -22,7 +22,11 @@ pub struct Attempt {
 impl Attempt {
     /// The try that sent `write`.
     pub const fn of(write: &Write<'_>, outcome: Outcome) -> Self {
-        Self { timestamp: write.version.timestamp, by_clock: write.by_clock, outcome }
+        Self {
+            timestamp: write.version.timestamp,
+            by_clock: write.by_clock,
+            outcome,
+        }
     }
 }
 
@@ -73,7 +77,12 @@ mod tests {
         let attempt = |number: u32| Attempt {
             timestamp: Timestamp::default(),
             by_clock,
-            outcome: Outcome { newest: number >= rejections, was_live: true, was_numbered: false, reached: 0 },
+            outcome: Outcome {
+                newest: number >= rejections,
+                was_live: true,
+                was_numbered: false,
+                reached: 0,
+            },
         };
         let mut retries = 0;
         let again = || {
@@ -95,7 +104,10 @@ mod tests {
     #[test]
     fn put_is_not_retried_with_a_users_timestamp_another_reason_or_a_failed_condition() {
         assert_eq!(run(false, Condition::Always, SKEW, 1), (0, Some(SKEW)));
-        assert_eq!(run(true, Condition::Always, RejectReason::Older, 1), (0, Some(RejectReason::Older)));
+        assert_eq!(
+            run(true, Condition::Always, RejectReason::Older, 1),
+            (0, Some(RejectReason::Older))
+        );
         assert_eq!(run(true, Condition::IfAbsent, SKEW, 1), (0, None));
     }
 }

@@ -16,7 +16,10 @@ pub fn stale_value_removal(key: Key<'_>, seen: Timestamp) -> Write<'_> {
 #[inline]
 pub fn all_markers_match(stored: Value<'_>, mut marker_timestamp: impl FnMut(&[u8]) -> Option<Timestamp>) -> bool {
     let tags = tags::read(layout::tags_of(stored));
-    tags.is_some_and(|tags| tags.iter().all(|(marker, expected)| marker_timestamp(marker) == Some(*expected)))
+    tags.is_some_and(|tags| {
+        tags.iter()
+            .all(|(marker, expected)| marker_timestamp(marker) == Some(*expected))
+    })
 }
 
 /// Why a value with these stamps is a miss, if its markers have these timestamps. `None` if it is valid.
@@ -24,6 +27,9 @@ pub fn why_invalid(
     stamps: &[(Vec<u8>, Timestamp)],
     found: impl IntoIterator<Item = Option<Timestamp>>,
 ) -> Option<String> {
-    let at = stamps.iter().zip(found).position(|((_, expected), found)| found != Some(*expected))?;
+    let at = stamps
+        .iter()
+        .zip(found)
+        .position(|((_, expected), found)| found != Some(*expected))?;
     Dependency::of_last(stamps[..=at].iter().map(|(marker, _)| &marker[..])).map(Dependency::sentence)
 }

@@ -75,7 +75,9 @@ fn current() -> Option<Rc<dyn Scheduler>> {
 
 #[inline]
 fn step<F: Future>(future: Pin<&mut F>, scheduler: Option<&dyn Scheduler>) -> Poll<F::Output> {
-    let polled = future.poll(&mut Context::from_waker(scheduler.map_or(Waker::noop(), Scheduler::waker)));
+    let polled = future.poll(&mut Context::from_waker(
+        scheduler.map_or(Waker::noop(), Scheduler::waker),
+    ));
     if let (Poll::Pending, Some(scheduler)) = (&polled, scheduler) {
         scheduler.wait();
     }

@@ -170,7 +170,10 @@ fn under_way(taken: Vec<Taken>) -> Vec<Taken> {
 #[cfg(unix)]
 extern "C" fn in_parent() {
     let taken = under_way(Vec::new());
-    taken.iter().filter_map(|taken| taken.locks.as_ref()).for_each(|locks| let_go(locks));
+    taken
+        .iter()
+        .filter_map(|taken| taken.locks.as_ref())
+        .for_each(|locks| let_go(locks));
     // Safety: `prepare` locked both, and leaked the guards.
     #[expect(unsafe_code, reason = "locked without a guard")]
     unsafe {
@@ -256,7 +259,9 @@ mod tests {
                 let child = libc::fork();
                 if child == 0 {
                     libc::alarm(20);
-                    let whole = [&pair.left, &pair.right].iter().all(|half| half.lock().is_multiple_of(2));
+                    let whole = [&pair.left, &pair.right]
+                        .iter()
+                        .all(|half| half.lock().is_multiple_of(2));
                     libc::_exit(i32::from(!(whole && generation() > 0)));
                 }
                 let mut status = 0;

@@ -69,7 +69,10 @@ pub struct RawLock {
 // Safety: only the thread that atomically replaced `FREE` holds the lock, until it stores `FREE` again.
 #[expect(unsafe_code, reason = "a custom lock, because existing ones are not fork-safe")]
 unsafe impl RawMutex for RawLock {
-    const INIT: Self = Self { state: AtomicU32::new(FREE), gate: Gate::new() };
+    const INIT: Self = Self {
+        state: AtomicU32::new(FREE),
+        gate: Gate::new(),
+    };
 
     type GuardMarker = lock_api::GuardNoSend;
 
@@ -82,7 +85,9 @@ unsafe impl RawMutex for RawLock {
 
     #[inline]
     fn try_lock(&self) -> bool {
-        self.state.compare_exchange(FREE, HELD, Ordering::Acquire, Ordering::Relaxed).is_ok()
+        self.state
+            .compare_exchange(FREE, HELD, Ordering::Acquire, Ordering::Relaxed)
+            .is_ok()
     }
 
     #[inline]
@@ -164,7 +169,10 @@ impl Gate {
     }
 
     fn sleep<'a>(&'a self, passing: Passing<'a>) -> Passing<'a> {
-        self.sleepers().woken.wait(passing).unwrap_or_else(PoisonError::into_inner)
+        self.sleepers()
+            .woken
+            .wait(passing)
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cold]
@@ -262,8 +270,12 @@ mod tests {
                 lock.state.store(WAITED_FOR, Ordering::Relaxed);
             });
             std::thread::sleep(Duration::from_millis(100));
-            let (_passing, slept) =
-                lock.gate.sleepers().woken.wait_timeout(passing, Duration::from_secs(10)).expect("no panic");
+            let (_passing, slept) = lock
+                .gate
+                .sleepers()
+                .woken
+                .wait_timeout(passing, Duration::from_secs(10))
+                .expect("no panic");
             assert!(!slept.timed_out());
         });
     }

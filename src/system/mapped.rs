@@ -18,7 +18,10 @@ pub struct System;
 
 /// Whether an allocation with this layout is mapped.
 #[inline]
-#[cfg_attr(not(target_os = "linux"), expect(clippy::absurd_extreme_comparisons, reason = "nothing is mapped there"))]
+#[cfg_attr(
+    not(target_os = "linux"),
+    expect(clippy::absurd_extreme_comparisons, reason = "nothing is mapped there")
+)]
 const fn is_long(layout: Layout) -> bool {
     layout.size() >= mapping::LONG_BYTES && layout.align() <= mapping::ALIGN_BYTES
 }
@@ -118,7 +121,11 @@ mod mapping {
 
     /// The cache slots for mappings of this length.
     fn places(mapped: usize) -> impl Iterator<Item = &'static AtomicPtr<u8>> {
-        PLACES.iter().zip(KEPT).filter(move |(_, kept)| *kept == mapped).map(|(place, _)| place)
+        PLACES
+            .iter()
+            .zip(KEPT)
+            .filter(move |(_, kept)| *kept == mapped)
+            .map(|(place, _)| place)
     }
 
     #[cold]
@@ -130,7 +137,10 @@ mod mapping {
     /// A fresh mapping, which is zeroed.
     #[cold]
     pub(super) fn map(bytes: usize) -> *mut u8 {
-        let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let (protection, flags) = (
+            libc::PROT_READ | libc::PROT_WRITE,
+            libc::MAP_PRIVATE | libc::MAP_ANONYMOUS,
+        );
         // Safety: it requests fresh memory at any address.
         #[expect(unsafe_code, reason = "raw memory management")]
         let start = given(unsafe { libc::mmap(null_mut(), mapped(bytes), protection, flags, -1, 0) });
@@ -150,7 +160,9 @@ mod mapping {
     #[cold]
     pub(super) unsafe fn free(piece: *mut u8, bytes: usize) {
         let keep = |place: &AtomicPtr<u8>| {
-            place.compare_exchange(null_mut(), piece, Ordering::Release, Ordering::Relaxed).is_ok()
+            place
+                .compare_exchange(null_mut(), piece, Ordering::Release, Ordering::Relaxed)
+                .is_ok()
         };
         if !places(mapped(bytes)).any(keep) {
             // Safety: guaranteed by the caller.
@@ -187,7 +199,11 @@ mod mapping {
     }
 
     fn given(start: *mut libc::c_void) -> *mut u8 {
-        if start == libc::MAP_FAILED { null_mut() } else { start.cast() }
+        if start == libc::MAP_FAILED {
+            null_mut()
+        } else {
+            start.cast()
+        }
     }
 }
 
@@ -237,7 +253,13 @@ mod tests {
             let layout = Layout::from_size_align(size, 16).expect("a layout");
             // Safety: it is not empty.
             #[expect(unsafe_code, reason = "an allocator")]
-            let start = unsafe { if zeroed { System.alloc_zeroed(layout) } else { System.alloc(layout) } };
+            let start = unsafe {
+                if zeroed {
+                    System.alloc_zeroed(layout)
+                } else {
+                    System.alloc(layout)
+                }
+            };
             assert!(!start.is_null() && start.addr().is_multiple_of(16));
             let piece = Self { start, layout };
             assert!(!zeroed || piece.bytes().iter().all(|byte| *byte == 0));
@@ -286,7 +308,13 @@ mod tests {
 
     /// Sizes of every class, and around their boundaries.
     fn sizes() -> impl Strategy<Value = usize> {
-        let edges = [128 << 10, (512 << 10) + (64 << 10), (1 << 20) + (64 << 10), (2 << 20) + (64 << 10), 5 << 20];
+        let edges = [
+            128 << 10,
+            (512 << 10) + (64 << 10),
+            (1 << 20) + (64 << 10),
+            (2 << 20) + (64 << 10),
+            5 << 20,
+        ];
         let near = (prop::sample::select(edges.to_vec()), 0..3_usize).prop_map(|(edge, by)| edge - 1 + by);
         prop_oneof![near, 1..3_000_000_usize]
     }

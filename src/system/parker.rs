@@ -18,7 +18,10 @@ impl Parker {
     /// Blocks until the wake-up or the timeout. Returns at once if the wake-up came first.
     pub fn park_timeout(&self, timeout: Duration) {
         let is_woken = self.is_woken.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(self.changed.wait_timeout_while(is_woken, timeout, |is_woken| !*is_woken));
+        drop(
+            self.changed
+                .wait_timeout_while(is_woken, timeout, |is_woken| !*is_woken),
+        );
     }
 }
 

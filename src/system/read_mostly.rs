@@ -87,10 +87,18 @@ impl Log {
     #[inline]
     fn note(&mut self, hit: Hit) {
         self.count += 1;
-        let logged = Logged { hit, at: Instant::now(), number: self.count };
+        let logged = Logged {
+            hit,
+            at: Instant::now(),
+            number: self.count,
+        };
         match self.last_hits.find_mut(hit.hash.0, |known| known.hit.slot == hit.slot) {
             Some(known) => *known = logged,
-            None => _ = self.last_hits.insert_unique(hit.hash.0, logged, |logged| logged.hit.hash.0),
+            None => {
+                _ = self
+                    .last_hits
+                    .insert_unique(hit.hash.0, logged, |logged| logged.hit.hash.0)
+            }
         }
     }
 }
@@ -135,7 +143,8 @@ impl<T: Replay + Sync> ReadMostly<T> {
     #[inline(always)]
     fn exclude_readers<'a>(&self, mut guard: MutexGuard<'a, T>) -> MutexGuard<'a, T> {
         if FREE_THREADED {
-            self.locked.store(self.locked.load(Ordering::Relaxed).saturating_add(1), Ordering::Relaxed);
+            self.locked
+                .store(self.locked.load(Ordering::Relaxed).saturating_add(1), Ordering::Relaxed);
             if self.state.load(Ordering::Relaxed) != 0 {
                 self.end_shared_mode(&mut guard);
             }
@@ -161,7 +170,11 @@ impl<T: Replay + Sync> ReadMostly<T> {
     pub fn end_read(&self, guard: MutexGuard<'_, T>) {
         if FREE_THREADED {
             let (reader, relaxed) = (stripes::stripe(), Ordering::Relaxed);
-            let before = if self.locked.load(relaxed) == 1 { self.handoffs.load(relaxed) } else { 0 };
+            let before = if self.locked.load(relaxed) == 1 {
+                self.handoffs.load(relaxed)
+            } else {
+                0
+            };
             let handoffs = (before + u32::from(self.last_reader.load(relaxed) != reader)).min(HANDOFFS_TO_SHARE);
             self.locked.store(0, relaxed);
             self.last_reader.store(reader, relaxed);
@@ -217,7 +230,10 @@ impl<T: Replay + Sync> ReadMostly<T> {
             };
             let register = |state| (state != 0).then_some(state | 1 << stripe);
             if self.state.load(Ordering::Acquire) >> stripe & 1 == 1
-                || self.state.update_if(Ordering::AcqRel, Ordering::Acquire, register).is_ok()
+                || self
+                    .state
+                    .update_if(Ordering::AcqRel, Ordering::Acquire, register)
+                    .is_ok()
             {
                 return Some(log);
             }
@@ -228,6 +244,10 @@ impl<T: Replay + Sync> ReadMostly<T> {
     /// Visits its locks, for the fork handler. The mutex comes first, because the logs are created under it.
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(raw(&self.cache));
-        self.logs.get().into_iter().flat_map(|logs| logs.all()).for_each(|log| each(raw(log)));
+        self.logs
+            .get()
+            .into_iter()
+            .flat_map(|logs| logs.all())
+            .for_each(|log| each(raw(log)));
     }
 }

@@ -64,7 +64,10 @@ impl Vault {
     /// A vault for a node of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
         let heap = UnsafeCell::new(Heap::new(bytes_max));
-        Self(Arc::new(Home { heap, returned: AtomicPtr::new(std::ptr::null_mut()) }))
+        Self(Arc::new(Home {
+            heap,
+            returned: AtomicPtr::new(std::ptr::null_mut()),
+        }))
     }
 
     /// The memory held from the operating system.
@@ -86,18 +89,26 @@ impl Vault {
         let block = block.or_else(|| {
             // Release surplus free memory first, so that growing does not raise the total.
             heap.tighten();
-            heap.grow(HEAD_BYTES + len).then(|| heap.allocate(HEAD_BYTES + len)).flatten()
+            heap.grow(HEAD_BYTES + len)
+                .then(|| heap.allocate(HEAD_BYTES + len))
+                .flatten()
         });
         let block = block.or_else(|| {
             heap.purge(0);
-            heap.grow(HEAD_BYTES + len).then(|| heap.allocate(HEAD_BYTES + len)).flatten()
+            heap.grow(HEAD_BYTES + len)
+                .then(|| heap.allocate(HEAD_BYTES + len))
+                .flatten()
         })?;
         // Safety: the block is fresh, aligned to 16, and has room for the header and the bytes. The home is in an
         // `Arc`, and the block now holds a reference to it.
         #[expect(unsafe_code, reason = "a header before raw bytes")]
         unsafe {
             Arc::increment_strong_count(home);
-            block.cast::<Head>().write(Head { shares: AtomicU32::new(1), len: stored_len, home });
+            block.cast::<Head>().write(Head {
+                shares: AtomicU32::new(1),
+                len: stored_len,
+                home,
+            });
             Some(block.add(HEAD_BYTES))
         }
     }
@@ -137,7 +148,10 @@ impl Vault {
         if head.shares.fetch_add(1, Ordering::Relaxed) > u32::MAX / 2 {
             std::process::abort();
         }
-        SharedBytes { bytes, len: head.len as usize }
+        SharedBytes {
+            bytes,
+            len: head.len as usize,
+        }
     }
 
     /// The length with which a block was allocated.
@@ -231,7 +245,10 @@ impl Drop for SharedBytes {
             let mut next = home.returned.load(Ordering::Relaxed);
             loop {
                 head.add(1).cast::<*mut Head>().write(next);
-                match home.returned.compare_exchange_weak(next, head, Ordering::Release, Ordering::Relaxed) {
+                match home
+                    .returned
+                    .compare_exchange_weak(next, head, Ordering::Release, Ordering::Relaxed)
+                {
                     Ok(_) => break,
                     Err(other) => next = other,
                 }
@@ -295,7 +312,11 @@ mod tests {
         let mut vault = Vault::new(1 << 24);
         std::thread::scope(|scope| {
             let (send, receive) = std::sync::mpsc::channel::<(SharedBytes, u8)>();
-            scope.spawn(move || receive.iter().for_each(|(share, byte)| assert!(is_filled(&share, byte))));
+            scope.spawn(move || {
+                receive
+                    .iter()
+                    .for_each(|(share, byte)| assert!(is_filled(&share, byte)))
+            });
             for round in 0..2000_u32 {
                 let (bytes, share) = filled(&mut vault, round as u8);
                 send.send((share, round as u8)).expect("it listens");

@@ -37,7 +37,10 @@ const SPINS_MAX: u32 = 1 << 20;
 static SHORT: AtomicBool = AtomicBool::new(false);
 /// The address of the reserve. The initial value is far from every real address.
 static START: AtomicUsize = AtomicUsize::new(usize::MAX / 2);
-static RESERVE: Reserve = Reserve { is_taken: AtomicBool::new(false), heap: UnsafeCell::new(None) };
+static RESERVE: Reserve = Reserve {
+    is_taken: AtomicBool::new(false),
+    heap: UnsafeCell::new(None),
+};
 
 struct Reserve {
     is_taken: AtomicBool,
@@ -51,7 +54,11 @@ unsafe impl Sync for Reserve {}
 impl Reserve {
     fn with<T>(&self, run: impl FnOnce(&mut Option<Heap<false>>) -> T) -> Option<T> {
         for _ in 0..SPINS_MAX {
-            if self.is_taken.compare_exchange_weak(false, true, Ordering::Acquire, Ordering::Relaxed).is_ok() {
+            if self
+                .is_taken
+                .compare_exchange_weak(false, true, Ordering::Acquire, Ordering::Relaxed)
+                .is_ok()
+            {
                 // Safety: this thread has set `is_taken`, and `run` does not re-enter: a heap that has a pool allocates
                 // nothing.
                 #[expect(unsafe_code, reason = "a spin lock, which allocates nothing")]
@@ -71,8 +78,12 @@ impl Reserve {
         }
         SHORT.store(true, Ordering::Relaxed);
         let before = Self::before(layout.align());
-        let piece = self.with(|heap| heap.as_mut().and_then(|heap| heap.allocate(layout.size() + before))).flatten();
-        let Some(piece) = piece.map(NonNull::as_ptr) else { return std::ptr::null_mut() };
+        let piece = self
+            .with(|heap| heap.as_mut().and_then(|heap| heap.allocate(layout.size() + before)))
+            .flatten();
+        let Some(piece) = piece.map(NonNull::as_ptr) else {
+            return std::ptr::null_mut();
+        };
         if before == 0 {
             return piece;
         }
@@ -88,7 +99,11 @@ impl Reserve {
 
     /// The extra bytes needed for an alignment above the heap's own.
     const fn before(align: usize) -> usize {
-        if align <= HEAP_ALIGN { 0 } else { align + size_of::<usize>() }
+        if align <= HEAP_ALIGN {
+            0
+        } else {
+            align + size_of::<usize>()
+        }
     }
 
     #[cold]
@@ -132,7 +147,11 @@ pub fn prepare() {
 /// [`Error::OutOfMemory`].
 #[inline]
 pub fn check(what: Need) -> Result<(), Error> {
-    if SHORT.load(Ordering::Relaxed) { check_again(what) } else { Ok(()) }
+    if SHORT.load(Ordering::Relaxed) {
+        check_again(what)
+    } else {
+        Ok(())
+    }
 }
 
 #[cold]
@@ -140,7 +159,10 @@ fn check_again(what: Need) -> Result<(), Error> {
     let mut room = Vec::<u8>::new();
     // This tests the system allocator, because the size is above what the reserve serves.
     if room.try_reserve_exact(PIECE_BYTES_MAX + ROOM_BYTES).is_err() {
-        return Err(Error::OutOfMemory { what, bytes: (PIECE_BYTES_MAX + ROOM_BYTES) as u64 });
+        return Err(Error::OutOfMemory {
+            what,
+            bytes: (PIECE_BYTES_MAX + ROOM_BYTES) as u64,
+        });
     }
     SHORT.store(false, Ordering::Relaxed);
     Ok(())
@@ -162,7 +184,9 @@ pub fn vector<T>(what: Need, len: usize) -> Result<Vec<T>, Error> {
 /// [`Error::OutOfMemory`]; the vector is unchanged.
 pub fn reserve<T>(what: Need, vector: &mut Vec<T>, more: usize) -> Result<(), Error> {
     let bytes = || (more as u64).saturating_mul(size_of::<T>() as u64);
-    vector.try_reserve(more).map_err(|_| Error::OutOfMemory { what, bytes: bytes() })
+    vector
+        .try_reserve(more)
+        .map_err(|_| Error::OutOfMemory { what, bytes: bytes() })
 }
 
 /// Concatenates `parts`.
@@ -172,7 +196,10 @@ pub fn reserve<T>(what: Need, vector: &mut Vec<T>, more: usize) -> Result<(), Er
 pub fn joined(what: Need, parts: &[&[u8]]) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
     let len = parts.iter().map(|part| part.len()).sum();
-    bytes.try_reserve_exact(len).map_err(|_| Error::OutOfMemory { what, bytes: len as u64 })?;
+    bytes.try_reserve_exact(len).map_err(|_| Error::OutOfMemory {
+        what,
+        bytes: len as u64,
+    })?;
     parts.iter().for_each(|part| bytes.extend_from_slice(part));
     Ok(bytes)
 }
@@ -192,7 +219,11 @@ unsafe impl GlobalAlloc for WithReserve {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // Safety: the arguments are forwarded unchanged.
         let piece = unsafe { System.alloc(layout) };
-        if piece.is_null() { RESERVE.allocate(layout) } else { piece }
+        if piece.is_null() {
+            RESERVE.allocate(layout)
+        } else {
+            piece
+        }
     }
 
     #[inline]

@@ -69,7 +69,10 @@ mod of_unix {
             let failed = libc::pthread_sigmask(libc::SIG_BLOCK, &raw const all, &raw mut before);
             (failed == 0).then_some(before)
         };
-        HeldBack { before, _of_thread: PhantomData }
+        HeldBack {
+            before,
+            _of_thread: PhantomData,
+        }
     }
 
     impl Drop for HeldBack {

@@ -69,7 +69,10 @@ fn look_up_limit() -> usize {
     limit
 }
 
-#[cfg(all(any(target_os = "linux", target_os = "macos"), any(target_arch = "x86_64", target_arch = "aarch64")))]
+#[cfg(all(
+    any(target_os = "linux", target_os = "macos"),
+    any(target_arch = "x86_64", target_arch = "aarch64")
+))]
 mod platform {
     use std::cell::Cell;
 
@@ -101,10 +104,15 @@ mod platform {
     /// Calls `run` on the spare stack, or on the current one if none can be mapped.
     pub(super) fn switch(run: &mut dyn FnMut()) {
         let idle = SPARE.try_with(Cell::take).ok().flatten();
-        let Some(mut spare) = idle.or_else(|| DefaultStack::new(SPARE_BYTES).ok()) else { return run() };
+        let Some(mut spare) = idle.or_else(|| DefaultStack::new(SPARE_BYTES).ok()) else {
+            return run();
+        };
 
         let limit = spare.base().get() - SPARE_BYTES;
-        let _previous = Previous { limit: LIMIT.replace(Some(limit)), is_spare: IS_ON_SPARE.replace(true) };
+        let _previous = Previous {
+            limit: LIMIT.replace(Some(limit)),
+            is_spare: IS_ON_SPARE.replace(true),
+        };
         corosensei::on_stack(&mut spare, run);
 
         let _ = SPARE.try_with(|idle| idle.set(Some(spare)));
@@ -141,13 +149,18 @@ mod platform {
         // Safety: both functions only read attributes of the calling thread.
         unsafe {
             let thread = libc::pthread_self();
-            libc::pthread_get_stackaddr_np(thread).addr().checked_sub(libc::pthread_get_stacksize_np(thread))
+            libc::pthread_get_stackaddr_np(thread)
+                .addr()
+                .checked_sub(libc::pthread_get_stacksize_np(thread))
         }
     }
 }
 
 /// Other platforms never switch. On Windows, a thread reserves at least the program's default stack, whatever Python asks for.
-#[cfg(not(all(any(target_os = "linux", target_os = "macos"), any(target_arch = "x86_64", target_arch = "aarch64"))))]
+#[cfg(not(all(
+    any(target_os = "linux", target_os = "macos"),
+    any(target_arch = "x86_64", target_arch = "aarch64")
+)))]
 mod platform {
     pub(super) fn switch(run: &mut dyn FnMut()) {
         run();

@@ -68,7 +68,11 @@ impl Default for Padding {
 impl<T> Padded<T> {
     /// Pads a value.
     pub const fn new(value: T) -> Self {
-        Self { before: Padding([0; PADDING_BYTES]), value, after: Padding([0; PADDING_BYTES]) }
+        Self {
+            before: Padding([0; PADDING_BYTES]),
+            value,
+            after: Padding([0; PADDING_BYTES]),
+        }
     }
 }
 

@@ -47,7 +47,9 @@ pub fn divide<T: Send>(run: impl FnOnce() -> T + Send) -> T {
 
     // `ThreadPool::install` waits on a thread-local, which macOS has destroyed when `exit` runs its handlers.
     let mut result = None;
-    workers.pool.in_place_scope(|scope| scope.spawn(|_| result = Some(run())));
+    workers
+        .pool
+        .in_place_scope(|scope| scope.spawn(|_| result = Some(run())));
     result.expect("the scope waits for its task, and propagates a panic")
 }
 
@@ -63,7 +65,9 @@ pub fn beside(run: impl FnOnce() + Send + 'static) {
 /// passed to `run` is set, and `run` should return soon.
 pub fn divide_while<T: Send>(go_on: &mut (dyn FnMut() -> bool + Send), run: impl FnOnce(&AtomicBool) -> T + Send) -> T {
     let is_over = AtomicBool::new(false);
-    let Some(workers) = workers() else { return alone(|| run(&is_over)) };
+    let Some(workers) = workers() else {
+        return alone(|| run(&is_over));
+    };
     let done = workers.pool.in_place_scope(|scope| {
         let (tell, told) = channel();
         let is_over = &is_over;
@@ -155,7 +159,10 @@ fn workers() -> Option<Arc<Workers>> {
         return Some(Arc::clone(workers));
     }
     let signals = held_back();
-    let pool = ThreadPoolBuilder::new().thread_name(|number| format!("cache-worker-{number}")).build().ok()?;
+    let pool = ThreadPoolBuilder::new()
+        .thread_name(|number| format!("cache-worker-{number}"))
+        .build()
+        .ok()?;
     drop(signals);
     let workers = Arc::new(Workers { process, pool });
     let before = WORKERS.compare_and_swap(&present, Some(Arc::clone(&workers)));
@@ -176,7 +183,10 @@ mod tests {
     #[test]
     fn work_is_done_by_the_workers() {
         let names = divide(|| {
-            (0..100).into_par_iter().map(|_| std::thread::current().name().map(str::to_owned)).collect::<Vec<_>>()
+            (0..100)
+                .into_par_iter()
+                .map(|_| std::thread::current().name().map(str::to_owned))
+                .collect::<Vec<_>>()
         });
         assert!(names.iter().flatten().all(|name| name.starts_with("cache-worker-")));
     }
@@ -197,7 +207,10 @@ mod tests {
             steps
         });
         assert!(asked >= 3 && steps > 0);
-        assert_eq!(divide_while(&mut || false, |_| (0..1000_u64).into_par_iter().sum::<u64>()), 499_500);
+        assert_eq!(
+            divide_while(&mut || false, |_| (0..1000_u64).into_par_iter().sum::<u64>()),
+            499_500
+        );
     }
 
     #[test]

@@ -167,7 +167,11 @@ impl Events {
         let mut waiting = self.waiting.lock();
         if waiting.events.len() < WAITING_MAX {
             let dropped = std::mem::take(&mut waiting.dropped);
-            waiting.events.push_back(Event { what, at: SystemTime::now(), dropped });
+            waiting.events.push_back(Event {
+                what,
+                at: SystemTime::now(),
+                dropped,
+            });
         } else {
             waiting.dropped += 1;
             self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -231,7 +235,11 @@ mod tests {
         assert_eq!(events.next(Duration::ZERO), Some(vec![]));
         events.tell(|| left(2));
         events.close();
-        assert_eq!(events.next(Duration::MAX).map(|events| events.len()), Some(1), "what was told is heard");
+        assert_eq!(
+            events.next(Duration::MAX).map(|events| events.len()),
+            Some(1),
+            "what was told is heard"
+        );
         assert_eq!(events.next(Duration::MAX), None);
     }
 
@@ -240,7 +248,10 @@ mod tests {
         let events = Events::default();
         events.subscribe();
         (0..WAITING_MAX + 7).for_each(|_| events.tell(|| left(1)));
-        assert_eq!(events.next(Duration::ZERO).map(|events| events.len()), Some(WAITING_MAX));
+        assert_eq!(
+            events.next(Duration::ZERO).map(|events| events.len()),
+            Some(WAITING_MAX)
+        );
         events.tell(|| left(2));
         let heard = events.next(Duration::ZERO).unwrap_or_default();
         assert_eq!((heard[0].dropped, events.dropped()), (7, 7));

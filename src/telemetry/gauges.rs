@@ -50,7 +50,11 @@ pub struct Gauges {
 impl Gauges {
     /// The mean number of replicas per key. It equals `replicas` when none is missing, and is 0 without keys.
     pub fn effective_copies(&self) -> f64 {
-        if self.keys == 0 { 0.0 } else { self.copies as f64 / self.keys as f64 }
+        if self.keys == 0 {
+            0.0
+        } else {
+            self.copies as f64 / self.keys as f64
+        }
     }
 
     /// Combines two sets of gauges.

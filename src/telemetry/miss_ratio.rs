@@ -67,7 +67,11 @@ impl Default for Sample {
     fn default() -> Self {
         let words = if ON { BITS / 64 } else { 1 };
         let bits = (0..words).map(|_| AtomicU64::new(0)).collect();
-        Self { left: Striped::from_fn(|| AtomicU32::new(EVERY_FIRST)), bits, watch: Mutex::default() }
+        Self {
+            left: Striped::from_fn(|| AtomicU32::new(EVERY_FIRST)),
+            bits,
+            watch: Mutex::default(),
+        }
     }
 }
 
@@ -222,8 +226,15 @@ impl Watch {
     /// Watches a use from now on, unless another key has its bit.
     fn begin(&mut self, key: KeyHash, bytes: u64) -> bool {
         let weight = self.every() as f64;
-        let Entry::Vacant(place) = self.watched.entry(bit_of(key)) else { return false };
-        place.insert(Watched { key, since: self.now, bytes: bytes as f64, weight });
+        let Entry::Vacant(place) = self.watched.entry(bit_of(key)) else {
+            return false;
+        };
+        place.insert(Watched {
+            key,
+            since: self.now,
+            bytes: bytes as f64,
+            weight,
+        });
         self.begun += 1;
         self.uses += weight;
         true
@@ -231,7 +242,9 @@ impl Watch {
 
     /// Stops watching this key, if it is watched.
     fn end(&mut self, key: KeyHash, happened: Use) -> bool {
-        let Entry::Occupied(place) = self.watched.entry(bit_of(key)) else { return false };
+        let Entry::Occupied(place) = self.watched.entry(bit_of(key)) else {
+            return false;
+        };
         if place.get().key != key {
             return false;
         }
@@ -268,11 +281,19 @@ impl Watch {
             at_risk += watched.weight * watched.bytes;
         }
         let bytes_a_use = if self.uses > 0.0 { at_risk / self.uses } else { 0.0 };
-        let to_hits = if gets > 0 && self.uses > 0.0 { uses as f64 / self.uses / gets as f64 } else { 0.0 };
+        let to_hits = if gets > 0 && self.uses > 0.0 {
+            uses as f64 / self.uses / gets as f64
+        } else {
+            0.0
+        };
         let (mut points, mut still, mut bytes, mut found) = (Vec::new(), 1.0, 0.0, 0.0);
         for (step, (moved, waiting)) in self.moved.iter().zip(&waits).enumerate() {
             let (from, to) = (start_of(step), start_of(step + 1));
-            let stays = if at_risk > 0.0 { (1.0 - moved / at_risk).max(0.0) } else { 1.0 };
+            let stays = if at_risk > 0.0 {
+                (1.0 - moved / at_risk).max(0.0)
+            } else {
+                1.0
+            };
             bytes += (to - from) * still * (1.0 + stays) / 2.0 * bytes_a_use;
             still *= stays;
             at_risk -= moved + waiting;
@@ -282,7 +303,10 @@ impl Watch {
                 break;
             }
         }
-        Curve { points, watched: self.begun }
+        Curve {
+            points,
+            watched: self.begun,
+        }
     }
 }
 
@@ -315,8 +339,10 @@ impl Curve {
         let after = self.points.partition_point(|(used, _)| *used <= bytes);
         let (from, found) = if after == 0 { (0.0, 0.0) } else { self.points[after - 1] };
         // Interpolate within a step.
-        let more =
-            self.points.get(after).map_or(0.0, |(to, all)| (all - found) * (bytes - from) / (to - from).max(1.0));
+        let more = self
+            .points
+            .get(after)
+            .map_or(0.0, |(to, all)| (all - found) * (bytes - from) / (to - from).max(1.0));
         (found + more).clamp(0.0, 1.0)
     }
 
@@ -350,7 +376,11 @@ mod tests {
         let sample = Sample::default();
         let curve = run(&sample, (0..20).flat_map(|_| 0..10_000));
         assert!(curve.hit_rate(950_000) < 0.01, "{}", curve.hit_rate(950_000));
-        assert!((curve.hit_rate(1_050_000) - 0.95).abs() < 0.01, "{}", curve.hit_rate(1_050_000));
+        assert!(
+            (curve.hit_rate(1_050_000) - 0.95).abs() < 0.01,
+            "{}",
+            curve.hit_rate(1_050_000)
+        );
     }
 
     #[test]
@@ -358,7 +388,13 @@ mod tests {
         let sample = Sample::default();
         let curve = run(&sample, 0..2_000_000);
         assert_eq!(curve.hit_rate(u64::MAX / 2), 0.0, "nothing was asked for twice");
-        let bits = || sample.bits.iter().map(|word| word.load(Ordering::Relaxed).count_ones() as usize).sum::<usize>();
+        let bits = || {
+            sample
+                .bits
+                .iter()
+                .map(|word| word.load(Ordering::Relaxed).count_ones() as usize)
+                .sum::<usize>()
+        };
         let watched = sample.watch.lock().watched.len();
         assert!(watched <= WATCHED_MAX);
         assert_eq!(bits(), watched, "a bit for each that is watched, and for no other");

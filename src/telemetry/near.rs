@@ -53,12 +53,23 @@ pub struct ScopeReport {
 impl ScopeReport {
     /// What was decided and why, in two sentences.
     pub fn reason(&self) -> String {
-        let Self { prefixes, hits, pushes, window_ms, most_pushed, retry_ms } = self;
+        let Self {
+            prefixes,
+            hits,
+            pushes,
+            window_ms,
+            most_pushed,
+            retry_ms,
+        } = self;
         let what = match prefixes.is_empty() {
             true => "is paused".to_owned(),
             false => format!("keeps only keys that start with \"{}\"", prefixes.join("\", \"")),
         };
-        let most = if most_pushed.is_empty() { String::new() } else { format!(", most for \"{most_pushed}\"") };
+        let most = if most_pushed.is_empty() {
+            String::new()
+        } else {
+            format!(", most for \"{most_pushed}\"")
+        };
         format!(
             "The near cache {what}: in {:.1} s it had {hits} hits and received {pushes} invalidations{most}. \
              It tries all keys again within {} s.",

@@ -87,12 +87,19 @@ impl NodeStats {
 
     /// Bytes used for each of [`KINDS`]. They add up to `bytes_used`.
     pub const fn bytes_by_kind(&self) -> [u64; KINDS.len()] {
-        [self.value_bytes, self.key_bytes, self.overhead_bytes(), self.marker_bytes, self.vector_bytes]
+        [
+            self.value_bytes,
+            self.key_bytes,
+            self.overhead_bytes(),
+            self.marker_bytes,
+            self.vector_bytes,
+        ]
     }
 
     /// Bytes that are used for something else than keys, values, markers and clocks: slots, tables and rounding.
     pub const fn overhead_bytes(&self) -> u64 {
-        self.bytes_used.saturating_sub(self.key_bytes + self.value_bytes + self.marker_bytes + self.vector_bytes)
+        self.bytes_used
+            .saturating_sub(self.key_bytes + self.value_bytes + self.marker_bytes + self.vector_bytes)
     }
 }
 
@@ -159,7 +166,11 @@ impl Activity {
     /// The share of reads that found a value; 0 without reads.
     pub fn hit_rate(&self) -> f64 {
         let reads = self.hits + self.misses_in_all();
-        if reads == 0 { 0.0 } else { self.hits as f64 / reads as f64 }
+        if reads == 0 {
+            0.0
+        } else {
+            self.hits as f64 / reads as f64
+        }
     }
 }
 
@@ -185,7 +196,11 @@ pub fn figures(done: &Activity, holds: &NodeStats, reasons: &[Miss]) -> Vec<(&'s
         ("misses", Figure::Count(done.misses_in_all())),
         ("misses_by_reason", Figure::Counts(by_reason)),
     ];
-    figures.extend(Activity::COUNTERS.iter().map(|counter| (counter.name, Figure::Count((counter.read)(done)))));
+    figures.extend(
+        Activity::COUNTERS
+            .iter()
+            .map(|counter| (counter.name, Figure::Count((counter.read)(done)))),
+    );
     figures.extend([
         ("entries", Figure::Count(holds.entries)),
         ("markers", Figure::Count(holds.markers)),
@@ -218,7 +233,11 @@ pub struct NodeReport {
 impl NodeReport {
     /// Why reads that ask this node first may miss.
     pub const fn reasons(&self) -> &'static [Miss] {
-        if self.server.is_some() { Miss::OF_SERVERS } else { Miss::OF_NODES }
+        if self.server.is_some() {
+            Miss::OF_SERVERS
+        } else {
+            Miss::OF_NODES
+        }
     }
 }
 
@@ -254,7 +273,11 @@ pub struct Statistics {
 impl Statistics {
     /// Why reads may miss.
     pub const fn reasons(&self) -> &'static [Miss] {
-        if self.fleet.is_some() { Miss::OF_SERVERS } else { Miss::OF_NODES }
+        if self.fleet.is_some() {
+            Miss::OF_SERVERS
+        } else {
+            Miss::OF_NODES
+        }
     }
 }
 
@@ -308,7 +331,11 @@ pub struct ValueStats {
 impl ValueStats {
     /// The compression ratio of the tried values; 1 if there are none.
     pub fn ratio(&self) -> f64 {
-        if self.bytes_out == 0 { 1.0 } else { self.bytes_in as f64 / self.bytes_out as f64 }
+        if self.bytes_out == 0 {
+            1.0
+        } else {
+            self.bytes_in as f64 / self.bytes_out as f64
+        }
     }
 
     /// All figures, with their public names and in their public order.

@@ -74,7 +74,9 @@ impl Contexts {
         self.scratch.try_reserve(room + MAGIC.len()).ok()?;
         // Output that exceeds `room` is an error, and means that compression does not pay.
         match dictionary {
-            Some(dictionary) => encoder.compress_using_cdict(&mut self.scratch, bytes, dictionary).ok()?,
+            Some(dictionary) => encoder
+                .compress_using_cdict(&mut self.scratch, bytes, dictionary)
+                .ok()?,
             None => encoder.compress(&mut self.scratch, bytes, LEVEL).ok()?,
         };
         let packed = self.scratch.strip_prefix(&MAGIC)?;
@@ -120,7 +122,9 @@ impl Contexts {
             none => none.insert(DCtx::try_create().ok_or(NO_MEMORY)?),
         };
         self.scratch.clear();
-        self.scratch.try_reserve(MAGIC.len() + packed.len()).map_err(|_| NO_MEMORY)?;
+        self.scratch
+            .try_reserve(MAGIC.len() + packed.len())
+            .map_err(|_| NO_MEMORY)?;
         self.scratch.extend_from_slice(&MAGIC);
         self.scratch.extend_from_slice(packed);
         Ok(match dictionary {

@@ -24,9 +24,15 @@ impl ValueCodec {
     pub fn counter(&self, key: Key<'_>, number: i64) -> (Vec<u8>, Form) {
         let pickle = [&COUNTER_START[..], &number.to_le_bytes(), &[STOP]].concat();
         match &self.signer {
-            Some(signer) => {
-                ([&[COUNTER | SIGNED][..], &signer.sign(&Signed::counter(key.bytes())), &pickle].concat(), Form::Packed)
-            }
+            Some(signer) => (
+                [
+                    &[COUNTER | SIGNED][..],
+                    &signer.sign(&Signed::counter(key.bytes())),
+                    &pickle,
+                ]
+                .concat(),
+                Form::Packed,
+            ),
             None => (pickle, Form::Raw),
         }
     }
@@ -34,12 +40,20 @@ impl ValueCodec {
 
 /// The number in the stored form of a counter.
 pub fn number_of(stored: &[u8]) -> Option<i64> {
-    stored.strip_suffix(&[STOP])?.last_chunk().copied().map(i64::from_le_bytes)
+    stored
+        .strip_suffix(&[STOP])?
+        .last_chunk()
+        .copied()
+        .map(i64::from_le_bytes)
 }
 
 /// The number in a protocol 5 pickle without its frame, if that holds only an integer of at most 64 bits.
 pub fn integer_of(pickle: &[u8]) -> Option<i64> {
-    match pickle.strip_prefix(&COUNTER_START[..2]).unwrap_or(pickle).strip_suffix(&[STOP])? {
+    match pickle
+        .strip_prefix(&COUNTER_START[..2])
+        .unwrap_or(pickle)
+        .strip_suffix(&[STOP])?
+    {
         [b'K', byte] => Some((*byte).into()),
         [b'M', bytes @ ..] => Some(u16::from_le_bytes(bytes.try_into().ok()?).into()),
         [b'J', bytes @ ..] => Some(i32::from_le_bytes(bytes.try_into().ok()?).into()),

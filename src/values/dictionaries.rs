@@ -73,7 +73,11 @@ impl Prepared {
     fn new(dictionary: Dictionary) -> Option<Self> {
         let encoder = CDict::try_create(dictionary.bytes(), LEVEL)?;
         let decoder = DDict::try_create(dictionary.bytes())?;
-        Some(Self { dictionary, encoder, decoder })
+        Some(Self {
+            dictionary,
+            encoder,
+            decoder,
+        })
     }
 
     pub(super) const fn dictionary(&self) -> &Dictionary {
@@ -102,7 +106,10 @@ impl Shelf {
     fn without(&self, ids: &[DictionaryId]) -> Self {
         let is_another = |known: &&Arc<Prepared>| !ids.contains(&known.dictionary.id());
         let of = |known: &[Arc<Prepared>]| known.iter().filter(is_another).cloned().collect();
-        Self { own: of(&self.own), others: of(&self.others) }
+        Self {
+            own: of(&self.own),
+            others: of(&self.others),
+        }
     }
 }
 
@@ -167,7 +174,11 @@ impl Samples {
     fn split(&self) -> (Self, Self) {
         let (mut pupils, mut judges) = (Self::default(), Self::default());
         for (at, sample) in self.each().enumerate() {
-            if at % JUDGES == 0 { judges.push(sample) } else { pupils.push(sample) }
+            if at % JUDGES == 0 {
+                judges.push(sample)
+            } else {
+                pupils.push(sample)
+            }
         }
         (pupils, judges)
     }
@@ -218,8 +229,14 @@ impl Dictionaries {
 
     /// The dictionary that a value needs, from the local list or from the library.
     pub(super) fn find(&self, id: DictionaryId, library: &dyn Library) -> Option<Arc<Prepared>> {
-        let known =
-            |shelf: &Shelf| shelf.own.iter().chain(&shelf.others).find(|known| known.dictionary.id() == id).cloned();
+        let known = |shelf: &Shelf| {
+            shelf
+                .own
+                .iter()
+                .chain(&shelf.others)
+                .find(|known| known.dictionary.id() == id)
+                .cloned()
+        };
         known(&self.shelf.load()).or_else(|| self.look_up(id, library))
     }
 
@@ -245,16 +262,23 @@ impl Dictionaries {
     }
 
     fn collect(&self, value: &[u8]) {
-        if !self.offered.fetch_add(1, Ordering::Relaxed).is_multiple_of(self.every.load(Ordering::Relaxed)) {
+        if !self
+            .offered
+            .fetch_add(1, Ordering::Relaxed)
+            .is_multiple_of(self.every.load(Ordering::Relaxed))
+        {
             return;
         }
         // Another thread is adding a sample, so skip this one.
-        let Some(mut samples) = self.samples.try_lock() else { return };
+        let Some(mut samples) = self.samples.try_lock() else {
+            return;
+        };
         if self.collecting.load(Ordering::Relaxed) {
             samples.push(value);
             self.samples_seen.fetch_add(1, Ordering::Relaxed);
             self.sample_bytes.store(samples.bytes.len() as u64, Ordering::Relaxed);
-            self.collecting.store(samples.bytes.len() < self.samples_wanted(), Ordering::Relaxed);
+            self.collecting
+                .store(samples.bytes.len() < self.samples_wanted(), Ordering::Relaxed);
         }
     }
 
@@ -264,7 +288,12 @@ impl Dictionaries {
 
     /// Records how well a dictionary compressed a value.
     pub(super) fn note(&self, prepared: &Prepared, bytes_in: usize, bytes_out: usize) {
-        let is_current = self.shelf.load().own.last().is_some_and(|last| std::ptr::eq(&raw const **last, prepared));
+        let is_current = self
+            .shelf
+            .load()
+            .own
+            .last()
+            .is_some_and(|last| std::ptr::eq(&raw const **last, prepared));
         if is_current && SAMPLE_BYTES.contains(&bytes_in) {
             for (sum, more) in self.window.iter().zip([1, bytes_in as u64, bytes_out as u64]) {
                 sum.fetch_add(more, Ordering::Relaxed);
@@ -312,7 +341,9 @@ impl Dictionaries {
         if !self.shelf.load().own.is_empty() || self.bytes_max == 0 {
             return;
         }
-        let Some(prepared) = library.claim().and_then(Prepared::new) else { return };
+        let Some(prepared) = library.claim().and_then(Prepared::new) else {
+            return;
+        };
         self.take_into_use(&Arc::new(prepared));
         self.collecting.store(false, Ordering::Relaxed);
         *self.samples.lock() = Samples::default();
@@ -350,10 +381,14 @@ impl Dictionaries {
         let Ok(mut bytes) = zstd::dict::from_continuous(&pupils.bytes, &pupils.sizes, self.bytes_max) else {
             return false;
         };
-        let Some(number) = bytes.get_mut(ZSTD_NUMBER) else { return false };
+        let Some(number) = bytes.get_mut(ZSTD_NUMBER) else {
+            return false;
+        };
         number.fill(0);
         let dictionary = Dictionary::new(&bytes);
-        let Some(prepared) = Prepared::new(dictionary.clone()) else { return false };
+        let Some(prepared) = Prepared::new(dictionary.clone()) else {
+            return false;
+        };
         let packed = packed_bytes(&judges, Some(&prepared));
         if packed as f64 > BETTER * packed_bytes(&judges, self.current().as_deref()) as f64
             || !library.register(&dictionary)
@@ -370,11 +405,16 @@ impl Dictionaries {
         let shelf = self.shelf.load();
         // No new put gets a reference to a retired dictionary, so a count of one, the shelf's, means it is unused.
         let own = shelf.own.split_last().map_or(&[][..], |(_, others)| others);
-        let own = own.iter().filter(|known| Arc::strong_count(known) == 1).map(|known| known.dictionary.id());
+        let own = own
+            .iter()
+            .filter(|known| Arc::strong_count(known) == 1)
+            .map(|known| known.dictionary.id());
         let mut candidates: Vec<_> = own.chain(library.unclaimed()).collect();
         let is_due = match &studies.unneeded {
             Some((_, since)) => now.duration_since(*since) >= LOOKS_APART,
-            None => studies.looked.is_none_or(|looked| now.duration_since(looked) >= LOOK_INTERVAL),
+            None => studies
+                .looked
+                .is_none_or(|looked| now.duration_since(looked) >= LOOK_INTERVAL),
         };
         if candidates.is_empty() || !is_due {
             return;
@@ -414,5 +454,12 @@ impl Dictionaries {
 fn packed_bytes(samples: &Samples, prepared: Option<&Prepared>) -> usize {
     let mut contexts = Contexts::default();
     let encoder = prepared.map(Prepared::encoder);
-    samples.each().map(|sample| contexts.zstd(encoder, sample, sample.len()).map_or(sample.len(), <[u8]>::len)).sum()
+    samples
+        .each()
+        .map(|sample| {
+            contexts
+                .zstd(encoder, sample, sample.len())
+                .map_or(sample.len(), <[u8]>::len)
+        })
+        .sum()
 }

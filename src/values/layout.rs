@@ -116,7 +116,9 @@ impl<'a> Parts<'a> {
         let (&flag, mut rest) = stored.split_first().ok_or(BROKEN)?;
         // The signature of a counter does not cover its pickle, so that must hold a number and nothing else.
         let is_counter = || {
-            let number = rest.get(SIGNATURE_BYTES..).and_then(|pickle| pickle.strip_prefix(&COUNTER_START));
+            let number = rest
+                .get(SIGNATURE_BYTES..)
+                .and_then(|pickle| pickle.strip_prefix(&COUNTER_START));
             flag == COUNTER | SIGNED && matches!(number, Some([_, _, _, _, _, _, _, _, b'.']))
         };
         if flag & !(CODEC_BITS | UNFRAMED | SIGNED | TAGGED) != 0 && !is_counter() {
@@ -137,7 +139,16 @@ impl<'a> Parts<'a> {
             (tags, rest) = others.split_at_checked(bytes).ok_or(BROKEN)?;
         }
         if codec == Codec::None {
-            return Ok(Self { flag, codec, signature, body, tags, dictionary: None, bytes: rest.len(), packed: rest });
+            return Ok(Self {
+                flag,
+                codec,
+                signature,
+                body,
+                tags,
+                dictionary: None,
+                bytes: rest.len(),
+                packed: rest,
+            });
         }
         let (bytes, mut rest) = read_length(rest).ok_or(BROKEN)?;
         let mut dictionary = None;
@@ -149,12 +160,25 @@ impl<'a> Parts<'a> {
         if bytes > VALUE_BYTES_MAX || bytes as u64 > codec.unpacked_bytes_max(rest.len()) {
             return Err("its compressed bytes are corrupt: the declared size is impossibly large");
         }
-        Ok(Self { flag, codec, signature, body, tags, dictionary, bytes, packed: rest })
+        Ok(Self {
+            flag,
+            codec,
+            signature,
+            body,
+            tags,
+            dictionary,
+            bytes,
+            packed: rest,
+        })
     }
 
     /// The form of the unpacked value.
     pub const fn form(&self) -> Form {
-        if self.flag & UNFRAMED == 0 { Form::Raw } else { Form::Unframed }
+        if self.flag & UNFRAMED == 0 {
+            Form::Raw
+        } else {
+            Form::Unframed
+        }
     }
 }
 
@@ -214,7 +238,11 @@ mod tests {
             assert_eq!(read_length(&bytes[..len]), Some((length, &[][..])));
             assert_eq!(read_length(&bytes[..len - 1]), None, "an unterminated length");
         }
-        assert_eq!(read_length(&[0x80, 0]), None, "a length that is longer than it needs to be");
+        assert_eq!(
+            read_length(&[0x80, 0]),
+            None,
+            "a length that is longer than it needs to be"
+        );
         assert_eq!(read_length(&[0xff; 6]), None);
     }
 }

@@ -92,7 +92,10 @@ impl Packed<'_> {
     pub fn write(&self) -> Write<'_> {
         match &self.packed {
             // The version keeps the digest of the original value.
-            Some(packed) => Write { value: Some(Value::stored(packed, Form::Packed)), ..self.as_given },
+            Some(packed) => Write {
+                value: Some(Value::stored(packed, Form::Packed)),
+                ..self.as_given
+            },
             None => self.as_given,
         }
     }
@@ -120,7 +123,11 @@ impl ValueCodec {
         };
         Self {
             compression,
-            packs_from: if signer.is_some() { 0 } else { compressed_from(compression) },
+            packs_from: if signer.is_some() {
+                0
+            } else {
+                compressed_from(compression)
+            },
             signer,
             dictionaries,
             contexts: codec::Pool::default(),
@@ -166,7 +173,9 @@ impl ValueCodec {
         if self.is_raw(stored.form()) {
             return false;
         }
-        let Ok(parts) = Parts::read(stored.bytes()) else { return false };
+        let Ok(parts) = Parts::read(stored.bytes()) else {
+            return false;
+        };
         self.lasts_long(stored.bytes().len(), codec::unpack_ns(parts.codec, parts.bytes))
     }
 
@@ -198,9 +207,15 @@ impl ValueCodec {
     /// # Errors
     /// Those of [`ValueCodec::pack`].
     pub fn pack_with<'a>(&self, write: Write<'a>, tags: &[u8]) -> Result<Packed<'a>, Error> {
-        let as_it_is = Packed { as_given: write, packed: None, _dictionary: None };
+        let as_it_is = Packed {
+            as_given: write,
+            packed: None,
+            _dictionary: None,
+        };
         let is_packed = |value: &Value<'_>| !tags.is_empty() || !self.passes_value_through(*value);
-        let Some(value) = write.value.filter(is_packed) else { return Ok(as_it_is) };
+        let Some(value) = write.value.filter(is_packed) else {
+            return Ok(as_it_is);
+        };
         let bytes = value.bytes();
         let (codec, dictionary) = self.choose(bytes);
         let mut flag = if value.is_unframed() { UNFRAMED } else { 0 };
@@ -230,7 +245,11 @@ impl ValueCodec {
                 (bytes.len() - bytes.len() / GAIN_PART).saturating_sub(head_len - (body_start - 1) + tagged.len());
             compressed = self.contexts.with(|contexts| {
                 let packed = contexts.compress(codec, dictionary.as_deref(), bytes, room)?;
-                shortage::joined(Need::Value, &[&head[..body_start], &tagged, &head[body_start..head_len], packed]).ok()
+                shortage::joined(
+                    Need::Value,
+                    &[&head[..body_start], &tagged, &head[body_start..head_len], packed],
+                )
+                .ok()
             });
             let bytes_out = compressed.as_ref().map_or(bytes.len(), Vec::len);
             self.count(bytes.len(), bytes_out, compressed.is_some());
@@ -243,9 +262,10 @@ impl ValueCodec {
                 flag |= codec as u8;
                 (packed, dictionary)
             }
-            None if self.signs() || !tags.is_empty() => {
-                (shortage::joined(Need::Value, &[&head[..body_start], &tagged, bytes])?, None)
-            }
+            None if self.signs() || !tags.is_empty() => (
+                shortage::joined(Need::Value, &[&head[..body_start], &tagged, bytes])?,
+                None,
+            ),
             None => return Ok(as_it_is),
         };
         packed[0] = flag;
@@ -262,7 +282,11 @@ impl ValueCodec {
         }
         // The signature may have pushed the value over the length limit.
         Value::packed_before(&packed, write.version.digest)?;
-        Ok(Packed { as_given: write, packed: Some(packed), _dictionary: dictionary })
+        Ok(Packed {
+            as_given: write,
+            packed: Some(packed),
+            _dictionary: dictionary,
+        })
     }
 
     /// Chooses the codec and dictionary for a value, and offers the value as a training sample.

@@ -54,7 +54,10 @@ pub(super) struct Signer {
 impl Signer {
     /// `None` when there are no keys.
     pub(super) fn new(keys: &[SigningKey]) -> Option<Self> {
-        let keys: Vec<_> = keys.iter().map(|key| blake3::derive_key(CONTEXT, key.secret())).collect();
+        let keys: Vec<_> = keys
+            .iter()
+            .map(|key| blake3::derive_key(CONTEXT, key.secret()))
+            .collect();
         (!keys.is_empty()).then_some(Self { keys })
     }
 

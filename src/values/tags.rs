@@ -34,7 +34,9 @@ pub fn read(mut tags: &[u8]) -> Option<Vec<(Vec<u8>, Timestamp)>> {
     while let Some((&len, rest)) = tags.split_first() {
         let (name, rest) = rest.split_at_checked(usize::from(len))?;
         let (stamp, rest) = rest.split_first_chunk()?;
-        let marker = name.strip_prefix(WHOLE_KEY).map_or_else(|| [TAG, name].concat(), <[u8]>::to_vec);
+        let marker = name
+            .strip_prefix(WHOLE_KEY)
+            .map_or_else(|| [TAG, name].concat(), <[u8]>::to_vec);
         all.push((marker, Timestamp::new(u64::from_le_bytes(*stamp))?));
         tags = rest;
     }
@@ -48,10 +50,17 @@ mod tests {
     #[test]
     fn tags_round_trip_and_truncated_tags_are_rejected() {
         let stamp = |number| Timestamp::new(number).expect("small");
-        let expected = vec![(b"dcc:tag:products".to_vec(), stamp(7)), (b"dcc:tag:".to_vec(), stamp(1 << 50))];
+        let expected = vec![
+            (b"dcc:tag:products".to_vec(), stamp(7)),
+            (b"dcc:tag:".to_vec(), stamp(1 << 50)),
+        ];
         let bytes = write(expected.iter().map(|(marker, stamp)| (&marker[..], *stamp)));
         assert_eq!(read(&bytes), Some(expected));
-        assert!((1..bytes.len()).filter(|&len| len != 17).all(|len| read(&bytes[..len]).is_none()));
+        assert!(
+            (1..bytes.len())
+                .filter(|&len| len != 17)
+                .all(|len| read(&bytes[..len]).is_none())
+        );
     }
 
     #[test]

@@ -68,8 +68,15 @@ impl ValueCodec {
         library: &dyn Library,
     ) -> Result<Opened<'a>, Error> {
         let (form, packed) = (stored.form(), stored.bytes());
-        let mut opened =
-            Opened { key, version, form, codec: Codec::None, packed, bytes: packed.len(), dictionary: None };
+        let mut opened = Opened {
+            key,
+            version,
+            form,
+            codec: Codec::None,
+            packed,
+            bytes: packed.len(),
+            dictionary: None,
+        };
         if self.is_raw(form) {
             return Ok(opened);
         }
@@ -98,12 +105,21 @@ impl ValueCodec {
     /// [`Error::Serialization`] when the bytes are corrupt; the contents of `to` are then unspecified. The error names
     /// the key, and is counted.
     pub fn unpack_into(&self, opened: &Opened<'_>, to: &mut [u8]) -> Result<(), Error> {
-        let Opened { key, version, codec, packed, dictionary, .. } = opened;
+        let Opened {
+            key,
+            version,
+            codec,
+            packed,
+            dictionary,
+            ..
+        } = opened;
         if *codec == Codec::None && packed.len() == to.len() {
             to.copy_from_slice(packed);
             return Ok(());
         }
-        let unpacked = self.contexts.with(|contexts| contexts.decompress(*codec, dictionary.as_deref(), packed, to));
+        let unpacked = self
+            .contexts
+            .with(|contexts| contexts.decompress(*codec, dictionary.as_deref(), packed, to));
         unpacked.map_err(|why| self.not_unpacked(*key, why, to.len()))?;
         if Value::stored(to, opened.form).digest() != version.digest {
             return Err(self.failed(*key, BROKEN));
@@ -128,7 +144,12 @@ impl ValueCodec {
         }
         let mut unpacked = Vec::new();
         let bytes = opened.bytes as u64;
-        unpacked.try_reserve_exact(opened.bytes).map_err(|_| Error::OutOfMemory { what: Need::Value, bytes })?;
+        unpacked
+            .try_reserve_exact(opened.bytes)
+            .map_err(|_| Error::OutOfMemory {
+                what: Need::Value,
+                bytes,
+            })?;
         unpacked.resize(opened.bytes, 0);
         self.unpack_into(&opened, &mut unpacked)?;
         Ok((Cow::Owned(unpacked), opened.form))
@@ -150,17 +171,36 @@ impl ValueCodec {
         dictionary: Option<&[u8; 32]>,
         parts: &Parts<'_>,
     ) -> Result<(), Error> {
-        let (Some(signer), Some(signature)) = (&self.signer, parts.signature) else { return Ok(()) };
+        let (Some(signer), Some(signature)) = (&self.signer, parts.signature) else {
+            return Ok(());
+        };
         let signed = match parts.flag & COUNTER {
-            0 => Signed { key: key.bytes(), version, flag: parts.flag, dictionary, body: parts.body },
+            0 => Signed {
+                key: key.bytes(),
+                version,
+                flag: parts.flag,
+                dictionary,
+                body: parts.body,
+            },
             _ => Signed::counter(key.bytes()),
         };
         if signer.verifies(&signed, signature) {
             return Ok(());
         }
         // Earlier releases did not sign the dictionary, so an attacker could have replaced it.
-        if dictionary.is_some() && signer.verifies(&Signed { dictionary: None, ..signed }, signature) {
-            return Err(self.refuse(key, "its signature, of an earlier release, does not cover its dictionary"));
+        if dictionary.is_some()
+            && signer.verifies(
+                &Signed {
+                    dictionary: None,
+                    ..signed
+                },
+                signature,
+            )
+        {
+            return Err(self.refuse(
+                key,
+                "its signature, of an earlier release, does not cover its dictionary",
+            ));
         }
 
         let reason = "its signature is wrong: it was changed, or signed under another key (a line end or a byte order \
@@ -174,12 +214,20 @@ impl ValueCodec {
         if opened.bytes as u64 > library.unpacked_bytes_max() {
             return Err(self.failed(opened.key, "its declared size is larger than any node accepts"));
         }
-        let Opened { codec, packed, bytes, dictionary, .. } = opened;
+        let Opened {
+            codec,
+            packed,
+            bytes,
+            dictionary,
+            ..
+        } = opened;
         let prepared = dictionary.as_deref();
         // Decompress growing prefixes, so that an allocation is at most four times the output seen so far.
         let mut room = BELIEVED_BYTES_MAX;
         while *codec != Codec::None && room < *bytes && packed.len().saturating_mul(BELIEVED_TIMES) < *bytes {
-            let begins = self.contexts.with(|contexts| contexts.begins(*codec, prepared, packed, room));
+            let begins = self
+                .contexts
+                .with(|contexts| contexts.begins(*codec, prepared, packed, room));
             begins.map_err(|why| self.not_unpacked(opened.key, why, room))?;
             room = room.saturating_mul(4);
         }
@@ -190,7 +238,10 @@ impl ValueCodec {
     #[cold]
     fn not_unpacked(&self, key: Key<'_>, why: &str, bytes: usize) -> Error {
         match why {
-            codec::NO_MEMORY => Error::OutOfMemory { what: Need::Value, bytes: bytes as u64 },
+            codec::NO_MEMORY => Error::OutOfMemory {
+                what: Need::Value,
+                bytes: bytes as u64,
+            },
             _ => self.failed(key, why),
         }
     }

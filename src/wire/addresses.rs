@@ -30,11 +30,17 @@ pub(super) fn resolve(address: &Address, deadline: Instant) -> io::Result<Vec<So
     let (sender, resolved) = channel();
     let ask = move || {
         // The caller may have given up.
-        let _ = sender.send((host.as_str(), port).to_socket_addrs().map(|all| all.map(SockAddr::from).collect()));
+        let _ = sender.send(
+            (host.as_str(), port)
+                .to_socket_addrs()
+                .map(|all| all.map(SockAddr::from).collect()),
+        );
     };
     begin("cache-resolve", ask)?;
     let left = deadline.saturating_duration_since(Instant::now());
-    resolved.recv_timeout(left).map_err(|_| io::Error::other("its name was not resolved in time"))?
+    resolved
+        .recv_timeout(left)
+        .map_err(|_| io::Error::other("its name was not resolved in time"))?
 }
 
 /// The first success of `attempt`, which must end by `deadline`. If all fail, a server's refusal is preferred as the error,
@@ -64,7 +70,9 @@ pub(super) fn first_usable<T: Send + 'static>(
             Err(why) => errors.push(why),
         }
     }
-    let best = errors.into_iter().max_by_key(|why| matches!(why, ConnectionError::Refused(_)));
+    let best = errors
+        .into_iter()
+        .max_by_key(|why| matches!(why, ConnectionError::Refused(_)));
     Err(best.unwrap_or_else(|| ConnectionError::Down("the host has no address".into())))
 }
 

@@ -49,14 +49,17 @@ pub(super) fn configure(
         trusts_system: !options.replaces_system_cas,
         algorithms: provider.signature_verification_algorithms,
     };
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(failed)?;
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(failed)?;
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let config = match &options.identity {
         Some((certificate, key)) => {
             let key = PrivateKeyDer::from_pem_slice(&read_pem(key)?)
                 .map_err(|why| unreadable(key, "unencrypted private key", &why))?;
-            builder.with_client_auth_cert(read_certificates(certificate)?, key).map_err(failed)?
+            builder
+                .with_client_auth_cert(read_certificates(certificate)?, key)
+                .map_err(failed)?
         }
         None => builder.with_no_client_auth(),
     };
@@ -71,7 +74,10 @@ fn unreadable(path: &Path, wanted: &str, why: &pem::Error) -> ServerError {
     match why {
         pem::Error::NoItemsFound => failed(format!("{} contains no {wanted} in PEM format", path.display())),
         // The parser's error may quote a private key.
-        _ => failed(format!("cannot read {}: invalid PEM; check its line breaks and its END line", path.display())),
+        _ => failed(format!(
+            "cannot read {}: invalid PEM; check its line breaks and its END line",
+            path.display()
+        )),
     }
 }
 
@@ -86,7 +92,13 @@ fn read_pem(path: &Path) -> Result<Vec<u8>, ServerError> {
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServerError> {
     let read = CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<Vec<_>, _>>();
-    let read = read.and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) });
+    let read = read.and_then(|all| {
+        if all.is_empty() {
+            Err(pem::Error::NoItemsFound)
+        } else {
+            Ok(all)
+        }
+    });
     read.map_err(|why| unreadable(path, "certificate", &why))
 }
 
@@ -123,18 +135,36 @@ fn private_cas(options: &TlsOptions) -> Result<Trusted, ServerError> {
     if options.verification == Verification::Off {
         return Ok(Trusted::new(Vec::new()));
     }
-    let mut certificates = options.ca_file.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
+    let mut certificates = options
+        .ca_file
+        .as_deref()
+        .map(read_certificates)
+        .transpose()?
+        .unwrap_or_default();
     if let Some(folder) = &options.ca_folder {
         // The folder may hold other files, and a file may hold invalid sections.
-        let paths = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-        for pem in paths.filter(|path| path.is_file()).filter_map(|path| read_pem(&path).ok()) {
+        let paths = std::fs::read_dir(folder)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        for pem in paths
+            .filter(|path| path.is_file())
+            .filter_map(|path| read_pem(&path).ok())
+        {
             certificates.extend(CertificateDer::pem_slice_iter(&pem).flatten());
         }
     }
     let trusted = Trusted::new(certificates);
-    let system_has_none = || SYSTEM_CA_AGES.iter().all(|&age_max| system_cas(age_max).roots.is_empty());
+    let system_has_none = || {
+        SYSTEM_CA_AGES
+            .iter()
+            .all(|&age_max| system_cas(age_max).roots.is_empty())
+    };
     if trusted.roots.is_empty() && (options.replaces_system_cas || system_has_none()) {
-        return Err(failed("no usable CA certificates were found: name a file with ssl_ca_certs= or cacert="));
+        return Err(failed(
+            "no usable CA certificates were found: name a file with ssl_ca_certs= or cacert=",
+        ));
     }
     Ok(trusted)
 }
@@ -153,7 +183,9 @@ impl Verifier {
             (result, _) => result,
         };
         let results = self.names.iter().map(verify);
-        results.reduce(Result::or).unwrap_or_else(|| Err(CertificateError::NotValidForName.into()))
+        results
+            .reduce(Result::or)
+            .unwrap_or_else(|| Err(CertificateError::NotValidForName.into()))
     }
 }
 
@@ -172,12 +204,17 @@ impl ServerCertVerifier for Verifier {
         let parsed = ParsedCertificate::try_from(certificate)?;
         // Returns whether the certificate itself is trusted.
         let verify = |trusted: &Trusted| {
-            let is_pinned = trusted.certificates.iter().any(|trusted| trusted.as_ref() == certificate.as_ref());
+            let is_pinned = trusted
+                .certificates
+                .iter()
+                .any(|trusted| trusted.as_ref() == certificate.as_ref());
             let algorithms = self.algorithms.all;
             // The validity period is checked before either of the two errors that a pinned certificate may have.
             match verify_server_cert_signed_by_trust_anchor(&parsed, &trusted.roots, intermediates, now, algorithms) {
                 Err(Error::InvalidCertificate(why)) if why == CertificateError::UnknownIssuer || is_ca(&why) => {
-                    is_pinned.then_some(true).ok_or(Error::from(CertificateError::UnknownIssuer))
+                    is_pinned
+                        .then_some(true)
+                        .ok_or(Error::from(CertificateError::UnknownIssuer))
                 }
                 result => result.map(|()| is_pinned),
             }

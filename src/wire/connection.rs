@@ -78,7 +78,12 @@ struct Traffic {
 
 impl Connection {
     pub(super) fn new(opened: Opened, on_push: Option<OnPush>) -> Self {
-        let Opened { stream, inbox, info, credentials_version } = opened;
+        let Opened {
+            stream,
+            inbox,
+            info,
+            credentials_version,
+        } = opened;
         let traffic = Traffic {
             reading: Some(Reading::new(inbox)),
             sent: VecDeque::new(),
@@ -95,7 +100,18 @@ impl Connection {
         let (info, traffic) = (Arc::new(info), Mutex::new(traffic));
         let (used, renewed) = (AtomicU64::new(0), AtomicU64::new(0));
         let (credentials_version, last_resume) = (AtomicU64::new(credentials_version), suspension::last_resume());
-        Self { stream, info, on_push, traffic, may_write, opened, used, renewed, credentials_version, last_resume }
+        Self {
+            stream,
+            info,
+            on_push,
+            traffic,
+            may_write,
+            opened,
+            used,
+            renewed,
+            credentials_version,
+            last_resume,
+        }
     }
 
     /// The information from the handshake.
@@ -119,11 +135,20 @@ impl Connection {
             return;
         }
         // Something has arrived: the end of the connection or of its TLS session, or a push message.
-        let Some(reading) = self.traffic.lock().reading.take() else { return };
-        let mut turn = Turn { connection: self, reading: Some(reading) };
+        let Some(reading) = self.traffic.lock().reading.take() else {
+            return;
+        };
+        let mut turn = Turn {
+            connection: self,
+            reading: Some(reading),
+        };
         let Some(reading) = &mut turn.reading else { return };
         let no_request = Arc::new(Pending::new(0, 0));
-        let mut own = Own { message: &no_request, lent: 0, each: &mut |_, _| {} };
+        let mut own = Own {
+            message: &no_request,
+            lent: 0,
+            each: &mut |_, _| {},
+        };
         let read = self.fill(reading, now).and_then(|_| self.hand_out(reading, &mut own));
         if let Err(why @ ConnectionError::Lost(_)) = read {
             self.end(why);
@@ -132,15 +157,27 @@ impl Connection {
 
     /// Reads push messages until `until`. Returns at once if another thread is reading.
     pub(super) fn listen(&self, until: Instant) -> Result<(), ConnectionError> {
-        let Some(reading) = self.traffic.lock().reading.take() else { return Ok(()) };
-        let mut turn = Turn { connection: self, reading: Some(reading) };
-        let Some(reading) = &mut turn.reading else { return Ok(()) };
+        let Some(reading) = self.traffic.lock().reading.take() else {
+            return Ok(());
+        };
+        let mut turn = Turn {
+            connection: self,
+            reading: Some(reading),
+        };
+        let Some(reading) = &mut turn.reading else {
+            return Ok(());
+        };
         let no_request = Arc::new(Pending::new(0, 0));
-        let mut own = Own { message: &no_request, lent: 0, each: &mut |_, _| {} };
+        let mut own = Own {
+            message: &no_request,
+            lent: 0,
+            each: &mut |_, _| {},
+        };
         loop {
             // Push messages may never pause, so the time is checked after each batch.
-            let go_on =
-                self.hand_out(reading, &mut own).and_then(|_| in_time(until).map_err(|_| ConnectionError::Timeout));
+            let go_on = self
+                .hand_out(reading, &mut own)
+                .and_then(|_| in_time(until).map_err(|_| ConnectionError::Timeout));
             match go_on.and_then(|()| self.fill(reading, until)) {
                 Ok(_) => {}
                 Err(ConnectionError::Timeout) => return Ok(()),
@@ -178,7 +215,9 @@ impl Connection {
             }
             let left = self.left_until(deadline);
             if left.is_zero() {
-                return Err(ConnectionError::Down("timed out waiting for other requests to be sent".into()));
+                return Err(ConnectionError::Down(
+                    "timed out waiting for other requests to be sent".into(),
+                ));
             }
             traffic.want_to_write += 1;
             self.may_write.wait_for(&mut traffic, left);
@@ -201,12 +240,18 @@ impl Connection {
     /// Writes as the current writer. A failure ends the connection. Returns false if no byte was sent.
     fn write(&self, bytes: &[u8], mut deadline: Instant) -> bool {
         let is_long = bytes.len() > STEP_BYTES;
-        let patience = if is_long { deadline.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+        let patience = if is_long {
+            deadline.saturating_duration_since(Instant::now())
+        } else {
+            Duration::ZERO
+        };
         for (step, part) in bytes.chunks(STEP_BYTES).enumerate() {
             if step > 0 {
                 deadline = self.renew(deadline, patience);
             }
-            let Err(cut) = self.stream.write(part, deadline) else { continue };
+            let Err(cut) = self.stream.write(part, deadline) else {
+                continue;
+            };
             let has_left = step > 0 || cut.written > 0;
             if !has_left {
                 let mut traffic = self.traffic.lock();
@@ -216,7 +261,10 @@ impl Connection {
             return has_left;
         }
         if is_long {
-            self.renew(deadline, patience.saturating_mul(extra_timeouts(bytes.len()).saturating_add(1)));
+            self.renew(
+                deadline,
+                patience.saturating_mul(extra_timeouts(bytes.len()).saturating_add(1)),
+            );
         }
         true
     }
@@ -290,7 +338,11 @@ impl Connection {
                 break;
             }
             if let Some(why) = &traffic.ended {
-                return Err(if pending.number < traffic.given { why.after_sending() } else { why.before_sending() });
+                return Err(if pending.number < traffic.given {
+                    why.after_sending()
+                } else {
+                    why.before_sending()
+                });
             }
             if let Some(reading) = traffic.reading.take() {
                 drop(traffic);
@@ -330,8 +382,13 @@ impl Connection {
         mut deadline: Instant,
         each: Each<'_>,
     ) -> Result<(), ConnectionError> {
-        let mut turn = Turn { connection: self, reading: Some(reading) };
-        let Some(reading) = &mut turn.reading else { return Ok(()) };
+        let mut turn = Turn {
+            connection: self,
+            reading: Some(reading),
+        };
+        let Some(reading) = &mut turn.reading else {
+            return Ok(());
+        };
         // An earlier reader may have stored some of them.
         let lent = message.lend(each);
         let mut own = Own { message, lent, each };
@@ -363,7 +420,9 @@ impl Connection {
     }
 
     fn hand_out(&self, reading: &mut Reading, own: &mut Own<'_>) -> Result<usize, ConnectionError> {
-        reading.hand_out(own, self.on_push.as_ref(), || std::mem::take(&mut self.traffic.lock().sent))
+        reading.hand_out(own, self.on_push.as_ref(), || {
+            std::mem::take(&mut self.traffic.lock().sent)
+        })
     }
 
     /// Waits for more bytes, and returns their number.
@@ -379,7 +438,11 @@ impl Connection {
     fn pass_on(&self, reading: Reading) {
         let mut traffic = self.traffic.lock();
         traffic.reading = Some(reading);
-        let next: Vec<_> = if traffic.ended.is_some() { traffic.close() } else { traffic.sleepers().take(1).collect() };
+        let next: Vec<_> = if traffic.ended.is_some() {
+            traffic.close()
+        } else {
+            traffic.sleepers().take(1).collect()
+        };
         drop(traffic);
         next.into_iter().for_each(Waker::wake);
     }

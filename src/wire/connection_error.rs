@@ -39,12 +39,20 @@ impl ConnectionError {
     }
 
     pub(super) fn of(error: &io::Error) -> Self {
-        if error.kind() == io::ErrorKind::TimedOut { Self::Timeout } else { Self::Lost(error.to_string().into()) }
+        if error.kind() == io::ErrorKind::TimedOut {
+            Self::Timeout
+        } else {
+            Self::Lost(error.to_string().into())
+        }
     }
 
     /// The error of a wait that passed `deadline`. If this process was suspended meanwhile, the server is not to blame.
     pub(super) fn timed_out(deadline: Instant) -> Self {
-        if suspension::overslept(deadline) { Self::Lost("this process was suspended".into()) } else { Self::Timeout }
+        if suspension::overslept(deadline) {
+            Self::Lost("this process was suspended".into())
+        } else {
+            Self::Timeout
+        }
     }
 
     /// This error as seen by a call whose commands were not yet sent when the connection ended.

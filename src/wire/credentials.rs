@@ -27,7 +27,10 @@ impl Credentials {
     /// A server may have been set up from the same file, so only the server can tell which form is right.
     pub(super) fn trimmed(&self) -> Option<Self> {
         let username = self.username.as_deref().map(|username| trim(username).to_owned());
-        let trimmed = Self { username, password: trim(&self.password).to_owned() };
+        let trimmed = Self {
+            username,
+            password: trim(&self.password).to_owned(),
+        };
         (trimmed != *self).then_some(trimmed)
     }
 }

@@ -135,7 +135,11 @@ impl Endpoint {
     /// This endpoint with the credentials of `other`.
     #[must_use]
     pub fn with_login_of(self, other: &Self) -> Self {
-        Self { login: other.login.clone(), provider: other.provider.clone(), ..self }
+        Self {
+            login: other.login.clone(),
+            provider: other.provider.clone(),
+            ..self
+        }
     }
 
     /// Whether connections use TLS.
@@ -157,7 +161,13 @@ impl Endpoint {
     /// certificate may match either that address or a host name in the user's URLs.
     #[must_use]
     pub fn at(&self, host: &str, port: u16) -> Self {
-        Self { address: Address::Tcp { host: host.to_owned(), port }, ..self.clone() }
+        Self {
+            address: Address::Tcp {
+                host: host.to_owned(),
+                port,
+            },
+            ..self.clone()
+        }
     }
 
     /// This endpoint as a node of the deployment that the user listed as `listed`. Where it, or a node made by [`Endpoint::at`],
@@ -176,8 +186,17 @@ impl Endpoint {
     pub fn let_in_as(&self, other: &Self) -> Self {
         let tls = other.tls.as_ref().or(self.tls.as_ref()).filter(|_| !self.is_local());
         // Fleet members are independent servers, so one's certificate is not valid for another.
-        let tls = tls.map(|tls| TlsOptions { origin: None, listed_hosts: Vec::new(), ..tls.clone() });
-        Self { address: self.address.clone(), database: self.database, tls, ..other.clone() }
+        let tls = tls.map(|tls| TlsOptions {
+            origin: None,
+            listed_hosts: Vec::new(),
+            ..tls.clone()
+        });
+        Self {
+            address: self.address.clone(),
+            database: self.database,
+            tls,
+            ..other.clone()
+        }
     }
 
     /// The names that the server's certificate may have. The first is sent as SNI.
@@ -185,7 +204,11 @@ impl Endpoint {
         let is_ip = |host: &str| host.parse::<IpAddr>().is_ok();
         let tls = self.tls.iter().filter(|_| self.host().is_some_and(is_ip));
         let listed = tls.flat_map(|tls| tls.origin.iter().map(|(host, _)| host).chain(&tls.listed_hosts));
-        listed.map(String::as_str).filter(|host| !is_ip(host)).chain(self.host()).collect()
+        listed
+            .map(String::as_str)
+            .filter(|host| !is_ip(host))
+            .chain(self.host())
+            .collect()
     }
 
     /// The version of [`Endpoint::credentials`]. Read it first, so that a change in between is not missed.
@@ -195,9 +218,14 @@ impl Endpoint {
 
     /// The credentials to send now.
     pub(super) fn credentials(&self) -> Option<Credentials> {
-        let Some(provider) = &self.provider else { return self.login.clone() };
+        let Some(provider) = &self.provider else {
+            return self.login.clone();
+        };
         let Credentials { username, password } = provider.0.credentials();
-        Some(Credentials { username: username.or_else(|| self.login.as_ref()?.username.clone()), password })
+        Some(Credentials {
+            username: username.or_else(|| self.login.as_ref()?.username.clone()),
+            password,
+        })
     }
 }
 

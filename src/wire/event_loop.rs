@@ -110,7 +110,11 @@ impl SentByLoop {
             is_rejected |= self.trial.is_some() && Trial::is_rejection(reply);
             each(index, reply);
         });
-        if let Some(trial) = self.trial.as_ref().filter(|_| count == self.message.replies && !is_rejected) {
+        if let Some(trial) = self
+            .trial
+            .as_ref()
+            .filter(|_| count == self.message.replies && !is_rejected)
+        {
             trial.accepted();
         }
     }
@@ -126,8 +130,17 @@ impl EventLoop {
         let opened = Arc::new(Waker::new(poll.registry(), OPENED)?);
         let poll = Mutex::new((poll, Events::with_capacity(EVENTS_MAX)));
         let last = AtomicUsize::new(OPENED.0);
-        let own = Own { poll, opened, connections: Mutex::default(), last, timers: Arc::default() };
-        Ok(Arc::new(Self { generation: generation(), own: Arc::new(own) }))
+        let own = Own {
+            poll,
+            opened,
+            connections: Mutex::default(),
+            last,
+            timers: Arc::default(),
+        };
+        Ok(Arc::new(Self {
+            generation: generation(),
+            own: Arc::new(own),
+        }))
     }
 
     /// The descriptor to watch. When it is readable, call [`EventLoop::read`].
@@ -187,13 +200,24 @@ impl EventLoop {
         let is_usable = |connection: &&Arc<LoopConnection>| {
             Arc::ptr_eq(connection.server(), server) && connection.is_current(last_resume) && !connection.has_ended()
         };
-        let known = self.own.connections.lock().values().map(|known| &known.connection).find(is_usable).cloned();
+        let known = self
+            .own
+            .connections
+            .lock()
+            .values()
+            .map(|known| &known.connection)
+            .find(is_usable)
+            .cloned();
         let connection = match known {
             Some(connection) if trial.is_none() => connection,
             _ => self.open(server, patience, trial.is_some())?,
         };
         let message = connection.send(commands)?;
-        Ok(SentByLoop { connection, message, trial })
+        Ok(SentByLoop {
+            connection,
+            message,
+            trial,
+        })
     }
 
     /// A timer for a future that runs on this loop. [`EventLoop::write`] fires it, and includes it in the time that it returns.
@@ -217,7 +241,10 @@ impl EventLoop {
         };
         begin("cache-connect", open).map_err(|error| ConnectionError::Down(error.to_string().into()))?;
         let token = Token(self.own.last.fetch_add(1, Ordering::Relaxed) + 1);
-        let connected = Connected { connection: Arc::clone(&connection), is_watched: false };
+        let connected = Connected {
+            connection: Arc::clone(&connection),
+            is_watched: false,
+        };
         self.own.connections.lock().insert(token, connected);
         Ok(connection)
     }
@@ -226,9 +253,16 @@ impl EventLoop {
     pub fn read(&self) {
         let (now, news) = (Instant::now(), self.own.news());
         self.own.watch_opened(now);
-        for News { of, may_read, may_write } in news {
+        for News {
+            of,
+            may_read,
+            may_write,
+        } in news
+        {
             let connected = self.own.connections.lock().get(&of).cloned();
-            let Some(Connected { connection, .. }) = connected else { continue };
+            let Some(Connected { connection, .. }) = connected else {
+                continue;
+            };
             if may_read {
                 connection.read(now);
             }
@@ -242,7 +276,13 @@ impl EventLoop {
     /// until it must be called again if nothing arrives.
     pub fn write(&self) -> Option<Duration> {
         let now = Instant::now();
-        let all: Vec<_> = self.own.connections.lock().iter().map(|(token, one)| (*token, one.clone())).collect();
+        let all: Vec<_> = self
+            .own
+            .connections
+            .lock()
+            .iter()
+            .map(|(token, one)| (*token, one.clone()))
+            .collect();
         let (mut first, last_resume) = (self.own.timers.fire(now), suspension::last_resume());
         for (token, Connected { connection, is_watched }) in all {
             connection.write(now, false);
@@ -279,7 +319,9 @@ impl Own {
         let new: Vec<_> = {
             let mut all = self.connections.lock();
             let is_new = |one: &&mut Connected| !one.is_watched && one.connection.stream().is_some();
-            let new = all.iter_mut().filter_map(|(token, one)| is_new(&one).then_some((*token, one)));
+            let new = all
+                .iter_mut()
+                .filter_map(|(token, one)| is_new(&one).then_some((*token, one)));
             let watched = |(token, one): (Token, &mut Connected)| {
                 one.is_watched = true;
                 (token, Arc::clone(&one.connection))
@@ -310,12 +352,21 @@ impl Own {
 impl Own {
     fn watch(&self, socket: &Socket, token: Token) -> io::Result<()> {
         let both = Interest::READABLE | Interest::WRITABLE;
-        self.poll.lock().0.registry().register(&mut SourceFd(&socket.as_raw_fd()), token, both)
+        self.poll
+            .lock()
+            .0
+            .registry()
+            .register(&mut SourceFd(&socket.as_raw_fd()), token, both)
     }
 
     fn unwatch(&self, socket: &Socket) {
         // Closing the socket deregisters it anyway.
-        let _ = self.poll.lock().0.registry().deregister(&mut SourceFd(&socket.as_raw_fd()));
+        let _ = self
+            .poll
+            .lock()
+            .0
+            .registry()
+            .deregister(&mut SourceFd(&socket.as_raw_fd()));
     }
 }
 
@@ -332,7 +383,10 @@ impl Drop for EventLoop {
     fn drop(&mut self) {
         if self.is_here() {
             let all = std::mem::take(&mut *self.own.connections.lock());
-            all.values().for_each(|one| one.connection.end(ConnectionError::Lost("its event loop has ended".into())));
+            all.values().for_each(|one| {
+                one.connection
+                    .end(ConnectionError::Lost("its event loop has ended".into()))
+            });
         } else {
             // Another thread of the parent may have been changing it.
             std::mem::forget(Arc::clone(&self.own));

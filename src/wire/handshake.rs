@@ -89,7 +89,9 @@ impl Handshake<'_> {
     ) -> Result<ServerInfo, ConnectionError> {
         let mut info = ServerInfo::default();
         let mut exchange = |Pipeline { commands, steps }, deadline| {
-            stream.write(commands.bytes(), deadline).map_err(|cut| ConnectionError::of(&cut.error))?;
+            stream
+                .write(commands.bytes(), deadline)
+                .map_err(|cut| ConnectionError::of(&cut.error))?;
             for step in steps {
                 let reply = next(stream, inbox, self.login, deadline)?;
                 self.note_permission(step, reply);
@@ -166,19 +168,28 @@ impl Handshake<'_> {
     }
 
     fn note_permission(&self, step: Step, reply: Reply<'_>) {
-        let error = if let Reply::Error(error) = reply { Some(ServerError::of(error).kind) } else { None };
+        let error = if let Reply::Error(error) = reply {
+            Some(ServerError::of(error).kind)
+        } else {
+            None
+        };
         let is_allowed = match (step, error) {
             (Step::Info, Some(ServerErrorKind::NoPermission)) => return self.permissions.deny_info(),
             (Step::SizeLimit, Some(ServerErrorKind::NoPermission)) => false,
             (Step::ConfigCheck, None) => {
-                self.permissions.set_denies_cluster_info(matches!(reply, Reply::Number(2 | 3)));
+                self.permissions
+                    .set_denies_cluster_info(matches!(reply, Reply::Number(2 | 3)));
                 matches!(reply, Reply::Number(1 | 3))
             }
             // The server cannot check. The default user is rarely restricted.
             (Step::ConfigCheck, Some(kind)) if kind.trouble() != Trouble::Passing => !self.is_named_user(),
             _ => return,
         };
-        self.permissions.set_config(if is_allowed { ConfigAccess::Allowed } else { ConfigAccess::Denied });
+        self.permissions.set_config(if is_allowed {
+            ConfigAccess::Allowed
+        } else {
+            ConfigAccess::Denied
+        });
     }
 
     /// The error as it is explained to a user who gave this login.
@@ -192,7 +203,9 @@ impl Handshake<'_> {
 
         let mut message = without_password(&error.said, self.login);
         if matches!(kind, ServerErrorKind::WrongPassword | ServerErrorKind::SentinelLogin)
-            && let Some(artifact) = self.login.and_then(|login| file_artifact(trim(&login.password).as_bytes()))
+            && let Some(artifact) = self
+                .login
+                .and_then(|login| file_artifact(trim(&login.password).as_bytes()))
         {
             message = format!("{message} The password {artifact}: save it as UTF-8");
         }
@@ -205,7 +218,10 @@ impl Handshake<'_> {
 pub(super) fn auth(login: &Credentials) -> Commands {
     let mut commands = Commands::default();
     for form in login.trimmed().iter().chain([login]) {
-        commands.command(b"AUTH", 2).argument(form.username().as_bytes()).argument(form.password.as_bytes());
+        commands
+            .command(b"AUTH", 2)
+            .argument(form.username().as_bytes())
+            .argument(form.password.as_bytes());
     }
     commands
 }
@@ -213,9 +229,18 @@ pub(super) fn auth(login: &Credentials) -> Commands {
 /// Whether an unclassified reply to `HELLO` rejects the command itself. Each proxy has its own words for that.
 fn rejects_hello(error: &ServerError) -> bool {
     let said = error.said.to_ascii_lowercase();
-    ["hello", "proto", "resp3", "resp2", "command", "support", "syntax", "invalid request"]
-        .iter()
-        .any(|word| said.contains(word))
+    [
+        "hello",
+        "proto",
+        "resp3",
+        "resp2",
+        "command",
+        "support",
+        "syntax",
+        "invalid request",
+    ]
+    .iter()
+    .any(|word| said.contains(word))
 }
 
 fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
@@ -242,7 +267,10 @@ fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -
         Step::SizeLimit => info.value_bytes_max = info.value_bytes_max.into_iter().chain(size_limit(reply)).min(),
         Step::NoTouch => info.has_no_touch = true,
         Step::Persistence => {
-            let (text, empty) = (text(reply), ["loading:0", "aof_enabled:0", "rdb_last_load_keys_loaded:0"]);
+            let (text, empty) = (
+                text(reply),
+                ["loading:0", "aof_enabled:0", "rdb_last_load_keys_loaded:0"],
+            );
             info.started_empty = empty.iter().all(|field| text.lines().any(|line| line == *field));
         }
         Step::Script => info.scripts.push(text(reply)),
@@ -287,8 +315,18 @@ fn next<'a>(
 fn hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
     let fields = match reply {
         Reply::Map(fields) => fields,
-        Reply::List(_) => return Err(ServerError::found(ServerErrorKind::TooOld, "it answered HELLO 3 in RESP2")),
-        _ => return Err(ServerError::found(ServerErrorKind::Foreign, "its reply to HELLO is not a RESP3 map")),
+        Reply::List(_) => {
+            return Err(ServerError::found(
+                ServerErrorKind::TooOld,
+                "it answered HELLO 3 in RESP2",
+            ));
+        }
+        _ => {
+            return Err(ServerError::found(
+                ServerErrorKind::Foreign,
+                "its reply to HELLO is not a RESP3 map",
+            ));
+        }
     };
     let (mut mode, mut role) = (String::new(), String::new());
     for (key, value) in fields.pairs() {
@@ -315,7 +353,10 @@ fn hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<()
         (Accepts::Standalone, _) if is_too_old_for_fleet(info) => ServerErrorKind::TooOld,
         _ => return Ok(()),
     };
-    Err(ServerError::found(kind, format!("{} {}, {mode}, {role}", info.software, info.version)))
+    Err(ServerError::found(
+        kind,
+        format!("{} {}, {mode}, {role}", info.software, info.version),
+    ))
 }
 
 /// Other software has version numbers of its own, so only Redis is checked.
@@ -329,17 +370,24 @@ fn text(reply: Reply<'_>) -> String {
 
 fn run_id(info: &[u8]) -> Option<String> {
     let info = std::str::from_utf8(info).ok()?;
-    info.lines().find_map(|line| line.strip_prefix("run_id:")).map(str::to_owned)
+    info.lines()
+        .find_map(|line| line.strip_prefix("run_id:"))
+        .map(str::to_owned)
 }
 
 fn size_limit(reply: Reply<'_>) -> Option<u64> {
-    let (Reply::Map(setting) | Reply::List(setting)) = reply else { return None };
+    let (Reply::Map(setting) | Reply::List(setting)) = reply else {
+        return None;
+    };
     text(setting.pairs().next()?.1).parse().ok().filter(|&bytes| bytes > 0)
 }
 
 /// The start of another service's reply. It may echo the request, so it is cut before `AUTH`.
 fn shown(reply: &[u8], login: Option<&Credentials>) -> String {
-    let auth = reply.windows(4).position(|word| word.eq_ignore_ascii_case(b"AUTH")).filter(|_| login.is_some());
+    let auth = reply
+        .windows(4)
+        .position(|word| word.eq_ignore_ascii_case(b"AUTH"))
+        .filter(|_| login.is_some());
     let reply = String::from_utf8_lossy(&reply[..auth.unwrap_or(reply.len())]);
     without_password(&reply, login).chars().take(SHOWN_CHARS_MAX).collect()
 }

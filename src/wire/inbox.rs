@@ -28,12 +28,19 @@ pub(super) struct Inbox {
 
 impl Inbox {
     pub(super) fn new(reply_bytes_max: usize) -> Self {
-        Self { buffer: vec![0; BYTES], from: 0, to: 0, scanner: Scanner::new(reply_bytes_max) }
+        Self {
+            buffer: vec![0; BYTES],
+            from: 0,
+            to: 0,
+            scanner: Scanner::new(reply_bytes_max),
+        }
     }
 
     /// The range of the next complete reply, if any. It stays valid until the next [`Inbox::fill`].
     pub(super) fn next(&mut self) -> Result<Option<Range<usize>>, Malformed> {
-        let Some(len) = self.scanner.scan(&self.buffer[self.from..self.to])? else { return Ok(None) };
+        let Some(len) = self.scanner.scan(&self.buffer[self.from..self.to])? else {
+            return Ok(None);
+        };
         let reply = self.from..self.from + len;
         self.from = reply.end;
         Ok(Some(reply))

@@ -49,7 +49,9 @@ mod of_unix {
             if inherited.is_empty() {
                 return;
             }
-            let Ok(nowhere) = Socket::new(Domain::UNIX, Type::STREAM, None) else { return };
+            let Ok(nowhere) = Socket::new(Domain::UNIX, Type::STREAM, None) else {
+                return;
+            };
             for socket in inherited {
                 // Safety: both descriptors are open, and no thread of this process uses the second.
                 #[expect(unsafe_code, reason = "a thread of the parent may still own it")]

@@ -85,9 +85,19 @@ pub(super) struct Known {
 
 impl Link {
     pub(super) fn new(about: Arc<About>) -> Arc<Self> {
-        let state = Mutex::new(State { phase: Phase::Idle, info: None, connections: 0 });
+        let state = Mutex::new(State {
+            phase: Phase::Idle,
+            info: None,
+            connections: 0,
+        });
         let (changed, is_down) = (Condvar::default(), AtomicBool::new(false));
-        Arc::new(Self { about, state, changed, is_down, size_limit: Arc::default() })
+        Arc::new(Self {
+            about,
+            state,
+            changed,
+            is_down,
+            size_limit: Arc::default(),
+        })
     }
 
     /// The shared connection, and whether the caller had to wait for it. A caller that finds an attempt under way gets its
@@ -126,7 +136,9 @@ impl Link {
         let opened = self.open(limit.min(self.about.settings.connect_timeout));
         // The attempt ends before it is logged, because a log handler may use the cache.
         self.end_attempt(&opened);
-        opened.inspect_err(|why| self.warn(why)).map(|connection| (connection, true))
+        opened
+            .inspect_err(|why| self.warn(why))
+            .map(|connection| (connection, true))
     }
 
     /// Starts to connect in a thread, if the next call would have to connect. That call then waits for the thread.
@@ -140,8 +152,13 @@ impl Link {
         }
         let link = Arc::clone(self);
         // This thread only queues its log message, and does so before the waiting calls return.
-        let connect =
-            move || link.end_attempt(&link.open(link.about.settings.connect_timeout).inspect_err(|why| link.warn(why)));
+        let connect = move || {
+            link.end_attempt(
+                &link
+                    .open(link.about.settings.connect_timeout)
+                    .inspect_err(|why| link.warn(why)),
+            )
+        };
         // The lock is held, so the thread cannot finish before the phase is set. Without a thread, the next call connects.
         if begin("cache-connect", connect).is_ok() {
             let replaced = self.enter(&mut state, Phase::Connecting);
@@ -162,7 +179,12 @@ impl Link {
 
     /// Opens a connection without making it the shared one.
     pub(super) fn open(&self, timeout: Duration) -> Result<Arc<Connection>, ConnectionError> {
-        let About { endpoint, settings, permissions, .. } = &*self.about;
+        let About {
+            endpoint,
+            settings,
+            permissions,
+            ..
+        } = &*self.about;
         let opened = open(endpoint, settings, permissions, timeout)?;
         Ok(Arc::new(Connection::new(opened, settings.on_push.clone())))
     }
@@ -173,7 +195,8 @@ impl Link {
         if replaces || matches!(state.phase, Phase::Live(_)) || matches!(phase, Phase::Down { .. }) {
             self.next_epoch();
         }
-        self.is_down.store(matches!(phase, Phase::Down { .. }), Ordering::Release);
+        self.is_down
+            .store(matches!(phase, Phase::Down { .. }), Ordering::Release);
         std::mem::replace(&mut state.phase, phase)
     }
 
@@ -252,7 +275,11 @@ impl Link {
         let link = Arc::downgrade(self);
         let probe = move || link.upgrade().and_then(|link| link.probe());
         match Probe::start(at_once, probe) {
-            Ok(probe) => Phase::Down { since: Instant::now(), why: why.clone(), _probe: probe },
+            Ok(probe) => Phase::Down {
+                since: Instant::now(),
+                why: why.clone(),
+                _probe: probe,
+            },
             Err(_) => Phase::Idle,
         }
     }
@@ -299,6 +326,10 @@ impl Link {
             Phase::Down { since, why, .. } => Some((*since, why.before_sending())),
             _ => None,
         };
-        Known { down, info: state.info.clone(), connections: state.connections }
+        Known {
+            down,
+            info: state.info.clone(),
+            connections: state.connections,
+        }
     }
 }

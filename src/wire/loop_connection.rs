@@ -79,7 +79,14 @@ impl LoopConnection {
             ended: None,
         };
         let (epoch, last_resume) = (server.epoch(), suspension::last_resume());
-        Self { server, patience, epoch, last_resume, is_trial, state: Mutex::new(state) }
+        Self {
+            server,
+            patience,
+            epoch,
+            last_resume,
+            is_trial,
+            state: Mutex::new(state),
+        }
     }
 
     pub(super) const fn server(&self) -> &Arc<Server> {
@@ -91,13 +98,25 @@ impl LoopConnection {
         let about = self.server.about();
         let (began, timeout) = (Instant::now(), about.settings.connect_timeout);
         // The shared connection loads the scripts.
-        let settings = Settings { scripts: Vec::new(), ..about.settings.clone() };
+        let settings = Settings {
+            scripts: Vec::new(),
+            ..about.settings.clone()
+        };
         let opened = open(&about.endpoint, &settings, &about.permissions, timeout).and_then(|opened| {
-            opened.stream.socket.begin_not_to_wait().map_err(|error| ConnectionError::of(&error))?;
+            opened
+                .stream
+                .socket
+                .begin_not_to_wait()
+                .map_err(|error| ConnectionError::of(&error))?;
             Ok(opened)
         });
         match opened {
-            Ok(Opened { stream, inbox, info, credentials_version }) => {
+            Ok(Opened {
+                stream,
+                inbox,
+                info,
+                credentials_version,
+            }) => {
                 let mut state = self.state.lock();
                 state.reading = Some(Reading::new(inbox));
                 state.open = Some((Arc::new(stream), Arc::new(info)));
@@ -118,7 +137,12 @@ impl LoopConnection {
 
     /// The information from this connection's handshake.
     pub(super) fn info(&self) -> Arc<ServerInfo> {
-        self.state.lock().open.as_ref().map(|(_, info)| Arc::clone(info)).unwrap_or_default()
+        self.state
+            .lock()
+            .open
+            .as_ref()
+            .map(|(_, info)| Arc::clone(info))
+            .unwrap_or_default()
     }
 
     pub(super) fn has_ended(&self) -> bool {
@@ -133,7 +157,11 @@ impl LoopConnection {
     /// Whether it is open and has no request queued or in flight.
     pub(super) fn is_drained(&self) -> bool {
         let state = self.state.lock();
-        state.sent.is_empty() && state.reading.as_ref().is_some_and(|reading| reading.sent().next().is_none())
+        state.sent.is_empty()
+            && state
+                .reading
+                .as_ref()
+                .is_some_and(|reading| reading.sent().next().is_none())
     }
 
     /// Queues commands for the next turn.
@@ -150,7 +178,10 @@ impl LoopConnection {
         if state.open.is_some() && std::mem::replace(&mut state.credentials_version, version) != version {
             drop(state);
             // The reply is discarded. If AUTH fails, the connection stays authenticated as before.
-            endpoint.credentials().map(|login| self.send(&auth(&login))).transpose()?;
+            endpoint
+                .credentials()
+                .map(|login| self.send(&auth(&login)))
+                .transpose()?;
             return self.send(commands);
         }
         let pending = Arc::new(Pending::new(state.messages, commands.len()));
@@ -183,10 +214,16 @@ impl LoopConnection {
     pub(super) fn write(&self, now: Instant, may_take: bool) {
         loop {
             let mut state = self.state.lock();
-            let Some(stream) = state.open.as_ref().map(|(stream, _)| Arc::clone(stream)) else { return };
+            let Some(stream) = state.open.as_ref().map(|(stream, _)| Arc::clone(stream)) else {
+                return;
+            };
             let mut leaving = std::mem::take(&mut state.leaving);
             leaving.is_blocked &= !may_take;
-            let outbox = if leaving.bytes.is_empty() { std::mem::take(&mut state.outbox) } else { Vec::new() };
+            let outbox = if leaving.bytes.is_empty() {
+                std::mem::take(&mut state.outbox)
+            } else {
+                Vec::new()
+            };
             if state.ended.is_some() || leaving.is_blocked || leaving.bytes.is_empty() && outbox.is_empty() {
                 state.leaving = leaving;
                 return;
@@ -214,13 +251,19 @@ impl LoopConnection {
     /// Delivers the replies that have arrived.
     pub(super) fn read(&self, now: Instant) {
         let mut state = self.state.lock();
-        let (Some(mut reading), Some((stream, _))) = (state.reading.take(), &state.open) else { return };
+        let (Some(mut reading), Some((stream, _))) = (state.reading.take(), &state.open) else {
+            return;
+        };
         let stream = Arc::clone(stream);
         drop(state);
         let no_request = Arc::new(Pending::new(0, 0));
         let (mut replies, mut arrived) = (0, 0);
         let mut read = || loop {
-            let mut own = Own { message: &no_request, lent: 0, each: &mut |_, _| {} };
+            let mut own = Own {
+                message: &no_request,
+                lent: 0,
+                each: &mut |_, _| {},
+            };
             let on_push = self.server.about().settings.on_push.as_ref();
             replies += reading.hand_out(&mut own, on_push, || std::mem::take(&mut self.state.lock().sent))?;
             match reading.inbox.fill(&stream, now) {
@@ -252,7 +295,11 @@ impl LoopConnection {
         }
         // A blocked event loop also oversleeps, but only a suspension excuses the server.
         let was_suspended = self.last_resume != suspension::last_resume();
-        let why = if was_suspended { ConnectionError::timed_out(until) } else { ConnectionError::Timeout };
+        let why = if was_suspended {
+            ConnectionError::timed_out(until)
+        } else {
+            ConnectionError::Timeout
+        };
         if why == ConnectionError::Timeout {
             self.trip(&why, true);
         }
@@ -282,7 +329,10 @@ impl LoopConnection {
         let waiting: Vec<Waker> = waiting.filter_map(|pending| pending.sleeper()).collect();
         state.sent.clear();
         (state.outbox, state.leaving) = (Vec::new(), Leaving::default());
-        let ended = (state.reading.take(), state.open.as_ref().map(|(stream, _)| Arc::clone(stream)));
+        let ended = (
+            state.reading.take(),
+            state.open.as_ref().map(|(stream, _)| Arc::clone(stream)),
+        );
         drop(state);
         if let Some(stream) = &ended.1 {
             stream.socket.hang_up();

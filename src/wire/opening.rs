@@ -64,7 +64,9 @@ pub(super) fn open(
 
 /// Whether a server has rejected credentials that have two forms: as given, and trimmed.
 fn may_accept_other_form(endpoint: &Endpoint, error: &ConnectionError) -> bool {
-    let ConnectionError::Refused(refusal) = error else { return false };
+    let ConnectionError::Refused(refusal) = error else {
+        return false;
+    };
     let is_rejected = refusal.kind.is_authentication() || refusal.kind == ServerErrorKind::SentinelLogin;
     is_rejected && endpoint.credentials().is_some_and(|login| login.trimmed().is_some())
 }
@@ -80,7 +82,9 @@ fn open_any_address(
         return open_at(only, endpoint, settings, permissions, deadline);
     }
     let (endpoint, settings, permissions) = (endpoint.clone(), settings.clone(), Arc::clone(permissions));
-    first_usable(addresses, deadline, move |address| open_at(address, &endpoint, &settings, &permissions, deadline))
+    first_usable(addresses, deadline, move |address| {
+        open_at(address, &endpoint, &settings, &permissions, deadline)
+    })
 }
 
 fn open_at(
@@ -95,12 +99,24 @@ fn open_at(
         let mut inbox = Inbox::new(settings.reply_bytes_max);
 
         let credentials_version = endpoint.credentials_version();
-        let login = endpoint.credentials().map(|login| login.trimmed().filter(|_| trims).unwrap_or(login));
-        let handshake = Handshake { login: login.as_ref(), database: endpoint.database, settings, permissions };
+        let login = endpoint
+            .credentials()
+            .map(|login| login.trimmed().filter(|_| trims).unwrap_or(login));
+        let handshake = Handshake {
+            login: login.as_ref(),
+            database: endpoint.database,
+            settings,
+            permissions,
+        };
         let info = handshake.run(&stream, &mut inbox, deadline)?;
 
         permissions.set_wants_trimmed_login(trims);
-        Ok(Opened { stream, inbox, info, credentials_version })
+        Ok(Opened {
+            stream,
+            inbox,
+            info,
+            credentials_version,
+        })
     };
 
     let attempt = || {
@@ -125,7 +141,12 @@ fn open_at(
 
 fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: Instant) -> Result<Stream, ConnectionError> {
     let connect = || Socket::open(address, deadline).map_err(|error| unreachable(&error));
-    let Some(options) = &endpoint.tls else { return Ok(Stream { socket: connect()?, session: None }) };
+    let Some(options) = &endpoint.tls else {
+        return Ok(Stream {
+            socket: connect()?,
+            session: None,
+        });
+    };
     let (config, name) = configure(options, &endpoint.certificate_names())?;
     let socket = connect()?;
     let session = Session::open(config, name, &socket, deadline).map_err(|error| match error.kind() {
@@ -133,5 +154,8 @@ fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: Instant) -> Re
         ErrorKind::TimedOut => ConnectionError::Down(TLS_SILENT.into()),
         _ => ConnectionError::Lost(TLS_CLOSED.into()),
     })?;
-    Ok(Stream { socket, session: Some(session) })
+    Ok(Stream {
+        socket,
+        session: Some(session),
+    })
 }

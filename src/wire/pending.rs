@@ -32,7 +32,14 @@ struct Kept {
 impl Pending {
     pub(super) fn new(number: u64, replies: usize) -> Self {
         // A request without commands is complete at once.
-        Self { number, replies, kept: Mutex::new(Kept { is_whole: replies == 0, ..Kept::default() }) }
+        Self {
+            number,
+            replies,
+            kept: Mutex::new(Kept {
+                is_whole: replies == 0,
+                ..Kept::default()
+            }),
+        }
     }
 
     /// Stores a reply for the sender, and wakes the sender after the last one.

@@ -30,7 +30,11 @@ pub(super) struct Own<'a> {
 
 impl Reading {
     pub(super) const fn new(inbox: Inbox) -> Self {
-        Self { inbox, sent: VecDeque::new(), had: 0 }
+        Self {
+            inbox,
+            sent: VecDeque::new(),
+            had: 0,
+        }
     }
 
     /// The requests that still lack replies.
@@ -47,7 +51,11 @@ impl Reading {
         sent_since: impl Fn() -> VecDeque<Arc<Pending>>,
     ) -> Result<usize, ConnectionError> {
         let mut replies = 0;
-        while let Some(reply) = self.inbox.next().map_err(|why| ConnectionError::Lost(why.to_string().into()))? {
+        while let Some(reply) = self
+            .inbox
+            .next()
+            .map_err(|why| ConnectionError::Lost(why.to_string().into()))?
+        {
             let bytes = self.inbox.bytes(reply);
             // Only a push message starts with `>`.
             if bytes.starts_with(b">") {
@@ -60,7 +68,9 @@ impl Reading {
                 self.sent = sent_since();
             }
             let Some(message) = self.sent.front() else {
-                return Err(ConnectionError::Lost("the server sent a reply without a request".into()));
+                return Err(ConnectionError::Lost(
+                    "the server sent a reply without a request".into(),
+                ));
             };
             let index = self.had;
             let is_last = index + 1 == message.replies;

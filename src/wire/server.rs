@@ -71,7 +71,9 @@ pub struct Sent {
 impl Sent {
     /// The handshake's information about the server process that will reply.
     pub fn facts(&self) -> &Arc<ServerInfo> {
-        self.trial.as_ref().map_or_else(|| self.connection.info(), |trial| &trial.1)
+        self.trial
+            .as_ref()
+            .map_or_else(|| self.connection.info(), |trial| &trial.1)
     }
 }
 
@@ -79,15 +81,28 @@ impl Here {
     fn new(about: &Arc<About>) -> Arc<Self> {
         inherited::watch();
         let (link, refused) = (Link::new(Arc::clone(about)), ArcSwapOption::empty());
-        Arc::new(Self { generation: generation(), link, round_trip_ns: AtomicU64::new(0), refused })
+        Arc::new(Self {
+            generation: generation(),
+            link,
+            round_trip_ns: AtomicU64::new(0),
+            refused,
+        })
     }
 }
 
 impl Server {
     /// A server that is not connected yet. Does no I/O.
     pub fn new(endpoint: Endpoint, settings: Settings) -> Self {
-        let about = Arc::new(About { endpoint, settings, permissions: Arc::default(), epoch: AtomicU64::new(0) });
-        Self { here: ArcSwap::new(Here::new(&about)), about }
+        let about = Arc::new(About {
+            endpoint,
+            settings,
+            permissions: Arc::default(),
+            epoch: AtomicU64::new(0),
+        });
+        Self {
+            here: ArcSwap::new(Here::new(&about)),
+            about,
+        }
     }
 
     /// Its address and options.
@@ -100,13 +115,21 @@ impl Server {
     /// # Errors
     /// If the server is unreachable or unusable, or the breaker is open.
     pub fn connect(&self, deadline: Instant) -> Result<Arc<ServerInfo>, ConnectionError> {
-        let timeout = deadline.saturating_duration_since(Instant::now()).min(self.about.settings.connect_timeout);
-        self.here().link.connection_within(timeout).map(|(connection, _)| Arc::clone(connection.info()))
+        let timeout = deadline
+            .saturating_duration_since(Instant::now())
+            .min(self.about.settings.connect_timeout);
+        self.here()
+            .link
+            .connection_within(timeout)
+            .map(|(connection, _)| Arc::clone(connection.info()))
     }
 
     /// Connects as [`Server::send`] does: an attempt that is under way is finished.
     pub(crate) fn ensure_connected(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
-        self.here().link.connection().map(|(connection, _)| Arc::clone(connection.info()))
+        self.here()
+            .link
+            .connection()
+            .map(|(connection, _)| Arc::clone(connection.info()))
     }
 
     /// Starts to connect in a thread, unless it is connected or the breaker is open. Does not block. A caller that needs several
@@ -135,7 +158,10 @@ impl Server {
             let (mut connection, mut has_waited) = here.link.connection()?;
             let mut trial = None;
             // If no second connection can be opened, the request takes its chance on the shared one.
-            if let Some(unproven) = here.link.size_limit.check(commands, || Some(Arc::clone(connection.info())))?
+            if let Some(unproven) = here
+                .link
+                .size_limit
+                .check(commands, || Some(Arc::clone(connection.info())))?
                 && let Ok(own) = here.link.open(connect_timeout)
             {
                 trial = Some(Box::new((unproven, self.shared_info_or(own.info()))));
@@ -150,7 +176,14 @@ impl Server {
             connection.reauthenticate(&self.about.endpoint, deadline);
             match connection.send(commands, deadline) {
                 Ok(message) => {
-                    return Ok(Sent { generation: here.generation, connection, message, at, postponed, trial });
+                    return Ok(Sent {
+                        generation: here.generation,
+                        connection,
+                        message,
+                        at,
+                        postponed,
+                        trial,
+                    });
                 }
                 Err(why) => {
                     here.link.notice(&connection);
@@ -172,7 +205,9 @@ impl Server {
     /// error is [`ServerErrorKind::TooLarge`].
     pub fn receive(&self, sent: Sent, deadline: Instant, each: Each<'_>) -> Result<(), ConnectionError> {
         if sent.generation != generation() {
-            return Err(ConnectionError::Lost("the process forked before the reply arrived".into()));
+            return Err(ConnectionError::Lost(
+                "the process forked before the reply arrived".into(),
+            ));
         }
         let deadline = sent.postponed.map_or(deadline, |postponed| postponed.max(deadline));
         if let Some(trial) = &sent.trial {
@@ -197,10 +232,12 @@ impl Server {
         each: Each<'_>,
     ) -> Result<(), ConnectionError> {
         let mut is_rejected = false;
-        let received = sent.connection.receive(&sent.message, sent.at, deadline, &mut |index, reply| {
-            is_rejected |= Trial::is_rejection(reply);
-            each(index, reply);
-        });
+        let received = sent
+            .connection
+            .receive(&sent.message, sent.at, deadline, &mut |index, reply| {
+                is_rejected |= Trial::is_rejection(reply);
+                each(index, reply);
+            });
         match received {
             Ok(()) if !is_rejected => trial.accepted(),
             Ok(()) => {}
@@ -240,7 +277,11 @@ impl Server {
             }
             // The token has expired. The next handshake authenticates again, and reports it if that fails.
             kind if kind.is_authentication() => {
-                self.about.endpoint.provider.iter().for_each(|provider| provider.0.refresh(Instant::now()));
+                self.about
+                    .endpoint
+                    .provider
+                    .iter()
+                    .for_each(|provider| provider.0.refresh(Instant::now()));
                 self.reconnect();
             }
             _ => self.remember(refusal),
@@ -265,7 +306,10 @@ impl Server {
 
     /// A number that changes whenever the shared connection is lost or replaced, and in a forked child. Takes no lock.
     pub fn epoch(&self) -> u64 {
-        self.about.epoch.load(Ordering::Acquire).wrapping_add(u64::from(generation()) << 48)
+        self.about
+            .epoch
+            .load(Ordering::Acquire)
+            .wrapping_add(u64::from(generation()) << 48)
     }
 
     /// Whether the shared connection is open.
@@ -286,7 +330,9 @@ impl Server {
     /// The shared connection's information if it reached the same server process as `own`, and otherwise `own`. Callers then
     /// see one identity per server process, whichever connection carried their request.
     pub(super) fn shared_info_or(&self, own: &Arc<ServerInfo>) -> Arc<ServerInfo> {
-        self.facts().filter(|shared| shared.run_id == own.run_id).unwrap_or_else(|| Arc::clone(own))
+        self.facts()
+            .filter(|shared| shared.run_id == own.run_id)
+            .unwrap_or_else(|| Arc::clone(own))
     }
 
     pub(super) const fn about(&self) -> &Arc<About> {
@@ -300,11 +346,24 @@ impl Server {
     /// The server's state as this process knows it. Does not block.
     pub fn health(&self) -> Health {
         let here = self.here();
-        let Known { down, info: facts, connections } = here.link.known();
+        let Known {
+            down,
+            info: facts,
+            connections,
+        } = here.link.known();
         let round_trip_ns = here.round_trip_ns.load(Ordering::Relaxed);
         let round_trip = (round_trip_ns > 0).then(|| Duration::from_nanos(round_trip_ns));
-        let refused = here.refused.load_full().filter(|refused| refused.0.elapsed() < REFUSED_FOR);
-        Health { down, refused: refused.map(|refused| Arc::clone(&refused.1)), facts, round_trip, connections }
+        let refused = here
+            .refused
+            .load_full()
+            .filter(|refused| refused.0.elapsed() < REFUSED_FOR);
+        Health {
+            down,
+            refused: refused.map(|refused| Arc::clone(&refused.1)),
+            facts,
+            round_trip,
+            connections,
+        }
     }
 
     fn here(&self) -> Guard<Arc<Here>> {

@@ -211,7 +211,10 @@ impl ServerError {
     pub fn of(error: &[u8]) -> Self {
         let text = String::from_utf8_lossy(error);
         let said = text.split(ECHO).next().unwrap_or_default();
-        Self { kind: ServerErrorKind::of(said), said: said.to_owned() }
+        Self {
+            kind: ServerErrorKind::of(said),
+            said: said.to_owned(),
+        }
     }
 
     /// Whether the server has no room for a write.
@@ -240,7 +243,10 @@ impl ServerError {
     }
 
     pub(super) fn found(kind: ServerErrorKind, said: impl Into<String>) -> Self {
-        Self { kind, said: said.into() }
+        Self {
+            kind,
+            said: said.into(),
+        }
     }
 
     /// The cause, and what to do about it.
@@ -288,25 +294,53 @@ mod tests {
     #[test]
     fn errors_are_classified_by_their_text() {
         for (error, kind, trouble) in [
-            ("LOADING Valkey is loading the dataset in memory", ServerErrorKind::Loading, Trouble::Passing),
-            ("OOM command not allowed when used memory > 'maxmemory'.", ServerErrorKind::OutOfMemory, Trouble::Writes),
+            (
+                "LOADING Valkey is loading the dataset in memory",
+                ServerErrorKind::Loading,
+                Trouble::Passing,
+            ),
+            (
+                "OOM command not allowed when used memory > 'maxmemory'.",
+                ServerErrorKind::OutOfMemory,
+                Trouble::Writes,
+            ),
             ("ERR Out of memory", ServerErrorKind::OutOfMemory, Trouble::Writes),
-            ("ERR DB capacity quota exceeded. Threshold: 256MB", ServerErrorKind::OutOfMemory, Trouble::Writes),
-            ("NOREPLICAS Not enough good replicas to write.", ServerErrorKind::NoReplicas, Trouble::Writes),
+            (
+                "ERR DB capacity quota exceeded. Threshold: 256MB",
+                ServerErrorKind::OutOfMemory,
+                Trouble::Writes,
+            ),
+            (
+                "NOREPLICAS Not enough good replicas to write.",
+                ServerErrorKind::NoReplicas,
+                Trouble::Writes,
+            ),
             (
                 "ERR Error running script (call to f_1): @user_script:1: @user_script: 1: -READONLY You can't write",
                 ServerErrorKind::Replica,
                 Trouble::Passing,
             ),
             ("MOVED 866 127.0.0.1:7000", ServerErrorKind::Cluster, Trouble::Setup),
-            ("ERR max number of clients reached", ServerErrorKind::TooManyClients, Trouble::Passing),
-            ("ERR Protocol error: invalid bulk length", ServerErrorKind::TooLarge, Trouble::Command),
+            (
+                "ERR max number of clients reached",
+                ServerErrorKind::TooManyClients,
+                Trouble::Passing,
+            ),
+            (
+                "ERR Protocol error: invalid bulk length",
+                ServerErrorKind::TooLarge,
+                Trouble::Command,
+            ),
             (
                 "ERR unknown command 'HELLO', with args beginning with: '3' ",
                 ServerErrorKind::UnknownCommand,
                 Trouble::Setup,
             ),
-            ("ERR wrong number of arguments", ServerErrorKind::Other, Trouble::Command),
+            (
+                "ERR wrong number of arguments",
+                ServerErrorKind::Other,
+                Trouble::Command,
+            ),
             ("", ServerErrorKind::Other, Trouble::Command),
         ] {
             let refusal = ServerError::of(error.as_bytes());
@@ -317,16 +351,34 @@ mod tests {
     #[test]
     fn a_missing_permission_is_answered_with_a_fixed_rule() {
         for (error, rule) in [
-            ("NOPERM User app has no permissions to run the 'script|load' command", ACL_RULE),
-            ("NOPERM this user has no permissions to run the 'client' command or its subcommand", ACL_RULE),
-            ("ERR ACL failure in script: User keyholder has no permissions to run the 'set' command", ACL_RULE),
-            ("ERR The user executing the script can't run this command or subcommand", ACL_RULE),
-            ("NOPERM this user has no permissions to access one of the keys used as arguments", "~<prefix>*"),
+            (
+                "NOPERM User app has no permissions to run the 'script|load' command",
+                ACL_RULE,
+            ),
+            (
+                "NOPERM this user has no permissions to run the 'client' command or its subcommand",
+                ACL_RULE,
+            ),
+            (
+                "ERR ACL failure in script: User keyholder has no permissions to run the 'set' command",
+                ACL_RULE,
+            ),
+            (
+                "ERR The user executing the script can't run this command or subcommand",
+                ACL_RULE,
+            ),
+            (
+                "NOPERM this user has no permissions to access one of the keys used as arguments",
+                "~<prefix>*",
+            ),
             ("NOPERM No permissions to access a channel", SENTINEL_ACL_RULE),
         ] {
             let refusal = ServerError::of(error.as_bytes());
             assert_eq!(refusal.kind, ServerErrorKind::NoPermission);
-            assert!(refusal.advice().contains(&format!("give it the rule {rule}")), "{refusal}");
+            assert!(
+                refusal.advice().contains(&format!("give it the rule {rule}")),
+                "{refusal}"
+            );
         }
     }
 

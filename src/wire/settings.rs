@@ -85,7 +85,10 @@ impl Default for Settings {
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (name, scripts) = (&self.name, self.scripts.len());
-        f.debug_struct("Settings").field("name", name).field("scripts", &scripts).finish_non_exhaustive()
+        f.debug_struct("Settings")
+            .field("name", name)
+            .field("scripts", &scripts)
+            .finish_non_exhaustive()
     }
 }
 

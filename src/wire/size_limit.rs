@@ -46,7 +46,11 @@ impl SizeLimit {
         }
         match info().and_then(|info| info.value_bytes_max) {
             Some(max) if argument_bytes as u64 > max => Err(over_limit(argument_bytes, max)),
-            _ => Ok(Some(Trial { limit: Arc::clone(self), command_bytes, argument_bytes })),
+            _ => Ok(Some(Trial {
+                limit: Arc::clone(self),
+                command_bytes,
+                argument_bytes,
+            })),
         }
     }
 
@@ -64,7 +68,9 @@ impl Trial {
 
     /// Records that the server accepted the request.
     pub(super) fn accepted(&self) {
-        self.limit.accepted_bytes.fetch_max(self.command_bytes, Ordering::Relaxed);
+        self.limit
+            .accepted_bytes
+            .fetch_max(self.command_bytes, Ordering::Relaxed);
         self.limit.was_closed.store(false, Ordering::Relaxed);
     }
 
@@ -77,7 +83,10 @@ impl Trial {
             Some(max) if self.argument_bytes as u64 > max => over_limit(self.argument_bytes, max),
             // Within the stated limit, one lost connection may be chance. A second one points to a proxy's lower limit.
             Some(_) if !self.limit.was_closed.swap(true, Ordering::Relaxed) => why,
-            _ => too_large(format!("the server closed the connection on a request of {} bytes", self.command_bytes)),
+            _ => too_large(format!(
+                "the server closed the connection on a request of {} bytes",
+                self.command_bytes
+            )),
         }
     }
 }

@@ -55,10 +55,17 @@ pub(super) struct Cut {
 impl Socket {
     pub(super) fn open(address: &SockAddr, deadline: Instant) -> io::Result<Self> {
         let raw = Raw::new(address.domain(), Type::STREAM, None)?;
-        raw.connect_timeout(address, deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN))?;
+        raw.connect_timeout(
+            address,
+            deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN),
+        )?;
         if !address.is_unix() {
             raw.set_tcp_nodelay(true)?;
-            raw.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE_INTERVAL))?;
+            raw.set_tcp_keepalive(
+                &TcpKeepalive::new()
+                    .with_time(KEEPALIVE)
+                    .with_interval(KEEPALIVE_INTERVAL),
+            )?;
         }
         #[cfg(windows)]
         raw.set_nonblocking(true)?;
@@ -80,7 +87,8 @@ impl Socket {
             #[cfg(windows)]
             self.wait_for(POLLRDNORM, deadline)?;
             #[cfg(unix)]
-            self.read_wait.set(deadline, |wait| self.raw.set_read_timeout(Some(wait)))?;
+            self.read_wait
+                .set(deadline, |wait| self.raw.set_read_timeout(Some(wait)))?;
             match (&self.raw).read(into) {
                 Err(error) if is_early(&error) && !self.is_silent() => {}
                 Err(error) if is_early(&error) => in_time(deadline)?,
@@ -96,7 +104,8 @@ impl Socket {
                 #[cfg(windows)]
                 self.wait_for(POLLWRNORM, deadline)?;
                 #[cfg(unix)]
-                self.write_wait.set(deadline, |wait| self.raw.set_write_timeout(Some(wait)))?;
+                self.write_wait
+                    .set(deadline, |wait| self.raw.set_write_timeout(Some(wait)))?;
                 match self.raw.send_with_flags(&bytes[written..], NO_SIGNAL) {
                     Ok(more) => written += more,
                     Err(error) if is_early(&error) => in_time(deadline)?,
@@ -123,7 +132,9 @@ impl Socket {
 
     #[cfg(windows)]
     pub(super) fn is_silent(&self) -> bool {
-        self.raw.peek(&mut [std::mem::MaybeUninit::uninit()]).is_err_and(|error| is_early(&error))
+        self.raw
+            .peek(&mut [std::mem::MaybeUninit::uninit()])
+            .is_err_and(|error| is_early(&error))
     }
 
     /// Waits for readiness, the end of the connection or the deadline. The next read or write finds out which.
@@ -131,11 +142,19 @@ impl Socket {
     fn wait_for(&self, events: i16, deadline: Instant) -> io::Result<()> {
         use std::os::windows::io::AsRawSocket;
         let left = deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN);
-        let mut asked = WSAPOLLFD { fd: self.raw.as_raw_socket() as SOCKET, events, revents: 0 };
+        let mut asked = WSAPOLLFD {
+            fd: self.raw.as_raw_socket() as SOCKET,
+            events,
+            revents: 0,
+        };
         // Safety: the call reads and writes one `WSAPOLLFD`, `asked`, whose socket is open.
         #[expect(unsafe_code, reason = "the standard library has no poll")]
         let ready = unsafe { WSAPoll(&raw mut asked, 1, i32::try_from(left.as_millis()).unwrap_or(i32::MAX)) };
-        if ready < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+        if ready < 0 {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(())
+        }
     }
 
     /// Shuts the connection down, which interrupts its reader and writer.
@@ -168,16 +187,24 @@ impl Wait {
         }
         let wait = (left * 3 / 4).max(WAIT_MIN);
         set(wait)?;
-        self.0.store(u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.0
+            .store(u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
         Ok(())
     }
 }
 
 /// Whether a system call ended because of the socket's timeout or a signal.
 fn is_early(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
+    matches!(
+        error.kind(),
+        ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted
+    )
 }
 
 pub(super) fn in_time(deadline: Instant) -> io::Result<()> {
-    if Instant::now() < deadline { Ok(()) } else { Err(ErrorKind::TimedOut.into()) }
+    if Instant::now() < deadline {
+        Ok(())
+    } else {
+        Err(ErrorKind::TimedOut.into())
+    }
 }

@@ -48,10 +48,19 @@ pub(super) fn system_cas(age_max: Duration) -> Arc<Trusted> {
     let known = LATEST.load_full();
     let loading = known.clone().filter(|known| is_usable(known)).unwrap_or_else(|| {
         let (environment, trusted) = (environment.clone(), OnceLock::new());
-        let new = Arc::new(Loading { environment, began: Instant::now(), generation: generation(), trusted });
+        let new = Arc::new(Loading {
+            environment,
+            began: Instant::now(),
+            generation: generation(),
+            trusted,
+        });
         // Another thread may have been quicker.
         let before = LATEST.compare_and_swap(&known, Some(Arc::clone(&new)));
         Option::clone(&before).filter(|before| is_usable(before)).unwrap_or(new)
     });
-    Arc::clone(loading.trusted.get_or_init(|| Arc::new(Trusted::new(rustls_native_certs::load_native_certs().certs))))
+    Arc::clone(
+        loading
+            .trusted
+            .get_or_init(|| Arc::new(Trusted::new(rustls_native_certs::load_native_certs().certs))),
+    )
 }

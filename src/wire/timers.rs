@@ -29,7 +29,11 @@ pub(super) struct Sleep {
 impl Timers {
     pub(super) fn sleep_until(self: &Arc<Self>, deadline: Instant) -> Sleep {
         let key = (deadline, self.serial.fetch_add(1, Ordering::Relaxed));
-        Sleep { timers: Arc::clone(self), key, generation: generation() }
+        Sleep {
+            timers: Arc::clone(self),
+            key,
+            generation: generation(),
+        }
     }
 
     /// Wakes the futures that are due, and returns the next deadline.

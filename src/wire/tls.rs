@@ -42,7 +42,12 @@ impl Session {
         deadline: Instant,
     ) -> io::Result<Self> {
         let tls = ClientConnection::new(config, name).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))?;
-        let mut inner = Inner { tls, arrived: vec![0; RECORD_BYTES], from: 0, to: 0 };
+        let mut inner = Inner {
+            tls,
+            arrived: vec![0; RECORD_BYTES],
+            from: 0,
+            to: 0,
+        };
         loop {
             let records = inner.records()?;
             socket.write(&records, deadline).map_err(|cut| cut.error)?;
@@ -84,9 +89,14 @@ impl Session {
     pub(super) fn write(&self, socket: &Socket, plaintext: &[u8], deadline: Instant) -> Result<(), Cut> {
         let mut written = 0;
         while written < plaintext.len() {
-            let (len, records) = self.seal_some(&plaintext[written..]).map_err(|error| Cut { written, error })?;
+            let (len, records) = self
+                .seal_some(&plaintext[written..])
+                .map_err(|error| Cut { written, error })?;
             // Some records may have been sent. The count only tells whether any were.
-            socket.write(&records, deadline).map_err(|cut| Cut { written: written + cut.written, error: cut.error })?;
+            socket.write(&records, deadline).map_err(|cut| Cut {
+                written: written + cut.written,
+                error: cut.error,
+            })?;
             written += len;
         }
         Ok(())
@@ -106,7 +116,10 @@ impl Session {
     /// Encrypts the start of `plaintext`. Returns the number of bytes consumed, and the records.
     fn seal_some(&self, plaintext: &[u8]) -> io::Result<(usize, Vec<u8>)> {
         let mut inner = self.0.lock();
-        let len = inner.tls.writer().write(&plaintext[..plaintext.len().min(WRITE_BYTES)])?;
+        let len = inner
+            .tls
+            .writer()
+            .write(&plaintext[..plaintext.len().min(WRITE_BYTES)])?;
         Ok((len, inner.records()?))
     }
 }
@@ -128,7 +141,10 @@ impl Inner {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         self.from += len;
-        self.tls.process_new_packets().map(drop).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
+        self.tls
+            .process_new_packets()
+            .map(drop)
+            .map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
     }
 
     /// Reads decrypted bytes. Returns `Some(0)` at the end of the session, and `None` if more records are needed.

@@ -77,19 +77,30 @@ impl std::error::Error for WrongUrl {}
 pub fn parse_urls(text: &str) -> Result<Vec<Target>, WrongUrl> {
     let urls = split_urls(text);
     if urls.is_empty() {
-        return Err(WrongUrl { scheme: None, why: UNKNOWN_SCHEME.to_owned() });
+        return Err(WrongUrl {
+            scheme: None,
+            why: UNKNOWN_SCHEME.to_owned(),
+        });
     }
-    urls.into_iter().map(|url| parse(url).map(|(target, _)| target)).collect()
+    urls.into_iter()
+        .map(|url| parse(url).map(|(target, _)| target))
+        .collect()
 }
 
 /// Splits a list of URLs at commas, semicolons and whitespace, but only where a known scheme follows. So punctuation in a
 /// password and spaces in a socket path stay. Separators at either end are dropped.
 pub fn split_urls(text: &str) -> Vec<&str> {
-    let mut urls: Vec<_> = segments(text).into_iter().map(|url| url.trim_matches(is_separator)).collect();
+    let mut urls: Vec<_> = segments(text)
+        .into_iter()
+        .map(|url| url.trim_matches(is_separator))
+        .collect();
     urls.retain(|url| !url.is_empty());
     // A single URL that ends with `password=` keeps the punctuation at the end of that password.
     if let [url] = &mut urls[..]
-        && url.split_once('?').and_then(|(_, query)| query.rsplit('&').next()).is_some_and(is_secret)
+        && url
+            .split_once('?')
+            .and_then(|(_, query)| query.rsplit('&').next())
+            .is_some_and(is_secret)
     {
         *url = text.trim_start_matches(is_separator).trim_end();
     }
@@ -111,7 +122,10 @@ impl FromStr for Endpoint {
             Ok(_) => "the URL of one server is needed here, not of Sentinels",
             Err(_) => "the URL of one server is needed here, not a list",
         };
-        Err(WrongUrl { scheme: None, why: why.to_owned() })
+        Err(WrongUrl {
+            scheme: None,
+            why: why.to_owned(),
+        })
     }
 }
 
@@ -123,7 +137,11 @@ fn is_separator(c: char) -> bool {
 fn scheme_of(text: &str) -> Option<(Scheme, &str)> {
     SCHEMES.into_iter().find_map(|scheme| {
         let (name, rest) = text.split_at_checked(scheme.0.len())?;
-        Some((scheme, rest.strip_prefix("://").filter(|_| name.eq_ignore_ascii_case(scheme.0))?))
+        Some((
+            scheme,
+            rest.strip_prefix("://")
+                .filter(|_| name.eq_ignore_ascii_case(scheme.0))?,
+        ))
     })
 }
 
@@ -155,7 +173,10 @@ fn unknown_scheme(url: &str) -> WrongUrl {
     } else {
         ""
     };
-    WrongUrl { scheme: None, why: format!("{UNKNOWN_SCHEME}{hint}") }
+    WrongUrl {
+        scheme: None,
+        why: format!("{UNKNOWN_SCHEME}{hint}"),
+    }
 }
 
 /// Parses one URL. Also returns the offset, after `://`, of the `@` that ends its credentials.
@@ -174,9 +195,14 @@ fn parse(url: &str) -> Result<(Target, Option<usize>), WrongUrl> {
     // Otherwise the password may contain / or ?. An @ inside a query option is not taken for its end: a mistyped URL would
     // then send one part of the password to a host named by the other.
     let is_login = |login: &str| {
-        login.split_once(':').is_some_and(|(user, password)| !user.contains(['/', '?']) && !has_option(password))
+        login
+            .split_once(':')
+            .is_some_and(|(user, password)| !user.contains(['/', '?']) && !has_option(password))
     };
-    let later = rest.match_indices('@').map(|(at, _)| at).filter(|&at| at > authority_end && is_login(&rest[..at]));
+    let later = rest
+        .match_indices('@')
+        .map(|(at, _)| at)
+        .filter(|&at| at > authority_end && is_login(&rest[..at]));
     let (mut parsed, mut errors) = (Vec::new(), Vec::new());
     for at in later {
         match read(Some(at)) {
@@ -190,16 +216,23 @@ fn parse(url: &str) -> Result<(Target, Option<usize>), WrongUrl> {
         (None, Some(why)) => format!("{why}; {ENCODE}"),
         (None, None) => why,
     };
-    Err(WrongUrl { scheme: Some(scheme.0), why })
+    Err(WrongUrl {
+        scheme: Some(scheme.0),
+        why,
+    })
 }
 
 fn target((_, kind, has_tls): Scheme, login: &str, location: &str) -> Result<Target, String> {
     let (location, query) = location.split_once('?').unwrap_or((location, ""));
     let (hosts, path) = location.find('/').map_or((location, ""), |at| location.split_at(at));
     let query = Query::parse(query, kind == Kind::Sentinel)?;
-    let (user, password) = login.split_once(':').map_or((login, None), |(user, password)| (user, Some(password)));
+    let (user, password) = login
+        .split_once(':')
+        .map_or((login, None), |(user, password)| (user, Some(password)));
     // As in redis-py, the credentials before the @ win over the query's, and the query's database over the path's.
-    let username = Some(decode(user)?).filter(|user| !user.is_empty()).or_else(|| query.username.clone());
+    let username = Some(decode(user)?)
+        .filter(|user| !user.is_empty())
+        .or_else(|| query.username.clone());
     let password = match password.map(decode).transpose()? {
         Some(password) if !password.is_empty() => Some(password),
         empty => query.password.clone().or(empty),
@@ -229,28 +262,43 @@ fn target((_, kind, has_tls): Scheme, login: &str, location: &str) -> Result<Tar
             if service.is_empty() || service.contains(['@', '#']) {
                 return Err("the service name must follow the Sentinels, as in redis+sentinel://host/mymaster".into());
             }
-            let nodes = hosts.split(',').map(|host| endpoint(tcp_address(host.trim(), SENTINEL_PORT)?, path_database));
+            let nodes = hosts
+                .split(',')
+                .map(|host| endpoint(tcp_address(host.trim(), SENTINEL_PORT)?, path_database));
             let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
             let login = credentials(query.sentinel_username.clone(), query.sentinel_password.clone());
             let sentinel = |node: &Endpoint| {
                 let tls = query.sentinel_tls(has_tls, &node.address)?;
-                Ok(Endpoint { login: login.clone(), tls, database: 0, ..node.clone() })
+                Ok(Endpoint {
+                    login: login.clone(),
+                    tls,
+                    database: 0,
+                    ..node.clone()
+                })
             };
             let sentinels = nodes.iter().map(sentinel).collect::<Result<_, String>>()?;
-            Ok(Target::Sentinel { sentinels, service: decode(service)?, primary: nodes[0].clone() })
+            Ok(Target::Sentinel {
+                sentinels,
+                service: decode(service)?,
+                primary: nodes[0].clone(),
+            })
         }
     }
 }
 
 /// A username alone is valid: the user may be `nopass`, or a provider may supply the password.
 fn credentials(username: Option<String>, password: Option<String>) -> Option<Credentials> {
-    (username.is_some() || password.is_some()).then(|| Credentials { username, password: password.unwrap_or_default() })
+    (username.is_some() || password.is_some()).then(|| Credentials {
+        username,
+        password: password.unwrap_or_default(),
+    })
 }
 
 fn tcp_address(text: &str, default_port: u16) -> Result<Address, String> {
     let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((host, port)) => {
-            host.parse::<Ipv6Addr>().map_err(|_| "the text between [ and ] is not an IPv6 address")?;
+            host.parse::<Ipv6Addr>()
+                .map_err(|_| "the text between [ and ] is not an IPv6 address")?;
             let port = port.strip_prefix(':').or_else(|| port.is_empty().then_some(""));
             (host, port.ok_or("only a colon and a port may follow the ]")?)
         }
@@ -261,16 +309,24 @@ fn tcp_address(text: &str, default_port: u16) -> Result<Address, String> {
     };
     let port = match port {
         "" => default_port,
-        port => port.parse().ok().filter(|&port| port > 0).ok_or("the port must be a number from 1 to 65535")?,
+        port => port
+            .parse()
+            .ok()
+            .filter(|&port| port > 0)
+            .ok_or("the port must be a number from 1 to 65535")?,
     };
     if host.is_empty() || !(host.parse::<IpAddr>().is_ok() || is_name(host)) {
         return Err("the host is missing, or is neither a host name nor an IP address".to_owned());
     }
-    Ok(Address::Tcp { host: host.to_owned(), port })
+    Ok(Address::Tcp {
+        host: host.to_owned(),
+        port,
+    })
 }
 
 fn is_name(text: &str) -> bool {
-    text.chars().all(|c| c.is_alphanumeric() || matches!(c, '-' | '.' | '_'))
+    text.chars()
+        .all(|c| c.is_alphanumeric() || matches!(c, '-' | '.' | '_'))
 }
 
 fn unix_address(host: &str, path: &str) -> Result<Address, String> {
@@ -287,7 +343,9 @@ fn unix_address(host: &str, path: &str) -> Result<Address, String> {
 /// Masks one of the [`segments`] of a text.
 fn mask(segment: &str) -> String {
     let url = segment.trim_end_matches(is_separator);
-    let Some((scheme, rest)) = url.split_once("://") else { return segment.to_owned() };
+    let Some((scheme, rest)) = url.split_once("://") else {
+        return segment.to_owned();
+    };
     let parsed = parse(url).ok().map(|(_, at)| at);
     let (login, location) = match parsed.unwrap_or_else(|| rest.rfind('@')) {
         Some(at) if parsed.is_none() && has_option(&rest[..at]) => return format!("{scheme}://{MASK}"),
@@ -298,7 +356,9 @@ fn mask(segment: &str) -> String {
         },
         None => (String::new(), rest),
     };
-    let (place, query) = location.split_once('?').map_or((location, None), |(place, query)| (place, Some(query)));
+    let (place, query) = location
+        .split_once('?')
+        .map_or((location, None), |(place, query)| (place, Some(query)));
     let mut masked = format!("{scheme}://{login}");
     match place.split_once(':') {
         // The host may be missing, so that what looks like a port is the password.

@@ -97,11 +97,18 @@ impl Query {
         for option in text.split('&').filter(|option| !option.is_empty()) {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             if !is_known(name) {
-                return Err(format!("it has an unknown query option; supported are {}", SUPPORTED.join(", ")));
+                return Err(format!(
+                    "it has an unknown query option; supported are {}",
+                    SUPPORTED.join(", ")
+                ));
             }
             // redis-py reads + as a space. Our own file options never did.
             let is_ours = matches!(name, "cacert" | "cert" | "key");
-            let value = if is_ours { decode(value)? } else { decode(&value.replace('+', " "))? };
+            let value = if is_ours {
+                decode(value)?
+            } else {
+                decode(&value.replace('+', " "))?
+            };
 
             let is_login = name.ends_with("username") || name.ends_with("password");
             let value = if is_login { value.as_str() } else { trim(&value) };
@@ -118,7 +125,9 @@ impl Query {
             "username" => self.username = Some(value),
             "password" => self.password = Some(value),
             _ if name.starts_with("sentinel_") && !is_sentinel => {
-                return Err(format!("{name} needs a Sentinel URL, as in redis+sentinel://host/mymaster"));
+                return Err(format!(
+                    "{name} needs a Sentinel URL, as in redis+sentinel://host/mymaster"
+                ));
             }
             "sentinel_username" => self.sentinel_username = Some(value),
             "sentinel_password" => self.sentinel_password = Some(value),
@@ -145,7 +154,10 @@ impl Query {
             _ if UNSUPPORTED.contains(&name) => return Err(format!("the option {name} is not supported: remove it")),
             _ => {
                 if let Some(name) = sentinel_tls_option(name) {
-                    self.of_sentinels.get_or_insert_default().set(name, value, false).map_err(for_sentinels)?;
+                    self.of_sentinels
+                        .get_or_insert_default()
+                        .set(name, value, false)
+                        .map_err(for_sentinels)?;
                 }
             }
         }
@@ -155,8 +167,11 @@ impl Query {
     /// The TLS options for the Sentinel at `address`, or `None` if it is reached without TLS.
     pub(super) fn sentinel_tls(&self, scheme_has_tls: bool, address: &Address) -> Result<Option<TlsOptions>, String> {
         let of_nodes = self.tls(scheme_has_tls, address)?;
-        let Some(own) = &self.of_sentinels else { return Ok(of_nodes) };
-        own.tls(own.ssl.unwrap_or(of_nodes.is_some()), address).map_err(for_sentinels)
+        let Some(own) = &self.of_sentinels else {
+            return Ok(of_nodes);
+        };
+        own.tls(own.ssl.unwrap_or(of_nodes.is_some()), address)
+            .map_err(for_sentinels)
     }
 
     /// The TLS options for `address`, or `None` if it is reached without TLS.
@@ -203,7 +218,11 @@ fn for_sentinels(why: String) -> String {
 
 fn is_known(name: &str) -> bool {
     let name = sentinel_tls_option(name).unwrap_or(name);
-    SUPPORTED.iter().chain(&IGNORED).chain(&UNSUPPORTED).any(|known| *known == name)
+    SUPPORTED
+        .iter()
+        .chain(&IGNORED)
+        .chain(&UNSUPPORTED)
+        .any(|known| *known == name)
 }
 
 /// Whether `text` contains a known option, such as `?db=` or `&password=`.
@@ -215,12 +234,16 @@ pub(super) fn has_option(text: &str) -> bool {
 
 /// Whether `option`, written as `name=value`, holds a password.
 pub(super) fn is_secret(option: &str) -> bool {
-    option.split_once('=').is_some_and(|(name, _)| name.to_ascii_lowercase().contains("pass"))
+    option
+        .split_once('=')
+        .is_some_and(|(name, _)| name.to_ascii_lowercase().contains("pass"))
 }
 
 pub(super) fn decode(text: &str) -> Result<String, String> {
     let text = percent_decode_str(text).decode_utf8();
-    Ok(text.map_err(|_| "its percent-encoded bytes are not UTF-8 (write % as %25)")?.into_owned())
+    Ok(text
+        .map_err(|_| "its percent-encoded bytes are not UTF-8 (write % as %25)")?
+        .into_owned())
 }
 
 /// A database number; `None` if `text` is empty.
@@ -228,14 +251,20 @@ pub(super) fn database(text: &str) -> Result<Option<u32>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    Ok(Some(text.parse().map_err(|_| "the database must be a number, as in redis://host/1")?))
+    Ok(Some(
+        text.parse()
+            .map_err(|_| "the database must be a number, as in redis://host/1")?,
+    ))
 }
 
 fn seconds(name: &str, value: &str) -> Result<Option<Duration>, String> {
     if value.eq_ignore_ascii_case("none") {
         return Ok(None);
     }
-    let time = value.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let time = value
+        .parse()
+        .ok()
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     // The range of the `timeout` argument. Other clients read 0 as "no timeout", which leaves the default.
     match time.filter(|time| time.as_secs() <= 10 * 365 * 86_400) {
         Some(time) => Ok((!time.is_zero()).then(|| time.max(Duration::from_millis(1)))),
@@ -249,7 +278,11 @@ fn boolean(name: &str, value: &str) -> Result<bool, String> {
 
 /// Reads `ssl_cert_reqs` as redis-py and Celery write it. For a client, `optional` means the same as `required`.
 fn requires_certificate(value: &str) -> Result<bool, String> {
-    match value.to_ascii_lowercase().trim_start_matches("ssl.").trim_start_matches("cert_") {
+    match value
+        .to_ascii_lowercase()
+        .trim_start_matches("ssl.")
+        .trim_start_matches("cert_")
+    {
         "none" | "0" => Ok(false),
         "optional" | "required" | "1" | "2" => Ok(true),
         _ => Err("ssl_cert_reqs must be required, optional or none".to_owned()),

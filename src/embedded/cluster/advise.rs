@@ -59,7 +59,9 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::Closed`].
     pub fn advise_while(&self, go_on: ShouldContinue<'_>) -> Result<Option<Advice>, Error> {
-        let Some(gauges) = self.gauges_while(go_on)? else { return Ok(None) };
+        let Some(gauges) = self.gauges_while(go_on)? else {
+            return Ok(None);
+        };
         let report = self.statistics();
         let (done, holds) = (report.total, report.holds);
         let gets = done.hits + done.misses_in_all();
@@ -89,7 +91,12 @@ impl<R: Runtime> Cluster<R> {
             hit_rate: 1.0 - 1.0 / (1.0 + odds(said(times)) / off),
         };
         let sizes = SIZES.map(size).to_vec();
-        Ok(Some(Advice { sizes, hit_rate: done.hit_rate(), gets, watched: curve.watched() }))
+        Ok(Some(Advice {
+            sizes,
+            hit_rate: done.hit_rate(),
+            gets,
+            watched: curve.watched(),
+        }))
     }
 
     /// Records in the sample a write that was not superseded.

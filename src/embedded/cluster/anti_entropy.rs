@@ -142,59 +142,137 @@ impl AntiEntropy {
     /// The next request to send; `None` when the exchange has ended.
     #[expect(clippy::should_implement_trait, reason = "the request borrows from the exchange")]
     pub fn next(&mut self) -> Option<(Peer, Request<'_>)> {
-        let other = if self.puller == self.asker { self.answerer } else { self.asker };
+        let other = if self.puller == self.asker {
+            self.answerer
+        } else {
+            self.asker
+        };
         Some(match &self.stage {
-            Stage::Digest => (self.asker, Request::Digest { partitions: Cow::Borrowed(&self.shared) }),
+            Stage::Digest => (
+                self.asker,
+                Request::Digest {
+                    partitions: Cow::Borrowed(&self.shared),
+                },
+            ),
             Stage::Compare => {
                 self.moved.bytes += 32;
                 let (from, epoch) = (self.asker, self.epochs.0);
                 let fingerprint = self.topics.fingerprint();
                 let partitions = Cow::Borrowed(&self.topics.compare[..]);
-                (self.answerer, Request::Compare { from, partitions, fingerprint, epoch })
+                (
+                    self.answerer,
+                    Request::Compare {
+                        from,
+                        partitions,
+                        fingerprint,
+                        epoch,
+                    },
+                )
             }
             Stage::InSync => {
                 let (with, epoch) = (self.answerer, self.epochs.1);
                 let prints = self.topics.prints(&self.topics.agreed);
                 let partitions = Cow::Borrowed(&self.topics.agreed[..]);
-                (self.asker, Request::InSync { with, partitions, prints, epoch })
+                (
+                    self.asker,
+                    Request::InSync {
+                        with,
+                        partitions,
+                        prints,
+                        epoch,
+                    },
+                )
             }
             Stage::Begin(partition) => (self.puller, Request::Begin { partition: *partition }),
             Stage::Pull => {
-                let Pull { id: partition, begun: Begun { ticket, vector, epoch }, after, .. } = self.pull.as_ref()?;
+                let Pull {
+                    id: partition,
+                    begun: Begun { ticket, vector, epoch },
+                    after,
+                    ..
+                } = self.pull.as_ref()?;
                 self.moved.bytes += vector.message_bytes() as u64;
                 let vector = Cow::Borrowed(vector);
                 let (from, partition, ticket, epoch, after) = (self.puller, *partition, *ticket, *epoch, *after);
                 let chunk_bytes = self.chunk_bytes;
-                (other, Request::Pull { from, partition, ticket, vector, epoch, after, chunk_bytes })
+                (
+                    other,
+                    Request::Pull {
+                        from,
+                        partition,
+                        ticket,
+                        vector,
+                        epoch,
+                        after,
+                        chunk_bytes,
+                    },
+                )
             }
-            Stage::Apply(delta) => {
-                (self.puller, Request::Apply { partition: self.pull.as_ref()?.id, delta: Cow::Borrowed(delta) })
-            }
+            Stage::Apply(delta) => (
+                self.puller,
+                Request::Apply {
+                    partition: self.pull.as_ref()?.id,
+                    delta: Cow::Borrowed(delta),
+                },
+            ),
             Stage::Brief(from) => {
                 let first = self.shared.iter().position(|id| id == from).unwrap_or_default();
                 let partitions = Cow::Borrowed(&self.shared[first..]);
-                (self.asker, Request::Brief { with: self.answerer.node, partitions })
+                (
+                    self.asker,
+                    Request::Brief {
+                        with: self.answerer.node,
+                        partitions,
+                    },
+                )
             }
             Stage::CompareBriefs(briefs) => {
                 self.moved.bytes += (Brief::MESSAGE_BYTES * briefs.len()) as u64;
-                (self.answerer, Request::CompareBriefs { from: self.asker.node, briefs: Cow::Borrowed(briefs) })
+                (
+                    self.answerer,
+                    Request::CompareBriefs {
+                        from: self.asker.node,
+                        briefs: Cow::Borrowed(briefs),
+                    },
+                )
             }
             Stage::List => {
                 let partition = self.audit.differ.last()?.partition;
-                (self.asker, Request::List { partition, part: self.audit.part })
+                (
+                    self.asker,
+                    Request::List {
+                        partition,
+                        part: self.audit.part,
+                    },
+                )
             }
             Stage::Audit(listing) => {
                 self.moved.bytes += listing.message_bytes() as u64;
-                (self.answerer, Request::Audit { listing: Cow::Borrowed(listing) })
+                (
+                    self.answerer,
+                    Request::Audit {
+                        listing: Cow::Borrowed(listing),
+                    },
+                )
             }
             Stage::Redot(older) => {
                 self.moved.bytes += (older.vector.message_bytes() + 16 * older.keys.len()) as u64;
                 let partition = self.audit.differ.last()?.partition;
-                (self.asker, Request::Redot { partition, older: Cow::Borrowed(older) })
+                (
+                    self.asker,
+                    Request::Redot {
+                        partition,
+                        older: Cow::Borrowed(older),
+                    },
+                )
             }
-            Stage::Audited => {
-                (self.asker, Request::Audited { with: self.answerer.node, done: Cow::Borrowed(&self.audit.done) })
-            }
+            Stage::Audited => (
+                self.asker,
+                Request::Audited {
+                    with: self.answerer.node,
+                    done: Cow::Borrowed(&self.audit.done),
+                },
+            ),
             Stage::Done => return None,
         })
     }
@@ -218,11 +296,20 @@ impl AntiEntropy {
                         self.back = self.topics.pull.clone();
                     }
                 }
-                if self.topics.agreed.is_empty() { self.next_pull() } else { Stage::InSync }
+                if self.topics.agreed.is_empty() {
+                    self.next_pull()
+                } else {
+                    Stage::InSync
+                }
             }
             (Stage::InSync, Ok(_)) => self.next_pull(),
             (Stage::Begin(id), Ok(Reply::Begun(Some(begun)))) => {
-                self.pull = Some(Pull { id, begun, after: None, seen_at_first: None });
+                self.pull = Some(Pull {
+                    id,
+                    begun,
+                    after: None,
+                    seen_at_first: None,
+                });
                 Stage::Pull
             }
             (Stage::Begin(_), Ok(Reply::Begun(None))) => self.next_pull(),
@@ -272,7 +359,12 @@ impl AntiEntropy {
         if self.puller == self.asker && delta.next.is_none() && delta.vector.covers(&pull.begun.vector) {
             self.back.retain(|&id| id != pull.id);
         }
-        let seen = (std::mem::take(&mut delta.vector), std::mem::take(&mut delta.stable), delta.epoch, delta.synced);
+        let seen = (
+            std::mem::take(&mut delta.vector),
+            std::mem::take(&mut delta.stable),
+            delta.epoch,
+            delta.synced,
+        );
         (delta.vector, delta.stable, delta.epoch, delta.synced) = pull.seen_at_first.get_or_insert(seen).clone();
         Stage::Apply(delta)
     }
@@ -306,7 +398,11 @@ impl AntiEntropy {
     /// Continues with the next partition to list. When none is left, the asker records the progress.
     fn next_listing(&mut self) -> Stage {
         (self.audit.part, self.audit.redotted) = (0, true);
-        if self.audit.differ.is_empty() { Stage::Audited } else { Stage::List }
+        if self.audit.differ.is_empty() {
+            Stage::Audited
+        } else {
+            Stage::List
+        }
     }
 
     /// Continues after an audited page, with the next page or the next partition.

@@ -34,7 +34,9 @@ impl<R: Runtime + 'static> Cluster<R> {
     /// Starts background gossip, if the configuration has an interval for it. If the thread cannot be started, a
     /// warning is logged and gossip runs only in [`Cluster::gossip`] and [`Cluster::sync`].
     pub fn start_gossip(self: &Arc<Self>) {
-        let Some(interval) = self.config().interval() else { return };
+        let Some(interval) = self.config().interval() else {
+            return;
+        };
         self.repeat("gossip", interval, |cluster| {
             if cluster.pulling.load(Ordering::Relaxed) == 0 {
                 cluster.round();

@@ -41,8 +41,16 @@ impl<R: Runtime> Cluster<R> {
         // Messages in flight address ended incarnations, and the new ones are not published until all have started. So
         // no old write reaches a new node.
         let next = before.with_members(|members| {
-            for member in members.iter_mut().flatten().filter(|member| member.state != State::Failed) {
-                let Member { peer: Peer { node, .. }, bytes_max, .. } = *member;
+            for member in members
+                .iter_mut()
+                .flatten()
+                .filter(|member| member.state != State::Failed)
+            {
+                let Member {
+                    peer: Peer { node, .. },
+                    bytes_max,
+                    ..
+                } = *member;
                 old.extend(self.stop(node));
                 member.peer.incarnation = self.start(node, bytes_max, before.partitions());
             }

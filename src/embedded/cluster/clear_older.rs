@@ -26,14 +26,23 @@ const REMOVES_AT_A_TIME: usize = 256;
 impl<R: Runtime> Cluster<R> {
     /// Removes every key whose timestamp is not newer than this one, and leaves a tombstone, as a remove of each would.
     pub fn clear_older(&self, timestamp: Timestamp, go_on: ShouldContinue<'_>) -> Cleared {
-        let mut cleared = Cleared { error: self.check_open().err(), ..Cleared::NOTHING };
+        let mut cleared = Cleared {
+            error: self.check_open().err(),
+            ..Cleared::NOTHING
+        };
         let mut from = 0;
-        while let Some((keys, next)) = self.some(from, |id| self.kept_keys(id)).filter(|_| cleared.error.is_none()) {
+        while let Some((keys, next)) = self
+            .some(from, |id| self.kept_keys(id))
+            .filter(|_| cleared.error.is_none())
+        {
             let keys: Vec<&[u8]> = keys.iter().flat_map(Keys::iter).collect();
             // An empty batch still counts as a step, so that the caller can cancel.
             for step in keys.chunks(REMOVES_A_STEP).chain(keys.is_empty().then_some(&[][..])) {
                 if !go_on() {
-                    return Cleared { is_over: false, ..cleared };
+                    return Cleared {
+                        is_over: false,
+                        ..cleared
+                    };
                 }
                 cleared = cleared.and(self.remove_all(step, timestamp));
                 if cleared.error.is_some() {
@@ -54,7 +63,10 @@ impl<R: Runtime> Cluster<R> {
                     of_other_unit: (!outcome.newest && self.is_of_other_unit(key, timestamp)).then(|| (*key).into()),
                     ..Cleared::NOTHING
                 },
-                Err(error) => Cleared { error: Some(error), ..Cleared::NOTHING },
+                Err(error) => Cleared {
+                    error: Some(error),
+                    ..Cleared::NOTHING
+                },
             };
         if keys.len() < REMOVES_AT_A_TIME {
             return keys.iter().map(remove).fold(Cleared::NOTHING, Cleared::and);

@@ -31,14 +31,21 @@ impl<R: Runtime> Cluster<R> {
         let dictionaries = self.dictionaries();
         if !dictionaries.is_empty() || self.has_taught.load(Ordering::Relaxed) {
             // A node that has just failed receives the list when it recovers.
-            let _ = self.ask(view.peer(node), &Request::Learn { dictionaries: &dictionaries });
+            let _ = self.ask(
+                view.peer(node),
+                &Request::Learn {
+                    dictionaries: &dictionaries,
+                },
+            );
         }
     }
 
     /// Sends the list to every live node. True if at least one of them stores `dictionary`.
     fn tell_all(&self, dictionary: &Dictionary) -> bool {
         let (view, dictionaries) = (self.view(), self.dictionaries());
-        let request = Request::Learn { dictionaries: &dictionaries };
+        let request = Request::Learn {
+            dictionaries: &dictionaries,
+        };
         let keeps = |node: &NodeId| match self.ask(view.peer(*node), &request) {
             Ok(Reply::Learned { kept }) => kept.contains(&dictionary.id()),
             // A node that has just failed receives the list when it recovers.
@@ -61,7 +68,9 @@ pub(super) struct Keeping<'c> {
 impl Drop for Keeping<'_> {
     fn drop(&mut self) {
         // A forked child resets the count to 0.
-        let _ = self.count.update_if(Ordering::Release, Ordering::Relaxed, |keeping| keeping.checked_sub(1));
+        let _ = self
+            .count
+            .update_if(Ordering::Release, Ordering::Relaxed, |keeping| keeping.checked_sub(1));
     }
 }
 
@@ -96,7 +105,8 @@ impl<R: Runtime> Cluster<R> {
             return false;
         }
         self.has_taught.store(true, Ordering::Relaxed);
-        self.dictionaries.store(Arc::new(before.iter().chain([dictionary]).cloned().collect()));
+        self.dictionaries
+            .store(Arc::new(before.iter().chain([dictionary]).cloned().collect()));
         if self.tell_all(dictionary) {
             return true;
         }
@@ -160,7 +170,12 @@ impl<R: Runtime> Library for Cluster<R> {
         }
         let needed = self.needed(of);
         let forgotten: Vec<_> = of.iter().copied().filter(|id| !needed.contains(id)).collect();
-        let left = self.dictionaries().iter().filter(|known| !forgotten.contains(&known.id())).cloned().collect();
+        let left = self
+            .dictionaries()
+            .iter()
+            .filter(|known| !forgotten.contains(&known.id()))
+            .cloned()
+            .collect();
         self.unclaimed.lock().retain(|orphan| !forgotten.contains(orphan));
         self.dictionaries.store(Arc::new(left));
         self.tell_all_what_is_left();

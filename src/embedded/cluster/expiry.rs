@@ -101,15 +101,28 @@ impl<R: Runtime> Cluster<R> {
             let keep = &mut |borrowed: BorrowedValue<'_>| {
                 kept = Some(borrowed.keep());
             };
-            let (Some(version), Some(kept)) = (self.newest(key, keep)?, kept) else { return Ok(false) };
-            let Some(lifetime) = self.lifetime(ttl).after(version.lifetime) else { return Ok(false) };
+            let (Some(version), Some(kept)) = (self.newest(key, keep)?, kept) else {
+                return Ok(false);
+            };
+            let Some(lifetime) = self.lifetime(ttl).after(version.lifetime) else {
+                return Ok(false);
+            };
             let version = version.with_expiry(lifetime);
-            if self.write(Write::new(key, version, Some(kept.value())).only(Condition::Copy), None, None)?.newest {
+            if self
+                .write(
+                    Write::new(key, version, Some(kept.value())).only(Condition::Copy),
+                    None,
+                    None,
+                )?
+                .newest
+            {
                 if self.last_clear() == cleared {
                     return Ok(true);
                 }
                 // A concurrent `clear` ran, and this write brought the entry back: remove it.
-                return self.write(Write::remove(key, version.timestamp), None, None).map(|_| false);
+                return self
+                    .write(Write::remove(key, version.timestamp), None, None)
+                    .map(|_| false);
             }
         }
         Ok(false)

@@ -46,8 +46,9 @@ impl<R: Runtime> Cluster<R> {
             let (state, mut says) = (member.map_or(State::Failed, |member| member.state), None);
             if state == State::Live {
                 // A node that has just failed reports nothing.
-                let _ =
-                    self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| says = Some(node.describe(key)));
+                let _ = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
+                    says = Some(node.describe(key))
+                });
             }
             let used_ms = says.and_then(|says| self.runtime.time_ms_of(says.last_use?));
             of_owner(node, state, says, used_ms, now_ms)
@@ -73,9 +74,20 @@ impl<R: Runtime> Cluster<R> {
         }
         let miss = (answer == Answer::Miss).then(|| self.why_missed(&get, key, partition));
         let answer = answer.found();
-        let reason = if answer.is_err() { Some("quorum") } else { miss.map(Miss::name) };
+        let reason = if answer.is_err() {
+            Some("quorum")
+        } else {
+            miss.map(Miss::name)
+        };
         let sentence = sentence(&answer, miss);
-        Ok(Explanation { partition, owners, answer, reason, sentence, near: None })
+        Ok(Explanation {
+            partition,
+            owners,
+            answer,
+            reason,
+            sentence,
+            near: None,
+        })
     }
 }
 
@@ -84,7 +96,9 @@ fn of_owner(node: NodeId, state: State, says: Option<Described>, used_ms: Option
     let known = says.map_or(Known::Nothing, |says| says.known.at(now_ms));
     let version = known.rank().0;
     let live = says.filter(|_| known.is_live());
-    let left = version.filter(|_| known.is_live()).and_then(|version| version.lifetime.left(now_ms));
+    let left = version
+        .filter(|_| known.is_live())
+        .and_then(|version| version.lifetime.left(now_ms));
     let idle = |used_ms| Duration::from_millis(now_ms.saturating_sub(used_ms) / TOLD_MS * TOLD_MS);
     OwnerReport {
         node,
@@ -94,7 +108,9 @@ fn of_owner(node: NodeId, state: State, says: Option<Described>, used_ms: Option
         timestamp: version.map(|version| version.timestamp.get()),
         value_bytes: live.map(|says| says.value_bytes),
         bytes: says.filter(|_| version.is_some()).map(|says| says.bytes),
-        age: version.and_then(|version| age(version.timestamp)).map(|age| age.as_secs_f64()),
+        age: version
+            .and_then(|version| age(version.timestamp))
+            .map(|age| age.as_secs_f64()),
         ttl: left.map(|left| left.as_secs_f64()),
         idle: live.and(used_ms).map(|used_ms| idle(used_ms).as_secs_f64()),
         used_since: says.and_then(|says| says.used_since),

@@ -33,7 +33,10 @@ pub(super) struct Fills {
 
 impl Fills {
     pub(super) fn new() -> Self {
-        Self { by_hash: [const { AtomicU32::new(0) }; COUNTERS], running: Mutex::default() }
+        Self {
+            by_hash: [const { AtomicU32::new(0) }; COUNTERS],
+            running: Mutex::default(),
+        }
     }
 
     #[inline]
@@ -92,7 +95,11 @@ impl<R: Runtime> NodeFill<R> {
         let outcome = cluster.write_fill(put)?;
         if outcome.newest && fills.writes(&self.key) != Some(self.writes + 1) {
             // Another write came between the check and this one, and may not have had the newer timestamp.
-            cluster.write(Write::remove(put.key, put.version.timestamp).only(Condition::Copy), None, None)?;
+            cluster.write(
+                Write::remove(put.key, put.version.timestamp).only(Condition::Copy),
+                None,
+                None,
+            )?;
             return Ok(false);
         }
         Ok(outcome.newest)
@@ -127,8 +134,19 @@ impl<R: Runtime> Cluster<R> {
         self.fills.counter(key).fetch_add(1, Ordering::SeqCst);
         let writes = of_key.writes;
         drop(running);
-        let fill = NodeFill { cluster: Arc::clone(self), key: key.bytes().to_vec(), writes };
-        Ok((fill, FillStart { is_granted: true, time_left: self.time_left(key)?, timestamp: self.now() }))
+        let fill = NodeFill {
+            cluster: Arc::clone(self),
+            key: key.bytes().to_vec(),
+            writes,
+        };
+        Ok((
+            fill,
+            FillStart {
+                is_granted: true,
+                time_left: self.time_left(key)?,
+                timestamp: self.now(),
+            },
+        ))
     }
 
     /// Cancels the running fills of all keys that start with `prefix`.

@@ -58,8 +58,10 @@ impl<R: Runtime> Cluster<R> {
         gauges.unstable_markers = self.under_view(|view| {
             let mut markers = 0;
             let mut count = |node: &mut Node| markers += node.unstable_markers();
-            let is_whole =
-                view.live().iter().all(|node| self.runtime.visit(view.peer(node), Wait::Blocking, &mut count).is_ok());
+            let is_whole = view
+                .live()
+                .iter()
+                .all(|node| self.runtime.visit(view.peer(node), Wait::Blocking, &mut count).is_ok());
             (markers, is_whole)
         });
         gauges.in_use = self.sample_in_use(now_ms);
@@ -75,8 +77,9 @@ impl<R: Runtime> Cluster<R> {
         for id in view.live().iter() {
             let mut keys = Vec::new();
             // A node that has just failed adds no keys.
-            let _ =
-                self.runtime.visit(view.peer(id), Wait::Blocking, &mut |node| keys = node.sample_in_use(keys_per_node));
+            let _ = self.runtime.visit(view.peer(id), Wait::Blocking, &mut |node| {
+                keys = node.sample_in_use(keys_per_node)
+            });
 
             for key in keys {
                 if let Some(copies) = self.copies_if_read_from(id, Key::stored(&key), &view, now_ms) {
@@ -109,11 +112,14 @@ impl<R: Runtime> Cluster<R> {
         }
 
         let newest = held.iter().max_by_key(|known| known.rank())?;
-        newest.is_live().then(|| held.iter().filter(|&known| known == newest).count())
+        newest
+            .is_live()
+            .then(|| held.iter().filter(|&known| known == newest).count())
     }
 
     fn gauges_of(&self, id: PartitionId, now_ms: u64) -> Gauges {
-        self.gauges_if_alike(id, now_ms).unwrap_or_else(|| self.gauges_by_key(id, now_ms))
+        self.gauges_if_alike(id, now_ms)
+            .unwrap_or_else(|| self.gauges_by_key(id, now_ms))
     }
 
     /// The gauges of a partition without scanning its keys. `None` unless all queried nodes have the same live entries
@@ -134,13 +140,22 @@ impl<R: Runtime> Cluster<R> {
             seen.owners += u64::from(owns);
         });
         let keys = seen.live.all().filter(|_| !seen.differs)?.live();
-        Some(Gauges { keys, copies: keys * seen.owners, ..Gauges::default() })
+        Some(Gauges {
+            keys,
+            copies: keys * seen.owners,
+            ..Gauges::default()
+        })
     }
 
     fn gauges_by_key(&self, id: PartitionId, now_ms: u64) -> Gauges {
         let asked = self.look_over(id, Whom::AsReadsDo, Vec::new, |asked, node, owns| {
             if let Some((vector, is_synced)) = node.vector(id) {
-                let mut one = Asked { owns, is_synced, vector: vector.clone(), held: Vec::new() };
+                let mut one = Asked {
+                    owns,
+                    is_synced,
+                    vector: vector.clone(),
+                    held: Vec::new(),
+                };
                 node.each(id, |key, known, dot| one.held.push((key, known.at(now_ms), dot)));
                 asked.push(one);
             }
@@ -157,7 +172,10 @@ impl<R: Runtime> Cluster<R> {
                     }
                 }
                 if let Some(version) = known.rank().0
-                    && !asked.iter().filter(|other| other.owns).all(|other| other.vector.has(dot))
+                    && !asked
+                        .iter()
+                        .filter(|other| other.owns)
+                        .all(|other| other.vector.has(dot))
                 {
                     unseen.insert((key, version), version.timestamp);
                 }

@@ -54,9 +54,10 @@ impl Answer {
         match self {
             Self::Hit(timestamp) => Ok(Some(timestamp)),
             Self::Miss | Self::Busy => Ok(None),
-            Self::TooFew { required, reached } => {
-                Err(Error::Quorum { required: required as usize, reached: reached as usize })
-            }
+            Self::TooFew { required, reached } => Err(Error::Quorum {
+                required: required as usize,
+                reached: reached as usize,
+            }),
             Self::Closed => Err(Error::Closed),
         }
     }
@@ -167,8 +168,11 @@ impl Get {
         }
         let pulling = self.unsynced.difference(self.authorities);
         required
-            - routes.owners(self.partition).filter(|owner| pulling.contains(owner.node)).count().min(required.into())
-                as u8
+            - routes
+                .owners(self.partition)
+                .filter(|owner| pulling.contains(owner.node))
+                .count()
+                .min(required.into()) as u8
     }
 
     /// Whether the owners' replies suffice.
@@ -294,18 +298,30 @@ mod tests {
     #[test]
     fn read_stops_at_the_first_synced_owner_with_the_value() {
         assert_eq!(hear(1, &[(Known::Live(at(3)), true)]), (true, hit(3)));
-        assert_eq!(hear(1, &[(Known::Nothing, true), (Known::Live(at(3)), true)]), (true, hit(3)));
+        assert_eq!(
+            hear(1, &[(Known::Nothing, true), (Known::Live(at(3)), true)]),
+            (true, hit(3))
+        );
     }
 
     #[test]
     fn value_older_than_an_earlier_marker_is_a_miss() {
-        assert_eq!(hear(1, &[(Known::Marker(at(4)), true), (Known::Live(at(3)), true)]), (false, Answer::Miss));
-        assert_eq!(hear(1, &[(Known::Marker(at(3)), true), (Known::Live(at(3)), true)]), (true, hit(3)));
+        assert_eq!(
+            hear(1, &[(Known::Marker(at(4)), true), (Known::Live(at(3)), true)]),
+            (false, Answer::Miss)
+        );
+        assert_eq!(
+            hear(1, &[(Known::Marker(at(3)), true), (Known::Live(at(3)), true)]),
+            (true, hit(3))
+        );
     }
 
     #[test]
     fn unsynced_owner_is_used_only_when_no_synced_owner_replies() {
-        assert_eq!(hear(1, &[(Known::Live(at(9)), false), (Known::Nothing, true)]), (false, Answer::Miss));
+        assert_eq!(
+            hear(1, &[(Known::Live(at(9)), false), (Known::Nothing, true)]),
+            (false, Answer::Miss)
+        );
         assert_eq!(hear(1, &[(Known::Live(at(9)), false)]), (false, hit(9)));
     }
 
@@ -314,7 +330,10 @@ mod tests {
         let answers = [(9, false), (3, true), (5, false), (2, true), (4, true)];
         let (mut get, mut kept) = (Get::new(0, Quorum::One, 0), None);
         for (number, (timestamp, synced)) in (0..).zip(answers) {
-            let read = Read { known: Known::Live(at(timestamp)), synced };
+            let read = Read {
+                known: Known::Live(at(timestamp)),
+                synced,
+            };
             kept = if get.improves(read) { Some(timestamp) } else { kept };
             get.hear(number, read);
         }
@@ -323,7 +342,16 @@ mod tests {
 
     #[test]
     fn a_quorum_takes_the_newest_and_fails_when_too_few_answer() {
-        assert_eq!(hear(2, &[(Known::Live(at(3)), true), (Known::Live(at(4)), true)]), (true, hit(4)));
-        assert_eq!(hear(2, &[(Known::Live(at(3)), true)]).1, Answer::TooFew { required: 2, reached: 1 });
+        assert_eq!(
+            hear(2, &[(Known::Live(at(3)), true), (Known::Live(at(4)), true)]),
+            (true, hit(4))
+        );
+        assert_eq!(
+            hear(2, &[(Known::Live(at(3)), true)]).1,
+            Answer::TooFew {
+                required: 2,
+                reached: 1
+            }
+        );
     }
 }

@@ -20,7 +20,10 @@ impl<R: Runtime> Guarding for Cluster<R> {
 
     async fn versions(&self, keys: &[Key<'_>], records: &[Key<'_>]) -> Result<Versions, Error> {
         self.check_open()?;
-        Ok((keys.iter().chain(records).map(|&key| self.newest_known(key)).collect(), self.last_clear()))
+        Ok((
+            keys.iter().chain(records).map(|&key| self.newest_known(key)).collect(),
+            self.last_clear(),
+        ))
     }
 }
 
@@ -30,7 +33,11 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::Closed`].
     pub fn record_deletes(&self, keys: &[Key<'_>], deletions: &[Deletion]) -> Result<(), Error> {
-        let names: Vec<_> = keys.iter().zip(deletions).map(|(&key, &why)| self.record_key(key, why)).collect();
+        let names: Vec<_> = keys
+            .iter()
+            .zip(deletions)
+            .map(|(&key, &why)| self.record_key(key, why))
+            .collect();
         Store::write_many(self, &record_writes(&names, self.now())?, None);
         self.check_open()
     }

@@ -68,7 +68,12 @@ impl KeyMarkers {
     #[inline(never)]
     pub fn remove(&self, hash: KeyHash) {
         let mut shard = self.shard(hash).lock();
-        if shard.young.remove(&hash.0).or_else(|| shard.old.remove(&hash.0)).is_some() {
+        if shard
+            .young
+            .remove(&hash.0)
+            .or_else(|| shard.old.remove(&hash.0))
+            .is_some()
+        {
             self.changes.fetch_add(1, SeqCst);
         }
     }
@@ -118,7 +123,10 @@ impl<R: Runtime> Cluster<R> {
             self.key_markers.is_used.store(true, SeqCst);
         }
         let marked = self.key_marker(key.hash(), Some(hybrid_clock::now()))?;
-        let has = |seen| self.newest_known(key).is_some_and(|of| of.timestamp == seen && of.kind() == Kind::Put);
+        let has = |seen| {
+            self.newest_known(key)
+                .is_some_and(|of| of.timestamp == seen && of.kind() == Kind::Put)
+        };
         seen.is_none_or(has).then_some(marked)
     }
 }

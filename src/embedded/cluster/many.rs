@@ -50,9 +50,10 @@ impl<R: Runtime> Cluster<R> {
             let visited = self.runtime().read_batch(chain.owner, wait, &mut |node| {
                 for at in links(chain.head, &next) {
                     match node.get(keys[at], true, &mut |read, value| visit(at, read, value)) {
-                        Read { known: Known::Live(version), synced: true }
-                            if quorum == Quorum::One && !version.lifetime.expires() =>
-                        {
+                        Read {
+                            known: Known::Live(version),
+                            synced: true,
+                        } if quorum == Quorum::One && !version.lifetime.expires() => {
                             answers[at] = Answer::Hit(version.timestamp);
                         }
                         read => unsettled.push((at, Some((chain.owner.node, read)))),
@@ -65,12 +66,18 @@ impl<R: Runtime> Cluster<R> {
                 Err(Unread::Down) => unsettled.extend(links(chain.head, &next).map(|at| (at, None))),
             }
         }
-        for (key, _) in keys.iter().zip(&answers).filter(|(_, answer)| matches!(answer, Answer::Hit(_))) {
+        for (key, _) in keys
+            .iter()
+            .zip(&answers)
+            .filter(|(_, answer)| matches!(answer, Answer::Hit(_)))
+        {
             self.sample_if_hit(*key);
         }
         for (at, first) in unsettled {
             let get = Get::new(keys[at].hash().partition(self.routes().partitions()), quorum, epoch);
-            answers[at] = self.read_more(get, first, keys[at], true, wait, &mut |read, value| visit(at, read, value));
+            answers[at] = self.read_more(get, first, keys[at], true, wait, &mut |read, value| {
+                visit(at, read, value)
+            });
         }
         answers
     }
@@ -101,6 +108,8 @@ impl<R: Runtime> Cluster<R> {
 
 /// The indexes of a chain's keys.
 fn links(head: u32, next: &[u32]) -> impl Iterator<Item = usize> + '_ {
-    std::iter::successors((head != END).then_some(head), |&at| Some(next[at as usize]).filter(|&at| at != END))
-        .map(|at| at as usize)
+    std::iter::successors((head != END).then_some(head), |&at| {
+        Some(next[at as usize]).filter(|&at| at != END)
+    })
+    .map(|at| at as usize)
 }

@@ -46,7 +46,11 @@ impl<R: Runtime> Cluster<R> {
     pub fn fail_node(&self, node: usize, lose_memory: bool) -> Result<(), Error> {
         let changes = self.changes.lock();
         let member = self.find_open(node)?;
-        let state = if lose_memory || member.state == State::Failed { State::Failed } else { State::CutOff };
+        let state = if lose_memory || member.state == State::Failed {
+            State::Failed
+        } else {
+            State::CutOff
+        };
         if state == member.state && !member.is_outgrown {
             return Ok(());
         }
@@ -56,10 +60,20 @@ impl<R: Runtime> Cluster<R> {
         if state == State::Failed {
             self.stop(id);
         }
-        self.change_member(Member { state, is_outgrown: false, ..member });
+        self.change_member(Member {
+            state,
+            is_outgrown: false,
+            ..member
+        });
         drop(changes);
-        log::info!("node {id} {}", if state == State::Failed { "failed" } else { "is cut off" });
-        self.events().tell(|| What::NodeFailed { node: id, memory_lost: state == State::Failed });
+        log::info!(
+            "node {id} {}",
+            if state == State::Failed { "failed" } else { "is cut off" }
+        );
+        self.events().tell(|| What::NodeFailed {
+            node: id,
+            memory_lost: state == State::Failed,
+        });
         Ok(())
     }
 
@@ -85,7 +99,10 @@ impl<R: Runtime> Cluster<R> {
         if self.readmit_node(node)? {
             moved = self.pull_missing(missed_since, &mut paced(go_on));
             log::info!("node {node} recovered and pulled {} items", moved.items);
-            self.events().tell(|| What::NodeRecovered { node: node as NodeId, items: moved.items });
+            self.events().tell(|| What::NodeRecovered {
+                node: node as NodeId,
+                items: moved.items,
+            });
         }
         Ok(moved)
     }
@@ -105,7 +122,11 @@ impl<R: Runtime> Cluster<R> {
             let incarnation = self.start(id, member.bytes_max, self.view().partitions());
             member.peer = Peer { node: id, incarnation };
         }
-        self.change_member(Member { state: State::Live, is_outgrown: false, ..member });
+        self.change_member(Member {
+            state: State::Live,
+            is_outgrown: false,
+            ..member
+        });
         Ok(true)
     }
 
@@ -129,7 +150,10 @@ impl<R: Runtime> Cluster<R> {
         let id = self.admit_node(bytes_max)?;
         let moved = self.pull_missing(UseTime::MAX, &mut paced(go_on));
         log::info!("node {id} joined and pulled {} items", moved.items);
-        self.events().tell(|| What::NodeJoined { node: id, items: moved.items });
+        self.events().tell(|| What::NodeJoined {
+            node: id,
+            items: moved.items,
+        });
         Ok(id)
     }
 
@@ -145,11 +169,21 @@ impl<R: Runtime> Cluster<R> {
         let view = self.view();
         let Some(id) = (0..NODES_MAX).find(|&node| view.member(node).is_none()) else {
             let (value, expected) = ((NODES_MAX + 1).to_string(), format!("at most {NODES_MAX}"));
-            return Err(Error::Invalid { argument: "the number of nodes", value, expected });
+            return Err(Error::Invalid {
+                argument: "the number of nodes",
+                value,
+                expected,
+            });
         };
         let incarnation = self.start(id, bytes_max, view.partitions());
         let peer = Peer { node: id, incarnation };
-        let member = Member { peer, state: State::Live, bytes_max, leaving: false, is_outgrown: false };
+        let member = Member {
+            peer,
+            state: State::Live,
+            bytes_max,
+            leaving: false,
+            is_outgrown: false,
+        };
         self.change_member(member);
         Ok(id)
     }
@@ -192,11 +226,24 @@ impl<R: Runtime> Cluster<R> {
         let _changes = self.changes.lock();
         let member = self.find_open(node)?;
         let id = member.peer.node;
-        if self.view().members().filter(|other| !other.leaving || other.peer.node == id).count() == 1 {
+        if self
+            .view()
+            .members()
+            .filter(|other| !other.leaving || other.peer.node == id)
+            .count()
+            == 1
+        {
             let expected = "at least 1 after one is removed".to_owned();
-            return Err(Error::Invalid { argument: "the number of nodes", value: "1".to_owned(), expected });
+            return Err(Error::Invalid {
+                argument: "the number of nodes",
+                value: "1".to_owned(),
+                expected,
+            });
         }
-        self.change_member(Member { leaving: true, ..member });
+        self.change_member(Member {
+            leaving: true,
+            ..member
+        });
         Ok(())
     }
 
@@ -231,12 +278,19 @@ impl<R: Runtime> Cluster<R> {
         let _changes = self.changes.lock();
         self.check_open()?;
         let side = |nodes: &[usize]| {
-            nodes.iter().map(|&node| Ok(self.view().find(node)?.peer.node)).collect::<Result<NodeSet, _>>()
+            nodes
+                .iter()
+                .map(|&node| Ok(self.view().find(node)?.peer.node))
+                .collect::<Result<NodeSet, _>>()
         };
         let (a, b) = (side(side_a)?, side(side_b)?);
         if let Some(both) = a.iter().find(|&node| b.contains(node)) {
             let expected = "on one side only".to_owned();
-            return Err(Error::Invalid { argument: "a node of a cut", value: both.to_string(), expected });
+            return Err(Error::Invalid {
+                argument: "a node of a cut",
+                value: both.to_string(),
+                expected,
+            });
         }
         self.publish(self.view().with_cuts(|cuts| {
             for (node, other) in a.iter().flat_map(|node| b.iter().map(move |other| (node, other))) {
@@ -271,21 +325,39 @@ impl<R: Runtime> Cluster<R> {
 
     /// [`Cluster::mind_outgrown`] for a caller that holds the `changes` lock.
     pub(super) fn replace_outgrown(&self) -> bool {
-        let outgrown: Vec<Member> = self.view().members().filter(|member| self.is_outgrown(member)).collect();
+        let outgrown: Vec<Member> = self
+            .view()
+            .members()
+            .filter(|member| self.is_outgrown(member))
+            .collect();
         let mut is_changed = false;
         for member in outgrown.into_iter().filter(|_| !self.is_closed()) {
             let id = member.peer.node;
             if member.state == State::Live {
                 self.stop(id);
                 log::warn!("node {id} dropped all its entries: its version vectors no longer fit in its capacity");
-                self.events().tell(|| What::NodeFailed { node: id, memory_lost: true });
+                self.events().tell(|| What::NodeFailed {
+                    node: id,
+                    memory_lost: true,
+                });
             }
-            let back = Member { state: State::Live, is_outgrown: false, ..member };
+            let back = Member {
+                state: State::Live,
+                is_outgrown: false,
+                ..member
+            };
             if self.can_know_all(back) {
                 let incarnation = self.start(id, member.bytes_max, self.view().partitions());
-                self.change_member(Member { peer: Peer { node: id, incarnation }, ..back });
+                self.change_member(Member {
+                    peer: Peer { node: id, incarnation },
+                    ..back
+                });
             } else if member.state == State::Live {
-                self.change_member(Member { state: State::Failed, is_outgrown: true, ..member });
+                self.change_member(Member {
+                    state: State::Failed,
+                    is_outgrown: true,
+                    ..member
+                });
             } else {
                 continue;
             }
@@ -307,7 +379,11 @@ impl<R: Runtime> Cluster<R> {
         let next = view.with_members(|members| members[usize::from(node)] = Some(member));
         let vector_bytes = |id: PartitionId| {
             let mut most = 0;
-            for holder in view.all_holders(id).iter().filter(|&holder| holder != node && view.live().contains(holder)) {
+            for holder in view
+                .all_holders(id)
+                .iter()
+                .filter(|&holder| holder != node && view.live().contains(holder))
+            {
                 // A node that has just failed reports nothing.
                 let _ = self.runtime.visit(view.peer(holder), Wait::Blocking, &mut |holder| {
                     most = most.max(holder.vector(id).map_or(0, |(vector, _)| vector.heap_bytes()));
@@ -344,8 +420,13 @@ impl<R: Runtime> Cluster<R> {
     pub(super) fn introduce(&self, before: Option<&View>, next: &View) {
         for node in next.live().iter() {
             // A node that has just failed receives this when it recovers.
-            let _ =
-                self.ask(next.peer(node), &Request::Meet { incarnations: next.incarnations(), epoch: next.epoch() });
+            let _ = self.ask(
+                next.peer(node),
+                &Request::Meet {
+                    incarnations: next.incarnations(),
+                    epoch: next.epoch(),
+                },
+            );
             self.tell_dictionaries(next, node);
         }
         for id in 0..next.partitions() {
@@ -368,8 +449,11 @@ impl<R: Runtime> Cluster<R> {
                 continue;
             }
             for node in holders.iter().filter(|&node| next.live().contains(node)) {
-                let peers: Vec<Peer> =
-                    holders.iter().filter(|&peer| peer != node).map(|peer| next.peer(peer)).collect();
+                let peers: Vec<Peer> = holders
+                    .iter()
+                    .filter(|&peer| peer != node)
+                    .map(|peer| next.peer(peer))
+                    .collect();
                 // In the first view, no node has missed a write.
                 let maybe_stale = owned(next, id, node) && before.is_some_and(|before| !was_asked(before, node));
                 let serves = owned(next, id, node) || next.serving(id).contains(node);
@@ -395,7 +479,12 @@ impl<R: Runtime> Cluster<R> {
 
         let view = self.view();
         let mut moved = SyncReport::default();
-        let missing = |view: &View| view.live().iter().filter(|&node| self.has_missing(view, node)).collect::<Vec<_>>();
+        let missing = |view: &View| {
+            view.live()
+                .iter()
+                .filter(|&node| self.has_missing(view, node))
+                .collect::<Vec<_>>()
+        };
         // A concurrent write can invalidate a pull, which must then be repeated.
         for _ in 0..PULLS_MAX {
             for node in missing(&view) {
@@ -420,9 +509,9 @@ impl<R: Runtime> Cluster<R> {
     fn is_unsynced(&self, view: &View, node: NodeId) -> bool {
         let mut is_unsynced = false;
         // A node that has just failed needs no pull.
-        let _ = self
-            .runtime
-            .visit(view.peer(node), Wait::Blocking, &mut |node| is_unsynced = node.unsynced().next().is_some());
+        let _ = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
+            is_unsynced = node.unsynced().next().is_some()
+        });
         is_unsynced
     }
 }
@@ -440,7 +529,9 @@ impl<'a> Pulling<'a> {
 impl Drop for Pulling<'_> {
     fn drop(&mut self) {
         // A forked child resets the count to 0.
-        let _ = self.0.update_if(Ordering::Relaxed, Ordering::Relaxed, |pulling| pulling.checked_sub(1));
+        let _ = self
+            .0
+            .update_if(Ordering::Relaxed, Ordering::Relaxed, |pulling| pulling.checked_sub(1));
     }
 }
 

@@ -191,7 +191,9 @@ impl<R: Runtime> Cluster<R> {
         mark_forgotten(&self.runtime, peer, &self.counters);
         if let Some(cleared) = self.last_clear() {
             // The new incarnation is not published yet, so it gets no write before this.
-            let _ = self.runtime.visit(peer, Wait::Blocking, &mut |node| node.was_cleared(cleared));
+            let _ = self
+                .runtime
+                .visit(peer, Wait::Blocking, &mut |node| node.was_cleared(cleared));
         }
         incarnation
     }
@@ -249,7 +251,11 @@ impl<R: Runtime> Cluster<R> {
 
     fn check_live(&self, view: &View, node: NodeId) -> Result<(), Error> {
         view.find(usize::from(node))?;
-        if view.live().contains(node) { Ok(()) } else { Err(Error::NodeDown { node }) }
+        if view.live().contains(node) {
+            Ok(())
+        } else {
+            Err(Error::NodeDown { node })
+        }
     }
 
     /// The live owners of a key, in read order.
@@ -266,10 +272,15 @@ impl<R: Runtime> Cluster<R> {
     pub fn nodes(&self) -> Vec<(Member, NodeStats)> {
         let view = self.view();
         let status = |member: Member| {
-            let mut stats = NodeStats { bytes_max: member.bytes_max, ..NodeStats::default() };
+            let mut stats = NodeStats {
+                bytes_max: member.bytes_max,
+                ..NodeStats::default()
+            };
             if member.state != State::Failed {
                 // A node that has just failed reports zeros.
-                let _ = self.runtime.visit(member.peer, Wait::Blocking, &mut |node| stats = node.stats());
+                let _ = self
+                    .runtime
+                    .visit(member.peer, Wait::Blocking, &mut |node| stats = node.stats());
             }
             (member, stats)
         };
@@ -298,7 +309,9 @@ impl<R: Runtime> Cluster<R> {
 fn mark_forgotten(runtime: &impl Runtime, node: Peer, counters: &Counters) {
     if counters::ON {
         // A node that has just failed needs no log.
-        let _ = runtime.visit(node, Wait::Blocking, &mut |node| node.mark_forgotten(counters.forgotten()));
+        let _ = runtime.visit(node, Wait::Blocking, &mut |node| {
+            node.mark_forgotten(counters.forgotten())
+        });
     }
 }
 

@@ -33,7 +33,12 @@ impl<R: Runtime> Observe for Cluster<R> {
             first: 0,
         };
         let (epoch, partitions, replicas) = (view.epoch(), view.partitions(), view.replicas());
-        let mut ring = RingReport { epoch, partitions, replicas, nodes: view.members().map(on_ring).collect() };
+        let mut ring = RingReport {
+            epoch,
+            partitions,
+            replicas,
+            nodes: view.members().map(on_ring).collect(),
+        };
         (0..partitions).for_each(|partition| ring.count(view.homes(partition), view.owners(partition)));
         ring
     }

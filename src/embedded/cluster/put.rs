@@ -95,7 +95,10 @@ impl<'a> Put<'a> {
     #[inline]
     pub fn new(write: Write<'a>, quorum: Quorum, routes: &Routes) -> Self {
         let partition = write.key.hash().partition(routes.partitions());
-        let nowhere = Peer { node: 0, incarnation: Incarnation(0) };
+        let nowhere = Peer {
+            node: 0,
+            incarnation: Incarnation(0),
+        };
         Self {
             write,
             quorum,
@@ -108,7 +111,10 @@ impl<'a> Put<'a> {
             serves_on: false,
             told: 0,
             coordinator: nowhere,
-            dot: Dot { incarnation: Incarnation(0), counter: 0 },
+            dot: Dot {
+                incarnation: Incarnation(0),
+                counter: 0,
+            },
             stable_upto: 0,
             last_use: None,
             touches_due: None,
@@ -117,7 +123,12 @@ impl<'a> Put<'a> {
             newer: None,
             before: Known::Nothing,
             silent: false,
-            outcome: Outcome { newest: false, was_live: false, was_numbered: false, reached: 0 },
+            outcome: Outcome {
+                newest: false,
+                was_live: false,
+                was_numbered: false,
+                reached: 0,
+            },
         }
     }
 
@@ -222,11 +233,15 @@ impl<'a> Put<'a> {
             return Err(Error::NoLiveNode);
         }
         match self.quorum.required(routes.replicas()) {
-            Some(required) if self.outcome.newest && reached < usize::from(required) => {
-                Err(Error::Quorum { required: usize::from(required), reached })
-            }
+            Some(required) if self.outcome.newest && reached < usize::from(required) => Err(Error::Quorum {
+                required: usize::from(required),
+                reached,
+            }),
             // An expired value does not count as live.
-            _ if self.before.expires() => Ok(Outcome { was_live: self.before.at(now_ms()).is_live(), ..self.outcome }),
+            _ if self.before.expires() => Ok(Outcome {
+                was_live: self.before.at(now_ms()).is_live(),
+                ..self.outcome
+            }),
             _ => Ok(self.outcome),
         }
     }
@@ -251,14 +266,18 @@ impl<'a> Put<'a> {
         if force && own.is_some() {
             return own.filter(|_| self.next == 0);
         }
-        let others = routes.owners(self.partition).filter(|owner| !is_via(owner) && is_reached(owner));
+        let others = routes
+            .owners(self.partition)
+            .filter(|owner| !is_via(owner) && is_reached(owner));
         let owners: Vec<Peer> = own.into_iter().chain(others).collect();
         if self.next < owners.len() || force {
             return owners.get(self.next).copied();
         }
         let reaches_owner = |from: &Peer| owners.iter().any(|owner| !routes.is_cut(from.node, owner.node));
         let serving = (0..).map_while(|at| routes.serving(self.partition, at));
-        let next = serving.filter(|node| is_reached(node) && reaches_owner(node)).nth(self.next - owners.len());
+        let next = serving
+            .filter(|node| is_reached(node) && reaches_owner(node))
+            .nth(self.next - owners.len());
         self.serves_on = next.is_some();
         next
     }
@@ -289,7 +308,9 @@ impl<'a> Put<'a> {
     /// cleared since, and otherwise gossip does the repair.
     fn next_to_repair(&mut self, routes: &Routes) -> Option<Peer> {
         loop {
-            let owner = routes.owner(self.partition, self.next).filter(|_| routes.is_still(self.epoch))?;
+            let owner = routes
+                .owner(self.partition, self.next)
+                .filter(|_| routes.is_still(self.epoch))?;
             self.next += 1;
             if !routes.is_cut(self.coordinator.node, owner.node) {
                 return Some(owner);
@@ -310,7 +331,10 @@ impl<'a> Put<'a> {
     /// Handles a newer version that an owner returned, and that the other owners need.
     #[cold]
     fn heard_of_newer(&mut self, newer: Box<Items>) {
-        let outlived = newer.iter().map(|item| item.version).find(|&known| self.may_supersede(known));
+        let outlived = newer
+            .iter()
+            .map(|item| item.version)
+            .find(|&known| self.may_supersede(known));
         match outlived {
             Some(known) => self.supersede(known),
             None => {
@@ -333,14 +357,24 @@ impl<'a> Put<'a> {
     #[inline(always)]
     fn written(&mut self, from: Peer, written: Written) {
         match written {
-            Written::Accepted { dot, stable_upto, before, touches_due, epoch } => {
+            Written::Accepted {
+                dot,
+                stable_upto,
+                before,
+                touches_due,
+                epoch,
+            } => {
                 self.accepted_in = epoch;
                 self.learn(before);
                 self.touches_due = touches_due.then_some(from.node);
                 self.spread(from, dot, stable_upto);
             }
             // It may not have reached the other owners yet, so replicate it again under the same dot.
-            Written::Same { dot, stable_upto, epoch } => {
+            Written::Same {
+                dot,
+                stable_upto,
+                epoch,
+            } => {
                 self.accepted_in = epoch;
                 self.spread(from, dot, stable_upto);
             }
@@ -360,7 +394,15 @@ impl<'a> Put<'a> {
         loop {
             match self.stage {
                 Stage::Accept { force } => match self.next_to_ask(routes, force) {
-                    Some(owner) => return Step::Send(owner, Request::Write { write: self.write, force }),
+                    Some(owner) => {
+                        return Step::Send(
+                            owner,
+                            Request::Write {
+                                write: self.write,
+                                force,
+                            },
+                        );
+                    }
                     // No owner is synced, so force the write on the first one that is live.
                     None if !force && self.next > 0 => {
                         self.stage = Stage::Accept { force: true };
@@ -389,16 +431,34 @@ impl<'a> Put<'a> {
                     None => self.stage = Stage::CommitNotice,
                 },
                 Stage::CommitNotice => {
-                    self.stage = if self.newer.is_some() { Stage::Repair } else { Stage::Done };
+                    self.stage = if self.newer.is_some() {
+                        Stage::Repair
+                    } else {
+                        Stage::Done
+                    };
                     self.next = 0;
                     let (partition, dot, seen_by) = (self.partition, self.dot, self.seen_by);
                     if self.outcome.reached > 1 || self.told > 0 {
-                        return Step::Send(self.coordinator, Request::CommitNotice { partition, dot, seen_by });
+                        return Step::Send(
+                            self.coordinator,
+                            Request::CommitNotice {
+                                partition,
+                                dot,
+                                seen_by,
+                            },
+                        );
                     }
                 }
                 Stage::Repair => match (self.next_to_repair(routes), &self.newer) {
                     (Some(owner), Some(items)) => match items.try_clone() {
-                        Ok(items) => return Step::Send(owner, Request::Repair { items: Cow::Owned(items) }),
+                        Ok(items) => {
+                            return Step::Send(
+                                owner,
+                                Request::Repair {
+                                    items: Cow::Owned(items),
+                                },
+                            );
+                        }
                         // Gossip will do the repair.
                         Err(_) => self.stage = Stage::Done,
                     },
@@ -418,7 +478,14 @@ impl<'a> Put<'a> {
         match (self.stage, reply) {
             (_, Err(Unreached::Refused(error))) => return Err(error),
             (Stage::Accept { .. }, Ok(Reply::Written(written))) => self.written(from, written),
-            (Stage::Spread, Ok(Reply::Seen { before, all_stable, newer })) => {
+            (
+                Stage::Spread,
+                Ok(Reply::Seen {
+                    before,
+                    all_stable,
+                    newer,
+                }),
+            ) => {
                 // Former owners are updated after the owners, and do not count towards the quorum.
                 self.outcome.reached += u8::from(self.told == 0);
                 self.learn(before);

@@ -50,9 +50,11 @@ impl<R: Runtime> Cluster<R> {
         // Fast path: nearly always the first owner is synced and has the value, so no other node is queried.
         let first = match self.routes.owner(partition, 0) {
             Some(owner) => match self.runtime.read(owner, key, promote, wait, visit) {
-                Ok(Read { known: Known::Live(version), synced: true })
-                    if quorum == Quorum::One
-                        && !(version.lifetime.expires() && version.lifetime.is_expired(now_ms())) =>
+                Ok(Read {
+                    known: Known::Live(version),
+                    synced: true,
+                }) if quorum == Quorum::One
+                    && !(version.lifetime.expires() && version.lifetime.is_expired(now_ms())) =>
                 {
                     if promote && self.sample.uses(key.hash()) {
                         self.sample_hit(key);
@@ -79,7 +81,10 @@ impl<R: Runtime> Cluster<R> {
         visit: Visit<'_>,
     ) -> Answer {
         if let Some((owner, read)) = first {
-            if let Read { known: Known::Live(version), synced: true } = read
+            if let Read {
+                known: Known::Live(version),
+                synced: true,
+            } = read
                 && get.wants_one()
                 && !self.is_expired(version.lifetime)
             {
@@ -113,7 +118,8 @@ impl<R: Runtime> Cluster<R> {
                 self.counters.miss(asked_first(), why);
                 if self.sample.watches(key.hash()) {
                     let of_size = matches!(why, Miss::NeverSeen | Miss::Evicted | Miss::Superseded);
-                    self.sample.tell(key.hash(), if of_size { Use::Miss } else { Use::RemovalReason }, || 0);
+                    self.sample
+                        .tell(key.hash(), if of_size { Use::Miss } else { Use::RemovalReason }, || 0);
                 }
             }
             Answer::TooFew { .. } => self.counters.unanswered(asked_first()),
@@ -185,8 +191,11 @@ impl<R: Runtime> Cluster<R> {
     ) -> Option<Answer> {
         while let Some(owner) = get.next(&self.routes) {
             let better = &mut |read: Read, borrowed: BorrowedValue<'_>| {
-                let improves =
-                    if read.known.expires() { get.improves(self.as_of_now(read)) } else { get.improves(read) };
+                let improves = if read.known.expires() {
+                    get.improves(self.as_of_now(read))
+                } else {
+                    get.improves(read)
+                };
                 if improves {
                     visit(read, borrowed);
                 }
@@ -206,7 +215,11 @@ impl<R: Runtime> Cluster<R> {
         if promote && read.known.is_live() {
             self.counters.not_yet_a_hit(from);
         }
-        if read.known.expires() { get.hear(from, self.as_of_now(read)) } else { get.hear(from, read) }
+        if read.known.expires() {
+            get.hear(from, self.as_of_now(read))
+        } else {
+            get.hear(from, read)
+        }
     }
 
     /// Turns an entry into a marker if it has expired by now.

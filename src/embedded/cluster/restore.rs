@@ -42,7 +42,11 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of [`Cluster::restore`].
     pub fn begin_restore(&self, path: impl AsRef<Path>) -> Result<Restoring<IntoNodes<'_, R>>, Error> {
-        let target = IntoNodes { cluster: self, _keeping: self.keep_dictionaries(), homeless: Vec::new() };
+        let target = IntoNodes {
+            cluster: self,
+            _keeping: self.keep_dictionaries(),
+            homeless: Vec::new(),
+        };
         Restoring::new(target, path)
     }
 }

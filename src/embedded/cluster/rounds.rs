@@ -50,7 +50,10 @@ impl<R: Runtime> Cluster<R> {
         self.mind_outgrown();
         let view = self.view();
         let round = self.next_round();
-        let mut report = SyncReport { rounds: 1, ..SyncReport::default() };
+        let mut report = SyncReport {
+            rounds: 1,
+            ..SyncReport::default()
+        };
 
         // Writes send most touches. These reach the replicas of a cache that is only read.
         if let Some(node) = view.live().iter().nth(round as usize % view.live().len().max(1)) {
@@ -96,9 +99,15 @@ impl<R: Runtime> Cluster<R> {
                     Need::Nothing
                 }
             };
-            needs = partners.iter().map(|(partner, shared)| need(*partner, shared)).collect();
+            needs = partners
+                .iter()
+                .map(|(partner, shared)| need(*partner, shared))
+                .collect();
         });
-        gossip::partners(round, &needs).into_iter().map(|at| (partners[at].0, &partners[at].1[..])).collect()
+        gossip::partners(round, &needs)
+            .into_iter()
+            .map(|at| (partners[at].0, &partners[at].1[..]))
+            .collect()
     }
 
     /// Runs gossip rounds, each node with all its partners, until all live owners have converged.
@@ -252,13 +261,21 @@ impl<R: Runtime> Cluster<R> {
             let mut covers = false;
             self.runtime.visit(view.peer(owner), Wait::Blocking, &mut |node| {
                 node.note_held(id);
-                covers = node.vector(id).is_some_and(|(vector, synced)| synced && vector.covers(&held));
+                covers = node
+                    .vector(id)
+                    .is_some_and(|(vector, synced)| synced && vector.covers(&held));
             })?;
             if !covers || view.is_cut(owner, holder.node) {
                 return Ok(false);
             }
         }
-        match self.ask(holder, &Request::Release { partition: id, vector: Cow::Owned(held) })? {
+        match self.ask(
+            holder,
+            &Request::Release {
+                partition: id,
+                vector: Cow::Owned(held),
+            },
+        )? {
             Reply::Released(released) => Ok(released),
             _ => Ok(false),
         }
@@ -271,7 +288,10 @@ impl<R: Runtime> Cluster<R> {
             let mut seen = None;
             let looked = self.runtime.visit(view.peer(owner), Wait::Blocking, &mut |node| {
                 node.note_held(id);
-                seen = node.vector(id).filter(|&(_, synced)| synced).map(|(vector, _)| vector.fingerprint());
+                seen = node
+                    .vector(id)
+                    .filter(|&(_, synced)| synced)
+                    .map(|(vector, _)| vector.fingerprint());
             });
             looked.ok().and(seen)
         };

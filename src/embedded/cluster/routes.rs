@@ -52,9 +52,13 @@ impl Routes {
             entry_bytes_max: AtomicU64::new(0),
             any_cut: AtomicBool::new(false),
             any_serving: AtomicBool::new(false),
-            serving: (0..2 * usize::from(view.partitions())).map(|_| AtomicU64::new(0)).collect(),
+            serving: (0..2 * usize::from(view.partitions()))
+                .map(|_| AtomicU64::new(0))
+                .collect(),
             incarnations: (0..NODES_MAX).map(|_| AtomicU64::new(NO_OWNER)).collect(),
-            orphaned: (0..usize::from(view.partitions()).div_ceil(64)).map(|_| AtomicU64::new(0)).collect(),
+            orphaned: (0..usize::from(view.partitions()).div_ceil(64))
+                .map(|_| AtomicU64::new(0))
+                .collect(),
             cuts: (0..2 * usize::from(NODES_MAX)).map(|_| AtomicU64::new(0)).collect(),
         };
         routes.publish(view);
@@ -143,13 +147,19 @@ impl Routes {
     /// queried after the owners.
     #[inline]
     pub fn serving(&self, partition: PartitionId, at: usize) -> Option<Peer> {
-        if !self.any_serving.load(Ordering::Acquire) { None } else { self.find_serving(partition, at) }
+        if !self.any_serving.load(Ordering::Acquire) {
+            None
+        } else {
+            self.find_serving(partition, at)
+        }
     }
 
     #[cold]
     fn find_serving(&self, partition: PartitionId, at: usize) -> Option<Peer> {
         let words = [0, 1].map(|half| self.serving[2 * usize::from(partition) + half].load(Ordering::Acquire));
-        let node = (0..NODES_MAX).filter(|node| words[usize::from(node / 64)] >> (node % 64) & 1 == 1).nth(at)?;
+        let node = (0..NODES_MAX)
+            .filter(|node| words[usize::from(node / 64)] >> (node % 64) & 1 == 1)
+            .nth(at)?;
         Some(address_of(self.incarnations[usize::from(node)].load(Ordering::Acquire)))
     }
 
@@ -177,7 +187,10 @@ impl Routes {
 
 #[inline]
 const fn address_of(word: u64) -> Peer {
-    Peer { node: (word & ((1 << NODE_BITS) - 1)) as NodeId, incarnation: Incarnation(word >> NODE_BITS) }
+    Peer {
+        node: (word & ((1 << NODE_BITS) - 1)) as NodeId,
+        incarnation: Incarnation(word >> NODE_BITS),
+    }
 }
 
 fn word_of(peer: Peer) -> u64 {

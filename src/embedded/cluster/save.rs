@@ -98,11 +98,22 @@ impl<R: Runtime> Cluster<R> {
     /// Those of [`Cluster::save`].
     pub fn begin_save(&self, path: impl AsRef<Path>) -> Result<Saving<'_, R>, Error> {
         self.check_open()?;
-        let header = Header { config: self.config().clone(), saved_at_us: self.runtime.now_ms().saturating_mul(1000) };
+        let header = Header {
+            config: self.config().clone(),
+            saved_at_us: self.runtime.now_ms().saturating_mul(1000),
+        };
         let output = Some(Output::new(path.as_ref(), &header)?);
         let walks = self.view().live().iter().map(|node| (node, Walk::default())).collect();
         let (dictionaries, rows, stage) = (Vec::new(), Vec::new(), Stage::Walk);
-        Ok(Saving { cluster: self, output, dictionaries, _keeping: self.keep_dictionaries(), walks, rows, stage })
+        Ok(Saving {
+            cluster: self,
+            output,
+            dictionaries,
+            _keeping: self.keep_dictionaries(),
+            walks,
+            rows,
+            stage,
+        })
     }
 }
 
@@ -128,16 +139,21 @@ impl<R: Runtime> Saving<'_, R> {
         let go_on = |(node, walk): &mut (NodeId, Walk)| {
             for _ in 0..WALK_LOOKS {
                 // The walk of a node that has just failed ends here.
-                let looked = cluster
-                    .runtime
-                    .visit(view.peer(*node), Wait::Blocking, &mut |node| node.walk_by_use(walk, WALK_STEPS));
+                let looked = cluster.runtime.visit(view.peer(*node), Wait::Blocking, &mut |node| {
+                    node.walk_by_use(walk, WALK_STEPS)
+                });
                 if walk.is_over() || looked.is_err() {
                     return true;
                 }
             }
             false
         };
-        let over = workers::divide(|| self.walks.par_iter_mut().map(go_on).reduce(|| true, |one, other| one && other));
+        let over = workers::divide(|| {
+            self.walks
+                .par_iter_mut()
+                .map(go_on)
+                .reduce(|| true, |one, other| one && other)
+        });
         if over {
             self.stage = Stage::Survey(0);
         }
@@ -220,7 +236,10 @@ struct NewestRecord {
 impl Gathered {
     fn of(rows: &[Row]) -> Self {
         let bytes = rows.iter().map(|row| row.bytes()).sum::<usize>().min(BLOCK_BYTES);
-        Self { found: rows.iter().map(|_| NewestRecord::default()).collect(), spool: Vec::with_capacity(bytes) }
+        Self {
+            found: rows.iter().map(|_| NewestRecord::default()).collect(),
+            spool: Vec::with_capacity(bytes),
+        }
     }
 
     /// Keeps a node's entry or marker if it is newer than the one found so far. `at` is the index of the key's hash in
@@ -274,7 +293,11 @@ impl<R: Runtime> Cluster<R> {
             let walked = walks.iter().find(|(walked, _)| *walked == node.peer().node);
             node.survey(id, walked.map_or(&fresh, |(_, walk)| walk), |key| {
                 let value_bytes = u32::try_from(key.value_bytes).unwrap_or(u32::MAX);
-                rows.push(Row { stand: key.stand, value_bytes, hash: key.hash });
+                rows.push(Row {
+                    stand: key.stand,
+                    value_bytes,
+                    hash: key.hash,
+                });
             });
         });
         rows.sort_unstable_by_key(|row| row.hash);
@@ -336,7 +359,8 @@ impl<R: Runtime> Cluster<R> {
                 let looked = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
                     for &at in &held {
                         is_whole &= node.vector(partition(&rows[at])).is_some();
-                        node.stored(rows[at].hash).for_each(|stored| gathered.keep_newest(at, &stored));
+                        node.stored(rows[at].hash)
+                            .for_each(|stored| gathered.keep_newest(at, &stored));
                     }
                 });
                 is_whole &= looked.is_ok();

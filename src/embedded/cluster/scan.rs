@@ -85,7 +85,10 @@ impl Heard {
             }
         }
         let mut keys = Keys::default();
-        newest.iter().filter(|(_, known)| known.is_live()).for_each(|&(at, _)| keys.push(key(at)));
+        newest
+            .iter()
+            .filter(|(_, known)| known.is_live())
+            .for_each(|&(at, _)| keys.push(key(at)));
         keys
     }
 }
@@ -124,7 +127,12 @@ impl<R: Runtime> Cluster<R> {
     /// appears exactly once.
     pub fn keys(&self) -> Vec<Vec<u8>> {
         let of_partition = |id| self.live_keys(id).iter().map(<[u8]>::to_vec).collect::<Vec<_>>();
-        workers::divide(|| (0..self.view().partitions()).into_par_iter().flat_map_iter(of_partition).collect())
+        workers::divide(|| {
+            (0..self.view().partitions())
+                .into_par_iter()
+                .flat_map_iter(of_partition)
+                .collect()
+        })
     }
 
     /// The live keys of a batch of partitions starting at `from`, and the next cursor; `None` at the end.
@@ -155,7 +163,12 @@ impl<R: Runtime> Cluster<R> {
     /// The number of live keys; `None` when `go_on` returns false, or the cache is closed.
     pub fn len_while(&self, go_on: ShouldContinue<'_>) -> Option<usize> {
         let (mut len, now_ms) = (0, self.runtime.now_ms());
-        self.in_steps(go_on, |id| self.live_len(id, now_ms), |of_partition| len += of_partition).then_some(len)
+        self.in_steps(
+            go_on,
+            |id| self.live_len(id, now_ms),
+            |of_partition| len += of_partition,
+        )
+        .then_some(len)
     }
 
     /// True when there is no live key.
@@ -223,7 +236,8 @@ impl<R: Runtime> Cluster<R> {
     /// Every key of a partition that has a value on any holder, authoritative or not, so that none is missed.
     pub(super) fn kept_keys(&self, id: PartitionId) -> Keys {
         let hear = |heard: &mut Heard, node: &mut Node, _| heard.hear(node, id, |known| known);
-        self.look_over(id, Whom::All, Heard::default, hear).live(|known, _| known.is_live())
+        self.look_over(id, Whom::All, Heard::default, hear)
+            .live(|known, _| known.is_live())
     }
 
     /// Visits the holders of a partition in one view, and starts over if the membership changed meanwhile. The last
@@ -239,7 +253,11 @@ impl<R: Runtime> Cluster<R> {
             let (mut found, mut is_whole) = (begin(), true);
             let asked: NodeSet = match whom {
                 Whom::AsReadsDo => view.asked(id).collect(),
-                Whom::All => view.all_holders(id).iter().filter(|&holder| view.live().contains(holder)).collect(),
+                Whom::All => view
+                    .all_holders(id)
+                    .iter()
+                    .filter(|&holder| view.live().contains(holder))
+                    .collect(),
             };
             for node in asked.iter() {
                 let (mut holds, owns) = (false, view.owners(id).contains(&node));

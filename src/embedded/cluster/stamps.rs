@@ -32,7 +32,9 @@ impl<R: Runtime> Cluster<R> {
             // The write raced with a `clear`.
             return RejectReason::ByClockAhead(Duration::ZERO);
         }
-        let Some(known) = self.newest_known(key) else { return RejectReason::Older };
+        let Some(known) = self.newest_known(key) else {
+            return RejectReason::Older;
+        };
         if !by_clock && known.timestamp == tried && known.kind() == Kind::Put {
             return RejectReason::Tied;
         }

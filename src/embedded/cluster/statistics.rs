@@ -18,7 +18,11 @@ impl<R: Runtime> Cluster<R> {
     /// The counters and contents of each node, and their totals. Visits each node once.
     pub fn statistics(&self) -> Statistics {
         let bytes_to_free = self.bytes_to_free.load(Ordering::Relaxed);
-        let mut report = Statistics { epoch: self.view().epoch(), bytes_to_free, ..Statistics::default() };
+        let mut report = Statistics {
+            epoch: self.view().epoch(),
+            bytes_to_free,
+            ..Statistics::default()
+        };
         let nodes = self.nodes();
         for node in 0..NODES_MAX {
             let now = nodes.iter().find(|(member, _)| member.peer.node == node);
@@ -32,7 +36,14 @@ impl<R: Runtime> Cluster<R> {
                 }
                 report.holds.hold(&holds);
                 let (state, is_live) = (member.state.name(), member.state == State::Live);
-                report.nodes.push(NodeReport { node, state, is_live, holds, activity, server: None });
+                report.nodes.push(NodeReport {
+                    node,
+                    state,
+                    is_live,
+                    holds,
+                    activity,
+                    server: None,
+                });
             }
         }
         [report.gossip_rounds, report.gossip_items, report.gossip_bytes] = self.counters().gossip();
@@ -52,6 +63,9 @@ impl<R: Runtime> Cluster<R> {
 
     fn activity(&self, node: NodeId, now: Option<&(Member, NodeStats)>) -> Activity {
         let now = now.map_or_else(NodeStats::default, |(_, stats)| *stats);
-        Activity { lock_waits: self.runtime().waits(node), ..self.counters().activity(node, &now) }
+        Activity {
+            lock_waits: self.runtime().waits(node),
+            ..self.counters().activity(node, &now)
+        }
     }
 }

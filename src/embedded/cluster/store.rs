@@ -41,10 +41,20 @@ impl<R: Runtime> Store for Cluster<R> {
         // The coordinator may have evicted a value that other owners still have.
         let has_value = |key| Store::read(self, key, false, Some(Quorum::One), &mut |_, _| {});
         if write.only == Condition::IfAbsent && has_value(write.key)?.is_some() {
-            return Ok(Outcome { newest: false, was_live: true, was_numbered: false, reached: 0 });
+            return Ok(Outcome {
+                newest: false,
+                was_live: true,
+                was_numbered: false,
+                reached: 0,
+            });
         }
         if write.only.may_be_cleared(self.last_clear()) && has_value(write.key)? != write.only.seen() {
-            return Ok(Outcome { newest: false, was_live: false, was_numbered: false, reached: 0 });
+            return Ok(Outcome {
+                newest: false,
+                was_live: false,
+                was_numbered: false,
+                reached: 0,
+            });
         }
         self.write(write, quorum, None)
     }
@@ -70,7 +80,11 @@ impl<R: Runtime> Store for Cluster<R> {
     }
 
     fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
-        if self.contains(key)? { self.time_left(key) } else { Ok(None) }
+        if self.contains(key)? {
+            self.time_left(key)
+        } else {
+            Ok(None)
+        }
     }
 
     fn some_keys(&self, from: u64) -> Result<Option<(Vec<Keys>, u64)>, Error> {
@@ -116,7 +130,9 @@ impl<R: Runtime> Store for Cluster<R> {
     }
 
     fn first_owner(&self, key: Key<'_>) -> NodeId {
-        self.routes.owner(key.hash().partition(self.routes.partitions()), 0).map_or(0, |owner| owner.node)
+        self.routes
+            .owner(key.hash().partition(self.routes.partitions()), 0)
+            .map_or(0, |owner| owner.node)
     }
 
     fn counters(&self) -> &Counters {

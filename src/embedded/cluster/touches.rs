@@ -24,7 +24,9 @@ impl<R: Runtime> Cluster<R> {
             return false;
         }
         let reader = view.peer(node);
-        let Ok(Reply::Touches { batch, has_more }) = self.ask(reader, &Request::TakeTouches) else { return false };
+        let Ok(Reply::Touches { batch, has_more }) = self.ask(reader, &Request::TakeTouches) else {
+            return false;
+        };
 
         let mut reissued_in = BTreeSet::new();
         for touch in self.deliver_touches(&view, node, &batch) {
@@ -83,7 +85,9 @@ impl<R: Runtime> Cluster<R> {
         let mut latest_use = None;
         if let Ok(member) = self.view().find(node) {
             // A node that has crashed holds nothing.
-            let _ = self.runtime.visit(member.peer, Wait::Blocking, &mut |node| latest_use = node.latest_use());
+            let _ = self
+                .runtime
+                .visit(member.peer, Wait::Blocking, &mut |node| latest_use = node.latest_use());
         }
         latest_use.unwrap_or(UseTime::MAX)
     }
@@ -116,8 +120,12 @@ impl<R: Runtime> Cluster<R> {
 
     /// Replicates an entry under a new dot. It never restarts: gossip completes what a membership change interrupts.
     fn replicate_again(&self, holder: Peer, touch: Touch) {
-        let Ok(Reply::Reissued(Some(reissued))) = self.ask(holder, &Request::Reissue { touch }) else { return };
-        let Some(mut put) = Put::of_reissued(holder, &reissued, &self.routes) else { return };
+        let Ok(Reply::Reissued(Some(reissued))) = self.ask(holder, &Request::Reissue { touch }) else {
+            return;
+        };
+        let Some(mut put) = Put::of_reissued(holder, &reissued, &self.routes) else {
+            return;
+        };
 
         while let Step::Send(to, request) = put.next(&self.routes) {
             if put.reply(to, self.ask(to, &request)).is_err() {

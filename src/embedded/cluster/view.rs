@@ -93,8 +93,17 @@ impl View {
     pub fn new(config: &Config, partitions: u16, incarnations: &[Incarnation]) -> Self {
         let bytes_max = config.bytes_of_a_node();
         let member = |(node, &incarnation): (usize, &Incarnation)| {
-            let peer = Peer { node: node as NodeId, incarnation };
-            Some(Member { peer, state: State::Live, bytes_max, leaving: false, is_outgrown: false })
+            let peer = Peer {
+                node: node as NodeId,
+                incarnation,
+            };
+            Some(Member {
+                peer,
+                state: State::Live,
+                bytes_max,
+                leaving: false,
+                is_outgrown: false,
+            })
         };
         let mut members: Vec<_> = incarnations.iter().enumerate().map(member).collect();
         members.resize(usize::from(NODES_MAX), None);
@@ -131,13 +140,16 @@ impl View {
             view.ring = Arc::new(Ring::new(self.partitions, self.replicas, &weights(&view.members)));
         }
         view.place();
-        view.incarnations = (0..NODES_MAX).filter_map(|node| self.incarnation_after(&view, node)).collect();
+        view.incarnations = (0..NODES_MAX)
+            .filter_map(|node| self.incarnation_after(&view, node))
+            .collect();
         for partition in 0..self.partitions {
             let mut holders = self.all_holders(partition);
             for node in holders.iter() {
                 // A new incarnation has none of the old one's data.
-                let same_life =
-                    view.member(node).is_some_and(|now| now.state != State::Failed && now.peer == self.peer(node));
+                let same_life = view
+                    .member(node)
+                    .is_some_and(|now| now.state != State::Failed && now.peer == self.peer(node));
                 if !same_life || view.owners(partition).contains(&node) {
                     holders.remove(node);
                 }
@@ -145,7 +157,10 @@ impl View {
             view.holders[usize::from(partition)] = holders;
             // A node that was down has missed writes, so it must not serve.
             let was_asked: NodeSet = self.asked(partition).collect();
-            let serving = holders.iter().filter(|&node| view.live.contains(node) && was_asked.contains(node)).collect();
+            let serving = holders
+                .iter()
+                .filter(|&node| view.live.contains(node) && was_asked.contains(node))
+                .collect();
             view.serving[usize::from(partition)] = serving;
         }
         view
@@ -176,27 +191,46 @@ impl View {
 
     /// The incarnation to announce for a node once `next` is the view.
     fn incarnation_after(&self, next: &Self, node: NodeId) -> Option<Peer> {
-        let over = |member: Member| Peer { node, incarnation: member.peer.incarnation.successor() };
+        let over = |member: Member| Peer {
+            node,
+            incarnation: member.peer.incarnation.successor(),
+        };
         match next.member(node) {
             Some(member) if member.state != State::Failed => Some(member.peer),
             Some(member) => Some(over(member)),
-            None => self
-                .member(node)
-                .map(over)
-                .or_else(|| self.incarnations.iter().find(|incarnation| incarnation.node == node).copied()),
+            None => self.member(node).map(over).or_else(|| {
+                self.incarnations
+                    .iter()
+                    .find(|incarnation| incarnation.node == node)
+                    .copied()
+            }),
         }
     }
 
     fn place(&mut self) {
         let members = self.members.iter().flatten();
-        self.live =
-            members.clone().filter(|member| member.state == State::Live).map(|member| member.peer.node).collect();
-        let staying: NodeSet =
-            members.clone().filter(|m| m.state == State::Live && !m.leaving).map(|m| m.peer.node).collect();
+        self.live = members
+            .clone()
+            .filter(|member| member.state == State::Live)
+            .map(|member| member.peer.node)
+            .collect();
+        let staying: NodeSet = members
+            .clone()
+            .filter(|m| m.state == State::Live && !m.leaving)
+            .map(|m| m.peer.node)
+            .collect();
         self.owners_each = usize::from(self.replicas).min(staying.len());
-        self.owners = (0..self.partitions).flat_map(|partition| self.ring.owners(partition, staying)).collect();
-        self.node_bytes_max = members.clone().map(|member| member.bytes_max).fold(self.node_bytes_max, u64::max);
-        self.entry_bytes_max = members.map(|member| entry_bytes_max(member.bytes_max)).min().unwrap_or(0);
+        self.owners = (0..self.partitions)
+            .flat_map(|partition| self.ring.owners(partition, staying))
+            .collect();
+        self.node_bytes_max = members
+            .clone()
+            .map(|member| member.bytes_max)
+            .fold(self.node_bytes_max, u64::max);
+        self.entry_bytes_max = members
+            .map(|member| entry_bytes_max(member.bytes_max))
+            .min()
+            .unwrap_or(0);
     }
 
     /// The membership epoch, which each change increments.
@@ -225,7 +259,11 @@ impl View {
 
     /// The home nodes of a partition, in order: its owners when all nodes are live.
     pub fn homes(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
-        let staying: NodeSet = self.members().filter(|member| !member.leaving).map(|member| member.peer.node).collect();
+        let staying: NodeSet = self
+            .members()
+            .filter(|member| !member.leaving)
+            .map(|member| member.peer.node)
+            .collect();
         self.ring.owners(partition, staying)
     }
 
@@ -248,18 +286,28 @@ impl View {
     /// The nodes to query for a partition: its owners, and the former owners that still serve. Together they have every
     /// acknowledged write at any stage of a planned membership change.
     pub fn asked(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
-        self.owners(partition).iter().copied().chain(self.serving(partition).iter())
+        self.owners(partition)
+            .iter()
+            .copied()
+            .chain(self.serving(partition).iter())
     }
 
     /// Owners and other holders.
     pub fn all_holders(&self, partition: PartitionId) -> NodeSet {
-        self.owners(partition).iter().copied().chain(self.holders(partition).iter()).collect()
+        self.owners(partition)
+            .iter()
+            .copied()
+            .chain(self.holders(partition).iter())
+            .collect()
     }
 
     /// The current incarnation of a node.
     #[inline]
     pub fn peer(&self, node: NodeId) -> Peer {
-        let absent = Peer { node, incarnation: Incarnation(0) };
+        let absent = Peer {
+            node,
+            incarnation: Incarnation(0),
+        };
         self.members[usize::from(node)].map_or(absent, |member| member.peer)
     }
 
@@ -329,13 +377,23 @@ impl View {
         for partition in 0..self.partitions {
             for &owner in self.owners(partition) {
                 let others = self.all_holders(partition);
-                for other in others.iter().filter(|&other| other != owner && self.live.contains(other)) {
-                    let all = if self.owners(partition).contains(&other) { &mut owners } else { &mut holders };
+                for other in others
+                    .iter()
+                    .filter(|&other| other != owner && self.live.contains(other))
+                {
+                    let all = if self.owners(partition).contains(&other) {
+                        &mut owners
+                    } else {
+                        &mut holders
+                    };
                     share(&mut all[usize::from(owner)], other, partition);
                 }
             }
         }
-        owners.iter_mut().zip(holders).for_each(|(owners, holders)| owners.extend(holders));
+        owners
+            .iter_mut()
+            .zip(holders)
+            .for_each(|(owners, holders)| owners.extend(holders));
         owners
     }
 }

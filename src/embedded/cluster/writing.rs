@@ -104,7 +104,13 @@ impl<R: Runtime> Cluster<R> {
             self.check_live(&self.view(), node)?;
             put = put.through(node);
         }
-        Ok(Writing { put, pending: Step::Done, restarts: 0, has_deferred_touches: false, is_fill: false })
+        Ok(Writing {
+            put,
+            pending: Step::Done,
+            restarts: 0,
+            has_deferred_touches: false,
+            is_fill: false,
+        })
     }
 
     /// The size of a write's entry, if it can ever fit on its owners.
@@ -124,20 +130,30 @@ impl<R: Runtime> Cluster<R> {
     pub fn check_sizes(&self, key: Key<'_>, value_bytes: usize) -> Result<u64, Error> {
         let bytes = entry_bytes(key.bytes().len(), value_bytes);
         // What fits in the smallest node fits everywhere.
-        if bytes <= self.routes.entry_bytes_max() { Ok(bytes) } else { self.check_owners(key, bytes) }
+        if bytes <= self.routes.entry_bytes_max() {
+            Ok(bytes)
+        } else {
+            self.check_owners(key, bytes)
+        }
     }
 
     #[cold]
     fn check_owners(&self, key: Key<'_>, bytes: u64) -> Result<u64, Error> {
         let view = self.view();
         let owners = view.owners(key.hash().partition(view.partitions())).iter();
-        let bytes_max = owners.filter_map(|&owner| view.member(owner)).map(|member| entry_bytes_max(member.bytes_max));
+        let bytes_max = owners
+            .filter_map(|&owner| view.member(owner))
+            .map(|member| entry_bytes_max(member.bytes_max));
         // With no live owner, any node might become one.
         let bytes_max = bytes_max.min().unwrap_or(self.routes.entry_bytes_max());
         if bytes <= bytes_max {
             return Ok(bytes);
         }
-        Err(Error::ValueTooLarge { key: Some(error::short(key.bytes())), bytes, bytes_max })
+        Err(Error::ValueTooLarge {
+            key: Some(error::short(key.bytes())),
+            bytes,
+            bytes_max,
+        })
     }
 
     /// Checks that a compressed value's decompressed size is within the limit that readers must allocate.
@@ -160,7 +176,11 @@ impl<R: Runtime> Cluster<R> {
         if bytes <= bytes_max {
             return Ok(());
         }
-        Err(Error::UnpacksTooLarge { key: error::short(key.bytes()), bytes, bytes_max })
+        Err(Error::UnpacksTooLarge {
+            key: error::short(key.bytes()),
+            bytes,
+            bytes_max,
+        })
     }
 
     /// Runs a write until it completes or, with [`Wait::Never`], reaches a busy node.
@@ -217,7 +237,9 @@ impl<R: Runtime> Cluster<R> {
         if let Step::Send(to, request) = writing.put.next(&self.routes) {
             return Ok(Turn::Send(to, request));
         }
-        Ok(self.end(writing)?.map_or_else(|| Turn::Pause(writing.restarts - 1), Turn::Done))
+        Ok(self
+            .end(writing)?
+            .map_or_else(|| Turn::Pause(writing.restarts - 1), Turn::Done))
     }
 
     /// The result of a write that has nothing more to send; `None` if it has restarted.
@@ -253,12 +275,18 @@ impl<R: Runtime> Cluster<R> {
     /// Those of [`Cluster::write`].
     pub fn write_copy(&self, write: Write<'_>, quorum: Quorum) -> Result<Outcome, Error> {
         let writing = self.begin(write.only(Condition::Copy), Some(quorum), None)?;
-        self.finish(Writing { put: writing.put.as_copy(), ..writing })
+        self.finish(Writing {
+            put: writing.put.as_copy(),
+            ..writing
+        })
     }
 
     /// Stores a computed value.
     pub(super) fn write_fill(&self, put: Write<'_>) -> Result<Outcome, Error> {
-        self.finish(Writing { is_fill: true, ..self.begin(put, None, None)? })
+        self.finish(Writing {
+            is_fill: true,
+            ..self.begin(put, None, None)?
+        })
     }
 
     fn finish(&self, mut writing: Writing<'_>) -> Result<Outcome, Error> {
@@ -275,7 +303,8 @@ impl<R: Runtime> Cluster<R> {
         match ended {
             Ok(_) if put.write().only == Condition::Copy && is_delete_record(put.write().key.bytes()) => {}
             Ok(outcome) => {
-                self.counters.wrote(first, put.version().kind() == Kind::Put, outcome.newest);
+                self.counters
+                    .wrote(first, put.version().kind() == Kind::Put, outcome.newest);
                 if outcome.newest {
                     self.sample_write(put.write());
                 }

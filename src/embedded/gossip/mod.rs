@@ -38,10 +38,19 @@ pub enum Need {
 pub fn partners(round: u64, needs: &[Need]) -> Vec<usize> {
     let turn = |of: &[usize], turn: u64, most: usize| {
         let first = (turn * most as u64 % of.len().max(1) as u64) as usize;
-        of[first..].iter().chain(&of[..first]).take(most).copied().collect::<Vec<_>>()
+        of[first..]
+            .iter()
+            .chain(&of[..first])
+            .take(most)
+            .copied()
+            .collect::<Vec<_>>()
     };
     let with = |need: Need| (0..needs.len()).filter(|&at| needs[at] == need).collect::<Vec<_>>();
-    let (all, unsynced, unseen) = ((0..needs.len()).collect::<Vec<_>>(), with(Need::Unsynced), with(Need::Unseen));
+    let (all, unsynced, unseen) = (
+        (0..needs.len()).collect::<Vec<_>>(),
+        with(Need::Unsynced),
+        with(Need::Unseen),
+    );
     let audits = with(Need::Audit);
     // Always include the round-robin partner, so that a need that cannot be met does not starve the others.
     if !unsynced.is_empty() {
@@ -76,17 +85,28 @@ pub struct Topics {
 impl Topics {
     /// Takes the partitions shared with a partner, and the requester's fingerprints of them.
     pub fn new(shared: &[PartitionId], looked: Vec<(u64, bool)>) -> Self {
-        Self { compare: shared.to_vec(), looked, ..Self::default() }
+        Self {
+            compare: shared.to_vec(),
+            looked,
+            ..Self::default()
+        }
     }
 
     /// One fingerprint of all vectors that are compared.
     pub fn fingerprint(&self) -> u128 {
-        sum_of_fingerprints(&self.compare, &self.looked.iter().map(|&(print, _)| print).collect::<Vec<_>>())
+        sum_of_fingerprints(
+            &self.compare,
+            &self.looked.iter().map(|&(print, _)| print).collect::<Vec<_>>(),
+        )
     }
 
     /// The requester's fingerprints of these partitions.
     pub fn prints(&self, partitions: &[PartitionId]) -> Vec<u64> {
-        let looked = self.compare.iter().zip(&self.looked).filter(|(id, _)| partitions.contains(id));
+        let looked = self
+            .compare
+            .iter()
+            .zip(&self.looked)
+            .filter(|(id, _)| partitions.contains(id));
         looked.map(|(_, &(print, _))| print).collect()
     }
 
@@ -101,7 +121,11 @@ impl Topics {
             self.compare.iter().zip(self.looked.iter().zip(theirs))
         {
             let is_agreed = mine == other && (is_synced || is_other_synced);
-            if is_agreed { self.agreed.push(id) } else { self.pull.push(id) }
+            if is_agreed {
+                self.agreed.push(id)
+            } else {
+                self.pull.push(id)
+            }
         }
     }
 }
@@ -116,7 +140,9 @@ mod tests {
         let asked: Vec<_> = (0..6).flat_map(|round| partners(round, &[Nothing; 3])).collect();
         assert_eq!(asked, [0, 1, 2, 0, 1, 2]);
         assert_eq!(partners(5, &[]), [0_usize; 0]);
-        let asked: Vec<_> = (0..8).flat_map(|round| partners(round, &[Unseen, Nothing, Nothing, Unseen])).collect();
+        let asked: Vec<_> = (0..8)
+            .flat_map(|round| partners(round, &[Unseen, Nothing, Nothing, Unseen]))
+            .collect();
         assert!([0, 1, 2, 3].iter().all(|partner| asked.contains(partner)), "{asked:?}");
     }
 

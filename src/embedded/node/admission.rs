@@ -28,7 +28,11 @@ pub(super) enum Admission {
 impl Admission {
     /// The admission of a repaired item. `threshold` is the partition's [`Node::eviction_threshold`].
     pub(super) fn of_repair(last_use: UseTime, threshold: UseTime) -> Self {
-        if last_use >= threshold { Self::Repair(last_use) } else { Self::FreeSpace(last_use) }
+        if last_use >= threshold {
+            Self::Repair(last_use)
+        } else {
+            Self::FreeSpace(last_use)
+        }
     }
 
     /// The last use of a repaired item.
@@ -52,7 +56,9 @@ impl Node {
         }
 
         let sample = self.memory.sample_by_use(MEDIAN_SAMPLE_LEN);
-        sample.get(sample.len() / 2).map_or(UseTime::MIN, |&(last_use, _)| last_use)
+        sample
+            .get(sample.len() / 2)
+            .map_or(UseTime::MIN, |&(last_use, _)| last_use)
     }
 
     /// Makes room for a repaired entry. Expired entries go first.

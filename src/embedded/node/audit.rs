@@ -46,13 +46,20 @@ impl Node {
         let (mut briefs, mut keys) = (Vec::new(), 0);
         for &id in partitions {
             let Some(place) = self.place(id) else { continue };
-            let Some(due) = self.held[place].1.audit_due(with) else { continue };
+            let Some(due) = self.held[place].1.audit_due(with) else {
+                continue;
+            };
             if keys >= KEYS_MAX {
                 return Some((briefs, Some(id)));
             }
             keys += self.held[place].1.table.len();
             let (seen, held) = self.prints(place);
-            briefs.push(Brief { partition: id, due, seen, held });
+            briefs.push(Brief {
+                partition: id,
+                due,
+                seen,
+                held,
+            });
         }
         (!briefs.is_empty()).then_some((briefs, None))
     }
@@ -84,15 +91,25 @@ impl Node {
     pub(super) fn list(&self, id: PartitionId, part: u32) -> Option<Box<Listing>> {
         let partition = &self.held[self.place(id)?].1;
         let parts = (partition.table.len() / KEYS_MAX + 1) as u32;
-        let named = partition.table.iter().map(|&at| (name(self.memory.key(at)), self.memory.version(at)));
+        let named = partition
+            .table
+            .iter()
+            .map(|&at| (name(self.memory.key(at)), self.memory.version(at)));
         let held = named.filter(|(key, _)| key.0.0 as u32 % parts == part).collect();
-        Some(Box::new(Listing { partition: id, vector: partition.vector.clone(), held, is_last: part + 1 >= parts }))
+        Some(Box::new(Listing {
+            partition: id,
+            vector: partition.vector.clone(),
+            held,
+            is_last: part + 1 >= parts,
+        }))
     }
 
     /// Returns the keys of a partner's listing that are older here, with this node's vector. A version that is newer
     /// here, and that the partner has already seen, is re-dotted so that it reaches every replica with the older one.
     pub(super) fn audit(&mut self, listing: &Listing) -> Older {
-        let Some(place) = self.place(listing.partition) else { return Older::default() };
+        let Some(place) = self.place(listing.partition) else {
+            return Older::default();
+        };
         let (mut keys, mut again) = (Vec::new(), false);
         for &(key, version) in &listing.held {
             let Some(at) = self.find_name(place, key) else { continue };
@@ -103,7 +120,11 @@ impl Node {
             }
         }
         self.keep_bound();
-        let vector = if keys.is_empty() { VersionVector::new() } else { self.held[place].1.vector.clone() };
+        let vector = if keys.is_empty() {
+            VersionVector::new()
+        } else {
+            self.held[place].1.vector.clone()
+        };
         Older { keys, vector, again }
     }
 
@@ -132,7 +153,8 @@ impl Node {
 
     /// Whether the partition is due for an audit with this partner.
     pub fn has_audit_due(&self, with: NodeId, partition: PartitionId) -> bool {
-        self.place(partition).is_some_and(|place| self.held[place].1.audit_due(with).is_some())
+        self.place(partition)
+            .is_some_and(|place| self.held[place].1.audit_due(with).is_some())
     }
 
     /// Schedules an audit of this partition with all its other holders.
@@ -154,11 +176,15 @@ impl Node {
             let dot = partition.lengthen(self.memory.dot(at));
             number_of(dot) ^ self.memory.version(at).lifetime.expires_at_ms()
         };
-        (partition.vector.fingerprint(), partition.table.iter().map(of).fold(0, u64::wrapping_add))
+        (
+            partition.vector.fingerprint(),
+            partition.table.iter().map(of).fold(0, u64::wrapping_add),
+        )
     }
 
     fn find_name(&self, place: usize, key: KeyName) -> Option<At> {
-        self.memory.find_hash_where(&self.held[place].1.table, key.0, |bytes| digest(bytes) == key.1)
+        self.memory
+            .find_hash_where(&self.held[place].1.table, key.0, |bytes| digest(bytes) == key.1)
     }
 
     /// Re-dots an entry if a peer with an older version already has its dot in `vector`: no pull would deliver it.

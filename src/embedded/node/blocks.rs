@@ -136,7 +136,9 @@ impl Memory {
         let Store { heap, reserved, .. } = store;
         heap.slide(pool, |owner, bytes| match owner {
             NONE => *reserved = reserved.map(|_| (bytes, false)),
-            at => pages[at as usize / PAGE][at as usize % PAGE].payload_mut().moved_to(bytes),
+            at => pages[at as usize / PAGE][at as usize % PAGE]
+                .payload_mut()
+                .moved_to(bytes),
         });
     }
 
@@ -166,14 +168,22 @@ impl Memory {
         let slot = self.slot_mut(at);
         let has_lifetime = slot.has_lifetime();
         let (partition, payload) = (slot.partition(), slot.payload_mut());
-        let Some((bytes, is_large)) = payload.memory() else { return true };
+        let Some((bytes, is_large)) = payload.memory() else {
+            return true;
+        };
         if is_large {
             let key = NonNull::from(payload.key());
             let lifetime = payload.lifetime().copied().filter(|_| has_lifetime);
             // Safety: a large payload does not move, and is freed only after it was copied.
             #[expect(unsafe_code, reason = "a key in the vault, while memory is found for it")]
-            let parts = Parts { key: unsafe { key.as_ref() }, lifetime, value: &[] };
-            let Some(fresh) = self.allocate(&parts) else { return false };
+            let parts = Parts {
+                key: unsafe { key.as_ref() },
+                lifetime,
+                value: &[],
+            };
+            let Some(fresh) = self.allocate(&parts) else {
+                return false;
+            };
             // Safety: it was allocated for these parts.
             #[expect(unsafe_code, reason = "memory that is filled once")]
             let marker = unsafe { Payload::fill(fresh, &parts, 0) };
@@ -201,7 +211,9 @@ impl Memory {
     pub(super) fn refill(&mut self, at: At, parts: &Parts<'_>, label: u16) {
         let old = self.slot(at).payload().memory();
         let reserved = self.take_reserved();
-        let Some(bytes) = reserved.or(old.map(|(bytes, _)| bytes)) else { return };
+        let Some(bytes) = reserved.or(old.map(|(bytes, _)| bytes)) else {
+            return;
+        };
         // Safety: `has_room_at` or `reserve` checked that these parts fit.
         #[expect(unsafe_code, reason = "memory that is filled once")]
         let payload = unsafe { Payload::fill(bytes, parts, label) };
@@ -251,13 +263,23 @@ impl Memory {
         let mut small = 0;
         self.store.heap.check(|owner, bytes| {
             if owner != NONE {
-                assert_eq!(self.slot(owner).payload().memory(), Some((bytes, false)), "a block records the wrong slot");
+                assert_eq!(
+                    self.slot(owner).payload().memory(),
+                    Some((bytes, false)),
+                    "a block records the wrong slot"
+                );
             }
             small += 1;
         });
         self.store.slots.check(|_, _| ());
-        let kept = (0..self.len()).filter(|&at| !self.slot(at).payload().is_large()).count();
-        assert_eq!(small, kept + usize::from(self.store.reserved.is_some()), "a block belongs to no slot");
+        let kept = (0..self.len())
+            .filter(|&at| !self.slot(at).payload().is_large())
+            .count();
+        assert_eq!(
+            small,
+            kept + usize::from(self.store.reserved.is_some()),
+            "a block belongs to no slot"
+        );
     }
 }
 

@@ -21,7 +21,11 @@ impl Node {
         self.dictionaries.retain(|known| told.contains(known));
         self.dictionaries.shrink_to_fit();
         self.memory.account(before, self.dictionary_bytes());
-        let kept = told.iter().filter(|dictionary| self.learn_one(dictionary)).map(Dictionary::id).collect();
+        let kept = told
+            .iter()
+            .filter(|dictionary| self.learn_one(dictionary))
+            .map(Dictionary::id)
+            .collect();
         self.weigh_anew();
         kept
     }
@@ -44,7 +48,10 @@ impl Node {
         self.dictionaries.reserve_exact(1);
         self.dictionaries.push(dictionary.clone());
         self.memory.account(before, self.dictionary_bytes());
-        debug_assert!(self.memory.bytes_used() <= self.bytes_max, "the node exceeds its capacity");
+        debug_assert!(
+            self.memory.bytes_used() <= self.bytes_max,
+            "the node exceeds its capacity"
+        );
         true
     }
 
@@ -61,10 +68,14 @@ impl Node {
     /// Visits every live value of a partition.
     pub fn each_value(&self, partition: PartitionId, look: impl FnMut(Value<'_>)) {
         let Some(place) = self.place(partition) else { return };
-        let values = self.held[place].1.table.iter().filter_map(|&at| match self.memory.held(at) {
-            Held::Live(value) => Some(value),
-            Held::Evicted | Held::Removed => None,
-        });
+        let values = self.held[place]
+            .1
+            .table
+            .iter()
+            .filter_map(|&at| match self.memory.held(at) {
+                Held::Live(value) => Some(value),
+                Held::Evicted | Held::Removed => None,
+            });
         values.for_each(look);
     }
 }

@@ -31,7 +31,9 @@ impl Node {
     pub(super) fn hear(&mut self, place: usize, (from, epoch): Heard, vector: &VersionVector) {
         if self.is_peer(place, from) && epoch == self.epoch {
             let incarnations = &self.incarnations;
-            self.held[place].1.heard(from.node, vector, |incarnation| is_over(incarnations, incarnation));
+            self.held[place]
+                .1
+                .heard(from.node, vector, |incarnation| is_over(incarnations, incarnation));
             self.held[place].1.shed_unsettled();
             self.tidy_names(place);
             self.account(place);
@@ -44,7 +46,11 @@ impl Node {
             return;
         }
         let partition = &mut self.held[place].1;
-        let slots: Vec<_> = partition.table.iter().map(|&at| (at, partition.lengthen(self.memory.dot(at)))).collect();
+        let slots: Vec<_> = partition
+            .table
+            .iter()
+            .map(|&at| (at, partition.lengthen(self.memory.dot(at))))
+            .collect();
         partition.forget_names();
         for (at, dot) in slots {
             self.memory.set_dot(at, partition.shorten(dot));
@@ -73,7 +79,10 @@ impl Node {
     /// have seen the same writes; and if the partner is synced, so is this node.
     pub(super) fn in_sync(&mut self, with: Heard, partitions: &[PartitionId], prints: &[u64]) {
         let now = self.fingerprints(partitions);
-        let still = partitions.iter().zip(prints.iter().zip(&now)).filter(|(_, (then, now))| then == now);
+        let still = partitions
+            .iter()
+            .zip(prints.iter().zip(&now))
+            .filter(|(_, (then, now))| then == now);
         let same: Vec<PartitionId> = still.map(|(&id, _)| id).collect();
         for &id in &same {
             let place = self.place(id).filter(|&place| self.is_peer(place, with.0));
@@ -117,7 +126,8 @@ impl Node {
     /// For each partition a fingerprint of its vector, and whether this node is synced in it.
     pub(super) fn looked(&self, partitions: &[PartitionId]) -> Vec<(u64, bool)> {
         let look = |&id: &PartitionId| {
-            self.vector(id).map_or((0, false), |(vector, _)| (vector.fingerprint(), self.speaks(id)))
+            self.vector(id)
+                .map_or((0, false), |(vector, _)| (vector.fingerprint(), self.speaks(id)))
         };
         partitions.iter().map(look).collect()
     }
@@ -130,7 +140,8 @@ impl Node {
 
     /// Whether this node is authoritative for a partition.
     pub(super) fn speaks(&self, partition: PartitionId) -> bool {
-        self.place(partition).is_some_and(|place| self.held[place].1.has_authority())
+        self.place(partition)
+            .is_some_and(|place| self.held[place].1.has_authority())
     }
 
     /// The highest timestamp among a partition's markers that were dropped before every replica had seen them. A write
@@ -142,12 +153,16 @@ impl Node {
 
     /// The partitions in which this node has not yet pulled the writes that it missed.
     pub fn unsynced(&self) -> impl Iterator<Item = PartitionId> + '_ {
-        self.held.iter().filter(|(_, partition)| !partition.is_synced()).map(|(id, _)| *id)
+        self.held
+            .iter()
+            .filter(|(_, partition)| !partition.is_synced())
+            .map(|(id, _)| *id)
     }
 
     /// Whether this node accepted writes of a partition that a peer may not have seen.
     pub fn has_unseen(&self, partition: PartitionId) -> bool {
-        self.place(partition).is_some_and(|place| self.held[place].1.has_unseen(self.peer.incarnation))
+        self.place(partition)
+            .is_some_and(|place| self.held[place].1.has_unseen(self.peer.incarnation))
     }
 
     /// The partitions held here.

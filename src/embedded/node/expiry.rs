@@ -77,7 +77,11 @@ impl Expiry {
 
 /// The accounted size of an index with this many entries.
 pub(super) const fn bytes_for(places: usize) -> usize {
-    if places == 0 { 0 } else { ROOT_BYTES + ENTRY_BYTES * places }
+    if places == 0 {
+        0
+    } else {
+        ROOT_BYTES + ENTRY_BYTES * places
+    }
 }
 
 const fn place(expires_at_ms: u64, at: At) -> ExpiryEntry {

@@ -40,7 +40,9 @@ impl Node {
         if peers.is_empty() {
             // No other node has the writes from when this incarnation last held the partition.
             let retired = self.retired.iter().find(|(retired, _)| *retired == id);
-            partition.vector.see_upto(self.peer.incarnation, retired.map_or(0, |&(_, last)| last));
+            partition
+                .vector
+                .see_upto(self.peer.incarnation, retired.map_or(0, |&(_, last)| last));
             partition.conclude_stability_round(|incarnation| is_over(incarnations, incarnation));
         }
         self.tidy_names(place);
@@ -91,9 +93,14 @@ impl Node {
         if let Some((moved, _)) = self.held.get(place) {
             self.places[usize::from(*moved)] = place as u16;
         }
-        self.memory.account(partition.accounted + partition.table.allocation_size(), 0);
+        self.memory
+            .account(partition.accounted + partition.table.allocation_size(), 0);
         let before = self.remembered_bytes();
-        let retired = self.retired.iter().find(|(retired, _)| *retired == id).map_or(0, |&(_, last)| last);
+        let retired = self
+            .retired
+            .iter()
+            .find(|(retired, _)| *retired == id)
+            .map_or(0, |&(_, last)| last);
         let last = partition.vector.last_of(self.peer.incarnation).max(retired);
         if last > 0 {
             self.retired.retain(|(known, _)| *known != id);
@@ -106,5 +113,7 @@ impl Node {
 
 /// Whether a later incarnation of the same node is known.
 pub(super) fn is_over(incarnations: &[Incarnation], incarnation: Incarnation) -> bool {
-    incarnations.get(usize::from(incarnation.node())).is_some_and(|&present| present > incarnation)
+    incarnations
+        .get(usize::from(incarnation.node()))
+        .is_some_and(|&present| present > incarnation)
 }

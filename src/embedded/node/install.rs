@@ -26,7 +26,9 @@ impl Node {
     pub(super) fn write(&mut self, write: &Write<'_>, force: bool) -> Result<Written, Error> {
         let partition_id = self.partition_of(write.key);
         let place = usize::from(self.places[usize::from(partition_id)]);
-        let Some((_, partition)) = self.held.get(place) else { return Ok(Written::NotHeld) };
+        let Some((_, partition)) = self.held.get(place) else {
+            return Ok(Written::NotHeld);
+        };
         // A marker lost here may have been newer, and another replica may still know that version.
         let may_be_old = partition.may_be_old(write.version.timestamp);
         if (!partition.has_authority() || may_be_old) && !force {
@@ -40,13 +42,21 @@ impl Node {
         let mut before = Known::Nothing;
         if let Some(at) = at {
             let known = self.memory.version(at);
-            before = if self.memory.state(at) == State::Live { Known::Live(known) } else { Known::Marker(known) };
+            before = if self.memory.state(at) == State::Live {
+                Known::Live(known)
+            } else {
+                Known::Marker(known)
+            };
             if write.only.is_condition() && !write.only.holds(write.version, before.at(self.now_ms())) {
                 return Ok(Written::Superseded);
             }
             if known > write.version {
                 let may_supersede = write.version.may_supersede(known);
-                return Ok(if may_supersede { Written::Contested(known) } else { Written::Superseded });
+                return Ok(if may_supersede {
+                    Written::Contested(known)
+                } else {
+                    Written::Superseded
+                });
             }
             // Repeating a write is a no-op, unless its value was evicted: then the value is restored.
             if known == write.version && self.memory.state(at) != State::Evicted {
@@ -60,13 +70,23 @@ impl Node {
             }
         }
         self.check_fits(write)?;
-        let item = write.item(Dot { incarnation: self.peer.incarnation, counter: 0 });
+        let item = write.item(Dot {
+            incarnation: self.peer.incarnation,
+            counter: 0,
+        });
         // Do not store an expired value or evict for it. It must still replace an older value, so store a ghost.
-        let held = if item.version.lifetime.is_expired(self.now_ms()) { Held::Evicted } else { item.held };
+        let held = if item.version.lifetime.is_expired(self.now_ms()) {
+            Held::Evicted
+        } else {
+            item.held
+        };
         // Allocate everything before the first change.
         if !self.reserve(place, at, item.key, item.version, held) {
             let bytes = entry_bytes(item.key.bytes().len(), write.value_bytes());
-            return Err(Error::OutOfMemory { what: Need::Entry, bytes });
+            return Err(Error::OutOfMemory {
+                what: Need::Entry,
+                bytes,
+            });
         }
         if may_be_old {
             self.fall_due(place);
@@ -80,7 +100,13 @@ impl Node {
             self.mark(place, Item { dot, ..item }, Admission::Write);
         }
         self.keep_bound();
-        Ok(Written::Accepted { dot, stable_upto, before, touches_due: self.are_touches_due(), epoch: self.epoch })
+        Ok(Written::Accepted {
+            dot,
+            stable_upto,
+            before,
+            touches_due: self.are_touches_due(),
+            epoch: self.epoch,
+        })
     }
 
     /// The only function that creates entries and markers. `at` is the key's slot, if it holds an older version.
@@ -100,12 +126,24 @@ impl Node {
         let partition_id = *partition_id;
         let (name, dot) = (dot, partition.shorten(dot));
         let lifetime_bytes = if version.lifetime.is_none() { 0 } else { LIFETIME_BYTES };
-        let value_bytes = if let Held::Live(value) = held { value.bytes().len() } else { 0 };
+        let value_bytes = if let Held::Live(value) = held {
+            value.bytes().len()
+        } else {
+            0
+        };
         let bytes = Payload::bytes_for(key.bytes().len() + lifetime_bytes + value_bytes);
         let expires = version.lifetime.expires() && matches!(held, Held::Live(_));
         // An older version may have been read here since.
-        let last_use = admission.last_use().map(|time| at.map_or(time, |at| time.max(self.memory.last_use(at))));
-        let entry = Entry { key, version, dot, held, last_use };
+        let last_use = admission
+            .last_use()
+            .map(|time| at.map_or(time, |at| time.max(self.memory.last_use(at))));
+        let entry = Entry {
+            key,
+            version,
+            dot,
+            held,
+            last_use,
+        };
         self.account(place);
         let has_memory = is_reserved || self.reserve(place, at, key, version, held);
         if let Some(at) = at {
@@ -134,7 +172,10 @@ impl Node {
         if is_in {
             self.touches.inserted_bytes = self.touches.inserted_bytes.saturating_add(SLOT_BYTES + bytes);
             self.tally_come(place, name, held);
-            debug_assert!(self.memory.bytes_used() <= self.bytes_max, "the node exceeds its capacity");
+            debug_assert!(
+                self.memory.bytes_used() <= self.bytes_max,
+                "the node exceeds its capacity"
+            );
             self.trim_markers();
         }
         is_in
@@ -158,9 +199,21 @@ impl Node {
         version: Version,
         held: Held<'_>,
     ) -> bool {
-        let lifetime = if version.lifetime.is_none() { None } else { Some(version.lifetime.to_bytes()) };
-        let value = if let Held::Live(value) = held { value.bytes() } else { &[] };
-        let parts = Parts { key: key.bytes(), lifetime, value };
+        let lifetime = if version.lifetime.is_none() {
+            None
+        } else {
+            Some(version.lifetime.to_bytes())
+        };
+        let value = if let Held::Live(value) = held {
+            value.bytes()
+        } else {
+            &[]
+        };
+        let parts = Parts {
+            key: key.bytes(),
+            lifetime,
+            value,
+        };
         let expires = version.lifetime.expires() && matches!(held, Held::Live(_));
         let at = at.filter(|&at| self.fits_at(at, Payload::bytes_for(parts.len()), expires));
         self.memory.reserve(&self.held[place].1.table, at, &parts)
@@ -190,7 +243,9 @@ impl Node {
         self.tally_gone(place, at);
         self.memory.remove(&mut self.held[place].1.table, at);
         let (places, held) = (&self.places, &mut self.held);
-        self.memory.close_gap(at, |partition| &mut held[usize::from(places[usize::from(partition)])].1.table);
+        self.memory.close_gap(at, |partition| {
+            &mut held[usize::from(places[usize::from(partition)])].1.table
+        });
     }
 }
 
@@ -202,6 +257,12 @@ pub(super) fn next_dot(
     retired: &[(PartitionId, u64)],
     id: PartitionId,
 ) -> Dot {
-    let retired = retired.iter().find(|(retired, _)| *retired == id).map_or(0, |&(_, last)| last);
-    Dot { incarnation, counter: 1 + vector.last_of(incarnation).max(retired) }
+    let retired = retired
+        .iter()
+        .find(|(retired, _)| *retired == id)
+        .map_or(0, |&(_, last)| last);
+    Dot {
+        incarnation,
+        counter: 1 + vector.last_of(incarnation).max(retired),
+    }
 }

@@ -54,7 +54,11 @@ impl Walk {
         let place = self.places.get(at as usize).copied().unwrap_or(0);
         let met = u64::from(self.met[usize::from(is_live)].max(1));
         // An unvisited slot was read or written after the walk passed it.
-        let part = if place == 0 { HALF - 1 } else { (u64::from(place - 1) * (HALF - 1) / met).min(HALF - 1) };
+        let part = if place == 0 {
+            HALF - 1
+        } else {
+            (u64::from(place - 1) * (HALF - 1) / met).min(HALF - 1)
+        };
         (part + if is_live { HALF } else { 0 }) as u32
     }
 }
@@ -91,8 +95,10 @@ impl Stored<'_> {
     pub fn value(&self) -> Option<BorrowedValue<'_>> {
         let slot = self.node.memory.slot(self.at);
         let skipped = slot.lifetime_bytes();
-        let lend =
-            || slot.share(skipped).map_or_else(|| BorrowedValue::Now(slot.value(skipped)), BorrowedValue::Shared);
+        let lend = || {
+            slot.share(skipped)
+                .map_or_else(|| BorrowedValue::Now(slot.value(skipped)), BorrowedValue::Shared)
+        };
         (slot.state() == State::Live).then(lend)
     }
 }
@@ -126,7 +132,11 @@ impl Node {
         let Some(place) = self.place(partition) else { return };
         let partition = &self.held[place].1;
         for &at in &partition.table {
-            each(self.memory.key(at), self.known(at), partition.lengthen(self.memory.dot(at)));
+            each(
+                self.memory.key(at),
+                self.known(at),
+                partition.lengthen(self.memory.dot(at)),
+            );
         }
     }
 
@@ -154,7 +164,11 @@ impl Node {
     /// yet.
     pub fn live_counts(&self, now_ms: u64) -> Vec<(PartitionId, u64)> {
         let mut counts: Vec<_> = self.held.iter().map(|(id, held)| (*id, held.tally.live())).collect();
-        for place in self.memory.ended(now_ms).filter_map(|at| self.place(self.memory.partition(at))) {
+        for place in self
+            .memory
+            .ended(now_ms)
+            .filter_map(|at| self.place(self.memory.partition(at)))
+        {
             counts[place].1 -= 1;
         }
         counts
@@ -162,7 +176,8 @@ impl Node {
 
     /// Whether the version vector covers all stored items of a partition. It does not while a pull is half applied.
     pub fn is_all_noted(&self, partition: PartitionId) -> bool {
-        self.place(partition).is_some_and(|place| !self.held[place].1.is_partial)
+        self.place(partition)
+            .is_some_and(|place| !self.held[place].1.is_partial)
     }
 
     /// The number of markers that a peer may not have seen.
@@ -189,7 +204,11 @@ impl Node {
         let step = walked.div_ceil(count_max.max(1)).max(1);
 
         let newest_first = std::iter::successors(self.memory.newest(), |&at| self.memory.next_older(at));
-        newest_first.take(walked).step_by(step).map(|at| self.memory.key(at).to_vec()).collect()
+        newest_first
+            .take(walked)
+            .step_by(step)
+            .map(|at| self.memory.key(at).to_vec())
+            .collect()
     }
 
     /// Describes a key's state. Does not affect LRU order.
@@ -202,10 +221,15 @@ impl Node {
             used_since: None,
             last_use: None,
         };
-        let Some(place) = self.place(self.partition_of(key)) else { return unknown };
+        let Some(place) = self.place(self.partition_of(key)) else {
+            return unknown;
+        };
         let partition = &self.held[place].1;
         let Some(at) = self.memory.find(&partition.table, key) else {
-            return Described { synced: partition.has_authority(), ..unknown };
+            return Described {
+                synced: partition.has_authority(),
+                ..unknown
+            };
         };
         let (slot, is_live) = (self.memory.slot(at), self.memory.state(at) == State::Live);
         let newer = std::iter::successors(self.memory.next_newer(at), |&at| self.memory.next_newer(at));
@@ -213,7 +237,11 @@ impl Node {
         Described {
             synced: partition.has_authority(),
             known: self.known(at),
-            value_bytes: if is_live { slot.kept_bytes() - slot.lifetime_bytes() } else { 0 },
+            value_bytes: if is_live {
+                slot.kept_bytes() - slot.lifetime_bytes()
+            } else {
+                0
+            },
             bytes: self.memory.bytes_of(at),
             used_since: (is_live && used_since <= USED_SINCE_MAX).then_some(used_since),
             last_use: is_live.then(|| self.memory.last_use(at)),
@@ -242,7 +270,9 @@ impl Node {
             let met = &mut walk.met[usize::from(state == State::Live)];
             let mut next = match walk.next.take() {
                 // The resume key may have been used or removed since.
-                Some(key) => self.find(Key::stored(&key)).filter(|&at| self.memory.state(at) == state),
+                Some(key) => self
+                    .find(Key::stored(&key))
+                    .filter(|&at| self.memory.state(at) == state),
                 None => self.memory.oldest(state),
             };
             // Entries used during the walk move ahead of it, so bound the number of visits.
@@ -259,14 +289,23 @@ impl Node {
                 walk.places[at as usize] = *met;
                 next = self.memory.next_newer(at);
             }
-            walk.stage = if walk.stage == Stage::Removed { Stage::Live } else { Stage::Over };
+            walk.stage = if walk.stage == Stage::Removed {
+                Stage::Live
+            } else {
+                Stage::Over
+            };
         }
     }
 
     /// Visits every entry and tombstone of a partition, in no order.
     pub fn survey(&self, partition: PartitionId, walk: &Walk, mut each: impl FnMut(Surveyed)) {
         let Some(place) = self.place(partition) else { return };
-        let mut slots = self.held[place].1.table.iter().copied().filter(|&at| self.memory.state(at) != State::Evicted);
+        let mut slots = self.held[place]
+            .1
+            .table
+            .iter()
+            .copied()
+            .filter(|&at| self.memory.state(at) != State::Evicted);
         loop {
             // Keys are scattered in memory: prefetch a batch instead of stalling on each.
             let mut some = [(0, 0_u8); AT_A_TIME];
@@ -279,7 +318,11 @@ impl Node {
                 std::hint::black_box(first);
                 let (key, is_live) = (self.memory.key(at), self.memory.state(at) == State::Live);
                 let value_bytes = self.memory.slot(at).kept_bytes();
-                each(Surveyed { hash: KeyHash::of(key), stand: walk.stand(at, is_live), value_bytes });
+                each(Surveyed {
+                    hash: KeyHash::of(key),
+                    stand: walk.stand(at, is_live),
+                    value_bytes,
+                });
             }
             if count < AT_A_TIME {
                 return;

@@ -39,7 +39,11 @@ pub(super) struct List {
 }
 
 impl List {
-    pub(super) const EMPTY: Self = Self { newest: NONE, oldest: NONE, len: 0 };
+    pub(super) const EMPTY: Self = Self {
+        newest: NONE,
+        oldest: NONE,
+        len: 0,
+    };
 }
 
 /// The slots, the LRU lists and the byte accounting.
@@ -132,8 +136,16 @@ impl Memory {
     /// The most that one more entry can add to its table, the pages and the expiry index. Excludes its payload.
     #[inline]
     pub(super) fn growth_bytes(&self, table: &Table, expires: bool) -> usize {
-        let page = if self.len as usize == self.pages.len() * PAGE { PAGE_BYTES } else { 0 };
-        let table = if table.len() == table.capacity() { table.allocation_size() + 64 } else { 0 };
+        let page = if self.len as usize == self.pages.len() * PAGE {
+            PAGE_BYTES
+        } else {
+            0
+        };
+        let table = if table.len() == table.capacity() {
+            table.allocation_size() + 64
+        } else {
+            0
+        };
         page + table + self.expiry_growth_bytes(expires)
     }
 
@@ -161,7 +173,9 @@ impl Memory {
             return false;
         }
         let (parts, label) = slot::parts(partition, &entry);
-        let Some(bytes) = self.take_reserved() else { return false };
+        let Some(bytes) = self.take_reserved() else {
+            return false;
+        };
         self.len += 1;
         // Safety: it was reserved for this entry.
         #[expect(unsafe_code, reason = "memory that is filled once")]
@@ -184,7 +198,9 @@ impl Memory {
         if !self.reserve_in_pages() {
             return false;
         }
-        let Some(slots) = self.store.take_page() else { return false };
+        let Some(slots) = self.store.take_page() else {
+            return false;
+        };
         self.pages.push(slots);
         self.bytes_used += PAGE_BYTES;
         true
@@ -324,18 +340,29 @@ impl Memory {
             let (mut at, mut newer, mut len) = (list.newest, NONE, 0);
             while at != NONE {
                 let slot = self.slot(at);
-                assert_eq!((slot.newer, slot.state()), (newer, state), "a slot has the wrong link or state");
+                assert_eq!(
+                    (slot.newer, slot.state()),
+                    (newer, state),
+                    "a slot has the wrong link or state"
+                );
                 bytes += slot.payload_bytes();
                 marker_bytes += if state == State::Live { 0 } else { self.bytes_of(at) };
                 if state == State::Live {
-                    let next_use = if newer == NONE { self.use_clock } else { self.last_use(newer) };
+                    let next_use = if newer == NONE {
+                        self.use_clock
+                    } else {
+                        self.last_use(newer)
+                    };
                     assert!(self.last_use(at) <= next_use, "the LRU list is not sorted by last use");
                     assert!(!slot.has_use_kind(UseKind::Unsorted), "an entry was not merged");
                     live_bytes[0] += slot.key().len();
                     live_bytes[1] += slot.kept_bytes();
                 }
                 if let Some(expires_at_ms) = slot.expires_at_ms() {
-                    assert!(self.expiry.has(expires_at_ms, at), "an entry with a TTL is missing from the expiry index");
+                    assert!(
+                        self.expiry.has(expires_at_ms, at),
+                        "an entry with a TTL is missing from the expiry index"
+                    );
                     ending += 1;
                 }
                 (newer, at, len) = (at, slot.older, len + 1);
@@ -356,7 +383,11 @@ impl Memory {
             indexed += table.len();
         }
         assert_eq!(indexed, self.len as usize, "a slot is in no table");
-        assert_eq!((bytes, marker_bytes), (self.bytes_used, self.marker_bytes), "the byte count is wrong");
+        assert_eq!(
+            (bytes, marker_bytes),
+            (self.bytes_used, self.marker_bytes),
+            "the byte count is wrong"
+        );
         assert_eq!(live_bytes, self.live_bytes, "the byte count of live entries is wrong");
         assert_eq!(self.bytes_beside_entries(), beside, "the payload byte count is wrong");
     }

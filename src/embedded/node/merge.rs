@@ -35,7 +35,12 @@ struct Cursor {
 
 impl Cursor {
     const fn at_front() -> Self {
-        Self { newer: NONE, shortcuts: Vec::new(), next_sample_len: FIRST_SAMPLE_LEN, steps: 0 }
+        Self {
+            newer: NONE,
+            shortcuts: Vec::new(),
+            next_sample_len: FIRST_SAMPLE_LEN,
+            steps: 0,
+        }
     }
 
     /// Passes every entry that was used at or after `time`, and returns the next one.
@@ -43,7 +48,11 @@ impl Cursor {
         self.take_shortcuts(memory, time);
 
         loop {
-            let next = if self.newer == NONE { memory.newest() } else { memory.next_older(self.newer) }?;
+            let next = if self.newer == NONE {
+                memory.newest()
+            } else {
+                memory.next_older(self.newer)
+            }?;
             if memory.last_use(next) < time {
                 return Some(next);
             }

@@ -194,26 +194,53 @@ impl Node {
     fn do_and_say(&mut self, request: &Request<'_>) -> Result<Reply, Error> {
         Ok(match request {
             Request::Write { write, force } => Reply::Written(self.write(write, *force)?),
-            Request::Update { from, item, stable_upto, last_use, epoch } => {
-                self.update((*from, *epoch), *item, *stable_upto, *last_use)
-            }
-            Request::CommitNotice { partition, dot, seen_by } => {
+            Request::Update {
+                from,
+                item,
+                stable_upto,
+                last_use,
+                epoch,
+            } => self.update((*from, *epoch), *item, *stable_upto, *last_use),
+            Request::CommitNotice {
+                partition,
+                dot,
+                seen_by,
+            } => {
                 self.note_commit(*partition, *dot, *seen_by);
                 Reply::Done
             }
-            Request::Compare { from, partitions, fingerprint, epoch } => {
+            Request::Compare {
+                from,
+                partitions,
+                fingerprint,
+                epoch,
+            } => {
                 let prints = self.compare((*from, *epoch), partitions, *fingerprint);
-                Reply::Compared { prints, epoch: self.epoch }
+                Reply::Compared {
+                    prints,
+                    epoch: self.epoch,
+                }
             }
-            Request::Digest { partitions } => Reply::Digests { vectors: self.look(partitions), epoch: self.epoch },
-            Request::TakeTouches => Reply::Touches { batch: self.take_touches(), has_more: self.has_more_touches() },
+            Request::Digest { partitions } => Reply::Digests {
+                vectors: self.look(partitions),
+                epoch: self.epoch,
+            },
+            Request::TakeTouches => Reply::Touches {
+                batch: self.take_touches(),
+                has_more: self.has_more_touches(),
+            },
             Request::RestartTouches { since } => {
                 self.restart_touches(*since);
                 Reply::Done
             }
             Request::Touch { touches } => Reply::Evicted(self.apply_touches(touches)),
             Request::Reissue { touch } => Reply::Reissued(self.reissue(touch)),
-            Request::InSync { with, partitions, prints, epoch } => {
+            Request::InSync {
+                with,
+                partitions,
+                prints,
+                epoch,
+            } => {
                 self.in_sync((*with, *epoch), partitions, prints);
                 Reply::Done
             }
@@ -228,7 +255,15 @@ impl Node {
                 self.audited(*with, done);
                 Reply::Done
             }
-            Request::Pull { from, partition, ticket, vector, epoch, after, chunk_bytes } => {
+            Request::Pull {
+                from,
+                partition,
+                ticket,
+                vector,
+                epoch,
+                after,
+                chunk_bytes,
+            } => {
                 let mut delta = self.delta((*from, *epoch), *partition, vector, *after, *chunk_bytes)?;
                 delta.ticket = *ticket;
                 Reply::Delta(delta)
@@ -247,12 +282,20 @@ impl Node {
                 self.keep_bound();
                 Reply::Done
             }
-            Request::Hold { partition, peers, maybe_stale, serves, is_fallback } => {
+            Request::Hold {
+                partition,
+                peers,
+                maybe_stale,
+                serves,
+                is_fallback,
+            } => {
                 let place = self.hold(*partition, peers, *maybe_stale, *serves);
                 self.held[place].1.is_fallback = *is_fallback;
                 Reply::Done
             }
-            Request::Learn { dictionaries } => Reply::Learned { kept: self.learn(dictionaries) },
+            Request::Learn { dictionaries } => Reply::Learned {
+                kept: self.learn(dictionaries),
+            },
             Request::Release { partition, vector } => Reply::Released(self.release(*partition, vector)),
         })
     }
@@ -264,20 +307,34 @@ impl Node {
     pub fn get(&mut self, key: Key<'_>, promote: bool, visit: Visit<'_>) -> Read {
         let place = self.places[usize::from(self.partition_of(key))];
         let Some((_, partition)) = self.held.get(usize::from(place)) else {
-            return Read { known: Known::Nothing, synced: false };
+            return Read {
+                known: Known::Nothing,
+                synced: false,
+            };
         };
         let synced = partition.has_authority();
-        let Some(at) = self.memory.find(&partition.table, key) else { return Read { known: Known::Nothing, synced } };
+        let Some(at) = self.memory.find(&partition.table, key) else {
+            return Read {
+                known: Known::Nothing,
+                synced,
+            };
+        };
         if promote && self.memory.state(at) == State::Live {
             self.memory.promote(at);
         }
         let slot = self.memory.slot(at);
         let (version, skipped) = slot.version_and_value_offset();
         if slot.state() != State::Live {
-            return Read { known: Known::Marker(version), synced };
+            return Read {
+                known: Known::Marker(version),
+                synced,
+            };
         }
         self.stats.hits += u64::from(promote);
-        let read = Read { known: Known::Live(version), synced };
+        let read = Read {
+            known: Known::Live(version),
+            synced,
+        };
         match slot.share(skipped) {
             Some(share) => visit(read, BorrowedValue::Shared(share)),
             None => visit(read, BorrowedValue::Now(slot.value(skipped))),
@@ -289,7 +346,11 @@ impl Node {
     #[inline]
     fn known(&self, at: At) -> Known {
         let version = self.memory.version(at);
-        if self.memory.state(at) == State::Live { Known::Live(version) } else { Known::Marker(version) }
+        if self.memory.state(at) == State::Live {
+            Known::Live(version)
+        } else {
+            Known::Marker(version)
+        }
     }
 
     /// Updates the byte count after a partition's version vectors changed size.
@@ -339,8 +400,11 @@ impl Node {
             vector_bytes: self.held.iter().map(|(_, partition)| partition.bytes() as u64).sum(),
             partitions: self.held.len() as u64,
             unsynced_partitions: self.held.iter().filter(|(_, partition)| !partition.is_synced()).count() as u64,
-            lost_partitions: self.held.iter().filter(|(_, partition)| partition.lost_watermark().is_some()).count()
-                as u64,
+            lost_partitions: self
+                .held
+                .iter()
+                .filter(|(_, partition)| partition.lost_watermark().is_some())
+                .count() as u64,
             ..self.stats
         }
     }
@@ -349,16 +413,35 @@ impl Node {
     pub fn check(&self) {
         let fixed = size_of::<Self>() + self.places.capacity() * size_of::<u16>();
         let tables = self.held.iter().map(|(id, partition)| (*id, &partition.table));
-        let beside =
-            self.held.iter().map(|(_, partition)| partition.bytes() + partition.table.allocation_size()).sum::<usize>();
-        self.memory.check(tables, fixed + beside + self.remembered_bytes() + self.dictionary_bytes());
-        assert!(self.memory.bytes_used() <= self.bytes_max, "the node exceeds its capacity");
-        assert!(self.memory.marker_bytes() <= self.marker_bytes_max(), "markers are over their budget");
+        let beside = self
+            .held
+            .iter()
+            .map(|(_, partition)| partition.bytes() + partition.table.allocation_size())
+            .sum::<usize>();
+        self.memory.check(
+            tables,
+            fixed + beside + self.remembered_bytes() + self.dictionary_bytes(),
+        );
+        assert!(
+            self.memory.bytes_used() <= self.bytes_max,
+            "the node exceeds its capacity"
+        );
+        assert!(
+            self.memory.marker_bytes() <= self.marker_bytes_max(),
+            "markers are over their budget"
+        );
         for (place, (id, partition)) in self.held.iter().enumerate() {
-            assert_eq!(usize::from(self.places[usize::from(*id)]), place, "a partition's index is wrong");
+            assert_eq!(
+                usize::from(self.places[usize::from(*id)]),
+                place,
+                "a partition's index is wrong"
+            );
             assert_eq!(partition.accounted, partition.bytes(), "a vector grew unaccounted");
             let mut tally = Tally::NONE;
-            let live = partition.table.iter().filter(|&&at| self.memory.state(at) == State::Live);
+            let live = partition
+                .table
+                .iter()
+                .filter(|&&at| self.memory.state(at) == State::Live);
             live.for_each(|&at| tally.add(partition.lengthen(self.memory.dot(at))));
             assert_eq!(partition.tally, tally, "the tally does not match the live entries");
         }

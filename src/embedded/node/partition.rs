@@ -119,9 +119,18 @@ impl Partition {
     pub(super) fn bytes(&self) -> usize {
         let unsettled = self.unsettled.as_ref().map_or(0, |unsettled| {
             size_of::<Unsettled>()
-                + unsettled.round.as_ref().map_or(0, |round| size_of::<StabilityRound>() + round.vector.heap_bytes())
-                + unsettled.pull.as_ref().map_or(0, |pull| size_of::<Pull>() + pull.seen.heap_bytes())
-                + unsettled.lost.as_ref().map_or(0, |lost| size_of::<Lost>() + lost.dots.heap_bytes())
+                + unsettled
+                    .round
+                    .as_ref()
+                    .map_or(0, |round| size_of::<StabilityRound>() + round.vector.heap_bytes())
+                + unsettled
+                    .pull
+                    .as_ref()
+                    .map_or(0, |pull| size_of::<Pull>() + pull.seen.heap_bytes())
+                + unsettled
+                    .lost
+                    .as_ref()
+                    .map_or(0, |lost| size_of::<Lost>() + lost.dots.heap_bytes())
         });
         size_of::<(PartitionId, Self)>()
             + self.vector.heap_bytes()
@@ -166,7 +175,10 @@ impl Partition {
     #[inline]
     pub(super) fn lengthen(&self, dot: ShortDot) -> Dot {
         let incarnation = self.names[(dot.0 >> COUNTER_BITS) as usize];
-        Dot { incarnation, counter: dot.0 & ((1 << COUNTER_BITS) - 1) }
+        Dot {
+            incarnation,
+            counter: dot.0 & ((1 << COUNTER_BITS) - 1),
+        }
     }
 
     /// The number of incarnations in `names`.
@@ -233,6 +245,10 @@ impl Partition {
     /// unstable: that write may be older, and in flight to a peer that this number would allow to drop the newer one.
     #[inline]
     pub(super) fn stable_upto(&self, incarnation: Incarnation) -> u64 {
-        if self.is_stable_but_for(incarnation) { self.stable.upto_of(incarnation) } else { 0 }
+        if self.is_stable_but_for(incarnation) {
+            self.stable.upto_of(incarnation)
+        } else {
+            0
+        }
     }
 }

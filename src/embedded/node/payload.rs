@@ -72,7 +72,11 @@ unsafe impl Sync for Payload {}
 
 impl Payload {
     /// No key, no value, no memory.
-    pub(super) const EMPTY: Self = Self { bytes: NonNull::dangling(), lengths: 0, label: 0 };
+    pub(super) const EMPTY: Self = Self {
+        bytes: NonNull::dangling(),
+        lengths: 0,
+        label: 0,
+    };
 
     /// Copies the key, TTL and value into a block of the node.
     ///
@@ -95,7 +99,11 @@ impl Payload {
         }
 
         let capped_len = parts.len().min(SHARED_FROM_BYTES) as u32;
-        let payload = Self { bytes, lengths: parts.key.len() as u32 | capped_len << KEY_BITS, label };
+        let payload = Self {
+            bytes,
+            lengths: parts.key.len() as u32 | capped_len << KEY_BITS,
+            label,
+        };
         debug_assert_eq!(payload.len(), parts.len(), "the block was reserved for another entry");
         payload
     }

@@ -45,7 +45,9 @@ impl Node {
             epoch: self.epoch,
             lost: None,
         };
-        let Some(place) = self.place(id) else { return Ok(Box::new(delta)) };
+        let Some(place) = self.place(id) else {
+            return Ok(Box::new(delta));
+        };
         self.hear(place, (to, epoch), vector);
         self.note(id);
         let partition = &self.held[place].1;
@@ -65,7 +67,9 @@ impl Node {
                 break;
             }
             // Fail rather than send an incomplete chunk. The requester retries in the next round.
-            delta.items.try_push(self.item_at(place, at), self.memory.last_use(at))?;
+            delta
+                .items
+                .try_push(self.item_at(place, at), self.memory.last_use(at))?;
             last = Some(hash);
         }
         let partition = &self.held[place].1;
@@ -73,9 +77,15 @@ impl Node {
         delta.stable = partition.stable.clone();
         delta.synced = partition.has_authority();
         if let Some(lost) = partition.lost_beyond(vector).filter(|_| delta.next.is_none()) {
-            let live = partition.table.iter().filter(|&&at| self.memory.state(at) == State::Live);
+            let live = partition
+                .table
+                .iter()
+                .filter(|&&at| self.memory.state(at) == State::Live);
             let confirm = |&at: &u32| (KeyPrint::of(self.memory.key(at)), self.memory.version(at));
-            delta.lost = Some(Loss { lost, confirmed: live.map(confirm).collect() });
+            delta.lost = Some(Loss {
+                lost,
+                confirmed: live.map(confirm).collect(),
+            });
         }
         self.account(place);
         self.forget_stable(usize::MAX);
@@ -90,13 +100,19 @@ impl Node {
         self.held[place].1.begin_pull(self.pulls);
         self.account(place);
         self.keep_bound();
-        Some(Begun { ticket: self.pulls, vector: self.held[place].1.vector.clone(), epoch: self.epoch })
+        Some(Begun {
+            ticket: self.pulls,
+            vector: self.held[place].1.vector.clone(),
+            epoch: self.epoch,
+        })
     }
 
     /// Applies one chunk of a pull. Returns false and ignores it if it is for an earlier incarnation or another pull,
     /// or if a newer write has been dropped since.
     pub(super) fn apply(&mut self, id: PartitionId, delta: &Delta) -> bool {
-        let Some(place) = self.place(id).filter(|_| delta.to == self.peer) else { return false };
+        let Some(place) = self.place(id).filter(|_| delta.to == self.peer) else {
+            return false;
+        };
         if !self.held[place].1.awaits(delta.ticket) || !self.is_peer(place, delta.from) {
             return false;
         }
@@ -132,14 +148,22 @@ impl Node {
             let local = self.memory.find(&partition.table, item.key);
             local.is_none_or(|at| self.memory.version(at) < item.version)
         };
-        let mut unseen: Vec<_> =
-            delta.items.with_last_uses().filter(|(item, _)| !partition.vector.has(item.dot)).collect();
+        let mut unseen: Vec<_> = delta
+            .items
+            .with_last_uses()
+            .filter(|(item, _)| !partition.vector.has(item.dot))
+            .collect();
         // Outdated items go before all others, which may evict the local versions that reject them.
         unseen.sort_by_cached_key(|(item, last_use)| (is_newer(item), Reverse(*last_use)));
 
         let threshold = self.eviction_threshold(place);
         for (item, last_use) in unseen {
-            self.receive(place, item, Via::Delta(&delta.vector), Admission::of_repair(last_use, threshold));
+            self.receive(
+                place,
+                item,
+                Via::Delta(&delta.vector),
+                Admission::of_repair(last_use, threshold),
+            );
         }
         self.memory.merge_unsorted();
     }
@@ -162,10 +186,16 @@ impl Node {
 
     /// Finishes a pull after its last chunk, by joining the responder's version vector.
     pub(super) fn conclude(&mut self, place: usize, delta: &Delta) {
-        if let Some(loss) = delta.lost.as_ref().filter(|loss| !self.held[place].1.vector.covers(&loss.lost.dots)) {
+        if let Some(loss) = delta
+            .lost
+            .as_ref()
+            .filter(|loss| !self.held[place].1.vector.covers(&loss.lost.dots))
+        {
             self.drop_unconfirmed(place, loss);
         }
-        self.held[place].1.conclude(delta.from.node, &delta.vector, delta.synced);
+        self.held[place]
+            .1
+            .conclude(delta.from.node, &delta.vector, delta.synced);
         self.hear(place, (delta.from, delta.epoch), &delta.vector);
     }
 
@@ -181,8 +211,11 @@ impl Node {
             }
             table
         };
-        let is_confirmed =
-            |key: KeyPrint, version| confirmed.find(key.0 as u64, |&n| loss.confirmed[n] == (key, version)).is_some();
+        let is_confirmed = |key: KeyPrint, version| {
+            confirmed
+                .find(key.0 as u64, |&n| loss.confirmed[n] == (key, version))
+                .is_some()
+        };
         let unconfirmed = partition.table.iter().filter(|&&at| {
             let version = self.memory.version(at);
             self.memory.state(at) == State::Live
@@ -195,7 +228,9 @@ impl Node {
             lost.dots.join(&partition.vector);
         }
         for key in unconfirmed {
-            let found = Key::new(&key).ok().and_then(|key| self.memory.find(&self.held[place].1.table, key));
+            let found = Key::new(&key)
+                .ok()
+                .and_then(|key| self.memory.find(&self.held[place].1.table, key));
             if let Some(at) = found {
                 self.remove(at);
             }
@@ -214,10 +249,16 @@ impl Node {
     }
 
     pub(super) fn note(&mut self, id: PartitionId) {
-        let Some(place) = self.place(id).filter(|&place| self.held[place].1.is_partial) else { return };
+        let Some(place) = self.place(id).filter(|&place| self.held[place].1.is_partial) else {
+            return;
+        };
         let partition = &mut self.held[place].1;
         partition.is_partial = false;
-        let dots: Vec<Dot> = partition.table.iter().map(|&at| partition.lengthen(self.memory.dot(at))).collect();
+        let dots: Vec<Dot> = partition
+            .table
+            .iter()
+            .map(|&at| partition.lengthen(self.memory.dot(at)))
+            .collect();
         let vector = &mut partition.vector;
         let unnoted: Vec<Dot> = dots.into_iter().filter(|&dot| !vector.has(dot)).collect();
         if !unnoted.is_empty() {

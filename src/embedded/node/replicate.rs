@@ -40,7 +40,10 @@ impl Node {
         last_use: Option<UseTime>,
     ) -> Reply {
         // An incarnation that is not a known peer has ended or is not announced yet. Its writes arrive by gossip.
-        let Some(place) = self.place(self.partition_of(item.key)).filter(|&place| self.is_peer(place, from)) else {
+        let Some(place) = self
+            .place(self.partition_of(item.key))
+            .filter(|&place| self.is_peer(place, from))
+        else {
             return Reply::Unknown;
         };
         // The update may date from an earlier period in which this node held the partition. By now every replica may
@@ -49,8 +52,9 @@ impl Node {
             return Reply::Unknown;
         }
         self.held[place].1.stable.see_upto(from.incarnation, stable_upto);
-        let admission =
-            last_use.map_or(Admission::Write, |time| Admission::of_repair(time, self.eviction_threshold(place)));
+        let admission = last_use.map_or(Admission::Write, |time| {
+            Admission::of_repair(time, self.eviction_threshold(place))
+        });
         let received = self.receive_update(place, from, item, admission);
         if admission != Admission::Write {
             self.memory.merge_unsorted();
@@ -60,8 +64,16 @@ impl Node {
         self.keep_bound();
         let all_stable = self.held[place].1.is_stable_but_for(from.incarnation);
         match received {
-            Received::Older => Reply::Seen { before: Known::Nothing, all_stable, newer: self.known_items(item.key) },
-            Received::Taken { before } => Reply::Seen { before, all_stable, newer: None },
+            Received::Older => Reply::Seen {
+                before: Known::Nothing,
+                all_stable,
+                newer: self.known_items(item.key),
+            },
+            Received::Taken { before } => Reply::Seen {
+                before,
+                all_stable,
+                newer: None,
+            },
         }
     }
 
@@ -120,7 +132,9 @@ impl Node {
     #[inline(always)]
     pub(super) fn forget_stable(&mut self, looked_at: usize) {
         for _ in 0..looked_at {
-            let Some(at) = self.memory.oldest(State::Evicted) else { return };
+            let Some(at) = self.memory.oldest(State::Evicted) else {
+                return;
+            };
             let partition = self.partition_at(at);
             if !partition.is_stable(partition.lengthen(self.memory.dot(at))) {
                 return;
@@ -168,7 +182,11 @@ impl Node {
         let may_be_removed = !was_live && may_be_old && !partition.knows_lost(sender);
         // Do not store an expired value, or evict for it.
         let is_unfit = may_be_removed || item.version.lifetime.is_expired(self.now_ms());
-        let held = if is_unfit && matches!(item.held, Held::Live(_)) { Held::Evicted } else { item.held };
+        let held = if is_unfit && matches!(item.held, Held::Live(_)) {
+            Held::Evicted
+        } else {
+            item.held
+        };
         // Another replica may hold the version that was lost here, and the sender may never connect to it.
         if may_be_old && matches!(held, Held::Live(_)) {
             self.fall_due(place);
@@ -195,7 +213,11 @@ impl Node {
     /// Stores the marker of an item that did not fit. If the marker does not fit either, records it as lost.
     pub(super) fn mark(&mut self, place: usize, item: Item<'_>, admission: Admission) {
         let at = self.memory.find(&self.held[place].1.table, item.key);
-        let marker = if matches!(item.held, Held::Live(_)) { Held::Evicted } else { item.held };
+        let marker = if matches!(item.held, Held::Live(_)) {
+            Held::Evicted
+        } else {
+            item.held
+        };
         if self.held[place].1.is_stable(item.dot) && marker == Held::Evicted {
             return;
         }
@@ -210,7 +232,9 @@ impl Node {
     /// live values at once; everything else is left to anti-entropy.
     pub(super) fn repair(&mut self, items: &Items) {
         for (item, last_use) in items.with_last_uses() {
-            let Some(place) = self.place(self.partition_of(item.key)) else { continue };
+            let Some(place) = self.place(self.partition_of(item.key)) else {
+                continue;
+            };
             let at = self.memory.find(&self.held[place].1.table, item.key);
             // Only an older live value proves that the item is new. A marker may postdate a dropped newer version.
             if !at.is_some_and(|at| self.memory.state(at) == State::Live && self.memory.version(at) < item.version) {
@@ -223,9 +247,18 @@ impl Node {
             partition.vector.see(dot);
             let item = Item { dot, ..item };
             let is_unfit = low || item.version.lifetime.is_expired(self.now_ms());
-            let held = if matches!(item.held, Held::Live(_)) && is_unfit { Held::Evicted } else { item.held };
+            let held = if matches!(item.held, Held::Live(_)) && is_unfit {
+                Held::Evicted
+            } else {
+                item.held
+            };
             self.stats.fixes += 1;
-            self.install_or_mark(place, item, held, Admission::of_repair(last_use, self.eviction_threshold(place)));
+            self.install_or_mark(
+                place,
+                item,
+                held,
+                Admission::of_repair(last_use, self.eviction_threshold(place)),
+            );
             self.memory.merge_unsorted();
             self.account(place);
         }
@@ -241,7 +274,11 @@ impl Node {
         let mut items = Items::default();
         if items.try_push(item, self.memory.last_use(at)).is_err() {
             // There is no memory to copy the value. Reporting the newer version is what matters.
-            let held = if item.held == Held::Removed { Held::Removed } else { Held::Evicted };
+            let held = if item.held == Held::Removed {
+                Held::Removed
+            } else {
+                Held::Evicted
+            };
             items.push(Item { held, ..item });
         }
         Some(Box::new(items))
@@ -253,8 +290,17 @@ impl Node {
         let version = self.memory.version(at);
         // An expired value is not sent. Its version still is, so that no older value takes its place.
         let is_expired = version.lifetime.is_expired(self.now_ms());
-        let held = if is_expired { Held::Evicted } else { self.memory.held(at) };
-        Item { key, version, dot, held }
+        let held = if is_expired {
+            Held::Evicted
+        } else {
+            self.memory.held(at)
+        };
+        Item {
+            key,
+            version,
+            dot,
+            held,
+        }
     }
 }
 

@@ -59,7 +59,11 @@ impl Node {
         let bytes = entry_bytes(write.key.bytes().len(), write.value_bytes()) + expiry_bytes;
         if bytes > self.fitting_max {
             let key = Some(error::short(write.key.bytes()));
-            return Err(Error::ValueTooLarge { key, bytes, bytes_max: self.fitting_max });
+            return Err(Error::ValueTooLarge {
+                key,
+                bytes,
+                bytes_max: self.fitting_max,
+            });
         }
         Ok(())
     }
@@ -86,7 +90,10 @@ impl Node {
         if self.memory.bytes_used() <= self.bytes_max {
             return;
         }
-        let absent = Peer { node: self.peer.node, incarnation: Incarnation(u64::MAX) };
+        let absent = Peer {
+            node: self.peer.node,
+            incarnation: Incarnation(u64::MAX),
+        };
         let partitions = self.partitions_in_all();
         let (stats, forgotten) = (self.stats, self.forgotten.take());
         *self = Self::new(absent, self.bytes_max as u64, partitions);
@@ -148,7 +155,9 @@ impl Node {
     /// takes its place.
     #[inline]
     pub(super) fn reclaim_first(&mut self) -> bool {
-        let Some(at) = self.memory.first_ended(self.now_ms()) else { return false };
+        let Some(at) = self.memory.first_ended(self.now_ms()) else {
+            return false;
+        };
         self.stats.expired += 1;
         self.let_fall(at);
         true
@@ -181,8 +190,10 @@ impl Node {
     /// Drops a key as an eviction would, and returns whether it had a value. Only for a node without peers.
     pub fn let_go(&mut self, key: Key<'_>) -> bool {
         let place = self.places[usize::from(self.partition_of(key))];
-        let found =
-            self.held.get(usize::from(place)).and_then(|(_, partition)| self.memory.find(&partition.table, key));
+        let found = self
+            .held
+            .get(usize::from(place))
+            .and_then(|(_, partition)| self.memory.find(&partition.table, key));
         let Some(at) = found else { return false };
         let was_live = self.memory.state(at) == State::Live;
         self.forget(at);
@@ -196,12 +207,17 @@ impl Node {
 
     /// Drops the oldest stable marker. If there is none, drops the oldest marker and records the loss.
     pub(super) fn drop_marker(&mut self) -> bool {
-        let stable = [State::Evicted, State::Removed].into_iter().find_map(|state| self.oldest_stable(state));
+        let stable = [State::Evicted, State::Removed]
+            .into_iter()
+            .find_map(|state| self.oldest_stable(state));
         if let Some(at) = stable {
             self.forget(at);
             return true;
         }
-        let oldest = self.memory.oldest(State::Evicted).or_else(|| self.memory.oldest(State::Removed));
+        let oldest = self
+            .memory
+            .oldest(State::Evicted)
+            .or_else(|| self.memory.oldest(State::Removed));
         let Some(at) = oldest else { return false };
         self.lose(at);
         true
@@ -264,7 +280,10 @@ impl Node {
     fn give_way(&mut self) {
         // Go from last to first, so that the first round can finish and make room for the others.
         let knows_much = self.memory.bytes_beside_entries() > self.bytes_max / MUCH_PART;
-        let kept = self.held.iter().position(|(_, partition)| knows_much && partition.has_stability_round());
+        let kept = self
+            .held
+            .iter()
+            .position(|(_, partition)| knows_much && partition.has_stability_round());
         for place in (0..self.held.len()).rev() {
             if self.memory.bytes_used() <= self.bytes_max {
                 return;
@@ -310,7 +329,12 @@ impl Node {
     #[inline]
     pub(super) const fn bytes_soft(&self) -> usize {
         let reserve = RESERVE_BYTES * self.held.len();
-        self.bytes_max - if reserve < self.bytes_max / 16 { reserve } else { self.bytes_max / 16 }
+        self.bytes_max
+            - if reserve < self.bytes_max / 16 {
+                reserve
+            } else {
+                self.bytes_max / 16
+            }
     }
 
     /// [`Node::bytes_soft`] without the space that is lent.
@@ -344,7 +368,10 @@ mod tests {
 
     #[test]
     fn one_stability_round_is_kept_under_memory_pressure_so_metadata_can_shrink() {
-        let [own, other] = [0, 1].map(|node| Peer { node, incarnation: Incarnation::new(1, node) });
+        let [own, other] = [0, 1].map(|node| Peer {
+            node,
+            incarnation: Incarnation::new(1, node),
+        });
         let mut node = Node::new(own, 16 * 1024, 2);
         let mut with_one_round = 0;
         for id in 0..2 {
@@ -360,7 +387,10 @@ mod tests {
         assert_eq!(rounds(&node), [true, true]);
         // Give the first partition something else to free: stable dots above a gap.
         for counter in 1..20 {
-            node.held[0].1.stable.see(Dot { incarnation: other.incarnation, counter: 2 * counter });
+            node.held[0].1.stable.see(Dot {
+                incarnation: other.incarnation,
+                counter: 2 * counter,
+            });
         }
         node.account(0);
         node.bytes_max = with_one_round + 64;

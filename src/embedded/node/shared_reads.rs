@@ -22,24 +22,51 @@ impl Node {
     #[inline(always)]
     pub fn get_shared(&self, key: Key<'_>, promote: bool, visit: Visit<'_>) -> (Read, Option<Hit>) {
         let Some(place) = self.place(self.partition_of(key)) else {
-            return (Read { known: Known::Nothing, synced: false }, None);
+            return (
+                Read {
+                    known: Known::Nothing,
+                    synced: false,
+                },
+                None,
+            );
         };
         let partition = &self.held[place].1;
         let synced = partition.has_authority();
         let Some(at) = self.memory.find(&partition.table, key) else {
-            return (Read { known: Known::Nothing, synced }, None);
+            return (
+                Read {
+                    known: Known::Nothing,
+                    synced,
+                },
+                None,
+            );
         };
         let slot = self.memory.slot(at);
         let (version, skipped) = slot.version_and_value_offset();
         if slot.state() != State::Live {
-            return (Read { known: Known::Marker(version), synced }, None);
+            return (
+                Read {
+                    known: Known::Marker(version),
+                    synced,
+                },
+                None,
+            );
         }
-        let read = Read { known: Known::Live(version), synced };
+        let read = Read {
+            known: Known::Live(version),
+            synced,
+        };
         match slot.share(skipped) {
             Some(share) => visit(read, BorrowedValue::Shared(share)),
             None => visit(read, BorrowedValue::Now(slot.value(skipped))),
         }
-        (read, promote.then_some(Hit { slot: at, hash: key.hash() }))
+        (
+            read,
+            promote.then_some(Hit {
+                slot: at,
+                hash: key.hash(),
+            }),
+        )
     }
 }
 

@@ -172,7 +172,11 @@ impl Slot {
     #[inline]
     pub(super) fn version_with(&self, lifetime: Lifetime) -> Version {
         let digest = u64::from(self.digest_high) << u32::BITS | u64::from(self.digest_low);
-        Version { timestamp: timestamp(self.timestamp), digest, lifetime }
+        Version {
+            timestamp: timestamp(self.timestamp),
+            digest,
+            lifetime,
+        }
     }
 
     /// The time of the last use, counted from the node's base time.
@@ -198,18 +202,28 @@ impl Slot {
 
     #[inline]
     fn lifetime(&self) -> Lifetime {
-        if self.has_lifetime() { self.lifetime_kept() } else { Lifetime::NONE }
+        if self.has_lifetime() {
+            self.lifetime_kept()
+        } else {
+            Lifetime::NONE
+        }
     }
 
     #[cold]
     pub(super) fn lifetime_kept(&self) -> Lifetime {
-        self.payload.lifetime().map_or(Lifetime::NONE, |&bytes| Lifetime::from_bytes(bytes))
+        self.payload
+            .lifetime()
+            .map_or(Lifetime::NONE, |&bytes| Lifetime::from_bytes(bytes))
     }
 
     /// The expiry time of a live entry, if it has one.
     #[inline]
     pub(super) fn expires_at_ms(&self) -> Option<u64> {
-        let lifetime = if self.kind() == LIVE_WITH_LIFETIME { self.lifetime_kept() } else { return None };
+        let lifetime = if self.kind() == LIVE_WITH_LIFETIME {
+            self.lifetime_kept()
+        } else {
+            return None;
+        };
         lifetime.expires().then_some(lifetime.expires_at_ms())
     }
 
@@ -228,8 +242,11 @@ impl Slot {
     /// The version, and the length of the TTL that is stored before the value.
     #[inline(always)]
     pub(super) fn version_and_value_offset(&self) -> (Version, usize) {
-        let (lifetime, offset) =
-            if self.has_lifetime() { (self.lifetime_kept(), LIFETIME_BYTES) } else { (Lifetime::NONE, 0) };
+        let (lifetime, offset) = if self.has_lifetime() {
+            (self.lifetime_kept(), LIFETIME_BYTES)
+        } else {
+            (Lifetime::NONE, 0)
+        };
         (self.version_with(lifetime), offset)
     }
 
@@ -303,7 +320,10 @@ fn label(partition: PartitionId, state: State, value: Option<Value<'_>>, has_lif
     let (kind, form) = match value {
         Some(value) if has_lifetime => (LIVE_WITH_LIFETIME, value.form() as u16),
         Some(value) => (LIVE, value.form() as u16),
-        None => (if state == State::Removed { REMOVED } else { EVICTED }, u16::from(has_lifetime)),
+        None => (
+            if state == State::Removed { REMOVED } else { EVICTED },
+            u16::from(has_lifetime),
+        ),
     };
     partition | kind << PARTITION_BITS | form << FORM_SHIFT
 }
@@ -319,7 +339,11 @@ pub(super) fn parts<'a>(partition: PartitionId, entry: &Entry<'a>) -> (Parts<'a>
     let lifetime = entry.version.lifetime;
     let label = label(partition, state, value, !lifetime.is_none());
     let (key, value) = (entry.key.bytes(), value.map_or(&[][..], Value::bytes));
-    let lifetime = if lifetime.is_none() { None } else { Some(lifetime.to_bytes()) };
+    let lifetime = if lifetime.is_none() {
+        None
+    } else {
+        Some(lifetime.to_bytes())
+    };
     (Parts { key, lifetime, value }, label)
 }
 

@@ -130,9 +130,13 @@ impl Store {
             return true;
         }
         let len = size_of::<[Slot; PAGE]>();
-        let page =
-            self.slots.allocate(len).or_else(|| self.slots.grow(len).then(|| self.slots.allocate(len)).flatten());
-        let Some(page) = page.map(NonNull::cast::<[Slot; PAGE]>) else { return false };
+        let page = self
+            .slots
+            .allocate(len)
+            .or_else(|| self.slots.grow(len).then(|| self.slots.allocate(len)).flatten());
+        let Some(page) = page.map(NonNull::cast::<[Slot; PAGE]>) else {
+            return false;
+        };
         // Safety: the memory is fresh, long enough and aligned to 16.
         #[expect(unsafe_code, reason = "memory that is filled once")]
         unsafe {

@@ -58,7 +58,10 @@ impl Memory {
 
     /// All slots whose keys have this hash.
     pub(super) fn of_hash<'m>(&'m self, table: &'m Table, hash: KeyHash) -> impl Iterator<Item = At> + 'm {
-        table.iter_hash(spread(hash)).copied().filter(move |&at| KeyHash::of(self.slot(at).key()) == hash)
+        table
+            .iter_hash(spread(hash))
+            .copied()
+            .filter(move |&at| KeyHash::of(self.slot(at).key()) == hash)
     }
 
     /// Finds the slot that `is_wanted` accepts, among those whose keys may have this hash.
@@ -70,7 +73,9 @@ impl Memory {
     /// Finds a key. Does not affect LRU order.
     #[inline]
     pub(super) fn find(&self, table: &Table, key: Key<'_>) -> Option<At> {
-        table.find(spread(key.hash()), |&at| self.slot(at).key() == key.bytes()).copied()
+        table
+            .find(spread(key.hash()), |&at| self.slot(at).key() == key.bytes())
+            .copied()
     }
 
     /// Makes room for one more key. False when a larger table cannot be allocated.
@@ -81,7 +86,10 @@ impl Memory {
 
     #[cold]
     pub(super) fn lengthen(&mut self, table: &mut Table) -> bool {
-        let longer = self.store.take_table().filter(|reserved| reserved.capacity() > table.len());
+        let longer = self
+            .store
+            .take_table()
+            .filter(|reserved| reserved.capacity() > table.len());
         match longer.or_else(|| Self::table_for(Self::capacity_after(table))) {
             Some(longer) => {
                 self.rebuild(table, longer);
@@ -94,7 +102,11 @@ impl Memory {
     /// The next capacity of a full table. A table that is full of deleted buckets is rebuilt at its size, not doubled.
     pub(super) fn capacity_after(table: &Table) -> usize {
         let full = table.num_buckets() * 7 / 8;
-        if table.len() < full - full / 16 { full } else { table.len() + 1 }
+        if table.len() < full - full / 16 {
+            full
+        } else {
+            table.len() + 1
+        }
     }
 
     /// An empty table of this capacity, if there is memory.

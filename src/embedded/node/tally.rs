@@ -43,7 +43,11 @@ impl Tally {
 /// A pseudorandom hash of a dot (the finalizer of splitmix64; Steele, Lea and Flood, 2014).
 #[inline]
 pub(super) const fn number_of(dot: Dot) -> u64 {
-    let mut mixed = dot.incarnation.0.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(dot.counter);
+    let mut mixed = dot
+        .incarnation
+        .0
+        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        .wrapping_add(dot.counter);
     mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ mixed >> 31
@@ -56,8 +60,12 @@ mod tests {
     use std::collections::HashSet;
 
     fn dots() -> impl Iterator<Item = Dot> {
-        let of =
-            |incarnation| (1..200).map(move |counter| Dot { incarnation: Incarnation::new(incarnation, 7), counter });
+        let of = |incarnation| {
+            (1..200).map(move |counter| Dot {
+                incarnation: Incarnation::new(incarnation, 7),
+                counter,
+            })
+        };
         (1..6).flat_map(of)
     }
 
@@ -80,7 +88,9 @@ mod tests {
     fn different_pairs_of_dots_have_different_tallies() {
         let all: Vec<Dot> = dots().collect();
         let pairs = || (0..all.len()).flat_map(|one| (0..one).map(move |other| (one, other)));
-        let sums: HashSet<u64> = pairs().map(|(one, other)| tally([all[one], all[other]].into_iter()).sum).collect();
+        let sums: HashSet<u64> = pairs()
+            .map(|(one, other)| tally([all[one], all[other]].into_iter()).sum)
+            .collect();
         assert_eq!(sums.len(), pairs().count());
     }
 }

@@ -59,7 +59,10 @@ impl Node {
         let has_reads = progress.pass.is_some() || progress.hits_at_start != self.stats.hits;
 
         progress.reported_upto = since.min(if has_reads { progress.reported_upto } else { started });
-        progress.pass = Some(Pass { started, resume_before: UseTime::MAX });
+        progress.pass = Some(Pass {
+            started,
+            resume_before: UseTime::MAX,
+        });
         progress.inserted_bytes = 0;
         progress.hits_at_start = self.stats.hits;
     }
@@ -70,9 +73,14 @@ impl Node {
             self.restart_touches(UseTime::MAX);
         }
         let mut batch = Vec::new();
-        let Some(mut pass) = self.touches.pass.take() else { return batch };
+        let Some(mut pass) = self.touches.pass.take() else {
+            return batch;
+        };
 
-        let mut next = self.memory.newest_before(pass.resume_before).filter(|_| self.has_peers());
+        let mut next = self
+            .memory
+            .newest_before(pass.resume_before)
+            .filter(|_| self.has_peers());
         let mut steps = 0;
         while let Some(at) = next.filter(|&at| self.memory.last_use(at) > self.touches.reported_upto) {
             if steps == BATCH_STEPS_MAX || batch.len() == BATCH_TOUCHES_MAX {
@@ -110,7 +118,9 @@ impl Node {
         let mut evicted = Vec::new();
 
         for touch in touches {
-            let Some(place) = self.place(touch.hash.partition(self.partitions_in_all())) else { continue };
+            let Some(place) = self.place(touch.hash.partition(self.partitions_in_all())) else {
+                continue;
+            };
             match self.find_touched(place, touch).map(|at| (at, self.memory.state(at))) {
                 Some((at, State::Live)) => self.memory.touch(at, touch.last_use),
                 Some((_, State::Removed)) => {}
@@ -152,7 +162,13 @@ impl Node {
         self.keep_bound();
 
         // Without memory for the copy, gossip delivers the entry.
-        copied.ok().map(|()| Box::new(Reissued { entry, stable_upto, epoch: self.epoch }))
+        copied.ok().map(|()| {
+            Box::new(Reissued {
+                entry,
+                stable_upto,
+                epoch: self.epoch,
+            })
+        })
     }
 
     /// The last use of the most recently used entry.

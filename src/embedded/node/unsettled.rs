@@ -17,26 +17,37 @@ impl Partition {
     /// The highest timestamp of a marker that had to be dropped, if any had to.
     #[inline]
     pub(super) fn lost_watermark(&self) -> Option<Timestamp> {
-        self.unsettled.as_ref().and_then(|unsettled| unsettled.lost.as_ref()).map(|lost| lost.lost_watermark)
+        self.unsettled
+            .as_ref()
+            .and_then(|unsettled| unsettled.lost.as_ref())
+            .map(|lost| lost.lost_watermark)
     }
 
     /// Whether a version of this timestamp may be older than one whose marker was dropped.
     #[inline]
     pub(super) fn may_be_old(&self, timestamp: Timestamp) -> bool {
-        self.lost_watermark().is_some_and(|lost_watermark| timestamp <= lost_watermark)
+        self.lost_watermark()
+            .is_some_and(|lost_watermark| timestamp <= lost_watermark)
     }
 
     /// A superset of the dots of the dropped markers.
     pub(super) fn lost_dots(&self) -> Option<&VersionVector> {
         let unsettled = self.unsettled.as_ref()?;
         let lost = unsettled.lost.as_ref()?;
-        Some(if unsettled.lost_is_all { &self.vector } else { &lost.dots })
+        Some(if unsettled.lost_is_all {
+            &self.vector
+        } else {
+            &lost.dots
+        })
     }
 
     /// The lost markers, as a message, unless `vector` covers them all.
     pub(super) fn lost_beyond(&self, vector: &VersionVector) -> Option<Lost> {
         let dots = self.lost_dots().filter(|&dots| !vector.covers(dots))?;
-        Some(Lost { dots: dots.clone(), lost_watermark: self.lost_watermark()? })
+        Some(Lost {
+            dots: dots.clone(),
+            lost_watermark: self.lost_watermark()?,
+        })
     }
 
     /// Frees optional state: the stable vector, and the exact dots of lost markers. A stability round continues. So
@@ -87,7 +98,11 @@ impl Partition {
     /// Starts a pull, replacing any pull in flight.
     pub(super) fn begin_pull(&mut self, ticket: u64) {
         let seen = self.vector.clone();
-        self.unsettled().pull = Some(Box::new(Pull { ticket, seen, outdated: false }));
+        self.unsettled().pull = Some(Box::new(Pull {
+            ticket,
+            seen,
+            outdated: false,
+        }));
     }
 
     /// Records that a write was dropped without a trace. If it is newer than the pull in flight, that pull is outdated.
@@ -136,7 +151,10 @@ impl Partition {
 
     /// The latest audit trigger, if an audit with this peer is due.
     pub(super) fn audit_due(&self, with: NodeId) -> Option<u64> {
-        let unsettled = self.unsettled.as_ref().filter(|unsettled| unsettled.audits.contains(with))?;
+        let unsettled = self
+            .unsettled
+            .as_ref()
+            .filter(|unsettled| unsettled.audits.contains(with))?;
         Some(unsettled.audits_since)
     }
 
@@ -161,7 +179,9 @@ impl Partition {
 
     /// Whether a stability round is under way.
     pub(super) fn has_stability_round(&self) -> bool {
-        self.unsettled.as_ref().is_some_and(|unsettled| unsettled.round.is_some())
+        self.unsettled
+            .as_ref()
+            .is_some_and(|unsettled| unsettled.round.is_some())
     }
 
     /// Shrinks a stability round by dropping the gaps in peers' current incarnations. Each peer fills those itself as
@@ -169,7 +189,9 @@ impl Partition {
     pub(super) fn narrow_stability_round(&mut self, is_over: impl Fn(Incarnation) -> bool) {
         let peers = self.peers;
         if let Some(round) = self.unsettled.as_mut().and_then(|unsettled| unsettled.round.as_mut()) {
-            round.vector.forget_gaps(|incarnation| peers.contains(incarnation.node()) && !is_over(incarnation));
+            round
+                .vector
+                .forget_gaps(|incarnation| peers.contains(incarnation.node()) && !is_over(incarnation));
         }
     }
 
@@ -196,7 +218,12 @@ impl Partition {
             return;
         }
         let vector = self.vector.clone();
-        let fresh = || Box::new(StabilityRound { vector, counted: NodeSet::new() });
+        let fresh = || {
+            Box::new(StabilityRound {
+                vector,
+                counted: NodeSet::new(),
+            })
+        };
         let round = self.unsettled().round.get_or_insert_with(fresh);
         if theirs.covers(&round.vector) {
             round.counted.insert(from);
@@ -220,7 +247,10 @@ impl Partition {
         let mut seen_by_all = seen_by_all;
         let incarnations: Vec<Incarnation> = self.vector.open().collect();
         for incarnation in incarnations {
-            let last = Dot { incarnation, counter: seen_by_all.last_of(incarnation) };
+            let last = Dot {
+                incarnation,
+                counter: seen_by_all.last_of(incarnation),
+            };
             if self.vector.down_from(last) == seen_by_all.down_from(last) {
                 self.vector.see_upto(incarnation, last.counter);
                 self.stable.see_upto(incarnation, last.counter);
@@ -230,7 +260,8 @@ impl Partition {
         let over: Vec<Incarnation> = self.vector.open().filter(|&incarnation| is_over(incarnation)).collect();
         // Closing an incarnation also closes the earlier ones of its node.
         let up_to = |incarnation: Incarnation| {
-            over.iter().filter(move |other| other.node() == incarnation.node() && **other <= incarnation)
+            over.iter()
+                .filter(move |other| other.node() == incarnation.node() && **other <= incarnation)
         };
         let seen_whole =
             |&&incarnation: &&Incarnation| up_to(incarnation).all(|&other| self.vector.is_same_of(other, &seen_by_all));
@@ -256,16 +287,20 @@ impl Partition {
         match (self.lost_dots(), sender) {
             (None, _) => true,
             (Some(dots), Sender::VersionVector(vector)) => vector.covers(dots),
-            (Some(_), Sender::Peer(node)) => {
-                self.unsettled.as_ref().is_some_and(|unsettled| unsettled.lost_known.contains(node))
-            }
+            (Some(_), Sender::Peer(node)) => self
+                .unsettled
+                .as_ref()
+                .is_some_and(|unsettled| unsettled.lost_known.contains(node)),
         }
     }
 
     /// Remembers that a marker was dropped before every holder had seen it.
     pub(super) fn lose(&mut self, dot: Dot, timestamp: Timestamp) {
         let dots = self.vector.down_from(dot);
-        self.join_lost(&Lost { dots, lost_watermark: timestamp });
+        self.join_lost(&Lost {
+            dots,
+            lost_watermark: timestamp,
+        });
     }
 
     /// Adds markers that this node or a peer had to drop to the record of lost markers.

@@ -97,7 +97,11 @@ pub struct Listing {
 impl Listing {
     /// Its size in a message: 32 bytes for each key, plus its TTL if it has one.
     pub fn message_bytes(&self) -> usize {
-        let with_expiry = self.held.iter().filter(|(_, version)| !version.lifetime.is_none()).count();
+        let with_expiry = self
+            .held
+            .iter()
+            .filter(|(_, version)| !version.lifetime.is_none())
+            .count();
         2 + self.vector.message_bytes() + 32 * self.held.len() + LIFETIME_BYTES * with_expiry
     }
 }

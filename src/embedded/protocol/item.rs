@@ -47,7 +47,12 @@ impl<'a> Write<'a> {
     #[inline]
     pub fn item(&self, dot: Dot) -> Item<'a> {
         let held = self.value.map_or(Held::Removed, Held::Live);
-        Item { key: self.key, version: self.version, dot, held }
+        Item {
+            key: self.key,
+            version: self.version,
+            dot,
+            held,
+        }
     }
 }
 
@@ -84,7 +89,12 @@ impl Items {
     /// # Errors
     /// [`Error::OutOfMemory`]; the items are unchanged.
     pub fn try_push(&mut self, item: Item<'_>, last_use: UseTime) -> Result<(), Error> {
-        let bytes = item.key.bytes().len() + if let Held::Live(value) = item.held { value.bytes().len() } else { 0 };
+        let bytes = item.key.bytes().len()
+            + if let Held::Live(value) = item.held {
+                value.bytes().len()
+            } else {
+                0
+            };
         shortage::reserve(Need::Value, &mut self.bytes, bytes)?;
         shortage::reserve(Need::Keys, &mut self.rows, 1)?;
         self.push_used(item, last_use);
@@ -99,7 +109,11 @@ impl Items {
         let bytes = shortage::joined(Need::Value, &[&self.bytes])?;
         let mut rows = shortage::vector(Need::Keys, self.rows.len())?;
         rows.extend_from_slice(&self.rows);
-        Ok(Self { bytes, rows, with_expiry: self.with_expiry })
+        Ok(Self {
+            bytes,
+            rows,
+            with_expiry: self.with_expiry,
+        })
     }
 
     /// Appends a copy of an item whose last use is unknown.
@@ -143,7 +157,12 @@ impl Items {
                 What::Evicted => Held::Evicted,
                 What::Removed => Held::Removed,
             };
-            Item { key, version: row.version, dot: row.dot, held }
+            Item {
+                key,
+                version: row.version,
+                dot: row.dot,
+                held,
+            }
         })
     }
 

@@ -88,7 +88,10 @@ impl VersionVector {
 
     /// A vector that has seen nothing.
     pub const fn new() -> Self {
-        Self { upto: Vec::new(), rest: None }
+        Self {
+            upto: Vec::new(),
+            rest: None,
+        }
     }
 
     /// True when nothing was seen yet.
@@ -106,7 +109,10 @@ impl VersionVector {
     /// The highest counter below which there is no gap; 0 when none of this incarnation was seen, or it is closed.
     #[inline]
     pub fn upto_of(&self, incarnation: Incarnation) -> u64 {
-        self.upto.iter().find(|&&(known, _)| known == incarnation).map_or(0, |&(_, counter)| counter)
+        self.upto
+            .iter()
+            .find(|&&(known, _)| known == incarnation)
+            .map_or(0, |&(_, counter)| counter)
     }
 
     /// The highest counter seen of this incarnation, gaps or not.
@@ -118,7 +124,9 @@ impl VersionVector {
     /// Whether this incarnation has ended and all its dots were seen.
     #[inline]
     pub fn is_closed(&self, incarnation: Incarnation) -> bool {
-        self.closed().iter().any(|&closed| closed.node() == incarnation.node() && incarnation <= closed)
+        self.closed()
+            .iter()
+            .any(|&closed| closed.node() == incarnation.node() && incarnation <= closed)
     }
 
     /// The incarnations that are not closed.
@@ -129,7 +137,9 @@ impl VersionVector {
     /// Marks a dot as seen.
     #[inline]
     pub fn see(&mut self, dot: Dot) {
-        let Some(at) = self.position(dot.incarnation) else { return };
+        let Some(at) = self.position(dot.incarnation) else {
+            return;
+        };
         let upto = &mut self.upto[at].1;
         if dot.counter == *upto + 1 {
             *upto += 1;
@@ -137,7 +147,11 @@ impl VersionVector {
                 self.drain(at);
             }
         } else if dot.counter > *upto {
-            self.see_run(Run { incarnation: dot.incarnation, from: dot.counter, to: dot.counter });
+            self.see_run(Run {
+                incarnation: dot.incarnation,
+                from: dot.counter,
+                to: dot.counter,
+            });
         }
     }
 
@@ -159,7 +173,11 @@ impl VersionVector {
     /// Marks every dot of this incarnation, and of all earlier incarnations of its node, as seen.
     pub fn close(&mut self, incarnation: Incarnation) {
         let rest = self.rest.get_or_insert_default();
-        match rest.closed.iter_mut().find(|closed| closed.node() == incarnation.node()) {
+        match rest
+            .closed
+            .iter_mut()
+            .find(|closed| closed.node() == incarnation.node())
+        {
             Some(closed) if *closed >= incarnation => return,
             Some(closed) => *closed = incarnation,
             None => {
@@ -189,7 +207,11 @@ impl VersionVector {
 
     /// Marks many dots as seen, at the cost of sorting them.
     pub fn see_all(&mut self, dots: impl Iterator<Item = Dot>) {
-        self.see_runs(dots.map(|dot| Run { incarnation: dot.incarnation, from: dot.counter, to: dot.counter }));
+        self.see_runs(dots.map(|dot| Run {
+            incarnation: dot.incarnation,
+            from: dot.counter,
+            to: dot.counter,
+        }));
     }
 
     /// True when every dot of `other` was seen.
@@ -199,24 +221,45 @@ impl VersionVector {
 
     /// Whether this vector has every dot of the incarnations that `other` has not closed.
     pub fn covers_open(&self, other: &Self) -> bool {
-        other.upto.iter().all(|&(incarnation, counter)| self.has_run(incarnation, 1, counter))
-            && other.beyond().iter().all(|run| self.has_run(run.incarnation, run.from, run.to))
+        other
+            .upto
+            .iter()
+            .all(|&(incarnation, counter)| self.has_run(incarnation, 1, counter))
+            && other
+                .beyond()
+                .iter()
+                .all(|run| self.has_run(run.incarnation, run.from, run.to))
     }
 
     /// A 64-bit fingerprint that does not depend on the order in which the incarnations were added.
     pub fn fingerprint(&self) -> u64 {
-        let runs = self.upto.iter().map(|&(incarnation, counter)| point(&[0, incarnation.0, counter]));
-        let dots = self.beyond().iter().map(|run| point(&[1, run.incarnation.0, run.from, run.to]));
+        let runs = self
+            .upto
+            .iter()
+            .map(|&(incarnation, counter)| point(&[0, incarnation.0, counter]));
+        let dots = self
+            .beyond()
+            .iter()
+            .map(|run| point(&[1, run.incarnation.0, run.from, run.to]));
         let closed = self.closed().iter().map(|incarnation| point(&[4, incarnation.0]));
-        runs.chain(dots).chain(closed).fold(0, |sum, part| sum.wrapping_add(part))
+        runs.chain(dots)
+            .chain(closed)
+            .fold(0, |sum, part| sum.wrapping_add(part))
     }
 
     /// The dots below and including `dot` of its incarnation that this vector has seen.
     pub fn down_from(&self, dot: Dot) -> Self {
         let mut below = Self::new();
         below.see_upto(dot.incarnation, self.upto_of(dot.incarnation).min(dot.counter));
-        for run in self.beyond().iter().filter(|run| run.incarnation == dot.incarnation && run.from <= dot.counter) {
-            below.see_run(Run { to: run.to.min(dot.counter), ..*run });
+        for run in self
+            .beyond()
+            .iter()
+            .filter(|run| run.incarnation == dot.incarnation && run.from <= dot.counter)
+        {
+            below.see_run(Run {
+                to: run.to.min(dot.counter),
+                ..*run
+            });
         }
         below.see(dot);
         below
@@ -235,7 +278,12 @@ impl VersionVector {
     /// True when both have seen the same of an open incarnation.
     pub fn is_same_of(&self, incarnation: Incarnation, other: &Self) -> bool {
         let beyond = |vector: &Self| {
-            vector.beyond().iter().filter(|run| run.incarnation == incarnation).copied().collect::<Vec<_>>()
+            vector
+                .beyond()
+                .iter()
+                .filter(|run| run.incarnation == incarnation)
+                .copied()
+                .collect::<Vec<_>>()
         };
         self.upto_of(incarnation) == other.upto_of(incarnation) && beyond(self) == beyond(other)
     }
@@ -316,7 +364,9 @@ impl VersionVector {
             }
             !touches
         });
-        let place = rest.beyond.partition_point(|known| (known.incarnation, known.from) < (run.incarnation, run.from));
+        let place = rest
+            .beyond
+            .partition_point(|known| (known.incarnation, known.from) < (run.incarnation, run.from));
         if rest.beyond.len() == rest.beyond.capacity() {
             // Grow by less than double: the capacity counts against the node's memory.
             rest.beyond.reserve_exact(4 + rest.beyond.len() / 4);
@@ -383,7 +433,10 @@ mod tests {
 
     /// A dot on one of three nodes: the node is the incarnation number modulo three.
     fn dot(incarnation: u64, counter: u64) -> Dot {
-        Dot { incarnation: Incarnation::new(incarnation, (incarnation % 3) as NodeId), counter }
+        Dot {
+            incarnation: Incarnation::new(incarnation, (incarnation % 3) as NodeId),
+            counter,
+        }
     }
 
     #[test]
@@ -394,7 +447,10 @@ mod tests {
         }
         let incarnation = dot(7, 1).incarnation;
         assert!(vector.has(dot(7, 4)) && !vector.has(dot(7, 2)) && !vector.has(dot(7, 5)));
-        assert_eq!((vector.upto_of(incarnation), vector.last_of(incarnation), vector.gaps()), (1, 6, 2));
+        assert_eq!(
+            (vector.upto_of(incarnation), vector.last_of(incarnation), vector.gaps()),
+            (1, 6, 2)
+        );
         vector.see(dot(7, 2));
         assert_eq!(vector.upto_of(incarnation), 4);
         vector.see(dot(7, 5));

@@ -80,7 +80,11 @@ impl Default for Embedded {
 impl Embedded {
     #[inline]
     fn cell(&self, to: Peer) -> Result<&NodeCell, Unread> {
-        self.places.get(usize::from(to.node)).and_then(OnceLock::get).map(|place| &**place).ok_or(Unread::Down)
+        self.places
+            .get(usize::from(to.node))
+            .and_then(OnceLock::get)
+            .map(|place| &**place)
+            .ok_or(Unread::Down)
     }
 
     /// Runs `call` on a node whose clocks are up to date.
@@ -136,12 +140,19 @@ fn addressed<'g>(held: &'g mut MutexGuard<'_, Option<Node>>, to: Peer) -> Result
 impl Embedded {
     /// An empty runtime in virtual time, which only [`Embedded::set_now_ms`] changes.
     pub fn in_virtual_time(now_ms: u64) -> Self {
-        Self { told_ms: AtomicU64::new(now_ms), clock: TimeSource::Told, ..Self::default() }
+        Self {
+            told_ms: AtomicU64::new(now_ms),
+            clock: TimeSource::Told,
+            ..Self::default()
+        }
     }
 
     /// An empty runtime that uses this clock.
     pub fn in_time_of(clock: &ManualClock) -> Self {
-        Self { clock: TimeSource::Manual(clock.clone()), ..Self::default() }
+        Self {
+            clock: TimeSource::Manual(clock.clone()),
+            ..Self::default()
+        }
     }
 
     /// Sets the virtual time, in milliseconds since 1970. It may go back, to model clock skew between nodes.
@@ -152,7 +163,11 @@ impl Embedded {
     /// A time that is not before [`Runtime::now_ms`], and is cheaper to read.
     #[inline(always)]
     pub fn now_ms_at_most(&self) -> u64 {
-        if matches!(self.clock, TimeSource::Process) { hybrid_clock::now_ms_at_most() } else { self.now_ms() }
+        if matches!(self.clock, TimeSource::Process) {
+            hybrid_clock::now_ms_at_most()
+        } else {
+            self.now_ms()
+        }
     }
 
     /// Makes each node lend this many bytes, even after a restart, and returns the total that is free. Never blocks: a
@@ -166,7 +181,12 @@ impl Embedded {
     /// The current incarnation of a node; `None` when it is down.
     pub fn incarnation(&self, node: NodeId) -> Option<Incarnation> {
         let place = self.places.get(usize::from(node)).and_then(OnceLock::get)?;
-        place.node.lock().as_ref().filter(|node| !node.is_outgrown()).map(|node| node.peer().incarnation)
+        place
+            .node
+            .lock()
+            .as_ref()
+            .filter(|node| !node.is_outgrown())
+            .map(|node| node.peer().incarnation)
     }
 }
 
@@ -175,7 +195,8 @@ impl Runtime for Embedded {
     fn carry(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, Unreached> {
         let mut held = self.cell(to)?.hold(wait)?;
         let node = addressed(&mut held, to)?;
-        self.with_clocks(node, |node| node.answer(request)).map_err(Unreached::Refused)
+        self.with_clocks(node, |node| node.answer(request))
+            .map_err(Unreached::Refused)
     }
 
     #[inline(always)]
@@ -221,7 +242,8 @@ impl Runtime for Embedded {
         // Write at most once per millisecond, because every message reads it.
         if self.told_ms.load(Ordering::Relaxed) < now_ms {
             self.told_ms.fetch_max(now_ms, Ordering::Relaxed);
-            self.timeline.record(now_ms, UseTime(self.use_clock.0.load(Ordering::Relaxed)));
+            self.timeline
+                .record(now_ms, UseTime(self.use_clock.0.load(Ordering::Relaxed)));
         }
     }
 
@@ -234,7 +256,12 @@ impl Runtime for Embedded {
         let mut fresh = Node::new(Peer { node, incarnation }, bytes_max, partitions);
         fresh.tell_time(self.told_ms.load(Ordering::Relaxed));
         fresh.lend(self.lent_bytes.load(Ordering::Relaxed));
-        let place = || Box::new(NodeCell { node: ReadMostly::new(None), waits: AtomicU64::new(0) });
+        let place = || {
+            Box::new(NodeCell {
+                node: ReadMostly::new(None),
+                waits: AtomicU64::new(0),
+            })
+        };
         let place = self.places[usize::from(node)].get_or_init(place);
         // Free the old incarnation after the lock is released: it may be large.
         let old = place.node.lock().replace(fresh);
@@ -243,7 +270,12 @@ impl Runtime for Embedded {
     }
 
     fn stop(&self, node: NodeId) -> Option<Node> {
-        self.places.get(usize::from(node)).and_then(OnceLock::get)?.node.lock().take()
+        self.places
+            .get(usize::from(node))
+            .and_then(OnceLock::get)?
+            .node
+            .lock()
+            .take()
     }
 
     fn has_outgrown(&self, node: NodeId) -> bool {
@@ -252,7 +284,10 @@ impl Runtime for Embedded {
     }
 
     fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        self.places.iter().filter_map(OnceLock::get).for_each(|place| place.node.locks(each));
+        self.places
+            .iter()
+            .filter_map(OnceLock::get)
+            .for_each(|place| place.node.locks(each));
     }
 
     fn waits(&self, node: NodeId) -> u64 {

@@ -58,7 +58,12 @@ pub const LATE_US_MAX: u64 = 20_000_000;
 
 impl Weather {
     /// Every message arrives, once, within 20 microseconds.
-    pub const FINE: Self = Self { delay_us_max: 20, lost_permille: 0, twice_permille: 0, late_permille: 0 };
+    pub const FINE: Self = Self {
+        delay_us_max: 20,
+        lost_permille: 0,
+        twice_permille: 0,
+        late_permille: 0,
+    };
 }
 
 /// Events of a simulation in the order of their virtual times, and the network between nodes.
@@ -127,9 +132,17 @@ impl<E> Simulated<E> {
         if self.blocked[usize::from(from)].contains(to) || self.chance.permille(weather.lost_permille) {
             return;
         }
-        let copies = if self.chance.permille(weather.twice_permille) { 2 } else { 1 };
+        let copies = if self.chance.permille(weather.twice_permille) {
+            2
+        } else {
+            1
+        };
         for _ in 0..copies {
-            let late = if self.chance.permille(weather.late_permille) { self.chance.below(LATE_US_MAX) } else { 0 };
+            let late = if self.chance.permille(weather.late_permille) {
+                self.chance.below(LATE_US_MAX)
+            } else {
+                0
+            };
             let delay = 1 + self.chance.below(weather.delay_us_max) + late;
             self.after(delay, event());
         }
@@ -155,7 +168,12 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_arrivals() {
-        let weather = Weather { delay_us_max: 100, lost_permille: 200, twice_permille: 200, late_permille: 50 };
+        let weather = Weather {
+            delay_us_max: 100,
+            lost_permille: 200,
+            twice_permille: 200,
+            late_permille: 50,
+        };
         let arrivals = |seed| {
             let mut network = Simulated::new(seed, weather);
             (0..200_u32).for_each(|number| network.send(0, 1, || number));

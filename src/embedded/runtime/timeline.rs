@@ -23,7 +23,11 @@ pub(super) struct Timeline(Box<[Checkpoint]>);
 
 impl Timeline {
     pub(super) fn new() -> Self {
-        Self(std::iter::repeat_with(Checkpoint::default).take(RINGS * RING_LEN).collect())
+        Self(
+            std::iter::repeat_with(Checkpoint::default)
+                .take(RINGS * RING_LEN)
+                .collect(),
+        )
     }
 
     /// Records the use clock at a time. Each ring keeps the first record of each step.
@@ -45,8 +49,14 @@ impl Timeline {
 
     /// The time of a use, early by at most a fifteenth of its age. `None` if no time was recorded before it.
     pub(super) fn time_ms_of(&self, used: UseTime) -> Option<u64> {
-        let earlier = self.0.iter().filter(|checkpoint| checkpoint.clock.load(Relaxed) < used.0);
-        earlier.map(|checkpoint| checkpoint.time_ms.load(Relaxed)).max().filter(|&time_ms| time_ms > 0)
+        let earlier = self
+            .0
+            .iter()
+            .filter(|checkpoint| checkpoint.clock.load(Relaxed) < used.0);
+        earlier
+            .map(|checkpoint| checkpoint.time_ms.load(Relaxed))
+            .max()
+            .filter(|&time_ms| time_ms > 0)
     }
 }
 

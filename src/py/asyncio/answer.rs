@@ -54,7 +54,11 @@ pub(in crate::py) struct Timed {
 
 impl Timed {
     pub(in crate::py) fn begin(servers: &Arc<Servers>, call: Call) -> Option<Self> {
-        let began = || Self { servers: Arc::clone(servers), call, began: Instant::now() };
+        let began = || Self {
+            servers: Arc::clone(servers),
+            call,
+            began: Instant::now(),
+        };
         servers.counters().is_timed(call).then(began)
     }
 }
@@ -85,5 +89,8 @@ pub(in crate::py) fn begin<T: Send + 'static>(
         let outcome = slot.lock().take();
         finish(py, outcome.unwrap_or(Err(Error::Closed)))
     };
-    PendingCall { number, finish: Mutex::new(Some(Box::new(finish))) }
+    PendingCall {
+        number,
+        finish: Mutex::new(Some(Box::new(finish))),
+    }
 }

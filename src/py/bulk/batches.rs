@@ -58,7 +58,10 @@ impl Ending {
             Self::Last => Ok(Ended::All),
             Self::Wrong(error, key) => Err(call.at(py, error, done, key.bind(py))),
             Self::Source(error) => Err(call.after(py, error, done)),
-            Self::More => py.check_signals().map(|()| Ended::NotYet).map_err(|error| call.after(py, error, done)),
+            Self::More => py
+                .check_signals()
+                .map(|()| Ended::NotYet)
+                .map_err(|error| call.after(py, error, done)),
         }
     }
 }
@@ -108,7 +111,10 @@ pub(in crate::py) fn outcomes_of(
             warned = warned.and(convert::key(key).and_then(|key| tell_written(py, store, key, written)));
         }
     }
-    let mut outcomes: Vec<Tried> = results.into_iter().map(|of| Some(of.map(|(tried, _)| tried.outcome))).collect();
+    let mut outcomes: Vec<Tried> = results
+        .into_iter()
+        .map(|of| Some(of.map(|(tried, _)| tried.outcome)))
+        .collect();
     outcomes.resize_with(keys.len(), || None);
     (outcomes, warned)
 }
@@ -123,8 +129,10 @@ pub(in crate::py) fn check_all<'a, 'py: 'a>(
     key: impl Fn(usize) -> &'a Bound<'py, PyAny>,
     mut done: impl FnMut(usize, Outcome) -> PyResult<()>,
 ) -> PyResult<()> {
-    let failed =
-        outcomes.iter().position(|tried| !matches!(tried, Some(Ok(_)))).map(|at| Since::of(&outcomes[at + 1..]));
+    let failed = outcomes
+        .iter()
+        .position(|tried| !matches!(tried, Some(Ok(_))))
+        .map(|at| Since::of(&outcomes[at + 1..]));
     for (at, tried) in outcomes.into_iter().enumerate() {
         match tried {
             Some(Ok(outcome)) => done(at, outcome).map_err(|error| call.after(py, error, before + at))?,
@@ -175,6 +183,9 @@ pub(in crate::py) fn each<T: Sync>(
     });
     // Every entry belongs to exactly one share.
     let mut outcomes: Vec<Tried> = of.iter().map(|_| None).collect();
-    shares.into_iter().flatten().for_each(|(at, tried)| outcomes[at] = tried);
+    shares
+        .into_iter()
+        .flatten()
+        .for_each(|(at, tried)| outcomes[at] = tried);
     outcomes
 }

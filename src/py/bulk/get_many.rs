@@ -46,12 +46,18 @@ pub(in crate::py) enum OnError {
 impl OnError {
     pub(in crate::py) fn new(given: Option<&Bound<'_, PyAny>>) -> PyResult<Self> {
         let Some(given) = given else { return Ok(Self::Raise) };
-        let Ok(text) = given.cast::<PyString>() else { return Err(convert::wrong_type("on_error", "str", given)) };
+        let Ok(text) = given.cast::<PyString>() else {
+            return Err(convert::wrong_type("on_error", "str", given));
+        };
         match &*text.to_string_lossy() {
             "raise" => Ok(Self::Raise),
             "skip" => Ok(Self::Skip),
             "return" => Ok(Self::Return),
-            _ => Err(convert::out_of_range("on_error", given, "\"raise\", \"skip\" or \"return\"")),
+            _ => Err(convert::out_of_range(
+                "on_error",
+                given,
+                "\"raise\", \"skip\" or \"return\"",
+            )),
         }
     }
 }
@@ -70,7 +76,13 @@ impl Reads {
         cache.store().check_open().map_err(raise)?;
         let found = PyDict::new(keys.py()).unbind();
         let call = Call::begin(&GET_MANY);
-        Ok(Self { keys: convert::keys(keys)?.unbind(), on_error, call, found, done: 0 })
+        Ok(Self {
+            keys: convert::keys(keys)?.unbind(),
+            on_error,
+            call,
+            found,
+            done: 0,
+        })
     }
 
     /// The next batch of keys.
@@ -99,7 +111,9 @@ impl Reads {
                 unpacked += unpack_some(py, unpacker, &hashed[at..], &mut fetched[at..]);
             }
             let stopped = |error| self.call.at(py, error, self.done + at, key);
-            let Some(timestamp) = answer.map_err(raise).map_err(stopped)? else { continue };
+            let Some(timestamp) = answer.map_err(raise).map_err(stopped)? else {
+                continue;
+            };
             let fetched = std::mem::replace(&mut fetched[at], FetchedValue::Nothing);
             let value = match cache.format.decode(py, unpacker, fetched, *hash) {
                 Err(error) if self.on_error != OnError::Raise && is_serialization(py, &error) => match self.on_error {
@@ -109,7 +123,8 @@ impl Reads {
                 value => value.map_err(stopped)?,
             };
             let hit = hit(py, value, timestamp);
-            hit.and_then(|hit| self.found.bind(py).set_item(key, hit)).map_err(stopped)?;
+            hit.and_then(|hit| self.found.bind(py).set_item(key, hit))
+                .map_err(stopped)?;
         }
         self.done += batch.len();
         ending.go_on(py, &self.call, self.done)

@@ -60,10 +60,20 @@ impl Writes {
         cache.store().check_open().map_err(raise)?;
         // Reject an invalid timestamp before anything is written.
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
-        let (call, unreached) = (Call::begin(&PUT_MANY), Unreached::new(cache.engine, items, timestamp, true));
+        let (call, unreached) = (
+            Call::begin(&PUT_MANY),
+            Unreached::new(cache.engine, items, timestamp, true),
+        );
         let rows = rows_of(items)?;
         let (rows, refused) = (rows.iterate()?.0.unbind(), PyList::empty(items.py()).unbind());
-        Ok(Self { rows, timestamp, call, unreached, refused, written: 0 })
+        Ok(Self {
+            rows,
+            timestamp,
+            call,
+            unreached,
+            refused,
+            written: 0,
+        })
     }
 
     /// The next batch of items, serialized.
@@ -85,7 +95,8 @@ impl Writes {
         warned: PyResult<()>,
         ending: Ending,
     ) -> PyResult<Ended> {
-        self.unreached.record(keys.iter().map(Bound::as_any), &outcomes, self.rows.bind(py));
+        self.unreached
+            .record(keys.iter().map(Bound::as_any), &outcomes, self.rows.bind(py));
         let (call, refused) = (&self.call, self.refused.bind(py));
         let done = |at: usize, outcome: Outcome| {
             if outcome.newest {
@@ -110,11 +121,22 @@ fn rows_of<'py>(items: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
         return Ok(dict.as_mapping().items()?.into_any());
     }
     let py = items.py();
-    if !py.get_type::<PyMapping>().run_method("__instancecheck__", (items,))?.is_truthy()? {
+    if !py
+        .get_type::<PyMapping>()
+        .run_method("__instancecheck__", (items,))?
+        .is_truthy()?
+    {
         return Ok(items.clone());
     }
-    let (len, rows) = (items.run_method("__len__", ())?.extract::<usize>()?, items.run_method("items", ())?);
-    if len <= LISTED_MAX { py.get_type::<PyList>().run((rows,)) } else { Ok(rows) }
+    let (len, rows) = (
+        items.run_method("__len__", ())?.extract::<usize>()?,
+        items.run_method("items", ())?,
+    );
+    if len <= LISTED_MAX {
+        py.get_type::<PyList>().run((rows,))
+    } else {
+        Ok(rows)
+    }
 }
 
 pub(in crate::py) fn put_many<'py>(
@@ -127,7 +149,10 @@ pub(in crate::py) fn put_many<'py>(
     loop {
         let (batch, ending) = writes.batch(py, cache);
         let lifetime = cache.store().lifetime(ttl);
-        let puts = batch.iter().map(|item| item.put(lifetime)).collect::<PyResult<Vec<_>>>();
+        let puts = batch
+            .iter()
+            .map(|item| item.put(lifetime))
+            .collect::<PyResult<Vec<_>>>();
         let puts = puts.map_err(|error| writes.not_written(py, error))?;
         let keys: Vec<_> = batch.iter().map(|item| item.key.clone()).collect();
         let (outcomes, warned) = match cache.engine {
@@ -158,12 +183,23 @@ fn write_to_nodes(
         }
         store.write(codec.pack(write)?.write(), quorum)
     };
-    let mut outcomes =
-        wait_for(py, || each(puts, |put| put.key.hash(), |put, buffer| write(put, put.stamp.timestamp, buffer)))?;
+    let mut outcomes = wait_for(py, || {
+        each(
+            puts,
+            |put| put.key.hash(),
+            |put, buffer| write(put, put.stamp.timestamp, buffer),
+        )
+    })?;
     let mut warned = Ok(());
     for (put, tried) in puts.iter().zip(&mut outcomes) {
-        let Some(Ok(outcome @ Outcome { newest: false, .. })) = *tried else { continue };
-        let first = Attempt { timestamp: put.stamp.timestamp, by_clock: put.stamp.by_clock, outcome };
+        let Some(Ok(outcome @ Outcome { newest: false, .. })) = *tried else {
+            continue;
+        };
+        let first = Attempt {
+            timestamp: put.stamp.timestamp,
+            by_clock: put.stamp.by_clock,
+            outcome,
+        };
         // A warning that is an error ends the call only after the whole batch is written.
         let keep_first = |warning, _| {
             warned = std::mem::replace(&mut warned, Ok(())).and(warning);
@@ -185,8 +221,10 @@ fn write_to_servers(
     // Each value needs its own buffer until all are written.
     let (mut buffers, mut writes) = (vec![Vec::new(); puts.len()], Vec::with_capacity(puts.len()));
     let mut each = puts.iter().zip(&mut buffers);
-    let assembled =
-        each.try_for_each(|(put, buffer)| put.value(buffer).map(|value| writes.push(put.stamp.put(put.key, value))));
+    let assembled = each.try_for_each(|(put, buffer)| {
+        put.value(buffer)
+            .map(|value| writes.push(put.stamp.put(put.key, value)))
+    });
     let mut results = block_on(servers.client.put_many(codec, &writes, quorum));
     results.extend(assembled.err().filter(|_| results.len() == writes.len()).map(Err));
     results
@@ -206,7 +244,11 @@ impl Item<'_> {
     /// An owned copy, for an awaited call.
     pub(in crate::py) fn own(&self, lifetime: Lifetime) -> PyResult<OwnedPut> {
         let put = self.put(lifetime)?;
-        Ok(OwnedPut::new(put.key, put.value(&mut Vec::new()).map_err(raise)?, put.stamp))
+        Ok(OwnedPut::new(
+            put.key,
+            put.value(&mut Vec::new()).map_err(raise)?,
+            put.stamp,
+        ))
     }
 
     fn put(&self, lifetime: Lifetime) -> PyResult<BorrowedItem<'_>> {
@@ -214,8 +256,17 @@ impl Item<'_> {
             Some(encoded) => Ok(encoded.value()?),
             None => Err(Later::of(&self.value).ok_or_else(|| PyTypeError::new_err("no string"))?),
         };
-        let stamp = Stamp { timestamp: self.timestamp, by_clock: self.by_clock, only: Condition::Always, lifetime };
-        Ok(BorrowedItem { key: convert::key(self.key.as_any())?, stamp, value })
+        let stamp = Stamp {
+            timestamp: self.timestamp,
+            by_clock: self.by_clock,
+            only: Condition::Always,
+            lifetime,
+        };
+        Ok(BorrowedItem {
+            key: convert::key(self.key.as_any())?,
+            stamp,
+            value,
+        })
     }
 }
 
@@ -225,7 +276,11 @@ fn item<'py>(cache: Handle<'_>, row: &Bound<'py, PyAny>, timestamp: Option<Times
     let row = row.cast::<PyTuple>().map_err(|_| wrong())?;
     let (key, value, own) = match row.len() {
         2 => (row.get_item(0)?, row.get_item(1)?, None),
-        3 => (row.get_item(0)?, row.get_item(1)?, Some(row.get_item(2)?).filter(|own| !own.is_none())),
+        3 => (
+            row.get_item(0)?,
+            row.get_item(1)?,
+            Some(row.get_item(2)?).filter(|own| !own.is_none()),
+        ),
         _ => return Err(wrong()),
     };
     let key = convert::text_of_key(key)?;
@@ -239,7 +294,13 @@ fn item<'py>(cache: Handle<'_>, row: &Bound<'py, PyAny>, timestamp: Option<Times
     } else {
         None
     };
-    Ok(Item { key, timestamp, by_clock, value, encoded })
+    Ok(Item {
+        key,
+        timestamp,
+        by_clock,
+        value,
+        encoded,
+    })
 }
 
 /// A borrowed view of an [`Item`] that can be written without the GIL.
@@ -298,7 +359,11 @@ fn collect<'py>(
                 batch.push(item);
             }
             Err(error) => {
-                let key = row.cast::<PyTuple>().ok().and_then(|row| row.get_item(0).ok()).unwrap_or(row);
+                let key = row
+                    .cast::<PyTuple>()
+                    .ok()
+                    .and_then(|row| row.get_item(0).ok())
+                    .unwrap_or(row);
                 return (batch, Ending::Wrong(error, key.unbind()));
             }
         }
@@ -312,7 +377,9 @@ fn check_fits(py: Python<'_>, cache: Handle<'_>, put: &BorrowedItem<'_>) -> Resu
     store.check_fits(put.key, put.value_bytes()).or_else(|_| {
         let fits = py.without_gil(|| {
             let mut buffer = Vec::new();
-            let packed = cache.codec.pack(Write::put(put.key, put.stamp.timestamp, put.value(&mut buffer)?))?;
+            let packed = cache
+                .codec
+                .pack(Write::put(put.key, put.stamp.timestamp, put.value(&mut buffer)?))?;
             store.check_fits(put.key, packed.write().value_bytes())
         });
         fits.inspect_err(|error| store.tell_refused(put.key, error))

@@ -37,8 +37,18 @@ impl Removes {
     ) -> PyResult<Self> {
         engine.store().check_open().map_err(raise)?;
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
-        let (call, unreached) = (Call::begin(&REMOVE_MANY), Unreached::new(engine, keys, timestamp, false));
-        Ok(Self { keys: convert::keys(keys)?.unbind(), timestamp, call, unreached, removed: 0, done: 0 })
+        let (call, unreached) = (
+            Call::begin(&REMOVE_MANY),
+            Unreached::new(engine, keys, timestamp, false),
+        );
+        Ok(Self {
+            keys: convert::keys(keys)?.unbind(),
+            timestamp,
+            call,
+            unreached,
+            removed: 0,
+            done: 0,
+        })
     }
 
     /// The next batch of keys.
@@ -60,7 +70,8 @@ impl Removes {
         warned: PyResult<()>,
         ending: Ending,
     ) -> PyResult<Ended> {
-        self.unreached.record(batch.iter().map(Bound::as_any), &outcomes, self.keys.bind(py));
+        self.unreached
+            .record(batch.iter().map(Bound::as_any), &outcomes, self.keys.bind(py));
         let mut removed = 0;
         let done = |_, outcome: Outcome| {
             removed += usize::from(outcome.newest && outcome.was_live);
@@ -108,7 +119,11 @@ pub(in crate::py) fn remove_many(
 
 /// Drops the reasons of rejected removes without a timestamp, about which a bulk call does not warn on any engine.
 pub(in crate::py) fn without_clock_warnings(mut results: Vec<Result<Written, Error>>) -> Vec<Result<Written, Error>> {
-    results.iter_mut().flatten().filter(|(tried, _)| tried.by_clock).for_each(|(_, reason)| *reason = None);
+    results
+        .iter_mut()
+        .flatten()
+        .filter(|(tried, _)| tried.by_clock)
+        .for_each(|(_, reason)| *reason = None);
     results
 }
 

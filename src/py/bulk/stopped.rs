@@ -35,10 +35,26 @@ pub(in crate::py) struct Verb {
     done: &'static str,
 }
 
-pub(in crate::py) const PUT_MANY: Verb = Verb { name: "put_many", one: "item", done: "written" };
-pub(in crate::py) const GET_MANY: Verb = Verb { name: "get_many", one: "key", done: "read" };
-pub(in crate::py) const CLEAR: Verb = Verb { name: "clear", one: "value", done: "removed" };
-pub(in crate::py) const REMOVE_MANY: Verb = Verb { name: "remove_many", one: "key", done: "done" };
+pub(in crate::py) const PUT_MANY: Verb = Verb {
+    name: "put_many",
+    one: "item",
+    done: "written",
+};
+pub(in crate::py) const GET_MANY: Verb = Verb {
+    name: "get_many",
+    one: "key",
+    done: "read",
+};
+pub(in crate::py) const CLEAR: Verb = Verb {
+    name: "clear",
+    one: "value",
+    done: "removed",
+};
+pub(in crate::py) const REMOVE_MANY: Verb = Verb {
+    name: "remove_many",
+    one: "key",
+    done: "done",
+};
 
 static VERBS: [&Verb; 4] = [&PUT_MANY, &GET_MANY, &CLEAR, &REMOVE_MANY];
 
@@ -67,7 +83,11 @@ pub(in crate::py) struct Call {
 
 impl Call {
     pub(in crate::py) fn begin(verb: &'static Verb) -> Self {
-        Self { verb, annotated_before: ANNOTATED.get(), refused: Cell::new(0) }
+        Self {
+            verb,
+            annotated_before: ANNOTATED.get(),
+            refused: Cell::new(0),
+        }
     }
 
     /// Sets the number of entries rejected so far.
@@ -81,7 +101,13 @@ impl Call {
         let note = format!("{place}: the {}s before it are {}, {rest}", self.verb.one, self.done());
         let text = format!("{} {place}: {}, {rest}", self.verb.name, self.count(at));
         // At index 0, what the single-key error says about the cache holds for the whole call.
-        self.add(py, error, &text, if at == 0 { Suffix::Keep } else { Suffix::Drop }, &note)
+        self.add(
+            py,
+            error,
+            &text,
+            if at == 0 { Suffix::Keep } else { Suffix::Drop },
+            &note,
+        )
     }
 
     /// The error for an entry that too few owners confirmed, or after which other entries were completed.
@@ -108,7 +134,13 @@ impl Call {
 
     /// The error for a failed iterable or Ctrl-C after `done` entries.
     pub(in crate::py) fn after(&self, py: Python<'_>, error: PyErr, done: usize) -> PyErr {
-        let text = format!("{} stopped after {} {}: {}", self.verb.name, done, self.ones(done), self.rest(done));
+        let text = format!(
+            "{} stopped after {} {}: {}",
+            self.verb.name,
+            done,
+            self.ones(done),
+            self.rest(done)
+        );
         self.add(py, error, &text, Suffix::Drop, &text)
     }
 
@@ -117,7 +149,12 @@ impl Call {
     }
 
     fn count(&self, done: usize) -> String {
-        format!("{done} {} {} {}", self.ones(done), if done == 1 { "is" } else { "are" }, self.done())
+        format!(
+            "{done} {} {} {}",
+            self.ones(done),
+            if done == 1 { "is" } else { "are" },
+            self.done()
+        )
     }
 
     fn ones(&self, count: usize) -> String {
@@ -178,7 +215,9 @@ enum Suffix {
 
 /// Appends `text` to an error's message. Returns whether that worked.
 fn extend_message(error: &Bound<'_, PyBaseException>, text: &str, suffix: Suffix) -> PyResult<bool> {
-    let Some((slot, message)) = MessageSlot::of(error)? else { return Ok(false) };
+    let Some((slot, message)) = MessageSlot::of(error)? else {
+        return Ok(false);
+    };
     let longer = slot.with(error, &message, text, suffix)?;
     slot.set(error, &longer)?;
     if error.text()?.to_string_lossy().contains(text) {
@@ -191,11 +230,16 @@ fn extend_message(error: &Bound<'_, PyBaseException>, text: &str, suffix: Suffix
 
 /// Removes an earlier call's annotation from an exception object that was raised again.
 fn remove_annotation(error: &Bound<'_, PyBaseException>) -> PyResult<()> {
-    let Some(notes) = error.getattr_opt("__notes__")? else { return Ok(()) };
+    let Some(notes) = error.getattr_opt("__notes__")? else {
+        return Ok(());
+    };
     let notes = notes.cast_into_exact::<PyList>()?;
     let kept = PyList::empty(error.py());
     for note in &notes {
-        if !note.cast::<PyString>().is_ok_and(|note| is_note(&note.to_string_lossy())) {
+        if !note
+            .cast::<PyString>()
+            .is_ok_and(|note| is_note(&note.to_string_lossy()))
+        {
             kept.append(note)?;
         }
     }
@@ -203,7 +247,9 @@ fn remove_annotation(error: &Bound<'_, PyBaseException>) -> PyResult<()> {
         return Ok(());
     }
     error.setattr("__notes__", kept)?;
-    let Some((slot, message)) = MessageSlot::of(error)? else { return Ok(()) };
+    let Some((slot, message)) = MessageSlot::of(error)? else {
+        return Ok(());
+    };
     match progress_offset(&message) {
         Some(at) => slot.set(error, &message[..at]),
         None => Ok(()),
@@ -218,17 +264,31 @@ fn is_note(note: &str) -> bool {
 
 /// Whether a text starts with a bulk call's progress.
 fn starts_with_progress(text: &str) -> bool {
-    let is_of = |verb: &Verb| text.strip_prefix(verb.name).is_some_and(|text| text.starts_with(" stopped a"));
+    let is_of = |verb: &Verb| {
+        text.strip_prefix(verb.name)
+            .is_some_and(|text| text.starts_with(" stopped a"))
+    };
     VERBS.iter().any(|verb| is_of(verb))
 }
 
 /// The offset at which the progress starts in a message.
 fn progress_offset(message: &str) -> Option<usize> {
-    let mut joints = ["; ", " ("].iter().flat_map(|joint| message.match_indices(joint)).collect::<Vec<_>>();
+    let mut joints = ["; ", " ("]
+        .iter()
+        .flat_map(|joint| message.match_indices(joint))
+        .collect::<Vec<_>>();
     joints.sort_unstable();
-    let later =
-        || joints.iter().find(|(at, joint)| starts_with_progress(&message[at + joint.len()..])).map(|(at, _)| *at);
-    if starts_with_progress(message) { Some(0) } else { later() }
+    let later = || {
+        joints
+            .iter()
+            .find(|(at, joint)| starts_with_progress(&message[at + joint.len()..]))
+            .map(|(at, _)| *at)
+    };
+    if starts_with_progress(message) {
+        Some(0)
+    } else {
+        later()
+    }
 }
 
 /// Where an exception keeps its message.
@@ -252,7 +312,11 @@ impl MessageSlot {
         }
         let text = |name: &str| {
             let text = error.getattr(name)?;
-            Ok::<_, PyErr>(text.cast_exact::<PyString>().ok().map(|text| text.to_string_lossy().into_owned()))
+            Ok::<_, PyErr>(
+                text.cast_exact::<PyString>()
+                    .ok()
+                    .map(|text| text.to_string_lossy().into_owned()),
+            )
         };
         let attribute = if error.is_instance_of::<PyUnicodeError>() {
             Some("reason").filter(|reason| error.hasattr(*reason).unwrap_or_default())
@@ -279,10 +343,15 @@ impl MessageSlot {
         };
         if is_of_key {
             let is_key = argument.is_exact_instance_of::<PyString>() || argument.get_type().is(shown_key(error.py())?);
-            let more = argument.getattr_opt("more")?.map_or(Ok(String::new()), |more| more.extract())?;
+            let more = argument
+                .getattr_opt("more")?
+                .map_or(Ok(String::new()), |more| more.extract())?;
             return Ok(is_key.then_some((Self::Key, more)));
         }
-        let message = argument.cast_exact::<PyString>().ok().map(|text| text.to_string_lossy().into_owned());
+        let message = argument
+            .cast_exact::<PyString>()
+            .ok()
+            .map(|text| text.to_string_lossy().into_owned());
         Ok(message.map(|message| (Self::Argument, message)))
     }
 
@@ -294,7 +363,11 @@ impl MessageSlot {
         }
         let (what, became) = split(message);
         let parts = [what, text, if suffix == Suffix::Keep { became } else { "" }];
-        Ok(parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; "))
+        Ok(parts
+            .into_iter()
+            .filter(|part| !part.is_empty())
+            .collect::<Vec<_>>()
+            .join("; "))
     }
 
     fn set(self, error: &Bound<'_, PyBaseException>, message: &str) -> PyResult<()> {
@@ -334,7 +407,9 @@ fn shown_key(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
         body.set_item("__module__", "distributed_consistent_cache")?;
         body.set_item("__repr__", partialmethod.run((wrap_pyfunction!(repr_of_key, py)?,))?)?;
         body.set_item("__reduce__", partialmethod.run((wrap_pyfunction!(reduce_key, py)?,))?)?;
-        let class = py.get_type::<PyType>().run(("Key", (py.get_type::<PyString>(),), body))?;
+        let class = py
+            .get_type::<PyType>()
+            .run(("Key", (py.get_type::<PyString>(),), body))?;
         Ok::<_, PyErr>(class.cast_into::<PyType>()?.unbind())
     };
     Ok(CLASS.get_or_try_init(make)?.bind(py))
@@ -344,7 +419,11 @@ fn shown_key(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
 fn repr_of_key(key: &Bound<'_, PyAny>) -> PyResult<String> {
     let plain = key.py().get_type::<PyString>().run_method("__repr__", (key,))?;
     let more = key.getattr("more")?;
-    Ok(format!("{}; {}", plain.cast::<PyString>()?.to_string_lossy(), more.cast::<PyString>()?.to_string_lossy()))
+    Ok(format!(
+        "{}; {}",
+        plain.cast::<PyString>()?.to_string_lossy(),
+        more.cast::<PyString>()?.to_string_lossy()
+    ))
 }
 
 #[pyfunction]

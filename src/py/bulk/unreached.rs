@@ -28,7 +28,12 @@ pub(super) struct Unreached {
 impl Unreached {
     pub(super) fn new(engine: &Engine, source: &Bound<'_, PyAny>, timestamp: Option<Timestamp>, is_put: bool) -> Self {
         let servers = engine.servers().cloned();
-        Self { servers, source: source.clone().unbind(), timestamp, is_put }
+        Self {
+            servers,
+            source: source.clone().unbind(),
+            timestamp,
+            is_put,
+        }
     }
 
     /// Does nothing unless the servers failed a write of `batch`. `rest` is read only if it comes from a collection: a
@@ -42,10 +47,15 @@ impl Unreached {
         let has_failed = |tried: &Tried| {
             matches!(
                 tried,
-                Some(Err(Error::NoLiveNode | Error::Unreachable { .. } | Error::Quorum { .. } | Error::Server { .. }))
+                Some(Err(Error::NoLiveNode
+                    | Error::Unreachable { .. }
+                    | Error::Quorum { .. }
+                    | Error::Server { .. }))
             )
         };
-        let Some(servers) = self.servers.as_ref().filter(|_| outcomes.iter().any(has_failed)) else { return };
+        let Some(servers) = self.servers.as_ref().filter(|_| outcomes.iter().any(has_failed)) else {
+            return;
+        };
         let record = |key: &Bound<'_, PyAny>, own: Option<Timestamp>| {
             // An invalid key has no stored value.
             if let Ok(key) = convert::key(key) {
@@ -59,7 +69,10 @@ impl Unreached {
             }
         };
         let is_skipped = |at: usize| outcomes.get(at).is_none_or(Option::is_none);
-        batch.enumerate().filter(|(at, _)| is_skipped(*at)).for_each(|(_, key)| record(key, None));
+        batch
+            .enumerate()
+            .filter(|(at, _)| is_skipped(*at))
+            .for_each(|(_, key)| record(key, None));
         if self.source.bind(rest.py()).run_method("__len__", ()).is_err() {
             return;
         }

@@ -64,7 +64,10 @@ impl Cache {
     #[pyo3(
         text_signature = "($self, key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=\"raise\", timeout=None, jitter=0.0, negative_ttl=None, tags=(), copy=None, verify=0.0, inherit=True)"
     )]
-    #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "each is an argument of Python, given by its name"
+    )]
     fn get_or_compute<'py>(
         slf: &Bound<'py, Self>,
         key: &Bound<'py, PyAny>,
@@ -82,8 +85,12 @@ impl Cache {
         inherit: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let options = slf.get().read_options(None, copy)?;
-        let read =
-            ReadThrough { levels: None, freshness: Freshness::of(ttl, stale, refresh_ahead), options, hits: None };
+        let read = ReadThrough {
+            levels: None,
+            freshness: Freshness::of(ttl, stale, refresh_ahead),
+            options,
+            hits: None,
+        };
         let compute = |mut no_hit| {
             check_room_for_miss()?;
 
@@ -100,10 +107,19 @@ impl Cache {
                 ("verify", verify),
                 ("inherit", inherit),
             ];
-            if let (Ok(key), true) = (key.cast::<PyString>(), arguments[1..].iter().all(|(_, given)| given.is_none())) {
+            if let (Ok(key), true) = (
+                key.cast::<PyString>(),
+                arguments[1..].iter().all(|(_, given)| given.is_none()),
+            ) {
                 let recipe = slf.getattr(intern!(slf.py(), "_recipe"))?.run((key, ttl))?;
                 if !recipe.is_none() {
-                    match (Missed { cache: slf, key, recipe: &recipe }).run(no_hit, || call(factory, &[]))? {
+                    match (Missed {
+                        cache: slf,
+                        key,
+                        recipe: &recipe,
+                    })
+                    .run(no_hit, || call(factory, &[]))?
+                    {
                         Ended::Value(value) => return Ok(value),
                         Ended::Unusual(read) => no_hit = read,
                     }
@@ -133,14 +149,21 @@ impl Cache {
         recipe: &Bound<'py, PyAny>,
     ) -> PyResult<Bound<'py, PyAny>> {
         check_room_for_miss()?;
-        let (Ended::Value(result) | Ended::Unusual(result)) =
-            Missed { cache: slf, key, recipe }.run(no_hit, || call(factory, &[]))?;
+        let (Ended::Value(result) | Ended::Unusual(result)) = Missed {
+            cache: slf,
+            key,
+            recipe,
+        }
+        .run(no_hit, || call(factory, &[]))?;
         Ok(result)
     }
 
     /// Returns a value as the serializer encodes it.
     fn _encoded<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyBytes>> {
-        Ok(PyBytes::new(value.py(), self.handle()?.format.encode(value)?.value()?.bytes()))
+        Ok(PyBytes::new(
+            value.py(),
+            self.handle()?.format.encode(value)?.value()?.bytes(),
+        ))
     }
 
     /// Returns a fresh value if this process has it, or a `_NoHit`. The
@@ -153,7 +176,16 @@ impl Cache {
         refresh_ahead: Option<&Bound<'py, PyAny>>,
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (freshness, options) = (Freshness::of(ttl, stale, refresh_ahead), slf.get().read_options(None, copy)?);
-        ReadThrough { levels: None, freshness, options, hits: None }.find_object(slf, key)
+        let (freshness, options) = (
+            Freshness::of(ttl, stale, refresh_ahead),
+            slf.get().read_options(None, copy)?,
+        );
+        ReadThrough {
+            levels: None,
+            freshness,
+            options,
+            hits: None,
+        }
+        .find_object(slf, key)
     }
 }

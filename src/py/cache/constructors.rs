@@ -25,8 +25,10 @@ use crate::values::ValueCodec;
 
 /// Whether an argument is a URL or a list of them. Its text stays out of the error, because it may hold a password.
 fn may_be_urls(given: &Bound<'_, PyAny>) -> bool {
-    let is_url =
-        |one: &Bound<'_, PyAny>| one.cast::<PyString>().is_ok_and(|text| text.to_string_lossy().contains([':', '/']));
+    let is_url = |one: &Bound<'_, PyAny>| {
+        one.cast::<PyString>()
+            .is_ok_and(|text| text.to_string_lossy().contains([':', '/']))
+    };
     let is_list = given.is_exact_instance_of::<PyList>() || given.is_exact_instance_of::<PyTuple>();
     is_url(given) || is_list && given.get_item(0).is_ok_and(|first| is_url(&first))
 }
@@ -38,7 +40,10 @@ impl Cache {
     #[pyo3(
         text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, write_quorum=\"all\", read_quorum=\"one\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None, copy=True, guard_sets=False)"
     )]
-    #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "each is an argument of Python, given by its name"
+    )]
     fn new(
         py: Python<'_>,
         nodes: Option<&Bound<'_, PyAny>>,
@@ -68,18 +73,25 @@ impl Cache {
         parse_settings!(nullable: gossip_interval, compression);
 
         let nodes = nodes.map_or(Ok(3), |nodes| convert::count("nodes", nodes, "from 1 to 100"))?;
-        let replicas =
-            replicas.map(|replicas| convert::count("replicas", replicas, &format!("from 1 to {nodes}"))).transpose()?;
+        let replicas = replicas
+            .map(|replicas| convert::count("replicas", replicas, &format!("from 1 to {nodes}")))
+            .transpose()?;
         let mut config = Config::new(nodes, replicas).map_err(raise)?;
         let replicas = config.replicas();
         if let Some(capacity) = node_capacity {
-            config = config.node_bytes(convert::size("node_capacity", capacity)?).map_err(raise)?;
+            config = config
+                .node_bytes(convert::size("node_capacity", capacity)?)
+                .map_err(raise)?;
         }
         if let Some(quorum) = write_quorum {
-            config = config.write_quorum(convert::quorum("write_quorum", quorum, replicas)?).map_err(raise)?;
+            config = config
+                .write_quorum(convert::quorum("write_quorum", quorum, replicas)?)
+                .map_err(raise)?;
         }
         if let Some(quorum) = read_quorum {
-            config = config.read_quorum(convert::quorum("read_quorum", quorum, replicas)?).map_err(raise)?;
+            config = config
+                .read_quorum(convert::quorum("read_quorum", quorum, replicas)?)
+                .map_err(raise)?;
         }
         if let Given(Some(interval)) = gossip_interval {
             config = config.gossip_interval(convert::interval(&interval)?).map_err(raise)?;
@@ -181,7 +193,10 @@ impl Cache {
     #[pyo3(
         text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, near_adaptive=True, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True, guard_sets=False)"
     )]
-    #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "each is an argument of Python, given by its name"
+    )]
     fn connect(
         py: Python<'_>,
         urls: &Bound<'_, PyAny>,

@@ -36,7 +36,9 @@ impl Cache {
     #[getter]
     fn closed(&self) -> bool {
         let is_here = self.generation.load(Ordering::Relaxed) == process::generation();
-        self.engine.as_ref().is_none_or(|engine| !is_here || engine.store().is_closed())
+        self.engine
+            .as_ref()
+            .is_none_or(|engine| !is_here || engine.store().is_closed())
     }
 
     fn __enter__(slf: Bound<'_, Self>) -> PyResult<Bound<'_, Self>> {
@@ -63,7 +65,9 @@ impl Cache {
     }
 
     fn __repr__(&self) -> String {
-        let (Some(engine), Some(background)) = (&self.engine, &self.background) else { return "<Cache>".to_owned() };
+        let (Some(engine), Some(background)) = (&self.engine, &self.background) else {
+            return "<Cache>".to_owned();
+        };
         if background.is_lost() {
             return "<Cache of another process>".to_owned();
         }
@@ -77,7 +81,11 @@ impl Cache {
                 (all.len(), all.iter().filter(|server| server.is_up()).count(), "server")
             }
         };
-        let down = if live < members { format!(", {} down", members - live) } else { String::new() };
+        let down = if live < members {
+            format!(", {} down", members - live)
+        } else {
+            String::new()
+        };
         let is_here = self.generation.load(Ordering::Relaxed) == process::generation();
         let closed = match (engine.store().is_closed(), is_here) {
             (true, _) => ", closed",
@@ -85,7 +93,10 @@ impl Cache {
             (false, false) => ", not used since the fork",
         };
         let counted = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
-        let (nodes, replicas) = (counted(members, what), counted(usize::from(engine.store().replicas()), "replica"));
+        let (nodes, replicas) = (
+            counted(members, what),
+            counted(usize::from(engine.store().replicas()), "replica"),
+        );
         format!("<Cache: {nodes}, {replicas}{down}{closed}>")
     }
 
@@ -101,7 +112,9 @@ impl Cache {
         self.format.traverse(&visit)?;
         visit.call(&self.miss)?;
         self.usable_hot().map_or(Ok(()), |hot| hot.traverse(&visit))?;
-        self.background.as_ref().map_or(Ok(()), |background| background.listeners.traverse(&visit))
+        self.background
+            .as_ref()
+            .map_or(Ok(()), |background| background.listeners.traverse(&visit))
     }
 
     fn __clear__(&self) {

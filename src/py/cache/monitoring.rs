@@ -32,13 +32,17 @@ impl Cache {
         run: impl FnOnce(&Cluster<Embedded>, ShouldContinue<'_>) -> Result<Option<T>, Error> + Send,
     ) -> PyResult<T> {
         let cluster = self.cluster()?;
-        interruptible(py, |go_on| run(cluster, go_on))?.map_err(raise)?.ok_or_else(|| raise(Error::Closed))
+        interruptible(py, |go_on| run(cluster, go_on))?
+            .map_err(raise)?
+            .ok_or_else(|| raise(Error::Closed))
     }
 }
 
 /// Computes the current gauges. Ctrl-C interrupts it.
 fn counted(py: Python<'_>, engine: &dyn Observe) -> PyResult<Counted> {
-    interruptible(py, |go_on| engine.gauges(go_on))?.map_err(raise)?.ok_or_else(|| raise(Error::Closed))
+    interruptible(py, |go_on| engine.gauges(go_on))?
+        .map_err(raise)?
+        .ok_or_else(|| raise(Error::Closed))
 }
 
 #[pymethods]
@@ -136,7 +140,9 @@ impl Cache {
         parse_settings!(optional: port);
         parse_settings!(nullable: allow_remote);
 
-        let allow_remote = allow_remote.0.map_or(Ok(false), |given| convert::truth("allow_remote", &given))?;
+        let allow_remote = allow_remote
+            .0
+            .map_or(Ok(false), |given| convert::truth("allow_remote", &given))?;
         ServerHandle::start(py, (&self.engine()?.observed(), &self.codec), host, port, allow_remote)
     }
 
@@ -148,7 +154,10 @@ impl Cache {
     /// >>> [size.times for size in cache.advise().sizes]
     /// [0.25, 0.5, 1.0, 2.0, 4.0]
     fn advise(&self, py: Python<'_>) -> PyResult<Advice> {
-        Advice::new(py, self.interruptible(py, |cluster, go_on| cluster.advise_while(go_on))?)
+        Advice::new(
+            py,
+            self.interruptible(py, |cluster, go_on| cluster.advise_while(go_on))?,
+        )
     }
 
     /// Registers `callback(event)` for these events: a node failed,
@@ -184,7 +193,9 @@ impl Cache {
         }
         let engine = self.engine()?;
         engine.store().check_open().map_err(raise)?;
-        self.background()?.listeners.add(callback.py(), engine, callback.clone().unbind())?;
+        self.background()?
+            .listeners
+            .add(callback.py(), engine, callback.clone().unbind())?;
         Ok(callback.unbind())
     }
 
@@ -225,7 +236,14 @@ impl Cache {
     /// Adds to a count of the key's function or namespace in the published
     /// summary. Does nothing for nodes.
     fn _tally(&self, key: &Bound<'_, PyAny>, name: &str, amount: u64) -> PyResult<()> {
-        const NAMES: [&str; 6] = ["computed", "compute_us", "repeats", "fills_lost", "verified", "mismatches"];
+        const NAMES: [&str; 6] = [
+            "computed",
+            "compute_us",
+            "repeats",
+            "fills_lost",
+            "verified",
+            "mismatches",
+        ];
         let name = NAMES.into_iter().find(|known| *known == name);
         if let (Engine::Servers(servers), Some(name)) = (self.engine()?, name) {
             servers.profile().add(convert::key(key)?, name, amount);
@@ -239,7 +257,11 @@ impl Cache {
         let is_usable = self.background.as_ref().is_some_and(|background| !background.is_lost());
         if let (Some(Engine::Servers(servers)), true) = (&self.engine, is_usable) {
             let (profile, name) = (servers.profile(), name.to_string_lossy());
-            if is_function { profile.add_function(name.as_bytes()) } else { profile.add_namespace(name.as_bytes()) }
+            if is_function {
+                profile.add_function(name.as_bytes())
+            } else {
+                profile.add_namespace(name.as_bytes())
+            }
         }
     }
 }

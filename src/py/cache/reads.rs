@@ -47,7 +47,10 @@ impl Cache {
         let cache = slf.get();
         cache.foreign_calls.note(slf.as_any());
         let (options, reader) = (cache.read_options(read_quorum, copy)?, Reader::new(slf.py(), cache)?);
-        let options = Options { asks_servers: true, ..options };
+        let options = Options {
+            asks_servers: true,
+            ..options
+        };
         reader.get(
             convert::key(key)?,
             options,

@@ -71,7 +71,9 @@ impl Cache {
     #[getter]
     fn restored(&self) -> Option<RestoreReport> {
         self.engine().ok()?;
-        self.background.as_ref().and_then(|background| background.restored.lock().clone())
+        self.background
+            .as_ref()
+            .and_then(|background| background.restored.lock().clone())
     }
 
     /// Creates a cache with the arguments saved in a snapshot, and restores

@@ -48,16 +48,22 @@ impl Cache {
     #[pyo3(text_signature = "($self, node, lose_memory=True)")]
     fn fail_node(slf: &Bound<'_, Self>, node: &Bound<'_, PyAny>, lose_memory: Given<'_>) -> PyResult<()> {
         let cache = slf.get();
-        let lose_memory = lose_memory.0.map_or(Ok(true), |given| convert::truth("lose_memory", &given))?;
+        let lose_memory = lose_memory
+            .0
+            .map_or(Ok(true), |given| convert::truth("lose_memory", &given))?;
 
         if let Engine::Servers(_) = cache.engine()? {
             let servers = cache.on_servers()?;
             let nodes = Self::local_nodes(slf)?;
-            return nodes.run_method("fail", (slf, convert::server(servers, node)?, lose_memory)).map(drop);
+            return nodes
+                .run_method("fail", (slf, convert::server(servers, node)?, lose_memory))
+                .map(drop);
         }
 
         let node = convert::node(cache.cluster()?, node)?;
-        cache.detached(slf.py(), |cluster| cluster.fail_node(node, lose_memory))?.map_err(raise)
+        cache
+            .detached(slf.py(), |cluster| cluster.fail_node(node, lose_memory))?
+            .map_err(raise)
     }
 
     /// Brings a node back. On return, it has pulled the writes that it
@@ -73,7 +79,9 @@ impl Cache {
         if let Engine::Servers(_) = cache.engine()? {
             let servers = cache.on_servers()?;
             let nodes = Self::local_nodes(slf)?;
-            return nodes.run_method("recover", (slf, convert::server(servers, node)?)).map(drop);
+            return nodes
+                .run_method("recover", (slf, convert::server(servers, node)?))
+                .map(drop);
         }
 
         let cluster = cache.cluster()?;
@@ -97,10 +105,14 @@ impl Cache {
     #[pyo3(signature = (capacity=None))]
     fn add_node(&self, py: Python<'_>, capacity: Option<&Bound<'_, PyAny>>) -> PyResult<NodeId> {
         if let (Engine::Servers(_), Some(url)) = (self.engine()?, capacity) {
-            let url = url.cast::<PyString>().map_err(|_| convert::wrong_type("url", "str", url))?;
+            let url = url
+                .cast::<PyString>()
+                .map_err(|_| convert::wrong_type("url", "str", url))?;
             return self.add_server(py, url.to_str()?);
         }
-        let capacity = capacity.map(|capacity| convert::size("capacity", capacity)).transpose()?;
+        let capacity = capacity
+            .map(|capacity| convert::size("capacity", capacity))
+            .transpose()?;
         let cluster = self.cluster()?;
         let (done, raised) = with_signals(py, |go_on| cluster.add_node_while(capacity, go_on));
         let node = done.map_err(raise)?;
@@ -135,7 +147,10 @@ impl Cache {
     fn cut(&self, py: Python<'_>, side_a: &Bound<'_, PyAny>, side_b: &Bound<'_, PyAny>) -> PyResult<()> {
         let side = |argument, nodes: &Bound<'_, PyAny>| {
             convert::check_iterable(argument, "an iterable of int", nodes)?;
-            nodes.iterate()?.map(|node| convert::node(self.cluster()?, &node?)).collect::<PyResult<Vec<_>>>()
+            nodes
+                .iterate()?
+                .map(|node| convert::node(self.cluster()?, &node?))
+                .collect::<PyResult<Vec<_>>>()
         };
         let (a, b) = (side("side_a", side_a)?, side("side_b", side_b)?);
         self.detached(py, |cluster| cluster.cut(&a, &b))?.map_err(raise)
@@ -151,7 +166,9 @@ impl Cache {
     /// Returns whether it was disconnected before, or None if it has no
     /// servers.
     fn _cut_off(&self, py: Python<'_>, is_cut_off: bool) -> PyResult<Option<bool>> {
-        let Engine::Servers(servers) = self.engine()? else { return Ok(None) };
+        let Engine::Servers(servers) = self.engine()? else {
+            return Ok(None);
+        };
         Ok(Some(py.without_gil(|| servers.cut_off(is_cut_off))))
     }
 
@@ -179,15 +196,25 @@ impl Cache {
         if let Engine::Servers(_) = self.engine()? {
             return PyList::new(py, self.servers()?);
         }
-        let nodes = self.detached(py, |cluster| cluster.check_open().map(|()| cluster.nodes()))?.map_err(raise)?;
-        PyList::new(py, nodes.into_iter().map(|(member, stats)| NodeStatus::new(member, stats)))
+        let nodes = self
+            .detached(py, |cluster| cluster.check_open().map(|()| cluster.nodes()))?
+            .map_err(raise)?;
+        PyList::new(
+            py,
+            nodes.into_iter().map(|(member, stats)| NodeStatus::new(member, stats)),
+        )
     }
 
     /// Returns the status of each server, as this process sees it.
     ///
     /// Raises CacheError for an in-process cache, and ClosedError.
     fn servers(&self) -> PyResult<Vec<ServerStatus>> {
-        Ok(self.on_servers()?.status().into_iter().map(ServerStatus::from).collect())
+        Ok(self
+            .on_servers()?
+            .status()
+            .into_iter()
+            .map(ServerStatus::from)
+            .collect())
     }
 
     /// Adds a server and returns its id. Its share of the keys moves to it
@@ -225,13 +252,24 @@ impl Cache {
     fn node(slf: Bound<'_, Self>, node: &Bound<'_, PyAny>) -> PyResult<NodeHandle> {
         if let Engine::Servers(_) = slf.get().engine()? {
             let id = convert::server(slf.get().on_servers()?, node)?;
-            return Ok(NodeHandle { cache: slf.unbind(), id });
+            return Ok(NodeHandle {
+                cache: slf.unbind(),
+                id,
+            });
         }
 
         let cluster = slf.get().cluster()?;
         cluster.check_open().map_err(raise)?;
-        let id = cluster.view().find(convert::node(cluster, node)?).map_err(raise)?.peer.node;
-        Ok(NodeHandle { cache: slf.unbind(), id })
+        let id = cluster
+            .view()
+            .find(convert::node(cluster, node)?)
+            .map_err(raise)?
+            .peer
+            .node;
+        Ok(NodeHandle {
+            cache: slf.unbind(),
+            id,
+        })
     }
 
     /// Runs one gossip round now: every live node reconciles with one

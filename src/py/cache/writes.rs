@@ -65,7 +65,9 @@ impl Cache {
         expire: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
         if timeout.or(ex).or(expire).is_some() {
-            return Err(PyTypeError::new_err("put() takes an expiry time as ttl=, in seconds; nothing was done"));
+            return Err(PyTypeError::new_err(
+                "put() takes an expiry time as ttl=, in seconds; nothing was done",
+            ));
         }
         Self::_run_put(slf, key, value, timestamp, ttl, write_quorum, None)
     }
@@ -191,7 +193,9 @@ impl Cache {
             Engine::Nodes(cluster) => cluster.time_left(key).map(|left| (true, left)),
             Engine::Servers(servers) => block_on(servers.client.lease_fill(key, holder, ms)),
         };
-        wait_for(py, lease)?.map(|(may, left)| (may, seconds_left(left))).map_err(raise)
+        wait_for(py, lease)?
+            .map(|(may, left)| (may, seconds_left(left)))
+            .map_err(raise)
     }
 
     /// Returns the timestamp that a write without one would get now:

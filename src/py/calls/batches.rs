@@ -39,7 +39,11 @@ pub(super) fn read_next(
 ) -> Reply {
     let (py, servers, next) = (cache.py(), servers_of(cache)?, executor.clone());
     let (batch, ending) = reads.batch(py);
-    let keys: Vec<_> = reads.hashed(py, &batch)?.iter().map(|key| key.bytes().to_vec()).collect();
+    let keys: Vec<_> = reads
+        .hashed(py, &batch)?
+        .iter()
+        .map(|key| key.bytes().to_vec())
+        .collect();
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
     let read = move || async move { Ok(split(servers.client.get_many(&as_keys(&keys)?, quorum).await)) };
     Caller::reading(cache, Some(executor)).run(read, move |cache, found| {
@@ -63,14 +67,21 @@ pub(super) fn write_next(
     let (py, servers, next) = (cache.py(), servers_of(cache)?, executor.clone());
     let (batch, ending) = writes.batch(py, cache.get().handle()?);
     let (lifetime, codec) = (servers.lifetime(ttl), Arc::clone(&cache.get().codec));
-    let puts = batch.iter().map(|item| item.own(lifetime)).collect::<PyResult<Vec<_>>>();
+    let puts = batch
+        .iter()
+        .map(|item| item.own(lifetime))
+        .collect::<PyResult<Vec<_>>>();
     let puts = puts.map_err(|error| writes.not_written(py, error))?;
     let batch: Vec<_> = batch.into_iter().map(|item| item.key.unbind()).collect();
     let write = move || async move {
         let puts = puts.iter().map(OwnedPut::write).collect::<Result<Vec<_>, _>>()?;
         Ok(servers.client.put_many(&codec, &puts, quorum).await)
     };
-    Caller { is_long: true, ..Caller::writing(cache, Some(executor)) }.run(write, move |cache, results| {
+    Caller {
+        is_long: true,
+        ..Caller::writing(cache, Some(executor))
+    }
+    .run(write, move |cache, results| {
         let (py, batch) = (cache.py(), bound(cache.py(), batch));
         let (outcomes, warned) = outcomes_of(py, cache.get().engine()?.store(), &batch, results);
         if writes.wrote(py, &batch, outcomes, warned, ending)? == Ended::All {
@@ -89,13 +100,21 @@ pub(super) fn remove_next(
 ) -> Reply {
     let (py, servers, next) = (cache.py(), servers_of(cache)?, executor.clone());
     let ((batch, ending), timestamp) = (removes.batch(py), removes.timestamp);
-    let keys: Vec<_> = removes.hashed(py, &batch)?.iter().map(|key| key.bytes().to_vec()).collect();
+    let keys: Vec<_> = removes
+        .hashed(py, &batch)?
+        .iter()
+        .map(|key| key.bytes().to_vec())
+        .collect();
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
     let remove = move || async move { Ok(servers.client.remove_many(&as_keys(&keys)?, timestamp, quorum).await) };
     Caller::writing(cache, Some(executor)).run(remove, move |cache, results| {
         let (py, batch) = (cache.py(), bound(cache.py(), batch));
-        let (outcomes, warned) =
-            outcomes_of(py, cache.get().engine()?.store(), &batch, without_clock_warnings(results));
+        let (outcomes, warned) = outcomes_of(
+            py,
+            cache.get().engine()?.store(),
+            &batch,
+            without_clock_warnings(results),
+        );
         if removes.removed(py, &batch, outcomes, warned, ending)? == Ended::All {
             return removes.removed.into_py_any(py);
         }

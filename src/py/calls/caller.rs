@@ -38,11 +38,23 @@ pub(in crate::py) struct Caller<'a, 'py> {
 
 impl<'a, 'py> Caller<'a, 'py> {
     pub(in crate::py) const fn reading(cache: &'a Bound<'py, Cache>, executor: Option<&'a LoopExecutor>) -> Self {
-        Self { cache, executor, is_write: false, is_long: false, timed: None }
+        Self {
+            cache,
+            executor,
+            is_write: false,
+            is_long: false,
+            timed: None,
+        }
     }
 
     pub(in crate::py) const fn writing(cache: &'a Bound<'py, Cache>, executor: Option<&'a LoopExecutor>) -> Self {
-        Self { cache, executor, is_write: true, is_long: false, timed: None }
+        Self {
+            cache,
+            executor,
+            is_write: true,
+            is_long: false,
+            timed: None,
+        }
     }
 
     /// Runs an operation, and converts its result with the GIL.
@@ -53,7 +65,13 @@ impl<'a, 'py> Caller<'a, 'py> {
         operation: impl FnOnce() -> F + Send,
         convert: impl FnOnce(&Bound<'_, Cache>, T) -> Reply + Send + 'static,
     ) -> Reply {
-        let Self { cache, executor, is_write, is_long, timed } = self;
+        let Self {
+            cache,
+            executor,
+            is_write,
+            is_long,
+            timed,
+        } = self;
         let py = cache.py();
         let Some(executor) = executor else {
             return convert(cache, wait_for(py, || block_on(operation()))?.map_err(raise)?);
@@ -61,7 +79,12 @@ impl<'a, 'py> Caller<'a, 'py> {
         let cache = cache.clone().unbind();
         let finish = move |py: Python<'_>, result: Result<T, Error>| convert(cache.bind(py), result.map_err(raise)?);
         let begin = || begin(&executor.0, timed, operation(), is_write, finish);
-        (if is_long { py.without_gil(begin) } else { stack::with_room(begin) }).into_py_any(py)
+        (if is_long {
+            py.without_gil(begin)
+        } else {
+            stack::with_room(begin)
+        })
+        .into_py_any(py)
     }
 
     /// Runs an operation whose result needs no conversion of its own.

@@ -30,7 +30,12 @@ use crate::values::lent::BorrowedValue;
 
 /// The cache's servers, unless it is in the process or on a fleet.
 fn deployment(cache: &Bound<'_, Cache>) -> PyResult<Option<Arc<Servers>>> {
-    Ok(cache.get().engine()?.servers().filter(|servers| !servers.is_fleet()).cloned())
+    Ok(cache
+        .get()
+        .engine()?
+        .servers()
+        .filter(|servers| !servers.is_fleet())
+        .cloned())
 }
 
 fn not_applicable(caller: Caller<'_, '_>) -> Reply {
@@ -45,10 +50,18 @@ fn last_writes(versions: &[Option<Version>], cleared: Option<Timestamp>) -> (Vec
 }
 
 fn value_of<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> PyResult<Bound<'py, PyAny>> {
-    let read = Read { known: Known::Live(record.header.version), synced: true };
-    let fetched = FetchedValue::keep(read, BorrowedValue::Now(Value::stored(&record.value, record.header.form)));
+    let read = Read {
+        known: Known::Live(record.header.version),
+        synced: true,
+    };
+    let fetched = FetchedValue::keep(
+        read,
+        BorrowedValue::Now(Value::stored(&record.value, record.header.form)),
+    );
     let handle = cache.get().handle()?;
-    handle.format.decode(cache.py(), handle.unpacker(), fetched, Key::new(key).map_err(raise)?)
+    handle
+        .format
+        .decode(cache.py(), handle.unpacker(), fetched, Key::new(key).map_err(raise)?)
 }
 
 fn value_or_error<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> PyResult<Bound<'py, PyAny>> {
@@ -94,10 +107,20 @@ impl Cache {
         let (key, ttl) = (convert::key(key)?.bytes().to_vec(), convert::ttl(ttl)?);
         // Another serializer could not read a counter.
         let servers = cache.engine()?.servers().filter(|_| !cache.format.is_own()).cloned();
-        let (Some(servers), Ok(by)) = (servers, by.extract::<i64>()) else { return not_applicable(caller) };
+        let (Some(servers), Ok(by)) = (servers, by.extract::<i64>()) else {
+            return not_applicable(caller);
+        };
         let (codec, creates) = (Arc::clone(&cache.codec), creates.then_some(ttl));
-        Caller { timed: Timed::begin(&servers, Call::Put), ..caller }.answer(move || async move {
-            Ok(servers.client.increment(&codec, Key::new(&key)?, by, creates, quorum).await?.map(|sum| (sum,)))
+        Caller {
+            timed: Timed::begin(&servers, Call::Put),
+            ..caller
+        }
+        .answer(move || async move {
+            Ok(servers
+                .client
+                .increment(&codec, Key::new(&key)?, by, creates, quorum)
+                .await?
+                .map(|sum| (sum,)))
         })
     }
 
@@ -117,7 +140,9 @@ impl Cache {
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let caller = Caller::writing(slf, executor);
-        let Some(servers) = deployment(slf)? else { return not_applicable(caller) };
+        let Some(servers) = deployment(slf)? else {
+            return not_applicable(caller);
+        };
         let (cache, keys, ttl) = (slf.get(), keys_of(&keys)?, convert::ttl(ttl)?);
         let (verb, timed) = match verb {
             "add" => {
@@ -132,21 +157,38 @@ impl Cache {
             "touch" => (Verb::Touch(ttl), None),
             "remove" if !value.is_none() => {
                 let deletions = deletions_of(&value.extract::<Vec<bool>>()?);
-                (Verb::Delete { deletions, reads: decodes }, Timed::begin(&servers, Call::Remove))
+                (
+                    Verb::Delete {
+                        deletions,
+                        reads: decodes,
+                    },
+                    Timed::begin(&servers, Call::Remove),
+                )
             }
             "remove" => (Verb::Remove, Timed::begin(&servers, Call::Remove)),
-            _ => return Err(PyValueError::new_err("verb must be \"add\", \"touch\" or \"remove\"; nothing was done")),
+            _ => {
+                return Err(PyValueError::new_err(
+                    "verb must be \"add\", \"touch\" or \"remove\"; nothing was done",
+                ));
+            }
         };
         let codec = Arc::clone(&cache.codec);
-        let all =
-            move || async move { Ok((servers.client.read_and_apply(&codec, &as_keys(&keys)?, &verb).await?, keys)) };
+        let all = move || async move {
+            Ok((
+                servers.client.read_and_apply(&codec, &as_keys(&keys)?, &verb).await?,
+                keys,
+            ))
+        };
         Caller { timed, ..caller }.run(all, move |cache, (all, keys)| {
             let Some(all) = all else { return Ok(cache.py().None()) };
             let (py, mut results) = (cache.py(), Vec::with_capacity(all.len()));
             for (key, Met { is_done, added, before }) in keys.iter().zip(all) {
                 let record = before.filter(|_| added.is_none());
                 let timestamp = added.or(record.as_ref().map(|record| record.header.version.timestamp));
-                let value = record.filter(|_| decodes).map(|record| value_or_error(cache, key, &record)).transpose()?;
+                let value = record
+                    .filter(|_| decodes)
+                    .map(|record| value_or_error(cache, key, &record))
+                    .transpose()?;
                 results.push((is_done, value, timestamp.map_or(-1, |of| of.get().cast_signed())));
             }
             results.into_py_any(py)
@@ -162,7 +204,10 @@ impl Cache {
         let servers = match slf.get().engine()? {
             Engine::Nodes(cluster) => {
                 return on_nodes(slf.py(), || {
-                    let versions: Vec<_> = as_keys(&keys)?.into_iter().map(|key| cluster.newest_known(key)).collect();
+                    let versions: Vec<_> = as_keys(&keys)?
+                        .into_iter()
+                        .map(|key| cluster.newest_known(key))
+                        .collect();
                     Ok(last_writes(&versions, cluster.last_clear()))
                 });
             }
@@ -184,16 +229,29 @@ impl Cache {
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let caller = Caller::writing(slf, executor);
-        let Some(servers) = deployment(slf)? else { return not_applicable(caller) };
+        let Some(servers) = deployment(slf)? else {
+            return not_applicable(caller);
+        };
         let (key, markers) = (convert::key(key)?.bytes().to_vec(), keys_of(&markers)?);
-        let caller = Caller { timed: Timed::begin(&servers, Call::Get), ..caller };
+        let caller = Caller {
+            timed: Timed::begin(&servers, Call::Get),
+            ..caller
+        };
         let found = move || async move {
-            let found = servers.client.get_or_begin_fill(Key::new(&key)?, &as_keys(&markers)?).await?;
+            let found = servers
+                .client
+                .get_or_begin_fill(Key::new(&key)?, &as_keys(&markers)?)
+                .await?;
             Ok(found.map(|(record, fill)| (key, record, fill.map(|fill| Fill::on_servers(&servers, fill)))))
         };
         caller.run(found, |cache, found| {
-            let Some((key, record, fill)) = found else { return Ok(cache.py().None()) };
-            let value = record.as_ref().map(|record| value_of(cache, &key, record)).transpose()?;
+            let Some((key, record, fill)) = found else {
+                return Ok(cache.py().None());
+            };
+            let value = record
+                .as_ref()
+                .map(|record| value_of(cache, &key, record))
+                .transpose()?;
             let timestamp = record.map_or(-1, |record| record.header.version.timestamp.get().cast_signed());
             ((value, timestamp), fill).into_py_any(cache.py())
         })

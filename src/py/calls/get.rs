@@ -30,14 +30,28 @@ impl Cache {
         read_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (quorum, servers) = (slf.get().quorum("read_quorum", read_quorum)?, Arc::clone(slf.get().on_servers()?));
-        let caller = Caller { timed: Timed::begin(&servers, Call::Get), ..Caller::reading(slf, executor) };
+        let (quorum, servers) = (
+            slf.get().quorum("read_quorum", read_quorum)?,
+            Arc::clone(slf.get().on_servers()?),
+        );
+        let caller = Caller {
+            timed: Timed::begin(&servers, Call::Get),
+            ..Caller::reading(slf, executor)
+        };
         let bytes = convert::key(key)?.bytes().to_vec();
-        let get = move || async move { servers.client.get::<FetchedValue>(Key::new(&bytes)?, true, quorum).await };
+        let get = move || async move {
+            servers
+                .client
+                .get::<FetchedValue>(Key::new(&bytes)?, true, quorum)
+                .await
+        };
         let (key, default) = (key.clone().unbind(), default.map(|default| default.clone().unbind()));
         caller.run(get, move |cache, found| {
             let (py, cache) = (cache.py(), cache.get());
-            let (key, default) = (convert::key(key.bind(py))?, default.as_ref().map(|default| default.bind(py)));
+            let (key, default) = (
+                convert::key(key.bind(py))?,
+                default.as_ref().map(|default| default.bind(py)),
+            );
             cache.answer(py, key, found, default)?.into_py_any(py)
         })
     }

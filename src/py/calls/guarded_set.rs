@@ -23,7 +23,16 @@ use crate::values::ValueCodec;
 
 /// The kinds of deletes, from whether each releases a lock.
 pub(super) fn deletions_of(releases: &[bool]) -> Vec<Deletion> {
-    releases.iter().map(|&is_release| if is_release { Deletion::Release } else { Deletion::Invalidation }).collect()
+    releases
+        .iter()
+        .map(|&is_release| {
+            if is_release {
+                Deletion::Release
+            } else {
+                Deletion::Invalidation
+            }
+        })
+        .collect()
 }
 
 async fn put(engine: &impl Guarding, codec: &ValueCodec, puts: &[OwnedPut]) -> Result<Vec<&'static str>, Error> {
@@ -34,13 +43,23 @@ async fn put(engine: &impl Guarding, codec: &ValueCodec, puts: &[OwnedPut]) -> R
         Verdict::Present => "present",
         Verdict::Unguarded => "unguarded",
     };
-    Ok(put_after_misses(engine, codec, &puts).await?.into_iter().map(name).collect())
+    Ok(put_after_misses(engine, codec, &puts)
+        .await?
+        .into_iter()
+        .map(name)
+        .collect())
 }
 
 async fn check(engine: &impl Guarding, keys: &[Vec<u8>], misses: &[u64], is_add: bool) -> Result<Vec<bool>, Error> {
     let (all, now) = (histories(engine, &as_keys(keys)?).await?, engine.clock());
-    let misses = misses.iter().map(|&missed| Timestamp::new(missed).filter(|&missed| is_recent(missed, now)));
-    Ok(all.iter().zip(misses).map(|(history, missed)| missed.is_some_and(|at| history.beats(at, is_add))).collect())
+    let misses = misses
+        .iter()
+        .map(|&missed| Timestamp::new(missed).filter(|&missed| is_recent(missed, now)));
+    Ok(all
+        .iter()
+        .zip(misses)
+        .map(|(history, missed)| missed.is_some_and(|at| history.beats(at, is_add)))
+        .collect())
 }
 
 #[pymethods]
@@ -58,7 +77,10 @@ impl Cache {
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let (cache, ttl) = (slf.get().handle()?, convert::ttl(ttl)?);
-        let timed = cache.engine.servers().and_then(|servers| Timed::begin(servers, Call::Put));
+        let timed = cache
+            .engine
+            .servers()
+            .and_then(|servers| Timed::begin(servers, Call::Put));
         let only = if is_add { Condition::IfAbsent } else { Condition::Always };
         let (mut puts, mut bytes, mut is_long) = (Vec::with_capacity(items.len()), 0, false);
         for (key, value, missed) in &items {
@@ -66,15 +88,24 @@ impl Cache {
             let (value, timestamp) = (encoded.value()?, Timestamp::new(*missed).unwrap_or_default());
             bytes += value.bytes().len();
             is_long |= bytes >= LARGE_BYTES || cache.codec.packs_long(value);
-            let stamp = Stamp { timestamp, by_clock: true, only, lifetime: cache.store().lifetime(ttl) };
+            let stamp = Stamp {
+                timestamp,
+                by_clock: true,
+                only,
+                lifetime: cache.store().lifetime(ttl),
+            };
             puts.push(OwnedPut::new(key, value, stamp));
         }
         let (servers, codec) = match cache.engine {
             Engine::Nodes(cluster) => return on_nodes(slf.py(), || block_on(put(&**cluster, cache.codec, &puts))),
             Engine::Servers(servers) => (Arc::clone(servers), Arc::clone(&slf.get().codec)),
         };
-        Caller { timed, is_long, ..Caller::writing(slf, executor) }
-            .answer(move || async move { put(&servers.client, &codec, &puts).await })
+        Caller {
+            timed,
+            is_long,
+            ..Caller::writing(slf, executor)
+        }
+        .answer(move || async move { put(&servers.client, &codec, &puts).await })
     }
 
     /// Returns for each key whether a set or an add would lose, after a miss
@@ -110,12 +141,18 @@ impl Cache {
         let (keys, deletions) = (keys_of(&keys)?, deletions_of(&releases));
         let servers = match slf.get().engine()? {
             Engine::Nodes(cluster) => {
-                return on_nodes(slf.py(), || cluster.record_deletes(&as_keys(&keys)?, &deletions).map(|()| true));
+                return on_nodes(slf.py(), || {
+                    cluster.record_deletes(&as_keys(&keys)?, &deletions).map(|()| true)
+                });
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
         Caller::writing(slf, executor).answer(move || async move {
-            servers.client.record_deletes(&as_keys(&keys)?, &deletions).await.map(|()| true)
+            servers
+                .client
+                .record_deletes(&as_keys(&keys)?, &deletions)
+                .await
+                .map(|()| true)
         })
     }
 

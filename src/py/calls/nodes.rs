@@ -56,7 +56,11 @@ pub(in crate::py) fn put(
     let lifetime = cache.store().lifetime(ttl);
     let put = |timestamp| put_at(py, cache, by, (key, value), (timestamp, by_clock, lifetime));
     let outcome = put(timestamp)?;
-    let first = Attempt { timestamp, by_clock, outcome };
+    let first = Attempt {
+        timestamp,
+        by_clock,
+        outcome,
+    };
     if outcome.newest {
         return timestamps::tell_replaced(py, cache.store(), key, first).map(|()| true);
     }
@@ -76,9 +80,22 @@ pub(super) fn put_waiting(
     tags: &[u8],
     quorum: Option<Quorum>,
 ) -> Result<Written, Error> {
-    let write = |put: Write<'_>| Ok(Attempt::of(&put, store.write(codec.pack_with(put, tags)?.write(), quorum)?));
+    let write = |put: Write<'_>| {
+        Ok(Attempt::of(
+            &put,
+            store.write(codec.pack_with(put, tags)?.write(), quorum)?,
+        ))
+    };
     let why = |tried: Attempt| ready(Ok(store.why_refused(put.key, tried.timestamp, true)));
-    let again = || ready(write(Write { version: Version { timestamp: store.now(), ..put.version }, ..put }));
+    let again = || {
+        ready(write(Write {
+            version: Version {
+                timestamp: store.now(),
+                ..put.version
+            },
+            ..put
+        }))
+    };
     block_on(retry_after_skew(write(put)?, put.only, why, again))
 }
 

@@ -52,20 +52,49 @@ impl<'a, 'py> Put<'a, 'py> {
         ttl: Option<&Bound<'_, PyAny>>,
         quorum: Option<Quorum>,
     ) -> PyResult<Self> {
-        let (key, by_clock, timestamp) =
-            (convert::key(key)?, timestamp.is_none(), cache.handle()?.timestamp(timestamp)?);
+        let (key, by_clock, timestamp) = (
+            convert::key(key)?,
+            timestamp.is_none(),
+            cache.handle()?.timestamp(timestamp)?,
+        );
         let (only, ttl) = (Condition::Always, convert::ttl(ttl)?);
-        Ok(Self { key, value, timestamp, by_clock, only, ttl, quorum, warns: true })
+        Ok(Self {
+            key,
+            value,
+            timestamp,
+            by_clock,
+            only,
+            ttl,
+            quorum,
+            warns: true,
+        })
     }
 
     fn run(self, slf: &Bound<'_, Cache>, executor: Option<&LoopExecutor>) -> Reply {
-        let Self { key, value, timestamp, by_clock, only, ttl, quorum, warns } = self;
+        let Self {
+            key,
+            value,
+            timestamp,
+            by_clock,
+            only,
+            ttl,
+            quorum,
+            warns,
+        } = self;
         let (py, cache) = (slf.py(), slf.get().handle()?);
-        let timed = cache.engine.servers().and_then(|servers| Timed::begin(servers, Call::Put));
+        let timed = cache
+            .engine
+            .servers()
+            .and_then(|servers| Timed::begin(servers, Call::Put));
         let encoded = cache.format.encode(value)?;
         let value = encoded.value()?;
         // The TTL starts now, after serialization.
-        let stamp = Stamp { timestamp, by_clock, only, lifetime: cache.store().lifetime(ttl) };
+        let stamp = Stamp {
+            timestamp,
+            by_clock,
+            only,
+            lifetime: cache.store().lifetime(ttl),
+        };
         let finish = move |py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written| {
             if warns {
                 timestamps::tell_written(py, store, key, &written)?;
@@ -86,11 +115,24 @@ impl<'a, 'py> Put<'a, 'py> {
             return finish(py, cache.store(), key, written?.map_err(raise)?);
         };
         let is_long = value.bytes().len() >= LARGE_BYTES || cache.codec.packs_long(value);
-        let (servers, codec, put) =
-            (Arc::clone(servers), Arc::clone(&slf.get().codec), OwnedPut::new(key, value, stamp));
+        let (servers, codec, put) = (
+            Arc::clone(servers),
+            Arc::clone(&slf.get().codec),
+            OwnedPut::new(key, value, stamp),
+        );
         let put = move || async move { Ok((servers.client.put(&codec, put.write()?, &[], quorum).await?, put.key)) };
-        Caller { timed, is_long, ..Caller::writing(slf, executor) }.run(put, move |cache, (written, key)| {
-            finish(cache.py(), cache.get().engine()?.store(), Key::new(&key).map_err(raise)?, written)
+        Caller {
+            timed,
+            is_long,
+            ..Caller::writing(slf, executor)
+        }
+        .run(put, move |cache, (written, key)| {
+            finish(
+                cache.py(),
+                cache.get().engine()?.store(),
+                Key::new(&key).map_err(raise)?,
+                written,
+            )
         })
     }
 }
@@ -114,7 +156,11 @@ impl Cache {
         let Engine::Nodes(cluster) = cache.engine else {
             return Put::new(slf.get(), key, value, timestamp, ttl, quorum)?.run(slf, executor);
         };
-        let by = By { cluster, quorum, via: None };
+        let by = By {
+            cluster,
+            quorum,
+            via: None,
+        };
         if cluster.counters().is_timed(Call::Put) {
             let put = || nodes::put(py, cache, by, (key, value), timestamp, ttl);
             return cluster.counters().timed(Call::Put, put)?.into_py_any(py);
@@ -133,10 +179,23 @@ impl Cache {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (quorum, store) = (slf.get().quorum("write_quorum", write_quorum)?, slf.get().engine()?.store());
+        let (quorum, store) = (
+            slf.get().quorum("write_quorum", write_quorum)?,
+            slf.get().engine()?.store(),
+        );
         let (key, only, ttl) = (convert::key(key)?, convert::expected(expected)?, convert::ttl(ttl)?);
         let (by_clock, timestamp) = compare::of_put(only, || store.now());
-        Put { key, value, timestamp, by_clock, only, ttl, quorum, warns: by_clock }.run(slf, executor)
+        Put {
+            key,
+            value,
+            timestamp,
+            by_clock,
+            only,
+            ttl,
+            quorum,
+            warns: by_clock,
+        }
+        .run(slf, executor)
     }
 
     /// See `put_many`.

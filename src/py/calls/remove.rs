@@ -38,16 +38,37 @@ impl Cache {
         let cache = slf.get().handle()?;
         let servers = match cache.engine {
             Engine::Nodes(cluster) => {
-                let remove = || nodes::remove(py, cache, By { cluster, quorum, via: None }, key, timestamp);
+                let remove = || {
+                    nodes::remove(
+                        py,
+                        cache,
+                        By {
+                            cluster,
+                            quorum,
+                            via: None,
+                        },
+                        key,
+                        timestamp,
+                    )
+                };
                 let counters = cluster.counters();
-                let removed =
-                    if counters.is_timed(Call::Remove) { counters.timed(Call::Remove, remove) } else { remove() };
+                let removed = if counters.is_timed(Call::Remove) {
+                    counters.timed(Call::Remove, remove)
+                } else {
+                    remove()
+                };
                 return removed?.into_py_any(py);
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
-        let caller = Caller { timed: Timed::begin(&servers, Call::Remove), ..Caller::writing(slf, executor) };
-        let (key, timestamp) = (convert::key(key)?.bytes().to_vec(), timestamp.map(convert::timestamp).transpose()?);
+        let caller = Caller {
+            timed: Timed::begin(&servers, Call::Remove),
+            ..Caller::writing(slf, executor)
+        };
+        let (key, timestamp) = (
+            convert::key(key)?.bytes().to_vec(),
+            timestamp.map(convert::timestamp).transpose()?,
+        );
         let remove = move || async move { Ok((servers.client.remove(Key::new(&key)?, timestamp, quorum).await?, key)) };
         caller.run(remove, |cache, (written, key)| {
             let (py, store) = (cache.py(), cache.get().engine()?.store());
@@ -72,13 +93,20 @@ impl Cache {
                 let store: &dyn Store = &**cluster;
                 return on_nodes(slf.py(), || {
                     let seen = only.seen().or_else(|| store.newest_timestamp(key));
-                    store.write(compare::remove(key, only, seen, store.now()), quorum).map(has_removed)
+                    store
+                        .write(compare::remove(key, only, seen, store.now()), quorum)
+                        .map(has_removed)
                 });
             }
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
-        let remove =
-            move || async move { servers.client.remove_if(Key::new(&key)?, only, quorum).await.map(has_removed) };
+        let remove = move || async move {
+            servers
+                .client
+                .remove_if(Key::new(&key)?, only, quorum)
+                .await
+                .map(has_removed)
+        };
         Caller::writing(slf, executor).answer(remove)
     }
 

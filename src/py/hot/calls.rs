@@ -29,7 +29,12 @@ pub(in crate::py) struct Atoms<'a, 'py> {
 impl<'a, 'py> Atoms<'a, 'py> {
     #[inline(always)]
     pub(in crate::py) const fn new() -> Self {
-        Self { positional: [None; POSITIONAL_MAX], count: 0, keywords: Vec::new(), hash: 0 }
+        Self {
+            positional: [None; POSITIONAL_MAX],
+            count: 0,
+            keywords: Vec::new(),
+            hash: 0,
+        }
     }
 
     /// Adds a positional argument. Returns `None` if it is not an atom, or one too many.
@@ -80,19 +85,47 @@ impl<'a, 'py> Call<'a, 'py> {
     pub(in crate::py) fn new(function: u64, shares: bool, prefix: &'a [u8], atoms: &'a Atoms<'a, 'py>) -> Self {
         let caller = function << 1 | u64::from(shares);
         // A prefix ends with a random generation and a colon.
-        let generation =
-            prefix.split_last().and_then(|(_, rest)| rest.last_chunk()).map_or(0, |last| u64::from_le_bytes(*last));
-        Self { caller, prefix, atoms, hash: mix(atoms.hash, caller ^ generation) }
+        let generation = prefix
+            .split_last()
+            .and_then(|(_, rest)| rest.last_chunk())
+            .map_or(0, |last| u64::from_le_bytes(*last));
+        Self {
+            caller,
+            prefix,
+            atoms,
+            hash: mix(atoms.hash, caller ^ generation),
+        }
     }
 
     /// Copies the call for an entry. Returns `None` if an argument is too large.
     pub(super) fn keep(&self) -> Option<KeptCall> {
-        let Atoms { positional, count, keywords, .. } = self.atoms;
-        let arguments: Vec<&Bound<'py, PyAny>> =
-            positional.iter().flatten().map(|argument| &**argument).chain(keywords).collect();
-        let bytes = arguments.iter().map(|argument| bytes_of(argument)).sum::<Option<usize>>()?;
-        let arguments = arguments.into_iter().map(|argument| argument.clone().unbind()).collect();
-        Some(KeptCall { caller: self.caller, prefix_bytes: self.prefix.len(), positional: *count, arguments, bytes })
+        let Atoms {
+            positional,
+            count,
+            keywords,
+            ..
+        } = self.atoms;
+        let arguments: Vec<&Bound<'py, PyAny>> = positional
+            .iter()
+            .flatten()
+            .map(|argument| &**argument)
+            .chain(keywords)
+            .collect();
+        let bytes = arguments
+            .iter()
+            .map(|argument| bytes_of(argument))
+            .sum::<Option<usize>>()?;
+        let arguments = arguments
+            .into_iter()
+            .map(|argument| argument.clone().unbind())
+            .collect();
+        Some(KeptCall {
+            caller: self.caller,
+            prefix_bytes: self.prefix.len(),
+            positional: *count,
+            arguments,
+            bytes,
+        })
     }
 }
 
@@ -109,7 +142,12 @@ impl KeptCall {
     /// Whether this call, whose cache key is `key`, equals another. It runs no Python code.
     #[inline(always)]
     pub(super) fn is(&self, key: &[u8], call: &Call<'_, '_>) -> bool {
-        let Atoms { positional, count, keywords, .. } = call.atoms;
+        let Atoms {
+            positional,
+            count,
+            keywords,
+            ..
+        } = call.atoms;
         let (own_positional, own_keywords) = self.arguments.split_at(self.positional);
         self.caller == call.caller
             && (self.prefix_bytes, self.positional, own_keywords.len()) == (call.prefix.len(), *count, keywords.len())
@@ -117,7 +155,10 @@ impl KeptCall {
                 .iter()
                 .zip(positional)
                 .all(|(own, other)| other.is_some_and(|other| other.is(own) || are_equal(own, &other)))
-            && own_keywords.iter().zip(keywords).all(|(own, other)| other.is(own) || are_equal(own, other))
+            && own_keywords
+                .iter()
+                .zip(keywords)
+                .all(|(own, other)| other.is(own) || are_equal(own, other))
             && (call.prefix.is_empty() || key.starts_with(call.prefix))
     }
 }
@@ -130,7 +171,11 @@ fn hash_of(object: &Bound<'_, PyAny>) -> Option<u64> {
         || object.is_none()
         || object.is_exact_instance_of::<PyBool>()
         || object.is_exact_instance_of::<PyFloat>();
-    if is_atom { object.hash().ok().map(|hash| hash as u64) } else { None }
+    if is_atom {
+        object.hash().ok().map(|hash| hash as u64)
+    } else {
+        None
+    }
 }
 
 /// A folded multiplication, as in wyhash.

@@ -119,10 +119,17 @@ impl HotValues {
             }
             Engine::Servers(servers) => servers.near().map_or(0, |near| near.settings().bytes / NEAR_PART),
         };
-        let cores = || std::thread::available_parallelism().map_or(1, NonZero::get).next_power_of_two().min(STRIPES);
+        let cores = || {
+            std::thread::available_parallelism()
+                .map_or(1, NonZero::get)
+                .next_power_of_two()
+                .min(STRIPES)
+        };
         Self {
             common: Mutex::default(),
-            per_core: (0..if FREE_THREADED { cores() } else { 0 }).map(|_| Padded::default()).collect(),
+            per_core: (0..if FREE_THREADED { cores() } else { 0 })
+                .map(|_| Padded::default())
+                .collect(),
             is_split: AtomicBool::new(false),
             has_large: AtomicBool::new(false),
             granted: Mutex::new(0),
@@ -140,13 +147,22 @@ impl HotValues {
             return (&self.common, self.limit / 2);
         }
         let tables = self.per_core.len();
-        (&self.per_core[stripes::stripe() & (tables - 1)].value, self.limit >> (1 + tables.trailing_zeros()))
+        (
+            &self.per_core[stripes::stripe() & (tables - 1)].value,
+            self.limit >> (1 + tables.trailing_zeros()),
+        )
     }
 
     /// Locks the table of [`Self::table_for`] without waiting.
     #[inline(always)]
     fn try_table(&self, stored_bytes: usize) -> Option<MutexGuard<'_, Table>> {
-        let contended = || if FREE_THREADED { self.contended(stored_bytes) } else { None };
+        let contended = || {
+            if FREE_THREADED {
+                self.contended(stored_bytes)
+            } else {
+                None
+            }
+        };
         self.table_for(stored_bytes).0.try_lock().or_else(contended)
     }
 
@@ -175,7 +191,9 @@ impl HotValues {
     /// `shares`: the caller accepts a mutable object that others have too.
     #[inline]
     pub(super) fn find(&self, py: Python<'_>, key: Key<'_>, version: Version, stored: Value<'_>, shares: bool) -> Heat {
-        let Some(mut table) = self.try_table(stored.bytes().len()) else { return Heat::Cold };
+        let Some(mut table) = self.try_table(stored.bytes().len()) else {
+            return Heat::Cold;
+        };
         if let Some(entry) = table.find(key, version, stored) {
             match (&entry.content, shares) {
                 (Content::Immutable(object), _) | (Content::Mutable(object), true) => {
@@ -193,21 +211,30 @@ impl HotValues {
 
     /// [`Self::find`] for a call that has no entry for this stored value. Never [`Heat::Hot`].
     pub(super) fn note_call(&self, call: &Call<'_, '_>, version: Version, stored: Value<'_>, shares: bool) -> Heat {
-        self.try_table(stored.bytes().len())
-            .map_or(Heat::Cold, |mut table| self.note_read(&mut table, call.hash, version, stored, shares))
+        self.try_table(stored.bytes().len()).map_or(Heat::Cold, |mut table| {
+            self.note_read(&mut table, call.hash, version, stored, shares)
+        })
     }
 
     fn note_read(&self, table: &mut Table, place: u64, version: Version, stored: Value<'_>, shares: bool) -> Heat {
         let (_, limit) = self.table_for(stored.bytes().len());
         let fits = stored.bytes().len() <= value_bytes_max(limit);
-        if fits && table.note_read(place, version, limit, shares) { Heat::Warm } else { Heat::Cold }
+        if fits && table.note_read(place, version, limit, shares) {
+            Heat::Warm
+        } else {
+            Heat::Cold
+        }
     }
 
     /// Finds the entry of a call, and holds the table while the caller reads its key from the engine without waiting.
     #[inline(always)]
     pub(super) fn find_call<'a>(&'a self, py: Python<'a>, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
         let own = self.hold_call(py, 0, call);
-        if FREE_THREADED && own.is_none() { self.find_large_call(py, call) } else { own }
+        if FREE_THREADED && own.is_none() {
+            self.find_large_call(py, call)
+        } else {
+            own
+        }
     }
 
     /// Looks in the table of [`Self::table_for`]. The GIL, where there is one, spares the two atomic operations of its lock.
@@ -223,7 +250,10 @@ impl HotValues {
         // every user of a table needs. The fork handler may take the lock without the GIL, but does not touch the table.
         #[expect(unsafe_code, reason = "the GIL guards the table")]
         let table = unsafe { &mut *table };
-        Some(HotCall { entry: table.find_call(call)?, _lock: lock })
+        Some(HotCall {
+            entry: table.find_call(call)?,
+            _lock: lock,
+        })
     }
 
     fn find_large_call<'a>(&'a self, py: Python<'a>, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
@@ -243,7 +273,9 @@ impl HotValues {
         fetched: FetchedValue,
         shares: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let Some((stored, version)) = fetched.stored() else { return format.decode(py, unpacker, fetched, key) };
+        let Some((stored, version)) = fetched.stored() else {
+            return format.decode(py, unpacker, fetched, key);
+        };
         let (identity, markers) = (Identity::of(key, call, version, stored), markers_of(stored));
         let (table, limit) = self.table_for(stored.bytes().len());
         if FREE_THREADED && stored.bytes().len() >= COMMON_FROM_BYTES {
@@ -262,9 +294,22 @@ impl HotValues {
         match content {
             Some((content, bytes)) => {
                 let marker_bytes = |marker: &TagMarker| size_of::<TagMarker>() + marker.key.len();
-                let tag_bytes: usize = markers.iter().flat_map(|all| all.markers.iter().map(marker_bytes)).sum();
+                let tag_bytes: usize = markers
+                    .iter()
+                    .flat_map(|all| all.markers.iter().map(marker_bytes))
+                    .sum();
                 let bytes = bytes + identity.bytes() + tag_bytes + ENTRY_OVERHEAD_BYTES;
-                self.insert(engine, (table, limit), Entry { identity, content, markers, bytes, is_used: true });
+                self.insert(
+                    engine,
+                    (table, limit),
+                    Entry {
+                        identity,
+                        content,
+                        markers,
+                        bytes,
+                        is_used: true,
+                    },
+                );
             }
             None => table.lock().reject(&identity, shares),
         }
@@ -301,7 +346,10 @@ impl HotValues {
             self.clear_table(engine, &self.common);
         }
         let mut table = table.lock();
-        let wanted = table.bytes_with(&entry).next_multiple_of(limit.div_ceil(STEPS)).min(limit);
+        let wanted = table
+            .bytes_with(&entry)
+            .next_multiple_of(limit.div_ceil(STEPS))
+            .min(limit);
         if wanted > table.granted {
             // `lend` only tries the nodes' locks, so it cannot deadlock with a read that holds one.
             let mut granted = self.granted.lock();
@@ -353,6 +401,13 @@ const fn value_bytes_max(limit: usize) -> usize {
 /// Parses the tags of a value whose tags were found valid.
 fn markers_of(stored: Value<'_>) -> Markers {
     let tags = tags::read(layout::tags_of(stored)).filter(|tags| !tags.is_empty())?;
-    let marker = |(key, expected): (Vec<u8>, _)| TagMarker { hash: KeyHash::of(&key), key: key.into(), expected };
-    Some(Arc::new(Stamps { markers: tags.into_iter().map(marker).collect(), checked: 0.into() }))
+    let marker = |(key, expected): (Vec<u8>, _)| TagMarker {
+        hash: KeyHash::of(&key),
+        key: key.into(),
+        expected,
+    };
+    Some(Arc::new(Stamps {
+        markers: tags.into_iter().map(marker).collect(),
+        checked: 0.into(),
+    }))
 }

@@ -83,7 +83,11 @@ pub(super) struct Identity {
 impl Identity {
     pub(super) fn of(key: Key<'_>, call: Option<&Call<'_, '_>>, version: Version, stored: Value<'_>) -> Self {
         let bytes = stored.bytes();
-        let head_bytes = if stored.form() == Form::Packed { HEAD_BYTES + tags_of(stored).len() } else { 0 };
+        let head_bytes = if stored.form() == Form::Packed {
+            HEAD_BYTES + tags_of(stored).len()
+        } else {
+            0
+        };
         Self {
             place: call.map_or(key.hash().0, |call| call.hash),
             call: call.and_then(Call::keep),
@@ -113,7 +117,11 @@ impl Identity {
         let (bytes, is_packed) = (stored.bytes(), stored.form() == Form::Packed);
         self.version.is_same_value(version)
             && self.stored_bytes == bytes.len()
-            && if self.head.is_empty() { !is_packed } else { is_packed && bytes.starts_with(&self.head) }
+            && if self.head.is_empty() {
+                !is_packed
+            } else {
+                is_packed && bytes.starts_with(&self.head)
+            }
     }
 }
 
@@ -146,9 +154,9 @@ impl Table {
     /// Finds the entry for this stored value, and marks it as used.
     #[inline]
     pub(super) fn find(&mut self, key: Key<'_>, version: Version, stored: Value<'_>) -> Option<&Entry> {
-        let entry = self
-            .entries
-            .find_mut(key.hash().0, |entry| !entry.identity.has_call() && *entry.identity.key == *key.bytes())?;
+        let entry = self.entries.find_mut(key.hash().0, |entry| {
+            !entry.identity.has_call() && *entry.identity.key == *key.bytes()
+        })?;
         entry.identity.has_value(version, stored).then(|| {
             entry.is_used = true;
             &*entry
@@ -171,7 +179,9 @@ impl Table {
         // A linear congruential generator (Numerical Recipes). Its high bits are the good ones.
         self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         let (random, is_full) = (self.random >> 16, self.is_full);
-        let Some((slot, fingerprint)) = self.slot(place, version, is_eager) else { return false };
+        let Some((slot, fingerprint)) = self.slot(place, version, is_eager) else {
+            return false;
+        };
         if *slot == fingerprint || (is_eager && *slot != fingerprint + 1) {
             return !is_full || random.is_multiple_of(FULL_ADMITS_ONE_IN);
         }
@@ -202,7 +212,11 @@ impl Table {
     pub(super) fn bytes_with(&self, entry: &Entry) -> usize {
         let allocated = self.entries.allocation_size();
         let is_growing = self.entries.len() == self.entries.capacity();
-        let table = if is_growing { (2 * allocated).max(5 * size_of::<Entry>()) } else { allocated };
+        let table = if is_growing {
+            (2 * allocated).max(5 * size_of::<Entry>())
+        } else {
+            allocated
+        };
         self.entry_bytes + entry.bytes + table + size_of_val(&*self.doorkeeper)
     }
 
@@ -241,7 +255,9 @@ impl Table {
     fn advance_hand(&mut self) -> Option<Entry> {
         loop {
             self.hand = (self.hand + 1) % self.entries.num_buckets();
-            let Ok(mut found) = self.entries.get_bucket_entry(self.hand) else { continue };
+            let Ok(mut found) = self.entries.get_bucket_entry(self.hand) else {
+                continue;
+            };
             if std::mem::take(&mut found.get_mut().is_used) {
                 return None;
             }

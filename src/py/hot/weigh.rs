@@ -36,7 +36,11 @@ pub(in crate::py) fn prepare(py: Python<'_>) -> PyResult<()> {
     let find = |module, name| py.import(module)?.getattr(name).map(Bound::unbind);
     let (size_of, referents_of) = (find("sys", "getsizeof")?, find("gc", "get_referents")?);
     let function = find("types", "FunctionType")?;
-    TOOLS.get_or_init(py, || Tools { size_of, referents_of, function });
+    TOOLS.get_or_init(py, || Tools {
+        size_of,
+        referents_of,
+        function,
+    });
     Ok(())
 }
 
@@ -49,7 +53,9 @@ pub(super) fn weigh(value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutable: 
     if !allows_mutable && !is_immutable(value) {
         return Ok(None);
     }
-    let Some(tools) = TOOLS.get(value.py()) else { return Ok(None) };
+    let Some(tools) = TOOLS.get(value.py()) else {
+        return Ok(None);
+    };
     match walk(tools, value, bytes_max, allows_mutable) {
         Err(error) if error.is_instance_of::<PyException>(value.py()) => Ok(None),
         weight => weight,
@@ -58,7 +64,10 @@ pub(super) fn weigh(value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutable: 
 
 fn walk(tools: &Tools, value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutable: bool) -> PyResult<Option<Weight>> {
     let py = value.py();
-    let mut weight = Weight { bytes: 0, is_immutable: true };
+    let mut weight = Weight {
+        bytes: 0,
+        is_immutable: true,
+    };
     let (mut pending, mut seen, mut next) = (Vec::new(), HashSet::new(), Some(value.clone()));
     while let Some(object) = next.take().or_else(|| pending.pop()) {
         weight.is_immutable &= is_immutable(&object);
@@ -116,7 +125,11 @@ fn parts_of<'py>(tools: &Tools, object: &Bound<'py, PyAny>) -> PyResult<Vec<Boun
     let referents = tools.referents_of.bind(object.py()).run((object,))?;
     // An instance of a heap type, such as `Decimal` since Python 3.13, refers to its class, which is no part of the value.
     let class = object.get_type();
-    let mut parts: Vec<_> = referents.cast::<PyList>()?.iter().filter(|part| !part.is(&class)).collect();
+    let mut parts: Vec<_> = referents
+        .cast::<PyList>()?
+        .iter()
+        .filter(|part| !part.is(&class))
+        .collect();
     // The garbage collector does not visit keys that are strings.
     if let Ok(dict) = object.cast::<PyDict>() {
         parts.extend(dict.keys());

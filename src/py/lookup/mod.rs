@@ -119,7 +119,12 @@ pub(super) struct Reader<'c, 'py> {
 impl<'c, 'py> Reader<'c, 'py> {
     #[inline]
     pub(super) fn new(py: Python<'py>, cache: &'c Cache) -> PyResult<Self> {
-        Ok(Self { py, cache, engine: cache.engine()?, now: Cell::new(0) })
+        Ok(Self {
+            py,
+            cache,
+            engine: cache.engine()?,
+            now: Cell::new(0),
+        })
     }
 
     #[inline(always)]
@@ -161,11 +166,20 @@ impl<'c, 'py> Reader<'c, 'py> {
     /// Looks a key up. Its value becomes hot under `call`, if there is one. The errors are those of `Cache.get`.
     #[inline(always)]
     fn lookup<R>(&self, (key, call): Target<'_, 'py>, options: Options, then: impl Then<'py, R>) -> R {
-        let mut taken =
-            Taken { fetched: FetchedValue::Nothing, hot: None, lifetime: Lifetime::NONE, source: Source::Stored };
+        let mut taken = Taken {
+            fetched: FetchedValue::Nothing,
+            hot: None,
+            lifetime: Lifetime::NONE,
+            source: Source::Stored,
+        };
         let take = &mut |read, lent: BorrowedValue<'_>| self.take((key, call), options.shares, read, lent, &mut taken);
         let answer = self.read(key, options.quorum, take);
-        let Taken { fetched, hot, lifetime, source } = taken;
+        let Taken {
+            fetched,
+            hot,
+            lifetime,
+            source,
+        } = taken;
         let found = match (answer, source, fetched, hot) {
             (Answer::Hit(timestamp), Source::Atom, FetchedValue::Object(object), _)
             | (Answer::Hit(timestamp), Source::Hot, _, Some((FetchedValue::Object(object), None)))
@@ -177,9 +191,13 @@ impl<'c, 'py> Reader<'c, 'py> {
             (Answer::Hit(timestamp), Source::Hot, _, Some(hot)) => {
                 self.finish_hot(key, (timestamp, lifetime), hot, options)
             }
-            (Answer::Hit(timestamp), _, fetched, _) => {
-                self.finish_stored((key, call), (timestamp, lifetime), fetched, source == Source::Warm, options)
-            }
+            (Answer::Hit(timestamp), _, fetched, _) => self.finish_stored(
+                (key, call),
+                (timestamp, lifetime),
+                fetched,
+                source == Source::Warm,
+                options,
+            ),
             (Answer::Busy, ..) if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
             (Answer::Busy, ..) => self.lookup_waiting(key, options.quorum),
             (answer, ..) => answer.found().map(|_| Lookup::Miss).map_err(raise),
@@ -259,7 +277,10 @@ impl<'c, 'py> Reader<'c, 'py> {
             has_function_tag |= marker::is_function(marker);
             self.timestamp_of(Key::new(marker).ok()?)
         };
-        if fetched.tagged().is_some_and(|value| !all_markers_match(value, timestamp_of)) {
+        if fetched
+            .tagged()
+            .is_some_and(|value| !all_markers_match(value, timestamp_of))
+        {
             return Ok(self.discard(key, timestamp));
         }
         if options.needs_function_tag && !has_function_tag {
@@ -270,7 +291,10 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
         self.now.set(0);
         let parts = (self.engine, &self.cache.format, self.unpacker());
-        let value = self.cache.hot.decode_and_admit(self.py, parts, (key, call), fetched, options.shares)?;
+        let value = self
+            .cache
+            .hot
+            .decode_and_admit(self.py, parts, (key, call), fetched, options.shares)?;
         Ok(Lookup::Hit(value, timestamp, lifetime))
     }
 
@@ -282,7 +306,10 @@ impl<'c, 'py> Reader<'c, 'py> {
     }
 
     fn unpacker(&self) -> Unpacker<'c> {
-        Unpacker { codec: &self.cache.codec, library: self.engine.store() }
+        Unpacker {
+            codec: &self.cache.codec,
+            library: self.engine.store(),
+        }
     }
 
     /// Handles a value whose tags do not match. Nodes remove it, so that every method misses. Servers are asked again.
@@ -294,7 +321,9 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
         let store = self.engine.store();
         // An unreachable replica keeps the value, but its tags are invalid there too.
-        let _ = self.py.without_gil(|| store.write(stale_value_removal(key, seen), None));
+        let _ = self
+            .py
+            .without_gil(|| store.write(stale_value_removal(key, seen), None));
         Lookup::Miss
     }
 
@@ -305,10 +334,12 @@ impl<'c, 'py> Reader<'c, 'py> {
         let read = || match engine {
             Engine::Nodes(cluster) => {
                 let (store, mut kept): (&dyn Store, _) = (&**cluster, None);
-                let found =
-                    store.read(key, true, quorum, &mut |read, lent| kept = entry::<FetchedValue>(read, lent))?;
+                let found = store.read(key, true, quorum, &mut |read, lent| {
+                    kept = entry::<FetchedValue>(read, lent)
+                })?;
                 Ok(found.and(kept).filter(|(version, of)| {
-                    of.tagged().is_none_or(|value| store.keep_current(key, version.timestamp, value))
+                    of.tagged()
+                        .is_none_or(|value| store.keep_current(key, version.timestamp, value))
                 }))
             }
             Engine::Servers(servers) => block_on(servers.client.get(key, true, quorum)),
@@ -345,7 +376,10 @@ impl<'c, 'py> Reader<'c, 'py> {
     fn timer(&self, asks_servers: bool) -> Option<Timer<'c>> {
         let counters = self.engine.counters();
         let is_whole = asks_servers || matches!(self.engine, Engine::Nodes(_));
-        (is_whole && counters.is_timed(counters::Call::Get)).then(|| Timer { counters, began: Instant::now() })
+        (is_whole && counters.is_timed(counters::Call::Get)).then(|| Timer {
+            counters,
+            began: Instant::now(),
+        })
     }
 }
 

@@ -67,7 +67,9 @@ impl Reader<'_, '_> {
             (Answer::Busy, Engine::Nodes(_)) => {
                 let store = self.engine.store();
                 self.now.set(0);
-                self.py.without_gil(|| store.read(marker, true, None, &mut |_, _| {})).ok()?
+                self.py
+                    .without_gil(|| store.read(marker, true, None, &mut |_, _| {}))
+                    .ok()?
             }
             _ => None,
         }

@@ -63,7 +63,12 @@ impl Memo {
     #[inline(always)]
     fn read_through(&self) -> ReadThrough<'_> {
         let levels = Some(&self.levels).filter(|levels| !levels.is_empty());
-        ReadThrough { levels, freshness: self.freshness, options: self.options, hits: Some(&self.hits) }
+        ReadThrough {
+            levels,
+            freshness: self.freshness,
+            options: self.options,
+            hits: Some(&self.hits),
+        }
     }
 
     #[inline(always)]
@@ -73,10 +78,13 @@ impl Memo {
         if let (Some(plan), None, None) = (memo.plan.get(), &memo.awaiting, arguments.instance)
             && atoms.add_all(arguments.args, arguments.kwargs).is_some()
         {
-            let (cache, write_key) =
-                (memo.cache.bind(slf.py()), |text: &mut KeyText| plan.write(arguments, memo.has_slots(), text));
+            let (cache, write_key) = (memo.cache.bind(slf.py()), |text: &mut KeyText| {
+                plan.write(arguments, memo.has_slots(), text)
+            });
             let resume = |no_hit| Self::call_by_key(slf, arguments, Some(no_hit));
-            return memo.read_through().find_call(cache, (memo.number, &atoms), write_key, resume);
+            return memo
+                .read_through()
+                .find_call(cache, (memo.number, &atoms), write_key, resume);
         }
         Self::call_by_key(slf, arguments, None)
     }
@@ -89,8 +97,10 @@ impl Memo {
         no_hit: Option<Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (py, memo, mut text) = (slf.py(), slf.get(), KeyText::new());
-        let is_written =
-            memo.plan.get().map_or(Ok(false), |plan| plan.write(arguments, memo.has_slots(), &mut text))?;
+        let is_written = memo
+            .plan
+            .get()
+            .map_or(Ok(false), |plan| plan.write(arguments, memo.has_slots(), &mut text))?;
         if is_written && no_hit.is_none() && memo.awaiting.is_none() {
             let resume = |no_hit| Self::call_python(slf, arguments, Some(text.bytes()), Some(no_hit));
             return memo.read_through().find(memo.cache.bind(py), text.bytes(), resume);
@@ -126,7 +136,11 @@ impl Memo {
                 memo.misses.fetch_add(1, Ordering::Relaxed);
                 function.bind(py).run_with(&args, arguments.kwargs)
             };
-            let missed = Missed { cache: memo.cache.bind(py), key: key.cast()?, recipe: recipe.bind(py) };
+            let missed = Missed {
+                cache: memo.cache.bind(py),
+                key: key.cast()?,
+                recipe: recipe.bind(py),
+            };
             match missed.run(found, factory)? {
                 Ended::Value(value) => return Ok(value),
                 Ended::Unusual(read) => found = read,
@@ -158,7 +172,10 @@ impl Memo {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
             levels: Levels::new(&names),
             freshness: Freshness::of(&policy[0], stale, refresh_ahead),
-            options: Options { needs_function_tag, ..cache.get().read_options(None, copy)? },
+            options: Options {
+                needs_function_tag,
+                ..cache.get().read_options(None, copy)?
+            },
             cache: cache.unbind(),
             awaiting,
             bound_class,
@@ -183,9 +200,18 @@ impl Memo {
 
     /// Returns the key of a call if it can be built natively, or None.
     fn _native_text(&self, args: &Bound<'_, PyTuple>, kwargs: &Bound<'_, PyDict>) -> PyResult<Option<String>> {
-        let (arguments, mut text) = (Arguments { instance: None, args, kwargs: Some(kwargs) }, KeyText::new());
-        let is_written =
-            self.plan.get().map_or(Ok(false), |plan| plan.write(arguments, self.has_slots(), &mut text))?;
+        let (arguments, mut text) = (
+            Arguments {
+                instance: None,
+                args,
+                kwargs: Some(kwargs),
+            },
+            KeyText::new(),
+        );
+        let is_written = self
+            .plan
+            .get()
+            .map_or(Ok(false), |plan| plan.write(arguments, self.has_slots(), &mut text))?;
         Ok(is_written.then(|| String::from_utf8_lossy(text.bytes()).into_owned()))
     }
 
@@ -213,7 +239,14 @@ impl Memo {
         args: &Bound<'py, PyTuple>,
         kwargs: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        Self::call(slf, Arguments { instance: None, args, kwargs })
+        Self::call(
+            slf,
+            Arguments {
+                instance: None,
+                args,
+                kwargs,
+            },
+        )
     }
 
     fn __get__<'py>(
@@ -231,9 +264,9 @@ impl Memo {
         visit.call(&self.cache)?;
         visit.call(&self.awaiting)?;
         visit.call(&self.bound_class)?;
-        self.recipe
-            .get()
-            .map_or(Ok(()), |(function, recipe)| visit.call(function).and_then(|()| visit.call(recipe)))?;
+        self.recipe.get().map_or(Ok(()), |(function, recipe)| {
+            visit.call(function).and_then(|()| visit.call(recipe))
+        })?;
         self.plan.get().map_or(Ok(()), |plan| plan.traverse(&visit))
     }
 }
@@ -251,7 +284,10 @@ pub(super) struct BoundMemo {
 impl BoundMemo {
     #[new]
     const fn new(memoized: Py<Memo>, instance: Py<PyAny>) -> Self {
-        Self { function: memoized, instance }
+        Self {
+            function: memoized,
+            instance,
+        }
     }
 
     /// Call the method through the cache.
@@ -262,7 +298,14 @@ impl BoundMemo {
         kwargs: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let py = args.py();
-        Memo::call(self.function.bind(py), Arguments { instance: Some(self.instance.bind(py)), args, kwargs })
+        Memo::call(
+            self.function.bind(py),
+            Arguments {
+                instance: Some(self.instance.bind(py)),
+                args,
+                kwargs,
+            },
+        )
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {

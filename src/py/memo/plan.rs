@@ -87,7 +87,11 @@ impl Plan {
         text.push(self.prefix.as_bytes());
         let start = text.len();
         let written = self.write_arguments(arguments, text).and_then(|()| {
-            if text.len() - start > CHARS_MAX { self.shorten(arguments.args.py(), text, start) } else { Ok(()) }
+            if text.len() - start > CHARS_MAX {
+                self.shorten(arguments.args.py(), text, start)
+            } else {
+                Ok(())
+            }
         });
         text.push(b")");
         if has_slots {
@@ -125,7 +129,10 @@ impl Plan {
         let write_parameter = |at: usize, text: &mut KeyText| {
             let value = match at < given.min(self.positional) {
                 true => Some(positional(at)?),
-                false => keywords.iter().find(|keyword| keyword.0 == at).map(|keyword| keyword.2.as_borrowed()),
+                false => keywords
+                    .iter()
+                    .find(|keyword| keyword.0 == at)
+                    .map(|keyword| keyword.2.as_borrowed()),
             };
             self.write_parameter(at, value.as_deref(), text, start)
         };
@@ -142,7 +149,11 @@ impl Plan {
         for at in self.positional..self.parameters.len() {
             write_parameter(at, text)?;
         }
-        if self.takes_kwargs { self.write_extra(&keywords, text, start) } else { Ok(()) }
+        if self.takes_kwargs {
+            self.write_extra(&keywords, text, start)
+        } else {
+            Ok(())
+        }
     }
 
     /// Finds the parameter of each keyword argument. The first `filled` parameters have positional arguments.
@@ -150,10 +161,16 @@ impl Plan {
         for (name, value) in kwargs {
             let name = name.cast_into_exact::<PyString>().map_err(|_| Stop::Unusual)?;
             // Names in source code are interned, so they are nearly always the same object.
-            let at = self.parameters.iter().position(|parameter| parameter.name.is(&name)).or_else(|| {
-                let content = name.to_str().ok()?;
-                self.parameters.iter().position(|parameter| parameter.name.bind(name.py()) == content)
-            });
+            let at = self
+                .parameters
+                .iter()
+                .position(|parameter| parameter.name.is(&name))
+                .or_else(|| {
+                    let content = name.to_str().ok()?;
+                    self.parameters
+                        .iter()
+                        .position(|parameter| parameter.name.bind(name.py()) == content)
+                });
             match at {
                 Some(at) if at >= filled.max(self.positional_only) => keywords.push((at, name, value)),
                 None if self.takes_kwargs && name.to_str().is_ok_and(is_ascii_identifier) => {
@@ -184,7 +201,11 @@ impl Plan {
         match value {
             Some(instance) if at == 0 && self.is_method => self.write_self(&parameter.name, instance, text),
             Some(value) => self.write_value(&parameter.name, value, text),
-            None => parameter.default.as_ref().map(|default| text.push(default.as_bytes())).ok_or(Stop::Unusual),
+            None => parameter
+                .default
+                .as_ref()
+                .map(|default| text.push(default.as_bytes()))
+                .ok_or(Stop::Unusual),
         }
     }
 
@@ -247,7 +268,9 @@ impl Plan {
     /// The name of an instance whose results are cached per object, if it has one already. See `text_of_self`.
     fn identity_of<'py>(&self, instance: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> {
         let py = instance.py();
-        let Some(known) = self.identities.bind(py).get_item(instance.as_ptr() as usize)? else { return Ok(None) };
+        let Some(known) = self.identities.bind(py).get_item(instance.as_ptr() as usize)? else {
+            return Ok(None);
+        };
         let (reference, name, class): (Bound<'py, PyAny>, Bound<'py, PyAny>, usize) = known.extract()?;
         let is_known = class == instance.get_type_ptr() as usize && call(&reference, &[])?.is(instance);
         Ok((is_known && !has_attribute(instance, intern!(py, "__cache_key__"))).then_some(name))
@@ -262,9 +285,15 @@ impl Plan {
     }
 
     pub(super) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
-        [&self.text_of, &self.text_of_self, &self.text_after_error, &self.bounded, self.identities.as_any()]
-            .into_iter()
-            .try_for_each(|object| visit.call(object))
+        [
+            &self.text_of,
+            &self.text_of_self,
+            &self.text_after_error,
+            &self.bounded,
+            self.identities.as_any(),
+        ]
+        .into_iter()
+        .try_for_each(|object| visit.call(object))
     }
 }
 
@@ -279,7 +308,10 @@ fn separate(text: &mut KeyText, start: usize) {
 /// `hasattr` without the cost of an exception. The object's class must not customise attribute access.
 fn has_attribute(object: &Bound<'_, PyAny>, name: &Bound<'_, PyString>) -> bool {
     // Safety: both objects are alive, and the function leaves no exception set.
-    #[expect(unsafe_code, reason = "pyo3 creates an AttributeError for each missing attribute before Python 3.13")]
+    #[expect(
+        unsafe_code,
+        reason = "pyo3 creates an AttributeError for each missing attribute before Python 3.13"
+    )]
     unsafe {
         pyo3::ffi::PyObject_HasAttr(object.as_ptr(), name.as_ptr()) == 1
     }
@@ -293,5 +325,8 @@ fn is_ascii_identifier(name: &str) -> bool {
 
 fn write_object(string: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), Stop> {
     let content = string.cast::<PyString>().ok().and_then(|string| string.to_str().ok());
-    content.filter(|content| !content.is_empty()).map(|content| text.push(content.as_bytes())).ok_or(Stop::Unusual)
+    content
+        .filter(|content| !content.is_empty())
+        .map(|content| text.push(content.as_bytes()))
+        .ok_or(Stop::Unusual)
 }

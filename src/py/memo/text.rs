@@ -45,7 +45,9 @@ fn write_nested(value: &Bound<'_, PyAny>, text: &mut KeyText, len_max: usize, de
     } else if let Ok(truth) = value.cast_exact::<PyBool>() {
         text.push(if truth.is_true() { b"True" } else { b"False" });
     } else if value.is_exact_instance_of::<PyFloat>()
-        || value.cast_exact::<PyBytes>().is_ok_and(|bytes| bytes.as_bytes().len() <= CHARS_MAX)
+        || value
+            .cast_exact::<PyBytes>()
+            .is_ok_and(|bytes| bytes.as_bytes().len() <= CHARS_MAX)
     {
         write_repr(value, text)?;
     } else if let Ok(tuple) = value.cast_exact::<PyTuple>() {
@@ -100,7 +102,9 @@ fn write_string(string: &Bound<'_, PyString>, text: &mut KeyText) -> Option<()> 
     if string.len().ok()? > CHARS_MAX {
         return None;
     }
-    let Ok(content) = string.to_str() else { return write_repr(string, text) };
+    let Ok(content) = string.to_str() else {
+        return write_repr(string, text);
+    };
     let is_ascii_literal = |byte: u8| matches!(byte, b' '..=b'~') & (byte != b'\'') & (byte != b'\\');
     if !content.bytes().all(is_ascii_literal) && !content.chars().all(is_literal) {
         return write_repr(string, text);

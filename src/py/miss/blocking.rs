@@ -98,7 +98,9 @@ impl<'py> Missed<'_, 'py> {
             let begun = Cache::_begin_fills(self.cache, vec![self.key.clone().into_any()], None)?;
             *fill = Some(begun.bind(py).get_item(0)?.cast_into()?);
         }
-        let Some(fill) = fill.as_ref().filter(|fill| fill.get().is_vacant()) else { return Ok(None) };
+        let Some(fill) = fill.as_ref().filter(|fill| fill.get().is_vacant()) else {
+            return Ok(None);
+        };
         let stamps: PyResult<Option<Vec<_>>> = markers.iter().map(|marker| self.stamp(marker)).collect();
         let Some(stamps) = stamps? else { return Ok(None) };
         lead.enter(fill, stamps)?;
@@ -108,9 +110,11 @@ impl<'py> Missed<'_, 'py> {
     /// The stamp of a tag, if this process has its marker.
     fn stamp(&self, marker: &Object<'py>) -> PyResult<Option<TagStamp>> {
         match self.cache.get()._get_here(marker.py(), marker, None, None, None) {
-            Ok(Some(found)) if is_hit(&found)? => {
-                Ok(Some((marker.extract()?, found.get_item(0)?.is_truthy()?, found.get_item(1)?.extract()?)))
-            }
+            Ok(Some(found)) if is_hit(&found)? => Ok(Some((
+                marker.extract()?,
+                found.get_item(0)?.is_truthy()?,
+                found.get_item(1)?.extract()?,
+            ))),
             Err(error) if !is_cache_error(marker.py(), &error) => Err(error),
             _ => Ok(None),
         }
@@ -133,9 +137,10 @@ impl<'py> Missed<'_, 'py> {
             (Err(error), _) => return lead.leave(py).and(Err(error)),
             (Ok(Step::Ended(result)), _) => ("after_store", result),
             (Ok(Step::Unstaged), Ok(_)) => ("after_factory", py.None().into_bound(py)),
-            (Ok(Step::Unstaged), Err(error)) => {
-                ("after_factory", error.clone_ref(py).into_value(py).into_bound(py).into_any())
-            }
+            (Ok(Step::Unstaged), Err(error)) => (
+                "after_factory",
+                error.clone_ref(py).into_value(py).into_bound(py).into_any(),
+            ),
         };
         let lead = Bound::new(py, lead)?;
         let coroutine = self.recipe.run_method(method, (self.cache, &lead, outcome.ok(), last));
@@ -154,7 +159,11 @@ impl<'py> Missed<'_, 'py> {
             results => results?.bind(py).get_item(0)?,
         };
         let is_stored = result.is(&*PyBool::new(py, true));
-        Ok(if lead.finish(py, is_stored)? { Step::Finished } else { Step::Ended(result) })
+        Ok(if lead.finish(py, is_stored)? {
+            Step::Finished
+        } else {
+            Step::Ended(result)
+        })
     }
 }
 

@@ -79,7 +79,10 @@ pub(super) fn is_usual(cache: &Bound<'_, Cache>, recipe: &Bound<'_, PyAny>) -> P
 /// Whether the class of a value has `__await__`.
 fn is_awaitable(value: &Bound<'_, PyAny>) -> bool {
     // Safety: the class is alive, and the slot's number is valid.
-    #[expect(unsafe_code, reason = "pyo3 has no binding, and `hasattr` on a class creates an AttributeError")]
+    #[expect(
+        unsafe_code,
+        reason = "pyo3 has no binding, and `hasattr` on a class creates an AttributeError"
+    )]
     unsafe {
         !ffi::PyType_GetSlot(value.get_type_ptr(), ffi::Py_am_await).is_null()
     }
@@ -94,7 +97,11 @@ impl Lead {
         }
         let queues = singleflight.getattr(intern!(py, "_queues"))?;
         // One call, so that it is atomic without the GIL too.
-        if queues.getattr(intern!(py, "setdefault"))?.run((&self.key, &self.miss))?.is(&self.miss) {
+        if queues
+            .getattr(intern!(py, "setdefault"))?
+            .run((&self.key, &self.miss))?
+            .is(&self.miss)
+        {
             self.queues = Some(queues.cast_into()?.unbind());
         }
         Ok(self.queues.is_some())
@@ -103,13 +110,21 @@ impl Lead {
     /// The TTL to store a value with. It is an error if the policy does not store the value.
     fn ttl_of(&self, value: &Bound<'_, PyAny>) -> PyResult<Ttl> {
         let ttl = self.recipe.bind(value.py()).getattr(intern!(value.py(), "ttl"))?;
-        let ttl = if ttl.is_callable() { call(&ttl, &[value.as_ptr()])? } else { ttl };
+        let ttl = if ttl.is_callable() {
+            call(&ttl, &[value.as_ptr()])?
+        } else {
+            ttl
+        };
         convert::ttl(Some(&ttl).filter(|ttl| !ttl.is_none()))
     }
 
     fn serialize(&self, value: &Bound<'_, PyAny>, fill: &Fill, ttl: Ttl) -> PyResult<Computed> {
         let timestamp = |us| Timestamp::new(us).unwrap_or_default();
-        let tags = tags::write(self.stamps.iter().map(|(marker, _, us)| (marker.as_bytes(), timestamp(*us))));
+        let tags = tags::write(
+            self.stamps
+                .iter()
+                .map(|(marker, _, us)| (marker.as_bytes(), timestamp(*us))),
+        );
         serialized(self.cache.get(), value, timestamp(fill.timestamp), ttl, tags)
     }
 
@@ -124,7 +139,10 @@ impl Lead {
         if left.is_empty() || engine.servers().is_some() {
             return Ok(left.is_empty());
         }
-        let (least, keys) = (convert::ttl(Some(&least))?, left.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?);
+        let (least, keys) = (
+            convert::ttl(Some(&least))?,
+            left.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?,
+        );
         let lasts = |&key| match (engine.store().time_left(key), least) {
             (Ok(Some(Some(left))), Ttl::For(least)) => left >= least,
             (left, _) => matches!(left, Ok(Some(None))),
@@ -134,7 +152,9 @@ impl Lead {
 
     /// Removes the stand-in from the queues, if it is still there.
     fn dequeue(&mut self, py: Python<'_>) -> PyResult<()> {
-        let Some(queues) = self.queues.take().map(|queues| queues.into_bound(py)) else { return Ok(()) };
+        let Some(queues) = self.queues.take().map(|queues| queues.into_bound(py)) else {
+            return Ok(());
+        };
         if queues.get_item(&self.key)?.is_some_and(|first| first.is(&self.miss)) {
             queues.del_item(&self.key)?;
         }
@@ -184,14 +204,22 @@ impl Lead {
         (self.fill, self.stamps) = (Some(fill.clone().unbind()), stamps);
         self.started = call(&recipe.getattr(intern!(py, "next_sequence"))?, &[])?.extract()?;
         let (engine, variables) = (cache.engine()?, variables(recipe)?);
-        engine.counters().count(engine.store().first_owner(key), |of| &of.computed);
-        engine.servers().inspect(|servers| servers.profile().add(key, "computed", 1));
+        engine
+            .counters()
+            .count(engine.store().first_owner(key), |of| &of.computed);
+        engine
+            .servers()
+            .inspect(|servers| servers.profile().add(key, "computed", 1));
         let is_recording = recipe.getattr(intern!(py, "inherit"))?.is_truthy()?;
         if is_recording {
             note_recording_getter(|| variables.get_item(1)?.getattr("get").map(Bound::unbind))?;
             cache.recordings.fetch_add(1, Ordering::Relaxed);
         }
-        let entered = self.entered.insert(Entered { began: Instant::now(), tokens: Vec::new(), is_recording });
+        let entered = self.entered.insert(Entered {
+            began: Instant::now(),
+            tokens: Vec::new(),
+            is_recording,
+        });
         for variable in variables {
             let token = call(&variable.getattr(intern!(py, "set"))?, &[self.miss.as_ptr()])?;
             entered.tokens.push((variable.unbind(), token.unbind()));
@@ -201,7 +229,14 @@ impl Lead {
 
     /// Ends the computation without a value. Does nothing if it has ended.
     pub(super) fn exit(&mut self, py: Python<'_>) -> PyResult<()> {
-        let Some(Entered { began, tokens, is_recording }) = self.entered.take() else { return Ok(()) };
+        let Some(Entered {
+            began,
+            tokens,
+            is_recording,
+        }) = self.entered.take()
+        else {
+            return Ok(());
+        };
         let cache = self.cache.get();
         self.miss.get().close();
         cache.recordings.fetch_sub(isize::from(is_recording), Ordering::Relaxed);
@@ -213,7 +248,11 @@ impl Lead {
             }
         }
         if let Some(servers) = cache.engine().ok().and_then(|engine| engine.servers()) {
-            servers.profile().add(convert::key(self.key.bind(py))?, "compute_us", began.elapsed().as_micros() as u64);
+            servers.profile().add(
+                convert::key(self.key.bind(py))?,
+                "compute_us",
+                began.elapsed().as_micros() as u64,
+            );
         }
         Ok(())
     }
@@ -222,7 +261,9 @@ impl Lead {
     /// caller then ends.
     pub(super) fn stage(&mut self, value: &Bound<'_, PyAny>) -> PyResult<bool> {
         let py = value.py();
-        let Some(fill) = self.fill.as_ref().map(|fill| fill.clone_ref(py)) else { return Ok(false) };
+        let Some(fill) = self.fill.as_ref().map(|fill| fill.clone_ref(py)) else {
+            return Ok(false);
+        };
         let is_plain = !self.miss.get().has_scope() && !is_awaitable(value);
         let ttl = match is_plain.then(|| self.ttl_of(value)) {
             Some(Ok(ttl)) => ttl,
@@ -294,6 +335,9 @@ impl Lead {
         visit.call(&self.serialized)?;
 
         // A token refers to its context, which may refer to the task that holds this object.
-        self.entered.iter().flat_map(|entered| &entered.tokens).try_for_each(|(_, token)| visit.call(token))
+        self.entered
+            .iter()
+            .flat_map(|entered| &entered.tokens)
+            .try_for_each(|(_, token)| visit.call(token))
     }
 }

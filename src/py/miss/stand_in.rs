@@ -29,7 +29,11 @@ pub(in crate::py) struct StandIn(Mutex<State>);
 
 impl StandIn {
     pub(super) fn new(source: Source, waiter: Option<Py<PyAny>>) -> Self {
-        Self(Mutex::new(State { source: Some(source), waiter, ..State::default() }))
+        Self(Mutex::new(State {
+            source: Some(source),
+            waiter,
+            ..State::default()
+        }))
     }
 
     pub(super) fn has_scope(&self) -> bool {
@@ -46,12 +50,22 @@ impl StandIn {
     pub(super) fn end_unless_followed(&self, py: Python<'_>) -> Option<Py<PyAny>> {
         let mut state = self.0.lock();
         state.has_ended = !state.is_followed;
-        state.waiter.as_ref().filter(|_| state.is_followed).map(|waiter| waiter.clone_ref(py))
+        state
+            .waiter
+            .as_ref()
+            .filter(|_| state.is_followed)
+            .map(|waiter| waiter.clone_ref(py))
     }
 
     /// Drops all that it holds.
     pub(super) fn clear(&self) {
-        let state = std::mem::replace(&mut *self.0.lock(), State { has_ended: true, ..State::default() });
+        let state = std::mem::replace(
+            &mut *self.0.lock(),
+            State {
+                has_ended: true,
+                ..State::default()
+            },
+        );
         drop(state);
     }
 }
@@ -63,9 +77,10 @@ impl StandIn {
     fn scope(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let (recipe, cache, key) = match &*self.0.lock() {
             State { scope: Some(scope), .. } => return Ok(Some(scope.clone_ref(py))),
-            State { source: Some((recipe, cache, key)), .. } => {
-                (recipe.clone_ref(py), cache.clone_ref(py), key.clone_ref(py))
-            }
+            State {
+                source: Some((recipe, cache, key)),
+                ..
+            } => (recipe.clone_ref(py), cache.clone_ref(py), key.clone_ref(py)),
             _ => return Ok(None),
         };
         let made = recipe.bind(py).getattr(intern!(py, "new_scope"))?.run((cache, key))?;
@@ -84,6 +99,11 @@ impl StandIn {
             return None;
         }
         state.is_followed = true;
-        Some(state.waiter.get_or_insert_with(|| spare.clone().unbind()).clone_ref(spare.py()))
+        Some(
+            state
+                .waiter
+                .get_or_insert_with(|| spare.clone().unbind())
+                .clone_ref(spare.py()),
+        )
     }
 }

@@ -82,7 +82,11 @@ pub(crate) fn pickle<'py>(value: &Bound<'py, PyAny>) -> PyResult<Pickled<'py>> {
     let (pickled, met) = pickler.dump(value)?;
     let pickle = pickled.bytes();
     pickler.keep(pickle.len());
-    if met.lengths.is_empty() { Ok(pickled) } else { met.join(pickle).map(Pickled::Joined) }
+    if met.lengths.is_empty() {
+        Ok(pickled)
+    } else {
+        met.join(pickle).map(Pickled::Joined)
+    }
 }
 
 /// A reusable pickler. Creating one takes longer than pickling a small dict.
@@ -121,9 +125,13 @@ impl Met {
     fn join(mut self, pickle: &[u8]) -> PyResult<Vec<u8>> {
         let more = pickle.len() + 8 * self.lengths.len() + COUNTS_BYTES;
         // This is the last part, so do not double the capacity.
-        self.bytes.try_reserve_exact(more).map_err(|_| PyMemoryError::new_err(()))?;
+        self.bytes
+            .try_reserve_exact(more)
+            .map_err(|_| PyMemoryError::new_err(()))?;
         self.bytes.extend_from_slice(pickle);
-        self.lengths.iter().for_each(|length| self.bytes.extend_from_slice(&length.to_le_bytes()));
+        self.lengths
+            .iter()
+            .for_each(|length| self.bytes.extend_from_slice(&length.to_le_bytes()));
         self.bytes.extend_from_slice(&(self.lengths.len() as u32).to_le_bytes());
         self.bytes.extend_from_slice(&(pickle.len() as u64).to_le_bytes());
         Ok(self.bytes)
@@ -198,7 +206,10 @@ fn joined(written: &Bound<'_, PyList>) -> PyResult<Vec<u8>> {
 ///
 /// # Safety
 /// Called by Python with a list and any object.
-#[expect(unsafe_code, reason = "a small value is pickled a few percent faster than with a pymethod")]
+#[expect(
+    unsafe_code,
+    reason = "a small value is pickled a few percent faster than with a pymethod"
+)]
 unsafe extern "C" fn write(list: *mut ffi::PyObject, piece: *mut ffi::PyObject) -> *mut ffi::PyObject {
     // Safety: Python calls with its state attached, and with references that it holds meanwhile; `PyList_Append` takes a
     // reference of its own. Null is returned only where an exception was set.
@@ -264,7 +275,9 @@ impl Pickler {
         options.set_item("write", write)?;
         let file = file.run_with((), Some(&options))?;
         let pickler = py.import("pickle")?.getattr("Pickler")?.run((file, 5, true, &aside))?;
-        let copies = FREE_THREADED.then(|| Py::new(py, ByteArrayCopies::default())).transpose()?;
+        let copies = FREE_THREADED
+            .then(|| Py::new(py, ByteArrayCopies::default()))
+            .transpose()?;
         if let Some(copies) = &copies {
             pickler.setattr("persistent_id", copies.getattr(py, "persistent_id")?)?;
         }
@@ -319,7 +332,11 @@ struct Memory {
 
 impl Memory {
     fn of(buffer: &PyUntypedBuffer) -> Self {
-        Self { start: buffer.buf_ptr().cast(), len: buffer.len_bytes(), read_only: buffer.readonly() }
+        Self {
+            start: buffer.buf_ptr().cast(),
+            len: buffer.len_bytes(),
+            read_only: buffer.readonly(),
+        }
     }
 
     const fn stored_length(self) -> u64 {
@@ -389,10 +406,15 @@ fn pickle_view<'py>(view: &Bound<'py, PyMemoryView>) -> PyResult<Pickled<'py>> {
     let sample = PyMemoryView::from(&PyBytes::new(py, &vec![0; buffer.item_size()]))?;
     sample.run_method("cast", (&format,))?;
     if buffer.len_bytes() == 0 && buffer.dimensions() != 1 {
-        return Err(PyValueError::new_err("a memoryview of several dimensions, one of which is 0"));
+        return Err(PyValueError::new_err(
+            "a memoryview of several dimensions, one of which is 0",
+        ));
     }
-    let about =
-        if buffer.dimensions() == 1 { (format,).into_pyobject(py)? } else { (format, shape).into_pyobject(py)? };
+    let about = if buffer.dimensions() == 1 {
+        (format,).into_pyobject(py)?
+    } else {
+        (format, shape).into_pyobject(py)?
+    };
     let Pickled::Pickle(about) = pickle(about.as_any())? else {
         return Err(PyValueError::new_err("a memoryview of too many dimensions"));
     };
@@ -400,6 +422,9 @@ fn pickle_view<'py>(view: &Bound<'py, PyMemoryView>) -> PyResult<Pickled<'py>> {
         return with_owner_locked(view, || join_view(about.as_bytes(), Memory::of(&buffer))).map(Pickled::Joined);
     }
     let copy = view.run_method("tobytes", ())?;
-    let memory = Memory { read_only: buffer.readonly(), ..Memory::of(&PyUntypedBuffer::get(&copy)?) };
+    let memory = Memory {
+        read_only: buffer.readonly(),
+        ..Memory::of(&PyUntypedBuffer::get(&copy)?)
+    };
     join_view(about.as_bytes(), memory).map(Pickled::Joined)
 }

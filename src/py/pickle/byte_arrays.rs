@@ -37,7 +37,9 @@ impl ByteArrayCopies {
             return Ok(Some(copy.clone_ref(py)));
         }
         let copy = object.run_method("copy", ())?.unbind();
-        self.0.lock().insert(address, [object.clone().unbind(), copy.clone_ref(py)]);
+        self.0
+            .lock()
+            .insert(address, [object.clone().unbind(), copy.clone_ref(py)]);
         Ok(Some(copy))
     }
 }

@@ -90,7 +90,9 @@ impl FetchedValue {
     /// Copies a value that is borrowed from a node, without the GIL.
     pub(crate) fn keep(read: Read, lent: BorrowedValue<'_>) -> Self {
         // Only a value that is live is lent, under its version.
-        read.known.version().map_or(Self::Nothing, |version| Self::Owned(Box::new((lent.keep(), version))))
+        read.known
+            .version()
+            .map_or(Self::Nothing, |version| Self::Owned(Box::new((lent.keep(), version))))
     }
 
     /// The value as it is stored and its version, if it was only copied.
@@ -141,7 +143,9 @@ impl FetchedValue {
     /// Bytes that it takes unpacked, if it is packed.
     #[inline]
     pub(crate) fn unpacked_bytes(&self, codec: &ValueCodec) -> usize {
-        let parts = self.closed(codec).and_then(|(value, _)| Parts::read(value.bytes()).ok());
+        let parts = self
+            .closed(codec)
+            .and_then(|(value, _)| Parts::read(value.bytes()).ok());
         parts.map_or(0, |parts| parts.bytes)
     }
 
@@ -166,11 +170,18 @@ impl FetchedValue {
             }
         }
         py.without_gil(|| {
-            workers::divide(|| rooms.par_iter_mut().with_min_len(4).for_each(|(_, room)| room.fill(codec)))
+            workers::divide(|| {
+                rooms
+                    .par_iter_mut()
+                    .with_min_len(4)
+                    .for_each(|(_, room)| room.fill(codec))
+            })
         });
         let full: Vec<_> = rooms.into_iter().map(|(at, room)| (at, room.full())).collect();
         full.into_iter().for_each(|(at, full)| all[at] = full);
-        broken.into_iter().for_each(|(at, error)| all[at] = Self::Broken(Box::new(error)));
+        broken
+            .into_iter()
+            .for_each(|(at, error)| all[at] = Self::Broken(Box::new(error)));
     }
 
     /// Unpacked, if it was packed.
@@ -233,13 +244,19 @@ fn decode<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> Option<PyResu
     if plain_only {
         return Some(plain::decode(py, bytes).and_then(|value| value.ok_or_else(|| not_plain(py, bytes))));
     }
-    if plain::is_quicker(bytes) { plain::decode(py, bytes).transpose() } else { decode_plain(py, bytes).map(Ok) }
+    if plain::is_quicker(bytes) {
+        plain::decode(py, bytes).transpose()
+    } else {
+        decode_plain(py, bytes).map(Ok)
+    }
 }
 
 #[cold]
 fn decode_tagged<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> PyResult<Bound<'py, PyAny>> {
     if !lending::is_tagged(bytes) {
-        return Err(PyValueError::new_err("it was written by a serializer, and this cache has none"));
+        return Err(PyValueError::new_err(
+            "it was written by a serializer, and this cache has none",
+        ));
     }
     lending::read(py, bytes, |pickle, beside| {
         if plain_only {
@@ -252,7 +269,10 @@ fn decode_tagged<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> PyResu
 
 #[cold]
 fn not_plain(py: Python<'_>, pickle: &[u8]) -> PyErr {
-    PyValueError::new_err(format!("{}, and this cache has decode=\"plain\"", plain::refusal(py, pickle)))
+    PyValueError::new_err(format!(
+        "{}, and this cache has decode=\"plain\"",
+        plain::refusal(py, pickle)
+    ))
 }
 
 /// An opened value, and the unshared Python bytes that it is unpacked into.
@@ -267,7 +287,11 @@ struct Room<'a> {
 
 impl<'a> Room<'a> {
     fn new(py: Python<'_>, opened: Opened<'a>) -> Option<Self> {
-        let proto = if opened.form() == Form::Unframed { &PROTO_5[..] } else { &[] };
+        let proto = if opened.form() == Form::Unframed {
+            &PROTO_5[..]
+        } else {
+            &[]
+        };
         let len = proto.len() + opened.bytes();
         let bytes = PyBytes::new_with(py, len, |bytes| {
             bytes[..proto.len()].copy_from_slice(proto);
@@ -277,7 +301,13 @@ impl<'a> Room<'a> {
         // Safety: they are Python bytes, and are kept.
         #[expect(unsafe_code, reason = "bytes that are filled by another thread")]
         let start = unsafe { ffi::PyBytes_AsString(bytes.as_ptr()) } as usize;
-        Some(Self { opened, bytes: bytes.unbind(), start, len, filled: Ok(()) })
+        Some(Self {
+            opened,
+            bytes: bytes.unbind(),
+            start,
+            len,
+            filled: Ok(()),
+        })
     }
 
     fn fill(&mut self, codec: &ValueCodec) {
@@ -317,9 +347,16 @@ fn unpack(
             codec.unpack_into(&opened, &mut bytes)
         })
         .map_err(raise)?;
-        return Ok(FetchedValue::Owned(Box::new((OwnedValue::Copy(bytes, opened.form()), version))));
+        return Ok(FetchedValue::Owned(Box::new((
+            OwnedValue::Copy(bytes, opened.form()),
+            version,
+        ))));
     }
-    let start = if opened.form() == Form::Unframed { PROTO_5.len() } else { 0 };
+    let start = if opened.form() == Form::Unframed {
+        PROTO_5.len()
+    } else {
+        0
+    };
     let bytes = PyBytes::new_with(py, start + opened.bytes(), |bytes| {
         let (proto, body) = bytes.split_at_mut(start);
         proto.copy_from_slice(&PROTO_5[..start]);
@@ -362,18 +399,28 @@ pub(crate) fn hit<'py>(
 /// Reads a plain value: `None` when it is not one, which is no error.
 #[inline]
 pub(super) fn decode_plain<'py>(py: Python<'py>, bytes: &[u8]) -> Option<Bound<'py, PyAny>> {
-    let (&STOP, body) = bytes.split_last()? else { return None };
+    let (&STOP, body) = bytes.split_last()? else {
+        return None;
+    };
     let body = body.strip_prefix(&PROTO_5).unwrap_or(body);
     let (&opcode, rest) = body.split_first()?;
     match (opcode, rest.len()) {
         (SHORT_BINUNICODE | SHORT_BINBYTES, 2..) => {
             let text = text(&rest[1..], usize::from(rest[0]))?;
-            if opcode == SHORT_BINBYTES { bytes_object(py, text) } else { text_object(py, text) }
+            if opcode == SHORT_BINBYTES {
+                bytes_object(py, text)
+            } else {
+                text_object(py, text)
+            }
         }
         (BINUNICODE | BINBYTES, 5..) => {
             let (len, rest) = rest.split_first_chunk::<4>()?;
             let text = text(rest, u32::from_le_bytes(*len) as usize)?;
-            if opcode == BINBYTES { bytes_object(py, text) } else { text_object(py, text) }
+            if opcode == BINBYTES {
+                bytes_object(py, text)
+            } else {
+                text_object(py, text)
+            }
         }
         (b'K' | b'M' | b'J', _) => small_int(opcode, rest).and_then(|int| int_object(py, int)),
         (LONG1, 1..) if rest.len() == 1 + usize::from(rest[0]) => long(&rest[1..]).and_then(|int| int_object(py, int)),
@@ -397,6 +444,8 @@ static LOADS: Once<Py<PyAny>> = Once::new();
 
 fn unpickle<'py>(pickled: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = pickled.py();
-    let loads = LOADS.get_or_try_init(|| py.import("pickle")?.getattr("loads").map(Bound::unbind))?.bind(py);
+    let loads = LOADS
+        .get_or_try_init(|| py.import("pickle")?.getattr("loads").map(Bound::unbind))?
+        .bind(py);
     serializing(loads.py(), || call(loads, &[pickled.as_ptr()]))
 }

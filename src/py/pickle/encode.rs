@@ -38,7 +38,11 @@ const SHORT_BYTES: usize = 192;
 /// A value's bytes on their way into the cache.
 pub(crate) enum Encoded<'py> {
     /// The body of a one-frame pickle, or a whole pickle that needs no frame.
-    Short { bytes: [u8; SHORT_BYTES], len: u8, framed: bool },
+    Short {
+        bytes: [u8; SHORT_BYTES],
+        len: u8,
+        framed: bool,
+    },
     /// Like `Short`, on the heap.
     Long { bytes: Vec<u8>, framed: bool },
     /// The body of a one-frame pickle of a small record.
@@ -62,7 +66,11 @@ impl Encoded<'_> {
         let mut bytes = [0; SHORT_BYTES];
         bytes[0] = tag;
         bytes[1..len].copy_from_slice(written);
-        Ok(Self::Short { bytes, len: len as u8, framed: false })
+        Ok(Self::Short {
+            bytes,
+            len: len as u8,
+            framed: false,
+        })
     }
 
     /// The value as nodes take it.
@@ -78,8 +86,16 @@ impl Encoded<'_> {
     #[inline]
     pub(crate) fn as_value(&self) -> Result<Value<'_>, Error> {
         match self {
-            Self::Short { bytes, len, framed: true } => Value::unframed(&bytes[..usize::from(*len)]),
-            Self::Short { bytes, len, framed: false } => Value::new(&bytes[..usize::from(*len)]),
+            Self::Short {
+                bytes,
+                len,
+                framed: true,
+            } => Value::unframed(&bytes[..usize::from(*len)]),
+            Self::Short {
+                bytes,
+                len,
+                framed: false,
+            } => Value::new(&bytes[..usize::from(*len)]),
             Self::Long { bytes, framed: true } => Value::unframed(bytes),
             Self::Long { bytes, framed: false } => Value::new(bytes),
             Self::Small(body) => Value::unframed(body),
@@ -130,8 +146,10 @@ pub(crate) fn encode<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
         };
     }
     if let Ok(text) = value.cast_exact::<PyString>() {
-        if let Some(encoded) =
-            text.to_str().ok().and_then(|text| encode_text(value.py(), text.as_bytes(), SHORT_BINUNICODE, BINUNICODE))
+        if let Some(encoded) = text
+            .to_str()
+            .ok()
+            .and_then(|text| encode_text(value.py(), text.as_bytes(), SHORT_BINUNICODE, BINUNICODE))
         {
             return encoded.map_err(raise);
         }
@@ -186,13 +204,20 @@ fn encode_text<'py>(py: Python<'py>, text: &[u8], short: u8, long: u8) -> Option
         bytes[..2].copy_from_slice(&[short, text.len() as u8]);
         bytes[2..2 + text.len()].copy_from_slice(text);
         bytes[2 + text.len()..4 + text.len()].copy_from_slice(&[MEMOIZE, STOP]);
-        return Some(Ok(Encoded::Short { bytes, len: text.len() as u8 + 4, framed: true }));
+        return Some(Ok(Encoded::Short {
+            bytes,
+            len: text.len() as u8 + 4,
+            framed: true,
+        }));
     }
     let head = text_head(text.len(), short, long)?;
     let head = &head.0[..head.1];
     if text.len() >= LARGE_BYTES {
         // The caller keeps the object alive, and neither kind ever changes.
-        return Some(py.without_gil(|| long_text(head, text)).map(|(bytes, framed)| Encoded::Long { bytes, framed }));
+        return Some(
+            py.without_gil(|| long_text(head, text))
+                .map(|(bytes, framed)| Encoded::Long { bytes, framed }),
+        );
     }
     Some(long_text(head, text).map(|(bytes, framed)| Encoded::Long { bytes, framed }))
 }
@@ -210,9 +235,16 @@ impl<'a> Later<'a> {
         let (text, short, long) = if let Ok(bytes) = value.cast_exact::<PyBytes>() {
             (bytes.as_bytes(), SHORT_BINBYTES, BINBYTES)
         } else {
-            (value.cast_exact::<PyString>().ok()?.to_str().ok()?.as_bytes(), SHORT_BINUNICODE, BINUNICODE)
+            (
+                value.cast_exact::<PyString>().ok()?.to_str().ok()?.as_bytes(),
+                SHORT_BINUNICODE,
+                BINUNICODE,
+            )
         };
-        Some(Self { head: text_head(text.len(), short, long)?, text })
+        Some(Self {
+            head: text_head(text.len(), short, long)?,
+            text,
+        })
     }
 
     /// The value as nodes take it, put together in a buffer.
@@ -224,7 +256,11 @@ impl<'a> Later<'a> {
         buffer.extend_from_slice(&self.head.0[..self.head.1]);
         buffer.extend_from_slice(self.text);
         buffer.extend_from_slice(&[MEMOIZE, STOP]);
-        if framed { Value::unframed(buffer) } else { Value::new(buffer) }
+        if framed {
+            Value::unframed(buffer)
+        } else {
+            Value::new(buffer)
+        }
     }
 
     /// How long it will be, or a little more.
@@ -237,7 +273,10 @@ impl<'a> Later<'a> {
 fn long_text(head: &[u8], text: &[u8]) -> Result<(Vec<u8>, bool), Error> {
     let framed = text.len() < FRAME_BYTES_MAX;
     let proto = if framed { &[][..] } else { &PROTO_5 };
-    Ok((shortage::joined(Need::Value, &[proto, head, text, &[MEMOIZE, STOP]])?, framed))
+    Ok((
+        shortage::joined(Need::Value, &[proto, head, text, &[MEMOIZE, STOP]])?,
+        framed,
+    ))
 }
 
 /// `None`, `bool`, `int` of 64 bits and `float`: the bytes, their number, and whether pickle frames them.
@@ -262,8 +301,16 @@ fn pickle<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
             let py = value.py();
             // The pickler itself raises this when another thread has shortened a list.
             let has_shrunk = FREE_THREADED && error.is_instance_of::<PyIndexError>(py) && error.traceback(py).is_none();
-            let why = if has_shrunk { ", because a list in it changed size" } else { "" };
-            Err(serialization(py, &format!("a value of type {} cannot be pickled{why}", type_name(value)), error))
+            let why = if has_shrunk {
+                ", because a list in it changed size"
+            } else {
+                ""
+            };
+            Err(serialization(
+                py,
+                &format!("a value of type {} cannot be pickled{why}", type_name(value)),
+                error,
+            ))
         }
     }
 }

@@ -59,7 +59,9 @@ impl Format {
         let plain = match decode {
             None => false,
             Some(decode) => {
-                let text = decode.cast::<PyString>().map_err(|_| convert::wrong_type("decode", "str", decode))?;
+                let text = decode
+                    .cast::<PyString>()
+                    .map_err(|_| convert::wrong_type("decode", "str", decode))?;
                 match &*text.to_string_lossy() {
                     "pickle" => false,
                     "plain" => true,
@@ -69,7 +71,9 @@ impl Format {
         };
         let by_pickle = if plain { Self::Plain } else { Self::Pickle };
         let expected = "\"pickle\", or an object with dumps and loads, such as the module json";
-        let Some(serializer) = serializer else { return Ok(by_pickle) };
+        let Some(serializer) = serializer else {
+            return Ok(by_pickle);
+        };
         if let Ok(text) = serializer.cast::<PyString>() {
             let is_pickle = text.to_string_lossy() == "pickle";
             return if is_pickle {
@@ -87,7 +91,10 @@ impl Format {
                            nothing was done";
             return Err(PyValueError::new_err(message));
         }
-        Ok(Self::Own(Own { dumps: dumps.unbind(), loads: loads.unbind() }))
+        Ok(Self::Own(Own {
+            dumps: dumps.unbind(),
+            loads: loads.unbind(),
+        }))
     }
 
     /// For Python's garbage collector: a serializer may refer to its cache. It is not cleared here, because such a cycle has a
@@ -199,7 +206,11 @@ impl Format {
 #[cold]
 fn unreadable(py: Python<'_>, key: Key<'_>, error: PyErr) -> PyErr {
     let key = String::from_utf8_lossy(key.bytes());
-    serialization(py, &format!("the value stored under {} cannot be read", Quoted(&key)), error)
+    serialization(
+        py,
+        &format!("the value stored under {} cannot be read", Quoted(&key)),
+        error,
+    )
 }
 
 impl Own {
@@ -210,7 +221,10 @@ impl Own {
         }
 
         let failed = |error| {
-            let what = format!("a value of type {} cannot be written by the serializer", type_name(value));
+            let what = format!(
+                "a value of type {} cannot be written by the serializer",
+                type_name(value)
+            );
             serialization(value.py(), &what, error)
         };
         let dumped =

@@ -28,7 +28,11 @@ struct KeySlot {
 }
 
 impl KeySlot {
-    const EMPTY: Self = Self { text: [0; TEXT_BYTES_MAX], len: 0, object: None };
+    const EMPTY: Self = Self {
+        text: [0; TEXT_BYTES_MAX],
+        len: 0,
+        object: None,
+    };
 }
 
 /// The calling thread's table, unless it is in use.
@@ -61,7 +65,11 @@ impl KeyStrings {
 /// The first and the last eight bytes and the length, multiplied by 2**64 divided by the golden ratio (Knuth, 6.4).
 #[inline]
 fn place_of(text: &[u8]) -> usize {
-    let word = |part: &[u8]| part.iter().rev().fold(0, |word: u64, &byte| word << 8 | u64::from(byte));
+    let word = |part: &[u8]| {
+        part.iter()
+            .rev()
+            .fold(0, |word: u64, &byte| word << 8 | u64::from(byte))
+    };
     let (first, last) = match (text.first_chunk::<8>(), text.last_chunk::<8>()) {
         (Some(first), Some(last)) => (u64::from_le_bytes(*first), u64::from_le_bytes(*last)),
         _ => (word(text), 0),

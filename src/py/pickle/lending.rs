@@ -34,8 +34,14 @@ impl<'a> Parts<'a> {
     /// `None` when the bytes were not put together here.
     fn of(stored: &'a [u8]) -> Option<Self> {
         let (&kind, rest) = stored.strip_prefix(&[TAG])?.split_first()?;
-        let kind = [Kind::Value, Kind::View, Kind::Met].into_iter().find(|known| *known as u8 == kind)?;
-        let (lengths, pickle, mut rest) = if kind == Kind::Met { met_parts(rest) } else { parts(rest) }?;
+        let kind = [Kind::Value, Kind::View, Kind::Met]
+            .into_iter()
+            .find(|known| *known as u8 == kind)?;
+        let (lengths, pickle, mut rest) = if kind == Kind::Met {
+            met_parts(rest)
+        } else {
+            parts(rest)
+        }?;
         let mut buffers = Vec::with_capacity(lengths.len() / 8);
         for length in lengths.as_chunks::<8>().0 {
             let length = u64::from_le_bytes(*length);
@@ -111,7 +117,11 @@ impl Lending {
             let start = bytes.as_ptr().cast_mut().cast::<c_void>();
             ffi::PyBuffer_FillInfo(view, slf.as_ptr(), start, bytes.len() as ffi::Py_ssize_t, 1, flags)
         };
-        if filled == 0 { Ok(()) } else { Err(PyErr::fetch(slf.py())) }
+        if filled == 0 {
+            Ok(())
+        } else {
+            Err(PyErr::fetch(slf.py()))
+        }
     }
 }
 
@@ -126,8 +136,12 @@ pub(crate) fn loads<'py>(
     pickle: &[u8],
     buffers: Vec<Bound<'py, PyAny>>,
 ) -> PyResult<Bound<'py, PyAny>> {
-    let loads = LOADS.get_or_try_init(|| py.import("pickle")?.getattr("loads").map(Bound::unbind))?.bind(py);
+    let loads = LOADS
+        .get_or_try_init(|| py.import("pickle")?.getattr("loads").map(Bound::unbind))?
+        .bind(py);
     let options = PyDict::new(py);
     options.set_item("buffers", buffers)?;
-    serializing(py, || loads.run_with((bytes_of(py, &[pickle], Copying::Detached)?,), Some(&options)))
+    serializing(py, || {
+        loads.run_with((bytes_of(py, &[pickle], Copying::Detached)?,), Some(&options))
+    })
 }

@@ -11,7 +11,11 @@ use super::objects::{BINBYTES, BINUNICODE, LONG1, SHORT_BINBYTES, SHORT_BINUNICO
 /// What comes before a `str` or `bytes` of this many bytes. `None` above 4 GiB.
 #[inline]
 pub(crate) fn text_head_of(len: usize, is_bytes: bool) -> Option<([u8; 5], usize)> {
-    if is_bytes { text_head(len, SHORT_BINBYTES, BINBYTES) } else { text_head(len, SHORT_BINUNICODE, BINUNICODE) }
+    if is_bytes {
+        text_head(len, SHORT_BINBYTES, BINBYTES)
+    } else {
+        text_head(len, SHORT_BINUNICODE, BINUNICODE)
+    }
 }
 
 #[inline]
@@ -58,7 +62,12 @@ fn encode_int(int: i64, body: &mut [u8; 12]) -> usize {
         _ if i32::try_from(int).is_ok() => (b'J', 4),
         _ => {
             // Two's complement in as few bytes as keep the sign.
-            let bits = 65 - if int < 0 { int.leading_ones() } else { int.leading_zeros() };
+            let bits = 65
+                - if int < 0 {
+                    int.leading_ones()
+                } else {
+                    int.leading_zeros()
+                };
             let bytes = bits.div_ceil(8) as usize;
             body[..2].copy_from_slice(&[LONG1, bytes as u8]);
             body[2..2 + bytes].copy_from_slice(&little[..bytes]);

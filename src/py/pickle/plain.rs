@@ -78,7 +78,10 @@ pub(crate) fn refusal(py: Python<'_>, pickle: &[u8]) -> String {
         Some(name) => format!("it would import {}", errors::printable(&name)),
         None => {
             let at = pickle.len() - reader.rest.len();
-            format!("it is corrupt, or not a pickle of plain data, at byte {at} of {}", pickle.len())
+            format!(
+                "it is corrupt, or not a pickle of plain data, at byte {at} of {}",
+                pickle.len()
+            )
         }
     }
 }
@@ -135,7 +138,11 @@ impl<'py, 'b> Reader<'py, 'b> {
             if opcode == b'.' {
                 self.check_values(self.stack.len().saturating_sub(1))?;
                 let value = self.stack.pop().ok_or(Stop::NotPlain)?;
-                return if self.stack.is_empty() && self.marks.is_empty() { Ok(value) } else { Err(Stop::NotPlain) };
+                return if self.stack.is_empty() && self.marks.is_empty() {
+                    Ok(value)
+                } else {
+                    Err(Stop::NotPlain)
+                };
             }
             self.step(opcode)?;
         }
@@ -163,7 +170,8 @@ impl<'py, 'b> Reader<'py, 'b> {
             0x88 | 0x89 => self.stack.push(PyBool::new(py, opcode == 0x88).to_owned().into_any()),
             b'G' => {
                 let bits = self.take(8)?.try_into().map_err(|_| Stop::NotPlain)?;
-                self.stack.push(float_object(py, f64::from_be_bytes(bits)).ok_or_else(no_memory)?);
+                self.stack
+                    .push(float_object(py, f64::from_be_bytes(bits)).ok_or_else(no_memory)?);
             }
             b'(' => {
                 let above_fence = self.stack.len() > self.fence();
@@ -174,7 +182,10 @@ impl<'py, 'b> Reader<'py, 'b> {
                 {
                     return Ok(());
                 }
-                self.marks.push(Mark { start: self.stack.len(), in_dict });
+                self.marks.push(Mark {
+                    start: self.stack.len(),
+                    in_dict,
+                });
             }
             b'}' => self.stack.push(dict_object(py).ok_or_else(no_memory)?),
             b']' => self.stack.push(list_object(py).ok_or_else(no_memory)?),

@@ -45,8 +45,12 @@ pub(super) fn atom_bytes(opcode: u8, rest: &[u8]) -> Option<usize> {
 #[inline]
 pub(super) fn are_flat(mut rest: &[u8]) -> bool {
     while let [0x8c, length, after @ ..] = rest {
-        let Some((_, [0x94, opcode, after @ ..])) = after.split_at_checked(usize::from(*length)) else { return false };
-        let Some(bytes) = atom_bytes(*opcode, after) else { return false };
+        let Some((_, [0x94, opcode, after @ ..])) = after.split_at_checked(usize::from(*length)) else {
+            return false;
+        };
+        let Some(bytes) = atom_bytes(*opcode, after) else {
+            return false;
+        };
         rest = &after[bytes..];
     }
     rest.first() == Some(&b'u')
@@ -61,7 +65,11 @@ pub(super) fn long_object<'py>(py: Python<'py>, little: &[u8]) -> PyResult<Bound
     let mut carry = is_negative;
     for byte in little {
         // Of a negative number, what it lacks to zero.
-        let (byte, more) = if is_negative { (!byte).overflowing_add(u8::from(carry)) } else { (*byte, false) };
+        let (byte, more) = if is_negative {
+            (!byte).overflowing_add(u8::from(carry))
+        } else {
+            (*byte, false)
+        };
         carry = more;
         digits.extend([byte & 15, byte >> 4].map(|digit| b"0123456789abcdef"[usize::from(digit)]));
     }
@@ -82,7 +90,9 @@ pub(super) fn long_object<'py>(py: Python<'py>, little: &[u8]) -> PyResult<Bound
 #[cold]
 pub(super) fn surrogates<'py>(py: Python<'py>, text: &[u8]) -> Result<Bound<'py, PyAny>, Stop> {
     let bytes = bytes_object(py, text).ok_or_else(no_memory)?;
-    bytes.run_method("decode", ("utf-8", "surrogatepass")).map_err(drop_error)
+    bytes
+        .run_method("decode", ("utf-8", "surrogatepass"))
+        .map_err(drop_error)
 }
 
 /// An error while reading, such as an unhashable key, is left for pickle to raise. Only a lack of memory is reported at once.

@@ -39,7 +39,10 @@ impl<'py> Reader<'py, '_> {
         for from in (start..end).step_by(KEYS_AT_ONCE) {
             let to = end.min(from + KEYS_AT_ONCE);
             self.check_keys(set, from, to, 1)?;
-            self.stack[from..to].iter().try_for_each(|item| set.add(item)).map_err(drop_error)?;
+            self.stack[from..to]
+                .iter()
+                .try_for_each(|item| set.add(item))
+                .map_err(drop_error)?;
             self.check_put(set)?;
         }
         Ok(())
@@ -48,7 +51,10 @@ impl<'py> Reader<'py, '_> {
     pub(super) fn append(&mut self, start: usize) -> Result<(), Stop> {
         let (below, items) = self.split(start)?;
         let list = below.cast_exact::<PyList>().map_err(|_| Stop::NotPlain)?;
-        items.iter().try_for_each(|item| list.append(item)).map_err(drop_error)?;
+        items
+            .iter()
+            .try_for_each(|item| list.append(item))
+            .map_err(drop_error)?;
         self.stack.truncate(start);
         Ok(())
     }
@@ -113,7 +119,9 @@ impl<'py> Reader<'py, '_> {
     /// Calls the class on the stack.
     pub(super) fn call_class(&mut self) -> Result<(), Stop> {
         let start = self.above(2)?;
-        let arguments = self.stack[start + 1].cast_exact::<PyTuple>().map_err(|_| Stop::NotPlain)?;
+        let arguments = self.stack[start + 1]
+            .cast_exact::<PyTuple>()
+            .map_err(|_| Stop::NotPlain)?;
         let object = plain_types::call(&self.stack[start], arguments).ok_or(Stop::NotPlain)?;
         self.stack.truncate(start);
         self.stack.push(object);
@@ -124,7 +132,11 @@ impl<'py> Reader<'py, '_> {
     #[inline]
     pub(super) fn check_values(&self, start: usize) -> Result<(), Stop> {
         let is_class = |object: &Bound<'_, PyAny>| object.is_instance_of::<PyType>();
-        if self.has_class && self.stack[start..].iter().any(is_class) { Err(Stop::NotPlain) } else { Ok(()) }
+        if self.has_class && self.stack[start..].iter().any(is_class) {
+            Err(Stop::NotPlain)
+        } else {
+            Ok(())
+        }
     }
 
     /// Puts the first that is equal in the place of long strings: every `step`th object, which become keys.
@@ -152,13 +164,21 @@ impl<'py> Reader<'py, '_> {
     ) -> Result<(), Stop> {
         self.share_texts(from, to, step)?;
         let keys = self.stack[from..to].iter().step_by(step);
-        if self.work.keys(container, keys) { Ok(()) } else { Err(Stop::NotPlain) }
+        if self.work.keys(container, keys) {
+            Ok(())
+        } else {
+            Err(Stop::NotPlain)
+        }
     }
 
     /// Records that those keys are in their container.
     #[inline]
     pub(super) fn check_put(&mut self, container: &Bound<'py, PyAny>) -> Result<(), Stop> {
-        if self.work.put(container) { Ok(()) } else { Err(Stop::NotPlain) }
+        if self.work.put(container) {
+            Ok(())
+        } else {
+            Err(Stop::NotPlain)
+        }
     }
 
     /// The container below `start`, and what is above it: values.
@@ -173,7 +193,11 @@ impl<'py> Reader<'py, '_> {
     /// Where the topmost `count` objects start.
     #[inline]
     pub(super) fn above(&self, count: usize) -> Result<usize, Stop> {
-        self.stack.len().checked_sub(count).filter(|&start| start >= self.fence()).ok_or(Stop::NotPlain)
+        self.stack
+            .len()
+            .checked_sub(count)
+            .filter(|&start| start >= self.fence())
+            .ok_or(Stop::NotPlain)
     }
 
     /// What was put before a mark is not what comes after it.
@@ -184,6 +208,10 @@ impl<'py> Reader<'py, '_> {
 
     #[inline]
     pub(super) fn mark(&mut self) -> Result<usize, Stop> {
-        self.marks.pop().map(|mark| mark.start).filter(|&start| start <= self.stack.len()).ok_or(Stop::NotPlain)
+        self.marks
+            .pop()
+            .map(|mark| mark.start)
+            .filter(|&start| start <= self.stack.len())
+            .ok_or(Stop::NotPlain)
     }
 }

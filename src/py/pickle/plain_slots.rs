@@ -32,7 +32,13 @@ pub(crate) struct Slots {
 
 impl Slots {
     pub(crate) fn new(is_set: bool) -> Self {
-        Self { is_set, hashes: Vec::new(), taken: vec![0], mask: SLOTS_MIN - 1, only_texts: true }
+        Self {
+            is_set,
+            hashes: Vec::new(),
+            taken: vec![0],
+            mask: SLOTS_MIN - 1,
+            only_texts: true,
+        }
     }
 
     /// How many keys were added.
@@ -84,7 +90,11 @@ impl Slots {
     #[inline]
     fn place(&mut self, hash: usize) -> usize {
         let mut at = hash & self.mask;
-        if self.take(at) { 0 } else { self.place_beyond(hash, &mut at) }
+        if self.take(at) {
+            0
+        } else {
+            self.place_beyond(hash, &mut at)
+        }
     }
 
     fn place_beyond(&mut self, hash: usize, at: &mut usize) -> usize {

@@ -32,7 +32,12 @@ struct Plain {
 }
 
 const fn plain(module: &'static str, name: &'static str, kind: Kind) -> Plain {
-    Plain { module, name, kind, class: Once::new() }
+    Plain {
+        module,
+        name,
+        kind,
+        class: Once::new(),
+    }
 }
 
 static PLAIN: [Plain; 7] = [
@@ -54,7 +59,13 @@ impl Plain {
         if let Some(class) = self.class.get() {
             return Some(class.bind(py));
         }
-        let class = py.import(self.module).ok()?.getattr(self.name).ok()?.cast_into::<PyType>().ok()?;
+        let class = py
+            .import(self.module)
+            .ok()?
+            .getattr(self.name)
+            .ok()?
+            .cast_into::<PyType>()
+            .ok()?;
         let is_itself = class.module().is_ok_and(|module| module == self.module)
             && class.qualname().is_ok_and(|name| name == self.name)
             && class.get_type().is(py.get_type::<PyType>());
@@ -67,13 +78,18 @@ impl Plain {
 
 /// The class of a name, if its objects are plain data.
 pub(crate) fn find<'py>(py: Python<'py>, module: &str, name: &str) -> Option<Bound<'py, PyAny>> {
-    let plain = PLAIN.iter().find(|plain| plain.name == name && plain.module == module)?;
+    let plain = PLAIN
+        .iter()
+        .find(|plain| plain.name == name && plain.module == module)?;
     plain.class(py).map(|class| class.clone().into_any())
 }
 
 /// What the class makes of these arguments; `None` when it is another object, or they are not those that pickle writes.
 pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyTuple>) -> Option<Bound<'py, PyAny>> {
-    let kind = PLAIN.iter().find(|plain| plain.class.get().is_some_and(|class| class.is(callable)))?.kind;
+    let kind = PLAIN
+        .iter()
+        .find(|plain| plain.class.get().is_some_and(|class| class.is(callable)))?
+        .kind;
     let first = arguments.get_borrowed_item(0).ok()?;
     let second = arguments.get_borrowed_item(1).ok();
     let is_written_by_pickle = match kind {
@@ -94,7 +110,10 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
             is_a(&first, Kind::TimeDelta) && arguments.len() <= 2 && name_is_text
         }
         Kind::Complex => {
-            arguments.len() == 2 && arguments.iter_borrowed().all(|one| one.is_exact_instance_of::<PyFloat>())
+            arguments.len() == 2
+                && arguments
+                    .iter_borrowed()
+                    .all(|one| one.is_exact_instance_of::<PyFloat>())
         }
         Kind::Decimal => {
             let text = first.cast_exact::<PyString>().ok()?;
@@ -102,7 +121,11 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
         }
     };
     // Any remaining error, such as a timezone of more than a day, is left for pickle to raise.
-    if is_written_by_pickle { callable.run(arguments).ok() } else { None }
+    if is_written_by_pickle {
+        callable.run(arguments).ok()
+    } else {
+        None
+    }
 }
 
 /// Whether an object is of exactly one of these classes, which are all immutable.
@@ -118,7 +141,10 @@ pub(crate) fn is_instance(object: &Bound<'_, PyAny>) -> bool {
     // A time zone of another class may be mutable.
     let has_plain_zone = || {
         let has_zone = is_a(object, Kind::DateTime) || is_a(object, Kind::Time);
-        !has_zone || object.getattr("tzinfo").is_ok_and(|zone| zone.is_none() || is_instance(&zone))
+        !has_zone
+            || object
+                .getattr("tzinfo")
+                .is_ok_and(|zone| zone.is_none() || is_instance(&zone))
     };
     PLAIN.iter().any(is_class) && has_plain_zone()
 }
@@ -130,7 +156,11 @@ pub(crate) fn is_decimal(object: &Bound<'_, PyAny>) -> bool {
 
 fn is_a(object: &Bound<'_, PyAny>, kind: Kind) -> bool {
     let class = |plain: &&Plain| plain.kind == kind && plain.class.get().is_some();
-    PLAIN.iter().find(class).and_then(|plain| plain.class.get()).is_some_and(|class| object.get_type().is(class))
+    PLAIN
+        .iter()
+        .find(class)
+        .and_then(|plain| plain.class.get())
+        .is_some_and(|class| object.get_type().is(class))
 }
 
 /// At most a timezone follows.
@@ -144,7 +174,9 @@ fn has_zone(arguments: &Bound<'_, PyTuple>) -> bool {
 
 /// Year (two bytes), month, day. The class takes what it is given.
 fn is_date(state: &[u8]) -> bool {
-    let &[high, low, month @ 1..=12, day] = state else { return false };
+    let &[high, low, month @ 1..=12, day] = state else {
+        return false;
+    };
     let year = u16::from_be_bytes([high, low]);
     let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
     let days = match month {
@@ -157,6 +189,8 @@ fn is_date(state: &[u8]) -> bool {
 
 /// Hour, minute, second, microsecond (three bytes).
 fn is_time(state: &[u8]) -> bool {
-    let &[hour, minute, second, a, b, c] = state else { return false };
+    let &[hour, minute, second, a, b, c] = state else {
+        return false;
+    };
     hour & 0x7f < 24 && minute < 60 && second < 60 && u32::from_be_bytes([0, a, b, c]) < 1_000_000
 }

@@ -221,7 +221,9 @@ impl<'py> Work<'py> {
         if self.slots.is_empty() {
             return true;
         }
-        let Some((_, slots)) = self.slots.get(&(container.as_ptr() as usize)) else { return true };
+        let Some((_, slots)) = self.slots.get(&(container.as_ptr() as usize)) else {
+            return true;
+        };
         let length = container.len().unwrap_or_default();
         slots.len() == length || (self.pay(length) && self.know(container))
     }
@@ -246,7 +248,8 @@ impl<'py> Work<'py> {
                 return false;
             }
         }
-        self.slots.insert(container.as_ptr() as usize, (container.clone(), slots));
+        self.slots
+            .insert(container.as_ptr() as usize, (container.clone(), slots));
         true
     }
 
@@ -256,7 +259,9 @@ impl<'py> Work<'py> {
     where
         'py: 'a,
     {
-        let Some((_, slots)) = self.slots.get_mut(&address) else { return true };
+        let Some((_, slots)) = self.slots.get_mut(&address) else {
+            return true;
+        };
         for key in keys {
             // An unhashable key is reported when it is put into the container.
             let Ok(hash) = key.hash() else { return true };
@@ -366,7 +371,9 @@ impl<'py> Work<'py> {
                 let mut times: usize = way.last().map_or(1, |(_, times)| *times);
                 let bytes = self.bytes(&object);
                 let frozen = object.cast_exact::<PyFrozenSet>().ok();
-                let again = frozen.and_then(|_| self.frozen.get(&(object.as_ptr() as usize))).copied();
+                let again = frozen
+                    .and_then(|_| self.frozen.get(&(object.as_ptr() as usize)))
+                    .copied();
                 if !self.pay((1 + bytes / BYTES_PER_VISIT).saturating_add(again.unwrap_or(0))) {
                     return None;
                 }
@@ -405,7 +412,9 @@ impl<'py> Work<'py> {
         } else if object.is_exact_instance_of::<PyString>() {
             object.len().unwrap_or(usize::MAX)
         } else if self.has_long_int && object.is_exact_instance_of::<PyInt>() {
-            let bits = object.run_method("bit_length", ()).and_then(|bits| bits.extract::<usize>());
+            let bits = object
+                .run_method("bit_length", ())
+                .and_then(|bits| bits.extract::<usize>());
             bits.map_or(usize::MAX, |bits| bits / 8)
         } else {
             0

@@ -133,7 +133,11 @@ impl Writer {
             if self.place_of(value).is_some() {
                 return None;
             }
-            self.body.push(if tuple.len() > 3 { b't' } else { 0x84 + tuple.len() as u8 });
+            self.body.push(if tuple.len() > 3 {
+                b't'
+            } else {
+                0x84 + tuple.len() as u8
+            });
             self.memoize(value)?;
         }
         Some(())

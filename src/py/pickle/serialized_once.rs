@@ -32,7 +32,9 @@ impl SerializedOnce {
     /// For a value that has been serialized already.
     pub(crate) fn with_bytes(value: Py<PyAny>, bytes: Vec<u8>, form: Form) -> Self {
         let serialized = Self::new(value);
-        serialized.bytes.get_or_init(|| SharedBytes::Native(Arc::new(bytes), form));
+        serialized
+            .bytes
+            .get_or_init(|| SharedBytes::Native(Arc::new(bytes), form));
         serialized
     }
 }
@@ -41,7 +43,10 @@ impl SerializedOnce {
 impl SerializedOnce {
     #[new]
     const fn new(value: Py<PyAny>) -> Self {
-        Self { value, bytes: Once::new() }
+        Self {
+            value,
+            bytes: Once::new(),
+        }
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {

@@ -64,7 +64,9 @@ pub(in crate::py) fn connecting<T: Send + 'static>(
     // After an exception in the greenlet, `waiting` is gone. The thread then stops, and drops its result.
     let (waiting, (sender, receiver), generation) = (Arc::new(()), mpsc::channel(), fork::generation());
     let waiter = Arc::downgrade(&waiting);
-    signals::begin("cache-connect", move || drop(sender.send(run(&mut || waiter.strong_count() > 0))))?;
+    signals::begin("cache-connect", move || {
+        drop(sender.send(run(&mut || waiter.strong_count() > 0)))
+    })?;
     while fork::generation() == generation {
         match receiver.try_recv() {
             Ok(done) => return Ok(done),
@@ -74,7 +76,9 @@ pub(in crate::py) fn connecting<T: Send + 'static>(
     }
     // A result that a fork has copied belongs to the parent.
     std::mem::forget(receiver);
-    Err(PyRuntimeError::new_err("the connecting thread is gone, as after a fork; nothing was connected: connect again"))
+    Err(PyRuntimeError::new_err(
+        "the connecting thread is gone, as after a fork; nothing was connected: connect again",
+    ))
 }
 
 /// Like [`with_signals`], but discards the result after an exception. For operations with no partial result to report.

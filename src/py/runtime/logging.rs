@@ -57,7 +57,9 @@ struct QueuedRecord {
 /// Starts forwarding. Levels and handlers can change at any time, so only the loggers are cached. Looking one up takes
 /// logging's global lock, which Python never releases if a signal handler raises at the wrong moment.
 pub(in crate::py) fn start(py: Python<'_>) {
-    let Ok(logger) = pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers) else { return };
+    let Ok(logger) = pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers) else {
+        return;
+    };
     let logger = Logging(logger.filter(log::LevelFilter::Info));
     // If the embedding program has installed a logger, it stays.
     if log::set_boxed_logger(Box::new(logger)).is_ok() {
@@ -70,13 +72,18 @@ pub(in crate::py) fn start(py: Python<'_>) {
 fn handle_exception(py: Python<'_>) {
     let Some(raised) = PyErr::take(py) else { return };
     if raised.is_instance_of::<PyKeyboardInterrupt>(py)
-        && py.import("_thread").and_then(|thread| thread.run_method("interrupt_main", ())).is_ok()
+        && py
+            .import("_thread")
+            .and_then(|thread| thread.run_method("interrupt_main", ()))
+            .is_ok()
     {
         return;
     }
     let is_of_signal = || {
         let threads = py.import("distributed_consistent_cache._threads")?;
-        threads.run_method("is_of_signal", (raised.value(py), raised.traceback(py)))?.is_truthy()
+        threads
+            .run_method("is_of_signal", (raised.value(py), raised.traceback(py)))?
+            .is_truthy()
     };
     if !is_of_signal().unwrap_or(false) {
         return raised.write_unraisable(py, None);
@@ -127,8 +134,11 @@ impl log::Log for Logging {
 
 #[cold]
 fn enqueue(record: &log::Record<'_>) {
-    let queued =
-        QueuedRecord { level: record.level(), target: record.target().to_owned(), text: record.args().to_string() };
+    let queued = QueuedRecord {
+        level: record.level(),
+        target: record.target().to_owned(),
+        text: record.args().to_string(),
+    };
     let mut all = QUEUE.lock();
     if all.len() == QUEUE_MAX {
         all.pop_front();

@@ -29,7 +29,11 @@ impl WithoutGil for Python<'_> {
 /// Runs a serializer, which recurses in C for each level of a value. It gets the spare stack if Python code may run there.
 #[inline]
 pub(in crate::py) fn serializing<T>(py: Python<'_>, run: impl FnOnce() -> T) -> T {
-    if stack::is_low() && may_leave_own_stack(py) { stack::with_room(run) } else { run() }
+    if stack::is_low() && may_leave_own_stack(py) {
+        stack::with_room(run)
+    } else {
+        run()
+    }
 }
 
 /// Whether Python code may run on the spare stack.

@@ -41,7 +41,8 @@ macro_rules! intern {
         static TEXT: $crate::py::runtime::once::Once<pyo3::Py<pyo3::types::PyString>> =
             $crate::py::runtime::once::Once::new();
         let py = $py;
-        TEXT.get_or_init(|| pyo3::types::PyString::intern(py, $text).unbind()).bind(py)
+        TEXT.get_or_init(|| pyo3::types::PyString::intern(py, $text).unbind())
+            .bind(py)
     }};
 }
 

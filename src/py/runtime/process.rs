@@ -112,7 +112,8 @@ pub(in crate::py) fn watch(py: Python<'_>) -> PyResult<()> {
 
     // Look it up now: the first call that needs it may come from a finalizer, when imports fail.
     imported_modules(py)?;
-    py.import("atexit")?.run_method("register", (wrap_pyfunction!(at_exit, py)?,))?;
+    py.import("atexit")?
+        .run_method("register", (wrap_pyfunction!(at_exit, py)?,))?;
     Ok(())
 }
 
@@ -146,7 +147,10 @@ fn at_exit(py: Python<'_>) {
         }
         let began = Instant::now();
         let is_behind = || {
-            logging::is_under_way() || background.iter().any(|one| one.listeners.is_behind(one.engine.store().events()))
+            logging::is_under_way()
+                || background
+                    .iter()
+                    .any(|one| one.listeners.is_behind(one.engine.store().events()))
         };
         while began.elapsed() < EXIT_TIMEOUT && is_behind() {
             std::thread::sleep(Duration::from_millis(1));

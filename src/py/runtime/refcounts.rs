@@ -20,7 +20,10 @@ pub(in crate::py) struct ForeignCalls {
 
 impl ForeignCalls {
     pub(in crate::py) fn new() -> Self {
-        Self { own_stripe: stripe() as u32, count: AtomicU32::new(0) }
+        Self {
+            own_stripe: stripe() as u32,
+            count: AtomicU32::new(0),
+        }
     }
 
     /// Notes a call of `object`, which owns this counter.

@@ -75,7 +75,10 @@ impl<'py> Run<'py> for Bound<'py, PyAny> {
         args: impl IntoPyObject<'py, Target = PyTuple>,
         kwargs: Option<&Bound<'py, PyDict>>,
     ) -> CallResult<'py> {
-        let (args, kwargs) = (args.into_bound_py_any(self.py())?, kwargs.map_or(null_mut(), Bound::as_ptr));
+        let (args, kwargs) = (
+            args.into_bound_py_any(self.py())?,
+            kwargs.map_or(null_mut(), Bound::as_ptr),
+        );
         let call = black_box(PyObject_Call as Fn3<_, _, _, _>);
         // Safety: a tuple, and a dict or null, all alive. The result is a new reference, or null with an exception set.
         unsafe { Bound::from_owned_ptr_or_err(self.py(), guarded(|| call(self.as_ptr(), args.as_ptr(), kwargs))) }
@@ -136,5 +139,9 @@ pub(crate) fn warn(class: &Bound<'_, PyAny>, text: &CStr) -> PyResult<()> {
     let warn = black_box(PyErr_WarnEx as Fn3<_, _, Py_ssize_t, _>);
     // Safety: both are alive, and the text is NUL-terminated. A negative status means that an exception is set.
     let status = unsafe { guarded(|| warn(class.as_ptr(), text.as_ptr(), 1)) };
-    if status < 0 { Err(PyErr::fetch(class.py())) } else { Ok(()) }
+    if status < 0 {
+        Err(PyErr::fetch(class.py()))
+    } else {
+        Ok(())
+    }
 }

@@ -65,7 +65,10 @@ struct Scenario {
 #[pyfunction]
 #[pyo3(signature = (steps, *, seed=None, servers=None, replicas=None, clients=None, loss=None, until=None))]
 #[pyo3(text_signature = "(steps, *, seed=0, servers=3, replicas=2, clients=2, loss=0.0, until=None)")]
-#[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
+#[expect(
+    clippy::too_many_arguments,
+    reason = "each is an argument of Python, given by its name"
+)]
 pub(crate) fn run_fleet_scenario(
     py: Python<'_>,
     steps: &Bound<'_, PyAny>,
@@ -78,7 +81,9 @@ pub(crate) fn run_fleet_scenario(
 ) -> PyResult<ScenarioReport> {
     let seed = seed.map_or(Ok(0), |given| seeds::seed("seed", given))?;
     let count = |argument, given: Option<&Bound<'_, PyAny>>, default: u64, most: u64| {
-        given.map_or(Ok(default), |given| convert::whole(argument, given, 1..=most, &format!("from 1 to {most}")))
+        given.map_or(Ok(default), |given| {
+            convert::whole(argument, given, 1..=most, &format!("from 1 to {most}"))
+        })
     };
     let servers = count("servers", servers, 3, SERVERS_MAX)?;
     let replicas = count("replicas", replicas, servers.min(2), servers)? as u8;
@@ -95,7 +100,15 @@ pub(crate) fn run_fleet_scenario(
         }
     };
     let (servers, clients) = (servers as usize, clients as usize);
-    let scenario = Scenario { seed, servers, replicas, clients, lost_permille, steps, until_us };
+    let scenario = Scenario {
+        seed,
+        servers,
+        replicas,
+        clients,
+        lost_permille,
+        steps,
+        until_us,
+    };
     py.without_gil(|| quietly(|| ScenarioReport::or_panic(seed, || scenario.run())))
 }
 
@@ -149,16 +162,23 @@ fn parse(steps: &Bound<'_, PyAny>, servers: u64, clients: u64) -> PyResult<Vec<(
     convert::check_iterable("steps", "an iterable of steps", steps)?;
     let rows = steps.iterate()?.collect::<PyResult<Vec<_>>>()?;
     let is_join = |row: &&Bound<'_, PyAny>| row.get_item(1).is_ok_and(|kind| kind.eq("add").unwrap_or(false));
-    let numbers = Numbers { servers: servers + rows.iter().filter(is_join).count() as u64, clients };
+    let numbers = Numbers {
+        servers: servers + rows.iter().filter(is_join).count() as u64,
+        clients,
+    };
     if numbers.servers > SERVERS_MAX {
-        let message =
-            format!("steps add servers until there are {}, above {SERVERS_MAX}; nothing was done", numbers.servers);
+        let message = format!(
+            "steps add servers until there are {}, above {SERVERS_MAX}; nothing was done",
+            numbers.servers
+        );
         return Err(PyValueError::new_err(message));
     }
     let one = |(number, row): (usize, &Bound<'_, PyAny>)| {
         numbers.step(row).inspect_err(|error| {
             // Without its note the error is still the error.
-            let _ = error.value(steps.py()).run_method("add_note", (format!("in step {number}, {}", shown(row)),));
+            let _ = error
+                .value(steps.py())
+                .run_method("add_note", (format!("in step {number}, {}", shown(row)),));
         })
     };
     rows.iter().enumerate().map(one).collect()
@@ -172,11 +192,17 @@ struct Numbers {
 
 impl Numbers {
     fn step(&self, row: &Bound<'_, PyAny>) -> PyResult<(u64, Step)> {
-        let Ok(row) = row.cast::<PyTuple>() else { return Err(convert::wrong_type("a step", "tuple", row)) };
+        let Ok(row) = row.cast::<PyTuple>() else {
+            return Err(convert::wrong_type("a step", "tuple", row));
+        };
         let parts: Vec<_> = row.iter().collect();
-        let [at, kind, arguments @ ..] = parts.as_slice() else { return Err(no_step()) };
+        let [at, kind, arguments @ ..] = parts.as_slice() else {
+            return Err(no_step());
+        };
         let at = convert::real("at", at, 0.0..=SECONDS_MAX, &format!("from 0 to {SECONDS_MAX} seconds"))?;
-        let Ok(kind) = kind.cast::<PyString>() else { return Err(no_step()) };
+        let Ok(kind) = kind.cast::<PyString>() else {
+            return Err(no_step());
+        };
         let kind = kind.to_string_lossy();
         let step = match self.call(&kind, arguments)? {
             Some((client, call)) => Step::Call(client, call),
@@ -189,7 +215,11 @@ impl Numbers {
     fn call(&self, kind: &str, arguments: &[Bound<'_, PyAny>]) -> PyResult<Option<(usize, Call)>> {
         let key = |key: &Bound<'_, PyAny>| convert::key(key).map(|key| key.bytes().to_vec());
         let timestamp = |given: &Bound<'_, PyAny>| {
-            if given.is_none() { Ok(None) } else { convert::timestamp(given).map(|timestamp| Some(timestamp.get())) }
+            if given.is_none() {
+                Ok(None)
+            } else {
+                convert::timestamp(given).map(|timestamp| Some(timestamp.get()))
+            }
         };
         let ttl = |given| lives(given).map(|ttl| ttl.map(|ttl| ttl.as_millis() as u64));
         let (client, call) = match (kind, arguments) {
@@ -200,10 +230,31 @@ impl Numbers {
                 Value::new(value.as_bytes()).map_err(raise)?;
                 let (key, value) = (key(name)?, Some(value.as_bytes().to_vec()));
                 let (timestamp, ttl_ms) = (timestamp(time)?, ttl(left)?);
-                (client, Call::Put { key, value, timestamp, ttl_ms, if_absent: false })
+                (
+                    client,
+                    Call::Put {
+                        key,
+                        value,
+                        timestamp,
+                        ttl_ms,
+                        if_absent: false,
+                    },
+                )
             }
-            ("touch", [client, name, left]) => (client, Call::Touch { key: key(name)?, ttl_ms: ttl(left)? }),
-            ("remove", [client, name, time]) => (client, Call::Remove { key: key(name)?, timestamp: timestamp(time)? }),
+            ("touch", [client, name, left]) => (
+                client,
+                Call::Touch {
+                    key: key(name)?,
+                    ttl_ms: ttl(left)?,
+                },
+            ),
+            ("remove", [client, name, time]) => (
+                client,
+                Call::Remove {
+                    key: key(name)?,
+                    timestamp: timestamp(time)?,
+                },
+            ),
             ("get", [client, name]) => (client, Call::Get { keys: vec![key(name)?] }),
             _ => return Ok(None),
         };
@@ -220,9 +271,10 @@ impl Numbers {
             ("stop", [at]) => Fault::Stop(server(at)?),
             ("start", [at, memory]) => Fault::Start(server(at)?, comeback(memory)?),
             ("save", [at]) => Fault::Save(server(at)?),
-            ("evict", [at, keys]) => {
-                Fault::Evict(server(at)?, convert::whole("keys", keys, 1..=255, "from 1 to 255")? as u8)
-            }
+            ("evict", [at, keys]) => Fault::Evict(
+                server(at)?,
+                convert::whole("keys", keys, 1..=255, "from 1 to 255")? as u8,
+            ),
             ("flush", [at]) => Fault::Flush(server(at)?),
             ("fill", [at]) => Fault::Full(server(at)?, true),
             ("make_room", [at]) => Fault::Full(server(at)?, false),
@@ -254,7 +306,9 @@ fn number(argument: &str, given: &Bound<'_, PyAny>, count: u64) -> PyResult<usiz
 
 fn comeback(memory: &Bound<'_, PyAny>) -> PyResult<Comeback> {
     let expected = "\"kept\", \"saved\" or \"lost\"";
-    let Ok(text) = memory.cast::<PyString>() else { return Err(convert::wrong_type("memory", "str", memory)) };
+    let Ok(text) = memory.cast::<PyString>() else {
+        return Err(convert::wrong_type("memory", "str", memory));
+    };
     Ok(match &*text.to_string_lossy() {
         "kept" => Comeback::Whole,
         "saved" => Comeback::Old,

@@ -50,7 +50,11 @@ pub(crate) struct ScenarioReport {
 impl ScenarioReport {
     /// It ended at this time with a broken promise.
     pub(super) fn broken(seconds: f64, violation: Violation) -> Self {
-        Self { seconds, violation: Some(violation), ..Self::default() }
+        Self {
+            seconds,
+            violation: Some(violation),
+            ..Self::default()
+        }
     }
 
     /// What a run says; an assertion that fails in it is a broken promise like any other.
@@ -98,8 +102,18 @@ impl ScenarioReport {
 #[pymethods]
 impl ScenarioReport {
     fn __repr__(&self) -> String {
-        let Self { seconds, events, faults, rounds, values, violation, .. } = self;
-        let violation = violation.as_ref().map_or_else(|| "None".to_owned(), Violation::__repr__);
+        let Self {
+            seconds,
+            events,
+            faults,
+            rounds,
+            values,
+            violation,
+            ..
+        } = self;
+        let violation = violation
+            .as_ref()
+            .map_or_else(|| "None".to_owned(), Violation::__repr__);
         format!(
             "ScenarioReport(seconds={seconds:.6}, events={events}, faults={faults}, rounds={rounds}, \
              values={}, violation={violation})",

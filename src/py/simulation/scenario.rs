@@ -60,11 +60,17 @@ impl Step {
             Self::Call { home, key, action } => {
                 let key = key.as_bytes();
                 let operation = match action {
-                    Action::Put(value, timestamp, ttl) => {
-                        Operation::Put { key, value, timestamp: *timestamp, ttl: *ttl }
-                    }
+                    Action::Put(value, timestamp, ttl) => Operation::Put {
+                        key,
+                        value,
+                        timestamp: *timestamp,
+                        ttl: *ttl,
+                    },
                     Action::Touch(ttl) => Operation::Touch { key, ttl: *ttl },
-                    Action::Remove(timestamp) => Operation::Remove { key, timestamp: *timestamp },
+                    Action::Remove(timestamp) => Operation::Remove {
+                        key,
+                        timestamp: *timestamp,
+                    },
                     Action::Get => Operation::Get { key },
                 };
                 world.call(at_us, *home, operation);
@@ -100,10 +106,15 @@ struct Scenario {
     steps, *, seed=None, nodes=None, replicas=None, node_capacity=None, write_quorum=None, read_quorum=None,
     gossip_interval=None, delay=None, loss=None, duplication=None, lateness=None, until=None, broken=None
 ))]
-#[pyo3(text_signature = "(steps, *, seed=0, nodes=3, replicas=None, node_capacity=\"1MiB\", write_quorum=\"all\", \
+#[pyo3(
+    text_signature = "(steps, *, seed=0, nodes=3, replicas=None, node_capacity=\"1MiB\", write_quorum=\"all\", \
                       read_quorum=\"one\", gossip_interval=0.1, delay=0.01, loss=0.0, duplication=0.0, lateness=0.0, \
-                      until=None, broken=())")]
-#[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
+                      until=None, broken=())"
+)]
+#[expect(
+    clippy::too_many_arguments,
+    reason = "each is an argument of Python, given by its name"
+)]
 pub(crate) fn run_scenario(
     py: Python<'_>,
     steps: &Bound<'_, PyAny>,
@@ -124,22 +135,31 @@ pub(crate) fn run_scenario(
     let seed = seed.map_or(Ok(0), |given| seeds::seed("seed", given))?;
     let of_nodes = format!("from 1 to {NODES_MAX}");
     let nodes = nodes.map_or(Ok(3), |given| convert::whole("nodes", given, 1..=NODES_MAX, &of_nodes))? as usize;
-    let replicas =
-        replicas.map(|given| convert::count("replicas", given, &format!("from 1 to {nodes}"))).transpose()?;
+    let replicas = replicas
+        .map(|given| convert::count("replicas", given, &format!("from 1 to {nodes}")))
+        .transpose()?;
     let mut config = Config::new(nodes, replicas).map_err(raise)?;
     if let Some(given) = node_capacity {
-        config = config.node_bytes(convert::size("node_capacity", given)?).map_err(raise)?;
+        config = config
+            .node_bytes(convert::size("node_capacity", given)?)
+            .map_err(raise)?;
     }
     let replicas = config.replicas();
     if let Some(given) = write_quorum {
-        config = config.write_quorum(convert::quorum("write_quorum", given, replicas)?).map_err(raise)?;
+        config = config
+            .write_quorum(convert::quorum("write_quorum", given, replicas)?)
+            .map_err(raise)?;
     }
     if let Some(given) = read_quorum {
-        config = config.read_quorum(convert::quorum("read_quorum", given, replicas)?).map_err(raise)?;
+        config = config
+            .read_quorum(convert::quorum("read_quorum", given, replicas)?)
+            .map_err(raise)?;
     }
     let interval = |given| convert::real("gossip_interval", given, 0.001..=3600.0, "from 0.001 to 3600 seconds");
     let gossip_us = gossip_interval.map_or(Ok(0.1), interval).map(microseconds)?;
-    let delay = delay.map_or(Ok(0.01), |given| convert::real("delay", given, 0.0..=60.0, "from 0 to 60 seconds"))?;
+    let delay = delay.map_or(Ok(0.01), |given| {
+        convert::real("delay", given, 0.0..=60.0, "from 0 to 60 seconds")
+    })?;
     let weather = Weather {
         delay_us_max: microseconds(delay),
         lost_permille: permille("loss", loss)?,
@@ -158,9 +178,19 @@ pub(crate) fn run_scenario(
     };
     let broken = broken.map_or(Ok(0), |given| numbers.side("broken", given))?;
     if (0..nodes).all(|node| broken >> node & 1 == 1) {
-        return Err(PyValueError::new_err("broken has every node, but one must come back; nothing was done"));
+        return Err(PyValueError::new_err(
+            "broken has every node, but one must come back; nothing was done",
+        ));
     }
-    let scenario = Scenario { seed, config, weather, gossip_us, steps, until_us, broken };
+    let scenario = Scenario {
+        seed,
+        config,
+        weather,
+        gossip_us,
+        steps,
+        until_us,
+        broken,
+    };
     py.without_gil(|| quietly(|| ScenarioReport::or_panic(seed, || scenario.run())))
 }
 
@@ -202,7 +232,9 @@ impl Scenario {
                     BorrowedValue::Shared(share) => share.value().whole().into_owned(),
                 };
             };
-            let answer = world.cluster().read(key, false, Some(Quorum::One), Wait::Blocking, &mut take);
+            let answer = world
+                .cluster()
+                .read(key, false, Some(Quorum::One), Wait::Blocking, &mut take);
             if let Ok(Some(timestamp)) = answer.found() {
                 values.insert(name.clone(), (bytes, timestamp.get()));
             }
@@ -217,7 +249,10 @@ fn parse(steps: &Bound<'_, PyAny>, nodes: usize) -> PyResult<(Vec<(u64, Step)>, 
     convert::check_iterable("steps", "an iterable of steps", steps)?;
     let rows = steps.iterate()?.collect::<PyResult<Vec<_>>>()?;
     let is_join = |row: &&Bound<'_, PyAny>| row.get_item(1).is_ok_and(|kind| kind.eq("join").unwrap_or(false));
-    let numbers = Numbers { nodes, joins: rows.iter().filter(is_join).count() };
+    let numbers = Numbers {
+        nodes,
+        joins: rows.iter().filter(is_join).count(),
+    };
     if numbers.all() > usize::from(ids::NODES_MAX) {
         let (joins, most) = (numbers.joins, usize::from(ids::NODES_MAX) - nodes);
         let message = format!("steps have {joins} nodes join, but at most {most} may; nothing was done");
@@ -226,7 +261,9 @@ fn parse(steps: &Bound<'_, PyAny>, nodes: usize) -> PyResult<(Vec<(u64, Step)>, 
     let one = |(number, row): (usize, &Bound<'_, PyAny>)| {
         numbers.step(row).inspect_err(|error| {
             // Without its note the error is still the error.
-            let _ = error.value(steps.py()).run_method("add_note", (format!("in step {number}, {}", shown(row)),));
+            let _ = error
+                .value(steps.py())
+                .run_method("add_note", (format!("in step {number}, {}", shown(row)),));
         })
     };
     let steps = rows.iter().enumerate().map(one).collect::<PyResult<Vec<_>>>()?;
@@ -245,11 +282,17 @@ impl Numbers {
     }
 
     fn step(&self, row: &Bound<'_, PyAny>) -> PyResult<(u64, Step)> {
-        let Ok(row) = row.cast::<PyTuple>() else { return Err(convert::wrong_type("a step", "tuple", row)) };
+        let Ok(row) = row.cast::<PyTuple>() else {
+            return Err(convert::wrong_type("a step", "tuple", row));
+        };
         let parts: Vec<_> = row.iter().collect();
-        let [at, kind, arguments @ ..] = parts.as_slice() else { return Err(no_step()) };
+        let [at, kind, arguments @ ..] = parts.as_slice() else {
+            return Err(no_step());
+        };
         let at = convert::real("at", at, 0.0..=SECONDS_MAX, &format!("from 0 to {SECONDS_MAX} seconds"))?;
-        let Ok(kind) = kind.cast::<PyString>() else { return Err(no_step()) };
+        let Ok(kind) = kind.cast::<PyString>() else {
+            return Err(no_step());
+        };
         let node = |given| self.node("node", given);
         let fault = match (&*kind.to_string_lossy(), arguments) {
             ("put", [home, key, value, timestamp, ttl]) => {
@@ -258,7 +301,12 @@ impl Numbers {
                 };
                 Value::new(value.as_bytes()).map_err(raise)?;
                 let timestamp = convert::timestamp(timestamp)?.get();
-                return self.call(at, home, key, Action::Put(value.as_bytes().to_vec(), timestamp, lives(ttl)?));
+                return self.call(
+                    at,
+                    home,
+                    key,
+                    Action::Put(value.as_bytes().to_vec(), timestamp, lives(ttl)?),
+                );
             }
             ("touch", [home, key, ttl]) => return self.call(at, home, key, Action::Touch(lives(ttl)?)),
             ("remove", [home, key, timestamp]) => {
@@ -269,18 +317,30 @@ impl Numbers {
             ("crash", [given, noticed_after]) => {
                 let expected = format!("from 0 to {SECONDS_MAX} seconds");
                 let noticed = convert::real("noticed_after", noticed_after, 0.0..=SECONDS_MAX, &expected)?;
-                Fault::Crash { node: node(given)?, noticed_us: microseconds(noticed) }
+                Fault::Crash {
+                    node: node(given)?,
+                    noticed_us: microseconds(noticed),
+                }
             }
             ("recover", [given]) => Fault::Recover { node: node(given)? },
             ("suspect", [given]) => Fault::Suspect { node: node(given)? },
-            ("block", [from, to]) => Fault::Block { from: self.node("sender", from)?, to: self.node("receiver", to)? },
-            ("split", [side_a, side_b]) => Fault::Split { sides: self.sides(side_a, side_b)? },
+            ("block", [from, to]) => Fault::Block {
+                from: self.node("sender", from)?,
+                to: self.node("receiver", to)?,
+            },
+            ("split", [side_a, side_b]) => Fault::Split {
+                sides: self.sides(side_a, side_b)?,
+            },
             ("unblock", []) => Fault::Unblock,
-            ("cut", [side_a, side_b]) => Fault::Cut { sides: self.sides(side_a, side_b)? },
+            ("cut", [side_a, side_b]) => Fault::Cut {
+                sides: self.sides(side_a, side_b)?,
+            },
             ("heal", []) => Fault::Heal,
             ("join", [capacity]) => {
                 let bytes = convert::size("capacity", capacity)?;
-                Fault::Join { bytes: check_node_bytes("capacity", bytes).map_err(raise)? }
+                Fault::Join {
+                    bytes: check_node_bytes("capacity", bytes).map_err(raise)?,
+                }
             }
             ("leave", [given]) => Fault::Leave { node: node(given)? },
             ("dismiss", [given]) => Fault::Dismiss { node: node(given)? },
@@ -292,7 +352,14 @@ impl Numbers {
     fn call(&self, at: f64, home: &Bound<'_, PyAny>, key: &Bound<'_, PyAny>, action: Action) -> PyResult<(u64, Step)> {
         let home = self.node("home", home)?;
         convert::key(key)?;
-        Ok((microseconds(at), Step::Call { home, key: key.extract()?, action }))
+        Ok((
+            microseconds(at),
+            Step::Call {
+                home,
+                key: key.extract()?,
+                action,
+            },
+        ))
     }
 
     fn node(&self, argument: &str, node: &Bound<'_, PyAny>) -> PyResult<NodeId> {
@@ -309,7 +376,9 @@ impl Numbers {
         };
         let node =
             |node: PyResult<Bound<'_, PyAny>>| Ok(1_u128 << self.node(&format!("a node of {argument}"), &node?)?);
-        nodes.map(node).try_fold(0, |side, node: PyResult<u128>| Ok(side | node?))
+        nodes
+            .map(node)
+            .try_fold(0, |side, node: PyResult<u128>| Ok(side | node?))
     }
 
     /// One bit for each node of the first side. The second may be left out; else it has every other node.

@@ -56,9 +56,13 @@ pub(crate) fn simulate(
     progress: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<SimulationReport> {
     let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
-    let seeds = seeds.map_or(Ok(1000), |given| convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32"))?;
+    let seeds = seeds.map_or(Ok(1000), |given| {
+        convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32")
+    })?;
     let options = options(nodes, replicas)?;
-    run_seeds(py, first..first + seeds, progress, |seed, is_over| simulation::run_until_over(seed, options, is_over))
+    run_seeds(py, first..first + seeds, progress, |seed, is_over| {
+        simulation::run_until_over(seed, options, is_over)
+    })
 }
 
 /// Runs seeds of the fleet simulator on all cores: real clients of modelled
@@ -83,9 +87,13 @@ pub(crate) fn simulate_fleet(
     progress: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<SimulationReport> {
     let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
-    let seeds = seeds.map_or(Ok(1000), |given| convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32"))?;
+    let seeds = seeds.map_or(Ok(1000), |given| {
+        convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32")
+    })?;
     // A day of a fleet is over within milliseconds.
-    run_seeds(py, first..first + seeds, progress, |seed, _| fleet::run(seed, Workload::Full))
+    run_seeds(py, first..first + seeds, progress, |seed, _| {
+        fleet::run(seed, Workload::Full)
+    })
 }
 
 /// Runs seeds of the deployment simulator, on all cores: real clients of a
@@ -110,8 +118,12 @@ pub(crate) fn simulate_deployment(
     progress: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<SimulationReport> {
     let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
-    let seeds = seeds.map_or(Ok(1000), |given| convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32"))?;
-    run_seeds(py, first..first + seeds, progress, |seed, _| deployment::run(seed, Workload::Full))
+    let seeds = seeds.map_or(Ok(1000), |given| {
+        convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32")
+    })?;
+    run_seeds(py, first..first + seeds, progress, |seed, _| {
+        deployment::run(seed, Workload::Full)
+    })
 }
 
 /// Runs these seeds on all cores, and sums them up.
@@ -219,15 +231,22 @@ pub(crate) fn seed(argument: &str, seed: &Bound<'_, PyAny>) -> PyResult<u64> {
 /// What the caller fixes of every trial.
 fn options(nodes: Option<&Bound<'_, PyAny>>, replicas: Option<&Bound<'_, PyAny>>) -> PyResult<Options> {
     let of_nodes = format!("from 1 to {NODES_MAX}");
-    let nodes = nodes.map(|given| convert::whole("nodes", given, 1..=NODES_MAX, &of_nodes)).transpose()?;
+    let nodes = nodes
+        .map(|given| convert::whole("nodes", given, 1..=NODES_MAX, &of_nodes))
+        .transpose()?;
     let (most, why) = match nodes {
         Some(nodes) => (nodes, ""),
         None => (NODES_LEAST, ", because some seeds pick 2 nodes by default"),
     };
     let of_replicas = format!("from 1 to {most}{why}");
-    let replicas = replicas.map(|given| convert::whole("replicas", given, 1..=most, &of_replicas)).transpose()?;
+    let replicas = replicas
+        .map(|given| convert::whole("replicas", given, 1..=most, &of_replicas))
+        .transpose()?;
     // Both are at most `NODES_MAX`.
-    Ok(Options { nodes: nodes.map(|nodes| nodes as u8), replicas: replicas.map(|replicas| replicas as u8) })
+    Ok(Options {
+        nodes: nodes.map(|nodes| nodes as u8),
+        replicas: replicas.map(|replicas| replicas as u8),
+    })
 }
 
 /// An invariant violation in a simulation.
@@ -248,14 +267,24 @@ pub(crate) struct Violation {
 impl Violation {
     pub(crate) fn new(seed: u64, violation: simulation::Violation) -> Self {
         let simulation::Violation { invariant, at_us, what } = violation;
-        Self { seed, invariant, at_seconds: seconds(at_us), what }
+        Self {
+            seed,
+            invariant,
+            at_seconds: seconds(at_us),
+            what,
+        }
     }
 }
 
 #[pymethods]
 impl Violation {
     pub(crate) fn __repr__(&self) -> String {
-        let Self { seed, invariant, at_seconds, what } = self;
+        let Self {
+            seed,
+            invariant,
+            at_seconds,
+            what,
+        } = self;
         format!("Violation(seed={seed}, invariant='{invariant}', at_seconds={at_seconds:.6}, what={what:?})")
     }
 }
@@ -340,7 +369,14 @@ impl SimulationReport {
 #[pymethods]
 impl SimulationReport {
     fn __repr__(&self) -> String {
-        let Self { seeds, events, faults, node_seconds, violations, .. } = self;
+        let Self {
+            seeds,
+            events,
+            faults,
+            node_seconds,
+            violations,
+            ..
+        } = self;
         let violations = violations.len();
         format!(
             "SimulationReport(seeds={seeds}, events={events}, faults={faults}, node_seconds={node_seconds:.6}, \

@@ -52,12 +52,29 @@ pub(crate) struct Advice {
 
 impl Advice {
     pub(crate) fn new(py: Python<'_>, advice: advise::Advice) -> PyResult<Self> {
-        let advise::Advice { sizes, hit_rate, gets, watched } = advice;
+        let advise::Advice {
+            sizes,
+            hit_rate,
+            gets,
+            watched,
+        } = advice;
         let size = |size: advise::Size| {
-            Py::new(py, SizeAdvice { times: size.times, bytes: size.bytes, hit_rate: size.hit_rate })
+            Py::new(
+                py,
+                SizeAdvice {
+                    times: size.times,
+                    bytes: size.bytes,
+                    hit_rate: size.hit_rate,
+                },
+            )
         };
         let sizes = sizes.into_iter().map(size).collect::<PyResult<_>>()?;
-        Ok(Self { sizes, hit_rate, gets, watched })
+        Ok(Self {
+            sizes,
+            hit_rate,
+            gets,
+            watched,
+        })
     }
 }
 
@@ -69,7 +86,12 @@ impl Advice {
     }
 
     fn __repr__(&self) -> String {
-        let Self { hit_rate, gets, watched, .. } = self;
+        let Self {
+            hit_rate,
+            gets,
+            watched,
+            ..
+        } = self;
         format!("Advice(hit_rate={hit_rate:.4}, gets={gets}, watched={watched})")
     }
 
@@ -78,11 +100,24 @@ impl Advice {
         Python::attach(|py| {
             for size_of in &self.sizes {
                 let SizeAdvice { times, bytes, hit_rate } = *size_of.bind(py).get();
-                rows.push(vec![format!("{times} x"), size(bytes), format!("{:.1} %", 100.0 * hit_rate)]);
+                rows.push(vec![
+                    format!("{times} x"),
+                    size(bytes),
+                    format!("{:.1} %", 100.0 * hit_rate),
+                ]);
             }
         });
-        let Self { hit_rate, gets, watched, .. } = self;
-        let few = if *watched < 2000 { "; small sample: may be off by over 2 points" } else { "" };
+        let Self {
+            hit_rate,
+            gets,
+            watched,
+            ..
+        } = self;
+        let few = if *watched < 2000 {
+            "; small sample: may be off by over 2 points"
+        } else {
+            ""
+        };
         format!(
             "{}\n\nmeasured at 1 x: {:.1} % of {} gets; {} calls were sampled{few}",
             table(&rows),

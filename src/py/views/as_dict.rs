@@ -29,5 +29,9 @@ fn plain(value: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyAny>> {
         }
         return Ok(plainer.into_any());
     }
-    if value.hasattr("as_dict")? { value.run_method("as_dict", ()) } else { Ok(value) }
+    if value.hasattr("as_dict")? {
+        value.run_method("as_dict", ())
+    } else {
+        Ok(value)
+    }
 }

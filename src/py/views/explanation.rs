@@ -44,14 +44,48 @@ pub(crate) struct OwnerView {
     used_since: Option<u32>,
 }
 
-const OWNER_VIEW: [&str; 11] =
-    ["node", "state", "synced", "knows", "timestamp", "value_bytes", "bytes", "age", "ttl", "idle", "used_since"];
+const OWNER_VIEW: [&str; 11] = [
+    "node",
+    "state",
+    "synced",
+    "knows",
+    "timestamp",
+    "value_bytes",
+    "bytes",
+    "age",
+    "ttl",
+    "idle",
+    "used_since",
+];
 
 impl From<OwnerReport> for OwnerView {
     fn from(report: OwnerReport) -> Self {
-        let OwnerReport { node, state, synced, knows, timestamp, value_bytes, bytes, age, ttl, idle, used_since } =
-            report;
-        Self { node, state, synced, knows, timestamp, value_bytes, bytes, age, ttl, idle, used_since }
+        let OwnerReport {
+            node,
+            state,
+            synced,
+            knows,
+            timestamp,
+            value_bytes,
+            bytes,
+            age,
+            ttl,
+            idle,
+            used_since,
+        } = report;
+        Self {
+            node,
+            state,
+            synced,
+            knows,
+            timestamp,
+            value_bytes,
+            bytes,
+            age,
+            ttl,
+            idle,
+            used_since,
+        }
     }
 }
 
@@ -64,7 +98,9 @@ impl OwnerView {
 
     fn __repr__(&self) -> String {
         let Self { node, state, knows, .. } = self;
-        let timestamp = self.timestamp.map_or_else(|| "None".to_owned(), |timestamp| timestamp.to_string());
+        let timestamp = self
+            .timestamp
+            .map_or_else(|| "None".to_owned(), |timestamp| timestamp.to_string());
         format!("OwnerView(node={node}, state='{state}', knows='{knows}', timestamp={timestamp})")
     }
 }
@@ -97,11 +133,27 @@ pub(crate) struct Explanation {
     near: Option<String>,
 }
 
-const EXPLANATION: [&str; 8] = ["key", "partition", "owners", "hit", "timestamp", "reason", "sentence", "near"];
+const EXPLANATION: [&str; 8] = [
+    "key",
+    "partition",
+    "owners",
+    "hit",
+    "timestamp",
+    "reason",
+    "sentence",
+    "near",
+];
 
 impl Explanation {
     pub(crate) fn new(py: Python<'_>, key: &str, explained: Explained) -> PyResult<Self> {
-        let Explained { partition, owners, answer, reason, sentence, near } = explained;
+        let Explained {
+            partition,
+            owners,
+            answer,
+            reason,
+            sentence,
+            near,
+        } = explained;
         let timestamp = answer.ok().flatten();
         let owners = owners.into_iter().map(|owner| Py::new(py, OwnerView::from(owner)));
         Ok(Self {
@@ -125,14 +177,31 @@ impl Explanation {
     }
 
     fn __repr__(&self) -> String {
-        let timestamp = self.timestamp.map_or_else(|| "None".to_owned(), |timestamp| timestamp.to_string());
-        let reason = self.reason.map_or_else(|| "None".to_owned(), |reason| format!("'{reason}'"));
+        let timestamp = self
+            .timestamp
+            .map_or_else(|| "None".to_owned(), |timestamp| timestamp.to_string());
+        let reason = self
+            .reason
+            .map_or_else(|| "None".to_owned(), |reason| format!("'{reason}'"));
         let hit = if self.hit { "True" } else { "False" };
-        format!("Explanation(partition={}, hit={hit}, timestamp={timestamp}, reason={reason})", self.partition)
+        format!(
+            "Explanation(partition={}, hit={hit}, timestamp={timestamp}, reason={reason})",
+            self.partition
+        )
     }
 
     fn __str__(&self) -> String {
-        let names = ["node", "state", "synced", "knows", "timestamp", "value", "age", "ttl", "idle"];
+        let names = [
+            "node",
+            "state",
+            "synced",
+            "knows",
+            "timestamp",
+            "value",
+            "age",
+            "ttl",
+            "idle",
+        ];
         let mut rows = vec![names.map(str::to_owned).to_vec()];
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         Python::attach(|py| {
@@ -141,7 +210,10 @@ impl Explanation {
                 rows.push(vec![
                     owner.node.to_string(),
                     owner.state.to_owned(),
-                    owner.synced.map_or("-", |synced| if synced { "yes" } else { "no" }).to_owned(),
+                    owner
+                        .synced
+                        .map_or("-", |synced| if synced { "yes" } else { "no" })
+                        .to_owned(),
                     owner.knows.to_owned(),
                     or_dash(owner.timestamp.map(|timestamp| timestamp.to_string())),
                     or_dash(owner.value_bytes.map(|bytes| size(bytes as u64))),
@@ -155,7 +227,15 @@ impl Explanation {
         if key.len() < self.key.len() {
             key.push_str("..");
         }
-        let near = self.near.as_ref().map_or_else(String::new, |near| format!("\nnear cache: {near}"));
-        format!("{key:?}, partition {}: {}{near}\n\n{}", self.partition, self.sentence, table(&rows))
+        let near = self
+            .near
+            .as_ref()
+            .map_or_else(String::new, |near| format!("\nnear cache: {near}"));
+        format!(
+            "{key:?}, partition {}: {}{near}\n\n{}",
+            self.partition,
+            self.sentence,
+            table(&rows)
+        )
     }
 }

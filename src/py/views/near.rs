@@ -23,8 +23,19 @@ pub(crate) struct Staleness {
 
 impl From<Measured> for Staleness {
     fn from(measured: Measured) -> Self {
-        let Measured { compared, stale, max, p995, .. } = measured;
-        Self { compared, stale, max, p995 }
+        let Measured {
+            compared,
+            stale,
+            max,
+            p995,
+            ..
+        } = measured;
+        Self {
+            compared,
+            stale,
+            max,
+            p995,
+        }
     }
 }
 
@@ -36,7 +47,12 @@ impl Staleness {
     }
 
     fn __repr__(&self) -> String {
-        let Self { compared, stale, max, p995 } = self;
+        let Self {
+            compared,
+            stale,
+            max,
+            p995,
+        } = self;
         format!("Staleness(compared={compared}, stale={stale}, max={max:.3}, p995={p995:.3})")
     }
 }
@@ -130,7 +146,15 @@ impl NearStats {
     }
 
     fn __repr__(&self) -> String {
-        let Self { hits, misses, keys, bytes_used, bytes_max, trusted, .. } = self;
+        let Self {
+            hits,
+            misses,
+            keys,
+            bytes_used,
+            bytes_max,
+            trusted,
+            ..
+        } = self;
         let trusted = if *trusted { "True" } else { "False" };
         format!(
             "NearStats(hits={hits}, misses={misses}, keys={keys}, bytes_used={bytes_used}, bytes_max={bytes_max}, \

@@ -17,7 +17,11 @@ pub(crate) fn overview(report: &Statistics, gauges: &Gauges) -> String {
     if times.len() > 1 {
         parts.push(table(&times));
     }
-    parts.push(table(&if report.fleet.is_none() { nodes(report) } else { servers(report) }));
+    parts.push(table(&if report.fleet.is_none() {
+        nodes(report)
+    } else {
+        servers(report)
+    }));
     parts.join("\n\n")
 }
 
@@ -26,7 +30,11 @@ fn row(name: &str, value: String) -> Vec<String> {
 }
 
 fn percent(part: u64, of: u64) -> String {
-    if of == 0 { "-".to_owned() } else { format!("{:.1} %", 100.0 * part as f64 / of as f64) }
+    if of == 0 {
+        "-".to_owned()
+    } else {
+        format!("{:.1} %", 100.0 * part as f64 / of as f64)
+    }
 }
 
 /// Counters that have a place of their own among the calls. The others follow as they are declared; bytes are left out.
@@ -39,7 +47,11 @@ fn calls(report: &Statistics) -> Vec<Vec<String>> {
         row("gets", number(done.hits + done.misses_in_all())),
         row("  hits", number(done.hits)),
     ];
-    rows.extend(report.near.map(|near| row("    from the near cache", number(near.hits))));
+    rows.extend(
+        report
+            .near
+            .map(|near| row("    from the near cache", number(near.hits))),
+    );
     rows.push(row("  misses", number(done.misses_in_all())));
     let reasons = Miss::ALL.iter().zip(done.misses).filter(|(_, count)| *count > 0);
     rows.extend(reasons.map(|(why, count)| row(&format!("    {}", spaced(why.name())), number(count))));
@@ -49,11 +61,16 @@ fn calls(report: &Statistics) -> Vec<Vec<String>> {
         row("removes", number(done.removes)),
         row("  refused as older", number(done.removes_refused)),
     ]);
-    let others = Activity::COUNTERS.iter().filter(|of| !PLACED.contains(&of.name) && !of.name.ends_with("_bytes"));
+    let others = Activity::COUNTERS
+        .iter()
+        .filter(|of| !PLACED.contains(&of.name) && !of.name.ends_with("_bytes"));
     let others = others.filter(|of| of.of_calls || report.fleet.is_none());
     rows.extend(others.map(|of| row(&spaced(of.name), number((of.read)(done)))));
     rows.extend(match &report.fleet {
-        None => vec![row("gossip rounds", number(report.gossip_rounds)), row("lock waits", number(done.lock_waits))],
+        None => vec![
+            row("gossip rounds", number(report.gossip_rounds)),
+            row("lock waits", number(done.lock_waits)),
+        ],
         Some(fleet) => vec![
             row("retries", number(fleet.retries)),
             row("keys compared", number(fleet.compared)),
@@ -76,7 +93,13 @@ fn held(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
         row("contents", String::new()),
         row("keys", number(gauges.keys)),
         row("replicas per key", format!("{:.2}", gauges.effective_copies())),
-        row("  per key in use", gauges.in_use.mean().map_or_else(|| "-".to_owned(), |mean| format!("{mean:.2}"))),
+        row(
+            "  per key in use",
+            gauges
+                .in_use
+                .mean()
+                .map_or_else(|| "-".to_owned(), |mean| format!("{mean:.2}")),
+        ),
         row("entries", number(holds.entries)),
         row("markers", number(holds.markers)),
         row("unseen writes", number(gauges.unseen_writes)),
@@ -93,18 +116,44 @@ fn held(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
     }
     rows.push(row("  utilization", percent(holds.bytes_used, holds.bytes_max)));
     if let Some(near) = &report.near {
-        rows.extend([row("near keys", number(near.keys)), row("  bytes", size(near.bytes_used))]);
-        let kept = |prefixes: usize| if prefixes == 0 { "paused".to_owned() } else { format!("{prefixes} prefixes") };
-        rows.extend(report.near_scope.as_ref().map(|scope| row("  scope", kept(scope.prefixes.len()))));
+        rows.extend([
+            row("near keys", number(near.keys)),
+            row("  bytes", size(near.bytes_used)),
+        ]);
+        let kept = |prefixes: usize| {
+            if prefixes == 0 {
+                "paused".to_owned()
+            } else {
+                format!("{prefixes} prefixes")
+            }
+        };
+        rows.extend(
+            report
+                .near_scope
+                .as_ref()
+                .map(|scope| row("  scope", kept(scope.prefixes.len()))),
+        );
     }
     rows.push(row("hit rate", percent(done.hits, done.hits + done.misses_in_all())));
     rows
 }
 
 fn times(latencies: &[Latency]) -> Vec<Vec<String>> {
-    let mut rows = vec![["latency", "timed", "p50", "p90", "p99", "p99.9", "max"].map(str::to_owned).to_vec()];
+    let mut rows = vec![
+        ["latency", "timed", "p50", "p90", "p99", "p99.9", "max"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
     for (call, latency) in Call::ALL.iter().zip(latencies).filter(|(_, latency)| latency.count > 0) {
-        let Latency { count, p50, p90, p99, p999, max, .. } = *latency;
+        let Latency {
+            count,
+            p50,
+            p90,
+            p99,
+            p999,
+            max,
+            ..
+        } = *latency;
         let mut row = vec![call.name().to_owned(), number(count)];
         row.extend([p50, p90, p99, p999, max].map(duration));
         rows.push(row);
@@ -117,7 +166,10 @@ fn nodes(report: &Statistics) -> Vec<Vec<String>> {
     let mut rows = vec![names.map(str::to_owned).to_vec()];
     for node in &report.nodes {
         let (done, holds) = (&node.activity, &node.holds);
-        let mut row = vec![node.node.to_string(), if node.is_live { "live" } else { "down" }.to_owned()];
+        let mut row = vec![
+            node.node.to_string(),
+            if node.is_live { "live" } else { "down" }.to_owned(),
+        ];
         row.extend([done.hits, done.misses_in_all(), holds.entries, done.evictions].map(number));
         row.extend([holds.bytes_used, holds.bytes_max].map(size));
         rows.push(row);
@@ -126,14 +178,32 @@ fn nodes(report: &Statistics) -> Vec<Vec<String>> {
 }
 
 fn servers(report: &Statistics) -> Vec<Vec<String>> {
-    let names = ["server", "state", "hits", "misses", "entries", "evictions", "ping", "missed", "used", "of"];
+    let names = [
+        "server",
+        "state",
+        "hits",
+        "misses",
+        "entries",
+        "evictions",
+        "ping",
+        "missed",
+        "used",
+        "of",
+    ];
     let mut rows = vec![names.map(str::to_owned).to_vec()];
     let or_dash = |known: Option<String>| known.unwrap_or_else(|| "-".to_owned());
-    for (node, server) in report.nodes.iter().filter_map(|node| Some((node, node.server.as_ref()?))) {
+    for (node, server) in report
+        .nodes
+        .iter()
+        .filter_map(|node| Some((node, node.server.as_ref()?)))
+    {
         let (done, holds) = (&node.activity, &node.holds);
         let mut row = vec![node.node.to_string(), node.state.to_owned()];
         row.extend([done.hits, done.misses_in_all(), holds.entries, done.evictions].map(number));
-        row.extend([or_dash(server.round_trip.map(duration)), or_dash(server.missed.map(number))]);
+        row.extend([
+            or_dash(server.round_trip.map(duration)),
+            or_dash(server.missed.map(number)),
+        ]);
         row.extend([holds.bytes_used, holds.bytes_max].map(|bytes| or_dash((bytes > 0).then(|| size(bytes)))));
         rows.push(row);
     }

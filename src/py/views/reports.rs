@@ -61,7 +61,17 @@ impl NodeStatus {
 #[pymethods]
 impl NodeStatus {
     fn __repr__(&self) -> String {
-        let Self { id, state, entries, bytes_used, bytes_max, markers, evictions, expired, .. } = self;
+        let Self {
+            id,
+            state,
+            entries,
+            bytes_used,
+            bytes_max,
+            markers,
+            evictions,
+            expired,
+            ..
+        } = self;
         format!(
             "NodeStatus(id={id}, state='{state}', entries={entries}, bytes_used={bytes_used}, bytes_max={bytes_max}, \
              markers={markers}, evictions={evictions}, expired={expired})"
@@ -109,7 +119,16 @@ pub(crate) struct ServerStatus {
 impl From<engine::ServerStatus> for ServerStatus {
     fn from(status: engine::ServerStatus) -> Self {
         let (trouble, advice) = (status.trouble(), status.advice());
-        let engine::ServerStatus { id, address, state, health, memory, evictions, missed, .. } = status;
+        let engine::ServerStatus {
+            id,
+            address,
+            state,
+            health,
+            memory,
+            evictions,
+            missed,
+            ..
+        } = status;
         let (round_trip, facts) = health.map_or((None, None), |health| (health.round_trip, health.facts));
         Self {
             id,
@@ -131,7 +150,12 @@ impl From<engine::ServerStatus> for ServerStatus {
 #[pymethods]
 impl ServerStatus {
     fn __repr__(&self) -> String {
-        format!("ServerStatus(id={}, address='{}', state='{}')", self.id, Shown(&self.address), self.state)
+        format!(
+            "ServerStatus(id={}, address='{}', state='{}')",
+            self.id,
+            Shown(&self.address),
+            self.state
+        )
     }
 }
 
@@ -209,9 +233,26 @@ impl ValueStats {
     }
 
     fn __repr__(&self) -> String {
-        let Self { tried, packed, bytes_in, bytes_out, ratio, dictionary, samples, .. } = self;
-        let Self { dictionaries, trainings, corrupt, refused, .. } = self;
-        let compression = self.compression.map_or_else(|| "None".to_owned(), |name| format!("'{name}'"));
+        let Self {
+            tried,
+            packed,
+            bytes_in,
+            bytes_out,
+            ratio,
+            dictionary,
+            samples,
+            ..
+        } = self;
+        let Self {
+            dictionaries,
+            trainings,
+            corrupt,
+            refused,
+            ..
+        } = self;
+        let compression = self
+            .compression
+            .map_or_else(|| "None".to_owned(), |name| format!("'{name}'"));
         format!(
             "ValueStats(compression={compression}, tried={tried}, packed={packed}, bytes_in={bytes_in}, \
              bytes_out={bytes_out}, ratio={ratio:.3}, dictionary='{dictionary}', samples={samples}, \
@@ -239,15 +280,33 @@ pub(crate) struct SyncReport {
 
 impl From<stats::SyncReport> for SyncReport {
     fn from(report: stats::SyncReport) -> Self {
-        let stats::SyncReport { rounds, items, bytes, converged, seconds } = report;
-        Self { rounds, items, bytes, converged, seconds }
+        let stats::SyncReport {
+            rounds,
+            items,
+            bytes,
+            converged,
+            seconds,
+        } = report;
+        Self {
+            rounds,
+            items,
+            bytes,
+            converged,
+            seconds,
+        }
     }
 }
 
 #[pymethods]
 impl SyncReport {
     fn __repr__(&self) -> String {
-        let Self { rounds, items, bytes, converged, seconds } = self;
+        let Self {
+            rounds,
+            items,
+            bytes,
+            converged,
+            seconds,
+        } = self;
         let converged = if *converged { "True" } else { "False" };
         format!(
             "SyncReport(rounds={rounds}, items={items}, bytes={bytes}, converged={converged}, seconds={seconds:.6})"
@@ -293,8 +352,15 @@ impl From<stats::Gauges> for Gauges {
 #[pymethods]
 impl Gauges {
     fn __repr__(&self) -> String {
-        let Self { keys, copies, effective_copies, copies_in_use, unstable_markers, unseen_writes, oldest_unseen } =
-            self;
+        let Self {
+            keys,
+            copies,
+            effective_copies,
+            copies_in_use,
+            unstable_markers,
+            unseen_writes,
+            oldest_unseen,
+        } = self;
         let in_use = copies_in_use.map_or_else(|| "None".to_owned(), |mean| format!("{mean:.3}"));
         let oldest = oldest_unseen.map_or_else(|| "None".to_owned(), |oldest| oldest.to_string());
         format!(

@@ -41,8 +41,24 @@ const LATENCY: [&str; 7] = ["count", "mean", "p50", "p90", "p99", "p999", "max"]
 
 impl From<stats::Latency> for Latency {
     fn from(latency: stats::Latency) -> Self {
-        let stats::Latency { count, mean, p50, p90, p99, p999, max } = latency;
-        Self { count, mean, p50, p90, p99, p999, max }
+        let stats::Latency {
+            count,
+            mean,
+            p50,
+            p90,
+            p99,
+            p999,
+            max,
+        } = latency;
+        Self {
+            count,
+            mean,
+            p50,
+            p90,
+            p99,
+            p999,
+            max,
+        }
     }
 }
 
@@ -54,7 +70,15 @@ impl Latency {
     }
 
     fn __repr__(&self) -> String {
-        let Self { count, mean, p50, p90, p99, p999, max } = self;
+        let Self {
+            count,
+            mean,
+            p50,
+            p90,
+            p99,
+            p999,
+            max,
+        } = self;
         format!(
             "Latency(count={count}, mean={mean:.3e}, p50={p50:.3e}, p90={p90:.3e}, p99={p99:.3e}, p999={p999:.3e}, \
              max={max:.3e})"
@@ -250,9 +274,18 @@ impl Stats {
         gauges: &Gauges,
         values: stats::ValueStats,
     ) -> PyResult<Self> {
-        let nodes = report.nodes.iter().map(|node| Py::new(py, NodeStats(node.clone()))).collect::<PyResult<_>>()?;
+        let nodes = report
+            .nodes
+            .iter()
+            .map(|node| Py::new(py, NodeStats(node.clone())))
+            .collect::<PyResult<_>>()?;
         let values = Py::new(py, ValueStats::from(values))?;
-        Ok(Self { nodes, values, report: report.clone(), gauges: *gauges })
+        Ok(Self {
+            nodes,
+            values,
+            report: report.clone(),
+            gauges: *gauges,
+        })
     }
 
     const fn done(&self) -> &Activity {

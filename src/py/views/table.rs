@@ -8,7 +8,12 @@
 /// digit or a dash.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
+    let width = |column: usize| {
+        rows.iter()
+            .filter_map(|row| row.get(column))
+            .map(|cell| cell.chars().count())
+            .max()
+    };
     let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0)).collect();
     let is_number = |cell: &String| cell.starts_with(|c: char| c.is_ascii_digit() || c == '-');
     let right: Vec<bool> = (0..columns)
@@ -17,7 +22,11 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
     let line = |row: &Vec<String>| {
         let cells = row.iter().enumerate().map(|(column, cell)| {
             let width = widths[column];
-            if right[column] { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
+            if right[column] {
+                format!("{cell:>width$}")
+            } else {
+                format!("{cell:<width$}")
+            }
         });
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
@@ -77,7 +86,10 @@ mod tests {
     fn numbers_stand_to_the_right_under_each_other() {
         let rows = [["node", "hits"], ["zero", "1,234"], ["1", "5"]].map(|row| row.map(str::to_owned).to_vec());
         assert_eq!(table(&rows), "node   hits\nzero  1,234\n1         5");
-        assert_eq!([0, 999, 1_000, 1_234_567].map(number), ["0", "999", "1,000", "1,234,567"]);
+        assert_eq!(
+            [0, 999, 1_000, 1_234_567].map(number),
+            ["0", "999", "1,000", "1,234,567"]
+        );
         assert_eq!(
             [0, 1023, 1024, 1 << 20, (1 << 20) - 1].map(size),
             ["0 B", "1023 B", "1.0 KiB", "1.0 MiB", "1.0 MiB"]

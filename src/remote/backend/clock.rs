@@ -36,14 +36,19 @@ pub(in crate::remote) struct Clock {
 impl Clock {
     /// Creates a clock. `manual`, if given, measures TTLs.
     pub(super) fn new(manual: Option<ManualClock>) -> Self {
-        Self { manual, ..Self::default() }
+        Self {
+            manual,
+            ..Self::default()
+        }
     }
 
     /// The time for TTLs, in milliseconds since 1970, when this process's clock reads `now_us`.
     #[inline]
     pub(in crate::remote) fn lifetime_ms(&self, now_us: u64) -> u64 {
         let steady_us = || now_us.saturating_add_signed(self.steady_ahead_us.load(Ordering::Relaxed));
-        self.manual.as_ref().map_or_else(|| steady_us() / 1000, ManualClock::now_ms)
+        self.manual
+            .as_ref()
+            .map_or_else(|| steady_us() / 1000, ManualClock::now_ms)
     }
 
     /// Sets the clock from each server's offset. If none is known, as right after a failover, the last estimate stays.
@@ -51,15 +56,25 @@ impl Clock {
         if offsets.clone().any(|offset| offset.ahead_us.is_some()) {
             self.set(common_offset_us(offsets.clone()));
             let error_us = offsets.clone().map(|offset| offset.error_us).max().unwrap_or(0);
-            self.error_us.store(error_us.min(AHEAD_MAX_MS * 1000), Ordering::Relaxed);
+            self.error_us
+                .store(error_us.min(AHEAD_MAX_MS * 1000), Ordering::Relaxed);
             self.spread.update(offsets, self.ahead_us(), now_us);
         }
     }
 
     fn set(&self, ahead_us: i64) {
         self.ahead_us.store(ahead_us, Ordering::Relaxed);
-        let from_us = if ahead_us > 0 { self.last_us.load(Ordering::Relaxed) + 1 } else { 1 };
-        if self.set_from_us.compare_exchange(0, from_us, Ordering::Relaxed, Ordering::Relaxed).is_ok() && ahead_us < 0 {
+        let from_us = if ahead_us > 0 {
+            self.last_us.load(Ordering::Relaxed) + 1
+        } else {
+            1
+        };
+        if self
+            .set_from_us
+            .compare_exchange(0, from_us, Ordering::Relaxed, Ordering::Relaxed)
+            .is_ok()
+            && ahead_us < 0
+        {
             // Timestamps from this process's fast clock must not keep the next ones ahead.
             self.last_us.store(0, Ordering::Relaxed);
         }
@@ -99,8 +114,16 @@ impl Clock {
     pub(super) fn stamp(&self, now_us: u64) -> Timestamp {
         let time_us = self.time_us(now_us);
         // Drop an earlier timestamp that turns out to be far ahead of server time.
-        let next = |last: u64| if last > time_us + AHEAD_MAX_MS * 1000 { time_us } else { time_us.max(last + 1) };
-        let last = self.last_us.update_if(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
+        let next = |last: u64| {
+            if last > time_us + AHEAD_MAX_MS * 1000 {
+                time_us
+            } else {
+                time_us.max(last + 1)
+            }
+        };
+        let last = self
+            .last_us
+            .update_if(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
         Timestamp::new(next(last.unwrap_or_default())).unwrap_or(Timestamp::MAX)
     }
 
@@ -148,7 +171,14 @@ mod tests {
         let clock = Clock::default();
         clock.update([ClockOffset::default()].into_iter(), NOW);
         assert!(!clock.is_plausible(clock.stamp(NOW), NOW));
-        clock.update([ClockOffset { ahead_us: Some(7_000_000), error_us: 0 }].into_iter(), NOW);
+        clock.update(
+            [ClockOffset {
+                ahead_us: Some(7_000_000),
+                error_us: 0,
+            }]
+            .into_iter(),
+            NOW,
+        );
         clock.update([ClockOffset::default()].into_iter(), NOW);
         assert_eq!(clock.time_us(NOW), NOW + 7_000_000);
     }
@@ -157,7 +187,10 @@ mod tests {
     fn timestamps_increase_and_exceed_observed_ones() {
         let clock = Clock::default();
         let first = clock.stamp(NOW);
-        assert!(clock.stamp(NOW) > first && clock.stamp(NOW - 1_000_000) > first, "even if the clock goes back");
+        assert!(
+            clock.stamp(NOW) > first && clock.stamp(NOW - 1_000_000) > first,
+            "even if the clock goes back"
+        );
         let ahead = Timestamp::new(NOW + 4_000_000).expect("in range");
         assert!(clock.follows(ahead, NOW) && clock.stamp(NOW) > ahead);
     }
@@ -188,6 +221,10 @@ mod tests {
         assert_eq!(clock.time_us(NOW), NOW - 3_600_000_000);
         clock.set(-3_600_003_000);
         assert_eq!(clock.time_us(NOW), NOW - 3_600_003_000);
-        assert_eq!(clock.lifetime_ms(NOW), (NOW - 3_600_000_000) / 1000, "jitter must not extend a TTL");
+        assert_eq!(
+            clock.lifetime_ms(NOW),
+            (NOW - 3_600_000_000) / 1000,
+            "jitter must not extend a TTL"
+        );
     }
 }

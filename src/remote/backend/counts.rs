@@ -30,7 +30,8 @@ impl Counts {
     }
 
     pub(in crate::remote) fn set_progress(&self, progress: f64) {
-        self.remaining_permille.store(1000_u64.saturating_sub((progress * 1000.0) as u64), Ordering::Relaxed);
+        self.remaining_permille
+            .store(1000_u64.saturating_sub((progress * 1000.0) as u64), Ordering::Relaxed);
     }
 
     /// The progress of the running repair or check, from 0 to 1.
@@ -42,6 +43,12 @@ impl Counts {
     pub fn report(&self, journal: JournalReport) -> FleetReport {
         let [retries, compared, mended] =
             [&self.retries, &self.compared, &self.repaired].map(|count| count.load(Ordering::Relaxed));
-        FleetReport { retries, compared, mended, progress: self.progress(), journal }
+        FleetReport {
+            retries,
+            compared,
+            mended,
+            progress: self.progress(),
+            journal,
+        }
     }
 }

@@ -60,8 +60,12 @@ impl Epoch {
     fn change<R>(&self, change: impl FnOnce(&mut BTreeMap<NodeId, Outdated>) -> R) -> R {
         let mut outdated = self.outdated.lock();
         let result = change(&mut outdated);
-        self.is_undecided
-            .store(outdated.values().any(|of| of.decide_at_us.is_some() || of.may_be_evicted), Ordering::Release);
+        self.is_undecided.store(
+            outdated
+                .values()
+                .any(|of| of.decide_at_us.is_some() || of.may_be_evicted),
+            Ordering::Release,
+        );
         result
     }
 
@@ -97,7 +101,14 @@ impl Epoch {
                 outdated.remove(&server);
             } else {
                 let may_have_log = now.may_have_log && verdict != Verdict::Swapped;
-                outdated.insert(server, Outdated { decide_at_us, may_have_log, ..now });
+                outdated.insert(
+                    server,
+                    Outdated {
+                        decide_at_us,
+                        may_have_log,
+                        ..now
+                    },
+                );
             }
         });
     }
@@ -122,13 +133,27 @@ impl Epoch {
 mod tests {
     use super::*;
 
-    const NOW: Outdated = Outdated { history_id: 2, decide_at_us: None, may_have_log: false, may_be_evicted: false };
+    const NOW: Outdated = Outdated {
+        history_id: 2,
+        decide_at_us: None,
+        may_have_log: false,
+        may_be_evicted: false,
+    };
 
     /// `None` if the server needs nothing, and otherwise when to decide.
     fn after(heartbeats: &[(Option<u64>, Verdict)]) -> Option<Option<u64>> {
         let epoch = Epoch::default();
         for &(history_id, verdict) in heartbeats {
-            epoch.observe(0, NOW, history_id.map(|history_id| StoredEpoch { history_id, began_us: 0 }), verdict, 5);
+            epoch.observe(
+                0,
+                NOW,
+                history_id.map(|history_id| StoredEpoch {
+                    history_id,
+                    began_us: 0,
+                }),
+                verdict,
+                5,
+            );
         }
         let decision = epoch.outdated().get(&0).map(|of| of.decide_at_us);
         assert_eq!(epoch.is_undecided(), decision.flatten().is_some());
@@ -147,6 +172,10 @@ mod tests {
         let first = (Some(1), Verdict::Unknown);
         assert_eq!(after(&[first, (Some(1), Verdict::Intact)]), Some(Some(5 + DECISION_US)));
         assert_eq!(after(&[first, (Some(2), Verdict::Intact)]), None);
-        assert_eq!(after(&[(None, Verdict::Unknown)]), Some(None), "no client has stored an id yet");
+        assert_eq!(
+            after(&[(None, Verdict::Unknown)]),
+            Some(None),
+            "no client has stored an id yet"
+        );
     }
 }

@@ -104,13 +104,19 @@ struct Servers {
 impl Servers {
     /// The heartbeats that found this replication id, in no particular order.
     fn positions(&self, id: u64) -> impl Iterator<Item = &Position> {
-        self.known.values().flat_map(|known| &known.positions).filter(move |at| at.id == id)
+        self.known
+            .values()
+            .flat_map(|known| &known.positions)
+            .filter(move |at| at.id == id)
     }
 
     /// The last heartbeat whose writes a promoted server has, and whether it was the last one to the old primary.
     fn inherited_until_us(&self, (id, lacks_from): (u64, u64)) -> Option<(u64, bool)> {
         let of_known = |known: &Known| {
-            let at = known.positions.iter().rfind(|at| at.id == id && at.offset < lacks_from)?;
+            let at = known
+                .positions
+                .iter()
+                .rfind(|at| at.id == id && at.offset < lacks_from)?;
             Some((at.sent_us, at.sent_us == known.last.sent_us))
         };
         self.known.values().filter_map(of_known).max()
@@ -120,19 +126,27 @@ impl Servers {
     /// this client never saw that primary.
     fn was_in_sync(&self, (id, lacks_from): (u64, u64)) -> Option<bool> {
         let last = self.positions(id).max_by_key(|at| at.sent_us)?;
-        let inherited = self.positions(id).filter(|at| at.offset < lacks_from).max_by_key(|at| at.sent_us);
+        let inherited = self
+            .positions(id)
+            .filter(|at| at.offset < lacks_from)
+            .max_by_key(|at| at.sent_us);
         Some(inherited.is_some_and(|at| last.sent_us - at.sent_us <= TOLERATED_US && at.watermark == last.watermark))
     }
 
     fn last_of(&self, server: NodeId) -> Option<&Known> {
-        self.known.values().filter(|known| known.last.server == server).max_by_key(|known| known.last.sent_us)
+        self.known
+            .values()
+            .filter(|known| known.last.server == server)
+            .max_by_key(|known| known.last.sent_us)
     }
 
     /// Drops the quarantines that ended long ago, and adds one for this server if `new` gives its `before_us` and `until_us`.
     fn update_quarantines(&mut self, now: &Observation, now_us: u64, new: Option<(u64, u64)>) {
         self.quarantined.retain(|of| now_us < of.until_us + REMEMBERED_US);
         for quarantine in &mut self.quarantined {
-            quarantine.server.take_if(|(server, name)| *server == now.server && *name != now.name);
+            quarantine
+                .server
+                .take_if(|(server, name)| *server == now.server && *name != now.name);
         }
         self.quarantined.extend(new.map(|(before_us, until_us)| Quarantine {
             server: Some((now.server, Arc::clone(&now.name))),
@@ -145,14 +159,19 @@ impl Servers {
     /// The last heartbeat that was certainly before the promotion. A replaced primary refuses writes, so its offset stands still
     /// while clients check their invalidations against its outdated records.
     fn before_promotion_us(&self, (id, lacks_from): (u64, u64)) -> Option<u64> {
-        self.positions(id).filter(|at| at.offset + 1 < lacks_from).map(|at| at.sent_us).max()
+        self.positions(id)
+            .filter(|at| at.offset + 1 < lacks_from)
+            .map(|at| at.sent_us)
+            .max()
     }
 
     /// Whether the server is not the one, or does not have the data, that the client last knew there.
     fn has_changed(&self, now: &Observation) -> bool {
         let Some(Known { last, .. }) = self.known.get(&now.name) else {
             // A primary that is found at the start may have been promoted long ago.
-            let is_late = self.first_us.is_some_and(|first_us| now.sent_us > first_us + TOLERATED_US);
+            let is_late = self
+                .first_us
+                .is_some_and(|first_us| now.sent_us > first_us + TOLERATED_US);
             let follows_known = |(id, _)| self.positions(id).next().is_some();
             // One that has restarted since its promotion no longer reports it.
             let has_old_data = !now.is_empty();
@@ -161,7 +180,9 @@ impl Servers {
         // `master_replid` alone also changes when the first replica attaches, which loses nothing.
         now.run_id() != last.run_id()
             || now.is_rolled_back_since(last)
-            || now.promoted_from().is_some_and(|from| Some(from) != last.promoted_from())
+            || now
+                .promoted_from()
+                .is_some_and(|from| Some(from) != last.promoted_from())
     }
 }
 
@@ -178,7 +199,14 @@ impl History {
         let mut servers = self.servers.lock();
         let result = change(&mut servers);
         let until_us = servers.quarantined.iter().map(|of| of.until_us).max().unwrap_or(0);
-        self.calm_from_us.store(if servers.unverified.is_empty() { until_us } else { u64::MAX }, Ordering::Release);
+        self.calm_from_us.store(
+            if servers.unverified.is_empty() {
+                until_us
+            } else {
+                u64::MAX
+            },
+            Ordering::Release,
+        );
         result
     }
 
@@ -227,18 +255,27 @@ impl History {
                 Some((_, true)) => None,
                 _ => has_changed.then_some(WITHOUT_OUTAGE_US),
             };
-            let saved_us = known.filter(|_| now.promoted_from().is_none()).map_or(0, |known| known.saved_us);
+            let saved_us = known
+                .filter(|_| now.promoted_from().is_none())
+                .map_or(0, |known| known.saved_us);
             let loss = if has_changed {
-                let replay_from_us =
-                    now.promoted_from().and_then(|from| servers.before_promotion_us(from)).unwrap_or(0);
+                let replay_from_us = now
+                    .promoted_from()
+                    .and_then(|from| servers.before_promotion_us(from))
+                    .unwrap_or(0);
                 let intact_until_us = inherited.map_or(0, |(until_us, _)| until_us).max(saved_us);
-                Some(Loss { replay_from_us, intact_until_us: (!is_harmless).then_some(intact_until_us) })
+                Some(Loss {
+                    replay_from_us,
+                    intact_until_us: (!is_harmless).then_some(intact_until_us),
+                })
             } else {
                 // Without INFO, every new connection may lead to another server.
                 let is_new_link = known.is_some_and(|known| known.last.link != now.link);
                 let may_have_succeeded = is_new && now.may_be_successor && !is_empty;
-                (now.is_blind() && is_new_link || may_have_succeeded)
-                    .then_some(Loss { replay_from_us: 0, intact_until_us: None })
+                (now.is_blind() && is_new_link || may_have_succeeded).then_some(Loss {
+                    replay_from_us: 0,
+                    intact_until_us: None,
+                })
             };
             let quarantine = match quarantine_us {
                 _ if is_harmless => None,
@@ -253,7 +290,15 @@ impl History {
                 let (server, history_id) = (now.server, now.history_id());
                 let has_lost =
                     has_changed && !is_harmless || servers.unverified.get(&server).is_some_and(|of| of.has_lost);
-                servers.unverified.insert(server, Unverified { server, history_id, has_lost, is_harmless });
+                servers.unverified.insert(
+                    server,
+                    Unverified {
+                        server,
+                        history_id,
+                        has_lost,
+                        is_harmless,
+                    },
+                );
             }
             remember(servers, now, time_us.wrapping_sub(now_us), has_changed);
             loss
@@ -271,22 +316,32 @@ impl History {
         let servers = self.servers.lock();
         // A clock timestamp is more exact than the write time, which a clear moves ahead.
         let written_us = header.map_or(0, |header| match header.version.timestamp {
-            timestamp if was_of_clock(timestamp) => {
-                timestamp.get().min(header.written_ms.saturating_add(1).saturating_mul(1000))
-            }
+            timestamp if was_of_clock(timestamp) => timestamp
+                .get()
+                .min(header.written_ms.saturating_add(1).saturating_mul(1000)),
             _ => header.written_ms.saturating_add(1).saturating_mul(1000),
         });
         let covers = |of: &Quarantine| {
             of.server.as_ref().is_some_and(|&(id, _)| id == server)
                 || slot.is_some_and(|slot| of.slots.iter().any(|slots| slots.contains(&slot)))
         };
-        servers.quarantined.iter().any(|of| now_us < of.until_us && written_us < of.before_us && covers(of))
-            || servers.unverified.get(&server).is_some_and(|of| of.has_lost || !of.is_harmless)
+        servers
+            .quarantined
+            .iter()
+            .any(|of| now_us < of.until_us && written_us < of.before_us && covers(of))
+            || servers
+                .unverified
+                .get(&server)
+                .is_some_and(|of| of.has_lost || !of.is_harmless)
     }
 
     /// How many replicas a server had at its last heartbeat.
     pub fn replicas_of(&self, server: NodeId) -> u64 {
-        self.servers.lock().last_of(server).and_then(|known| known.last.replication).map_or(0, |of| of.replicas)
+        self.servers
+            .lock()
+            .last_of(server)
+            .and_then(|known| known.last.replication)
+            .map_or(0, |of| of.replicas)
     }
 
     /// Since when a server that has replicated before is known to have no replica.
@@ -297,7 +352,10 @@ impl History {
     /// Whether only its watermark would show a loss on this server, and no client has advanced that since the last heartbeat.
     pub fn take_idle_watermark(&self, server: NodeId) -> bool {
         let mut servers = self.servers.lock();
-        let mut blind = servers.known.values_mut().filter(|of| of.last.server == server && of.last.is_blind());
+        let mut blind = servers
+            .known
+            .values_mut()
+            .filter(|of| of.last.server == server && of.last.is_blind());
         blind.any(|known| std::mem::take(&mut known.is_watermark_idle))
     }
 
@@ -362,7 +420,12 @@ fn remember(servers: &mut Servers, now: &Observation, ahead_us: u64, has_changed
         known.positions.pop_front();
     }
     let (sent_us, watermark) = (now.sent_us, now.watermark());
-    known.positions.extend(now.replication.map(|of| Position { sent_us, id: of.id, offset: of.offset, watermark }));
+    known.positions.extend(now.replication.map(|of| Position {
+        sent_us,
+        id: of.id,
+        offset: of.offset,
+        watermark,
+    }));
 }
 
 #[cfg(test)]
@@ -381,7 +444,12 @@ mod tests {
             link: run,
             sent_us: second * SECOND,
             server_us: None,
-            replication: Some(Replication { id, offset, promoted_from, ..Replication::default() }),
+            replication: Some(Replication {
+                id,
+                offset,
+                promoted_from,
+                ..Replication::default()
+            }),
             persistence: None,
             epoch: None,
             may_be_successor: false,
@@ -393,8 +461,10 @@ mod tests {
     fn after(next: &Observation) -> (Option<Loss>, bool) {
         let history = History::default();
         for second in 1..=3 {
-            let before =
-                Observation { persistence: Some(Persistence::Snapshot(2)), ..seen(second, 1, (7, 10 * second), None) };
+            let before = Observation {
+                persistence: Some(Persistence::Snapshot(2)),
+                ..seen(second, 1, (7, 10 * second), None)
+            };
             assert_eq!(history.observe(&before, (before.sent_us, before.sent_us), false), None);
         }
         let loss = history.observe(next, (next.sent_us, next.sent_us), false);
@@ -403,13 +473,20 @@ mod tests {
     }
 
     fn loss(replay_from: u64, intact_until: u64) -> Option<Loss> {
-        Some(Loss { replay_from_us: replay_from * SECOND, intact_until_us: Some(intact_until * SECOND) })
+        Some(Loss {
+            replay_from_us: replay_from * SECOND,
+            intact_until_us: Some(intact_until * SECOND),
+        })
     }
 
     #[test]
     fn failover_replays_from_the_last_heartbeat_that_the_replica_had() {
         assert_eq!(after(&seen(4, 2, (8, 25), Some((7, 26)))), (loss(2, 2), true));
-        assert_eq!(after(&seen(4, 1, (9, 25), Some((8, 26)))), (loss(0, 0), true), "there and back, under one run_id");
+        assert_eq!(
+            after(&seen(4, 1, (9, 25), Some((8, 26)))),
+            (loss(0, 0), true),
+            "there and back, under one run_id"
+        );
     }
 
     #[test]
@@ -417,13 +494,23 @@ mod tests {
         let history = History::default();
         assert_eq!(history.verdict(&seen(1, 1, (7, 10), None)), Verdict::Unknown);
         history.observe(&seen(0, 1, (7, 0), None), (0, 0), false);
-        assert_eq!(history.verdict(&seen(1, 1, (7, 10), None)), Verdict::Unknown, "its epoch was not read yet");
+        assert_eq!(
+            history.verdict(&seen(1, 1, (7, 10), None)),
+            Verdict::Unknown,
+            "its epoch was not read yet"
+        );
         for second in 1..=3 {
-            let now = Observation { epoch: Some(EpochReport::default()), ..seen(second, 1, (7, 10 * second), None) };
+            let now = Observation {
+                epoch: Some(EpochReport::default()),
+                ..seen(second, 1, (7, 10 * second), None)
+            };
             history.observe(&now, (second * SECOND, second * SECOND), false);
         }
         let promoted = |lacks_from| history.verdict(&seen(4, 2, (8, 0), Some((7, lacks_from))));
-        assert_eq!([31, 21, 11].map(promoted), [Verdict::Intact, Verdict::Intact, Verdict::Lost]);
+        assert_eq!(
+            [31, 21, 11].map(promoted),
+            [Verdict::Intact, Verdict::Intact, Verdict::Lost]
+        );
         assert_eq!(
             [1, 2].map(|run| history.verdict(&seen(4, run, (7, 0), None))),
             [Verdict::Intact, Verdict::Replaced]
@@ -434,8 +521,14 @@ mod tests {
     fn short_lag_calls_for_a_new_epoch_if_a_process_ended_during_it() {
         let history = History::default();
         for (second, watermark) in [(1, 4), (2, 4), (3, 5)] {
-            let epoch = Some(EpochReport { watermark, ..EpochReport::default() });
-            let before = Observation { epoch, ..seen(second, 1, (7, 10 * second), None) };
+            let epoch = Some(EpochReport {
+                watermark,
+                ..EpochReport::default()
+            });
+            let before = Observation {
+                epoch,
+                ..seen(second, 1, (7, 10 * second), None)
+            };
             history.observe(&before, (before.sent_us, before.sent_us), false);
         }
         let promoted = |lacks_from| history.verdict(&seen(4, 2, (8, 0), Some((7, lacks_from))));
@@ -449,7 +542,11 @@ mod tests {
 
     #[test]
     fn cluster_primary_that_restarted_after_its_promotion_is_a_loss() {
-        let successor = Observation { name: "replica".into(), may_be_successor: true, ..seen(4, 2, (8, 0), None) };
+        let successor = Observation {
+            name: "replica".into(),
+            may_be_successor: true,
+            ..seen(4, 2, (8, 0), None)
+        };
         assert_eq!(after(&successor), (loss(0, 0), true));
     }
 
@@ -463,18 +560,30 @@ mod tests {
         let history = History::default();
         let observe = |seen: Observation| history.observe(&seen, (seen.sent_us, seen.sent_us), false);
         observe(seen(1, 1, (7, 10), None));
-        observe(Observation { slots: vec![0..=99], ..seen(2, 2, (8, 0), None) });
+        observe(Observation {
+            slots: vec![0..=99],
+            ..seen(2, 2, (8, 0), None)
+        });
         let suspects =
             || [(0, 100), (1, 99), (1, 100)].map(|(id, slot)| history.is_suspect(id, Some(slot), None, 2 * SECOND));
         assert_eq!(suspects(), [true, true, false]);
-        observe(Observation { name: "new".into(), ..seen(2, 3, (9, 0), None) });
+        observe(Observation {
+            name: "new".into(),
+            ..seen(2, 3, (9, 0), None)
+        });
         assert_eq!(suspects(), [false, true, false]);
     }
 
     #[test]
     fn empty_restart_and_a_new_replica_cause_no_quarantine() {
-        let replication = Some(Replication { started_empty: true, ..Replication::default() });
-        let (loss, is_suspect) = after(&Observation { replication, ..seen(4, 2, (8, 0), None) });
+        let replication = Some(Replication {
+            started_empty: true,
+            ..Replication::default()
+        });
+        let (loss, is_suspect) = after(&Observation {
+            replication,
+            ..seen(4, 2, (8, 0), None)
+        });
         assert_eq!((loss.map(|loss| loss.intact_until_us), is_suspect), (Some(None), false));
         assert_eq!(after(&seen(4, 1, (8, 30), None)), (None, false));
     }

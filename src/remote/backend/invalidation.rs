@@ -38,13 +38,19 @@ pub enum Invalidation {
 
 impl Invalidation {
     /// Whatever the key holds.
-    pub const REMOVE_ANY: Self = Self::RemoveOther { written_ms: u64::MAX, known: None };
+    pub const REMOVE_ANY: Self = Self::RemoveOther {
+        written_ms: u64::MAX,
+        known: None,
+    };
 
     /// The timestamp of the tombstone that applies it to a key with the record `held`. `None` if there is nothing to do.
     /// A record from before the call can be dated up to `spread_us` after it.
     pub fn tombstone(self, held: Option<Header>, spread_us: u64) -> Option<Timestamp> {
         // The same tombstone is written again, which cancels the fills that began before.
-        let up_to = |timestamp| held.is_none_or(|held| held.version <= Version::remove(timestamp)).then_some(timestamp);
+        let up_to = |timestamp| {
+            held.is_none_or(|held| held.version <= Version::remove(timestamp))
+                .then_some(timestamp)
+        };
         let record = held.filter(|held| !held.is_placeholder());
         // One that is dated after a failed put may well have been written after it.
         let is_stored_value = record.is_some_and(|held| !held.is_remove() && !held.version.lifetime.is_of_result());
@@ -149,9 +155,18 @@ mod tests {
 
     #[test]
     fn failed_put_spares_a_stored_value_that_it_cannot_overwrite() {
-        for failed in [Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 1 }, Invalidation::RemoveResult] {
+        for failed in [
+            Invalidation::PutCurrent {
+                timestamp: at(CLOCK),
+                digest: 1,
+            },
+            Invalidation::RemoveResult,
+        ] {
             let held = [value(CLOCK + 1, 100), result(CLOCK + 1, 100)];
-            assert_eq!(held.map(|held| failed.tombstone(held, 2_000)), [None, Some(at(CLOCK + 1))]);
+            assert_eq!(
+                held.map(|held| failed.tombstone(held, 2_000)),
+                [None, Some(at(CLOCK + 1))]
+            );
         }
     }
 
@@ -163,12 +178,19 @@ mod tests {
             [Some(at(7)), None, None, None]
         );
         assert_eq!(put.tombstone(Some(Header::placeholder(5, 0)), 0), Some(at(7)));
-        assert_eq!(Invalidation::Put(at(8), 2).tombstone(value(8, 0), 0), Some(at(8)), "it had won the tie");
+        assert_eq!(
+            Invalidation::Put(at(8), 2).tombstone(value(8, 0), 0),
+            Some(at(8)),
+            "it had won the tie"
+        );
     }
 
     #[test]
     fn retried_remove_keeps_a_users_version_numbers_usable() {
-        let remove = Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 };
+        let remove = Invalidation::RemoveCurrent {
+            timestamp: at(CLOCK),
+            written_ms: 100,
+        };
         assert_eq!(remove.tombstone(value(7, 100), 0), Some(at(7)));
         assert_eq!(remove.tombstone(value(8, 101), 0), None, "written after the remove");
         assert_eq!(remove.tombstone(value(CLOCK - 1, 999), 0), Some(at(CLOCK)));
@@ -179,15 +201,31 @@ mod tests {
     #[test]
     fn retry_removes_a_record_from_a_faster_clock() {
         let (put, remove) = (
-            Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 1 },
-            Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 },
+            Invalidation::PutCurrent {
+                timestamp: at(CLOCK),
+                digest: 1,
+            },
+            Invalidation::RemoveCurrent {
+                timestamp: at(CLOCK),
+                written_ms: 100,
+            },
         );
         for failed in [put, remove] {
-            assert_eq!(failed.tombstone(result(CLOCK + 2_000, 102), 2_000), Some(at(CLOCK + 2_000)));
-            assert_eq!(failed.tombstone(result(CLOCK + 3_000, 103), 2_000), None, "written after the call");
+            assert_eq!(
+                failed.tombstone(result(CLOCK + 2_000, 102), 2_000),
+                Some(at(CLOCK + 2_000))
+            );
+            assert_eq!(
+                failed.tombstone(result(CLOCK + 3_000, 103), 2_000),
+                None,
+                "written after the call"
+            );
         }
         assert_eq!(put.tombstone(value(CLOCK, 100), 2_000), None, "the put itself");
-        let other = Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 2 };
+        let other = Invalidation::PutCurrent {
+            timestamp: at(CLOCK),
+            digest: 2,
+        };
         assert_eq!(other.tombstone(value(CLOCK, 100), 0), Some(at(CLOCK)));
         assert_eq!(
             remove.tombstone(value(CLOCK + 2_000, 5_100), 2_000),
@@ -200,8 +238,14 @@ mod tests {
     fn retry_repeats_an_earlier_tombstone_to_cancel_a_fill() {
         let held = Some(Header::new(Version::remove(at(CLOCK + 1_000)), 100, Form::Raw));
         for failed in [
-            Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 1 },
-            Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 },
+            Invalidation::PutCurrent {
+                timestamp: at(CLOCK),
+                digest: 1,
+            },
+            Invalidation::RemoveCurrent {
+                timestamp: at(CLOCK),
+                written_ms: 100,
+            },
             Invalidation::Remove(at(CLOCK + 1_000)),
         ] {
             assert_eq!(failed.tombstone(held, 2_000), Some(at(CLOCK + 1_000)));
@@ -210,7 +254,13 @@ mod tests {
 
     #[test]
     fn retry_without_a_timestamp_cancels_a_fill() {
-        let remove = Invalidation::RemoveOther { written_ms: u64::MAX, known: None };
-        assert_eq!([Some(Header::placeholder(5, 0)), None].map(|held| remove.tombstone(held, 0)), [Some(at(0)), None]);
+        let remove = Invalidation::RemoveOther {
+            written_ms: u64::MAX,
+            known: None,
+        };
+        assert_eq!(
+            [Some(Header::placeholder(5, 0)), None].map(|held| remove.tombstone(held, 0)),
+            [Some(at(0)), None]
+        );
     }
 }

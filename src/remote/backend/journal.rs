@@ -48,14 +48,21 @@ impl Pending {
     /// The record that overwrites `held`, unless the clear `cleared` covers it. Only a value is overwritten: a key without one
     /// may have been removed since.
     pub fn overwrite_of(&self, held: Header, cleared: Option<Header>) -> Option<&Record<'static>> {
-        let kept = self.kept.as_deref().filter(|kept| cleared.is_none_or(|cleared| !cleared.clears(&kept.header)))?;
+        let kept = self
+            .kept
+            .as_deref()
+            .filter(|kept| cleared.is_none_or(|cleared| !cleared.clears(&kept.header)))?;
         (!held.is_remove() && kept.header.version > held.version).then_some(kept)
     }
 }
 
 /// The memory of an entry.
 fn bytes_of(key: &[u8], kept: &Kept) -> usize {
-    key.len() + ENTRY_BYTES + kept.as_ref().map_or(0, |kept| size_of::<Record<'_>>() + kept.value.len())
+    key.len()
+        + ENTRY_BYTES
+        + kept
+            .as_ref()
+            .map_or(0, |kept| size_of::<Record<'_>>() + kept.value.len())
 }
 
 struct Recent {
@@ -96,7 +103,9 @@ impl Entries {
 
     fn push_pending(&mut self, key: &[u8], new: Pending) {
         let is_same_kind = |known: &Pending| discriminant(&known.invalidation) == discriminant(&new.invalidation);
-        self.remove_pending(key, |known| is_same_kind(known) && known.invalidation < new.invalidation);
+        self.remove_pending(key, |known| {
+            is_same_kind(known) && known.invalidation < new.invalidation
+        });
         self.is_given_up = false;
         let all = self.pending.entry(key.into()).or_default();
         if !all.iter().any(is_same_kind) {
@@ -108,8 +117,13 @@ impl Entries {
 
     /// Deletes the pending invalidations of a key that `is_done` selects. Returns whether there were any.
     fn remove_pending(&mut self, key: &[u8], is_done: impl Fn(&Pending) -> bool) -> bool {
-        let Some(all) = self.pending.get_mut(key) else { return false };
-        let freed: usize = all.extract_if(.., |pending| is_done(pending)).map(|of| bytes_of(key, &of.kept)).sum();
+        let Some(all) = self.pending.get_mut(key) else {
+            return false;
+        };
+        let freed: usize = all
+            .extract_if(.., |pending| is_done(pending))
+            .map(|of| bytes_of(key, &of.kept))
+            .sum();
         if all.is_empty() {
             self.pending.remove(key);
         }
@@ -193,9 +207,21 @@ impl Journal {
         self.change(|entries| {
             entries.remove_pending(key, |pending| invalidation.replaces(pending.invalidation));
             if losses == self.losses() {
-                entries.push_recent(Recent { key: key.into(), invalidation, kept, at_us });
+                entries.push_recent(Recent {
+                    key: key.into(),
+                    invalidation,
+                    kept,
+                    at_us,
+                });
             } else {
-                entries.push_pending(key, Pending { invalidation, is_replay: true, kept });
+                entries.push_pending(
+                    key,
+                    Pending {
+                        invalidation,
+                        is_replay: true,
+                        kept,
+                    },
+                );
                 entries.make_room();
             }
         });
@@ -204,7 +230,14 @@ impl Journal {
     /// Records an invalidation that no server has acknowledged. Returns true if that overflowed the journal for the first time.
     pub fn failed(&self, key: &[u8], invalidation: Invalidation, kept: Kept) -> bool {
         self.change(|entries| {
-            entries.push_pending(key, Pending { invalidation, is_replay: false, kept });
+            entries.push_pending(
+                key,
+                Pending {
+                    invalidation,
+                    is_replay: false,
+                    kept,
+                },
+            );
             entries.make_room();
             if entries.bytes <= JOURNAL_BYTES_MAX {
                 return false;
@@ -219,10 +252,22 @@ impl Journal {
         self.change(|entries| {
             self.losses.fetch_add(1, Ordering::AcqRel);
             while entries.recent.back().is_some_and(|newest| newest.at_us >= since_us)
-                && let Some(Recent { key, invalidation, kept, .. }) = entries.recent.pop_back()
+                && let Some(Recent {
+                    key,
+                    invalidation,
+                    kept,
+                    ..
+                }) = entries.recent.pop_back()
             {
                 entries.bytes -= bytes_of(&key, &kept);
-                entries.push_pending(&key, Pending { invalidation, is_replay: true, kept });
+                entries.push_pending(
+                    &key,
+                    Pending {
+                        invalidation,
+                        is_replay: true,
+                        kept,
+                    },
+                );
             }
         });
     }
@@ -249,8 +294,10 @@ impl Journal {
             Some(key) => entries.pending.get_key_value(key).into_iter().collect(),
             None => entries.pending.iter().collect(),
         };
-        let mut all: Vec<_> =
-            keys.into_iter().flat_map(|(key, all)| all.iter().map(|pending| (key.clone(), pending.clone()))).collect();
+        let mut all: Vec<_> = keys
+            .into_iter()
+            .flat_map(|(key, all)| all.iter().map(|pending| (key.clone(), pending.clone())))
+            .collect();
         drop(entries);
         all.sort_by_key(|(_, pending)| Reverse(pending.invalidation.timestamp()));
         all
@@ -262,11 +309,20 @@ impl Journal {
             if losses != self.losses() || !entries.remove_pending(key, |known| known == pending) {
                 return;
             }
-            *if pending.is_replay { &mut entries.counts.replays } else { &mut entries.counts.retries } += 1;
+            *if pending.is_replay {
+                &mut entries.counts.replays
+            } else {
+                &mut entries.counts.retries
+            } += 1;
             // The next failover may lose it again.
             let invalidation = tombstone.map_or(pending.invalidation, Invalidation::Remove);
             let kept = pending.kept.clone().filter(|_| tombstone.is_none());
-            entries.push_recent(Recent { key: key.into(), invalidation, kept, at_us });
+            entries.push_recent(Recent {
+                key: key.into(),
+                invalidation,
+                kept,
+                at_us,
+            });
         });
     }
 
@@ -307,8 +363,12 @@ impl Journal {
     /// Records a clear that began at `began_us`.
     pub fn cleared(&self, began_us: u64) {
         self.change(|entries| {
-            entries.counts.clears +=
-                u64::from(entries.clear_since_us.take_if(|since_us| *since_us <= began_us).is_some());
+            entries.counts.clears += u64::from(
+                entries
+                    .clear_since_us
+                    .take_if(|since_us| *since_us <= began_us)
+                    .is_some(),
+            );
             if entries.dropped_until_us < began_us {
                 entries.dropped_until_us = 0;
             }
@@ -346,7 +406,14 @@ mod tests {
     #[test]
     fn failed_remove_stays_pending_when_an_earlier_fill_is_acknowledged() {
         let journal = Journal::default();
-        journal.failed(b"key", Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 }, None);
+        journal.failed(
+            b"key",
+            Invalidation::RemoveCurrent {
+                timestamp: at(CLOCK),
+                written_ms: 100,
+            },
+            None,
+        );
         journal.acknowledged(b"key", Invalidation::Put(at(CLOCK - 1), 1), None, 0, 2);
         assert!(journal.has_work());
         journal.acknowledged(b"key", Invalidation::Put(at(CLOCK + 1), 1), None, 0, 3);

@@ -75,9 +75,15 @@ pub struct Leases(Mutex<BTreeMap<u64, Held>>);
 impl Leases {
     /// Starts renewing a lease.
     pub fn insert(&self, holder: u64, key: &[u8], now_us: u64) {
-        self.0
-            .lock()
-            .insert(holder, Held { key: key.into(), began_us: now_us, renewed_us: now_us, is_abandoned: false });
+        self.0.lock().insert(
+            holder,
+            Held {
+                key: key.into(),
+                began_us: now_us,
+                renewed_us: now_us,
+                is_abandoned: false,
+            },
+        );
     }
 
     /// Stops renewing a lease.
@@ -92,15 +98,22 @@ impl Leases {
 
     /// Leaves the release of a lease to the background thread. Returns whether it was held.
     pub fn abandon(&self, holder: u64) -> bool {
-        self.0.lock().get_mut(&holder).map(|held| held.is_abandoned = true).is_some()
+        self.0
+            .lock()
+            .get_mut(&holder)
+            .map(|held| held.is_abandoned = true)
+            .is_some()
     }
 
     /// The leases to renew or release now, those that have waited longest if there are too many: key, holder, duration, and whether the guard is renewed too.
     pub fn take_due(&self, now_us: u64) -> Vec<(Box<[u8]>, u64, u64, bool)> {
         let mut all = self.0.lock();
         let is_due = |held: &Held| held.is_abandoned || now_us >= held.renewed_us + RENEW_EVERY_US;
-        let mut due: Vec<_> =
-            all.iter().filter(|of| is_due(of.1)).map(|(&holder, held)| (held.renewed_us, holder)).collect();
+        let mut due: Vec<_> = all
+            .iter()
+            .filter(|of| is_due(of.1))
+            .map(|(&holder, held)| (held.renewed_us, holder))
+            .collect();
         if due.len() > RENEWALS_MAX {
             due.select_nth_unstable(RENEWALS_MAX);
             due.truncate(RENEWALS_MAX);
@@ -112,7 +125,12 @@ impl Leases {
             }
             held.renewed_us = now_us;
             let is_exclusive = now_us < held.began_us + EXCLUSIVE_US_MAX;
-            Some((held.key.clone(), holder, if is_exclusive { FILL_LEASE_MS } else { 0 }, true))
+            Some((
+                held.key.clone(),
+                holder,
+                if is_exclusive { FILL_LEASE_MS } else { 0 },
+                true,
+            ))
         };
         due.into_iter().filter_map(take).collect()
     }

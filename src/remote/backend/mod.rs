@@ -150,7 +150,14 @@ pub trait Backend {
 
     /// The marker through which results depend on a key.
     fn key_marker(&self, key: Key<'_>) -> Vec<u8> {
-        marker::of_key(key, if self.decides_on_server() { self.partition_of(key) } else { 0 })
+        marker::of_key(
+            key,
+            if self.decides_on_server() {
+                self.partition_of(key)
+            } else {
+                0
+            },
+        )
     }
 
     /// Replaces the header `held` with `renewed` without sending the value. True if every replica did so.
@@ -182,7 +189,12 @@ pub trait Backend {
         writes: &[Write<'a>],
         options: &'a WriteOptions,
     ) -> impl Future<Output = (Reads, Vec<Result<WriteOutcome, Error>>)> {
-        async { (self.read_many(keys, Fetch::Value, None).await, self.write_many(writes, options).await) }
+        async {
+            (
+                self.read_many(keys, Fetch::Value, None).await,
+                self.write_many(writes, options).await,
+            )
+        }
     }
 
     /// Adds to a counter on its server: see [`writes::increment`]. `None` if the caller must read the key and write on a
@@ -251,7 +263,8 @@ pub trait Backend {
     /// A timestamp newer than any clock timestamp that this process has seen.
     fn stamp(&self) -> Timestamp {
         // The clear may have looked too far ahead when it arrived, by the clock of another server.
-        self.last_clear().inspect(|cleared| _ = self.follows(cleared.version.timestamp));
+        self.last_clear()
+            .inspect(|cleared| _ = self.follows(cleared.version.timestamp));
         self.shared().clock.stamp(self.now_us())
     }
 
@@ -267,13 +280,20 @@ pub trait Backend {
 
     /// A placeholder for a fill that begins now, after this clear.
     fn placeholder(&self, token: u64, cleared: Option<Header>) -> Header {
-        Header::placeholder(token, writes::written_ms(self.now_ms(), cleared, &WriteOptions::default()))
+        Header::placeholder(
+            token,
+            writes::written_ms(self.now_ms(), cleared, &WriteOptions::default()),
+        )
     }
 
     /// The request that reads a key's header for a lease. With `guards`, it stores a placeholder if the key has no record.
     fn header_request<'a>(&self, key: Key<'a>, guards: bool, token: u64) -> Request<'a> {
         let (key, cleared) = (key.bytes().into(), self.last_clear());
-        if guards { Request::Guard(key, self.placeholder(token, cleared), cleared) } else { Request::Head(key) }
+        if guards {
+            Request::Guard(key, self.placeholder(token, cleared), cleared)
+        } else {
+            Request::Head(key)
+        }
     }
 
     /// The marker for a `clear` that starts now.
@@ -286,7 +306,10 @@ pub trait Backend {
             // The clock has gone back, so all clients count up from the same timestamp. Two clears must not get one marker.
             at = Timestamp::new(at.get() + self.transport().ticket() % 1_000).unwrap_or(at);
         }
-        Header::clear(at, written_ms.max(self.last_clear().map_or(0, |known| known.written_ms + 1)))
+        Header::clear(
+            at,
+            written_ms.max(self.last_clear().map_or(0, |known| known.written_ms + 1)),
+        )
     }
 
     /// Flushes the near cache and advances the clock if the latest clear is no longer `before`.

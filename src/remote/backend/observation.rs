@@ -44,7 +44,8 @@ impl Observation {
 
     /// Whether it has taken over as a replica, and did not load its data from a file.
     pub(super) fn is_promoted(&self) -> bool {
-        self.replication.is_some_and(|of| of.promoted_from.is_some() && !of.is_reloaded)
+        self.replication
+            .is_some_and(|of| of.promoted_from.is_some() && !of.is_reloaded)
     }
 
     pub(super) fn stored_epoch(&self) -> Option<StoredEpoch> {
@@ -57,7 +58,11 @@ impl Observation {
 
     /// Changes with every restart. Dragonfly has no `run_id`, but a new replication id for each run.
     pub(super) fn run_id(&self) -> u64 {
-        if self.run == 0 { self.replication.map_or(0, |of| of.id) } else { self.run }
+        if self.run == 0 {
+            self.replication.map_or(0, |of| of.id)
+        } else {
+            self.run
+        }
     }
 
     /// Whether the server reports nothing about its history, as when it refuses `INFO`.
@@ -74,7 +79,10 @@ impl Observation {
     /// This server, in case its stored epoch is not the current one.
     pub(super) fn as_outdated(&self) -> Outdated {
         // A client that may not use `INFO` must not contradict those that may.
-        let stored_id = self.stored_epoch().filter(|_| self.is_blind()).map(|stored| stored.history_id);
+        let stored_id = self
+            .stored_epoch()
+            .filter(|_| self.is_blind())
+            .map(|stored| stored.history_id);
         Outdated {
             history_id: stored_id.unwrap_or_else(|| self.history_id()),
             may_have_log: !self.is_promoted(),
@@ -85,7 +93,11 @@ impl Observation {
 
     /// Whether a client has stored the id of its current history. `None` if that was not read.
     pub(super) fn is_decided(&self) -> Option<bool> {
-        Some(self.epoch?.stored.is_some_and(|stored| stored.history_id == self.as_outdated().history_id))
+        Some(
+            self.epoch?
+                .stored
+                .is_some_and(|stored| stored.history_id == self.as_outdated().history_id),
+        )
     }
 
     /// Whether a running server has lost or changed its stored history id: its keys were replaced. In a cluster, that key can
@@ -98,13 +110,16 @@ impl Observation {
 
     /// Whether a server that reports nothing about its history has gone back to older data, or has restarted.
     pub(super) fn is_rolled_back_since(&self, last: &Self) -> bool {
-        let (true, Some(now), Some(before)) = (self.is_blind(), self.epoch, last.epoch) else { return false };
+        let (true, Some(now), Some(before)) = (self.is_blind(), self.epoch, last.epoch) else {
+            return false;
+        };
         now.watermark < before.watermark
             || self.link != last.link && (1..=before.connection_id).contains(&now.connection_id)
     }
 
     /// Whether the server cannot hold a record from an earlier history.
     pub(super) fn is_empty(&self) -> bool {
-        self.replication.is_some_and(|of| of.started_empty && of.promoted_from.is_none())
+        self.replication
+            .is_some_and(|of| of.started_empty && of.promoted_from.is_none())
     }
 }

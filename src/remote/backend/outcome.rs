@@ -59,7 +59,10 @@ pub struct Replica {
 impl Replica {
     /// The newest record among these replicas.
     pub fn newest(replicas: &[Self]) -> Option<Header> {
-        replicas.iter().filter_map(|replica| replica.held.flatten()).max_by_key(|held| held.version)
+        replicas
+            .iter()
+            .filter_map(|replica| replica.held.flatten())
+            .max_by_key(|held| held.version)
     }
 }
 
@@ -77,13 +80,19 @@ impl Replica {
     pub fn new(server: NodeId, state: State, response: Option<&Response>, cleared: Option<Header>) -> Self {
         let (held, other) = match response {
             Some(Response::Head(Some(header))) if header.is_placeholder() => (Some(None), Some(Other::Placeholder)),
-            Some(Response::Head(header)) => {
-                (Some(header.filter(|of| !cleared.is_some_and(|clear| clear.clears(of)))), None)
-            }
+            Some(Response::Head(header)) => (
+                Some(header.filter(|of| !cleared.is_some_and(|clear| clear.clears(of)))),
+                None,
+            ),
             Some(Response::NotOurs) => (None, Some(Other::Foreign)),
             _ => (None, None),
         };
-        Self { server, state, held, other }
+        Self {
+            server,
+            state,
+            held,
+            other,
+        }
     }
 }
 
@@ -133,8 +142,21 @@ pub struct WriteOutcome {
 }
 
 impl From<WriteOutcome> for Outcome {
-    fn from(WriteOutcome { newest, was_live, was_numbered, reached, .. }: WriteOutcome) -> Self {
-        Self { newest, was_live, was_numbered, reached }
+    fn from(
+        WriteOutcome {
+            newest,
+            was_live,
+            was_numbered,
+            reached,
+            ..
+        }: WriteOutcome,
+    ) -> Self {
+        Self {
+            newest,
+            was_live,
+            was_numbered,
+            reached,
+        }
     }
 }
 
@@ -157,5 +179,8 @@ pub struct Repaired {
 
 /// The error for a key under this cache's prefix that another program uses.
 pub fn foreign_key(server: NodeId, key: Key<'_>) -> Error {
-    Error::Server { server, why: format!("{NotOurs}, under {}: choose another prefix", short(key.bytes())) }
+    Error::Server {
+        server,
+        why: format!("{NotOurs}, under {}: choose another prefix", short(key.bytes())),
+    }
 }

@@ -71,11 +71,16 @@ impl Roster {
     /// # Errors
     /// [`Error::Server`] with the text `why`, for a server that was not scanned.
     pub fn check_covered(&self, scanned: NodeSet, why: &str) -> Result<(), Error> {
-        let mut missing = self.servers.iter().map(ServerState::id).filter(|id| !scanned.contains(*id));
+        let mut missing = self
+            .servers
+            .iter()
+            .map(ServerState::id)
+            .filter(|id| !scanned.contains(*id));
         match (missing.next(), missing.count()) {
-            (Some(server), more) if more + 1 >= usize::from(self.replicas) => {
-                Err(Error::Server { server, why: why.to_owned() })
-            }
+            (Some(server), more) if more + 1 >= usize::from(self.replicas) => Err(Error::Server {
+                server,
+                why: why.to_owned(),
+            }),
             _ => Ok(()),
         }
     }

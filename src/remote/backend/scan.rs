@@ -27,7 +27,12 @@ impl Scan {
     pub fn beginning_with(first: NodeSet, roster: &Roster) -> Self {
         let mut servers: Vec<NodeId> = roster.up().map(ServerState::id).collect();
         servers.sort_by_key(|id| !first.contains(*id));
-        Self { servers, at: 0, cursor: 0, scanned: NodeSet::new() }
+        Self {
+            servers,
+            at: 0,
+            cursor: 0,
+            scanned: NodeSet::new(),
+        }
     }
 
     /// The part that is done, from 0 to 1.

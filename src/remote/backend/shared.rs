@@ -91,7 +91,9 @@ pub struct Shared {
 impl Shared {
     /// The state of a new client.
     pub fn new(settings: Settings) -> Arc<Self> {
-        let near = settings.near.map(|near| Arc::new(Near::with_pace(near, settings.near_pace)));
+        let near = settings
+            .near
+            .map(|near| Arc::new(Near::with_pace(near, settings.near_pace)));
 
         Arc::new(Self {
             counts: Counts::default(),
@@ -123,12 +125,15 @@ impl Shared {
         }
         // A server that did not show its epoch would be written to with every heartbeat.
         if observation.epoch.is_some() || verdict == Verdict::Replaced {
-            self.epoch.observe(observation.server, observation.as_outdated(), stored, verdict, now_us);
+            self.epoch
+                .observe(observation.server, observation.as_outdated(), stored, verdict, now_us);
         }
         let loss = self.history.observe(observation, (now_us, latest_us), verifies);
         if let Some(loss) = loss {
             self.journal.replay(loss.replay_from_us);
-            let has_dropped = loss.intact_until_us.is_some_and(|until_us| self.journal.has_dropped_since(until_us));
+            let has_dropped = loss
+                .intact_until_us
+                .is_some_and(|until_us| self.journal.has_dropped_since(until_us));
             if has_dropped || verdict == Verdict::Lost {
                 self.journal.request_epoch();
             }
@@ -172,7 +177,10 @@ impl Shared {
     /// Asks the background thread for an early heartbeat, after a redirect or a failure. Does not wait for it.
     pub fn request_heartbeat(&self) {
         if !self.wants_heartbeat.swap(true, Ordering::Relaxed) {
-            self.background.lock().as_ref().inspect(|background| _ = background.send(()));
+            self.background
+                .lock()
+                .as_ref()
+                .inspect(|background| _ = background.send(()));
         }
     }
 
@@ -219,7 +227,12 @@ mod tests {
             link: run,
             sent_us,
             server_us: None,
-            replication: Some(Replication { id: run, offset: 10, promoted_from, ..Replication::default() }),
+            replication: Some(Replication {
+                id: run,
+                offset: 10,
+                promoted_from,
+                ..Replication::default()
+            }),
             persistence: None,
             epoch: None,
             may_be_successor: false,

@@ -33,8 +33,13 @@ impl ClockOffset {
             [received_us, sent_us].map(|own_us| time_us.cast_signed().wrapping_sub(own_us.cast_signed()));
         let first_us = if most_us < 0 { least_us } else { 0 };
         let ahead_us = self.ahead_us.unwrap_or(first_us).max(least_us).min(most_us);
-        let limit_us = self.ahead_us.map_or(most_us, |us| us.saturating_add_unsigned(self.error_us).min(most_us));
-        *self = Self { ahead_us: Some(ahead_us), error_us: limit_us.max(ahead_us).abs_diff(ahead_us) };
+        let limit_us = self
+            .ahead_us
+            .map_or(most_us, |us| us.saturating_add_unsigned(self.error_us).min(most_us));
+        *self = Self {
+            ahead_us: Some(ahead_us),
+            error_us: limit_us.max(ahead_us).abs_diff(ahead_us),
+        };
     }
 
     /// How far the server's clock is ahead of the common offset of all servers. 0 if unknown.
@@ -62,7 +67,9 @@ pub(in crate::remote) async fn resample(
     };
     let mut clocks: Vec<_> = asked.iter().map(if_imprecise).collect();
     let again = asked.iter().zip(&clocks).filter(|(_, clock)| clock.is_some());
-    let batches: Vec<_> = again.map(|(&(server, ..), _)| ServerBatch::new(server, vec![Request::Time])).collect();
+    let batches: Vec<_> = again
+        .map(|(&(server, ..), _)| ServerBatch::new(server, vec![Request::Time]))
+        .collect();
     if batches.is_empty() {
         return clocks;
     }
@@ -96,7 +103,10 @@ impl Spread {
             }
             self.until_us.store(now_us + PERIOD_US, Relaxed);
         }
-        for us in offsets.filter_map(|of| of.ahead_us).filter(|us| us.abs_diff(common_us) <= AHEAD_MAX_MS * 1000) {
+        for us in offsets
+            .filter_map(|of| of.ahead_us)
+            .filter(|us| us.abs_diff(common_us) <= AHEAD_MAX_MS * 1000)
+        {
             current[0].fetch_min(us, Relaxed);
             current[1].fetch_max(us, Relaxed);
         }
@@ -104,19 +114,31 @@ impl Spread {
 
     /// The distance, up to [`AHEAD_MAX_MS`].
     pub(super) fn us(&self) -> u64 {
-        let [current, before] = self.periods.each_ref().map(|period| period.each_ref().map(|us| us.load(Relaxed)));
-        current[1].max(before[1]).abs_diff(current[0].min(before[0])).min(AHEAD_MAX_MS * 1000)
+        let [current, before] = self
+            .periods
+            .each_ref()
+            .map(|period| period.each_ref().map(|us| us.load(Relaxed)));
+        current[1]
+            .max(before[1])
+            .abs_diff(current[0].min(before[0]))
+            .min(AHEAD_MAX_MS * 1000)
     }
 }
 
 /// The common offset of all servers: the median, so that one wrong clock changes nothing. 0 if none is known.
 pub fn common_offset_us(offsets: impl Iterator<Item = ClockOffset>) -> i64 {
-    let mut known: Vec<_> = offsets.filter_map(|offset| Some((offset.ahead_us?, offset.error_us))).collect();
+    let mut known: Vec<_> = offsets
+        .filter_map(|offset| Some((offset.ahead_us?, offset.error_us)))
+        .collect();
     known.sort_unstable();
     // A server that is down keeps its imprecise estimate. Another server's that lies within its error is closer.
     let refined = |&(ahead_us, error_us): &(i64, u64)| {
         let limit_us = ahead_us.saturating_add_unsigned(if error_us > TOLERATED_ERROR_US { error_us } else { 0 });
-        known.iter().map(|&(us, _)| us).rfind(|&us| us <= limit_us).unwrap_or(ahead_us)
+        known
+            .iter()
+            .map(|&(us, _)| us)
+            .rfind(|&us| us <= limit_us)
+            .unwrap_or(ahead_us)
     };
     let [low, high] = [known.len().saturating_sub(1), known.len()].map(|end| known.get(end / 2).map_or(0, refined));
     // If the two in the middle are far apart, this process's own clock decides.
@@ -138,14 +160,20 @@ mod tests {
         let spread = Spread::default();
         let after = |second: u64, offsets: &[i64]| {
             spread.update(
-                offsets.iter().map(|&us| ClockOffset { ahead_us: Some(us), error_us: 0 }),
+                offsets.iter().map(|&us| ClockOffset {
+                    ahead_us: Some(us),
+                    error_us: 0,
+                }),
                 offsets[0],
                 second * 1_000_000,
             );
             spread.us()
         };
         assert_eq!(after(1, &[7_000, 7_500, 3_600_000_000]), 500);
-        assert_eq!([after(100, &[5_000]), after(105, &[5_000]), after(110, &[5_000])], [2_500, 2_500, 0]);
+        assert_eq!(
+            [after(100, &[5_000]), after(105, &[5_000]), after(110, &[5_000])],
+            [2_500, 2_500, 0]
+        );
     }
 
     #[test]
@@ -163,7 +191,14 @@ mod tests {
     fn imprecise_median_yields_only_to_an_estimate_within_its_error() {
         let common = |other_us| {
             let offsets = [(750_000, 251_000), (other_us, 100)];
-            common_offset_us(offsets.map(|(us, error_us)| ClockOffset { ahead_us: Some(us), error_us }).into_iter())
+            common_offset_us(
+                offsets
+                    .map(|(us, error_us)| ClockOffset {
+                        ahead_us: Some(us),
+                        error_us,
+                    })
+                    .into_iter(),
+            )
         };
         assert_eq!([common(1_000_000), common(2_000_000)], [1_000_000, 750_000]);
     }
@@ -173,7 +208,13 @@ mod tests {
         for true_us in [-300_000_i64, 300_000] {
             let mut offset = ClockOffset::default();
             offset.update(1_100_000_u64.saturating_add_signed(true_us), 1_000_000, 1_101_000);
-            assert_eq!(offset, ClockOffset { ahead_us: Some(true_us - 1_000), error_us: 101_000 });
+            assert_eq!(
+                offset,
+                ClockOffset {
+                    ahead_us: Some(true_us - 1_000),
+                    error_us: 101_000
+                }
+            );
         }
     }
 }

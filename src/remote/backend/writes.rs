@@ -22,18 +22,31 @@ pub const CLEAR_TRIES: u32 = 4;
 
 /// The header of a write's record.
 pub fn header_of(write: &Write<'_>, written_ms: u64) -> Header {
-    let header = Header::new(write.version, written_ms, write.value.map_or(Form::Raw, |value| value.form()));
-    Header { has_tags: write.value.is_some_and(|value| !tags_of(value).is_empty()), ..header }
+    let header = Header::new(
+        write.version,
+        written_ms,
+        write.value.map_or(Form::Raw, |value| value.form()),
+    );
+    Header {
+        has_tags: write.value.is_some_and(|value| !tags_of(value).is_empty()),
+        ..header
+    }
 }
 
 /// The time that a write is dated with: not before `now_ms`, and after the latest clear. A rewrite keeps its original time.
 pub fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOptions) -> u64 {
-    options.since_ms.unwrap_or(now_ms.max(cleared.map_or(0, |cleared| cleared.written_ms + 1)))
+    options
+        .since_ms
+        .unwrap_or(now_ms.max(cleared.map_or(0, |cleared| cleared.written_ms + 1)))
 }
 
 /// The tombstone TTL of a key, where `configured_ms` is the cache's.
 pub fn tombstone_ms(key: Key<'_>, configured_ms: u64) -> u64 {
-    if is_delete_record(key.bytes()) { RECORD_MS } else { configured_ms }
+    if is_delete_record(key.bytes()) {
+        RECORD_MS
+    } else {
+        configured_ms
+    }
 }
 
 /// The request that adds the number in `counter` to the key's counter, at a time and after a clear. With a tombstone TTL in `creates`,
@@ -45,10 +58,24 @@ pub fn increment<'a>(
     verified: Option<(Header, i64)>,
 ) -> Request<'a> {
     let header = header_of(counter, written_ms(now_ms, cleared, &WriteOptions::default()));
-    let record = Record { header, value: counter.value.map_or(&[][..], |value| value.bytes()).to_vec().into() };
+    let record = Record {
+        header,
+        value: counter.value.map_or(&[][..], |value| value.bytes()).to_vec().into(),
+    };
     let creates = creates.map(|tombstone_ms| header.keep_ms(now_ms, tombstone_ms));
-    let change = Change::Increment { counter: record, creates, verified };
-    Request::Edit(counter.key.bytes().into(), Box::new(Edit { change, cleared, now_ms }))
+    let change = Change::Increment {
+        counter: record,
+        creates,
+        verified,
+    };
+    Request::Edit(
+        counter.key.bytes().into(),
+        Box::new(Edit {
+            change,
+            cleared,
+            now_ms,
+        }),
+    )
 }
 
 /// Whether a write depends on an earlier read. A clear since that read then cancels the write.
@@ -84,15 +111,25 @@ pub fn no_room(server: NodeId, key: Key<'_>) -> Error {
 /// The error for a write that a server answered with an error.
 pub fn rejected(server: NodeId, write: &Write<'_>, error: &ServerError) -> Error {
     if error.kind != ServerErrorKind::TooLarge {
-        return Error::Server { server, why: error.to_string() };
+        return Error::Server {
+            server,
+            why: error.to_string(),
+        };
     }
     // The server does not say what its limit is, only that this exceeds it.
     let bytes = (write.key.bytes().len() + write.value_bytes()) as u64;
-    Error::ValueTooLarge { key: Some(short(write.key.bytes())), bytes, bytes_max: bytes.saturating_sub(1) }
+    Error::ValueTooLarge {
+        key: Some(short(write.key.bytes())),
+        bytes,
+        bytes_max: bytes.saturating_sub(1),
+    }
 }
 
 /// The error for a server that rejected a correct timestamp as too far ahead.
 pub fn clock_behind(server: NodeId) -> Error {
     let why = "its clock is more than 5 seconds behind the timestamp: synchronize the clocks of all servers";
-    Error::Server { server, why: why.to_owned() }
+    Error::Server {
+        server,
+        why: why.to_owned(),
+    }
 }

@@ -63,7 +63,10 @@ impl Checked {
 /// The worst state among a key's replicas, and the servers in that state. `None` if the key is gone or about to expire.
 fn compare(replicas: &[Replica], now_ms: u64, tombstone_ms: u64) -> Option<(Copies, Vec<NodeId>)> {
     let newest = Replica::newest(replicas)?;
-    if newest.keep_ms(now_ms, tombstone_ms).is_some_and(|ms| ms < EXPIRES_SOON_MS) {
+    if newest
+        .keep_ms(now_ms, tombstone_ms)
+        .is_some_and(|ms| ms < EXPIRES_SOON_MS)
+    {
         return None;
     }
     let state = |replica: &Replica| match replica.held {
@@ -73,7 +76,14 @@ fn compare(replicas: &[Replica], now_ms: u64, tombstone_ms: u64) -> Option<(Copi
         Some(Some(_)) => Copies::Agree,
     };
     let worst = replicas.iter().map(state).max()?;
-    Some((worst, replicas.iter().filter(|replica| state(replica) == worst).map(|replica| replica.server).collect()))
+    Some((
+        worst,
+        replicas
+            .iter()
+            .filter(|replica| state(replica) == worst)
+            .map(|replica| replica.server)
+            .collect(),
+    ))
 }
 
 impl<B: Backend> Client<B> {

@@ -59,7 +59,8 @@ impl KeyCount {
     fn add(&mut self, server: NodeId, mut count: ServerCount, scanned_part: f64) {
         self.keys += count.own.keys as f64 / scanned_part;
         self.replicas += count.own.copies as f64 / scanned_part;
-        self.entries.push((server, (count.entries as f64 / scanned_part).round() as u64));
+        self.entries
+            .push((server, (count.entries as f64 / scanned_part).round() as u64));
 
         count.timed.sort_by_key(|key| key.idle_seconds);
         for key in count.timed.iter().take(in_use_len(count.timed.len())) {
@@ -99,7 +100,9 @@ impl<B: Backend> Client<B> {
                 if !should_continue() {
                     return Ok(None);
                 }
-                let Some((mut names, next)) = self.backend.scan(server, cursor).await else { break };
+                let Some((mut names, next)) = self.backend.scan(server, cursor).await else {
+                    break;
+                };
                 let idle_times_wanted = IDLE_TIMES_PER_SERVER.saturating_sub(seen.len());
 
                 // SCAN may return a key twice.
@@ -108,7 +111,9 @@ impl<B: Backend> Client<B> {
                 slots.extend(keys.iter().map(|&key| self.backend.partition_of(key)));
 
                 // Before Redis 7.2, reading a header resets the idle time.
-                let idle_times = self.idle_seconds(state, &keys[..keys.len().min(idle_times_wanted)]).await;
+                let idle_times = self
+                    .idle_seconds(state, &keys[..keys.len().min(idle_times_wanted)])
+                    .await;
                 self.count_page(server, &keys, &idle_times, &mut count).await;
 
                 cursor = next;
@@ -117,7 +122,11 @@ impl<B: Backend> Client<B> {
                 }
             }
 
-            let scanned_part = if cursor == 0 { 1.0 } else { self.scanned_part(server, cursor, &slots) };
+            let scanned_part = if cursor == 0 {
+                1.0
+            } else {
+                self.scanned_part(server, cursor, &slots)
+            };
             total.add(server, count, scanned_part);
         }
         Ok(Some(total))
@@ -128,8 +137,13 @@ impl<B: Backend> Client<B> {
     /// A cluster node of Valkey 8 or Redis 7.4 has a table for each slot, and scans them in turn. The low bits of its cursor are
     /// the slot, and the others the position in that slot's table. Other servers have one table, whose keys are in no order.
     fn scanned_part(&self, server: NodeId, cursor: u64, slots: &[Slot]) -> f64 {
-        let (slot, within_slot) = ((cursor % u64::from(SLOTS)) as Slot, cursor_progress(cursor / u64::from(SLOTS)));
-        let [first, .., last] = *slots else { return cursor_progress(cursor) };
+        let (slot, within_slot) = (
+            (cursor % u64::from(SLOTS)) as Slot,
+            cursor_progress(cursor / u64::from(SLOTS)),
+        );
+        let [first, .., last] = *slots else {
+            return cursor_progress(cursor);
+        };
         let is_by_slot = slots.len() >= ORDERED_KEYS_MIN && slots.is_sorted() && last <= slot;
         let part = if is_by_slot && first < last {
             let owned =
@@ -152,15 +166,30 @@ impl<B: Backend> Client<B> {
             return vec![Some(0); keys.len()];
         }
 
-        let is_lfu = server.memory.as_ref().is_some_and(|memory| memory.policy.ends_with("lfu"));
+        let is_lfu = server
+            .memory
+            .as_ref()
+            .is_some_and(|memory| memory.policy.ends_with("lfu"));
         if is_lfu || keys.is_empty() {
             return Vec::new();
         }
 
-        let requests = keys.iter().map(|key| Request::Monitor(Monitoring::IdleSeconds(key.bytes().to_vec())));
+        let requests = keys
+            .iter()
+            .map(|key| Request::Monitor(Monitoring::IdleSeconds(key.bytes().to_vec())));
         let batch = ServerBatch::new(server.id(), requests.collect());
-        let reply = self.backend.transport().execute(vec![batch]).await.pop().and_then(|batch| batch.reply.ok());
-        reply.iter().flat_map(|reply| &reply.responses).map(parse_seconds).collect()
+        let reply = self
+            .backend
+            .transport()
+            .execute(vec![batch])
+            .await
+            .pop()
+            .and_then(|batch| batch.reply.ok());
+        reply
+            .iter()
+            .flat_map(|reply| &reply.responses)
+            .map(parse_seconds)
+            .collect()
     }
 
     /// Adds a page of a server's keys to `count`. `idle_times` are those of its first keys.
@@ -173,7 +202,11 @@ impl<B: Backend> Client<B> {
         let now_ms = self.backend.now_ms();
 
         for (index, replicas) in all.iter().take(keys.len()).enumerate() {
-            let held = || replicas.iter().filter_map(|replica| Some((replica.server, replica.held.flatten()?)));
+            let held = || {
+                replicas
+                    .iter()
+                    .filter_map(|replica| Some((replica.server, replica.held.flatten()?)))
+            };
             let values = || held().filter(|(_, header)| !header.is_over(now_ms));
             count.entries += u64::from(values().any(|(id, _)| id == server));
 

@@ -63,7 +63,13 @@ impl<B: Backend> Client<B> {
                     self.profile.read(key, Sampled::ServerHit(record.value.len()));
                 }
                 let (version, value) = (record.header.version, Value::stored(&record.value, record.header.form));
-                visit(Read { known: Known::Live(version), synced: true }, BorrowedValue::Now(value));
+                visit(
+                    Read {
+                        known: Known::Live(version),
+                        synced: true,
+                    },
+                    BorrowedValue::Now(value),
+                );
                 Ok(Some(version.timestamp))
             }
             Lookup::Miss(why) => {
@@ -83,14 +89,17 @@ impl<B: Backend> Client<B> {
         written: Result<WriteOutcome, Error>,
     ) -> Result<Outcome, Error> {
         let first = self.backend.first_owner(write.key);
-        let outcome =
-            written.inspect_err(|_| self.counters.unanswered(first)).map_err(|error| self.backend.with_cause(error))?;
+        let outcome = written
+            .inspect_err(|_| self.counters.unanswered(first))
+            .map_err(|error| self.backend.with_cause(error))?;
         if !marker::is_hidden(write.key.bytes()) {
             self.counters.wrote(first, write.value.is_some(), outcome.newest);
         }
         if outcome.newest {
             let (backend, lifetime) = (&self.backend, write.version.lifetime);
-            let value = write.value.map(|value| (value.bytes().len(), lifetime.left(backend.now_ms())));
+            let value = write
+                .value
+                .map(|value| (value.bytes().len(), lifetime.left(backend.now_ms())));
             self.profile.write(write.key, value, || backend.time_us() / 1000);
         }
         Ok(outcome.into())
@@ -103,7 +112,11 @@ impl<B: Backend> Client<B> {
         results: Result<Vec<Result<WriteOutcome, Error>>, Error>,
     ) -> Vec<Result<Outcome, Error>> {
         match results {
-            Ok(all) => writes.iter().zip(all).map(|(write, written)| self.count_write(write, written)).collect(),
+            Ok(all) => writes
+                .iter()
+                .zip(all)
+                .map(|(write, written)| self.count_write(write, written))
+                .collect(),
             Err(error) => vec![Err(self.backend.with_cause(error)); writes.len()],
         }
     }

@@ -73,7 +73,10 @@ impl<B: Backend> Client<B> {
                 *timestamp = self.count_read(key, true, lookup, &mut |_, _| {}).ok().flatten();
             }
         }
-        for (index, at, ..) in unknown.into_iter().filter(|(_, _, marker, expected)| read[marker] != Some(*expected)) {
+        for (index, at, ..) in unknown
+            .into_iter()
+            .filter(|(_, _, marker, expected)| read[marker] != Some(*expected))
+        {
             changed[index].get_or_insert(at);
         }
         let (mut removes, mut are_current) = (Vec::new(), Vec::with_capacity(values.len()));
@@ -99,14 +102,24 @@ impl<B: Backend> Client<B> {
         for (&key, found) in keys.iter().zip(&mut all) {
             let mut kept = None;
             let here = self.get_near(key, false, true, &mut |read, lent| {
-                kept = read.known.version().map(|version| (version, tags_of(lent.value()).to_vec()));
+                kept = read
+                    .known
+                    .version()
+                    .map(|version| (version, tags_of(lent.value()).to_vec()));
             });
             *found = kept.filter(|_| matches!(here, Some(Ok(Some(_)))));
         }
-        let (places, unknown): (Vec<_>, Vec<_>) =
-            keys.iter().copied().enumerate().filter(|&(at, _)| all[at].is_none()).unzip();
+        let (places, unknown): (Vec<_>, Vec<_>) = keys
+            .iter()
+            .copied()
+            .enumerate()
+            .filter(|&(at, _)| all[at].is_none())
+            .unzip();
         if !unknown.is_empty() {
-            for (at, lookup) in places.into_iter().zip(self.read_many(&unknown, None).await.unwrap_or_default()) {
+            for (at, lookup) in places
+                .into_iter()
+                .zip(self.read_many(&unknown, None).await.unwrap_or_default())
+            {
                 if let Ok(Lookup::Hit(record)) = lookup {
                     let stamps = tags_of(Value::stored(&record.value, record.header.form));
                     all[at] = Some((record.header.version, stamps.to_vec()));
@@ -137,7 +150,12 @@ impl<B: Backend> Client<B> {
         let is_covered = |seen: Timestamp, marker: Timestamp| {
             is_of_clock(seen) && marker.get().saturating_add(spread_us) < seen.get() && seen.get() <= now_us
         };
-        let is_doubtful = |at: &usize| used[*at].1.zip(marked[*at]).is_some_and(|(seen, of)| !is_covered(seen, of));
+        let is_doubtful = |at: &usize| {
+            used[*at]
+                .1
+                .zip(marked[*at])
+                .is_some_and(|(seen, of)| !is_covered(seen, of))
+        };
         let doubtful: Vec<_> = (0..used.len()).filter(is_doubtful).collect();
         if !doubtful.is_empty() {
             let keys: Vec<_> = doubtful.iter().map(|&at| used[at].0).collect();
@@ -146,7 +164,11 @@ impl<B: Backend> Client<B> {
                 marked[at] = marked[at].filter(|_| self.holds(used[at], &replicas, read_us));
             }
         }
-        Ok(names.into_iter().zip(marked).map(|(name, timestamp)| Some((name, timestamp?))).collect())
+        Ok(names
+            .into_iter()
+            .zip(marked)
+            .map(|(name, timestamp)| Some((name, timestamp?)))
+            .collect())
     }
 
     /// Whether a key's newest record is the value with this timestamp. It may have expired.
@@ -163,25 +185,38 @@ impl<B: Backend> Client<B> {
         &self,
         codec: &ValueCodec,
         markers: &[Key<'_>],
-        NewMarker { value: (bytes, form), ttl }: &NewMarker,
+        NewMarker {
+            value: (bytes, form),
+            ttl,
+        }: &NewMarker,
     ) -> Result<Vec<Option<Timestamp>>, Error> {
         let near = |&marker: &Key<'_>| self.get_near(marker, true, true, &mut |_, _| {})?.ok()?;
         let mut all: Vec<_> = markers.iter().map(near).collect();
         let missing = |all: &[Option<Timestamp>]| -> (Vec<usize>, Vec<Key<'_>>) {
-            markers.iter().copied().enumerate().filter(|&(at, _)| all[at].is_none()).unzip()
+            markers
+                .iter()
+                .copied()
+                .enumerate()
+                .filter(|&(at, _)| all[at].is_none())
+                .unzip()
         };
         let (places, keys) = missing(&all);
         if keys.is_empty() {
             return Ok(all);
         }
-        if let Some(met) = self.read_and_apply(codec, &keys, &Verb::Add(bytes.clone(), *form, *ttl)).await? {
+        if let Some(met) = self
+            .read_and_apply(codec, &keys, &Verb::Add(bytes.clone(), *form, *ttl))
+            .await?
+        {
             for (at, met) in places.into_iter().zip(met) {
                 all[at] = met.added.or(met.before.map(|record| record.header.version.timestamp));
             }
         }
         for is_last in [false, true] {
             let (places, keys) = missing(&all);
-            for (at, found) in places.into_iter().zip(self.get_many_stored(&keys, None, |_, _, _| {}, |_, _| {}).await)
+            for (at, found) in places
+                .into_iter()
+                .zip(self.get_many_stored(&keys, None, |_, _, _| {}, |_, _| {}).await)
             {
                 all[at] = found.ok().flatten();
             }
@@ -193,7 +228,11 @@ impl<B: Backend> Client<B> {
             let add = |key| Write::put_expiring(key, stamp, Value::stored(bytes, *form), lifetime);
             let pack = |&key| codec.pack(add(key).only(Condition::IfAbsent).by_clock(true));
             let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
-            self.write_many(&Vec::from_iter(packed.iter().map(Packed::write)), &WriteOptions::default()).await?;
+            self.write_many(
+                &Vec::from_iter(packed.iter().map(Packed::write)),
+                &WriteOptions::default(),
+            )
+            .await?;
         }
         Ok(all)
     }
@@ -215,9 +254,14 @@ impl<B: Backend> Client<B> {
         let markers = keys_of(&names);
         let may_exist = |replicas: &[Replica]| {
             replicas.iter().all(|of| of.held.is_none())
-                || replicas.iter().any(|of| of.held.flatten().is_some_and(|held| !held.is_remove()))
+                || replicas
+                    .iter()
+                    .any(|of| of.held.flatten().is_some_and(|held| !held.is_remove()))
         };
-        let found = names.iter().zip(self.backend.inspect(&markers).await).filter(|(_, replicas)| may_exist(replicas));
+        let found = names
+            .iter()
+            .zip(self.backend.inspect(&markers).await)
+            .filter(|(_, replicas)| may_exist(replicas));
         self.remove_markers(found.map(|(name, _)| name)).await;
         markers.iter().for_each(|&marker| self.invalidate(marker));
     }

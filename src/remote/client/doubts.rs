@@ -24,11 +24,22 @@ const WAIT_STEP_MS: u64 = 20;
 type Outcomes = [Result<ReadOutcome, Error>];
 
 fn uncached(lookup: Lookup) -> Result<ReadOutcome, Error> {
-    Ok(ReadOutcome { lookup, is_cacheable: false })
+    Ok(ReadOutcome {
+        lookup,
+        is_cacheable: false,
+    })
 }
 
 fn header_of(outcome: &Result<ReadOutcome, Error>) -> Option<Header> {
-    if let Ok(ReadOutcome { lookup: Lookup::Hit(record), .. }) = outcome { Some(record.header) } else { None }
+    if let Ok(ReadOutcome {
+        lookup: Lookup::Hit(record),
+        ..
+    }) = outcome
+    {
+        Some(record.header)
+    } else {
+        None
+    }
 }
 
 /// Whether a miss of this record only costs a computation.
@@ -49,7 +60,11 @@ impl<B: Backend> Client<B> {
         if self.has_doubts_since(read_us) {
             Box::pin(self.wait_out_quarantines(keys, &mut outcomes, read_us)).await;
         }
-        if outcomes.iter().filter_map(header_of).any(|header| self.is_before_epoch(header)) {
+        if outcomes
+            .iter()
+            .filter_map(header_of)
+            .any(|header| self.is_before_epoch(header))
+        {
             Box::pin(self.remove_before_epoch(keys, &mut outcomes)).await;
         }
         outcomes
@@ -59,7 +74,11 @@ impl<B: Backend> Client<B> {
     /// no longer be pending when the old record arrives.
     fn pending_of(&self, keys: &[Key<'_>]) -> Vec<Vec<Pending>> {
         let journal = &self.backend.shared().journal;
-        if journal.has_work() { keys.iter().map(|&key| self.pending_for(key)).collect() } else { Vec::new() }
+        if journal.has_work() {
+            keys.iter().map(|&key| self.pending_for(key)).collect()
+        } else {
+            Vec::new()
+        }
     }
 
     /// A key's pending invalidations. A pending clear covers every key, and the retry of a key's write will also delete its marker.
@@ -67,7 +86,11 @@ impl<B: Backend> Client<B> {
         let journal = &self.backend.shared().journal;
         if journal.needs_clear() || marker::key_of(key.bytes()).is_some_and(|used| !journal.pending_of(used).is_empty())
         {
-            return vec![Pending { invalidation: Invalidation::REMOVE_ANY, is_replay: false, kept: None }];
+            return vec![Pending {
+                invalidation: Invalidation::REMOVE_ANY,
+                is_replay: false,
+                kept: None,
+            }];
         }
         journal.pending_of(key.bytes())
     }
@@ -75,7 +98,9 @@ impl<B: Backend> Client<B> {
     /// Replaces each hit that a pending invalidation covers with what the servers will hold after it.
     fn apply_pending(&self, pending: &[Vec<Pending>], outcomes: &mut Outcomes) {
         for (pending, outcome) in pending.iter().zip(outcomes) {
-            let Some(held) = header_of(outcome).filter(|&held| self.is_covered(pending, held)) else { continue };
+            let Some(held) = header_of(outcome).filter(|&held| self.is_covered(pending, held)) else {
+                continue;
+            };
             let kept = self.overwrite_of(pending, held);
             *outcome = uncached(kept.map_or(Lookup::Miss(Miss::Removed), |record| Lookup::Hit(record.clone())));
         }
@@ -83,7 +108,9 @@ impl<B: Backend> Client<B> {
 
     /// The value that these pending writes will leave in place of `held`, if they leave one.
     fn overwrite_of<'a>(&self, pending: &'a [Pending], held: Header) -> Option<&'a Record<'static>> {
-        let mut kept = pending.iter().filter_map(|pending| pending.overwrite_of(held, self.backend.last_clear()));
+        let mut kept = pending
+            .iter()
+            .filter_map(|pending| pending.overwrite_of(held, self.backend.last_clear()));
         kept.find(|record| !record.header.is_over(self.backend.now_ms()) && !self.is_covered(pending, record.header))
     }
 
@@ -94,7 +121,9 @@ impl<B: Backend> Client<B> {
 
     fn is_covered(&self, pending: &[Pending], header: Header) -> bool {
         let uncertainty_us = self.backend.shared().clock.uncertainty_us();
-        pending.iter().any(|pending| pending.invalidation.tombstone(Some(header), uncertainty_us).is_some())
+        pending
+            .iter()
+            .any(|pending| pending.invalidation.tombstone(Some(header), uncertainty_us).is_some())
     }
 
     /// Reads stored values again after their quarantine, by when other clients have repeated their writes. Another quarantine
@@ -115,7 +144,10 @@ impl<B: Backend> Client<B> {
             read_us = self.backend.now_us();
             let mut again = self.backend.read_many(&keys, Fetch::Value, None).await;
             self.apply_pending(&pending, &mut again);
-            hidden.into_iter().zip(again).for_each(|((at, _), outcome)| outcomes[at] = outcome);
+            hidden
+                .into_iter()
+                .zip(again)
+                .for_each(|((at, _), outcome)| outcomes[at] = outcome);
         }
     }
 
@@ -204,7 +236,9 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is unknown.
         let is_dated = was_of_clock(header.version.timestamp)
-            || backend.last_clear().is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);
+            || backend
+                .last_clear()
+                .is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);
         self.has_suspect_owner(key, is_dated.then_some(header), read_us)
     }
 

@@ -92,7 +92,10 @@ impl<B: Backend> Client<B> {
     /// Sets a new TTL for a value that was just found with the header `held`.
     async fn touch_held(&self, key: Key<'_>, held: Header, lifetime: Lifetime) -> Result<bool, Error> {
         if let Some(lifetime) = lifetime.after(held.version.lifetime) {
-            let renewed = Header { version: held.version.with_expiry(lifetime), ..held };
+            let renewed = Header {
+                version: held.version.with_expiry(lifetime),
+                ..held
+            };
             let is_done = self.backend.touch(key, held, renewed).await;
             self.invalidate(key);
             if is_done {
@@ -100,12 +103,19 @@ impl<B: Backend> Client<B> {
             }
         }
         // A replica is down or has another version: write the whole record instead.
-        let Lookup::Hit(Record { header, value }) = self.read(key).await? else { return Ok(false) };
-        let Some(lifetime) = lifetime.after(header.version.lifetime) else { return Ok(false) };
+        let Lookup::Hit(Record { header, value }) = self.read(key).await? else {
+            return Ok(false);
+        };
+        let Some(lifetime) = lifetime.after(header.version.lifetime) else {
+            return Ok(false);
+        };
         let version = header.version.with_expiry(lifetime);
         let write = Write::new(key, version, Some(Value::stored(&value, header.form)));
         // The original write time is kept, so that a clear since the read still removes the value.
-        let options = WriteOptions { since_ms: Some(header.written_ms), ..WriteOptions::default() };
+        let options = WriteOptions {
+            since_ms: Some(header.written_ms),
+            ..WriteOptions::default()
+        };
         Ok(self.write(write, &options).await?.newest)
     }
 
@@ -122,7 +132,11 @@ impl<B: Backend> Client<B> {
         if !self.trusts_scripts(keys).await? {
             return Ok(None);
         }
-        let stamp = if matches!(verb, Verb::Add(..)) { self.stamp_for_add(keys) } else { self.backend.stamp() };
+        let stamp = if matches!(verb, Verb::Add(..)) {
+            self.stamp_for_add(keys)
+        } else {
+            self.backend.stamp()
+        };
         let pack = |&key| match verb {
             Verb::Add(bytes, form, ttl) => {
                 let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), self.lifetime_from_now(*ttl));
@@ -134,9 +148,14 @@ impl<B: Backend> Client<B> {
         let (mut reads, mut done, read_us) = (Vec::new(), Vec::with_capacity(keys.len()), self.backend.now_us());
         if let Verb::Touch(ttl) = *verb {
             let [key] = keys[..] else { return Ok(None) };
-            let touched = self.backend.read_and_touch(keys, key, self.lifetime_from_now(ttl)).await;
+            let touched = self
+                .backend
+                .read_and_touch(keys, key, self.lifetime_from_now(ttl))
+                .await;
             self.invalidate(key);
-            let (read, Some(is_touched)) = touched else { return Ok(None) };
+            let (read, Some(is_touched)) = touched else {
+                return Ok(None);
+            };
             (reads, done) = (read, vec![is_touched]);
         } else {
             let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
@@ -148,7 +167,10 @@ impl<B: Backend> Client<B> {
             };
             let mut writes = record_writes(&records, stamp)?;
             writes.extend(packed.iter().map(Packed::write));
-            let options = WriteOptions { removes_current: !matches!(verb, Verb::Add(..)), ..WriteOptions::default() };
+            let options = WriteOptions {
+                removes_current: !matches!(verb, Verb::Add(..)),
+                ..WriteOptions::default()
+            };
             let send = async {
                 let written;
                 (reads, written) = self.backend.read_and_write(to_read, &writes, &options).await;
@@ -168,7 +190,10 @@ impl<B: Backend> Client<B> {
         let mut reads = reads.into_iter();
         for (&key, is_done) in keys.iter().zip(done) {
             let before = match reads.next() {
-                Some(Ok(ReadOutcome { lookup: Lookup::Hit(record), .. })) => self.unless_invalidated(key, record).await,
+                Some(Ok(ReadOutcome {
+                    lookup: Lookup::Hit(record),
+                    ..
+                })) => self.unless_invalidated(key, record).await,
                 _ => None,
             };
             let added = (is_done && matches!(verb, Verb::Add(..))).then_some(stamp);
@@ -207,17 +232,28 @@ impl<B: Backend> Client<B> {
                     edited = result;
                     let sum = edited.as_ref().and_then(|of| of.record.as_ref().filter(|_| of.is_done));
                     let version = sum.map_or(put.version, |sum| sum.header.version);
-                    WriteOutcome { version, newest: sum.is_some(), was_live: true, was_numbered: false, reached: 1 }
+                    WriteOutcome {
+                        version,
+                        newest: sum.is_some(),
+                        was_live: true,
+                        was_numbered: false,
+                        reached: 1,
+                    }
                 });
                 vec![outcome]
             };
-            let options = WriteOptions { is_increment: true, ..WriteOptions::default() };
+            let options = WriteOptions {
+                is_increment: true,
+                ..WriteOptions::default()
+            };
             let written = single(self.write_through(&[put], &options, || send).await);
             if !written.as_ref().is_ok_and(|written| !written.newest) {
                 self.count_write(&put, written.clone())?;
             }
             let Some(edited) = edited else { break };
-            let Some(Record { header, value }) = edited.record else { return Ok(Some(None)) };
+            let Some(Record { header, value }) = edited.record else {
+                return Ok(Some(None));
+            };
             backend.follows(header.version.timestamp);
             if backend.last_clear().is_some_and(|cleared| cleared.clears(&header)) {
                 // The script did not know of this clear.
@@ -240,5 +276,10 @@ fn integer_of(codec: &ValueCodec, key: Key<'_>, header: Header, value: &[u8]) ->
     if value.is_empty() || header.has_tags {
         return None;
     }
-    counter::integer_of(&codec.unpack(key, header.version, Value::stored(value, header.form), &NoDictionaries).ok()?.0)
+    counter::integer_of(
+        &codec
+            .unpack(key, header.version, Value::stored(value, header.form), &NoDictionaries)
+            .ok()?
+            .0,
+    )
 }

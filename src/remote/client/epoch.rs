@@ -34,15 +34,29 @@ impl<B: Backend> Client<B> {
             return;
         }
         let (roster, began_us) = (backend.roster(), shared.epoch.began_us());
-        let batches = roster.confirmed().filter(|_| !shared.settings.read_only).filter_map(|server| {
-            let stored = StoredEpoch { history_id: due.get(&server.id())?.history_id, began_us };
-            let is_quarantined = shared.history.is_suspect(server.id(), None, None, backend.now_us());
-            let quarantined_us = if is_quarantined { backend.time_us() + shared.clock.spread_us() } else { 0 };
-            Some(ServerBatch::new(server.id(), vec![Request::SetEpoch(server.metadata?, stored, quarantined_us)]))
-        });
+        let batches = roster
+            .confirmed()
+            .filter(|_| !shared.settings.read_only)
+            .filter_map(|server| {
+                let stored = StoredEpoch {
+                    history_id: due.get(&server.id())?.history_id,
+                    began_us,
+                };
+                let is_quarantined = shared.history.is_suspect(server.id(), None, None, backend.now_us());
+                let quarantined_us = if is_quarantined {
+                    backend.time_us() + shared.clock.spread_us()
+                } else {
+                    0
+                };
+                Some(ServerBatch::new(
+                    server.id(),
+                    vec![Request::SetEpoch(server.metadata?, stored, quarantined_us)],
+                ))
+            });
         // A server that pauses writes must not hold up the heartbeats.
         backend.transport().send_no_reply(batches.collect());
-        due.iter().for_each(|(&server, of)| shared.epoch.settled(server, of.history_id));
+        due.iter()
+            .for_each(|(&server, of)| shared.epoch.settled(server, of.history_id));
     }
 
     /// Makes a decision that is due now, in a call that would otherwise have to doubt every result. A decision may ask its
@@ -51,7 +65,10 @@ impl<B: Backend> Client<B> {
     pub(super) async fn decide_epoch(&self, keys: &[Key<'_>]) {
         let backend = &self.backend;
         if backend.shared().epoch.is_undecided() {
-            let is_owner = |id| keys.iter().any(|&key| backend.owners_of(backend.partition_of(key)).contains(&id));
+            let is_owner = |id| {
+                keys.iter()
+                    .any(|&key| backend.owners_of(backend.partition_of(key)).contains(&id))
+            };
             Box::pin(self.update_epoch(backend.now_us(), is_owner)).await;
         }
     }
@@ -59,10 +76,18 @@ impl<B: Backend> Client<B> {
     /// Whether an outdated server may lack invalidations.
     async fn has_lost(&self, server: NodeId, outdated: &Outdated) -> bool {
         if outdated.decide_at_us.is_none() {
-            let evictions = if outdated.may_be_evicted { self.request(server, Request::Evictions).await } else { None };
+            let evictions = if outdated.may_be_evicted {
+                self.request(server, Request::Evictions).await
+            } else {
+                None
+            };
             return matches!(evictions, Some(Response::Number(Some(1..))));
         }
-        let persistence = if outdated.may_have_log { self.request(server, Request::Persistence).await } else { None };
+        let persistence = if outdated.may_have_log {
+            self.request(server, Request::Persistence).await
+        } else {
+            None
+        };
         let has_log = matches!(persistence, Some(Response::Persistence(Some(Persistence::AppendOnly))));
         if !has_log {
             log::warn!("{LOST}");
@@ -82,10 +107,12 @@ impl<B: Backend> Client<B> {
     /// Keeps the watermark moving on servers that report nothing else about their history.
     pub(super) fn advance_watermarks(&self) {
         let (shared, roster) = (self.backend.shared(), self.backend.roster());
-        let idle =
-            roster.confirmed().filter(|of| !shared.settings.read_only && shared.history.take_idle_watermark(of.id()));
-        let batches: Vec<_> =
-            idle.filter_map(|of| Some(ServerBatch::new(of.id(), vec![Request::Mark(of.metadata?)]))).collect();
+        let idle = roster
+            .confirmed()
+            .filter(|of| !shared.settings.read_only && shared.history.take_idle_watermark(of.id()));
+        let batches: Vec<_> = idle
+            .filter_map(|of| Some(ServerBatch::new(of.id(), vec![Request::Mark(of.metadata?)])))
+            .collect();
         if !batches.is_empty() {
             self.backend.transport().send_no_reply(batches);
         }

@@ -34,7 +34,9 @@ impl<B: Backend> Client<B> {
         // Processes that end before a decision is due would never make it.
         self.update_epoch(u64::MAX, |_| true).await;
         !shared.journal.take_unconfirmed()
-            || self.confirm_until(self.backend.now_us().min(began_us + DELIVERY_US) + CONFIRMATION_US).await
+            || self
+                .confirm_until(self.backend.now_us().min(began_us + DELIVERY_US) + CONFIRMATION_US)
+                .await
     }
 
     async fn retry_until(&self, until_us: u64) -> bool {
@@ -67,7 +69,10 @@ impl<B: Backend> Client<B> {
         let (backend, shared) = (&self.backend, self.backend.shared());
         // A replica that has just left may have been promoted. The Sentinels say so within the time of this wait.
         let may_be_replaced = |server: &ServerState| {
-            let alone_us = shared.history.alone_since_us(server.id()).filter(|_| backend.may_have_two_primaries());
+            let alone_us = shared
+                .history
+                .alone_since_us(server.id())
+                .filter(|_| backend.may_have_two_primaries());
             alone_us.is_some_and(|since_us| backend.now_us() < since_us + CONFIRMATION_US)
         };
         let primaries = backend.roster().confirmed().count();
@@ -95,8 +100,10 @@ impl<B: Backend> Client<B> {
     /// Advances each primary's watermark, and returns whether its replicas have that write, and so all earlier ones.
     async fn mark_and_wait(&self, roster: &Roster) -> bool {
         let history = &self.backend.shared().history;
-        let all: Vec<_> =
-            roster.confirmed().filter_map(|of| Some((of.id(), of.metadata?, history.replicas_of(of.id())))).collect();
+        let all: Vec<_> = roster
+            .confirmed()
+            .filter_map(|of| Some((of.id(), of.metadata?, history.replicas_of(of.id()))))
+            .collect();
         let batches = all.iter().map(|&(server, number, replicas)| {
             let wait = (replicas > 0).then_some(Request::Wait { replicas, ms: STEP_MS });
             ServerBatch::new(server, [Request::Mark(number)].into_iter().chain(wait).collect())

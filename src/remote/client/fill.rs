@@ -60,7 +60,10 @@ impl Drop for Ticket {
 
 impl<B: Backend> Client<B> {
     fn ticket(&self) -> Ticket {
-        Ticket { shared: Arc::clone(self.backend.shared()), holder: self.backend.transport().ticket() }
+        Ticket {
+            shared: Arc::clone(self.backend.shared()),
+            holder: self.backend.transport().ticket(),
+        }
     }
 
     /// Reads a key, and begins to fill it in the same round trip if it has no value and no other process is computing it.
@@ -78,20 +81,32 @@ impl<B: Backend> Client<B> {
             self.near().is_some_and(|near| near.keeps(marker))
                 && self.get_near(marker, false, true, &mut |_, _| {}).is_none()
         };
-        let keys: Vec<_> = std::iter::once(key).chain(markers.iter().copied().filter(is_unknown)).collect();
+        let keys: Vec<_> = std::iter::once(key)
+            .chain(markers.iter().copied().filter(is_unknown))
+            .collect();
         let (time_us, cleared, mut leased) = (backend.time_us(), backend.last_clear(), None);
         let read = async {
-            let lease = LeaseRequest { key, holder, ms: FILL_LEASE_MS, guards: true };
+            let lease = LeaseRequest {
+                key,
+                holder,
+                ms: FILL_LEASE_MS,
+                guards: true,
+            };
             let (reads, of_key) = backend.read_and_claim(&keys, lease).await.unzip();
             leased = of_key;
             reads.unwrap_or_default()
         };
         let read = self.read_through(&keys, read).await.into_iter().next();
-        if leased.as_ref().is_none_or(|leased| !leased.is_taken && !leased.guard.is_empty()) {
+        if leased
+            .as_ref()
+            .is_none_or(|leased| !leased.is_taken && !leased.guard.is_empty())
+        {
             // From here on, dropping the ticket releases the lease. Without a reply, the server may have granted it too.
             leases.insert(holder, key.bytes(), backend.now_us());
         }
-        let (Some(read), Some(leased)) = (read, leased) else { return Ok(None) };
+        let (Some(read), Some(leased)) = (read, leased) else {
+            return Ok(None);
+        };
         if let Some(record) = self.current_record(key, read).await? {
             return Ok(Some((Some(record), None)));
         }
@@ -116,8 +131,16 @@ impl<B: Backend> Client<B> {
         let (mut tickets, mut requests) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
         for &key in keys {
             let ticket = self.ticket();
-            backend.shared().leases.insert(ticket.holder, key.bytes(), backend.now_us());
-            requests.push(LeaseRequest { key, holder: ticket.holder, ms: FILL_LEASE_MS, guards: true });
+            backend
+                .shared()
+                .leases
+                .insert(ticket.holder, key.bytes(), backend.now_us());
+            requests.push(LeaseRequest {
+                key,
+                holder: ticket.holder,
+                ms: FILL_LEASE_MS,
+                guards: true,
+            });
             tickets.push(ticket);
         }
         // Not `stamp`, which may have followed a clock that is ahead: a later remove must have the higher timestamp.
@@ -126,12 +149,21 @@ impl<B: Backend> Client<B> {
         if backend.last_clear() != cleared {
             // The guards are from before a clear that the client has only now learned of. A fill that gets a placeholder
             // instead must hold no separate lease, because it will not release one.
-            let releases: Vec<_> = requests.iter().map(|&of| LeaseRequest { ms: 0, guards: false, ..of }).collect();
+            let releases: Vec<_> = requests
+                .iter()
+                .map(|&of| LeaseRequest {
+                    ms: 0,
+                    guards: false,
+                    ..of
+                })
+                .collect();
             backend.lease(&releases).await;
             all = backend.lease(&requests).await;
         }
         let all = keys.iter().zip(tickets).zip(all);
-        Ok(all.map(|((&key, ticket), leased)| self.begun(key, ticket, leased, time_us)).collect())
+        Ok(all
+            .map(|((&key, ticket), leased)| self.begun(key, ticket, leased, time_us))
+            .collect())
     }
 
     /// The fill that began at `time_us` with this lease.
@@ -139,24 +171,47 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         // A heartbeat may have set back a clock that was hours ahead. Such a result would reject every put.
         let time_us = time_us.min(backend.time_us());
-        let before = leased.held.into_iter().chain(backend.last_clear()).map(|header| header.version.timestamp);
-        let time_us = before.filter(|&before| backend.follows(before)).fold(time_us, |us, of| us.max(of.get() + 1));
+        let before = leased
+            .held
+            .into_iter()
+            .chain(backend.last_clear())
+            .map(|header| header.version.timestamp);
+        let time_us = before
+            .filter(|&before| backend.follows(before))
+            .fold(time_us, |us, of| us.max(of.get() + 1));
         let timestamp = Timestamp::new(time_us).unwrap_or(Timestamp::MAX);
         // Later writes of this process are newer.
         backend.follows(timestamp);
-        let start = FillStart { is_granted: !leased.is_taken, time_left: self.time_left_of(key, &leased), timestamp };
-        Fill { start, key: key.bytes().to_vec(), ticket, guard: leased.guard, extensions: Vec::new() }
+        let start = FillStart {
+            is_granted: !leased.is_taken,
+            time_left: self.time_left_of(key, &leased),
+            timestamp,
+        };
+        Fill {
+            start,
+            key: key.bytes().to_vec(),
+            ticket,
+            guard: leased.guard,
+            extensions: Vec::new(),
+        }
     }
 
     /// When the fill's value is stored, gives a marker the TTL `ttl` if it has less than `least`. Returns false if the caller must do that.
     pub fn extend_marker(&self, fill: &mut Fill, key: Key<'_>, least: Ttl, ttl: Ttl) -> bool {
         let (before_ms, mut known) = (self.lifetime_from_now(least).expires_at_ms(), Known::Nothing);
         self.get_near(key, false, false, &mut |read, _| known = read.known);
-        if known.version().is_some_and(|version| version.lifetime.expires_at_ms() >= before_ms) {
+        if known
+            .version()
+            .is_some_and(|version| version.lifetime.expires_at_ms() >= before_ms)
+        {
             return true;
         }
         let lifetime = self.lifetime_from_now(ttl);
-        fill.extensions.push(Extension { key: key.bytes().to_vec(), before_ms, lifetime });
+        fill.extensions.push(Extension {
+            key: key.bytes().to_vec(),
+            before_ms,
+            lifetime,
+        });
         self.backend.decides_on_server()
     }
 
@@ -175,8 +230,12 @@ impl<B: Backend> Client<B> {
         let (mut results, mut packed, mut guards, mut indexes) =
             (vec![Ok(false); fills.len()], Vec::new(), Vec::new(), Vec::new());
         for (index, (fill, computed)) in fills.iter().enumerate() {
-            let (key, Some(computed)) = (Key::new(&fill.key)?, computed) else { continue };
-            match computed.pack(key, codec).and_then(|one| self.check_size(key, one.write().value_bytes()).map(|_| one))
+            let (key, Some(computed)) = (Key::new(&fill.key)?, computed) else {
+                continue;
+            };
+            match computed
+                .pack(key, codec)
+                .and_then(|one| self.check_size(key, one.write().value_bytes()).map(|_| one))
             {
                 Ok(one) => {
                     packed.push(one);
@@ -189,17 +248,32 @@ impl<B: Backend> Client<B> {
         let writes: Vec<_> = packed.iter().map(Packed::write).collect();
         if !writes.is_empty() {
             let releases = indexes.iter().map(|&index| fills[index].0.ticket.holder).collect();
-            let extensions = fills.iter().flat_map(|(fill, _)| fill.extensions.iter().cloned()).collect();
-            let options = WriteOptions { guards, releases, extensions, ..WriteOptions::default() };
+            let extensions = fills
+                .iter()
+                .flat_map(|(fill, _)| fill.extensions.iter().cloned())
+                .collect();
+            let options = WriteOptions {
+                guards,
+                releases,
+                extensions,
+                ..WriteOptions::default()
+            };
             let stored = self.store_and_release(&writes, options).await?;
             for ((&index, write), result) in indexes.iter().zip(&writes).zip(stored) {
                 results[index] = self.count_write(write, result).map(|outcome| outcome.newest);
             }
         }
         // A caller that only found the lease taken has nothing to release. One that computed anyway may have got it by a renewal.
-        fills.iter().for_each(|(fill, _)| self.backend.shared().leases.remove(fill.ticket.holder));
-        let unstored = fills.iter().enumerate().filter(|(index, _)| indexes.binary_search(index).is_err());
-        let holding = unstored.map(|(_, of)| of).filter(|(fill, computed)| fill.start.is_granted || computed.is_some());
+        fills
+            .iter()
+            .for_each(|(fill, _)| self.backend.shared().leases.remove(fill.ticket.holder));
+        let unstored = fills
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| indexes.binary_search(index).is_err());
+        let holding = unstored
+            .map(|(_, of)| of)
+            .filter(|(fill, computed)| fill.start.is_granted || computed.is_some());
         let leases = holding.map(|(fill, _)| Ok((Key::new(&fill.key)?, fill.ticket.holder)));
         let leases = leases.collect::<Result<Vec<_>, Error>>()?;
         self.release_leases(&leases).await;
@@ -214,19 +288,46 @@ impl<B: Backend> Client<B> {
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
         if self.backend.decides_on_server() {
-            options.releases.iter().for_each(|&holder| self.backend.shared().leases.remove(holder));
+            options
+                .releases
+                .iter()
+                .for_each(|&holder| self.backend.shared().leases.remove(holder));
             return self.write_many(writes, &options).await;
         }
-        let stored = self.write_many(writes, &WriteOptions { guards: options.guards, ..WriteOptions::default() }).await;
-        self.release_leases(&writes.iter().map(|write| write.key).zip(options.releases).collect::<Vec<_>>()).await;
+        let stored = self
+            .write_many(
+                writes,
+                &WriteOptions {
+                    guards: options.guards,
+                    ..WriteOptions::default()
+                },
+            )
+            .await;
+        self.release_leases(
+            &writes
+                .iter()
+                .map(|write| write.key)
+                .zip(options.releases)
+                .collect::<Vec<_>>(),
+        )
+        .await;
         stored
     }
 
     /// Releases leases. One that cannot be released expires.
     async fn release_leases(&self, fills: &[(Key<'_>, u64)]) {
-        fills.iter().for_each(|&(_, holder)| self.backend.shared().leases.remove(holder));
-        let releases: Vec<_> =
-            fills.iter().map(|&(key, holder)| LeaseRequest { key, holder, ms: 0, guards: false }).collect();
+        fills
+            .iter()
+            .for_each(|&(_, holder)| self.backend.shared().leases.remove(holder));
+        let releases: Vec<_> = fills
+            .iter()
+            .map(|&(key, holder)| LeaseRequest {
+                key,
+                holder,
+                ms: 0,
+                guards: false,
+            })
+            .collect();
         if !releases.is_empty() {
             self.backend.lease(&releases).await;
         }
@@ -237,14 +338,22 @@ impl<B: Backend> Client<B> {
         let leases = &self.backend.shared().leases;
         let due = leases.take_due(self.backend.now_us());
         let requests = due.iter().filter_map(|(key, holder, ms, guards)| {
-            Some(LeaseRequest { key: Key::new(key).ok()?, holder: *holder, ms: *ms, guards: *guards })
+            Some(LeaseRequest {
+                key: Key::new(key).ok()?,
+                holder: *holder,
+                ms: *ms,
+                guards: *guards,
+            })
         });
         let requests: Vec<_> = requests.collect();
         for requests in requests.chunks(RENEWALS_PER_TRIP) {
             self.backend.lease(requests).await;
             // A renewal may have come after the release.
-            let ended = requests.iter().filter(|request| request.ms > 0 && !leases.contains(request.holder));
-            self.release_leases(&ended.map(|request| (request.key, request.holder)).collect::<Vec<_>>()).await;
+            let ended = requests
+                .iter()
+                .filter(|request| request.ms > 0 && !leases.contains(request.holder));
+            self.release_leases(&ended.map(|request| (request.key, request.holder)).collect::<Vec<_>>())
+                .await;
         }
     }
 
@@ -262,8 +371,17 @@ impl<B: Backend> Client<B> {
         ms: u64,
     ) -> Result<(bool, Option<Option<Duration>>), Error> {
         self.backend.ready().await?;
-        let leased =
-            self.backend.lease(&[LeaseRequest { key, holder, ms, guards: false }]).await.pop().unwrap_or_default();
+        let leased = self
+            .backend
+            .lease(&[LeaseRequest {
+                key,
+                holder,
+                ms,
+                guards: false,
+            }])
+            .await
+            .pop()
+            .unwrap_or_default();
         Ok((!leased.is_taken, self.time_left_of(key, &leased)))
     }
 

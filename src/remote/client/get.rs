@@ -34,7 +34,9 @@ impl<B: Backend> Client<B> {
     /// [`Error::Quorum`], [`Error::Server`] and [`Error::Closed`].
     pub async fn get<K: Kept>(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>) -> Result<Entry<K>, Error> {
         let mut kept = None;
-        let found = self.get_stored(key, promote, quorum, |read, lent| kept = entry(read, lent)).await?;
+        let found = self
+            .get_stored(key, promote, quorum, |read, lent| kept = entry(read, lent))
+            .await?;
         Ok(self.unless_stale(key, found.and(kept)).await)
     }
 
@@ -51,8 +53,14 @@ impl<B: Backend> Client<B> {
         on_miss: impl FnMut(usize, Miss),
     ) -> Vec<Result<Entry<K>, Error>> {
         let mut kept: Vec<Entry<K>> = keys.iter().map(|_| None).collect();
-        let found = self.get_many_stored(keys, quorum, |at, read, lent| kept[at] = entry(read, lent), on_miss).await;
-        let mut all: Vec<_> = found.into_iter().zip(kept).map(|(found, kept)| Ok(found?.and(kept))).collect();
+        let found = self
+            .get_many_stored(keys, quorum, |at, read, lent| kept[at] = entry(read, lent), on_miss)
+            .await;
+        let mut all: Vec<_> = found
+            .into_iter()
+            .zip(kept)
+            .map(|(found, kept)| Ok(found?.and(kept)))
+            .collect();
         let (places, tagged): (Vec<_>, Vec<_>) = (0..keys.len())
             .filter_map(|at| {
                 let (version, kept) = all[at].as_ref().ok()?.as_ref()?;
@@ -107,8 +115,9 @@ impl<B: Backend> Client<B> {
         mut on_miss: impl FnMut(usize, Miss),
     ) -> Vec<Found> {
         let mut near = |(at, key): (usize, &Key<'_>)| {
-            let known =
-                quorum.is_none().then(|| self.get_near(*key, true, true, &mut |read, lent| visit(at, read, lent)));
+            let known = quorum
+                .is_none()
+                .then(|| self.get_near(*key, true, true, &mut |read, lent| visit(at, read, lent)));
             known.flatten()
         };
         let mut all: Vec<Option<Found>> = keys.iter().enumerate().map(&mut near).collect();
@@ -166,13 +175,21 @@ impl<B: Backend> Client<B> {
         let Ok(Lookup::Hit(record)) = read else {
             return self.count_read(key, true, read, &mut |_, _| {}).map(|_| None);
         };
-        self.count_read(key, true, Ok(Lookup::Hit(Record::without_value(record.header))), &mut |_, _| {})?;
+        self.count_read(
+            key,
+            true,
+            Ok(Lookup::Hit(Record::without_value(record.header))),
+            &mut |_, _| {},
+        )?;
         Ok(self.unless_invalidated(key, record).await)
     }
 
     /// A record, unless one of its tags was invalidated. It is removed then.
     pub(super) async fn unless_invalidated(&self, key: Key<'_>, record: Record<'static>) -> Option<Record<'static>> {
-        let (seen, value) = (record.header.version.timestamp, Value::stored(&record.value, record.header.form));
+        let (seen, value) = (
+            record.header.version.timestamp,
+            Value::stored(&record.value, record.header.form),
+        );
         (!record.header.has_tags || self.keep_if_current(&[(key, seen, value)]).await == [true]).then_some(record)
     }
 

@@ -53,7 +53,12 @@ impl<B: Backend> Guarding for Client<B> {
         let versions = self.versions_now(keys, records).await?;
         // After a failover, the record of the delete that a value hides may not have been replayed yet.
         let has_value = |(_, last): &(&Key<'_>, &Option<Version>)| last.is_some_and(|last| last.kind() == Kind::Put);
-        let refilled: Vec<_> = keys.iter().zip(&versions.0).filter(has_value).map(|(key, _)| *key).collect();
+        let refilled: Vec<_> = keys
+            .iter()
+            .zip(&versions.0)
+            .filter(has_value)
+            .map(|(key, _)| *key)
+            .collect();
         if self.has_doubts_since(read_us) && self.wait_for_replays(&refilled, read_us).await {
             return self.versions_now(keys, records).await;
         }
@@ -76,7 +81,10 @@ impl<B: Backend> Client<B> {
         if !deletions.is_empty() {
             self.records_deletes.store(true, Ordering::Relaxed);
         }
-        keys.iter().zip(deletions).map(|(&key, &deletion)| self.record_key(key, deletion)).collect()
+        keys.iter()
+            .zip(deletions)
+            .map(|(&key, &deletion)| self.record_key(key, deletion))
+            .collect()
     }
 
     /// Writes the delete records of keys that the caller removes next. A failure is left to those removes, whose retry repeats this.
@@ -86,14 +94,22 @@ impl<B: Backend> Client<B> {
     pub async fn record_deletes(&self, keys: &[Key<'_>], deletions: &[Deletion]) -> Result<(), Error> {
         let names = self.record_keys(keys, deletions);
         self.backend.ready().await?;
-        self.write_many(&record_writes(&names, self.backend.stamp())?, &WriteOptions::default()).await.map(drop)
+        self.write_many(&record_writes(&names, self.backend.stamp())?, &WriteOptions::default())
+            .await
+            .map(drop)
     }
 
     /// Writes the delete records for removes that are retried or replayed.
     pub(super) async fn repeat_records(&self, deletes: &[(Key<'_>, Timestamp)]) {
-        let records: Vec<_> =
-            deletes.iter().filter_map(|&(key, at)| Some(([self.record_to_repeat(key, at)?], at))).collect();
-        let writes: Vec<_> = records.iter().flat_map(|(name, at)| record_writes(name, *at)).flatten().collect();
+        let records: Vec<_> = deletes
+            .iter()
+            .filter_map(|&(key, at)| Some(([self.record_to_repeat(key, at)?], at)))
+            .collect();
+        let writes: Vec<_> = records
+            .iter()
+            .flat_map(|(name, at)| record_writes(name, *at))
+            .flatten()
+            .collect();
         if !writes.is_empty() {
             self.backend.write_many(&writes, &WriteOptions::default()).await;
         }
@@ -101,8 +117,17 @@ impl<B: Backend> Client<B> {
 
     /// Retries the delete record of a failed remove that is no longer retried itself, because `write` has replaced it.
     pub(super) fn retry_records_of_replaced(&self, key: Key<'_>, write: Invalidation) {
-        let failed = self.backend.shared().journal.pending_of(key.bytes()).into_iter().map(|of| of.invalidation);
-        for at in failed.filter(|&failed| write.replaces(failed)).filter_map(Invalidation::deleted_at) {
+        let failed = self
+            .backend
+            .shared()
+            .journal
+            .pending_of(key.bytes())
+            .into_iter()
+            .map(|of| of.invalidation);
+        for at in failed
+            .filter(|&failed| write.replaces(failed))
+            .filter_map(Invalidation::deleted_at)
+        {
             if let Some(name) = self.record_to_repeat(key, at) {
                 self.retry_later(Key::stored(&name), Invalidation::Remove(at), None);
             }

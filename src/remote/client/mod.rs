@@ -56,7 +56,13 @@ impl<B: Backend> Client<B> {
     /// A client without a default TTL, which collects no summary.
     pub fn new(backend: B) -> Self {
         let (counters, profile) = (Counters::new(0), Profile::new(false));
-        Self { backend, default_ttl: None, counters, profile, records_deletes: AtomicBool::new(false) }
+        Self {
+            backend,
+            default_ttl: None,
+            counters,
+            profile,
+            records_deletes: AtomicBool::new(false),
+        }
     }
 
     /// The expiry of a write that is made now.
@@ -121,14 +127,23 @@ impl<B: Backend> Client<B> {
     ) -> Vec<Result<Lookup, Error>> {
         self.backend.shared().echoes.note_read();
         let near = self.near();
-        let tokens: Vec<_> = near.iter().flat_map(|near| keys.iter().map(|key| near.begin(*key))).collect();
+        let tokens: Vec<_> = near
+            .iter()
+            .flat_map(|near| keys.iter().map(|key| near.begin(*key)))
+            .collect();
         self.send_due_touches();
         let outcomes = self.read_checked(keys, read).await;
         self.note_server_hits(keys, &outcomes);
         if let Some(near) = near {
             let now_ms = self.backend.now_ms();
             for ((&key, token), outcome) in keys.iter().zip(tokens).zip(&outcomes) {
-                let Ok(ReadOutcome { lookup, is_cacheable: true }) = outcome else { continue };
+                let Ok(ReadOutcome {
+                    lookup,
+                    is_cacheable: true,
+                }) = outcome
+                else {
+                    continue;
+                };
                 match lookup {
                     Lookup::Hit(Record { header, value }) => {
                         near.insert(token, key, header.version, Value::stored(value, header.form), now_ms);
@@ -137,7 +152,10 @@ impl<B: Backend> Client<B> {
                 }
             }
         }
-        outcomes.into_iter().map(|outcome| outcome.map(|outcome| outcome.lookup)).collect()
+        outcomes
+            .into_iter()
+            .map(|outcome| outcome.map(|outcome| outcome.lookup))
+            .collect()
     }
 
     /// Reads one key from the servers and fills the near cache.
@@ -155,8 +173,11 @@ impl<B: Backend> Client<B> {
     pub async fn peek(&self, key: Key<'_>) -> Result<Lookup, Error> {
         self.backend.ready().await?;
         let keys = [key];
-        single(self.read_checked(&keys, self.backend.read_many(&keys, Fetch::Header, None)).await)
-            .map(|outcome| outcome.lookup)
+        single(
+            self.read_checked(&keys, self.backend.read_many(&keys, Fetch::Header, None))
+                .await,
+        )
+        .map(|outcome| outcome.lookup)
     }
 
     /// The header of a key's value on the servers, or `None` for a miss.
@@ -200,7 +221,10 @@ impl<B: Backend> Client<B> {
     ) -> Vec<Result<WriteOutcome, Error>> {
         self.send_due_touches();
         let shared = self.backend.shared();
-        for write in writes.iter().filter(|write| write.only.is_condition() && shared.journal.has_work()) {
+        for write in writes
+            .iter()
+            .filter(|write| write.only.is_condition() && shared.journal.has_work())
+        {
             // The condition must not meet a record that this process has invalidated.
             Box::pin(self.repeat(shared.journal.pending(Some(write.key.bytes())))).await;
         }
@@ -214,8 +238,9 @@ impl<B: Backend> Client<B> {
             {
                 // Reads hide a doubtful record, so the caller would try again in vain.
                 let replicas = Box::pin(self.backend.inspect(&[write.key])).await.concat();
-                let mut values =
-                    replicas.iter().filter_map(|replica| replica.held.flatten().filter(|held| !held.is_remove()));
+                let mut values = replicas
+                    .iter()
+                    .filter_map(|replica| replica.held.flatten().filter(|held| !held.is_remove()));
                 let is_hidden = |held| self.is_hidden(write.key, held, self.backend.now_us());
                 if values.any(|held| is_hidden(held) && !self.is_overwritten(write.key, held)) {
                     *outcome = Err(Error::NoLiveNode);
@@ -231,11 +256,19 @@ impl<B: Backend> Client<B> {
             }
         }
         // Also after an error: the write may have been applied.
-        self.near().inspect(|near| writes.iter().for_each(|write| near.invalidate(write.key)));
-        for write in writes.iter().filter(|write| self.near().is_some() && writes::invalidates(write, options)) {
+        self.near()
+            .inspect(|near| writes.iter().for_each(|write| near.invalidate(write.key)));
+        for write in writes
+            .iter()
+            .filter(|write| self.near().is_some() && writes::invalidates(write, options))
+        {
             self.invalidate(Key::stored(&self.backend.key_marker(write.key)));
         }
-        options.extensions.iter().filter_map(|of| Key::new(&of.key).ok()).for_each(|marker| self.invalidate(marker));
+        options
+            .extensions
+            .iter()
+            .filter_map(|of| Key::new(&of.key).ok())
+            .for_each(|marker| self.invalidate(marker));
         outcomes
     }
 

@@ -39,7 +39,10 @@ impl<B: Backend> Client<B> {
     pub async fn newest_versions(&self, keys: &[Key<'_>]) -> Result<(Vec<Option<Version>>, Option<Timestamp>), Error> {
         self.backend.ready().await?;
         let all = self.backend.inspect(keys).await;
-        if all.iter().any(|replicas| replicas.iter().all(|replica| replica.held.is_none())) {
+        if all
+            .iter()
+            .any(|replicas| replicas.iter().all(|replica| replica.held.is_none()))
+        {
             return Err(Error::NoLiveNode);
         }
         let cleared = self.backend.last_clear().map(|cleared| cleared.version.timestamp);
@@ -63,7 +66,9 @@ impl<B: Backend> Client<B> {
             // No server answers any more. The retry fails, and so the journal invalidates the value that won.
             return RejectReason::ByClockAhead(Duration::ZERO);
         }
-        let Some(known) = newest_version(&replicas) else { return RejectReason::Older };
+        let Some(known) = newest_version(&replicas) else {
+            return RejectReason::Older;
+        };
         if !by_clock && known.timestamp == tried && known.kind() == Kind::Put {
             return RejectReason::Tied;
         }
@@ -72,7 +77,11 @@ impl<B: Backend> Client<B> {
             [true, true] if by_clock && known.timestamp >= tried => {
                 let ahead = Duration::from_micros(known.timestamp.get().saturating_sub(backend.time_us()));
                 let is_followed = backend.follows(known.timestamp);
-                if is_followed { RejectReason::ByClockAhead(ahead) } else { RejectReason::ByLater(known, ahead) }
+                if is_followed {
+                    RejectReason::ByClockAhead(ahead)
+                } else {
+                    RejectReason::ByLater(known, ahead)
+                }
             }
             [true, false] if known.timestamp > tried => RejectReason::ByOtherUnit(known),
             [false, true] if known.timestamp > tried => RejectReason::ByClock(known),
@@ -92,13 +101,22 @@ impl<B: Backend> Client<B> {
         let (mut scan, mut seen) = (Scan::new(&self.backend.roster()), HashSet::new());
         while let Some((_, names)) = scan.scan_next(&self.backend).await {
             let is_new = |name: &&Vec<u8>| !marker::is_hidden(name) && seen.insert(KeyPrint::of(name));
-            let keys: Vec<_> = names.iter().filter(is_new).filter_map(|name| Key::new(name).ok()).collect();
+            let keys: Vec<_> = names
+                .iter()
+                .filter(is_new)
+                .filter_map(|name| Key::new(name).ok())
+                .collect();
             self.backend.ready().await?;
-            let outcomes = self.read_checked(&keys, self.backend.read_many(&keys, Fetch::Header, None)).await;
-            let live = keys.into_iter().zip(outcomes).filter_map(|(key, outcome)| match outcome.ok()?.lookup {
-                Lookup::Hit(record) => Some((key, record.header)),
-                Lookup::Miss(_) => None,
-            });
+            let outcomes = self
+                .read_checked(&keys, self.backend.read_many(&keys, Fetch::Header, None))
+                .await;
+            let live = keys
+                .into_iter()
+                .zip(outcomes)
+                .filter_map(|(key, outcome)| match outcome.ok()?.lookup {
+                    Lookup::Hit(record) => Some((key, record.header)),
+                    Lookup::Miss(_) => None,
+                });
             each(&live.collect::<Vec<_>>()).await?;
         }
         let why = "it does not answer, and may have keys that no other server has";
@@ -139,8 +157,13 @@ impl<B: Backend> Client<B> {
         for Sample { key, version, at_us } in near.meter().take() {
             let Ok(key) = Key::new(&key) else { continue };
             let Ok(replicas) = self.inspect(key).await else { return };
-            let held = replicas.iter().filter(|of| of.state == State::Live).filter_map(|of| of.held.flatten());
-            let newer = held.max_by_key(|held| held.version).filter(|held| held.version > version);
+            let held = replicas
+                .iter()
+                .filter(|of| of.state == State::Live)
+                .filter_map(|of| of.held.flatten());
+            let newer = held
+                .max_by_key(|held| held.version)
+                .filter(|held| held.version > version);
             let newer = newer.filter(|held| !held.version.is_same_value(version));
             let at_ms = self.backend.shared().clock.time_us(at_us) / 1000;
             if let Some(stale_ms) = newer.map_or(Some(0), |held| at_ms.checked_sub(held.written_ms)) {
@@ -151,5 +174,9 @@ impl<B: Backend> Client<B> {
 }
 
 fn newest_version(replicas: &[Replica]) -> Option<Version> {
-    replicas.iter().filter_map(|replica| replica.held.flatten()).map(|held| held.version).max()
+    replicas
+        .iter()
+        .filter_map(|replica| replica.held.flatten())
+        .map(|held| held.version)
+        .max()
 }

@@ -36,7 +36,11 @@ impl<B: Backend> Client<B> {
         tags: &[u8],
         quorum: Option<Quorum>,
     ) -> Result<Written, Error> {
-        let put = if self.is_by_own_clock(&put) { Box::pin(self.dated_by_servers(&[put])).await[0] } else { put };
+        let put = if self.is_by_own_clock(&put) {
+            Box::pin(self.dated_by_servers(&[put])).await[0]
+        } else {
+            put
+        };
         let outcome = self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?;
         if outcome.newest {
             return Ok((Attempt::of(&put, outcome), None));
@@ -57,7 +61,10 @@ impl<B: Backend> Client<B> {
             false => puts,
         };
         let mut packed = Vec::with_capacity(puts.len());
-        let failed = puts.iter().try_for_each(|&put| codec.pack(put).map(|one| packed.push(one))).err();
+        let failed = puts
+            .iter()
+            .try_for_each(|&put| codec.pack(put).map(|one| packed.push(one)))
+            .err();
         let writes: Vec<_> = packed.iter().map(Packed::write).collect();
         let mut all = Vec::with_capacity(puts.len());
         for (&put, result) in puts.iter().zip(self.write_all(&writes, quorum).await) {
@@ -72,18 +79,31 @@ impl<B: Backend> Client<B> {
 
     /// Whether a put was dated before a server told its time. If this process's clock is slow, an earlier write would win.
     fn is_by_own_clock(&self, put: &Write<'_>) -> bool {
-        put.by_clock && !self.backend.shared().clock.is_plausible(put.version.timestamp, self.backend.now_us())
+        put.by_clock
+            && !self
+                .backend
+                .shared()
+                .clock
+                .is_plausible(put.version.timestamp, self.backend.now_us())
     }
 
     /// These puts, with the clock's timestamps taken again after a heartbeat.
     async fn dated_by_servers<'a>(&self, puts: &[Write<'a>]) -> Vec<Write<'a>> {
         // The write reports an error itself.
         let _ = self.backend.ready().await;
-        puts.iter().map(|&put| if put.by_clock { self.dated_now(put) } else { put }).collect()
+        puts.iter()
+            .map(|&put| if put.by_clock { self.dated_now(put) } else { put })
+            .collect()
     }
 
     fn dated_now<'a>(&self, put: Write<'a>) -> Write<'a> {
-        Write { version: Version { timestamp: self.backend.stamp(), ..put.version }, ..put }
+        Write {
+            version: Version {
+                timestamp: self.backend.stamp(),
+                ..put.version
+            },
+            ..put
+        }
     }
 
     /// Finds out why a put was rejected, and repeats it if that was clock skew: see [`retry_after_skew`].
@@ -98,7 +118,10 @@ impl<B: Backend> Client<B> {
         let why = |tried: Attempt| async move { Ok(self.why_refused(put.key, tried.timestamp, tried.by_clock).await) };
         let again = || async move {
             let put = self.dated_now(put);
-            Ok(Attempt::of(&put, self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?))
+            Ok(Attempt::of(
+                &put,
+                self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?,
+            ))
         };
         retry_after_skew(Attempt::of(&put, rejected), put.only, why, again).await
     }
@@ -109,14 +132,30 @@ impl<B: Backend> Client<B> {
         if bytes <= ALWAYS_FITS_BYTES {
             return Ok(bytes);
         }
-        let (roster, owners) = (self.backend.roster(), self.backend.owners_of(self.backend.partition_of(key)));
-        let memories = roster.servers.iter().filter(|of| owners.contains(&of.id())).filter_map(|of| of.memory.as_ref());
-        let least = memories.map(|memory| memory.bytes_max).filter(|&bytes_max| bytes_max > 0).min();
+        let (roster, owners) = (
+            self.backend.roster(),
+            self.backend.owners_of(self.backend.partition_of(key)),
+        );
+        let memories = roster
+            .servers
+            .iter()
+            .filter(|of| owners.contains(&of.id()))
+            .filter_map(|of| of.memory.as_ref());
+        let least = memories
+            .map(|memory| memory.bytes_max)
+            .filter(|&bytes_max| bytes_max > 0)
+            .min();
         let bytes_max = least.map_or(VALUE_BYTES_MAX, |least| VALUE_BYTES_MAX.min(least / MEMORY_DIVISOR));
         let limits = owners.iter().filter_map(|&id| self.backend.request_bytes_max(id));
-        let bytes_max = limits.map(|limit| limit.saturating_sub(REQUEST_OVERHEAD_BYTES)).fold(bytes_max, u64::min);
+        let bytes_max = limits
+            .map(|limit| limit.saturating_sub(REQUEST_OVERHEAD_BYTES))
+            .fold(bytes_max, u64::min);
         if bytes > bytes_max {
-            return Err(Error::ValueTooLarge { key: Some(short(key.bytes())), bytes, bytes_max });
+            return Err(Error::ValueTooLarge {
+                key: Some(short(key.bytes())),
+                bytes,
+                bytes_max,
+            });
         }
         Ok(bytes)
     }
@@ -135,17 +174,37 @@ impl<B: Backend> Client<B> {
         {
             // The caller's next read must find that value, not a cached miss.
             self.invalidate(write.key);
-            return Ok(Outcome { newest: false, was_live: true, was_numbered: false, reached: 0 });
+            return Ok(Outcome {
+                newest: false,
+                was_live: true,
+                was_numbered: false,
+                reached: 0,
+            });
         }
         // Refresh first, so that the check below sees a clear that the write itself would only learn of afterwards.
         self.backend.ready().await?;
-        if write.only.may_be_cleared(self.backend.last_clear().map(|cleared| cleared.version.timestamp))
+        if write
+            .only
+            .may_be_cleared(self.backend.last_clear().map(|cleared| cleared.version.timestamp))
             && self.header(write.key).await?.map(|header| header.version.timestamp) != write.only.seen()
         {
             self.invalidate(write.key);
-            return Ok(Outcome { newest: false, was_live: false, was_numbered: false, reached: 0 });
+            return Ok(Outcome {
+                newest: false,
+                was_live: false,
+                was_numbered: false,
+                reached: 0,
+            });
         }
-        let written = self.write_many(&[write], &WriteOptions { quorum, ..WriteOptions::default() }).await;
+        let written = self
+            .write_many(
+                &[write],
+                &WriteOptions {
+                    quorum,
+                    ..WriteOptions::default()
+                },
+            )
+            .await;
         self.count_write(&write, written.and_then(single))
     }
 
@@ -164,6 +223,16 @@ impl<B: Backend> Client<B> {
             }
             return all;
         }
-        self.count_writes(writes, self.write_many(writes, &WriteOptions { quorum, ..WriteOptions::default() }).await)
+        self.count_writes(
+            writes,
+            self.write_many(
+                writes,
+                &WriteOptions {
+                    quorum,
+                    ..WriteOptions::default()
+                },
+            )
+            .await,
+        )
     }
 }

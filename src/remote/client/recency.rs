@@ -33,7 +33,10 @@ impl<B: Backend> Client<B> {
 
         let now_us = self.backend.now_us();
         for (&key, outcome) in keys.iter().zip(outcomes) {
-            if let Ok(ReadOutcome { lookup: Lookup::Hit(_), .. }) = outcome {
+            if let Ok(ReadOutcome {
+                lookup: Lookup::Hit(_), ..
+            }) = outcome
+            {
                 self.backend.shared().recency.note_server_hit(key, now_us);
             }
         }
@@ -64,11 +67,18 @@ impl<B: Backend> Client<B> {
     #[cold]
     fn take_touches(&self, count_max: usize) -> Vec<ServerBatch<'static>> {
         let recency = &self.backend.shared().recency;
-        let live = self.backend.roster().servers.into_iter().filter(|server| server.state == State::Live);
+        let live = self
+            .backend
+            .roster()
+            .servers
+            .into_iter()
+            .filter(|server| server.state == State::Live);
         let mut batches: Vec<_> = live.map(|server| ServerBatch::new(server.id(), Vec::new())).collect();
 
         for used in recency.take(count_max) {
-            let mut owners = self.backend.owners_of(self.backend.partition_of(Key::stored(&used.name)));
+            let mut owners = self
+                .backend
+                .owners_of(self.backend.partition_of(Key::stored(&used.name)));
             owners.retain(|&owner| batches.iter().any(|batch| batch.server == owner));
             if !recency.covers_replicas() {
                 owners.truncate(1);

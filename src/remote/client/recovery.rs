@@ -62,13 +62,22 @@ impl<B: Backend> Client<B> {
         let version = result.as_ref().map_or(write.version, |outcome| outcome.version);
         let timestamp = version.timestamp;
         let kept = || {
-            let value = write.value.filter(|value| !is_fill && value.bytes().len() <= KEPT_BYTES_MAX)?;
-            let header = Header { version, ..writes::header_of(write, self.written_ms()) };
-            Some(Arc::new(Record { header, value: value.bytes().to_vec().into() }))
+            let value = write
+                .value
+                .filter(|value| !is_fill && value.bytes().len() <= KEPT_BYTES_MAX)?;
+            let header = Header {
+                version,
+                ..writes::header_of(write, self.written_ms())
+            };
+            Some(Arc::new(Record {
+                header,
+                value: value.bytes().to_vec().into(),
+            }))
         };
         let digest = write.value.map(|_| write.version.digest);
-        let invalidation =
-            digest.map_or(Invalidation::Remove(timestamp), |digest| Invalidation::Put(timestamp, digest));
+        let invalidation = digest.map_or(Invalidation::Remove(timestamp), |digest| {
+            Invalidation::Put(timestamp, digest)
+        });
         let is_acknowledged = match result {
             Ok(outcome) => outcome.newest && (!is_fill || outcome.was_live),
             Err(Error::Quorum { reached, .. }) if *reached > 0 => true,
@@ -115,19 +124,32 @@ impl<B: Backend> Client<B> {
     fn invalidation_for(&self, timestamp: Timestamp, by_clock: bool, digest: Option<u64>) -> Invalidation {
         match (by_clock, digest) {
             // This process's own clock may be wrong by hours. Its timestamp would remove nothing, or block later puts.
-            (true, _) if !self.backend.shared().clock.is_plausible(timestamp, self.backend.now_us()) => {
+            (true, _)
+                if !self
+                    .backend
+                    .shared()
+                    .clock
+                    .is_plausible(timestamp, self.backend.now_us()) =>
+            {
                 digest.map_or(Invalidation::REMOVE_ANY, |_| Invalidation::RemoveResult)
             }
             (true, Some(digest)) => Invalidation::PutCurrent { timestamp, digest },
             (false, Some(digest)) => Invalidation::Put(timestamp, digest),
             // Without a reply, it is unknown which unit the key's timestamps have.
-            (true, None) => Invalidation::RemoveCurrent { timestamp, written_ms: self.written_ms() },
+            (true, None) => Invalidation::RemoveCurrent {
+                timestamp,
+                written_ms: self.written_ms(),
+            },
             (false, None) => Invalidation::Remove(timestamp),
         }
     }
 
     fn written_ms(&self) -> u64 {
-        writes::written_ms(self.backend.now_ms(), self.backend.last_clear(), &WriteOptions::default())
+        writes::written_ms(
+            self.backend.now_ms(),
+            self.backend.last_clear(),
+            &WriteOptions::default(),
+        )
     }
 
     pub(super) fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: Kept) {
@@ -143,14 +165,24 @@ impl<B: Backend> Client<B> {
 
     /// Removes a key as soon as its server can be reached, unless it has the timestamp `known` or was written after this call.
     pub fn remove_later_unless(&self, key: Key<'_>, known: Option<Timestamp>) {
-        self.retry_later(key, Invalidation::RemoveOther { written_ms: self.written_ms(), known }, None);
+        self.retry_later(
+            key,
+            Invalidation::RemoveOther {
+                written_ms: self.written_ms(),
+                known,
+            },
+            None,
+        );
         self.invalidate(key);
     }
 
     /// Records a put or remove that a failed bulk call did not send.
     pub fn invalidate_later(&self, key: Key<'_>, timestamp: Timestamp, by_clock: bool, is_put: bool) {
-        let invalidation =
-            if is_put { Invalidation::RemoveResult } else { self.invalidation_for(timestamp, by_clock, None) };
+        let invalidation = if is_put {
+            Invalidation::RemoveResult
+        } else {
+            self.invalidation_for(timestamp, by_clock, None)
+        };
         self.retry_later(key, invalidation, None);
         self.invalidate(key);
     }
@@ -181,7 +213,9 @@ impl<B: Backend> Client<B> {
     pub(super) async fn repeat(&self, pending: Vec<(Box<[u8]>, Pending)>) {
         let (backend, mut failing) = (&self.backend, NodeSet::new());
         let until_us = backend.now_us() + ROUND_US;
-        let mut left = pending.iter().filter_map(|(key, pending)| Some((Key::new(key).ok()?, pending)));
+        let mut left = pending
+            .iter()
+            .filter_map(|(key, pending)| Some((Key::new(key).ok()?, pending)));
         while backend.now_us() < until_us {
             // One failing server must not hold up the others.
             let is_worth_trying = |(key, _): &(Key<'_>, &Pending)| !failing.contains(backend.first_owner(*key));
@@ -201,23 +235,35 @@ impl<B: Backend> Client<B> {
         for ((&key, &pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(keys).await) {
             let newest = Replica::newest(&replicas);
             let tombstone = tombstone_for(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
-            match (tombstone, newest.and_then(|held| Some((held, pending.overwrite_of(held, backend.last_clear())?)))) {
+            match (
+                tombstone,
+                newest.and_then(|held| Some((held, pending.overwrite_of(held, backend.last_clear())?))),
+            ) {
                 (None, _) => drop(failing.insert(backend.first_owner(key))),
                 (Some(None), _) => done.push((key, pending, None)),
                 (Some(Some(_)), Some((held, Record { header, value }))) => {
                     // Dated back, so that a clear which this client does not know yet covers it too.
                     since_ms = since_ms.min(held.written_ms).min(header.written_ms);
-                    puts.push((Write::new(key, header.version, Some(Value::stored(value, header.form))), pending));
+                    puts.push((
+                        Write::new(key, header.version, Some(Value::stored(value, header.form))),
+                        pending,
+                    ));
                 }
                 (Some(Some(at)), None) => removes.push((Write::remove(key, self.acceptable(at, &replicas)), pending)),
             }
         }
         // A server that has lost a write has also lost the deletion of its key's marker, even if the key itself needs nothing.
         let is_reachable = |key: &Key<'_>| !failing.contains(backend.first_owner(*key));
-        let used: Vec<_> =
-            keys.iter().copied().filter(|key| !key.bytes().starts_with(marker::TAG)).filter(is_reachable).collect();
+        let used: Vec<_> = keys
+            .iter()
+            .copied()
+            .filter(|key| !key.bytes().starts_with(marker::TAG))
+            .filter(is_reachable)
+            .collect();
         // A refilled key needs no tombstone, but a set that missed before the delete must still lose to it.
-        let refilled = done.iter().filter_map(|&(key, pending, _)| Some((key, pending.invalidation.deleted_at()?)));
+        let refilled = done
+            .iter()
+            .filter_map(|&(key, pending, _)| Some((key, pending.invalidation.deleted_at()?)));
         let removed = removes.iter().map(|(remove, _)| (remove.key, remove.version.timestamp));
         self.repeat_records(&refilled.chain(removed).collect::<Vec<_>>()).await;
         for (all, since_ms) in [(removes, None), (puts, Some(since_ms))] {
@@ -225,7 +271,15 @@ impl<B: Backend> Client<B> {
             if writes.is_empty() {
                 continue;
             }
-            let results = backend.write_many(&writes, &WriteOptions { since_ms, ..WriteOptions::default() }).await;
+            let results = backend
+                .write_many(
+                    &writes,
+                    &WriteOptions {
+                        since_ms,
+                        ..WriteOptions::default()
+                    },
+                )
+                .await;
             for ((write, pending), result) in writes.iter().zip(batch).zip(results) {
                 self.invalidate(write.key);
                 let tombstone = write.value.is_none().then_some(write.version.timestamp);
@@ -238,7 +292,11 @@ impl<B: Backend> Client<B> {
                     Ok(WriteOutcome { newest: false, .. }) if only_cancels => {}
                     // The same for a call without a timestamp. A stored value is newer than the call, but a result may be from
                     // a refresh that began before it.
-                    Ok(WriteOutcome { newest: false, was_live: true, .. }) if pending.invalidation.is_undated() => {
+                    Ok(WriteOutcome {
+                        newest: false,
+                        was_live: true,
+                        ..
+                    }) if pending.invalidation.is_undated() => {
                         if pending.invalidation != Invalidation::RemoveResult {
                             self.retry_later(write.key, Invalidation::RemoveResult, None);
                             done.push((write.key, pending, tombstone));
@@ -279,9 +337,16 @@ impl<B: Backend> Client<B> {
     /// The timestamp for a tombstone that should have `wanted`. Servers reject one from before the last clear, which a slow clock
     /// can make after it. The lowest one still cancels a fill.
     fn acceptable(&self, wanted: Timestamp, replicas: &[Replica]) -> Timestamp {
-        let is_rejected = self.backend.last_clear().is_some_and(|cleared| wanted <= cleared.version.timestamp);
+        let is_rejected = self
+            .backend
+            .last_clear()
+            .is_some_and(|cleared| wanted <= cleared.version.timestamp);
         let has_fill = replicas.iter().any(|replica| replica.other == Some(Other::Placeholder));
-        if is_rejected && has_fill && was_of_clock(wanted) { Timestamp::default() } else { wanted }
+        if is_rejected && has_fill && was_of_clock(wanted) {
+            Timestamp::default()
+        } else {
+            wanted
+        }
     }
 
     /// For `on_data_loss="clear"`: each server stores the id of the history in which a client last checked it. Another id means
@@ -289,9 +354,18 @@ impl<B: Backend> Client<B> {
     async fn verify_histories(&self) {
         let (history, mut is_cleared) = (&self.backend.shared().history, false);
         for unverified in history.unverified() {
-            let Unverified { server, history_id, has_lost, is_harmless } = unverified;
+            let Unverified {
+                server,
+                history_id,
+                has_lost,
+                is_harmless,
+            } = unverified;
             let roster = self.backend.roster();
-            let metadata = roster.servers.iter().find(|of| of.id() == server).and_then(|of| of.metadata);
+            let metadata = roster
+                .servers
+                .iter()
+                .find(|of| of.id() == server)
+                .and_then(|of| of.metadata);
             let stored = match metadata {
                 Some(number) => match self.request(server, Request::ReadHistory(number)).await {
                     Some(Response::History(stored)) => stored,
@@ -332,14 +406,21 @@ fn tombstone_for(invalidation: Invalidation, replicas: &[Replica], spread_us: u6
     if replicas.iter().any(|replica| replica.other == Some(Other::Foreign)) {
         return Some(None);
     }
-    let newest = replicas.iter().filter_map(|replica| replica.held).max_by_key(|held| held.map(|held| held.version))?;
+    let newest = replicas
+        .iter()
+        .filter_map(|replica| replica.held)
+        .max_by_key(|held| held.map(|held| held.version))?;
     if invalidation == Invalidation::RemoveResult {
         return Some(invalidation.tombstone(newest, spread_us));
     }
     // Repeating the key's own tombstone cancels a fill. A later one could delete a value that is stored meanwhile.
-    if let Some(own) = newest.filter(|held| held.is_remove()).map(|held| held.version.timestamp)
+    if let Some(own) = newest
+        .filter(|held| held.is_remove())
+        .map(|held| held.version.timestamp)
         && invalidation.is_above(own)
-        && replicas.iter().all(|replica| replica.held.is_some() && replica.other.is_none())
+        && replicas
+            .iter()
+            .all(|replica| replica.held.is_some() && replica.other.is_none())
     {
         return Some(Some(own));
     }
@@ -348,9 +429,15 @@ fn tombstone_for(invalidation: Invalidation, replicas: &[Replica], spread_us: u6
         Some(held) if replica.other.is_none() => held,
         _ => Some(Header::placeholder(0, 0)),
     };
-    let for_older =
-        replicas.iter().filter_map(|replica| invalidation.tombstone(Some(older(replica)?), spread_us)).max();
+    let for_older = replicas
+        .iter()
+        .filter_map(|replica| invalidation.tombstone(Some(older(replica)?), spread_us))
+        .max();
     let spares_newest =
         |&timestamp: &Timestamp| newest.is_none_or(|of| of.is_remove() || timestamp < of.version.timestamp);
-    Some(invalidation.tombstone(newest, spread_us).or(for_older.filter(spares_newest)))
+    Some(
+        invalidation
+            .tombstone(newest, spread_us)
+            .or(for_older.filter(spares_newest)),
+    )
 }

@@ -43,7 +43,16 @@ impl<B: Backend> Client<B> {
                 Ok(Outcome { newest: false, .. }) => Some(self.why_refused(key, timestamp, by_clock).await),
                 _ => None,
             };
-            all.push(result.map(|outcome| (Attempt { timestamp, by_clock, outcome }, reason)));
+            all.push(result.map(|outcome| {
+                (
+                    Attempt {
+                        timestamp,
+                        by_clock,
+                        outcome,
+                    },
+                    reason,
+                )
+            }));
         }
         all
     }
@@ -57,7 +66,8 @@ impl<B: Backend> Client<B> {
             Condition::IfNothingSince(seen) => Some(seen),
             _ => self.newest_timestamp(key).await,
         };
-        self.write_one(compare::remove(key, only, seen, self.backend.stamp()), quorum).await
+        self.write_one(compare::remove(key, only, seen, self.backend.stamp()), quorum)
+            .await
     }
 
     /// Removes a key's current value.
@@ -81,8 +91,11 @@ impl<B: Backend> Client<B> {
         let (removes_current, mut own) = (self.backend.decides_on_server(), vec![None; keys.len()]);
         if !removes_current {
             for (own, replicas) in own.iter_mut().zip(self.backend.inspect(keys).await) {
-                let newest =
-                    replicas.iter().filter_map(|of| of.held.flatten()).map(|held| held.version.timestamp).max();
+                let newest = replicas
+                    .iter()
+                    .filter_map(|of| of.held.flatten())
+                    .map(|held| held.version.timestamp)
+                    .max();
                 *own = newest.filter(|&timestamp| !self.backend.follows(timestamp));
             }
         }
@@ -90,6 +103,14 @@ impl<B: Backend> Client<B> {
         let stamp = self.backend.stamp();
         let remove = |(&key, own): (_, Option<_>)| Write::remove(key, own.unwrap_or(stamp)).by_clock(own.is_none());
         let removes: Vec<_> = keys.iter().zip(own).map(remove).collect();
-        self.write_many(&removes, &WriteOptions { quorum, removes_current, ..WriteOptions::default() }).await
+        self.write_many(
+            &removes,
+            &WriteOptions {
+                quorum,
+                removes_current,
+                ..WriteOptions::default()
+            },
+        )
+        .await
     }
 }

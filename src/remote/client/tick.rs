@@ -43,7 +43,9 @@ impl<B: Backend> Client<B> {
 
     /// Lets the near cache drop the keys that do not pay, or try them again.
     fn review_near(&self) {
-        let (Some(near), now_us) = (self.near(), self.backend.now_us()) else { return };
+        let (Some(near), now_us) = (self.near(), self.backend.now_us()) else {
+            return;
+        };
         if near.review(now_us, || self.backend.transport().ticket()) {
             match near.scope_report(now_us) {
                 Some(scope) => log::info!("{}", scope.reason()),

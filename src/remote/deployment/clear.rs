@@ -31,15 +31,35 @@ impl<T: Transport> Deployment<T> {
     pub(super) async fn store_clear(&self) -> Result<(), Error> {
         for tries_left in (0..writes::CLEAR_TRIES).rev() {
             let clear = self.next_clear();
-            let numbers: Vec<_> = self.layout.load().primaries.iter().filter_map(|primary| primary.metadata).collect();
-            let replies =
-                self.route(numbers.iter().map(|&number| Request::Clear(number, clear)).collect(), Mode::Plain).await;
+            let numbers: Vec<_> = self
+                .layout
+                .load()
+                .primaries
+                .iter()
+                .filter_map(|primary| primary.metadata)
+                .collect();
+            let replies = self
+                .route(
+                    numbers.iter().map(|&number| Request::Clear(number, clear)).collect(),
+                    Mode::Plain,
+                )
+                .await;
             let (mut markers, mut error) = (Vec::new(), Error::NoLiveNode);
             for Reply { server, response, .. } in replies {
                 match response {
                     Ok(Response::Cleared(marker)) => markers.push(marker),
-                    Ok(Response::Failed(why)) => error = Error::Server { server, why: why.to_string() },
-                    Err(TransportError::Silent) => error = Error::Quorum { required: numbers.len(), reached: 0 },
+                    Ok(Response::Failed(why)) => {
+                        error = Error::Server {
+                            server,
+                            why: why.to_string(),
+                        }
+                    }
+                    Err(TransportError::Silent) => {
+                        error = Error::Quorum {
+                            required: numbers.len(),
+                            reached: 0,
+                        }
+                    }
                     _ => {}
                 }
             }
@@ -50,7 +70,10 @@ impl<T: Transport> Deployment<T> {
                 continue;
             }
             if markers.len() < numbers.len() {
-                return Err(Error::Quorum { required: numbers.len(), reached: markers.len() });
+                return Err(Error::Quorum {
+                    required: numbers.len(),
+                    reached: markers.len(),
+                });
             }
             break;
         }
@@ -69,9 +92,14 @@ impl<T: Transport> Deployment<T> {
     pub(super) async fn maintain(&self) {
         let (layout, mut requests, mut sweeps) = (self.layout.load_full(), Vec::new(), Vec::new());
         let is_probing = self.ticks.fetch_add(1, Ordering::Relaxed) % 2 == 1;
-        for primary in layout.primaries.iter().filter(|of| of.state == State::Live && of.info.is_none_or(|of| of.is_ok))
+        for primary in layout
+            .primaries
+            .iter()
+            .filter(|of| of.state == State::Live && of.info.is_none_or(|of| of.is_ok))
         {
-            let (Some(number), Some(state)) = (primary.metadata, primary.clear_state) else { continue };
+            let (Some(number), Some(state)) = (primary.metadata, primary.clear_state) else {
+                continue;
+            };
             requests.extend((is_probing || state.sweep.is_none()).then_some(Request::ProbeWrite(number)));
             let Some(cleared) = layout.cleared else { continue };
             if state.cleared.is_none_or(|stored| !stored.clears(&cleared)) {
@@ -80,24 +108,36 @@ impl<T: Transport> Deployment<T> {
             match state.sweep.filter(|sweep| sweep.cleared_ms >= cleared.written_ms) {
                 Some(Sweep { cursor: 0, .. }) => {}
                 begun => {
-                    let sweep = Sweep { cleared_ms: cleared.written_ms, ..begun.unwrap_or_default() };
+                    let sweep = Sweep {
+                        cleared_ms: cleared.written_ms,
+                        ..begun.unwrap_or_default()
+                    };
                     sweeps.push((primary.id(), number, sweep));
                 }
             }
         }
         if !sweeps.is_empty() {
             let holder = self.ticket.load(Ordering::Relaxed);
-            requests.push(Request::Lease { kind: LeaseKind::Repair, holder, ms: LEASE_MS });
+            requests.push(Request::Lease {
+                kind: LeaseKind::Repair,
+                holder,
+                ms: LEASE_MS,
+            });
         }
         if requests.is_empty() || self.shared.is_closed() {
             return;
         }
         let replies = self.route(requests, Mode::Plain).await;
-        let has_lease = replies.last().is_some_and(|reply| matches!(reply.response, Ok(Response::Lease(true))));
-        let Some(cleared) = layout.cleared.filter(|_| has_lease) else { return };
+        let has_lease = replies
+            .last()
+            .is_some_and(|reply| matches!(reply.response, Ok(Response::Lease(true))));
+        let Some(cleared) = layout.cleared.filter(|_| has_lease) else {
+            return;
+        };
         let share_us = SWEEP_US / sweeps.len() as u64;
         for (server, number, sweep) in sweeps {
-            self.sweep((server, number), cleared, sweep, self.now_us() + share_us).await;
+            self.sweep((server, number), cleared, sweep, self.now_us() + share_us)
+                .await;
         }
     }
 
@@ -110,12 +150,19 @@ impl<T: Transport> Deployment<T> {
                 page = self.scan_page(server, 0).await;
             }
             let Some((keys, next, run)) = page else { return };
-            let purges = keys.into_iter().map(|key| Request::Purge(Cow::Owned(key), cleared)).collect();
+            let purges = keys
+                .into_iter()
+                .map(|key| Request::Purge(Cow::Owned(key), cleared))
+                .collect();
             let replies = self.route(purges, Mode::Background).await;
             if !replies.iter().all(|reply| matches!(reply.response, Ok(Response::Done))) {
                 return;
             }
-            sweep = Sweep { cursor: next, run: if next == 0 { 0 } else { run }, ..sweep };
+            sweep = Sweep {
+                cursor: next,
+                run: if next == 0 { 0 } else { run },
+                ..sweep
+            };
             if next == 0 || self.now_us() >= until_us {
                 break;
             }
@@ -125,7 +172,10 @@ impl<T: Transport> Deployment<T> {
 
     /// A page of keys, the next cursor, and the [`Sweep::run`] of the server that answered.
     async fn scan_page(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64, u64)> {
-        let batch = ServerBatch::new(server, vec![Request::Hello, Request::Replication, Request::Scan(cursor)]);
+        let batch = ServerBatch::new(
+            server,
+            vec![Request::Hello, Request::Replication, Request::Scan(cursor)],
+        );
         let responses = self.transport.execute(vec![batch]).await.pop()?.reply.ok()?.responses;
         let Ok([Response::Hello(hello), replication, Response::Keys(keys, next)]) = <[_; 3]>::try_from(responses)
         else {

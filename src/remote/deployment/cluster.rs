@@ -47,12 +47,15 @@ impl<T: Transport> Deployment<T> {
         // The witnesses are asked about such a primary in the next heartbeat.
         let has_failed = |report: &Report| {
             !report.is_serving()
-                && layout.primary_at(&report.address).is_some_and(|of| of.info.is_some_and(|of| of.is_ok))
+                && layout
+                    .primary_at(&report.address)
+                    .is_some_and(|of| of.info.is_some_and(|of| of.is_ok))
         };
         if has_more || reports.iter().any(has_failed) {
             self.shared.request_heartbeat();
         }
-        self.fetch_maps(reports, &followed.iter().map(|hint| hint.report).collect::<Vec<_>>()).await;
+        self.fetch_maps(reports, &followed.iter().map(|hint| hint.report).collect::<Vec<_>>())
+            .await;
         followed.retain(|hint| reports[hint.report].link != 0);
 
         // A redirect may lead to a new node that has taken over all slots. Only a known node can say so.
@@ -66,18 +69,27 @@ impl<T: Transport> Deployment<T> {
         if reports.iter().any(is_new)
             && let Some(known) = layout.primaries.iter().find(|of| of.state == State::Live)
         {
-            reports.push(Report { address: Arc::clone(&known.address), ..Report::default() });
+            reports.push(Report {
+                address: Arc::clone(&known.address),
+                ..Report::default()
+            });
             let last = reports.len() - 1;
             self.fetch_maps(reports, &[last]).await;
         }
-        Survey { verdict: self.layout.load().drop_foreign(reports, &self.config.seeds), followed, is_complete }
+        Survey {
+            verdict: self.layout.load().drop_foreign(reports, &self.config.seeds),
+            followed,
+            is_complete,
+        }
     }
 
     /// Asks the seeds and the replicas, except those that have already given their role.
     async fn ask_contacts(&self, reports: &[Report], round: u64) -> Vec<Report> {
         let layout = self.layout.load_full();
         let is_asked = |address: &Arc<str>| reports.iter().any(|of| of.address == *address && of.hello.is_some());
-        let contacts = layout.numbered_contacts().filter(|(_, of)| layout.primary_at(of).is_none() && !is_asked(of));
+        let contacts = layout
+            .numbered_contacts()
+            .filter(|(_, of)| layout.primary_at(of).is_none() && !is_asked(of));
         let batch = |(id, address): (_, &Arc<str>)| {
             if round.is_multiple_of(REDIAL_ROUNDS) && self.config.seeds.addresses().contains(address) {
                 self.transport.reconnect(id);
@@ -91,18 +103,27 @@ impl<T: Transport> Deployment<T> {
     /// Adds their slot maps to the reports with these indexes. A node that does not give its map counts as silent.
     async fn fetch_maps(&self, reports: &mut [Report], indexes: &[usize]) {
         let layout = self.layout.load_full();
-        let identity =
-            if layout.cluster.is_restricted { Vec::new() } else { vec![Request::NodeName, Request::ClusterInfo] };
+        let identity = if layout.cluster.is_restricted {
+            Vec::new()
+        } else {
+            vec![Request::NodeName, Request::ClusterInfo]
+        };
         let requests = [vec![Request::Hello], identity, vec![Request::Slots]].concat();
         let batch = |&at: &usize| {
             let address = &reports[at].address;
-            Some((Arc::clone(address), ServerBatch::new(layout.number_of(address)?, requests.clone())))
+            Some((
+                Arc::clone(address),
+                ServerBatch::new(layout.number_of(address)?, requests.clone()),
+            ))
         };
         let batches: Vec<_> = indexes.iter().filter_map(batch).collect();
         let mut answers = self.ask(batches.into_iter()).await;
         for &at in indexes {
             let report = &mut reports[at];
-            let answer = answers.iter().position(|of| of.address == report.address).map(|at| answers.swap_remove(at));
+            let answer = answers
+                .iter()
+                .position(|of| of.address == report.address)
+                .map(|at| answers.swap_remove(at));
             match answer.filter(|answer| answer.link != 0 && (report.link == 0 || answer.link == report.link)) {
                 Some(answer) => {
                     (report.link, report.hello) = (answer.link, report.hello.or(answer.hello));
@@ -121,27 +142,51 @@ impl<T: Transport> Deployment<T> {
         if layout.is_replaced(survey.verdict, survey.is_complete, seeds, (sent_us, now_us)) {
             return seeds.reset(layout);
         }
-        if reports.iter().any(|report| report.is_restricted && report.is_cluster_node()) {
+        if reports
+            .iter()
+            .any(|report| report.is_restricted && report.is_cluster_node())
+        {
             layout.cluster.is_restricted = true;
         }
         // A later heartbeat may have overtaken this one.
-        let is_current = |report: &&Report| layout.primary_at(&report.address).is_none_or(|of| of.asked_us <= sent_us);
+        let is_current = |report: &&Report| {
+            layout
+                .primary_at(&report.address)
+                .is_none_or(|of| of.asked_us <= sent_us)
+        };
         let followed = survey.followed.iter().filter(|hint| is_current(&&reports[hint.report]));
         let followed: Vec<_> = followed.map(|hint| (hint.digest, now_us)).collect();
-        let reports: Vec<_> = reports.iter().filter(|report| report.hello.is_some()).filter(is_current).collect();
+        let reports: Vec<_> = reports
+            .iter()
+            .filter(|report| report.hello.is_some())
+            .filter(is_current)
+            .collect();
         reports.iter().for_each(|report| self.note_node(layout, report));
         let is_isolated = |of: &&Primary| {
             of.state == State::Live && of.clear_state.is_some() && of.is_failing() && layout.is_behind(of)
         };
-        for id in layout.primaries.iter().filter(is_isolated).map(Primary::id).collect::<Vec<_>>() {
-            let Some(primary) = layout.primary_mut(id) else { continue };
+        for id in layout
+            .primaries
+            .iter()
+            .filter(is_isolated)
+            .map(Primary::id)
+            .collect::<Vec<_>>()
+        {
+            let Some(primary) = layout.primary_mut(id) else {
+                continue;
+            };
             (primary.state, primary.problem) = (State::Down, Some(Problem::Isolated));
         }
 
-        layout.cluster.followed.retain(|&(_, at_us)| now_us <= at_us + HINT_VALID_US);
+        layout
+            .cluster
+            .followed
+            .retain(|&(_, at_us)| now_us <= at_us + HINT_VALID_US);
         layout.cluster.followed.extend(followed);
-        let mut views: Vec<_> =
-            reports.iter().filter_map(|&report| Some((report, &**report.slots.as_ref()?))).collect();
+        let mut views: Vec<_> = reports
+            .iter()
+            .filter_map(|&report| Some((report, &**report.slots.as_ref()?)))
+            .collect();
         views.sort_by_key(|(report, _)| std::cmp::Reverse((report.is_serving(), report.info.map(|info| info.epoch))));
         if !views.is_empty() {
             self.merge_views(layout, &views);
@@ -155,7 +200,9 @@ impl<T: Transport> Deployment<T> {
                 .info
                 .map(|info| info.digest())
                 .filter(|&of| of == layout.cluster.digest || report.slots.is_some());
-            let Some(primary) = layout.primary_at_mut(&report.address) else { continue };
+            let Some(primary) = layout.primary_at_mut(&report.address) else {
+                continue;
+            };
             primary.seen_digest = seen.unwrap_or(primary.seen_digest);
             primary.refuses_writes &= report.info.is_some_and(|info| !info.is_ok);
         }
@@ -163,7 +210,9 @@ impl<T: Transport> Deployment<T> {
 
     /// Records what a primary has said about itself.
     fn note_node(&self, layout: &mut Layout, report: &Report) {
-        let Some(primary) = layout.primary_at_mut(&report.address) else { return };
+        let Some(primary) = layout.primary_at_mut(&report.address) else {
+            return;
+        };
         // A node that serves its metadata key is the one that its own map names for that slot.
         let by_slot = || {
             let slot = slot_of(&[&self.config.keyspace.metadata(primary.metadata?)]);
@@ -173,7 +222,10 @@ impl<T: Transport> Deployment<T> {
         primary.name = report.name.or_else(by_slot).or(primary.name);
         primary.wants_map &= report.slots.is_none();
         let before = std::mem::replace(&mut primary.info, report.info);
-        if before.zip(report.info).is_some_and(|(before, now)| before.digest() != now.digest()) {
+        if before
+            .zip(report.info)
+            .is_some_and(|(before, now)| before.digest() != now.digest())
+        {
             // Slots may have gone to a node that the map does not show yet. This flushes the near cache.
             layout.slots_version += 1;
         }
@@ -185,20 +237,42 @@ impl<T: Transport> Deployment<T> {
         // A seed's address may be a load balancer's.
         let address = |node: &ClusterNode| {
             let has_answered = |of: &&Primary| !is_first && of.state == State::Live && of.name == Some(node.name);
-            Arc::clone(layout.primaries.iter().find(has_answered).map_or(&node.address, |of| &of.address))
+            Arc::clone(
+                layout
+                    .primaries
+                    .iter()
+                    .find(has_answered)
+                    .map_or(&node.address, |of| &of.address),
+            )
         };
-        let standing = |owner: &Arc<str>| layout.primary_at(owner).map_or(Standing::Unheard, |of| layout.standing(of));
-        let current = layout.slots.convert(|&id| layout.primary(id).map(|primary| Arc::clone(&primary.address)));
+        let standing = |owner: &Arc<str>| {
+            layout
+                .primary_at(owner)
+                .map_or(Standing::Unheard, |of| layout.standing(of))
+        };
+        let current = layout
+            .slots
+            .convert(|&id| layout.primary(id).map(|primary| Arc::clone(&primary.address)));
         let (mut merged, mut disputed) = (current.clone(), Vec::new());
         for (report, slots) in views {
             let view = NodeView {
                 node: Arc::clone(&report.address),
                 is_serving: report.is_serving(),
                 epoch: report.info.map_or(0, |info| info.epoch),
-                map: SlotMap::new(slots.ranges.iter().map(|(first, last, of)| (*first, *last, address(of))).collect()),
+                map: SlotMap::new(
+                    slots
+                        .ranges
+                        .iter()
+                        .map(|(first, last, of)| (*first, *last, address(of)))
+                        .collect(),
+                ),
             };
             let (map, owners) = merged.merged(&view, standing);
-            disputed.extend(owners.into_iter().filter(|of| views.iter().all(|(report, _)| report.address != *of)));
+            disputed.extend(
+                owners
+                    .into_iter()
+                    .filter(|of| views.iter().all(|(report, _)| report.address != *of)),
+            );
             merged = map;
         }
         layout.retain(|primary| merged.owners().any(|of| *of == primary.address) || now_us < primary.wanted_until_us);
@@ -208,7 +282,11 @@ impl<T: Transport> Deployment<T> {
             layout.slots_version += 1;
             layout.cluster.followed.clear();
         }
-        for primary in layout.primaries.iter_mut().filter(|primary| disputed.contains(&primary.address)) {
+        for primary in layout
+            .primaries
+            .iter_mut()
+            .filter(|primary| disputed.contains(&primary.address))
+        {
             primary.wants_map = true;
         }
         self.assign_metadata_keys(layout);
@@ -219,18 +297,33 @@ impl<T: Transport> Deployment<T> {
     fn note_members(&self, layout: &mut Layout, views: &[(&Report, &SlotReport)]) {
         let nodes = || views.iter().flat_map(|(_, slots)| &slots.ranges).map(|range| &range.2);
         for primary in layout.primaries.iter_mut().filter(|primary| primary.name.is_none()) {
-            primary.name = nodes().find(|node| node.address == primary.address).map(|node| node.name);
+            primary.name = nodes()
+                .find(|node| node.address == primary.address)
+                .map(|node| node.name);
         }
-        let mut replicas: Vec<_> = views.iter().flat_map(|(_, slots)| slots.replicas.iter().cloned()).collect();
+        let mut replicas: Vec<_> = views
+            .iter()
+            .flat_map(|(_, slots)| slots.replicas.iter().cloned())
+            .collect();
         replicas.sort_by(|one, other| one.1.address.cmp(&other.1.address));
         replicas.dedup_by(|one, other| one.1.address == other.1.address);
         let seeds = self.config.seeds.addresses();
-        let others = replicas.iter().map(|(_, replica)| &replica.address).filter(|of| !seeds.contains(of));
+        let others = replicas
+            .iter()
+            .map(|(_, replica)| &replica.address)
+            .filter(|of| !seeds.contains(of));
         layout.contacts = seeds.iter().chain(others).cloned().collect();
-        let named = views.iter().flat_map(|(report, slots)| slots.names().chain(report.name));
-        layout.cluster.known = named.chain(layout.primaries.iter().filter_map(|primary| primary.name)).collect();
+        let named = views
+            .iter()
+            .flat_map(|(report, slots)| slots.names().chain(report.name));
+        layout.cluster.known = named
+            .chain(layout.primaries.iter().filter_map(|primary| primary.name))
+            .collect();
         layout.cluster.replicas = replicas;
-        layout.cluster.digest = views.first().and_then(|(report, _)| report.info).map_or(0, |info| info.digest());
+        layout.cluster.digest = views
+            .first()
+            .and_then(|(report, _)| report.info)
+            .map_or(0, |info| info.digest());
         layout.cluster.fetched_us = self.now_us();
     }
 
@@ -270,7 +363,15 @@ impl Layout {
     /// A primary's slots: those that the layout gives it, and those that its report claims.
     pub(super) fn slots_of(&self, primary: &Primary, report: &Report) -> Vec<RangeInclusive<Slot>> {
         let is_own = |node: &ClusterNode| node.address == primary.address || Some(node.name) == report.name;
-        let claimed = report.slots.iter().flat_map(|slots| &slots.ranges).filter(|range| is_own(&range.2));
-        self.slots.slots_of(&primary.id()).into_iter().chain(claimed.map(|range| range.0..=range.1)).collect()
+        let claimed = report
+            .slots
+            .iter()
+            .flat_map(|slots| &slots.ranges)
+            .filter(|range| is_own(&range.2));
+        self.slots
+            .slots_of(&primary.id())
+            .into_iter()
+            .chain(claimed.map(|range| range.0..=range.1))
+            .collect()
     }
 }

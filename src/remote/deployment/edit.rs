@@ -19,7 +19,14 @@ use crate::remote::protocol::transport::Transport;
 
 impl<T: Transport> Deployment<T> {
     fn edit<'a>(&self, key: Key<'a>, cleared: Option<Header>, change: Change) -> Request<'a> {
-        Request::Edit(Cow::Borrowed(key.bytes()), Box::new(Edit { change, cleared, now_ms: self.now_ms() }))
+        Request::Edit(
+            Cow::Borrowed(key.bytes()),
+            Box::new(Edit {
+                change,
+                cleared,
+                now_ms: self.now_ms(),
+            }),
+        )
     }
 
     /// Reads keys and then sends a request, in one pipeline per primary.
@@ -31,14 +38,41 @@ impl<T: Transport> Deployment<T> {
     }
 
     pub(super) fn touch_request<'a>(&self, key: Key<'a>, lifetime: Lifetime, before_ms: u64) -> Request<'a> {
-        self.edit(key, self.last_clear(), Change::Touch { lifetime, tombstone_ms: self.config.tombstone_ms, before_ms })
+        self.edit(
+            key,
+            self.last_clear(),
+            Change::Touch {
+                lifetime,
+                tombstone_ms: self.config.tombstone_ms,
+                before_ms,
+            },
+        )
     }
 
     pub(super) fn claim<'a>(&self, lease: LeaseRequest<'a>, is_only_for_miss: bool) -> Request<'a> {
-        let (LeaseRequest { key, holder, ms, guards }, cleared) = (lease, self.last_clear());
+        let (
+            LeaseRequest {
+                key,
+                holder,
+                ms,
+                guards,
+            },
+            cleared,
+        ) = (lease, self.last_clear());
         let placeholder = guards.then(|| self.placeholder(self.transport.ticket(), cleared));
         let (print, slot) = (KeyPrint::of(key.bytes()), Some(self.partition_of(key)));
-        self.edit(key, cleared, Change::Claim(Claim { print, slot, holder, ms, placeholder, is_only_for_miss }))
+        self.edit(
+            key,
+            cleared,
+            Change::Claim(Claim {
+                print,
+                slot,
+                holder,
+                ms,
+                placeholder,
+                is_only_for_miss,
+            }),
+        )
     }
 
     fn leased(&self, lease: &LeaseRequest<'_>, reply: &Reply) -> Leased {
@@ -51,7 +85,11 @@ impl<T: Transport> Deployment<T> {
         Leased {
             is_taken,
             held: header.filter(|header| !header.is_placeholder() && !is_cleared(header)),
-            guard: header.filter(|_| lease.guards).map(|header| (reply.server, header)).into_iter().collect(),
+            guard: header
+                .filter(|_| lease.guards)
+                .map(|header| (reply.server, header))
+                .into_iter()
+                .collect(),
         }
     }
 
@@ -63,18 +101,29 @@ impl<T: Transport> Deployment<T> {
             if is_lock(&lease) {
                 let kind = LeaseKind::FillInSlot(KeyPrint::of(lease.key.bytes()), self.partition_of(lease.key));
                 // In this order: the previous holder stores its value before it releases the lease.
-                requests.push(Request::Lease { kind, holder: lease.holder, ms: lease.ms });
+                requests.push(Request::Lease {
+                    kind,
+                    holder: lease.holder,
+                    ms: lease.ms,
+                });
                 requests.push(Request::Head(Cow::Borrowed(lease.key.bytes())));
             } else {
                 requests.push(self.claim(lease, false));
             }
         }
-        let mode = if leases.iter().any(|lease| lease.guards) { Mode::ReadsClear } else { Mode::Plain };
+        let mode = if leases.iter().any(|lease| lease.guards) {
+            Mode::ReadsClear
+        } else {
+            Mode::Plain
+        };
         let mut replies = self.route(requests, mode).await.into_iter();
         let leased = |lease: &LeaseRequest<'_>| {
             let is_locked = is_lock(lease) && matches!(replies.next()?.response, Ok(Response::Lease(false)));
             let leased = self.leased(lease, &replies.next()?);
-            Some(Leased { is_taken: leased.is_taken || is_locked, ..leased })
+            Some(Leased {
+                is_taken: leased.is_taken || is_locked,
+                ..leased
+            })
         };
         leases.iter().map(leased).map(Option::unwrap_or_default).collect()
     }
@@ -92,8 +141,12 @@ impl<T: Transport> Deployment<T> {
         key: Key<'_>,
         lifetime: Lifetime,
     ) -> (Reads, Option<bool>) {
-        let (reads, reply) = self.after_reads(keys, self.touch_request(key, lifetime, u64::MAX)).await;
-        let Ok(Response::Edited(edited)) = reply.response else { return (reads, None) };
+        let (reads, reply) = self
+            .after_reads(keys, self.touch_request(key, lifetime, u64::MAX))
+            .await;
+        let Ok(Response::Edited(edited)) = reply.response else {
+            return (reads, None);
+        };
         let is_cleared = |record: &Record<'_>| self.last_clear().is_some_and(|cleared| cleared.clears(&record.header));
         let is_touched = match edited.record.filter(|record| !is_cleared(record)) {
             Some(_) => edited.is_done.then_some(true),

@@ -31,7 +31,11 @@ impl<T: Transport> Deployment<T> {
     /// Whether a call must send a heartbeat before it uses this primary.
     #[inline]
     pub(super) fn is_overdue(&self, primary: &Primary) -> bool {
-        let staleness_us = self.shared.settings.near.map_or(u128::MAX, |near| near.staleness.as_micros());
+        let staleness_us = self
+            .shared
+            .settings
+            .near
+            .map_or(u128::MAX, |near| near.staleness.as_micros());
         u128::from(self.now_us().saturating_sub(primary.asked_us))
             > staleness_us.min((HEARTBEAT_AGE_MAX_MS * 1000).into())
     }
@@ -40,7 +44,11 @@ impl<T: Transport> Deployment<T> {
     /// a cluster need not pay for.
     pub(super) async fn background_heartbeat(&self) {
         let (layout, now_us) = (self.layout.load_full(), self.now_us());
-        let pause_us = self.shared.settings.near.map_or(u128::MAX, |near| near.staleness.as_micros() / 2);
+        let pause_us = self
+            .shared
+            .settings
+            .near
+            .map_or(u128::MAX, |near| near.staleness.as_micros() / 2);
         let recent_us = pause_us.min((HEARTBEAT_MS * 1000).into()) * 17 / 20;
         let is_recent = |of: &Primary| !of.wants_map && u128::from(now_us.saturating_sub(of.asked_us)) < recent_us;
         let (live, down): (Vec<_>, Vec<_>) = layout.primaries.iter().partition(|of| of.state == State::Live);
@@ -51,7 +59,8 @@ impl<T: Transport> Deployment<T> {
         {
             return self.heartbeat_all().await;
         }
-        self.heartbeat_round(&down.into_iter().map(Primary::id).collect::<Vec<_>>(), true).await;
+        self.heartbeat_round(&down.into_iter().map(Primary::id).collect::<Vec<_>>(), true)
+            .await;
         let layout = self.layout.load_full();
         if layout.primaries.iter().any(|of| of.asked_us == 0)
             || layout.primaries.iter().all(|of| of.state != State::Down)
@@ -66,12 +75,21 @@ impl<T: Transport> Deployment<T> {
             self.ask_sentinels(service, sentinels).await;
         }
         let ids = |is_chosen: fn(&Primary) -> bool| -> Vec<NodeId> {
-            self.layout.load().primaries.iter().filter(|primary| is_chosen(primary)).map(Primary::id).collect()
+            self.layout
+                .load()
+                .primaries
+                .iter()
+                .filter(|primary| is_chosen(primary))
+                .map(Primary::id)
+                .collect()
         };
         let were_live = ids(|primary| primary.state == State::Live);
         self.heartbeat_round(&ids(|_| true), true).await;
         let witnesses = ids(|primary| primary.state != State::Down);
-        if !witnesses.is_empty() && ids(|primary| primary.state == State::Down).iter().any(|id| were_live.contains(id))
+        if !witnesses.is_empty()
+            && ids(|primary| primary.state == State::Down)
+                .iter()
+                .any(|id| were_live.contains(id))
         {
             // The others may already know its successor or its new address.
             self.heartbeat_round(&witnesses, true).await;
@@ -93,7 +111,11 @@ impl<T: Transport> Deployment<T> {
     /// With `asks_replicas`, the replicas of a cluster's doubtful primaries are asked whether they have taken over.
     async fn heartbeat_round(&self, ids: &[NodeId], asks_replicas: bool) {
         let (before, sent_us) = (self.layout.load_full(), self.now_us());
-        let asked: Vec<&Primary> = before.primaries.iter().filter(|primary| ids.contains(&primary.id())).collect();
+        let asked: Vec<&Primary> = before
+            .primaries
+            .iter()
+            .filter(|primary| ids.contains(&primary.id()))
+            .collect();
         let round = self.heartbeats.fetch_add(1, Ordering::Relaxed);
         // Memory changes slowly, and an idle client should cost the server little.
         let wants_memory = |primary: &Primary| match before.is_cluster {
@@ -112,7 +134,11 @@ impl<T: Transport> Deployment<T> {
             requests.extend(self.is_single_server().then_some(Request::Topology));
             (Arc::clone(&primary.address), ServerBatch::new(primary.id(), requests))
         };
-        let replicas = if asks_replicas { before.replica_batches(round) } else { Vec::new() };
+        let replicas = if asks_replicas {
+            before.replica_batches(round)
+        } else {
+            Vec::new()
+        };
         let mut reports = self.ask(asked.iter().map(batch).chain(replicas)).await;
         let received_us = self.now_us();
         self.resample_clocks(&asked, &mut reports, sent_us, received_us).await;
@@ -131,11 +157,19 @@ impl<T: Transport> Deployment<T> {
             }
         }
         let has_new_link = self.update(|layout| {
-            let generation = layout.primaries.iter().map(|primary| primary.member_id).collect::<Vec<_>>();
-            reports.iter().take(asked.len()).for_each(|report| apply(layout, report, (sent_us, received_us)));
+            let generation = layout
+                .primaries
+                .iter()
+                .map(|primary| primary.member_id)
+                .collect::<Vec<_>>();
+            reports
+                .iter()
+                .take(asked.len())
+                .for_each(|report| apply(layout, report, (sent_us, received_us)));
             let has_new_link = !layout.primaries.iter().map(|primary| primary.member_id).eq(generation);
             for primary in layout.primaries.iter().filter(|primary| ids.contains(&primary.id())) {
-                self.transport.restrict_writes(primary.id(), if layout.is_cluster { primary.run } else { 0 });
+                self.transport
+                    .restrict_writes(primary.id(), if layout.is_cluster { primary.run } else { 0 });
             }
             if let Some(survey) = survey.filter(|_| layout.is_cluster) {
                 self.update_cluster(layout, &reports, survey, sent_us);
@@ -159,17 +193,33 @@ impl<T: Transport> Deployment<T> {
 
     /// Adds better clock estimates to the reports of these primaries: see [`skew::resample`].
     async fn resample_clocks(&self, asked: &[&Primary], reports: &mut [Report], sent_us: u64, received_us: u64) {
-        let times = asked.iter().zip(&*reports).map(|(of, report)| (of.id(), of.clock, report.time_us)).collect();
+        let times = asked
+            .iter()
+            .zip(&*reports)
+            .map(|(of, report)| (of.id(), of.clock, report.time_us))
+            .collect();
         let clocks = skew::resample(&self.transport, times, sent_us, received_us).await;
-        reports.iter_mut().zip(clocks).for_each(|(report, clock)| report.resampled = clock);
+        reports
+            .iter_mut()
+            .zip(clocks)
+            .for_each(|(report, clock)| report.resampled = clock);
     }
 
     /// Sets the client's clock from the primaries'. While none has told its time, a replica in the URL is better than nothing.
     fn update_clock(&self, reports: &[Report], sent_us: u64, received_us: u64) {
-        let mut clocks: Vec<_> = self.layout.load().primaries.iter().map(|primary| primary.clock).collect();
+        let mut clocks: Vec<_> = self
+            .layout
+            .load()
+            .primaries
+            .iter()
+            .map(|primary| primary.clock)
+            .collect();
         if clocks.iter().all(|clock| clock.ahead_us.is_none()) {
             let mut clock = ClockOffset::default();
-            reports.iter().filter_map(|of| of.time_us).for_each(|time_us| clock.update(time_us, sent_us, received_us));
+            reports
+                .iter()
+                .filter_map(|of| of.time_us)
+                .for_each(|time_us| clock.update(time_us, sent_us, received_us));
             clocks.push(clock);
         }
         self.shared.clock.update(clocks.into_iter(), received_us);
@@ -182,19 +232,33 @@ impl<T: Transport> Deployment<T> {
             return Vec::new();
         }
         let batches = self.transport.execute(batches).await;
-        addresses.iter().zip(batches).map(|(address, batch)| Report::new(address, batch)).collect()
+        addresses
+            .iter()
+            .zip(batches)
+            .map(|(address, batch)| Report::new(address, batch))
+            .collect()
     }
 
     /// Tells the client's history about a primary's report.
     fn observe(&self, layout: &Layout, primary: &Primary, report: &Report, sent_us: u64) {
         let is_cluster = layout.is_cluster;
         // Outside a cluster, every primary succeeds the one before.
-        let name = if is_cluster { Arc::clone(&primary.address) } else { "".into() };
+        let name = if is_cluster {
+            Arc::clone(&primary.address)
+        } else {
+            "".into()
+        };
         match report.hello.filter(|_| report.is_healthy()) {
             // A seed has turned out to be a cluster node, and is asked again.
             Some(hello) if hello.is_cluster && !is_cluster => {}
             Some(Hello { run, .. }) => {
-                let Report { link, replication, persistence, epoch, .. } = *report;
+                let Report {
+                    link,
+                    replication,
+                    persistence,
+                    epoch,
+                    ..
+                } = *report;
                 let (server, may_be_successor) = (primary.id(), is_cluster);
                 let seen = Observation {
                     name,
@@ -223,7 +287,9 @@ impl<T: Transport> Deployment<T> {
         let live = || layout.primaries.iter().filter(|primary| primary.state == State::Live);
         let confirmed_us = live().map(|primary| primary.confirmed_us).min();
         let valid_us = confirmed_us.and_then(|confirmed_us| {
-            live().try_fold(confirmed_us, |oldest, primary| Some(oldest.min(tracked_us(primary.member_id)?)))
+            live().try_fold(confirmed_us, |oldest, primary| {
+                Some(oldest.min(tracked_us(primary.member_id)?))
+            })
         });
         // With one primary, entries stay valid for the time that was already granted.
         if valid_us.is_none() && layout.primaries.len() == 1 && near.is_trusted(now_us) {
@@ -231,7 +297,9 @@ impl<T: Transport> Deployment<T> {
         }
         // The near cache is flushed when this changes. So it never holds entries of a primary that is down, or of a slot that has
         // moved: neither would be invalidated.
-        let sources = live().map(|primary| u64::from(primary.member_id.since)).chain([layout.slots_version]);
+        let sources = live()
+            .map(|primary| u64::from(primary.member_id.since))
+            .chain([layout.slots_version]);
         let sources = point(&sources.collect::<Vec<_>>());
         // Without listeners, entries live for half of `staleness` from this time, which must not outlast the confirmation.
         let half_us = u64::try_from(near.settings().staleness.as_micros() / 2).unwrap_or(u64::MAX);
@@ -248,9 +316,13 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
     layout.listed_members = layout.listed_members.max(report.listed_members);
     let (generation, is_cluster) = (layout.next_generation(), layout.is_cluster);
     // The primary may have been replaced meanwhile.
-    let Some(primary) = layout.primary_at_mut(&report.address) else { return };
+    let Some(primary) = layout.primary_at_mut(&report.address) else {
+        return;
+    };
     primary.clock = report.resampled.unwrap_or(primary.clock);
-    report.time_us.inspect(|&time_us| primary.clock.update(time_us, sent_us, received_us));
+    report
+        .time_us
+        .inspect(|&time_us| primary.clock.update(time_us, sent_us, received_us));
     if primary.asked_us > sent_us {
         // A later heartbeat has overtaken this one.
         return;
@@ -262,7 +334,10 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
             (primary.wants_map, primary.wanted_until_us) = (false, 0);
         }
         primary.problem.take_if(|problem| *problem == Problem::ForeignNode);
-        primary.problem = report.is_foreign.then_some(Problem::ForeignNode).or(primary.problem.take());
+        primary.problem = report
+            .is_foreign
+            .then_some(Problem::ForeignNode)
+            .or(primary.problem.take());
         return;
     };
     if hello.is_cluster && !is_cluster {
@@ -276,7 +351,10 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
     }
     primary.memory = report.memory.clone().or(primary.memory.take());
     primary.clear_state = report.clear_state;
-    primary.problem = report.unavailable.clone().or_else(|| report.time_us.is_none().then_some(Problem::NoTime));
+    primary.problem = report
+        .unavailable
+        .clone()
+        .or_else(|| report.time_us.is_none().then_some(Problem::NoTime));
     if report.is_healthy() {
         (primary.state, primary.confirmed_us) = (State::Live, sent_us);
     } else if !hello.is_primary || is_new_link || primary.state != State::Live {

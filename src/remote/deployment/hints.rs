@@ -44,7 +44,10 @@ impl Layout {
     fn doubtful(&self) -> Vec<&Primary> {
         let is_serving = |primary: &Primary| matches!(self.standing(primary), Standing::Serving(_));
         // While all say that the cluster is down, none has been replaced.
-        let any_serves = self.primaries.iter().any(|primary| is_serving(primary) || primary.state == State::Unheard);
+        let any_serves = self
+            .primaries
+            .iter()
+            .any(|primary| is_serving(primary) || primary.state == State::Unheard);
         let is_doubtful = |of: &&Primary| match of.state {
             State::Live => any_serves && !is_serving(of) || self.primaries.len() == 1 && of.is_failing(),
             state => state == State::Down,
@@ -82,12 +85,27 @@ impl Layout {
     /// Asks the replicas of doubtful primaries as witnesses: they are the first to know of their own promotion. One other replica
     /// is asked too, because these may have died with their primary.
     pub(super) fn replica_batches(&self, round: u64) -> Vec<(Arc<str>, ServerBatch<'static>)> {
-        let doubtful = if self.cluster.replicas.is_empty() { Vec::new() } else { self.doubtful() };
-        let mut in_turn = round.checked_rem(doubtful.len() as u64).map(|turn| &doubtful[turn as usize]);
+        let doubtful = if self.cluster.replicas.is_empty() {
+            Vec::new()
+        } else {
+            self.doubtful()
+        };
+        let mut in_turn = round
+            .checked_rem(doubtful.len() as u64)
+            .map(|turn| &doubtful[turn as usize]);
         let batch = |(of, replica): &(NodeName, ClusterNode)| {
-            let number = self.number_of(&replica.address).filter(|_| self.primary_at(&replica.address).is_none())?;
-            let key = doubtful.iter().find(|primary| primary.name == Some(*of)).or_else(|| in_turn.take())?.metadata?;
-            Some((Arc::clone(&replica.address), ServerBatch::new(number, vec![Request::ReadMarker(key)])))
+            let number = self
+                .number_of(&replica.address)
+                .filter(|_| self.primary_at(&replica.address).is_none())?;
+            let key = doubtful
+                .iter()
+                .find(|primary| primary.name == Some(*of))
+                .or_else(|| in_turn.take())?
+                .metadata?;
+            Some((
+                Arc::clone(&replica.address),
+                ServerBatch::new(number, vec![Request::ReadMarker(key)]),
+            ))
         };
         self.cluster.replicas.iter().filter_map(batch).collect()
     }
@@ -95,13 +113,26 @@ impl Layout {
     /// The hints to follow now, and whether others have to wait. Of those that any node can settle, one is followed.
     pub(super) fn hints(&self, reports: &[Report], now_us: u64) -> (Vec<Hint>, bool) {
         let is_new = |hint: &Hint| {
-            self.cluster.followed.iter().all(|&(of, at_us)| of != hint.digest || now_us > at_us + HINT_VALID_US)
+            self.cluster
+                .followed
+                .iter()
+                .all(|&(of, at_us)| of != hint.digest || now_us > at_us + HINT_VALID_US)
         };
         let all = (0..reports.len()).filter(|&at| reports[at].link != 0 && reports[at].slots.is_none());
-        let all = all.flat_map(|at| self.hints_of(at, &reports[at], now_us).into_iter().flatten().find(is_new));
+        let all = all.flat_map(|at| {
+            self.hints_of(at, &reports[at], now_us)
+                .into_iter()
+                .flatten()
+                .find(is_new)
+        });
         let (mut chosen, others): (Vec<_>, Vec<_>) = all.partition(|hint| hint.is_own);
         if chosen.is_empty() && reports.iter().all(|report| report.slots.is_none()) {
-            let rank = |hint: &&Hint| (reports[hint.report].is_serving(), reports[hint.report].info.map(|of| of.epoch));
+            let rank = |hint: &&Hint| {
+                (
+                    reports[hint.report].is_serving(),
+                    reports[hint.report].info.map(|of| of.epoch),
+                )
+            };
             chosen.extend(others.iter().max_by_key(rank));
             return (chosen, others.len() > 1);
         }
@@ -110,8 +141,15 @@ impl Layout {
 
     fn hints_of(&self, at: usize, report: &Report, now_us: u64) -> [Option<Hint>; 4] {
         let (primary, text) = (self.primary_at(&report.address), |text: &str| digest(text.as_bytes()));
-        let hint = |is_own, words: &[u64]| Hint { report: at, digest: point(words), is_own };
-        let (info, is_serving) = (report.info.map_or(0, |info| info.digest()), u64::from(report.is_serving()));
+        let hint = |is_own, words: &[u64]| Hint {
+            report: at,
+            digest: point(words),
+            is_own,
+        };
+        let (info, is_serving) = (
+            report.info.map_or(0, |info| info.digest()),
+            u64::from(report.is_serving()),
+        );
         if report.hello.is_some() && !report.is_cluster_node() || self.is_stranger(report) {
             return [None; 4];
         }
@@ -124,7 +162,10 @@ impl Layout {
                 || primary.name.zip(report.name).is_some_and(|(before, now)| before != now)
         });
         let own = (is_unknown || has_changed).then(|| {
-            let (name, moved_to) = (if is_unknown { name } else { 0 }, report.moved_to.as_deref().map_or(0, text));
+            let (name, moved_to) = (
+                if is_unknown { name } else { 0 },
+                report.moved_to.as_deref().map_or(0, text),
+            );
             hint(true, &[text(&report.address), name, info, is_serving, moved_to])
         });
         if is_unknown {
@@ -132,9 +173,15 @@ impl Layout {
         }
         let is_unseen = info != 0 && info != self.cluster.digest && primary.is_none_or(|of| of.seen_digest != info);
         let witnessed = report.witnessed.as_ref().and_then(|(key, owner)| {
-            let doubtful = self.primaries.iter().find(|of| of.metadata == Some(*key) && of.address != *owner)?;
+            let doubtful = self
+                .primaries
+                .iter()
+                .find(|of| of.metadata == Some(*key) && of.address != *owner)?;
             let is_down = u64::from(doubtful.state == State::Down);
-            Some(hint(false, &[text(&doubtful.address), is_down, text(owner), info, is_serving]))
+            Some(hint(
+                false,
+                &[text(&doubtful.address), is_down, text(owner), info, is_serving],
+            ))
         });
         let age_us = now_us.saturating_sub(self.cluster.fetched_us);
         let is_old = age_us > HINT_VALID_US.max(self.slots.ranges() as u64 * REFRESH_PER_RANGE_US)

@@ -31,13 +31,18 @@ pub(super) struct Verdict {
 }
 
 fn names(report: &Report) -> impl Iterator<Item = NodeName> {
-    report.name.into_iter().chain(report.slots.iter().flat_map(|slots| slots.names()))
+    report
+        .name
+        .into_iter()
+        .chain(report.slots.iter().flat_map(|slots| slots.names()))
 }
 
 impl Layout {
     /// Whether a report is from a node of the cluster.
     pub(super) fn recognizes(&self, report: &Report) -> bool {
-        let Some(hello) = report.hello.filter(|hello| hello.is_cluster) else { return false };
+        let Some(hello) = report.hello.filter(|hello| hello.is_cluster) else {
+            return false;
+        };
         let is_same_process = |of: &Primary| of.link == report.link || hello.run != 0 && of.run == hello.run;
         self.cluster.known.is_empty()
             || names(report).any(|name| self.cluster.known.contains(&name))
@@ -58,9 +63,18 @@ impl Layout {
             let maps: Vec<BTreeSet<_>> = reports.iter().map(|report| names(report).collect()).collect();
             let support = |map: &&BTreeSet<_>| maps.iter().filter(|other| !other.is_disjoint(map)).count();
             let with_slots = maps.iter().zip(&*reports).filter(|(_, report)| report.slots.is_some());
-            with_slots.map(|(map, _)| map).rev().max_by_key(support).cloned().unwrap_or_default()
+            with_slots
+                .map(|(map, _)| map)
+                .rev()
+                .max_by_key(support)
+                .cloned()
+                .unwrap_or_default()
         } else {
-            reports.iter().filter(|report| self.recognizes(report)).flat_map(names).collect()
+            reports
+                .iter()
+                .filter(|report| self.recognizes(report))
+                .flat_map(names)
+                .collect()
         };
         let mut verdict = Verdict::default();
         for report in reports {
@@ -99,9 +113,16 @@ impl Layout {
             return false;
         }
         let has_majority = 2 * verdict.replaced_seeds > seeds.addresses().len();
-        let patience_us = if has_majority { LOST_US } else { LOST_WITHOUT_MAJORITY_US };
+        let patience_us = if has_majority {
+            LOST_US
+        } else {
+            LOST_WITHOUT_MAJORITY_US
+        };
         // One heartbeat is never enough: this process may have been suspended during it.
-        let is_gone = self.cluster.lost_us.is_some_and(|lost_us| sent_us > lost_us && now_us >= lost_us + patience_us);
+        let is_gone = self
+            .cluster
+            .lost_us
+            .is_some_and(|lost_us| sent_us > lost_us && now_us >= lost_us + patience_us);
         self.cluster.lost_us.get_or_insert(sent_us);
         is_gone && verdict.replaced_seeds > 0
     }

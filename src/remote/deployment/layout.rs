@@ -92,7 +92,12 @@ impl Primary {
 }
 
 fn member(member_id: MemberId, address: &str) -> Member {
-    Member { member_id, part: Part::Stays, weight: 1, address: address.to_owned() }
+    Member {
+        member_id,
+        part: Part::Stays,
+        weight: 1,
+        address: address.to_owned(),
+    }
 }
 
 /// A client's knowledge of a deployment.
@@ -137,15 +142,24 @@ impl Layout {
 
     /// The server number of a primary or a contact.
     pub(super) fn number_of(&self, address: &Arc<str>) -> Option<NodeId> {
-        let contact = || self.numbered_contacts().find(|(_, of)| *of == address).map(|(id, _)| id);
+        let contact = || {
+            self.numbered_contacts()
+                .find(|(_, of)| *of == address)
+                .map(|(id, _)| id)
+        };
         self.primary_at(address).map(Primary::id).or_else(contact)
     }
 
     /// Whether most other primaries have seen a later epoch than this one. One alone may be the isolated one.
     pub(super) fn is_behind(&self, primary: &Primary) -> bool {
-        let others = self.primaries.iter().filter(|other| other.id() != primary.id() && other.state == State::Live);
+        let others = self
+            .primaries
+            .iter()
+            .filter(|other| other.id() != primary.id() && other.state == State::Live);
         let epochs = || others.clone().filter_map(|other| other.info).map(|info| info.epoch);
-        primary.info.is_some_and(|own| 2 * epochs().filter(|&epoch| epoch > own.epoch).count() > epochs().count())
+        primary
+            .info
+            .is_some_and(|own| 2 * epochs().filter(|&epoch| epoch > own.epoch).count() > epochs().count())
     }
 
     /// How far a primary's claim to its slots can be trusted.
@@ -162,7 +176,11 @@ impl Layout {
     /// The primary that owns a slot. `slot` is only called in a cluster.
     #[inline]
     pub(super) fn owner(&self, slot: impl FnOnce() -> Option<Slot>) -> Option<NodeId> {
-        if self.is_cluster { self.slots.owner(slot()?).copied() } else { Some(0) }
+        if self.is_cluster {
+            self.slots.owner(slot()?).copied()
+        } else {
+            Some(0)
+        }
     }
 
     /// The number of the primary at this address, which is added if it is new. `None` if there are already [`NODES_MAX`].
@@ -172,7 +190,10 @@ impl Layout {
         }
         let id = (0..NODES_MAX).find(|&id| self.primary(id).is_none())?;
         let primary = Primary {
-            member_id: MemberId { id, since: self.next_generation() },
+            member_id: MemberId {
+                id,
+                since: self.next_generation(),
+            },
             address: Arc::clone(address),
             state: State::Unheard,
             problem: None,
@@ -243,18 +264,27 @@ impl Layout {
 
     /// Every server that the transport must be able to reach.
     pub(super) fn members(&self) -> Vec<Member> {
-        let contacts = self.numbered_contacts().map(|(id, address)| member(MemberId { id, since: 0 }, address));
+        let contacts = self
+            .numbered_contacts()
+            .map(|(id, address)| member(MemberId { id, since: 0 }, address));
         self.primaries.iter().map(Primary::member).chain(contacts).collect()
     }
 
     pub(super) fn server_states(&self) -> Vec<ServerState> {
         let common_us = common_offset_us(self.primaries.iter().map(|primary| primary.clock));
-        let announced = if self.is_cluster { Problem::AnnouncedByCluster } else { Problem::AnnouncedBySentinel };
+        let announced = if self.is_cluster {
+            Problem::AnnouncedByCluster
+        } else {
+            Problem::AnnouncedBySentinel
+        };
         let is_unreached = |primary: &Primary| !primary.is_seed && primary.state == State::Down && primary.link == 0;
         let state = |primary: &Primary| ServerState {
             member: primary.member(),
             state: primary.state,
-            problem: primary.problem.clone().or_else(|| is_unreached(primary).then(|| announced.clone())),
+            problem: primary
+                .problem
+                .clone()
+                .or_else(|| is_unreached(primary).then(|| announced.clone())),
             run: primary.run,
             memory: primary.memory.clone(),
             metadata: primary.metadata,

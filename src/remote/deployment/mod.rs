@@ -212,7 +212,10 @@ impl<T: Transport> Backend for Deployment<T> {
     }
 
     fn first_owner(&self, key: Key<'_>) -> NodeId {
-        self.layout.load().owner(|| Some(self.partition_of(key))).unwrap_or_default()
+        self.layout
+            .load()
+            .owner(|| Some(self.partition_of(key)))
+            .unwrap_or_default()
     }
 
     fn last_clear(&self) -> Option<Header> {
@@ -290,7 +293,11 @@ impl<T: Transport> Backend for Deployment<T> {
     }
 
     async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {
-        let batch = self.transport.execute(vec![ServerBatch::new(server, vec![Request::Scan(cursor)])]).await.pop()?;
+        let batch = self
+            .transport
+            .execute(vec![ServerBatch::new(server, vec![Request::Scan(cursor)])])
+            .await
+            .pop()?;
         match batch.reply.ok()?.responses.pop()? {
             Response::Keys(keys, next) => Some((keys, next)),
             _ => None,
@@ -312,8 +319,16 @@ impl<T: Transport> Backend for Deployment<T> {
     /// The client keeps no replicas of its own, so there is nothing to compare.
     async fn sync(&self) -> Repaired {
         self.heartbeat_all().await;
-        let complete = self.layout.load().primaries.iter().all(|primary| primary.state == State::Live);
-        Repaired { complete, ..Repaired::default() }
+        let complete = self
+            .layout
+            .load()
+            .primaries
+            .iter()
+            .all(|primary| primary.state == State::Live);
+        Repaired {
+            complete,
+            ..Repaired::default()
+        }
     }
 
     fn trust_near(&self, tracked_us: impl Fn(MemberId) -> Option<u64>) {

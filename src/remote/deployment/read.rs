@@ -38,16 +38,31 @@ impl Held {
 
     /// `None` unless the primary answered with a record or a miss.
     fn record(self) -> Option<Option<Record<'static>>> {
-        if let Self::Record(record) = self { Some(record) } else { None }
+        if let Self::Record(record) = self {
+            Some(record)
+        } else {
+            None
+        }
     }
 }
 
 impl<T: Transport> Deployment<T> {
     fn fetch<'a>(&'a self, keys: &'a [Key<'_>], fetch: Fetch, is_scan: bool) -> impl Future<Output = Vec<Reply>> {
-        let request = if fetch == Fetch::Value { Request::Read } else { Request::Head };
+        let request = if fetch == Fetch::Value {
+            Request::Read
+        } else {
+            Request::Head
+        };
         // Only scans read the headers of many keys.
-        let mode = if is_scan || fetch == Fetch::Header && keys.len() > 1 { Mode::Background } else { Mode::Plain };
-        self.route(keys.iter().map(|key| request(Cow::Borrowed(key.bytes()))).collect(), mode)
+        let mode = if is_scan || fetch == Fetch::Header && keys.len() > 1 {
+            Mode::Background
+        } else {
+            Mode::Plain
+        };
+        self.route(
+            keys.iter().map(|key| request(Cow::Borrowed(key.bytes()))).collect(),
+            mode,
+        )
     }
 
     pub(super) async fn read_keys(&self, keys: &[Key<'_>], fetch: Fetch) -> Vec<Result<ReadOutcome, Error>> {
@@ -57,14 +72,20 @@ impl<T: Transport> Deployment<T> {
     pub(super) fn read_outcomes(&self, keys: &[Key<'_>], replies: Vec<Reply>) -> Vec<Result<ReadOutcome, Error>> {
         let (now_ms, layout) = (self.now_ms(), self.layout.load());
         // A slot can migrate unnoticed to a primary that is unreachable. Only the keys that exist are invalidated then.
-        let (cleared, hears_all) = (layout.cleared, layout.primaries.iter().all(|of| of.state == State::Live));
+        let (cleared, hears_all) = (
+            layout.cleared,
+            layout.primaries.iter().all(|of| of.state == State::Live),
+        );
         let outcome = |(key, reply): (&Key<'_>, Reply)| {
             // No listener may be connected yet to a node that is still importing the slot.
             let (server, is_cacheable) = (reply.server, !reply.is_migrating);
             let lookup = match Held::of(reply, cleared) {
                 Held::Foreign => return Err(foreign_key(server, *key)),
                 Held::Unknown => {
-                    return Ok(ReadOutcome { lookup: Lookup::Miss(Miss::ServerDown), is_cacheable: false });
+                    return Ok(ReadOutcome {
+                        lookup: Lookup::Miss(Miss::ServerDown),
+                        is_cacheable: false,
+                    });
                 }
                 Held::Record(None) => {
                     return Ok(ReadOutcome {
@@ -84,14 +105,24 @@ impl<T: Transport> Deployment<T> {
     pub(super) async fn read_records(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {
         let replies = self.fetch(keys, Fetch::Value, true).await;
         let cleared = self.last_clear();
-        replies.into_iter().map(|reply| Held::of(reply, cleared).record().flatten()).collect()
+        replies
+            .into_iter()
+            .map(|reply| Held::of(reply, cleared).record().flatten())
+            .collect()
     }
 
     pub(super) async fn inspect_keys(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
         let replies = self.fetch(keys, Fetch::Header, false).await;
         let cleared = self.last_clear();
         let replica = |reply: Reply| {
-            let (server, state) = (reply.server, if reply.response.is_ok() { State::Live } else { State::Down });
+            let (server, state) = (
+                reply.server,
+                if reply.response.is_ok() {
+                    State::Live
+                } else {
+                    State::Down
+                },
+            );
             vec![Replica::new(server, state, reply.response.as_ref().ok(), cleared)]
         };
         replies.into_iter().map(replica).collect()

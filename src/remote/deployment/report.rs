@@ -43,7 +43,10 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn new(address: &Arc<str>, batch: ServerBatch<'_>) -> Self {
-        let mut report = Self { address: Arc::clone(address), ..Self::default() };
+        let mut report = Self {
+            address: Arc::clone(address),
+            ..Self::default()
+        };
         let Ok(reply) = batch.reply else { return report };
         report.link = reply.link;
         for (request, response) in batch.requests.iter().zip(reply.responses) {
@@ -94,7 +97,10 @@ impl Report {
 
     /// Drops its answers, as if there had been none.
     pub(super) fn discard(&mut self) {
-        *self = Self { address: Arc::clone(&self.address), ..Self::default() };
+        *self = Self {
+            address: Arc::clone(&self.address),
+            ..Self::default()
+        };
     }
 
     /// Whether it answered as a primary that serves requests.

@@ -49,7 +49,12 @@ pub(super) struct Reply {
     pub(super) marker: Option<Option<Header>>,
 }
 
-const UNSENT: Reply = Reply { server: 0, response: Err(TransportError::Down), is_migrating: false, marker: None };
+const UNSENT: Reply = Reply {
+    server: 0,
+    response: Err(TransportError::Down),
+    is_migrating: false,
+    marker: None,
+};
 
 /// A request that still needs a response.
 struct Pending<'a> {
@@ -84,7 +89,11 @@ struct Routing<'a> {
 
 impl<'a> Routing<'a> {
     fn new(requests: Vec<Request<'a>>) -> Self {
-        let pending = requests.into_iter().enumerate().map(|(index, request)| Pending { index, request, asking: None });
+        let pending = requests.into_iter().enumerate().map(|(index, request)| Pending {
+            index,
+            request,
+            asking: None,
+        });
         let pending: Vec<_> = pending.collect();
         Self {
             count: pending.len(),
@@ -133,9 +142,13 @@ impl<T: Transport> Deployment<T> {
                 // Later calls fail at once, until a heartbeat finds these primaries serving again. A single error is no reason for
                 // that: the time may have gone to another shard.
                 routing.busy.retain(|server| busy_before.contains(server));
-                let (read_only, down) =
-                    routing.busy.iter().partition::<Vec<NodeId>, _>(|of| routing.read_only.contains(of));
-                read_only.into_iter().for_each(|server| self.mark(&layout, server, |of| of.refuses_writes = true));
+                let (read_only, down) = routing
+                    .busy
+                    .iter()
+                    .partition::<Vec<NodeId>, _>(|of| routing.read_only.contains(of));
+                read_only
+                    .into_iter()
+                    .for_each(|server| self.mark(&layout, server, |of| of.refuses_writes = true));
                 down.into_iter().for_each(|server| self.mark_down(&layout, server));
                 break;
             }
@@ -153,18 +166,30 @@ impl<T: Transport> Deployment<T> {
 
     /// Fails the replies of unconfirmed primaries, unless a heartbeat confirms them.
     async fn confirm(&self, routing: &mut Routing<'_>) {
-        self.heartbeat_primaries(&routing.unconfirmed.iter().map(|(id, _)| *id).collect::<Vec<_>>()).await;
+        self.heartbeat_primaries(&routing.unconfirmed.iter().map(|(id, _)| *id).collect::<Vec<_>>())
+            .await;
         let layout = self.layout.load();
         // The heartbeat may have given the number to another primary.
-        let is_replaced = |of: &Primary| routing.unconfirmed.iter().any(|(id, at)| *id == of.id() && *at != of.address);
-        let is_live = |server| layout.primary(server).is_some_and(|of| of.state == State::Live && !is_replaced(of));
+        let is_replaced = |of: &Primary| {
+            routing
+                .unconfirmed
+                .iter()
+                .any(|(id, at)| *id == of.id() && *at != of.address)
+        };
+        let is_live = |server| {
+            layout
+                .primary(server)
+                .is_some_and(|of| of.state == State::Live && !is_replaced(of))
+        };
         for reply in routing.replies.iter_mut().filter(|reply| !is_live(reply.server)) {
             reply.response = Err(TransportError::Silent);
         }
     }
 
     fn target(&self, layout: &Layout, pending: &Pending<'_>) -> Option<NodeId> {
-        pending.asking.or_else(|| layout.owner(|| self.config.keyspace.slot_of_request(&pending.request)))
+        pending
+            .asking
+            .or_else(|| layout.owner(|| self.config.keyspace.slot_of_request(&pending.request)))
     }
 
     /// The cluster nodes that these requests need and whose last heartbeat is too old.
@@ -172,8 +197,14 @@ impl<T: Transport> Deployment<T> {
         if !layout.is_cluster {
             return Vec::new();
         }
-        let overdue = layout.primaries.iter().filter(|primary| self.is_overdue(primary)).map(Primary::id);
-        overdue.filter(|&id| pending.iter().any(|one| self.target(layout, one) == Some(id))).collect()
+        let overdue = layout
+            .primaries
+            .iter()
+            .filter(|primary| self.is_overdue(primary))
+            .map(Primary::id);
+        overdue
+            .filter(|&id| pending.iter().any(|one| self.target(layout, one) == Some(id)))
+            .collect()
     }
 
     /// Sends a heartbeat to each overdue target. Its answer may name a new owner, which must then be confirmed too.
@@ -205,7 +236,9 @@ impl<T: Transport> Deployment<T> {
                 self.shared.request_heartbeat();
                 continue;
             };
-            let at = batches.iter().position(|batch| (batch.server, batch.is_asking) == (server, is_asking));
+            let at = batches
+                .iter()
+                .position(|batch| (batch.server, batch.is_asking) == (server, is_asking));
             let at = at.unwrap_or_else(|| {
                 batches.push(ServerBatch {
                     is_asking,
@@ -220,9 +253,12 @@ impl<T: Transport> Deployment<T> {
         }
         for batch in batches.iter_mut().filter(|batch| !batch.is_asking) {
             // A heartbeat that got `CLUSTERDOWN` has not read the marker.
-            let primary =
-                layout.primary(batch.server).filter(|of| mode == Mode::ReadsClear || of.clear_state.is_none());
-            batch.requests.extend(primary.and_then(|of| of.metadata).map(Request::ReadMarker));
+            let primary = layout
+                .primary(batch.server)
+                .filter(|of| mode == Mode::ReadsClear || of.clear_state.is_none());
+            batch
+                .requests
+                .extend(primary.and_then(|of| of.metadata).map(Request::ReadMarker));
         }
         (batches, indexes)
     }
@@ -232,7 +268,9 @@ impl<T: Transport> Deployment<T> {
         match &batch.reply {
             Ok(reply) => {
                 !has_identified
-                    && layout.primary(batch.server).is_some_and(|primary| primary.link != reply.link)
+                    && layout
+                        .primary(batch.server)
+                        .is_some_and(|primary| primary.link != reply.link)
                     && !batch.requests.iter().any(Request::is_write)
             }
             Err(TransportError::Refused(error)) if error.is_other_process() => {
@@ -250,10 +288,20 @@ impl<T: Transport> Deployment<T> {
     fn take_replies<'a>(&self, layout: &Layout, batch: ServerBatch<'a>, indexes: &[usize], routing: &mut Routing<'a>) {
         if layout.is_cluster && self.needs_identification(layout, &batch, routing.has_identified) {
             routing.unidentified.push(batch.server);
-            let repeat = |(&index, request)| Pending { index, request, asking: None };
+            let repeat = |(&index, request)| Pending {
+                index,
+                request,
+                asking: None,
+            };
             return routing.pending.extend(indexes.iter().zip(batch.requests).map(repeat));
         }
-        let ServerBatch { server, requests, is_asking, reply, .. } = batch;
+        let ServerBatch {
+            server,
+            requests,
+            is_asking,
+            reply,
+            ..
+        } = batch;
         let responses = match reply {
             Ok(reply) => {
                 let is_serving = || !matches!(reply.responses.first(), Some(Response::Retry(_)));
@@ -274,13 +322,17 @@ impl<T: Transport> Deployment<T> {
                 } else {
                     self.mark_down(layout, server);
                 }
-                return indexes.iter().for_each(|&index| routing.replies[index].response = Err(error.clone()));
+                return indexes
+                    .iter()
+                    .for_each(|&index| routing.replies[index].response = Err(error.clone()));
             }
         };
         let marker = self.note_markers(layout, &responses, indexes.len());
         // While a primary's marker migrates, its reads could miss a clear. The others may have new, empty markers, so follow it.
-        let is_followed = matches!(responses.get(indexes.len()), Some(Response::Ask(_) | Response::Moved(..)))
-            && routing.replies.len() == routing.count;
+        let is_followed = matches!(
+            responses.get(indexes.len()),
+            Some(Response::Ask(_) | Response::Moved(..))
+        ) && routing.replies.len() == routing.count;
         routing.replies.extend(is_followed.then_some(UNSENT));
         let indexes = indexes.iter().copied().chain(is_followed.then_some(routing.count));
         for ((index, mut request), response) in indexes.zip(requests).zip(responses) {
@@ -288,7 +340,10 @@ impl<T: Transport> Deployment<T> {
                 Response::Moved(slot, address) => {
                     self.follow_redirect(server, &address, |layout, id| {
                         layout.set_slots(layout.slots.with(slot, id));
-                        layout.primary_mut(id).into_iter().for_each(|owner| owner.wants_map = true);
+                        layout
+                            .primary_mut(id)
+                            .into_iter()
+                            .for_each(|owner| owner.wants_map = true);
                     });
                     None
                 }
@@ -304,7 +359,12 @@ impl<T: Transport> Deployment<T> {
                     None
                 }
                 response => {
-                    routing.replies[index] = Reply { server, response: Ok(response), is_migrating: is_asking, marker };
+                    routing.replies[index] = Reply {
+                        server,
+                        response: Ok(response),
+                        is_migrating: is_asking,
+                        marker,
+                    };
                     continue;
                 }
             };
@@ -357,7 +417,10 @@ impl<T: Transport> Deployment<T> {
     fn mark(&self, seen: &Layout, server: NodeId, change: impl FnOnce(&mut Primary)) {
         let member_id = seen.primary(server).map(|primary| primary.member_id);
         self.update(|layout| {
-            if let Some(primary) = layout.primary_mut(server).filter(|primary| Some(primary.member_id) == member_id) {
+            if let Some(primary) = layout
+                .primary_mut(server)
+                .filter(|primary| Some(primary.member_id) == member_id)
+            {
                 change(primary);
             }
         });

@@ -52,17 +52,35 @@ struct Answer {
 impl Answer {
     fn new(sentinel: &str, batch: &ServerBatch<'_>) -> Self {
         let responses = batch.reply.as_ref().map_or(&[][..], |reply| &reply.responses);
-        let run = if let Some(Response::Hello(hello)) = responses.get(2) { hello.run } else { 0 };
+        let run = if let Some(Response::Hello(hello)) = responses.get(2) {
+            hello.run
+        } else {
+            0
+        };
         let claim = match (&batch.reply, responses) {
             (Err(error), _) => Err(format!("{sentinel}: {error}")),
             (_, [state, Response::PrimaryAddress(Some(address)), ..]) => {
-                let (epoch, is_down) =
-                    if let Response::PrimaryEpoch { epoch, is_down } = *state { (epoch, is_down) } else { (0, false) };
-                Ok(Claim { address: Arc::clone(address), epoch, is_down, votes: 1 })
+                let (epoch, is_down) = if let Response::PrimaryEpoch { epoch, is_down } = *state {
+                    (epoch, is_down)
+                } else {
+                    (0, false)
+                };
+                Ok(Claim {
+                    address: Arc::clone(address),
+                    epoch,
+                    is_down,
+                    votes: 1,
+                })
             }
-            _ => Err(format!("{sentinel}: it does not monitor this service; check the name in the URL")),
+            _ => Err(format!(
+                "{sentinel}: it does not monitor this service; check the name in the URL"
+            )),
         };
-        Self { connection: batch.server, run, claim }
+        Self {
+            connection: batch.server,
+            run,
+            claim,
+        }
     }
 }
 
@@ -74,19 +92,30 @@ fn take_duplicates(answers: &mut Vec<Answer>) -> Vec<NodeId> {
         runs.push(answer.run);
         is_duplicate
     };
-    answers.extract_if(.., is_duplicate).map(|answer| answer.connection).collect()
+    answers
+        .extract_if(.., is_duplicate)
+        .map(|answer| answer.connection)
+        .collect()
 }
 
 fn current(layout: &Layout) -> Option<Current<'_>> {
-    layout.primaries.first().map(|primary| Current { address: &primary.address, is_live: primary.state == State::Live })
+    layout.primaries.first().map(|primary| Current {
+        address: &primary.address,
+        is_live: primary.state == State::Live,
+    })
 }
 
 impl<T: Transport> Deployment<T> {
     /// Asks the Sentinels for the primary, and switches to it if it is new.
     pub(super) async fn ask_sentinels(&self, service: &Arc<str>, sentinels: &[Arc<str>]) {
         let (before, sent_us) = (self.layout.load_full(), self.now_us());
-        let (Some(known), mut redial) = (current(&before), before.votes.redial.clone()) else { return };
-        let all = before.numbered_contacts().take(connections(sentinels).len()).map(|(id, _)| id);
+        let (Some(known), mut redial) = (current(&before), before.votes.redial.clone()) else {
+            return;
+        };
+        let all = before
+            .numbered_contacts()
+            .take(connections(sentinels).len())
+            .map(|(id, _)| id);
         let asked: Vec<_> = all.filter(|id| !redial.duplicates.contains(id)).collect();
         let mut answers = self.poll_sentinels(service, &asked, sentinels.len() == 1).await;
         if sentinels.len() == 1 {
@@ -94,28 +123,46 @@ impl<T: Transport> Deployment<T> {
         }
         let ballot = Ballot::count(answers.iter().map(|answer| answer.claim.as_ref().ok()), known);
         let roles = self.ask_roles(&ballot, &before, sentinels).await;
-        let role = |claim: &Claim| roles.iter().find(|(of, _)| *of == claim.address).map_or(Role::Primary, |of| of.1);
+        let role = |claim: &Claim| {
+            roles
+                .iter()
+                .find(|(of, _)| *of == claim.address)
+                .map_or(Role::Primary, |of| of.1)
+        };
         let now_us = self.now_us();
         let has_switched = self.update(|layout| {
-            let Some(current) = current(layout).filter(|_| layout.votes.asked_us <= sent_us) else { return false };
+            let Some(current) = current(layout).filter(|_| layout.votes.asked_us <= sent_us) else {
+                return false;
+            };
             let (address, is_live) = (Arc::clone(current.address), current.is_live);
-            let chosen =
-                Arc::clone(layout.votes.elect(&ballot, current, role, now_us).map_or(&address, |of| &of.address));
+            let chosen = Arc::clone(
+                layout
+                    .votes
+                    .elect(&ballot, current, role, now_us)
+                    .map_or(&address, |of| &of.address),
+            );
             layout.votes.record(&ballot, &address, &chosen, now_us);
             (layout.votes.asked_us, layout.votes.redial) = (sent_us, redial);
             if chosen != address {
                 layout.retain(|_| false);
                 layout.add(&chosen);
             } else if let Some(primary) = layout.primary_mut(0).filter(|_| !is_live) {
-                let mut failures: Vec<_> = answers.iter().filter_map(|of| of.claim.as_ref().err().cloned()).collect();
+                let mut failures: Vec<_> = answers
+                    .iter()
+                    .filter_map(|of| of.claim.as_ref().err().cloned())
+                    .collect();
                 failures.dedup();
-                primary.problem.take_if(|problem| matches!(problem, Problem::NoPrimary(_)));
+                primary
+                    .problem
+                    .take_if(|problem| matches!(problem, Problem::NoPrimary(_)));
                 if ballot.claims.is_empty() {
                     primary.problem = Some(Problem::NoPrimary(failures.join("; ")));
                 }
             }
-            layout.contacts =
-                connections(sentinels).into_iter().chain(roles.iter().map(|of| Arc::clone(&of.0))).collect();
+            layout.contacts = connections(sentinels)
+                .into_iter()
+                .chain(roles.iter().map(|of| Arc::clone(&of.0)))
+                .collect();
             chosen != address
         });
         if has_switched {
@@ -125,13 +172,26 @@ impl<T: Transport> Deployment<T> {
 
     async fn poll_sentinels(&self, service: &Arc<str>, connections: &[NodeId], identifies: bool) -> Vec<Answer> {
         // The epoch first: if a failover comes between the two, the old address must not get the new epoch.
-        let mut requests =
-            vec![Request::PrimaryEpoch(Arc::clone(service)), Request::PrimaryAddress(Arc::clone(service))];
+        let mut requests = vec![
+            Request::PrimaryEpoch(Arc::clone(service)),
+            Request::PrimaryAddress(Arc::clone(service)),
+        ];
         requests.extend(identifies.then_some(Request::Hello));
-        let batches = connections.iter().map(|&id| ServerBatch::new(id, requests.clone())).collect();
+        let batches = connections
+            .iter()
+            .map(|&id| ServerBatch::new(id, requests.clone()))
+            .collect();
         let (batches, layout) = (self.transport.execute(batches).await, self.layout.load());
-        let address = |id| layout.numbered_contacts().find(|(of, _)| *of == id).map_or("", |(_, address)| address);
-        batches.iter().map(|batch| Answer::new(address(batch.server), batch)).collect()
+        let address = |id| {
+            layout
+                .numbered_contacts()
+                .find(|(of, _)| *of == id)
+                .map_or("", |(_, address)| address)
+        };
+        batches
+            .iter()
+            .map(|batch| Answer::new(address(batch.server), batch))
+            .collect()
     }
 
     /// Looks for more Sentinels behind a service address, and leaves one answer for each in `answers`.
@@ -142,10 +202,14 @@ impl<T: Transport> Deployment<T> {
         answers: &mut Vec<Answer>,
         redial: &mut Redial,
     ) {
-        let (Some(current), now_us) = (current(layout), self.now_us()) else { return };
+        let (Some(current), now_us) = (current(layout), self.now_us()) else {
+            return;
+        };
         let said = |answers: &[Answer]| {
             let claims = answers.iter().filter_map(|answer| answer.claim.as_ref().ok());
-            claims.fold(1, |sum: u64, claim| sum.wrapping_add(point(&[digest(claim.address.as_bytes()), claim.epoch])))
+            claims.fold(1, |sum: u64, claim| {
+                sum.wrapping_add(point(&[digest(claim.address.as_bytes()), claim.epoch]))
+            })
         };
         redial.duplicates.extend(take_duplicates(answers));
         if !current.is_live || said(answers) != redial.said {
@@ -153,10 +217,16 @@ impl<T: Transport> Deployment<T> {
         }
         // A client's first answers are trusted if they agree, so that one Sentinel costs a start nothing.
         let is_doubtful = |answers: &[Answer]| {
-            let first =
-                answers.first().and_then(|answer| answer.claim.as_ref().ok()).filter(|_| layout.votes.is_first());
+            let first = answers
+                .first()
+                .and_then(|answer| answer.claim.as_ref().ok())
+                .filter(|_| layout.votes.is_first());
             let expected = first.map_or(current.address, |claim| &claim.address);
-            !answers.iter().all(|of| of.claim.as_ref().is_ok_and(|claim| claim.address == *expected && !claim.is_down))
+            !answers.iter().all(|of| {
+                of.claim
+                    .as_ref()
+                    .is_ok_and(|claim| claim.address == *expected && !claim.is_down)
+            })
         };
         let is_due = redial.said != 0 && now_us >= redial.at_us + redial.pause_us;
         for round in 0..REDIALS_MAX {
@@ -165,7 +235,11 @@ impl<T: Transport> Deployment<T> {
                 break;
             }
             let mut spare = std::mem::take(&mut redial.duplicates);
-            spare.extend(answers.extract_if(.., |answer| answer.claim.is_err()).map(|answer| answer.connection));
+            spare.extend(
+                answers
+                    .extract_if(.., |answer| answer.claim.is_err())
+                    .map(|answer| answer.connection),
+            );
             if spare.is_empty() {
                 break;
             }
@@ -181,7 +255,9 @@ impl<T: Transport> Deployment<T> {
 
     /// Asks the named servers for their roles, unless the ballot leaves no choice.
     async fn ask_roles(&self, ballot: &Ballot, before: &Layout, sentinels: &[Arc<str>]) -> Vec<(Arc<str>, Role)> {
-        let (Some(current), Some(strongest)) = (current(before), ballot.claims.first()) else { return Vec::new() };
+        let (Some(current), Some(strongest)) = (current(before), ballot.claims.first()) else {
+            return Vec::new();
+        };
         let is_current = strongest.address == *current.address;
         if is_current && current.is_live || ballot.claims.len() == 1 && (is_current || before.votes.is_first()) {
             return Vec::new();
@@ -189,7 +265,9 @@ impl<T: Transport> Deployment<T> {
         let named = || ballot.claims.iter().map(|claim| Arc::clone(&claim.address));
         let batches: Vec<_> = self.update(|layout| {
             layout.contacts = connections(sentinels).into_iter().chain(named()).collect();
-            named().filter_map(|of| Some(ServerBatch::new(layout.number_of(&of)?, vec![Request::Hello]))).collect()
+            named()
+                .filter_map(|of| Some(ServerBatch::new(layout.number_of(&of)?, vec![Request::Hello])))
+                .collect()
         });
         let role = |batch: ServerBatch<'_>| match batch.reply.as_ref().map(|reply| &reply.responses[..]) {
             Ok([Response::Hello(hello)]) if hello.is_primary => Role::Primary,
@@ -197,6 +275,8 @@ impl<T: Transport> Deployment<T> {
             Err(TransportError::Refused(error)) if error.is_replica() => Role::Replica,
             Err(_) => Role::Unreachable,
         };
-        named().zip(self.transport.execute(batches).await.into_iter().map(role)).collect()
+        named()
+            .zip(self.transport.execute(batches).await.into_iter().map(role))
+            .collect()
     }
 }

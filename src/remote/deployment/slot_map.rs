@@ -43,9 +43,16 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
     /// The map after one slot has moved to `owner`.
     #[must_use]
     pub(super) fn with(&self, slot: Slot, owner: Owner) -> Self {
-        let before =
-            self.0.iter().filter(|range| range.0 < slot).map(|(a, b, of)| (*a, (slot - 1).min(*b), of.clone()));
-        let after = self.0.iter().filter(|range| range.1 > slot).map(|(a, b, of)| ((slot + 1).max(*a), *b, of.clone()));
+        let before = self
+            .0
+            .iter()
+            .filter(|range| range.0 < slot)
+            .map(|(a, b, of)| (*a, (slot - 1).min(*b), of.clone()));
+        let after = self
+            .0
+            .iter()
+            .filter(|range| range.1 > slot)
+            .map(|(a, b, of)| ((slot + 1).max(*a), *b, of.clone()));
         Self::new(before.chain([(slot, slot, owner)]).chain(after).collect())
     }
 
@@ -54,7 +61,12 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
         &self,
         mut convert: impl FnMut(&Owner) -> Option<Other>,
     ) -> SlotMap<Other> {
-        SlotMap::new(self.0.iter().filter_map(|(a, b, owner)| Some((*a, *b, convert(owner)?))).collect())
+        SlotMap::new(
+            self.0
+                .iter()
+                .filter_map(|(a, b, owner)| Some((*a, *b, convert(owner)?)))
+                .collect(),
+        )
     }
 
     /// The number of ranges.
@@ -64,7 +76,11 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
 
     /// The slots of one owner.
     pub(super) fn slots_of(&self, owner: &Owner) -> Vec<RangeInclusive<Slot>> {
-        self.0.iter().filter(|range| range.2 == *owner).map(|range| range.0..=range.1).collect()
+        self.0
+            .iter()
+            .filter(|range| range.2 == *owner)
+            .map(|range| range.0..=range.1)
+            .collect()
     }
 
     /// Updates the map from one node's view. Also returns the serving owners that the view contradicts.
@@ -72,13 +88,21 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
     /// A serving primary is the authority on the slots that this map gives it, so a node with a stale view cannot undo a
     /// redirect. Other nodes decide only about slots that have no such owner.
     pub(super) fn merged(&self, view: &NodeView<Owner>, standing: impl Fn(&Owner) -> Standing) -> (Self, Vec<Owner>) {
-        let mut edges: Vec<Slot> = view.map.0.iter().chain(&self.0).flat_map(|range| [range.0, range.1 + 1]).collect();
+        let mut edges: Vec<Slot> = view
+            .map
+            .0
+            .iter()
+            .chain(&self.0)
+            .flat_map(|range| [range.0, range.1 + 1])
+            .collect();
         edges.sort_unstable();
         edges.dedup();
         let mut disputed = Vec::new();
         let mut decide = |slot: Slot| {
             let (current, named) = (self.owner(slot), view.map.owner(slot));
-            let Some(owner) = current.filter(|_| current != named) else { return named };
+            let Some(owner) = current.filter(|_| current != named) else {
+                return named;
+            };
             let is_accepted = match (*owner == view.node, named) {
                 (true, None) => view.is_serving,
                 (true, Some(_)) => true,
@@ -96,7 +120,9 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
             };
             if is_accepted { named } else { current }
         };
-        let ranges = edges.windows(2).filter_map(|pair| Some((pair[0], pair[1] - 1, decide(pair[0])?.clone())));
+        let ranges = edges
+            .windows(2)
+            .filter_map(|pair| Some((pair[0], pair[1] - 1, decide(pair[0])?.clone())));
         (Self::new(ranges.collect()), disputed)
     }
 }
@@ -132,7 +158,12 @@ mod tests {
     }
 
     fn view(node: char, is_serving: bool, epoch: u64, map: &SlotMap<char>) -> NodeView<char> {
-        NodeView { node, is_serving, epoch, map: map.clone() }
+        NodeView {
+            node,
+            is_serving,
+            epoch,
+            map: map.clone(),
+        }
     }
 
     #[test]
@@ -159,7 +190,11 @@ mod tests {
         let (stale, redirected) = (halves('a', 'b'), halves('a', 'b').with(7, 'b'));
         let merged = |owner| redirected.merged(&view('c', true, 1, &stale), |_| owner);
         assert_eq!(merged(Standing::Serving(1)), (redirected.clone(), vec!['b']));
-        assert_eq!(merged(Standing::Unheard), (redirected.clone(), vec![]), "also when the new owner was not asked");
+        assert_eq!(
+            merged(Standing::Unheard),
+            (redirected.clone(), vec![]),
+            "also when the new owner was not asked"
+        );
     }
 
     #[test]
@@ -167,7 +202,11 @@ mod tests {
         let (old, new) = (halves('a', 'b'), halves('x', 'b'));
         for owner in [Standing::Down(1), Standing::Failing(1)] {
             assert_eq!(old.merged(&view('b', true, 2, &new), |_| owner).0, new);
-            assert_eq!(old.merged(&view('c', true, 2, &SlotMap::default()), |_| owner).0, old, "no news keeps the map");
+            assert_eq!(
+                old.merged(&view('c', true, 2, &SlotMap::default()), |_| owner).0,
+                old,
+                "no news keeps the map"
+            );
         }
     }
 
@@ -182,6 +221,9 @@ mod tests {
     #[test]
     fn owner_gives_its_own_slots_away() {
         let (old, new) = (halves('a', 'b'), halves('x', 'y'));
-        assert_eq!(old.merged(&view('a', true, 1, &new), |_| Standing::Serving(1)), (halves('x', 'b'), vec!['b']));
+        assert_eq!(
+            old.merged(&view('a', true, 1, &new), |_| Standing::Serving(1)),
+            (halves('x', 'b'), vec!['b'])
+        );
     }
 }

@@ -117,7 +117,10 @@ impl Votes {
         // While the majority's primary is down, a Sentinel that has missed its promotion names an older one.
         let is_older = |claim: &Claim| claim.votes < strongest.votes && claim.epoch < strongest.epoch;
         let may_win = |claim: &Claim| {
-            let is_outvoted = self.outvoted.iter().any(|(of, epoch)| *of == claim.address && *epoch == claim.epoch);
+            let is_outvoted = self
+                .outvoted
+                .iter()
+                .any(|(of, epoch)| *of == claim.address && *epoch == claim.epoch);
             ballot.has_majority(claim)
                 || claim.address == *current.address
                 || !is_older(claim) && (!is_outvoted || is_gone)
@@ -131,18 +134,29 @@ impl Votes {
         // The majority has replaced the current primary, which has stale data even if its successor is down.
         let has_replaced = ballot.has_majority(strongest)
             && role(strongest) == Role::Unreachable
-            && ballot.claims.iter().any(|claim| claim.address == *current.address && is_older(claim));
+            && ballot
+                .claims
+                .iter()
+                .any(|claim| claim.address == *current.address && is_older(claim));
         let winner = ballot.claims.iter().find(|claim| may_win(claim) && is_usable(claim));
-        winner.filter(|_| !has_replaced).or((has_replaced || self.is_first()).then_some(strongest))
+        winner
+            .filter(|_| !has_replaced)
+            .or((has_replaced || self.is_first()).then_some(strongest))
     }
 
     /// Records a ballot, after which the client uses the primary at `chosen`.
     pub(super) fn record(&mut self, ballot: &Ballot, before: &Arc<str>, chosen: &Arc<str>, now_us: u64) {
         let winner = ballot.claims.iter().find(|claim| claim.address == *chosen);
-        let replaced = self.named.filter(|_| before != chosen).map(|(epoch, _)| (Arc::clone(before), epoch));
+        let replaced = self
+            .named
+            .filter(|_| before != chosen)
+            .map(|(epoch, _)| (Arc::clone(before), epoch));
         let has_won = winner.is_some_and(|winner| ballot.has_majority(winner) && !winner.is_down);
         let losers = ballot.claims.iter().filter(|claim| has_won && claim.address != *chosen);
-        for claim in losers.map(|claim| (Arc::clone(&claim.address), claim.epoch)).chain(replaced) {
+        for claim in losers
+            .map(|claim| (Arc::clone(&claim.address), claim.epoch))
+            .chain(replaced)
+        {
             self.outvoted.retain(|known| *known != claim);
             self.outvoted.push(claim);
         }
@@ -161,17 +175,29 @@ mod tests {
         let mut after = |text: &&str| {
             let claim = |word: &str| {
                 let (address, epoch) = word.split_at(1);
-                Some(Claim { address: address.into(), epoch: epoch.parse().ok()?, is_down: address == "x", votes: 1 })
+                Some(Claim {
+                    address: address.into(),
+                    epoch: epoch.parse().ok()?,
+                    is_down: address == "x",
+                    votes: 1,
+                })
             };
             let answers: Vec<_> = text.split(' ').map(claim).collect();
-            let current = Current { address: &primary, is_live: true };
+            let current = Current {
+                address: &primary,
+                is_live: true,
+            };
             let ballot = Ballot::count(answers.iter().map(Option::as_ref), current);
             let role = |claim: &Claim| match &*claim.address {
                 "x" => Role::Unreachable,
                 "r" => Role::Replica,
                 _ => Role::Primary,
             };
-            let chosen = Arc::clone(votes.elect(&ballot, current, role, 0).map_or(&primary, |claim| &claim.address));
+            let chosen = Arc::clone(
+                votes
+                    .elect(&ballot, current, role, 0)
+                    .map_or(&primary, |claim| &claim.address),
+            );
             votes.record(&ballot, &primary, &chosen, 0);
             primary = chosen;
             primary.to_string()
@@ -202,6 +228,10 @@ mod tests {
             assert_eq!(primaries(&[ballot]), "a", "{ballot}");
         }
         assert_eq!(primaries(&["x2 x2 a1"]), "x", "an older primary has stale data");
-        assert_eq!(primaries(&["x2 a1 a1", "x2 x2 a1"]), "ax", "also if it is the current one");
+        assert_eq!(
+            primaries(&["x2 a1 a1", "x2 x2 a1"]),
+            "ax",
+            "also if it is the current one"
+        );
     }
 }

@@ -29,7 +29,10 @@ pub(super) fn failure(server: NodeId, write: &Write<'_>, response: Result<Respon
         Ok(Response::Failed(error)) => writes::rejected(server, write, &error),
         Err(TransportError::Down | TransportError::Refused(_)) => Error::NoLiveNode,
         // It may have been applied.
-        Ok(_) | Err(TransportError::Silent) => Error::Quorum { required: 1, reached: 0 },
+        Ok(_) | Err(TransportError::Silent) => Error::Quorum {
+            required: 1,
+            reached: 0,
+        },
     }
 }
 
@@ -45,7 +48,13 @@ struct Writing<'a> {
 
 impl Writing<'_> {
     const fn rejected(&self, was_live: bool) -> WriteOutcome {
-        WriteOutcome { version: self.write.version, newest: false, was_live, was_numbered: false, reached: 0 }
+        WriteOutcome {
+            version: self.write.version,
+            newest: false,
+            was_live,
+            was_numbered: false,
+            reached: 0,
+        }
     }
 
     /// The write's result, or `None` if it must be sent again.
@@ -77,7 +86,11 @@ impl Writing<'_> {
             PutResult::Unmet(held) => return Some(Ok(self.rejected(held.is_some()))),
             PutResult::Before(stored) => stored,
         };
-        let version = if options.removes_current { self.header.removing(stored).version } else { self.write.version };
+        let version = if options.removes_current {
+            self.header.removing(stored).version
+        } else {
+            self.write.version
+        };
         if let Some(newer) = stored.filter(|stored| stored.version > version) {
             let is_retried = may_retry && writes::outrank(&mut self.write, newer, options);
             return (!is_retried).then(|| Ok(self.rejected(!newer.is_over(now_ms))));
@@ -91,7 +104,13 @@ impl Writing<'_> {
         }
         let was_live = stored.is_some_and(|stored| stored.version < version && !stored.is_over(now_ms));
         let was_numbered = stored.is_some_and(|stored| stored.has_version_number());
-        Some(Ok(WriteOutcome { version, newest: true, was_live, was_numbered, reached: 1 }))
+        Some(Ok(WriteOutcome {
+            version,
+            newest: true,
+            was_live,
+            was_numbered,
+            reached: 1,
+        }))
     }
 }
 
@@ -106,7 +125,10 @@ impl<T: Transport> Deployment<T> {
         let now_ms = self.now_ms();
         let mut all = SmallVec::<[Writing<'_>; 1]>::with_capacity(writes.len());
         for (index, &write) in writes.iter().enumerate() {
-            let guard = options.guards.get(index).map(|guard| guard.first().map(|&(_, header)| header));
+            let guard = options
+                .guards
+                .get(index)
+                .map(|guard| guard.first().map(|&(_, header)| header));
             let mut writing = Writing {
                 write,
                 header: writes::header_of(&write, now_ms),
@@ -160,7 +182,10 @@ impl<T: Transport> Deployment<T> {
         if !late.is_empty() {
             Box::pin(self.delete_again(late)).await;
         }
-        (reads, all.iter_mut().filter_map(|writing| writing.result.take()).collect())
+        (
+            reads,
+            all.iter_mut().filter_map(|writing| writing.result.take()).collect(),
+        )
     }
 
     /// Whether a write's timestamp is from before a heartbeat corrected the clock. Its caller then retries with a new one.
@@ -188,9 +213,22 @@ impl<T: Transport> Deployment<T> {
     fn end_of_fills<'a>(&self, writes: &[Write<'a>], options: &'a WriteOptions) -> Vec<Request<'a>> {
         let extend = |of: &'a Extension| Some(self.touch_request(Key::new(&of.key).ok()?, of.lifetime, of.before_ms));
         let release = |(write, &holder): (&Write<'a>, &u64)| {
-            self.claim(LeaseRequest { key: write.key, holder, ms: 0, guards: false }, false)
+            self.claim(
+                LeaseRequest {
+                    key: write.key,
+                    holder,
+                    ms: 0,
+                    guards: false,
+                },
+                false,
+            )
         };
-        options.extensions.iter().filter_map(extend).chain(writes.iter().zip(&options.releases).map(release)).collect()
+        options
+            .extensions
+            .iter()
+            .filter_map(extend)
+            .chain(writes.iter().zip(&options.releases).map(release))
+            .collect()
     }
 
     /// Adds the requests for the writes that have no result yet. Returns whether they delete the markers of their keys. In a cluster
@@ -217,7 +255,10 @@ impl<T: Transport> Deployment<T> {
             let has_marker = deletes_markers && writes::invalidates(&write, options);
             requests.push(Request::Put(PutRequest {
                 key: Cow::Borrowed(write.key.bytes()),
-                record: Record { header, value: Cow::Borrowed(write.value.map_or(&[], |value| value.bytes())) },
+                record: Record {
+                    header,
+                    value: Cow::Borrowed(write.value.map_or(&[], |value| value.bytes())),
+                },
                 keep_ms: header.keep_ms(now_ms, tombstone_ms).map(|ms| ms.max(1)),
                 only: if is_copy { Condition::Copy } else { write.only },
                 guard: writing.guard,
@@ -234,8 +275,16 @@ impl<T: Transport> Deployment<T> {
 
     pub(super) async fn touch_key(&self, key: Key<'_>, held: Header, header: Header) -> bool {
         let keep_ms = header.keep_ms(self.now_ms(), self.config.tombstone_ms);
-        let renew = Request::Renew { key: Cow::Borrowed(key.bytes()), held, header, keep_ms };
+        let renew = Request::Renew {
+            key: Cow::Borrowed(key.bytes()),
+            held,
+            header,
+            keep_ms,
+        };
         keep_ms != Some(0)
-            && matches!(self.route(vec![renew], Mode::Plain).await[0].response, Ok(Response::Renewed(true)))
+            && matches!(
+                self.route(vec![renew], Mode::Plain).await[0].response,
+                Ok(Response::Renewed(true))
+            )
     }
 }

@@ -38,7 +38,10 @@ pub(super) struct ReplicaReply {
 impl<'a> FanOut<'a> {
     /// An empty one. With `is_background`, its requests do not count as use of their keys.
     pub(super) fn new(is_background: bool) -> Self {
-        Self { is_background, ..Self::default() }
+        Self {
+            is_background,
+            ..Self::default()
+        }
     }
 
     /// Queues a request. `index` comes back in its [`ReplicaReply`].
@@ -48,8 +51,10 @@ impl<'a> FanOut<'a> {
             self.batches[position].requests.push(request);
             self.indexes[position].push(index);
         } else {
-            self.batches
-                .push(ServerBatch { is_background: self.is_background, ..ServerBatch::new(server, vec![request]) });
+            self.batches.push(ServerBatch {
+                is_background: self.is_background,
+                ..ServerBatch::new(server, vec![request])
+            });
             self.indexes.push(vec![index]);
         }
     }
@@ -66,13 +71,24 @@ impl<T: Transport> Fleet<T> {
         let FanOut { batches, indexes, .. } = fan_out;
         let batches = self.transport.execute(batches).await;
         let mut replies = Vec::with_capacity(batches.len());
-        for (ServerBatch { server: from, requests, reply, .. }, indexes) in batches.into_iter().zip(indexes) {
+        for (
+            ServerBatch {
+                server: from,
+                requests,
+                reply,
+                ..
+            },
+            indexes,
+        ) in batches.into_iter().zip(indexes)
+        {
             let is_undelivered = matches!(reply, Err(TransportError::Down | TransportError::Refused(_)));
             // If a response is missing, the others cannot be matched to their requests.
             let reply = reply.ok().filter(|reply| reply.responses.len() == requests.len());
             self.note_reply(from, reply.as_ref());
             let view = self.view();
-            let state = reply.as_ref().map_or(State::Down, |reply| view.state_on(from, reply.link));
+            let state = reply
+                .as_ref()
+                .map_or(State::Down, |reply| view.state_on(from, reply.link));
             let responses = reply.map(|reply| reply.responses).unwrap_or_default();
             let mut responses = responses.into_iter().map(|response| view.after_clear(response));
             replies.extend(indexes.into_iter().map(|index| ReplicaReply {

@@ -28,15 +28,24 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn newer_topology(&self, replies: &mut [HeartbeatReply]) -> Option<Topology> {
         let mut foreign = None;
         let newer = loop {
-            let ranks = replies.iter().filter_map(|(id, reply)| Some((*id, reply.as_ref()?.0.topology)));
-            let newest = ranks.max_by_key(|&(_, rank)| rank).filter(|&(_, rank)| rank > self.view().topology.rank());
+            let ranks = replies
+                .iter()
+                .filter_map(|(id, reply)| Some((*id, reply.as_ref()?.0.topology)));
+            let newest = ranks
+                .max_by_key(|&(_, rank)| rank)
+                .filter(|&(_, rank)| rank > self.view().topology.rank());
             let Some((server, rank)) = newest else { break None };
-            let Some(topology) = self.fetch_topology(server).await else { break None };
+            let Some(topology) = self.fetch_topology(server).await else {
+                break None;
+            };
             if self.accept(&topology, replies) {
                 break Some(topology);
             }
             let addresses = topology.members.into_iter().map(|member| member.address).collect();
-            let foreign = foreign.get_or_insert(ForeignRecord { holders: NodeSet::new(), addresses });
+            let foreign = foreign.get_or_insert(ForeignRecord {
+                holders: NodeSet::new(),
+                addresses,
+            });
             for (id, reply) in replies.iter_mut() {
                 if reply.take_if(|reply| reply.0.topology == rank).is_some() {
                     foreign.holders.insert(*id);
@@ -48,7 +57,11 @@ impl<T: Transport> Fleet<T> {
     }
 
     async fn fetch_topology(&self, server: NodeId) -> Option<Topology> {
-        let batch = self.transport.execute(vec![ServerBatch::new(server, vec![Request::Topology])]).await.pop()?;
+        let batch = self
+            .transport
+            .execute(vec![ServerBatch::new(server, vec![Request::Topology])])
+            .await
+            .pop()?;
         match batch.reply.ok()?.responses.pop()? {
             Response::Topology(text) => Topology::parse(&text?),
             _ => None,
@@ -57,7 +70,11 @@ impl<T: Transport> Fleet<T> {
 
     /// Whether a record names one of the servers in use.
     pub(super) fn shares_a_member(&self, topology: &Topology) -> bool {
-        self.view().topology.members.iter().any(|ours| topology.members.iter().any(|of| of.address == ours.address))
+        self.view()
+            .topology
+            .members
+            .iter()
+            .any(|ours| topology.members.iter().any(|of| of.address == ours.address))
     }
 
     /// Whether a record may be followed. For the first one, also matches the given servers with their stored addresses.
@@ -72,13 +89,17 @@ impl<T: Transport> Fleet<T> {
                     .any(|of| of.topology == topology.rank() && of.filled.is_some_and(|(run, _)| run == of.run));
         }
         let mut unused = Vec::new();
-        for server in
-            given.members.iter().filter(|server| topology.members.iter().all(|of| of.address != server.address))
+        for server in given
+            .members
+            .iter()
+            .filter(|server| topology.members.iter().all(|of| of.address != server.address))
         {
             // The fleet may know it under another name. A member's sync state names its run and its member id. A copy of its
             // data has the same sync state but another run.
-            let heartbeat =
-                replies.iter().find(|(id, _)| *id == server.member_id.id).and_then(|(_, reply)| reply.as_ref());
+            let heartbeat = replies
+                .iter()
+                .find(|(id, _)| *id == server.member_id.id)
+                .and_then(|(_, reply)| reply.as_ref());
             let synced_as =
                 heartbeat.and_then(|(heartbeat, ..)| heartbeat.filled.filter(|&(run, _)| run == heartbeat.run));
             match synced_as.and_then(|(_, member_id)| topology.members.iter().find(|of| of.member_id == member_id)) {
@@ -103,7 +124,11 @@ impl<T: Transport> Fleet<T> {
     pub async fn keep_single_server_alone(&self) {
         let given = Arc::clone(&self.view().topology);
         let requests = || vec![Request::Topology, Request::ReadClear(0)];
-        let batches = given.members.iter().map(|server| ServerBatch::new(server.member_id.id, requests())).collect();
+        let batches = given
+            .members
+            .iter()
+            .map(|server| ServerBatch::new(server.member_id.id, requests()))
+            .collect();
         let mut in_use = None;
         for (server, batch) in given.members.iter().zip(self.transport.execute(batches).await) {
             match batch.reply.as_ref().map(|reply| &reply.responses[..]) {
@@ -124,8 +149,12 @@ impl<T: Transport> Fleet<T> {
     /// Prepares a single server for becoming a fleet. A record of one member that it may hold gets the given address, because
     /// the stored one may lead elsewhere.
     pub async fn found(&self) {
-        let Some(given) = self.view().topology.members.first().cloned() else { return };
-        let Some(mut stored) = self.fetch_topology(given.member_id.id).await else { return };
+        let Some(given) = self.view().topology.members.first().cloned() else {
+            return;
+        };
+        let Some(mut stored) = self.fetch_topology(given.member_id.id).await else {
+            return;
+        };
         if let [only] = &mut stored.members[..]
             && only.address != given.address
         {

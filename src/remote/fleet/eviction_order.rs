@@ -90,7 +90,10 @@ impl<T: Transport> Fleet<T> {
         let are_sources_intact = disturbed.is_empty();
 
         let mut probes = FanOut::new(true);
-        for server in view.up().filter(|&id| view.topology.is_moving() || suspects.contains(id)) {
+        for server in view
+            .up()
+            .filter(|&id| view.topology.is_moving() || suspects.contains(id))
+        {
             if let Some(metric) = view.usage_metric(server) {
                 probes.add(server, 0, Request::SetUsage(metric, Vec::new()));
             }
@@ -103,8 +106,16 @@ impl<T: Transport> Fleet<T> {
 
         if disturbed.is_empty() {
             CopyOrder::AsScanned(Admission::Ranked)
-        } else if view.up().all(|id| view.usage_metric(id) == Some(UsageMetric::IdleSeconds)) {
-            CopyOrder::OldestFirst(Backlog { keys: Vec::new(), bytes: 0, disturbed, ticket: self.transport.ticket() })
+        } else if view
+            .up()
+            .all(|id| view.usage_metric(id) == Some(UsageMetric::IdleSeconds))
+        {
+            CopyOrder::OldestFirst(Backlog {
+                keys: Vec::new(),
+                bytes: 0,
+                disturbed,
+                ticket: self.transport.ticket(),
+            })
         } else {
             CopyOrder::AsScanned(Admission::IfRoom)
         }
@@ -120,14 +131,27 @@ impl<T: Transport> Fleet<T> {
     ) {
         let mut fan_out = FanOut::new(true);
         for (index, name) in page.iter().enumerate() {
-            fan_out.add(found_on, index, Request::Usage(UsageMetric::IdleSeconds, Cow::Borrowed(name)));
+            fan_out.add(
+                found_on,
+                index,
+                Request::Usage(UsageMetric::IdleSeconds, Cow::Borrowed(name)),
+            );
         }
         let replies = self.execute(fan_out).await;
 
         for (name, reply) in page.into_iter().zip(replies) {
-            let idle_seconds = if let Some(Response::Number(Some(seconds))) = reply.response { seconds } else { 0 };
+            let idle_seconds = if let Some(Response::Number(Some(seconds))) = reply.response {
+                seconds
+            } else {
+                0
+            };
             backlog.bytes += size_of::<ScannedKey>() + name.len();
-            backlog.keys.push(ScannedKey { matters: matters(found_on, &name), name, found_on, idle_seconds });
+            backlog.keys.push(ScannedKey {
+                matters: matters(found_on, &name),
+                name,
+                found_on,
+                idle_seconds,
+            });
         }
     }
 
@@ -136,7 +160,10 @@ impl<T: Transport> Fleet<T> {
         let view = self.view();
         let mut keys_by_server = BTreeMap::<_, Vec<_>>::new();
         for key in keys {
-            for server in view.owners(KeyHash::of(&key.name)).filter(|&id| backlog.disturbed.contains(id)) {
+            for server in view
+                .owners(KeyHash::of(&key.name))
+                .filter(|&id| backlog.disturbed.contains(id))
+            {
                 keys_by_server.entry(server).or_default().push(&key.name[..]);
             }
         }

@@ -49,16 +49,28 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn heartbeat_members(&self) {
         let (view, sent_us) = (self.view(), self.transport.now_us());
         let member_ids: Arc<[MemberId]> = view.members().iter().map(|member| member.member_id).collect();
-        let mut requests =
-            vec![Request::Heartbeat(Arc::clone(&member_ids)), Request::Replication, Request::ReadEpoch(0)];
+        let mut requests = vec![
+            Request::Heartbeat(Arc::clone(&member_ids)),
+            Request::Replication,
+            Request::ReadEpoch(0),
+        ];
         requests.extend(self.shared.journal.has_dropped_since(0).then_some(Request::Persistence));
-        let batches = member_ids.iter().map(|member_id| ServerBatch::new(member_id.id, requests.clone())).collect();
+        let batches = member_ids
+            .iter()
+            .map(|member_id| ServerBatch::new(member_id.id, requests.clone()))
+            .collect();
         let batches = self.transport.execute(batches).await;
         let received_us = self.transport.now_us();
-        let mut replies: Vec<_> =
-            batches.iter().map(|batch| (batch.server, heartbeat_of(batch, received_us))).collect();
+        let mut replies: Vec<_> = batches
+            .iter()
+            .map(|batch| (batch.server, heartbeat_of(batch, received_us)))
+            .collect();
         let time_of = |(member, (id, reply)): (&MemberState, &HeartbeatReply)| {
-            (*id, member.clock, reply.as_ref().map(|(heartbeat, ..)| heartbeat.time_us))
+            (
+                *id,
+                member.clock,
+                reply.as_ref().map(|(heartbeat, ..)| heartbeat.time_us),
+            )
         };
         let times = view.members().iter().zip(&replies).map(time_of).collect();
         let clocks = skew::resample(&self.transport, times, sent_us, received_us).await;
@@ -69,7 +81,9 @@ impl<T: Transport> Fleet<T> {
             for ((from, reply), clock) in replies.iter().zip(&clocks) {
                 match reply {
                     // The membership changed meanwhile, and this id now belongs to another server.
-                    _ if !view.member(*from).is_some_and(|member| member_ids.contains(&member.member_id)) => {}
+                    _ if !view
+                        .member(*from)
+                        .is_some_and(|member| member_ids.contains(&member.member_id)) => {}
                     Some((heartbeat, link, received_us)) => {
                         clock.inspect(|&clock| view.set_clock(*from, clock));
                         view.record_heartbeat(*from, heartbeat.clone(), sent_us, *link, *received_us)
@@ -80,10 +94,15 @@ impl<T: Transport> Fleet<T> {
             view.update_states();
             view
         });
-        self.shared.clock.update(self.view().members().iter().map(|member| member.clock), received_us);
+        self.shared
+            .clock
+            .update(self.view().members().iter().map(|member| member.clock), received_us);
         self.after_clear(view.cleared);
         self.spread_clear(&replies);
-        let ranks: Vec<_> = replies.iter().filter_map(|(id, reply)| Some((*id, reply.as_ref()?.0.topology))).collect();
+        let ranks: Vec<_> = replies
+            .iter()
+            .filter_map(|(id, reply)| Some((*id, reply.as_ref()?.0.topology)))
+            .collect();
         match newer {
             Some(topology) => self.adopt(topology),
             None => self.spread_topology(&ranks).await,
@@ -93,7 +112,11 @@ impl<T: Transport> Fleet<T> {
         // membership record.
         self.view.rcu(|view| {
             let mut view = View::clone(view);
-            if view.members().iter().all(|member| member_ids.contains(&member.member_id)) {
+            if view
+                .members()
+                .iter()
+                .all(|member| member_ids.contains(&member.member_id))
+            {
                 view.refreshed_us = view.refreshed_us.max(sent_us);
             }
             view
@@ -109,26 +132,36 @@ impl<T: Transport> Fleet<T> {
         // If a server missed writes, or all owners of a key are down, a write may cause no invalidation.
         let is_healthy =
             down.len() < usize::from(view.topology.copies) && up.iter().all(|member| member.state == State::Live);
-        let until_us =
-            up.iter().try_fold(view.refreshed_us, |oldest, member| Some(oldest.min(tracked_us(member.member_id)?)));
+        let until_us = up.iter().try_fold(view.refreshed_us, |oldest, member| {
+            Some(oldest.min(tracked_us(member.member_id)?))
+        });
         let until_us = until_us.filter(|_| !up.is_empty());
         // If no other server can have newer data, the current trust stays valid until it expires.
         let is_alone = up.is_empty() || up.len() + down.len() == 1;
         if is_alone && until_us.is_none() && near.is_trusted(self.transport.now_us()) {
             return;
         }
-        let servers = point(&up.iter().map(|member| u64::from(member.member_id.id)).collect::<Vec<_>>());
+        let servers = point(
+            &up.iter()
+                .map(|member| u64::from(member.member_id.id))
+                .collect::<Vec<_>>(),
+        );
         let tracked = until_us.filter(|_| is_healthy).map(|until_us| (servers, until_us));
         near.trust(tracked, self.transport.now_us());
     }
 
     /// Sends the latest clear marker to the servers that lack it.
     fn spread_clear(&self, replies: &[HeartbeatReply]) {
-        let Some(cleared) = self.view().cleared.filter(|_| !self.shared.settings.read_only) else { return };
+        let Some(cleared) = self.view().cleared.filter(|_| !self.shared.settings.read_only) else {
+            return;
+        };
         let is_behind = |heartbeat: &Heartbeat| heartbeat.cleared.is_none_or(|known| !known.clears(&cleared));
-        let behind =
-            replies.iter().filter(|(_, reply)| reply.as_ref().is_some_and(|(heartbeat, ..)| is_behind(heartbeat)));
-        let batches: Vec<_> = behind.map(|&(id, _)| ServerBatch::new(id, vec![Request::Clear(0, cleared)])).collect();
+        let behind = replies
+            .iter()
+            .filter(|(_, reply)| reply.as_ref().is_some_and(|(heartbeat, ..)| is_behind(heartbeat)));
+        let batches: Vec<_> = behind
+            .map(|&(id, _)| ServerBatch::new(id, vec![Request::Clear(0, cleared)]))
+            .collect();
         if !batches.is_empty() {
             self.transport.send_no_reply(batches);
         }
@@ -144,7 +177,11 @@ impl<T: Transport> Fleet<T> {
         if our_rank.0 == 0 {
             // No responding server has a record. Without a majority, one of the others might.
             if ranks.len() > view.members().len() / 2 {
-                self.publish(Topology { number: 1, ..Topology::clone(&view.topology) }).await;
+                self.publish(Topology {
+                    number: 1,
+                    ..Topology::clone(&view.topology)
+                })
+                .await;
             }
             return;
         }
@@ -183,7 +220,12 @@ impl<T: Transport> Fleet<T> {
         let batch_for =
             |member: &Member| ServerBatch::new(member.member_id.id, vec![Request::StoreTopology(Arc::clone(&text))]);
         let batches = members.iter().map(batch_for).collect();
-        let replies = self.transport.execute(batches).await.into_iter().filter_map(|batch| batch.reply.ok());
+        let replies = self
+            .transport
+            .execute(batches)
+            .await
+            .into_iter()
+            .filter_map(|batch| batch.reply.ok());
         let mut stored = 0;
         for response in replies.flat_map(|reply| reply.responses) {
             if let Response::Topology(Some(kept)) = response {

@@ -75,7 +75,8 @@ impl<T: Transport> Fleet<T> {
         }
         let (subject, ticket) = (Subject::Own(now.run, before.member_id), self.transport.ticket());
         let requests = vec![Request::Begin(subject, ticket), Request::End(subject, ticket)];
-        self.transport.send_no_reply(vec![ServerBatch::new(before.member_id.id, requests)]);
+        self.transport
+            .send_no_reply(vec![ServerBatch::new(before.member_id.id, requests)]);
         (now.filled, now.whole_since_s) = (before.heartbeat.filled, now.time_us / 1_000_000);
     }
 }

@@ -37,7 +37,14 @@ impl MarkerSearch {
     /// What is left to do. `replaced` gives the header that a write has replaced, or `None` if no owner accepted the write.
     pub(super) fn unsettled(self, replaced: impl Fn(usize) -> Option<Option<Header>>) -> Unsettled {
         let mut unsettled = Unsettled::default();
-        for Sought { write, marker, is_remove, is_found, silent } in self.0 {
+        for Sought {
+            write,
+            marker,
+            is_remove,
+            is_found,
+            silent,
+        } in self.0
+        {
             let Some(before) = replaced(write) else { continue };
             let was_result = before.is_some_and(|before| before.version.lifetime.is_of_result());
             // A silent owner may have the only replica. Assuming so for every put would double the hints of an outage.
@@ -61,14 +68,24 @@ impl<T: Transport> Fleet<T> {
         fan_out: &mut FanOut<'_>,
     ) -> MarkerSearch {
         let mut all = Vec::new();
-        for (index, write) in writes.iter().enumerate().filter(|(_, write)| writes::invalidates(write, options)) {
+        for (index, write) in writes
+            .iter()
+            .enumerate()
+            .filter(|(_, write)| writes::invalidates(write, options))
+        {
             let marker = self.key_marker(write.key);
             let hash = Key::stored(&marker).hash();
             for server in view.owners(hash).filter(|&server| view.state(server) > State::Down) {
                 fan_out.add(server, writes.len() + all.len(), Request::Head(marker.clone().into()));
             }
             let (is_remove, silent) = (write.value.is_none(), view.owners(hash).count());
-            all.push(Sought { write: index, marker, is_remove, is_found: false, silent });
+            all.push(Sought {
+                write: index,
+                marker,
+                is_remove,
+                is_found: false,
+                silent,
+            });
         }
         MarkerSearch(all)
     }

@@ -35,7 +35,10 @@ impl<T: Transport> Fleet<T> {
     /// take effect.
     pub async fn add_server(&self, address: &str, weight: u32) -> Result<(), Error> {
         let is_done = |topology: &Topology| {
-            topology.members.iter().any(|member| member.address == address && member.part != Part::Leaves)
+            topology
+                .members
+                .iter()
+                .any(|member| member.address == address && member.part != Part::Leaves)
         };
         self.change(is_done, |topology| topology.with(address, weight)).await
     }
@@ -50,7 +53,10 @@ impl<T: Transport> Fleet<T> {
             return self.view().topology.without(id).map(|_| ());
         };
         let is_done = |topology: &Topology| {
-            topology.members.iter().all(|member| member.member_id != member_id || member.part == Part::Leaves)
+            topology
+                .members
+                .iter()
+                .all(|member| member.member_id != member_id || member.part == Part::Leaves)
         };
         self.change(is_done, |topology| topology.without(id)).await
     }
@@ -64,12 +70,16 @@ impl<T: Transport> Fleet<T> {
         let mut result = Err(Error::NoLiveNode);
         for tries in 1..=TRIES_MAX {
             self.ready().await?;
-            result = self.try_change(|current| (!is_done(current)).then(|| make(current))).await;
+            result = self
+                .try_change(|current| (!is_done(current)).then(|| make(current)))
+                .await;
             if !matches!(result, Err(Error::Quorum { .. } | Error::NoLiveNode)) {
                 return result;
             }
             // Jitter, so that competing clients do not retry in step.
-            self.transport.sleep(tries * PAUSE_MS + self.transport.ticket() % PAUSE_MS).await;
+            self.transport
+                .sleep(tries * PAUSE_MS + self.transport.ticket() % PAUSE_MS)
+                .await;
         }
         result
     }
@@ -98,8 +108,15 @@ impl<T: Transport> Fleet<T> {
         }
         let Some(next) = make(&current) else { return Ok(()) };
         let next = next?;
-        let staying = next.members.iter().filter(|member| member.part == Part::Stays).map(|member| member.member_id.id);
-        let (required, reached) = (staying.clone().count() / 2 + 1, staying.filter(|id| granted.contains(*id)).count());
+        let staying = next
+            .members
+            .iter()
+            .filter(|member| member.part == Part::Stays)
+            .map(|member| member.member_id.id);
+        let (required, reached) = (
+            staying.clone().count() / 2 + 1,
+            staying.filter(|id| granted.contains(*id)).count(),
+        );
         if reached < required {
             return Err(Error::Quorum { required, reached });
         }
@@ -116,13 +133,25 @@ impl<T: Transport> Fleet<T> {
     async fn take_change_lease(&self, ms: u64) -> Option<NodeSet> {
         let (view, mut fan_out) = (self.view(), FanOut::default());
         for member in view.members().iter().filter(|member| member.state > State::Down) {
-            fan_out.add(member.member_id.id, 0, Request::Lease { kind: LeaseKind::Change, holder: self.ticket(), ms });
+            fan_out.add(
+                member.member_id.id,
+                0,
+                Request::Lease {
+                    kind: LeaseKind::Change,
+                    holder: self.ticket(),
+                    ms,
+                },
+            );
         }
         let replies = self.execute(fan_out).await;
         let responded = |is_granted: bool| {
             let is_match =
                 move |reply: &&ReplicaReply| matches!(reply.response, Some(Response::Lease(has)) if has == is_granted);
-            replies.iter().filter(is_match).map(|reply| reply.from).collect::<NodeSet>()
+            replies
+                .iter()
+                .filter(is_match)
+                .map(|reply| reply.from)
+                .collect::<NodeSet>()
         };
         (responded(false).is_empty() && !responded(true).is_empty()).then(|| responded(true))
     }

@@ -125,7 +125,11 @@ impl<T: Transport> Backend for Fleet<T> {
     fn roster(&self) -> Roster {
         let mut roster = self.view().roster();
         if let Some(foreign) = &*self.foreign.load() {
-            for server in roster.servers.iter_mut().filter(|server| foreign.holders.contains(server.id())) {
+            for server in roster
+                .servers
+                .iter_mut()
+                .filter(|server| foreign.holders.contains(server.id()))
+            {
                 server.problem = Some(Problem::ForeignFleet(foreign.addresses.clone()));
             }
         }

@@ -27,7 +27,9 @@ impl<T: Transport> Fleet<T> {
         let (view, mut fan_out) = (self.view(), FanOut::new(keys.len() > 1));
         let mut all: Vec<Vec<Replica>> = Vec::with_capacity(keys.len());
         for (index, key) in keys.iter().enumerate() {
-            let owners = view.owners(key.hash()).map(|server| Replica::new(server, view.state(server), None, None));
+            let owners = view
+                .owners(key.hash())
+                .map(|server| Replica::new(server, view.state(server), None, None));
             all.push(owners.collect());
             for replica in all[index].iter().filter(|replica| replica.state > State::Down) {
                 fan_out.add(replica.server, index, Request::Head(Cow::Borrowed(key.bytes())));
@@ -50,9 +52,21 @@ impl<T: Transport> Fleet<T> {
             return false;
         }
         for server in view.owners(key.hash()) {
-            fan_out.add(server, 0, Request::Renew { key: Cow::Borrowed(key.bytes()), held, header, keep_ms });
+            fan_out.add(
+                server,
+                0,
+                Request::Renew {
+                    key: Cow::Borrowed(key.bytes()),
+                    held,
+                    header,
+                    keep_ms,
+                },
+            );
         }
-        self.execute(fan_out).await.iter().all(|reply| matches!(reply.response, Some(Response::Renewed(true))))
+        self.execute(fan_out)
+            .await
+            .iter()
+            .all(|reply| matches!(reply.response, Some(Response::Renewed(true))))
     }
 
     /// Adds the number in `counter` to the key's counter on the replica that decides, and copies the sum to the others. Creates no
@@ -64,24 +78,42 @@ impl<T: Transport> Fleet<T> {
         quorum: Option<Quorum>,
     ) -> Result<Option<Edited>, Error> {
         let (view, key, mut fan_out) = (self.view(), counter.key, FanOut::default());
-        let Some(decider) = view.decider(view.owners(key.hash())).filter(|&id| view.state(id) == State::Live) else {
+        let Some(decider) = view
+            .decider(view.owners(key.hash()))
+            .filter(|&id| view.state(id) == State::Live)
+        else {
             return Ok(None);
         };
-        fan_out.add(decider, 0, writes::increment(counter, (self.now_ms(), view.cleared), None, verified));
+        fan_out.add(
+            decider,
+            0,
+            writes::increment(counter, (self.now_ms(), view.cleared), None, verified),
+        );
         fan_out.add(decider, 0, Request::ReadMarker(0));
         let mut replies = self.execute(fan_out).await.into_iter();
-        let (Some(reply), Some(marker)) = (replies.next(), replies.next()) else { return Ok(None) };
-        if let Some(Response::ClearState(ClearState { cleared: Some(cleared), .. })) = marker.response
+        let (Some(reply), Some(marker)) = (replies.next(), replies.next()) else {
+            return Ok(None);
+        };
+        if let Some(Response::ClearState(ClearState {
+            cleared: Some(cleared), ..
+        })) = marker.response
             && !view.is_cleared(&cleared)
         {
             self.note_clear(cleared);
         }
         let edited = match reply.response {
             Some(Response::Edited(edited)) => *edited,
-            None if !reply.is_undelivered => return Err(Error::Quorum { required: 1, reached: 0 }),
+            None if !reply.is_undelivered => {
+                return Err(Error::Quorum {
+                    required: 1,
+                    reached: 0,
+                });
+            }
             _ => return Ok(None),
         };
-        let Some(Record { header, value }) = &edited.record else { return Ok(None) };
+        let Some(Record { header, value }) = &edited.record else {
+            return Ok(None);
+        };
         if reply.state != State::Live {
             // The server has restarted, so its counter may be old. The sum must not outrank the other replicas.
             let mut undo = FanOut::default();
@@ -91,12 +123,21 @@ impl<T: Transport> Fleet<T> {
         }
         if edited.is_done {
             let sum = Write::new(key, header.version, Some(Value::stored(value, header.form)));
-            let options =
-                WriteOptions { quorum, as_copy: true, since_ms: Some(header.written_ms), ..Default::default() };
+            let options = WriteOptions {
+                quorum,
+                as_copy: true,
+                since_ms: Some(header.written_ms),
+                ..Default::default()
+            };
             // The deciding replica has the sum, so no error may say that nothing was written.
             match self.write_replicas(&[sum], &options, None).await.pop() {
                 Some(Err(error @ Error::Quorum { .. })) => return Err(error),
-                Some(Err(_)) => return Err(Error::Quorum { required: 1, reached: 0 }),
+                Some(Err(_)) => {
+                    return Err(Error::Quorum {
+                        required: 1,
+                        reached: 0,
+                    });
+                }
                 _ => {}
             }
         }
@@ -107,16 +148,31 @@ impl<T: Transport> Fleet<T> {
     /// may reach only one of them.
     pub(super) async fn lease_keys(&self, leases: &[LeaseRequest<'_>]) -> Vec<Leased> {
         let (view, mut fan_out, mut guarded) = (self.view(), FanOut::default(), NodeSet::new());
-        for (index, &LeaseRequest { key, holder, ms, guards }) in leases.iter().enumerate() {
-            let (up, token) =
-                (view.owners(key.hash()).filter(|&id| view.state(id) > State::Down), self.transport.ticket());
+        for (
+            index,
+            &LeaseRequest {
+                key,
+                holder,
+                ms,
+                guards,
+            },
+        ) in leases.iter().enumerate()
+        {
+            let (up, token) = (
+                view.owners(key.hash()).filter(|&id| view.state(id) > State::Down),
+                self.transport.ticket(),
+            );
             for (place, server) in up.enumerate().take(if guards { usize::MAX } else { 1 }) {
                 // In this order: the previous holder stores its value before it releases the lease.
                 if place == 0 {
                     fan_out.add(
                         server,
                         index,
-                        Request::Lease { kind: LeaseKind::Fill(KeyPrint::of(key.bytes())), holder, ms },
+                        Request::Lease {
+                            kind: LeaseKind::Fill(KeyPrint::of(key.bytes())),
+                            holder,
+                            ms,
+                        },
                     );
                 }
                 fan_out.add(server, index, self.header_request(key, guards, token));
@@ -131,10 +187,18 @@ impl<T: Transport> Fleet<T> {
             match reply.response {
                 Some(Response::Lease(has)) => leased.is_taken = !has,
                 Some(Response::Head(Some(header))) => {
-                    leased.held = if header.is_placeholder() { leased.held } else { newest(leased.held, header) };
-                    leased.guard.extend(leases[reply.index].guards.then_some((reply.from, header)));
+                    leased.held = if header.is_placeholder() {
+                        leased.held
+                    } else {
+                        newest(leased.held, header)
+                    };
+                    leased
+                        .guard
+                        .extend(leases[reply.index].guards.then_some((reply.from, header)));
                 }
-                Some(Response::ClearState(ClearState { cleared: Some(cleared), .. })) if !view.is_cleared(&cleared) => {
+                Some(Response::ClearState(ClearState {
+                    cleared: Some(cleared), ..
+                })) if !view.is_cleared(&cleared) => {
                     self.note_clear(cleared);
                 }
                 _ => {}
@@ -161,18 +225,33 @@ impl<T: Transport> Fleet<T> {
             for member in view.members().iter().filter(|member| member.state > State::Down) {
                 fan_out.add(member.member_id.id, 0, Request::Clear(0, clear));
             }
-            let stored = self.execute(fan_out).await.into_iter().filter_map(|reply| match reply.response {
-                Some(Response::Cleared(marker)) => Some((reply.from, marker)),
-                _ => None,
-            });
+            let stored = self
+                .execute(fan_out)
+                .await
+                .into_iter()
+                .filter_map(|reply| match reply.response {
+                    Some(Response::Cleared(marker)) => Some((reply.from, marker)),
+                    _ => None,
+                });
             let stored: Vec<_> = stored.collect();
-            let latest = stored.iter().map(|&(_, marker)| marker).max_by_key(|marker| marker.written_ms);
+            let latest = stored
+                .iter()
+                .map(|&(_, marker)| marker)
+                .max_by_key(|marker| marker.written_ms);
             let latest = latest.ok_or(Error::NoLiveNode)?;
             self.note_clear(latest);
             // Other clients may have stopped asking a server that is leaving.
-            let stays = |id| view.topology.members.iter().any(|of| of.member_id.id == id && of.part != Part::Leaves);
+            let stays = |id| {
+                view.topology
+                    .members
+                    .iter()
+                    .any(|of| of.member_id.id == id && of.part != Part::Leaves)
+            };
             if !stored.iter().any(|&(server, _)| stays(server)) {
-                return Err(Error::Quorum { required: 1, reached: 0 });
+                return Err(Error::Quorum {
+                    required: 1,
+                    reached: 0,
+                });
             }
             // Otherwise a concurrent clear won, and writes since then must be cleared too.
             if latest == clear {

@@ -100,7 +100,15 @@ impl<'k> PendingRead<'k> {
         for server in targets {
             self.asked.insert(server);
             let key = Cow::Borrowed(self.key.bytes());
-            fan_out.add(server, index, if self.is_head { Request::Head(key) } else { Request::Read(key) });
+            fan_out.add(
+                server,
+                index,
+                if self.is_head {
+                    Request::Head(key)
+                } else {
+                    Request::Read(key)
+                },
+            );
         }
     }
 
@@ -116,7 +124,9 @@ impl<'k> PendingRead<'k> {
         let responders = if is_live { &mut self.live } else { &mut self.others };
         responders.insert(reply.from);
         self.has_unheard |= reply.state == State::Unheard;
-        let Some(record) = record.filter(|record| !record.header.is_placeholder()) else { return };
+        let Some(record) = record.filter(|record| !record.header.is_placeholder()) else {
+            return;
+        };
         if is_live {
             self.live_with_record.insert(reply.from);
         }
@@ -145,15 +155,22 @@ impl<'k> PendingRead<'k> {
     fn finish(self, now_ms: u64, view: &View) -> Lookup {
         let is_trusted = self.is_trusted();
         match self.newest {
-            Some(newest) if !is_trusted => {
-                Lookup::Miss(if newest.header.is_remove() { Miss::Removed } else { Miss::Superseded })
-            }
+            Some(newest) if !is_trusted => Lookup::Miss(if newest.header.is_remove() {
+                Miss::Removed
+            } else {
+                Miss::Superseded
+            }),
             Some(newest) if newest.header.is_remove() => Lookup::Miss(Miss::Removed),
             Some(newest) if newest.header.is_over(now_ms) => Lookup::Miss(Miss::Expired),
             Some(newest) => Lookup::Hit(newest),
             None if !self.live.is_empty() => Lookup::Miss(Miss::NeverSeen),
             None => {
-                let worst = self.owners.iter().map(|&id| view.state(id)).filter(|&state| state > State::Down).min();
+                let worst = self
+                    .owners
+                    .iter()
+                    .map(|&id| view.state(id))
+                    .filter(|&state| state > State::Down)
+                    .min();
                 Lookup::Miss(match worst {
                     _ if self.others.is_empty() => Miss::ServerDown,
                     Some(State::Behind) => Miss::Behind,
@@ -174,18 +191,32 @@ impl<T: Transport> Fleet<T> {
     ) -> Vec<Result<ReadOutcome, Error>> {
         let (view, is_head) = (self.view(), fetch == Fetch::Header);
         // `None` stands for all owners that can be reached.
-        let quorum = quorum.unwrap_or(self.shared.settings.read_quorum).required(view.topology.copies).map(usize::from);
+        let quorum = quorum
+            .unwrap_or(self.shared.settings.read_quorum)
+            .required(view.topology.copies)
+            .map(usize::from);
         // Only scans read the headers of many keys.
-        let reads =
-            self.query_owners(keys, (is_head, is_head && keys.len() > 1), quorum.unwrap_or(usize::MAX), &view).await;
+        let reads = self
+            .query_owners(
+                keys,
+                (is_head, is_head && keys.len() > 1),
+                quorum.unwrap_or(usize::MAX),
+                &view,
+            )
+            .await;
         if !is_head {
             self.read_repair(&reads, &view);
         }
-        if reads.iter().any(|read| read.has_unheard && read.live.is_empty() && read.newest.is_some()) {
+        if reads
+            .iter()
+            .any(|read| read.has_unheard && read.live.is_empty() && read.newest.is_some())
+        {
             // The server may have restarted with old data. The client must know before it trusts the record.
             Box::pin(self.heartbeat()).await;
         }
-        self.shared.counts.retried(reads.iter().filter(|read| read.had_failover()).count() as u64);
+        self.shared
+            .counts
+            .retried(reads.iter().filter(|read| read.had_failover()).count() as u64);
         let now_ms = self.now_ms();
         let outcomes = reads.into_iter().map(|read| {
             let reached = read.live.len();
@@ -197,14 +228,21 @@ impl<T: Transport> Fleet<T> {
             }
             let lookup = read.finish(now_ms, &view);
             // A miss says something about the key only if an in-sync owner answered.
-            Ok(ReadOutcome { is_cacheable: reached > 0 || matches!(lookup, Lookup::Hit(_)), lookup })
+            Ok(ReadOutcome {
+                is_cacheable: reached > 0 || matches!(lookup, Lookup::Hit(_)),
+                lookup,
+            })
         });
         outcomes.collect()
     }
 
     /// The newest trusted record of each key, including tombstones.
     pub(super) async fn read_newest(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {
-        self.query_owners(keys, (false, true), 1, &self.view()).await.into_iter().map(PendingRead::newest).collect()
+        self.query_owners(keys, (false, true), 1, &self.view())
+            .await
+            .into_iter()
+            .map(PendingRead::newest)
+            .collect()
     }
 
     /// Reads all keys in at most two rounds, until `required` in-sync owners have responded.
@@ -240,7 +278,11 @@ impl<T: Transport> Fleet<T> {
             let keep_ms = newest.header.keep_ms(now_ms, view.topology.remember_ms);
             for server in read.live.difference(read.holders).iter().filter(|_| keep_ms != Some(0)) {
                 let key = Cow::Borrowed(read.key.bytes());
-                fan_out.add(server, 0, Request::Put(PutRequest::copy(key, newest.clone(), keep_ms, view.cleared)));
+                fan_out.add(
+                    server,
+                    0,
+                    Request::Put(PutRequest::copy(key, newest.clone(), keep_ms, view.cleared)),
+                );
             }
         }
         self.send_no_reply(fan_out);

@@ -61,7 +61,9 @@ impl<T: Transport> Fleet<T> {
         let has_replicas = view.topology.copies > 1 && view.members().len() > 1;
         let is_needed = (has_replicas || view.topology.is_moving()) && view.is_filling();
 
-        self.shared.recency.set_covers_replicas(is_needed && !self.shared.settings.read_only);
+        self.shared
+            .recency
+            .set_covers_replicas(is_needed && !self.shared.settings.read_only);
     }
 
     /// Touches the queued keys on their replicas, and restores the replicas that were evicted.
@@ -75,7 +77,9 @@ impl<T: Transport> Fleet<T> {
             let mut keys_by_server = BTreeMap::<_, Vec<_>>::new();
             for used in trip {
                 let hash = KeyHash::of(&used.name);
-                let served_by = view.present_owners(hash).find(|&id| used.is_served && view.state(id) == State::Live);
+                let served_by = view
+                    .present_owners(hash)
+                    .find(|&id| used.is_served && view.state(id) == State::Live);
                 for server in view.owners(hash).filter(|&id| Some(id) != served_by) {
                     keys_by_server.entry(server).or_default().push(&*used.name);
                 }
@@ -92,9 +96,16 @@ impl<T: Transport> Fleet<T> {
         let view = self.view();
         let mut groups = Vec::new();
         let mut touches = FanOut::default();
-        for (&server, keys) in keys_by_server.iter().filter(|(server, _)| view.state(**server) > State::Down) {
+        for (&server, keys) in keys_by_server
+            .iter()
+            .filter(|(server, _)| view.state(**server) > State::Down)
+        {
             for group in keys.chunks(KEYS_PER_GROUP) {
-                touches.add(server, groups.len(), Request::Touch(group.iter().map(|key| key.to_vec()).collect()));
+                touches.add(
+                    server,
+                    groups.len(),
+                    Request::Touch(group.iter().map(|key| key.to_vec()).collect()),
+                );
                 groups.push(group);
             }
         }
@@ -130,7 +141,11 @@ impl<T: Transport> Fleet<T> {
             }
 
             let is_in_sync = |key: &[u8]| view.owners(KeyHash::of(key)).all(|id| view.state(id) == State::Live);
-            let candidates = part.iter().filter(|key| is_in_sync(key)).map(|key| (key.to_vec(), None)).collect();
+            let candidates = part
+                .iter()
+                .filter(|key| is_in_sync(key))
+                .map(|key| (key.to_vec(), None))
+                .collect();
             self.reconcile(candidates, None, Admission::InUse).await;
         }
     }
@@ -146,14 +161,20 @@ impl<T: Transport> Fleet<T> {
 
         // Under LFU the number of touches counts, and not only the last one.
         let view = self.view();
-        if view.up().any(|id| view.usage_metric(id) == Some(UsageMetric::Frequency)) {
+        if view
+            .up()
+            .any(|id| view.usage_metric(id) == Some(UsageMetric::Frequency))
+        {
             return recency.set_short_periods(true);
         }
 
         let before = self.turnover.inserted.load_full();
         let used_replicas = self.turnover.used.swap(0, Relaxed) * u64::from(view.topology.copies);
         let used_per_server = used_replicas / view.members().len().max(1) as u64;
-        let batches = view.up().map(|id| ServerBatch::new(id, vec![Request::Evictions, Request::KeyCount])).collect();
+        let batches = view
+            .up()
+            .map(|id| ServerBatch::new(id, vec![Request::Evictions, Request::KeyCount]))
+            .collect();
 
         let mut inserted = BTreeMap::new();
         let mut fastest = 0.0_f64;

@@ -101,9 +101,14 @@ impl Reconciliation {
 
     fn on_usage_reply(&mut self, metric: Option<UsageMetric>, usage: Option<u64>) {
         self.usage = match (self.usage, metric.zip(usage)) {
-            (Some((known_metric, known)), Some((metric, usage))) if metric == known_metric => {
-                Some((metric, if metric == UsageMetric::Frequency { known.max(usage) } else { known.min(usage) }))
-            }
+            (Some((known_metric, known)), Some((metric, usage))) if metric == known_metric => Some((
+                metric,
+                if metric == UsageMetric::Frequency {
+                    known.max(usage)
+                } else {
+                    known.min(usage)
+                },
+            )),
             (known, reported) => known.or(reported),
         };
     }
@@ -124,7 +129,10 @@ impl Reconciliation {
     /// The servers that have the newest version.
     fn holders(&self) -> impl Iterator<Item = NodeId> + '_ {
         let version = self.newest.map(|newest| newest.version);
-        self.headers.iter().filter(move |(_, held)| held.map(|held| held.version) == version).map(|&(id, _)| id)
+        self.headers
+            .iter()
+            .filter(move |(_, held)| held.map(|held| held.version) == version)
+            .map(|&(id, _)| id)
     }
 
     /// Whether it is known what the owners should hold: the newest record, or none if that was evicted. It is not known
@@ -137,7 +145,9 @@ impl Reconciliation {
     /// Whether the value may have been invalidated by a write that has since expired or been evicted: an in-sync owner has no
     /// record, and every holder may have old data. A tombstone is gone only if it was old enough, or its server evicts.
     fn is_deleted(&self, view: &View, now_ms: u64) -> bool {
-        let is_old = self.newest.is_some_and(|newest| newest.written_ms + view.topology.remember_ms <= now_ms);
+        let is_old = self
+            .newest
+            .is_some_and(|newest| newest.written_ms + view.topology.remember_ms <= now_ms);
         // During a rebalance, a full owner also lacks the records that it has handed over.
         let may_forget = |id| is_old || !view.topology.is_moving() && view.is_evicting(id);
         let is_present_owner = |id| view.present_owners(KeyHash::of(&self.key)).any(|owner| owner == id);
@@ -173,7 +183,10 @@ impl Reconciliation {
     /// The server from which to read the newest value, if a replica is to be sent it.
     fn source(&self, view: &View, now_ms: u64) -> Option<NodeId> {
         let newest = self.newest.filter(|newest| !newest.is_remove())?;
-        let is_wanted = self.headers.iter().any(|&replica| self.wants_copy(replica, newest, view))
+        let is_wanted = self
+            .headers
+            .iter()
+            .any(|&replica| self.wants_copy(replica, newest, view))
             && newest.keep_ms(now_ms, view.topology.remember_ms) != Some(0)
             && !self.is_deleted(view, now_ms);
 
@@ -196,7 +209,11 @@ impl Reconciliation {
             match &record {
                 _ if is_deleted && held.is_some() => fan_out.add(id, index, Request::Forget(key, newest)),
                 Some(record) if self.wants_copy((id, held), newest, view) => {
-                    fan_out.add(id, index, Request::Put(PutRequest::copy(key, record.clone(), keep_ms, view.cleared)));
+                    fan_out.add(
+                        id,
+                        index,
+                        Request::Put(PutRequest::copy(key, record.clone(), keep_ms, view.cleared)),
+                    );
                 }
                 _ if !is_settled && !is_newest => drop(self.done.lacks.insert(id)),
                 _ if is_older => fan_out.add(id, index, Request::Forget(key, newest)),
@@ -269,14 +286,22 @@ impl<T: Transport> Fleet<T> {
                 done,
             });
         }
-        self.execute(fan_out).await.iter().for_each(|reply| items[reply.index].on_head_reply(reply));
+        self.execute(fan_out)
+            .await
+            .iter()
+            .for_each(|reply| items[reply.index].on_head_reply(reply));
 
         // Headers are small, but the values are copied in parts.
         let mut rest = &mut items[..];
         while !rest.is_empty() {
             let now_ms = self.now_ms();
-            let mut copies = rest.iter().enumerate().filter(|(_, item)| item.source(&view, now_ms).is_some());
-            let end = copies.nth(self.values_per_copy.load(Ordering::Relaxed)).map_or(rest.len(), |(index, _)| index);
+            let mut copies = rest
+                .iter()
+                .enumerate()
+                .filter(|(_, item)| item.source(&view, now_ms).is_some());
+            let end = copies
+                .nth(self.values_per_copy.load(Ordering::Relaxed))
+                .map_or(rest.len(), |(index, _)| index);
 
             let (part, later) = rest.split_at_mut(end);
             self.copy(part, &view).await;
@@ -284,7 +309,13 @@ impl<T: Transport> Fleet<T> {
         }
 
         self.delete_strays(&items, found_on, &view).await;
-        items.into_iter().map(|item| Reconciled { newest: item.newest, ..item.done }).collect()
+        items
+            .into_iter()
+            .map(|item| Reconciled {
+                newest: item.newest,
+                ..item.done
+            })
+            .collect()
     }
 
     /// Reads the records that replicas lack, and repairs those replicas.
@@ -294,7 +325,10 @@ impl<T: Transport> Fleet<T> {
 
         let now_ms = self.now_ms();
         let mut fan_out = FanOut::new(true);
-        items.iter_mut().enumerate().for_each(|(index, item)| item.queue_repairs(index, view, now_ms, &mut fan_out));
+        items
+            .iter_mut()
+            .enumerate()
+            .for_each(|(index, item)| item.queue_repairs(index, view, now_ms, &mut fan_out));
         let done = self.execute(fan_out).await;
         self.shared.counts.repaired(items.len(), done.len());
         done.iter().for_each(|reply| items[reply.index].on_repair_reply(reply));
@@ -304,13 +338,24 @@ impl<T: Transport> Fleet<T> {
 
     /// Sets how many values the next copy takes, by the size of those that were just read.
     fn adapt_copy_size(&self, items: &[Reconciliation], view: &View) {
-        let sizes = items.iter().filter_map(|item| Some(item.record.as_ref()?.value.len())).filter(|&bytes| bytes > 0);
-        let Some(average_bytes) = sizes.clone().sum::<usize>().checked_div(sizes.count()) else { return };
+        let sizes = items
+            .iter()
+            .filter_map(|item| Some(item.record.as_ref()?.value.len()))
+            .filter(|&bytes| bytes > 0);
+        let Some(average_bytes) = sizes.clone().sum::<usize>().checked_div(sizes.count()) else {
+            return;
+        };
 
-        let limits = view.up().filter_map(|id| Some(view.memory(id)?.bytes_max)).filter(|&limit| limit > 0);
-        let bytes_max = limits.map(|limit| limit / BATCH_MEMORY_PART).fold(BATCH_BYTES, u64::min) as usize;
+        let limits = view
+            .up()
+            .filter_map(|id| Some(view.memory(id)?.bytes_max))
+            .filter(|&limit| limit > 0);
+        let bytes_max = limits
+            .map(|limit| limit / BATCH_MEMORY_PART)
+            .fold(BATCH_BYTES, u64::min) as usize;
         let next = (bytes_max / average_bytes).min(2 * self.values_per_copy.load(Ordering::Relaxed));
-        self.values_per_copy.store(next.clamp(1, BATCH_KEYS_MAX), Ordering::Relaxed);
+        self.values_per_copy
+            .store(next.clamp(1, BATCH_KEYS_MAX), Ordering::Relaxed);
     }
 
     /// Gives the records that were just stored the usage of their source.
@@ -323,13 +368,19 @@ impl<T: Transport> Fleet<T> {
                 && let Some((metric, usage)) = item.usage
                 && view.usage_metric(reply.from) == Some(metric)
             {
-                usages_by_server.entry(reply.from).or_default().push(KeyUsage { key: item.key.clone(), header, usage });
+                usages_by_server.entry(reply.from).or_default().push(KeyUsage {
+                    key: item.key.clone(),
+                    header,
+                    usage,
+                });
             }
         }
 
         let mut fan_out = FanOut::new(true);
         for (server, usages) in usages_by_server {
-            let Some(metric) = view.usage_metric(server) else { continue };
+            let Some(metric) = view.usage_metric(server) else {
+                continue;
+            };
             for part in usages.chunks(USAGES_PER_REQUEST) {
                 fan_out.add(server, 0, Request::SetUsage(metric, part.to_vec()));
             }
@@ -353,10 +404,18 @@ impl<T: Transport> Fleet<T> {
         }
 
         // These follow all reads, which can then share one command.
-        for (index, item) in items.iter().enumerate().filter(|(_, item)| item.source(view, now_ms).is_some()) {
+        for (index, item) in items
+            .iter()
+            .enumerate()
+            .filter(|(_, item)| item.source(view, now_ms).is_some())
+        {
             for holder in item.holders() {
                 if let Some(metric) = view.usage_metric(holder).filter(|_| view.has_no_touch(holder)) {
-                    fan_out.add(holder, items.len() + index, Request::Usage(metric, Cow::Owned(item.key.clone())));
+                    fan_out.add(
+                        holder,
+                        items.len() + index,
+                        Request::Usage(metric, Cow::Owned(item.key.clone())),
+                    );
                 }
             }
         }
@@ -382,7 +441,14 @@ impl<T: Transport> Fleet<T> {
                 // It was evicted, so older versions are deleted too.
                 Some(Response::Record(_)) => {}
                 // The holder did not respond. The state is unknown, so no replica is changed.
-                _ => item.done.lacks = item.headers.drain(..).map(|(id, _)| id).chain(item.done.lacks).collect(),
+                _ => {
+                    item.done.lacks = item
+                        .headers
+                        .drain(..)
+                        .map(|(id, _)| id)
+                        .chain(item.done.lacks)
+                        .collect()
+                }
             }
         }
     }
@@ -393,7 +459,9 @@ impl<T: Transport> Fleet<T> {
             found_on.is_some_and(|id| !item.owners.contains(id)) && item.done.lacks.union(item.done.refuses).is_empty()
         };
         let strays: Vec<&Reconciliation> = items.iter().filter(is_stray).collect();
-        let Some(found_on) = found_on.filter(|_| !strays.is_empty()) else { return };
+        let Some(found_on) = found_on.filter(|_| !strays.is_empty()) else {
+            return;
+        };
         // The ring may just have changed and made this server an owner.
         self.heartbeat().await;
         if self.view().topology.rank() != view.topology.rank() {

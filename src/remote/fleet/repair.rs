@@ -101,11 +101,16 @@ impl<T: Transport> Fleet<T> {
         let (before, began_us) = (situation(&self.view()), self.transport.now_us());
         if before != 0 && !self.repair.is_stuck(before, began_us) {
             let (repaired, view, now_us) = (self.repair(false).await, self.view(), self.transport.now_us());
-            let is_blocked = |id| !view.member(id).is_some_and(|member| is_up(member) && member.heartbeat.has_room);
+            let is_blocked = |id| {
+                !view
+                    .member(id)
+                    .is_some_and(|member| is_up(member) && member.heartbeat.has_room)
+            };
             // If the situation changed meanwhile, the next try may succeed.
             let is_stuck = repaired.lacking.iter().any(is_blocked) || !repaired.refusing.is_empty();
             if !repaired.complete && is_stuck && situation(&view) == before {
-                self.repair.set_stuck(before, now_us + BACKOFF_FACTOR * now_us.saturating_sub(began_us));
+                self.repair
+                    .set_stuck(before, now_us + BACKOFF_FACTOR * now_us.saturating_sub(began_us));
             }
         } else {
             self.deliver_hints(&mut Repaired::default()).await;
@@ -133,11 +138,17 @@ impl<T: Transport> Fleet<T> {
     async fn scrub(&self) {
         let (view, (index, from)) = (self.view(), self.repair.scrubbed());
         // Before Redis 7.2 every read counts as use, so the scrub would make a full server evict the wrong keys.
-        if view.members().iter().any(|of| is_up(of) && !of.heartbeat.has_room && !of.heartbeat.has_no_touch) {
+        if view
+            .members()
+            .iter()
+            .any(|of| is_up(of) && !of.heartbeat.has_room && !of.heartbeat.has_no_touch)
+        {
             return;
         }
         let Some(member) = view.members().get(index).filter(|member| is_up(member)) else {
-            return self.repair.set_scrubbed(if index < view.members().len() { index + 1 } else { 0 }, 0);
+            return self
+                .repair
+                .set_scrubbed(if index < view.members().len() { index + 1 } else { 0 }, 0);
         };
         let Some(Response::Keys(keys, next)) = self.request(member.member_id.id, Request::Scan(from)).await else {
             return;
@@ -147,8 +158,12 @@ impl<T: Transport> Fleet<T> {
             fan_out.add(member.member_id.id, 0, Request::Sweep(keys.clone()));
             self.execute(fan_out).await;
         }
-        self.reconcile(keys.into_iter().map(|key| (key, None)).collect(), Some(member.member_id.id), Admission::IfRoom)
-            .await;
+        self.reconcile(
+            keys.into_iter().map(|key| (key, None)).collect(),
+            Some(member.member_id.id),
+            Admission::IfRoom,
+        )
+        .await;
         self.repair.set_scrubbed(index + usize::from(next == 0), next);
     }
 
@@ -169,20 +184,33 @@ impl<T: Transport> Fleet<T> {
         let current = self.view();
         // Scan the servers that need a resync first, while they hold the fewest keys. On the others, only the keys that
         // they own matter.
-        let suspects = resyncs
-            .iter()
-            .map(|(id, subject, _)| if let Subject::Other(member_id) = subject { member_id.id } else { *id });
+        let suspects = resyncs.iter().map(|(id, subject, _)| {
+            if let Subject::Other(member_id) = subject {
+                member_id.id
+            } else {
+                *id
+            }
+        });
         let suspects: NodeSet = suspects.collect();
         let all = full || view.topology.is_moving();
         let matters = |id, key: &[u8]| {
             all || suspects.contains(id) || current.owners(KeyHash::of(key)).any(|owner| suspects.contains(owner))
         };
         let order = self.choose_copy_order(suspects).await;
-        self.reconcile_all(Scan::beginning_with(suspects, &current.roster()), order, matters, &mut repaired).await;
+        self.reconcile_all(
+            Scan::beginning_with(suspects, &current.roster()),
+            order,
+            matters,
+            &mut repaired,
+        )
+        .await;
         // Do not wait for a leaving server that is down: that may be why it was removed. Keys that only it holds are
         // lost.
         let stays = |id: NodeId| {
-            view.topology.members.iter().any(|member| member.member_id.id == id && member.part != Part::Leaves)
+            view.topology
+                .members
+                .iter()
+                .any(|member| member.member_id.id == id && member.part != Part::Leaves)
         };
         let current = self.view();
         let is_same = current.topology.rank() == view.topology.rank();
@@ -219,13 +247,23 @@ impl<T: Transport> Fleet<T> {
                 ));
             }
             for missed in member.heartbeat.missed.iter().filter(|missed| missed.keys.is_none()) {
-                resyncs.push((member.member_id.id, Subject::Other(missed.member_id), self.transport.ticket()));
+                resyncs.push((
+                    member.member_id.id,
+                    Subject::Other(missed.member_id),
+                    self.transport.ticket(),
+                ));
             }
         }
-        let batches =
-            resyncs.iter().map(|&(id, subject, ticket)| ServerBatch::new(id, vec![Request::Begin(subject, ticket)]));
+        let batches = resyncs
+            .iter()
+            .map(|&(id, subject, ticket)| ServerBatch::new(id, vec![Request::Begin(subject, ticket)]));
         let replies = self.transport.execute(batches.collect()).await;
-        resyncs.into_iter().zip(replies).filter(|(_, batch)| batch.reply.is_ok()).map(|(resync, _)| resync).collect()
+        resyncs
+            .into_iter()
+            .zip(replies)
+            .filter(|(_, batch)| batch.reply.is_ok())
+            .map(|(resync, _)| resync)
+            .collect()
     }
 
     /// After a scan, marks as in sync the servers that received all their keys.
@@ -241,8 +279,9 @@ impl<T: Transport> Fleet<T> {
             }
         };
         let ended = resyncs.into_iter().filter(is_complete);
-        let batches =
-            ended.map(|(id, subject, ticket)| ServerBatch::new(id, vec![Request::End(subject, ticket)])).collect();
+        let batches = ended
+            .map(|(id, subject, ticket)| ServerBatch::new(id, vec![Request::End(subject, ticket)]))
+            .collect();
         self.transport.execute(batches).await;
     }
 
@@ -324,7 +363,8 @@ impl<T: Transport> Fleet<T> {
                 self.promote(backlog, part).await;
             }
         }
-        self.reconcile_in_order(backlog, recent, Admission::Ranked, repaired).await;
+        self.reconcile_in_order(backlog, recent, Admission::Ranked, repaired)
+            .await;
     }
 
     async fn reconcile_in_order(
@@ -341,7 +381,8 @@ impl<T: Transport> Fleet<T> {
 
             for server in part.iter().map(|key| key.found_on).collect::<NodeSet>() {
                 let page = part.iter().filter(|key| key.matters && key.found_on == server);
-                self.reconcile_page(server, page.map(|key| key.name.clone()).collect(), admission, repaired).await;
+                self.reconcile_page(server, page.map(|key| key.name.clone()).collect(), admission, repaired)
+                    .await;
             }
         }
     }
@@ -352,7 +393,12 @@ impl<T: Transport> Fleet<T> {
     }
 
     async fn renew_repair_lease(&self) {
-        if self.transport.now_us().saturating_sub(self.repair.leased_us.load(Relaxed)) > LEASE_MS * 1000 / 3 {
+        if self
+            .transport
+            .now_us()
+            .saturating_sub(self.repair.leased_us.load(Relaxed))
+            > LEASE_MS * 1000 / 3
+        {
             self.take_repair_lease().await;
         }
     }
@@ -361,7 +407,8 @@ impl<T: Transport> Fleet<T> {
     fn hinted_members<'v>(&self, view: &'v View, by: NodeId) -> impl Iterator<Item = MemberId> + 'v {
         let missed = view.member(by).map_or(&[][..], |member| &member.heartbeat.missed);
         let is_deliverable = |member_id: &MemberId| {
-            view.member(member_id.id).is_none_or(|member| member.member_id != *member_id || is_up(member))
+            view.member(member_id.id)
+                .is_none_or(|member| member.member_id != *member_id || is_up(member))
         };
         missed
             .iter()
@@ -391,10 +438,13 @@ impl<T: Transport> Fleet<T> {
                     let reconciled = self.reconcile(candidates, Some(by), Admission::IfRoom).await;
                     // A former owner no longer needs the key.
                     let needs = |key: &[u8]| view.owners(KeyHash::of(key)).any(|id| id == member_id.id);
-                    let delivered = hints.into_iter().zip(reconciled).filter_map(|((key, header), reconciled)| {
-                        let has = reconciled.has.contains(member_id.id) || !needs(&key);
-                        has.then_some((key, reconciled.newest.unwrap_or(header)))
-                    });
+                    let delivered = hints
+                        .into_iter()
+                        .zip(reconciled)
+                        .filter_map(|((key, header), reconciled)| {
+                            let has = reconciled.has.contains(member_id.id) || !needs(&key);
+                            has.then_some((key, reconciled.newest.unwrap_or(header)))
+                        });
                     let delivered: Vec<_> = delivered.collect();
                     if delivered.is_empty() {
                         break;
@@ -417,7 +467,12 @@ impl<T: Transport> Fleet<T> {
 
     /// Sends one request to one server. Returns `None` if it does not respond.
     pub(super) async fn request(&self, id: NodeId, request: Request<'_>) -> Option<Response> {
-        let batch = self.transport.execute(vec![ServerBatch::new(id, vec![request])]).await.into_iter().next()?;
+        let batch = self
+            .transport
+            .execute(vec![ServerBatch::new(id, vec![request])])
+            .await
+            .into_iter()
+            .next()?;
         let reply = batch.reply.ok();
         self.note_reply(id, reply.as_ref());
         reply?.responses.into_iter().next()
@@ -432,8 +487,17 @@ fn situation(view: &View) -> u64 {
     }
     let words_of = |member: &MemberState| {
         let lost = u64::from(view.may_be_old(member.member_id.id)) << 1 | u64::from(is_up(member));
-        [u64::from(member.member_id.id), member.heartbeat.run, lost, member.heartbeat.has_room.into()]
+        [
+            u64::from(member.member_id.id),
+            member.heartbeat.run,
+            lost,
+            member.heartbeat.has_room.into(),
+        ]
     };
-    let words = view.members().iter().flat_map(words_of).chain([view.topology.number.into()]);
+    let words = view
+        .members()
+        .iter()
+        .flat_map(words_of)
+        .chain([view.topology.number.into()]);
     point(&words.collect::<Vec<_>>()).max(1)
 }

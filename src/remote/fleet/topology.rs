@@ -50,7 +50,11 @@ pub struct Topology {
 }
 
 fn invalid(argument: &'static str, value: impl Into<String>, expected: &str) -> Error {
-    Error::Invalid { argument, value: value.into(), expected: expected.to_owned() }
+    Error::Invalid {
+        argument,
+        value: value.into(),
+        expected: expected.to_owned(),
+    }
 }
 
 impl Topology {
@@ -67,7 +71,14 @@ impl Topology {
             weight: 1,
             address,
         });
-        Self { number: 1, copies, partitions: PARTITIONS, remember_ms, members: members.collect() }.checked()
+        Self {
+            number: 1,
+            copies,
+            partitions: PARTITIONS,
+            remember_ms,
+            members: members.collect(),
+        }
+        .checked()
     }
 
     fn checked(self) -> Result<Self, Error> {
@@ -75,17 +86,27 @@ impl Topology {
             (1..=ADDRESS_BYTES_MAX).contains(&address.len()) && address.bytes().all(|byte| byte.is_ascii_graphic())
         };
         if let Some(member) = self.members.iter().find(|member| !is_address(&member.address)) {
-            return Err(invalid("address", &*member.address, "a URL like valkey://cache.example:6379"));
+            return Err(invalid(
+                "address",
+                &*member.address,
+                "a URL like valkey://cache.example:6379",
+            ));
         }
         let mut addresses: Vec<&str> = self.members.iter().map(|member| &*member.address).collect();
         addresses.sort_unstable();
         if let Some(twice) = addresses.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(invalid("address", twice[0], "there once"));
         }
-        let has_rings =
-            [Part::Joins, Part::Leaves].iter().all(|&out| self.members.iter().any(|member| member.part != out));
-        let are_valid = self.members.iter().all(|member| member.weight > 0 && member.member_id.id < NODES_MAX);
-        let ascend = self.members.is_sorted_by(|one, next| one.member_id.id < next.member_id.id);
+        let has_rings = [Part::Joins, Part::Leaves]
+            .iter()
+            .all(|&out| self.members.iter().any(|member| member.part != out));
+        let are_valid = self
+            .members
+            .iter()
+            .all(|member| member.weight > 0 && member.member_id.id < NODES_MAX);
+        let ascend = self
+            .members
+            .is_sorted_by(|one, next| one.member_id.id < next.member_id.id);
         if !(has_rings && are_valid && ascend) {
             return Err(invalid(
                 "servers",
@@ -102,7 +123,11 @@ impl Topology {
         }
         if self.remember_ms > REMEMBER_MS_MAX {
             let days = self.remember_ms / 86_400_000;
-            return Err(invalid("remember_removes", format!("{days} days"), "at most 36500 days"));
+            return Err(invalid(
+                "remember_removes",
+                format!("{days} days"),
+                "at most 36500 days",
+            ));
         }
         Ok(self)
     }
@@ -114,10 +139,25 @@ impl Topology {
     }
 
     fn body(&self) -> String {
-        let Self { copies, partitions, remember_ms, members, .. } = self;
+        let Self {
+            copies,
+            partitions,
+            remember_ms,
+            members,
+            ..
+        } = self;
         let mut body = format!("copies {copies} partitions {partitions} remember_ms {remember_ms}\n");
-        for Member { member_id, part, weight, address } in members {
-            let part = PARTS.iter().find(|(_, other)| other == part).map_or("", |(name, _)| name);
+        for Member {
+            member_id,
+            part,
+            weight,
+            address,
+        } in members
+        {
+            let part = PARTS
+                .iter()
+                .find(|(_, other)| other == part)
+                .map_or("", |(name, _)| name);
             // Writing to a `String` cannot fail.
             let _ = writeln!(body, "{member_id} {part} {weight} {address}");
         }
@@ -133,7 +173,9 @@ impl Topology {
         }
         let (sizes, servers) = body.split_once('\n')?;
         let words: Vec<&str> = sizes.split(' ').collect();
-        let ["copies", copies, "partitions", partitions, "remember_ms", remember_ms] = words[..] else { return None };
+        let ["copies", copies, "partitions", partitions, "remember_ms", remember_ms] = words[..] else {
+            return None;
+        };
         let topology = Self {
             number: number.try_into().ok()?,
             copies: copies.parse().ok()?,
@@ -159,7 +201,9 @@ impl Topology {
     pub fn rings(&self) -> (Ring, Option<Ring>) {
         let ring = |without: Part| {
             let members = self.members.iter().filter(|member| member.part != without);
-            let weights: Vec<_> = members.map(|member| (member.member_id.id, u64::from(member.weight))).collect();
+            let weights: Vec<_> = members
+                .map(|member| (member.member_id.id, u64::from(member.weight)))
+                .collect();
             Ring::new(self.partitions, self.copies, &weights)
         };
         (ring(Part::Joins), self.is_moving().then(|| ring(Part::Leaves)))
@@ -167,16 +211,25 @@ impl Topology {
 
     /// The address of a server.
     pub fn address(&self, id: NodeId) -> Option<&str> {
-        self.members.iter().find(|member| member.member_id.id == id).map(|member| &*member.address)
+        self.members
+            .iter()
+            .find(|member| member.member_id.id == id)
+            .map(|member| &*member.address)
     }
 
     /// The member id of a server.
     pub fn member_id(&self, id: NodeId) -> Option<MemberId> {
-        self.members.iter().map(|member| member.member_id).find(|member_id| member_id.id == id)
+        self.members
+            .iter()
+            .map(|member| member.member_id)
+            .find(|member_id| member_id.id == id)
     }
 
     fn next(&self) -> Self {
-        Self { number: self.number.saturating_add(1), ..self.clone() }
+        Self {
+            number: self.number.saturating_add(1),
+            ..self.clone()
+        }
     }
 
     /// The next record, in which this server joins.
@@ -187,14 +240,25 @@ impl Topology {
         let mut next = self.next();
         if let Some(known) = next.members.iter_mut().find(|member| member.address == address) {
             // A leaving server still has its data, so it can simply stay.
-            known.part = if known.part == Part::Leaves { Part::Stays } else { known.part };
+            known.part = if known.part == Part::Leaves {
+                Part::Stays
+            } else {
+                known.part
+            };
             return next.checked();
         }
         // The lowest free id moves the fewest keys on the ring.
         let free = |id: &NodeId| self.members.iter().all(|member| member.member_id.id != *id);
-        let id = (0..NODES_MAX).find(free).ok_or_else(|| invalid("servers", "101", "at most 100"))?;
+        let id = (0..NODES_MAX)
+            .find(free)
+            .ok_or_else(|| invalid("servers", "101", "at most 100"))?;
         let member_id = MemberId { id, since: next.number };
-        next.members.push(Member { member_id, part: Part::Joins, weight, address: address.to_owned() });
+        next.members.push(Member {
+            member_id,
+            part: Part::Joins,
+            weight,
+            address: address.to_owned(),
+        });
         next.members.sort_unstable_by_key(|member| member.member_id);
         next.checked()
     }
@@ -207,7 +271,10 @@ impl Topology {
         let mut next = self.next();
         let Some(position) = next.members.iter().position(|member| member.member_id.id == id) else {
             let nodes = next.members.iter().map(|member| member.member_id.id).collect();
-            return Err(Error::NoSuchNode { node: id.to_string(), nodes });
+            return Err(Error::NoSuchNode {
+                node: id.to_string(),
+                nodes,
+            });
         };
         match next.members[position].part {
             Part::Joins => drop(next.members.remove(position)),
@@ -237,7 +304,9 @@ fn numbers(words: &str) -> Option<[u64; 2]> {
 
 fn member(line: &str) -> Option<Member> {
     let words: Vec<&str> = line.split(' ').collect();
-    let [member_id, part, weight, address] = words[..] else { return None };
+    let [member_id, part, weight, address] = words[..] else {
+        return None;
+    };
     let (_, part) = PARTS.iter().find(|(name, _)| *name == part)?;
     Some(Member {
         member_id: member_id.parse().ok()?,
@@ -259,27 +328,41 @@ mod tests {
 
     #[test]
     fn record_round_trips_and_is_rejected_when_altered() {
-        let topology = fleet(3).with("unix:///run/valkey.sock", 7).and_then(|next| next.without(1)).expect("valid");
+        let topology = fleet(3)
+            .with("unix:///run/valkey.sock", 7)
+            .and_then(|next| next.without(1))
+            .expect("valid");
         let text = topology.to_text();
         assert_eq!(Topology::parse(&text), Some(topology));
-        for changed in
-            [text.replace("joins", "stays"), text.replace("copies 2", "copies 3"), text[..text.len() - 3].into()]
-        {
+        for changed in [
+            text.replace("joins", "stays"),
+            text.replace("copies 2", "copies 3"),
+            text[..text.len() - 3].into(),
+        ] {
             assert_eq!(Topology::parse(&changed), None, "{changed}");
         }
     }
 
     #[test]
     fn leaving_server_owns_keys_until_the_rebalance_settles() {
-        let moving = fleet(3).with("valkey://new", 1).and_then(|next| next.without(0)).expect("valid");
+        let moving = fleet(3)
+            .with("valkey://new", 1)
+            .and_then(|next| next.without(0))
+            .expect("valid");
         let members = |ring: &Ring| ring.members().iter().collect::<Vec<_>>();
         let (present, next) = moving.rings();
-        assert_eq!((members(&present), next.as_ref().map(members)), (vec![0, 1, 2], Some(vec![1, 2, 3])));
+        assert_eq!(
+            (members(&present), next.as_ref().map(members)),
+            (vec![0, 1, 2], Some(vec![1, 2, 3]))
+        );
         let settled = moving.settled();
         assert!(settled.rank() > moving.rank() && !settled.is_moving());
         assert_eq!(settled.rings(), (next.expect("moving"), None));
         // Id 0 is free again. The server that reuses it gets a different member id.
-        assert_eq!(settled.with("valkey://later", 1).expect("valid").member_id(0), Some(MemberId { id: 0, since: 5 }));
+        assert_eq!(
+            settled.with("valkey://later", 1).expect("valid").member_id(0),
+            Some(MemberId { id: 0, since: 5 })
+        );
     }
 
     #[test]
@@ -292,13 +375,32 @@ mod tests {
     #[test]
     fn invalid_membership_is_rejected() {
         let first = |addresses: &[&str], copies| {
-            Topology::first(&addresses.iter().map(|&address| address.to_owned()).collect::<Vec<_>>(), copies, 1)
+            Topology::first(
+                &addresses.iter().map(|&address| address.to_owned()).collect::<Vec<_>>(),
+                copies,
+                1,
+            )
         };
-        assert!(Topology::first(&["a".to_owned()], 1, u64::MAX).is_err(), "the tombstone TTL is too long");
-        for (addresses, copies) in [(&["a", "a"][..], 1), (&[], 1), (&["a b"], 1), (&["a"], 0), (&["a\n"], 1)] {
-            assert!(matches!(first(addresses, copies), Err(Error::Invalid { .. })), "{addresses:?}");
+        assert!(
+            Topology::first(&["a".to_owned()], 1, u64::MAX).is_err(),
+            "the tombstone TTL is too long"
+        );
+        for (addresses, copies) in [
+            (&["a", "a"][..], 1),
+            (&[], 1),
+            (&["a b"], 1),
+            (&["a"], 0),
+            (&["a\n"], 1),
+        ] {
+            assert!(
+                matches!(first(addresses, copies), Err(Error::Invalid { .. })),
+                "{addresses:?}"
+            );
         }
-        assert!(matches!(fleet(1).without(0), Err(Error::Invalid { .. })), "the last one stays");
+        assert!(
+            matches!(fleet(1).without(0), Err(Error::Invalid { .. })),
+            "the last one stays"
+        );
         assert!(matches!(fleet(2).without(7), Err(Error::NoSuchNode { .. })));
     }
 

@@ -74,7 +74,11 @@ impl View {
             is_up: true,
         };
         Self {
-            members: topology.members.iter().map(|member| unheard(member.member_id)).collect(),
+            members: topology
+                .members
+                .iter()
+                .map(|member| unheard(member.member_id))
+                .collect(),
             topology: Arc::new(topology),
             since_us: now_us,
             refreshed_us: 0,
@@ -91,12 +95,20 @@ impl View {
         (view.refreshed_us, view.cleared) = (self.refreshed_us, self.cleared);
         // The client's initial server list may have given the same id to a different address.
         let address = |topology: &Topology, member_id| {
-            topology.members.iter().find(|member| member.member_id == member_id).map(|member| member.address.clone())
+            topology
+                .members
+                .iter()
+                .find(|member| member.member_id == member_id)
+                .map(|member| member.address.clone())
         };
         for member in &mut view.members {
             let member_id = member.member_id;
             let is_same = address(&self.topology, member_id) == address(&view.topology, member_id);
-            match self.members.iter().find(|known| known.member_id == member_id && is_same) {
+            match self
+                .members
+                .iter()
+                .find(|known| known.member_id == member_id && is_same)
+            {
                 Some(known) => *member = known.clone(),
                 // A server that has had no heartbeat may know something that the others do not.
                 None => view.refreshed_us = 0,
@@ -114,14 +126,19 @@ impl View {
     /// The owners of a key on the present ring. Other owners are still receiving it, and do not count as in sync for
     /// it.
     pub fn present_owners(&self, hash: KeyHash) -> impl Iterator<Item = NodeId> + '_ {
-        owners_on(&self.present, hash.partition(self.topology.partitions)).iter().copied()
+        owners_on(&self.present, hash.partition(self.topology.partitions))
+            .iter()
+            .copied()
     }
 
     /// The owners of a partition, in the order of [`View::owners`].
     pub fn owners_of(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
         let present = owners_on(&self.present, partition);
         let next = self.next.as_deref().map_or(&[][..], |next| owners_on(next, partition));
-        present.iter().chain(next.iter().filter(|node| !present.contains(node))).copied()
+        present
+            .iter()
+            .chain(next.iter().filter(|node| !present.contains(node)))
+            .copied()
     }
 
     /// All servers.
@@ -144,9 +161,14 @@ impl View {
     /// therefore stays with a replica that took over during a pause.
     pub fn decider(&self, owners: impl Iterator<Item = NodeId>) -> Option<NodeId> {
         let since_ms = |member: &MemberState| {
-            let reports =
-                self.members.iter().flat_map(|by| &by.heartbeat.caught_up).filter(|of| of.0 == member.member_id);
-            reports.fold(member.heartbeat.whole_since_s.saturating_mul(1000), |latest, of| latest.max(of.1))
+            let reports = self
+                .members
+                .iter()
+                .flat_map(|by| &by.heartbeat.caught_up)
+                .filter(|of| of.0 == member.member_id);
+            reports.fold(member.heartbeat.whole_since_s.saturating_mul(1000), |latest, of| {
+                latest.max(of.1)
+            })
         };
         owners
             .filter(|&id| self.state(id) > State::Down)
@@ -170,13 +192,20 @@ impl View {
     /// Whether a server is nearly full, and has a policy that evicts keys.
     pub(super) fn is_evicting(&self, id: NodeId) -> bool {
         self.member(id).is_some_and(|MemberState { heartbeat, .. }| {
-            !heartbeat.has_room && heartbeat.memory.as_ref().is_none_or(|memory| memory.policy != "noeviction")
+            !heartbeat.has_room
+                && heartbeat
+                    .memory
+                    .as_ref()
+                    .is_none_or(|memory| memory.policy != "noeviction")
         })
     }
 
     /// The servers that are not known to be down.
     pub(super) fn up(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.members.iter().filter(|member| member.state > State::Down).map(|member| member.member_id.id)
+        self.members
+            .iter()
+            .filter(|member| member.state > State::Down)
+            .map(|member| member.member_id.id)
     }
 
     /// A server's memory, if it has reported that.
@@ -208,7 +237,9 @@ impl View {
             run: known.heartbeat.run,
             memory: known.heartbeat.memory.clone(),
             metadata: Some(0),
-            missed: self.missed(member.member_id.id).try_fold(0, |most: u64, (_, keys)| Some(most.max(keys?))),
+            missed: self
+                .missed(member.member_id.id)
+                .try_fold(0, |most: u64, (_, keys)| Some(most.max(keys?))),
             skew_us: known.skew_us,
         };
         Roster {
@@ -255,12 +286,17 @@ impl View {
 
     /// Replaces the estimate of a server's clock.
     pub(super) fn set_clock(&mut self, id: NodeId, clock: ClockOffset) {
-        self.members.iter_mut().filter(|member| member.member_id.id == id).for_each(|member| member.clock = clock);
+        self.members
+            .iter_mut()
+            .filter(|member| member.member_id.id == id)
+            .for_each(|member| member.clock = clock);
     }
 
     /// Records a heartbeat response. `sent_us` and `received_us` are by this process's clock.
     pub fn record_heartbeat(&mut self, id: NodeId, heartbeat: Heartbeat, sent_us: u64, link: u64, received_us: u64) {
-        let Some(member) = self.members.iter_mut().find(|member| member.member_id.id == id) else { return };
+        let Some(member) = self.members.iter_mut().find(|member| member.member_id.id == id) else {
+            return;
+        };
         // Ignore a response that a later one has overtaken.
         if sent_us < member.heartbeat_sent_us {
             return;
@@ -345,7 +381,16 @@ mod tests {
         };
         let mut view = View::new(topology(&["valkey://a", "valkey://c"]), 0);
         for id in [0, 1] {
-            view.record_heartbeat(id, Heartbeat { run: 7, ..Heartbeat::default() }, 1, 1, 1);
+            view.record_heartbeat(
+                id,
+                Heartbeat {
+                    run: 7,
+                    ..Heartbeat::default()
+                },
+                1,
+                1,
+                1,
+            );
         }
         let view = view.with(topology(&["valkey://a", "valkey://b", "valkey://c"]), 2);
         let runs: Vec<u64> = view.members().iter().map(|member| member.heartbeat.run).collect();

@@ -82,7 +82,11 @@ impl<'a> PendingWrite<'a> {
             written_ms: now_ms,
             missed_clear: false,
             is_cancelled: false,
-            stage: if write.only.is_condition() || guard.is_some() { Stage::Decide } else { Stage::Spread },
+            stage: if write.only.is_condition() || guard.is_some() {
+                Stage::Decide
+            } else {
+                Stage::Spread
+            },
             guard,
             accepted: NodeSet::new(),
             missed: NodeSet::new(),
@@ -99,7 +103,11 @@ impl<'a> PendingWrite<'a> {
     }
 
     fn guard_of(&self, server: NodeId) -> Option<Header> {
-        self.guard.iter().flatten().find(|(of, _)| *of == server).map(|&(_, header)| header)
+        self.guard
+            .iter()
+            .flatten()
+            .find(|(of, _)| *of == server)
+            .map(|&(_, header)| header)
     }
 
     fn header(&self) -> Header {
@@ -118,15 +126,26 @@ impl<'a> PendingWrite<'a> {
         }
         let is_up = |id: &NodeId| view.state(*id) > State::Down;
         let targets: SmallVec<[NodeId; 8]> = match self.stage {
-            Stage::Decide if self.guard.is_some() => {
-                owners.iter().copied().filter(|id| is_up(id) && self.guard_of(*id).is_some()).collect()
-            }
+            Stage::Decide if self.guard.is_some() => owners
+                .iter()
+                .copied()
+                .filter(|id| is_up(id) && self.guard_of(*id).is_some())
+                .collect(),
             Stage::Decide => view.decider(owners.iter().copied()).into_iter().collect(),
-            Stage::Spread => owners.iter().copied().filter(|id| is_up(id) && !self.accepted.contains(*id)).collect(),
+            Stage::Spread => owners
+                .iter()
+                .copied()
+                .filter(|id| is_up(id) && !self.accepted.contains(*id))
+                .collect(),
             Stage::Hint => self.accepted.iter().collect(),
         };
         if self.stage != Stage::Decide {
-            self.missed = owners.iter().copied().filter(|id| !is_up(id)).chain(self.missed).collect();
+            self.missed = owners
+                .iter()
+                .copied()
+                .filter(|id| !is_up(id))
+                .chain(self.missed)
+                .collect();
             self.hinted = self.missed;
         }
         // With no owner left to write to, only hints may remain.
@@ -137,7 +156,11 @@ impl<'a> PendingWrite<'a> {
             (false, _) => targets,
         };
         self.written_ms = writes::written_ms(self.written_ms, view.cleared, options);
-        let missed: Vec<MemberId> = self.hinted.iter().filter_map(|id| view.topology.member_id(id)).collect();
+        let missed: Vec<MemberId> = self
+            .hinted
+            .iter()
+            .filter_map(|id| view.topology.member_id(id))
+            .collect();
         let header = self.header();
         let only = match self.stage {
             Stage::Decide => self.write.only,
@@ -150,7 +173,10 @@ impl<'a> PendingWrite<'a> {
         for server in targets {
             let put = PutRequest {
                 key: Cow::Borrowed(self.write.key.bytes()),
-                record: Record { header, value: Cow::Borrowed(self.write.value.map_or(&[], |value| value.bytes())) },
+                record: Record {
+                    header,
+                    value: Cow::Borrowed(self.write.value.map_or(&[], |value| value.bytes())),
+                },
                 keep_ms: header.keep_ms(self.now_ms, tombstone_ms).map(|ms| ms.max(1)),
                 only,
                 guard: self.guard_of(server).filter(|_| self.stage == Stage::Decide),
@@ -235,7 +261,11 @@ impl<'a> PendingWrite<'a> {
         if let Some(newer) = self.newer.take() {
             if self.tries < RETRIES_MAX && self.outrank(newer, options) {
                 (self.tries, self.accepted, self.is_cancelled) = (self.tries + 1, NodeSet::new(), false);
-                self.stage = if self.stage == Stage::Decide { Stage::Decide } else { Stage::Spread };
+                self.stage = if self.stage == Stage::Decide {
+                    Stage::Decide
+                } else {
+                    Stage::Spread
+                };
                 return;
             }
             self.newer = Some(newer);
@@ -291,7 +321,10 @@ impl<'a> PendingWrite<'a> {
             Some(server) if !self.may_be_applied => writes::clock_behind(server),
             _ if self.may_be_applied => {
                 let required = options.quorum.and_then(|quorum| quorum.required(1)).unwrap_or(1);
-                Error::Quorum { required: required.into(), reached: 0 }
+                Error::Quorum {
+                    required: required.into(),
+                    reached: 0,
+                }
             }
             _ => Error::NoLiveNode,
         }
@@ -312,7 +345,10 @@ impl<T: Transport> Fleet<T> {
         let mut batch: Vec<_> = writes.iter().enumerate().map(pending).collect();
         // These timestamps came from a wrong clock that has since been corrected. The caller detects that and retries.
         let is_ahead = |write: &Write<'_>| write.by_clock && self.is_ahead(write.version.timestamp);
-        batch.iter_mut().filter(|pending| is_ahead(&pending.write)).for_each(|pending| pending.refuse(false));
+        batch
+            .iter_mut()
+            .filter(|pending| is_ahead(&pending.write))
+            .for_each(|pending| pending.refuse(false));
         // A fill that could not be guarded.
         batch
             .iter_mut()
@@ -343,23 +379,33 @@ impl<T: Transport> Fleet<T> {
             }
             batch.iter_mut().for_each(|pending| pending.advance(options));
         }
-        self.shared
-            .counts
-            .retried(batch.iter().map(|pending| u64::from(pending.tries) + u64::from(pending.silent)).sum());
+        self.shared.counts.retried(
+            batch
+                .iter()
+                .map(|pending| u64::from(pending.tries) + u64::from(pending.silent))
+                .sum(),
+        );
         if let Some(unsettled) = unsettled {
             *unsettled = search.unsettled(|index| (!batch[index].accepted.is_empty()).then_some(batch[index].before));
         }
         // If one owner accepted a write that another knows to be outdated, bring all of them to the newest version.
         self.undo_cancelled(&batch);
         let is_split = |pending: &&PendingWrite<'_>| pending.newer.is_some() && !pending.accepted.is_empty();
-        let split = batch.iter().filter(|pending| is_split(pending) && !pending.is_cancelled);
-        let split: Vec<_> = split.map(|pending| (pending.write.key.bytes().to_vec(), pending.newer)).collect();
+        let split = batch
+            .iter()
+            .filter(|pending| is_split(pending) && !pending.is_cancelled);
+        let split: Vec<_> = split
+            .map(|pending| (pending.write.key.bytes().to_vec(), pending.newer))
+            .collect();
         if !split.is_empty() {
             Box::pin(self.reconcile(split, None, Admission::IfRoom)).await;
         }
         let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
         let required = quorum.required(self.view().topology.copies).unwrap_or(1);
-        let too_few = |reached: u8| Error::Quorum { required: required.into(), reached: reached.into() };
+        let too_few = |reached: u8| Error::Quorum {
+            required: required.into(),
+            reached: reached.into(),
+        };
         let results = batch.into_iter().map(|pending| match pending.result {
             Some(Ok(outcome)) if outcome.newest && outcome.reached < required => Err(too_few(outcome.reached)),
             Some(result) => result,

@@ -55,13 +55,19 @@ impl StoredEpoch {
     /// Parses the stored text.
     pub fn parse(text: &str) -> Option<Self> {
         let (history_id, began_us) = text.split_once(':')?;
-        Some(Self { history_id: history_id.parse().ok()?, began_us: began_us.parse().ok()? })
+        Some(Self {
+            history_id: history_id.parse().ok()?,
+            began_us: began_us.parse().ok()?,
+        })
     }
 
     /// Converts between the id of a history and the id that this database stores for it. They differ, so that `SWAPDB` shows.
     #[must_use]
     pub fn in_database(self, database: u32) -> Self {
-        Self { history_id: self.history_id ^ u64::from(database), ..self }
+        Self {
+            history_id: self.history_id ^ u64::from(database),
+            ..self
+        }
     }
 
     /// The stored text.
@@ -76,8 +82,14 @@ mod tests {
 
     #[test]
     fn epoch_of_format_1_is_read_and_written() {
-        let epoch = StoredEpoch { history_id: u64::MAX, began_us: 1_800_000_000_000_000 };
+        let epoch = StoredEpoch {
+            history_id: u64::MAX,
+            began_us: 1_800_000_000_000_000,
+        };
         assert_eq!(epoch.text(), "18446744073709551615:1800000000000000");
-        assert_eq!([epoch.text().as_str(), "7", "a:b"].map(StoredEpoch::parse), [Some(epoch), None, None]);
+        assert_eq!(
+            [epoch.text().as_str(), "7", "a:b"].map(StoredEpoch::parse),
+            [Some(epoch), None, None]
+        );
     }
 }

@@ -31,7 +31,10 @@ pub struct Keyspace {
 impl Keyspace {
     /// The names that start with `prefix`.
     pub fn new(prefix: &str) -> Self {
-        Self { prefix: prefix.as_bytes().to_vec(), metadata: [prefix.as_bytes(), &[OURS], b"ledger"].concat() }
+        Self {
+            prefix: prefix.as_bytes().to_vec(),
+            metadata: [prefix.as_bytes(), &[OURS], b"ledger"].concat(),
+        }
     }
 
     /// The prefix.
@@ -41,7 +44,11 @@ impl Keyspace {
 
     /// The parts of the name of a user's key.
     pub fn of<'a>(&'a self, key: &'a [u8]) -> [&'a [u8]; 3] {
-        [&self.prefix, if key.first() == Some(&OURS) { &[OURS] } else { &[] }, key]
+        [
+            &self.prefix,
+            if key.first() == Some(&OURS) { &[OURS] } else { &[] },
+            key,
+        ]
     }
 
     /// The user's key with this name. `None` for our own keys and for those of other programs.
@@ -69,7 +76,11 @@ impl Keyspace {
 
     /// The hash that holds a server's clear marker and, in a fleet, its sync state and hint counts.
     pub fn metadata(&self, number: MetadataKey) -> Cow<'_, [u8]> {
-        if number == 0 { Cow::Borrowed(&self.metadata) } else { self.ours(&format!("ledger:{number}")).into() }
+        if number == 0 {
+            Cow::Borrowed(&self.metadata)
+        } else {
+            self.ours(&format!("ledger:{number}")).into()
+        }
     }
 
     /// The membership record.
@@ -96,13 +107,19 @@ impl Keyspace {
     /// The key that holds a lease behind a proxy that enforces slots. It differs from [`Keyspace::lease`] for about 2 % of the
     /// slots. Other servers keep that name, so that they share their leases with earlier releases.
     pub fn lease_behind_proxy(&self, kind: LeaseKind) -> Vec<u8> {
-        let LeaseKind::FillInSlot(print, slot) = kind else { return self.lease(kind) };
+        let LeaseKind::FillInSlot(print, slot) = kind else {
+            return self.lease(kind);
+        };
         [&self.lease(LeaseKind::Fill(print))[..], &plain_tag_for(slot)].concat()
     }
 
     /// The key that holds a large value until the put script renames it to `key`. It is in the slot of `key`.
     pub fn staging(&self, key: &[u8], ticket: u64) -> Vec<u8> {
-        [&self.ours(&format!("staged:{ticket:016x}"))[..], &plain_tag_for(self.slot(key))].concat()
+        [
+            &self.ours(&format!("staged:{ticket:016x}"))[..],
+            &plain_tag_for(self.slot(key)),
+        ]
+        .concat()
     }
 
     /// Two names of ours that are never stored. They have different slots, unless the prefix has a hash tag.

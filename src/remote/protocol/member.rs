@@ -30,8 +30,15 @@ impl FromStr for MemberId {
 
     fn from_str(text: &str) -> Result<Self, ()> {
         let (id, since) = text.split_once('.').ok_or(())?;
-        let member_id = Self { id: id.parse().map_err(|_| ())?, since: since.parse().map_err(|_| ())? };
-        if member_id.id < NODES_MAX { Ok(member_id) } else { Err(()) }
+        let member_id = Self {
+            id: id.parse().map_err(|_| ())?,
+            since: since.parse().map_err(|_| ())?,
+        };
+        if member_id.id < NODES_MAX {
+            Ok(member_id)
+        } else {
+            Err(())
+        }
     }
 }
 

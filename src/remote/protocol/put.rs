@@ -37,7 +37,17 @@ pub struct PutRequest<'a> {
 
 impl<'a> PutRequest<'a> {
     pub(super) fn into_owned(self) -> PutRequest<'static> {
-        let Self { keep_ms, only, guard, removes_current, by_clock, cleared, uses_metadata, marker, .. } = self;
+        let Self {
+            keep_ms,
+            only,
+            guard,
+            removes_current,
+            by_clock,
+            cleared,
+            uses_metadata,
+            marker,
+            ..
+        } = self;
         let (key, record, missed) = (Cow::Owned(self.key.into_owned()), self.record.into_owned(), self.missed);
         PutRequest {
             key,

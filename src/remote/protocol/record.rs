@@ -75,7 +75,12 @@ pub(super) const HAS_TAGS: u8 = 0x80;
 impl Header {
     /// The header of a new write.
     pub fn new(version: Version, written_ms: u64, form: Form) -> Self {
-        Self { version, written_ms: written_ms.min(WRITTEN_MAX), form, has_tags: false }
+        Self {
+            version,
+            written_ms: written_ms.min(WRITTEN_MAX),
+            form,
+            has_tags: false,
+        }
     }
 
     /// A clear marker: a tombstone for everything written up to this time, whatever its key and version.
@@ -87,7 +92,11 @@ impl Header {
     /// write replaces it and every release reads it as a miss. `token` tells it from other placeholders.
     pub fn placeholder(token: u64, written_ms: u64) -> Self {
         let version = Version::put(Timestamp::default(), digest_of(token));
-        Self::new(version.with_expiry(Lifetime::new(0, Some(Duration::from_millis(1)))), written_ms, Form::Raw)
+        Self::new(
+            version.with_expiry(Lifetime::new(0, Some(Duration::from_millis(1)))),
+            written_ms,
+            Form::Raw,
+        )
     }
 
     /// Whether it is a [`Header::placeholder`].
@@ -106,7 +115,10 @@ impl Header {
     pub fn removing(self, held: Option<Self>) -> Self {
         let keeps = |held: &Self| held.has_version_number() || held.version > self.version;
         let held = held.filter(|held| !held.is_placeholder() && keeps(held));
-        Self { version: held.map_or(self.version, |held| Version::remove(held.version.timestamp)), ..self }
+        Self {
+            version: held.map_or(self.version, |held| Version::remove(held.version.timestamp)),
+            ..self
+        }
     }
 
     /// Whether this clear marker covers the record with header `other`.
@@ -116,7 +128,11 @@ impl Header {
 
     /// The stored and transmitted form.
     pub fn to_bytes(self) -> [u8; HEADER_BYTES] {
-        let Version { timestamp, digest, lifetime } = self.version;
+        let Version {
+            timestamp,
+            digest,
+            lifetime,
+        } = self.version;
         let is_remove = u64::from(self.version.kind() == Kind::Remove);
         let mut bytes = [0; HEADER_BYTES];
         bytes[..2].copy_from_slice(&MARK);
@@ -143,9 +159,18 @@ impl Header {
         };
         let form = Form::of(u16::from(bytes[FORM] & !HAS_TAGS));
         let has_tags = form == Form::Packed && bytes[FORM] & HAS_TAGS != 0;
-        let header = Self { version, written_ms: number(WRITTEN), form, has_tags };
+        let header = Self {
+            version,
+            written_ms: number(WRITTEN),
+            form,
+            has_tags,
+        };
         // Each header has one canonical encoding. Any other bytes are foreign.
-        if header.to_bytes() == *bytes && version.lifetime.expires_at_ms() > 0 { Ok(header) } else { Err(NotOurs) }
+        if header.to_bytes() == *bytes && version.lifetime.expires_at_ms() > 0 {
+            Ok(header)
+        } else {
+            Err(NotOurs)
+        }
     }
 
     /// Whether it is a tombstone.
@@ -195,17 +220,26 @@ impl<'a> Record<'a> {
         if header.is_remove() && !value.is_empty() {
             return Err(NotOurs);
         }
-        Ok(Self { header, value: Cow::Borrowed(value) })
+        Ok(Self {
+            header,
+            value: Cow::Borrowed(value),
+        })
     }
 
     /// A tombstone, or another record of which only the header is known.
     pub const fn without_value(header: Header) -> Self {
-        Self { header, value: Cow::Borrowed(&[]) }
+        Self {
+            header,
+            value: Cow::Borrowed(&[]),
+        }
     }
 
     /// Copies the value if it is borrowed.
     pub fn into_owned(self) -> Record<'static> {
-        Record { header: self.header, value: Cow::Owned(self.value.into_owned()) }
+        Record {
+            header: self.header,
+            value: Cow::Owned(self.value.into_owned()),
+        }
     }
 }
 
@@ -220,7 +254,9 @@ mod tests {
         let ends = || prop::option::of((1..4_u64).prop_map(Duration::from_millis));
         (near, 0..4_u64, ends(), ends(), 0..6_u64).prop_map(|(near, after, ends, ended, digest)| {
             let timestamp = Timestamp::new(near + after).expect("in range");
-            let lifetime = Lifetime::new(0, ends).after(Lifetime::new(0, ended)).expect("shortened once at most");
+            let lifetime = Lifetime::new(0, ends)
+                .after(Lifetime::new(0, ended))
+                .expect("shortened once at most");
             if digest == 0 {
                 Version::remove(timestamp)
             } else {
@@ -250,18 +286,31 @@ mod tests {
 
     #[test]
     fn foreign_bytes_are_rejected() {
-        for foreign in [&b""[..], b"a", b"a text that is much longer than a header", &[0x80, 5, 0x95], &MARK] {
+        for foreign in [
+            &b""[..],
+            b"a",
+            b"a text that is much longer than a header",
+            &[0x80, 5, 0x95],
+            &MARK,
+        ] {
             assert_eq!(Record::parse(foreign), Err(NotOurs));
         }
         let tombstone = Header::new(Version::remove(Timestamp::MAX), 1, Form::Raw).to_bytes();
         assert!(Record::parse(&tombstone).is_ok());
-        assert_eq!(Record::parse(&[&tombstone[..], b"value"].concat()), Err(NotOurs), "a tombstone has no value");
+        assert_eq!(
+            Record::parse(&[&tombstone[..], b"value"].concat()),
+            Err(NotOurs),
+            "a tombstone has no value"
+        );
     }
 
     #[test]
     fn tombstone_ttl_counts_from_the_remove() {
         let tombstone = Header::new(Version::remove(Timestamp::default()), 1_000, Form::Raw);
-        assert_eq!([0, 1_000, 1_400, 9_000].map(|now| tombstone.keep_ms(now, 500)), [500, 500, 100, 0].map(Some));
+        assert_eq!(
+            [0, 1_000, 1_400, 9_000].map(|now| tombstone.keep_ms(now, 500)),
+            [500, 500, 100, 0].map(Some)
+        );
         let value = Header::new(Version::put(Timestamp::default(), 1), 1_000, Form::Raw);
         assert_eq!(value.keep_ms(9_000, 500), None);
     }

@@ -107,7 +107,10 @@ pub struct ClusterNode {
 impl From<&str> for ClusterNode {
     /// A node without an id, which is known only by its address.
     fn from(address: &str) -> Self {
-        Self { name: digest(address.as_bytes()), address: address.into() }
+        Self {
+            name: digest(address.as_bytes()),
+            address: address.into(),
+        }
     }
 }
 
@@ -123,7 +126,10 @@ pub struct SlotReport {
 impl SlotReport {
     /// The names of its primaries and replicas. A name may appear several times.
     pub fn names(&self) -> impl Iterator<Item = NodeName> {
-        self.ranges.iter().map(|range| range.2.name).chain(self.replicas.iter().map(|(_, replica)| replica.name))
+        self.ranges
+            .iter()
+            .map(|range| range.2.name)
+            .chain(self.replicas.iter().map(|(_, replica)| replica.name))
     }
 }
 

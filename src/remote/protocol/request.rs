@@ -288,7 +288,9 @@ impl Request<'_> {
     /// Makes a request name only one key, as a cluster demands while a slot migrates. Returns whether it named two.
     pub fn drop_second_key(&mut self) -> bool {
         let Self::Edit(_, edit) = self else { return false };
-        let Change::Claim(claim) = &mut edit.change else { return false };
+        let Change::Claim(claim) = &mut edit.change else {
+            return false;
+        };
         claim.slot.take().is_some()
     }
 
@@ -344,7 +346,17 @@ impl Request<'_> {
             Self::Head(key) => Request::Head(own(key)),
             Self::Put(put) => Request::Put(put.into_owned()),
             Self::Edit(key, edit) => Request::Edit(own(key), edit),
-            Self::Renew { key, held, header, keep_ms } => Request::Renew { key: own(key), held, header, keep_ms },
+            Self::Renew {
+                key,
+                held,
+                header,
+                keep_ms,
+            } => Request::Renew {
+                key: own(key),
+                held,
+                header,
+                keep_ms,
+            },
             Self::Lease { kind, holder, ms } => Request::Lease { kind, holder, ms },
             Self::Clear(metadata, header) => Request::Clear(metadata, header),
             Self::Scan(cursor) => Request::Scan(cursor),

@@ -13,7 +13,11 @@ const TABLE: [u16; 256] = {
     while byte < 256 {
         let (mut crc, mut bit) = ((byte as u16) << 8, 0);
         while bit < 8 {
-            crc = if crc & 0x8000 == 0 { crc << 1 } else { crc << 1 ^ POLYNOMIAL };
+            crc = if crc & 0x8000 == 0 {
+                crc << 1
+            } else {
+                crc << 1 ^ POLYNOMIAL
+            };
             bit += 1;
         }
         table[byte] = crc;
@@ -23,7 +27,9 @@ const TABLE: [u16; 256] = {
 };
 
 fn crc(crc: u16, bytes: &[u8]) -> u16 {
-    bytes.iter().fold(crc, |crc, &byte| crc << 8 ^ TABLE[usize::from((crc >> 8) as u8 ^ byte)])
+    bytes
+        .iter()
+        .fold(crc, |crc, &byte| crc << 8 ^ TABLE[usize::from((crc >> 8) as u8 ^ byte)])
 }
 
 /// The slot of the key name that consists of these parts.
@@ -33,7 +39,11 @@ pub fn slot_of(parts: &[&[u8]]) -> Slot {
     }
     let name = parts.concat();
     let after_brace = name.splitn(2, |&byte| byte == b'{').nth(1).unwrap_or_default();
-    let tag = after_brace.iter().position(|&byte| byte == b'}').filter(|&end| end > 0).map(|end| &after_brace[..end]);
+    let tag = after_brace
+        .iter()
+        .position(|&byte| byte == b'}')
+        .filter(|&end| end > 0)
+        .map(|end| &after_brace[..end]);
     crc(0, tag.unwrap_or(&name)) % SLOTS
 }
 
@@ -50,9 +60,17 @@ pub fn plain_tag_for(slot: Slot) -> [u8; 4] {
 fn tag_without(slot: Slot, avoided: &[u8]) -> [u8; 4] {
     // The CRC of two bytes can be inverted by running it backwards. Four CRC values give each slot, and one of them always
     // avoids these few bytes.
-    let undo = |crc: u16, _| if crc & 1 == 0 { crc >> 1 } else { (crc ^ POLYNOMIAL) >> 1 | 0x8000 };
+    let undo = |crc: u16, _| {
+        if crc & 1 == 0 {
+            crc >> 1
+        } else {
+            (crc ^ POLYNOMIAL) >> 1 | 0x8000
+        }
+    };
     let mut tags = (0..4).map(|high| (0..16).fold(slot + high * SLOTS, undo).to_be_bytes());
-    let [first, second] = tags.find(|tag| !tag.iter().any(|byte| avoided.contains(byte))).unwrap_or_default();
+    let [first, second] = tags
+        .find(|tag| !tag.iter().any(|byte| avoided.contains(byte)))
+        .unwrap_or_default();
     [b'{', first, second, b'}']
 }
 
@@ -75,7 +93,10 @@ mod tests {
         for slot in 0..SLOTS {
             assert_eq!(slot_of(&[b"dcc:~fills:", &tag_for(slot), b"rest"]), slot);
             let tag = plain_tag_for(slot);
-            assert!(slot_of(&[&tag]) == slot && !tag[1..3].iter().any(|byte| b"{}\n\0".contains(byte)), "{slot}");
+            assert!(
+                slot_of(&[&tag]) == slot && !tag[1..3].iter().any(|byte| b"{}\n\0".contains(byte)),
+                "{slot}"
+            );
         }
     }
 }

@@ -60,7 +60,13 @@ pub struct ServerBatch<'a> {
 impl<'a> ServerBatch<'a> {
     /// A batch that has not been executed.
     pub const fn new(server: NodeId, requests: Vec<Request<'a>>) -> Self {
-        Self { server, requests, is_asking: false, is_background: false, reply: Err(TransportError::Down) }
+        Self {
+            server,
+            requests,
+            is_asking: false,
+            is_background: false,
+            reply: Err(TransportError::Down),
+        }
     }
 }
 

@@ -45,13 +45,17 @@ impl Decoder<'_> {
         match (request, reply) {
             (_, Reply::Error(error)) => {
                 let response = self.error(request, error)?;
-                carried.iter().for_each(|&index| responses[index] = Some(response.clone()));
+                carried
+                    .iter()
+                    .for_each(|&index| responses[index] = Some(response.clone()));
             }
             (Request::Put(_), Reply::List(mut replies)) => {
                 for &index in carried {
                     responses[index] = Some(match replies.next() {
                         Some(Reply::Error(error)) => self.error(request, error)?,
-                        reply => reply.and_then(|reply| put_result(reply.bytes()?)).ok_or_else(unexpected)?,
+                        reply => reply
+                            .and_then(|reply| put_result(reply.bytes()?))
+                            .ok_or_else(unexpected)?,
                     });
                 }
             }
@@ -61,7 +65,9 @@ impl Decoder<'_> {
                     responses[index] = Some(response.ok_or_else(unexpected)?);
                 }
             }
-            (Request::Delete(_), _) => carried.iter().for_each(|&index| responses[index] = Some(Response::Done)),
+            (Request::Delete(_), _) => carried
+                .iter()
+                .for_each(|&index| responses[index] = Some(Response::Done)),
             (Request::Heartbeat(_), _) if self.info.run_id.is_none() => return Err(no_run()),
             // A cluster names its nodes by their network addresses, even when it is asked over a Unix socket.
             (Request::Slots, _) if self.transport.peers.only_local => {
@@ -87,7 +93,11 @@ impl Decoder<'_> {
                 let slot = slot.parse().ok().filter(|&slot| slot < SLOTS).ok_or_else(unexpected)?;
                 let (host, port) = address.rsplit_once(':').ok_or_else(unexpected)?;
                 let address = self.address(host.trim_matches(['[', ']']), port.parse().map_err(|_| unexpected())?);
-                Ok(if kind == "MOVED" { Response::Moved(slot, address) } else { Response::Ask(address) })
+                Ok(if kind == "MOVED" {
+                    Response::Moved(slot, address)
+                } else {
+                    Response::Ask(address)
+                })
             }
             (Some("TRYAGAIN" | "CLUSTERDOWN" | "LOADING"), ..) if is_deployment => Ok(Response::Retry(Arc::new(error))),
             // A script has tried to write on a node with `cluster-allow-reads-when-down`.
@@ -124,7 +134,11 @@ impl Decoder<'_> {
             }
             (Request::Forget(..) | Request::Edit(..), Reply::Bytes(b"foreign")) => Response::NotOurs,
             (Request::Edit(..), Reply::Bytes([done, record @ ..])) => {
-                match Some(record).filter(|record| !record.is_empty()).map(Record::parse).transpose() {
+                match Some(record)
+                    .filter(|record| !record.is_empty())
+                    .map(Record::parse)
+                    .transpose()
+                {
                     Ok(record) => Response::Edited(Box::new(Edited {
                         is_done: *done == b'1',
                         record: record.map(Record::into_owned),
@@ -167,7 +181,9 @@ impl Decoder<'_> {
             }
             (Request::Slots, Reply::List(ranges)) => Response::Slots(Box::new(self.slots(ranges)?)),
             (Request::ClusterInfo, reply) => cluster_info(&reply),
-            (Request::NodeName, reply) => reply.bytes().map_or(Response::Done, |id| Response::NodeName(digest(id))),
+            (Request::NodeName, reply) => reply
+                .bytes()
+                .map_or(Response::Done, |id| Response::NodeName(digest(id))),
             (Request::PrimaryEpoch(_), reply) => primary_epoch(reply),
             (Request::PrimaryAddress(_), Reply::Null) => Response::PrimaryAddress(None),
             (Request::PrimaryAddress(_), reply) => Response::PrimaryAddress(Some(self.node(reply)?.address)),
@@ -191,7 +207,11 @@ impl Decoder<'_> {
         if is_cluster {
             self.transport.is_single_key.store(true, Ordering::Relaxed);
         }
-        Hello { is_cluster, is_primary: !matches!(word(b"role"), b"replica" | b"slave"), run: run_of(self.info) }
+        Hello {
+            is_cluster,
+            is_primary: !matches!(word(b"role"), b"replica" | b"slave"),
+            run: run_of(self.info),
+        }
     }
 
     /// `CLUSTER SLOTS`: for each range, its first and last slot, its primary, and its replicas.
@@ -204,7 +224,9 @@ impl Decoder<'_> {
             let primary = self.node(range.next()?);
             let name = primary.as_ref().map_or(0, |primary| primary.name);
             report.ranges.extend(primary.map(|primary| (first, last, primary)));
-            report.replicas.extend(range.filter_map(|replica| Some((name, self.node(replica)?))));
+            report
+                .replicas
+                .extend(range.filter_map(|replica| Some((name, self.node(replica)?))));
         }
         Some(report)
     }
@@ -237,15 +259,23 @@ fn number_response(request: &Request<'_>, reply: Reply<'_>) -> Option<Response> 
 
 /// `CLUSTER INFO`. The client can do without it, so any other reply is no error.
 fn cluster_info(reply: &Reply<'_>) -> Response {
-    text(reply).and_then(info::cluster).map_or(Response::Done, |info| Response::ClusterInfo(info.into()))
+    text(reply)
+        .and_then(info::cluster)
+        .map_or(Response::Done, |info| Response::ClusterInfo(info.into()))
 }
 
 /// `SENTINEL MASTER`.
 fn primary_epoch(reply: Reply<'_>) -> Response {
-    let flags = field(reply, b"flags").and_then(|flags| text(&flags)).unwrap_or_default();
+    let flags = field(reply, b"flags")
+        .and_then(|flags| text(&flags))
+        .unwrap_or_default();
     Response::PrimaryEpoch {
-        epoch: field(reply, b"config-epoch").and_then(|epoch| number(&epoch)).unwrap_or(0),
-        is_down: flags.split(',').any(|flag| matches!(flag, "s_down" | "o_down" | "disconnected")),
+        epoch: field(reply, b"config-epoch")
+            .and_then(|epoch| number(&epoch))
+            .unwrap_or(0),
+        is_down: flags
+            .split(',')
+            .any(|flag| matches!(flag, "s_down" | "o_down" | "disconnected")),
     }
 }
 
@@ -255,7 +285,10 @@ pub(super) const fn is_optional(request: &Request<'_>) -> bool {
     matches!(
         request,
         Memory | Replication | Persistence | ClientLimit | Evictions | KeysWithoutTtl | PrimaryEpoch(_) | Monitor(_)
-    ) || matches!(request, Request::KeyCount | Request::Touch(_) | Request::Usage(..) | Request::SetUsage(..))
+    ) || matches!(
+        request,
+        Request::KeyCount | Request::Touch(_) | Request::Usage(..) | Request::SetUsage(..)
+    )
 }
 
 fn unexpected() -> ServerError {
@@ -269,7 +302,13 @@ fn no_run() -> ServerError {
 
 /// One result of the put script.
 fn put_result(result: &[u8]) -> Option<Response> {
-    let held = |header: &[u8]| if header.is_empty() { Some(None) } else { Header::parse(header).ok().map(Some) };
+    let held = |header: &[u8]| {
+        if header.is_empty() {
+            Some(None)
+        } else {
+            Header::parse(header).ok().map(Some)
+        }
+    };
     Some(match result {
         b"foreign" => Response::NotOurs,
         b"room" => Response::Put(PutResult::NoRoom),
@@ -305,8 +344,13 @@ fn number<T: FromStr + TryFrom<i64>>(reply: &Reply<'_>) -> Option<T> {
 
 /// The value of one key in a map.
 fn field<'r>(reply: Reply<'r>, name: &[u8]) -> Option<Reply<'r>> {
-    let (Reply::Map(fields) | Reply::List(fields)) = reply else { return None };
-    fields.pairs().find(|(key, _)| key.bytes() == Some(name)).map(|(_, value)| value)
+    let (Reply::Map(fields) | Reply::List(fields)) = reply else {
+        return None;
+    };
+    fields
+        .pairs()
+        .find(|(key, _)| key.bytes() == Some(name))
+        .map(|(_, value)| value)
 }
 
 /// The next two replies as seconds and microseconds.
@@ -317,12 +361,18 @@ fn time_us<'r>(replies: &mut impl Iterator<Item = Reply<'r>>) -> Option<u64> {
 
 fn sweep(text: &str) -> Option<Sweep> {
     let mut numbers = text.split(' ').map(|word| word.parse().ok());
-    Some(Sweep { cleared_ms: numbers.next()??, cursor: numbers.next()??, run: numbers.next().unwrap_or(Some(0))? })
+    Some(Sweep {
+        cleared_ms: numbers.next()??,
+        cursor: numbers.next()??,
+        run: numbers.next().unwrap_or(Some(0))?,
+    })
 }
 
 /// The users' keys in a page of `SCAN`.
 fn keys<'a>(keyspace: &Keyspace, mut page: impl Iterator<Item = Reply<'a>>) -> Option<Response> {
-    let (next, Reply::List(keys)) = (page.next()?, page.next()?) else { return None };
+    let (next, Reply::List(keys)) = (page.next()?, page.next()?) else {
+        return None;
+    };
     let keys = keys.filter_map(|key| Some(keyspace.key(key.bytes()?)?.to_vec()));
     Some(Response::Keys(keys.collect(), number(&next)?))
 }
@@ -335,7 +385,10 @@ fn pairs<'a>(keyspace: &Keyspace, hints: impl Iterator<Item = Reply<'a>>) -> Vec
     });
     let flat: Vec<_> = flat.collect();
     let pair = |pair: &[Reply<'_>]| {
-        Some((keyspace.key(pair.first()?.bytes()?)?.to_vec(), Header::parse(pair.get(1)?.bytes()?).ok()?))
+        Some((
+            keyspace.key(pair.first()?.bytes()?)?.to_vec(),
+            Header::parse(pair.get(1)?.bytes()?).ok()?,
+        ))
     };
     flat.chunks(2).filter_map(pair).collect()
 }
@@ -356,14 +409,25 @@ fn heartbeat<'a>(
     let whole_since_s = filled.next().and_then(|since| since.parse().ok()).unwrap_or_default();
     let cleared = Header::parse(fields.next()?.bytes()?).ok();
     let [bytes_used, bytes_max, policy] = [fields.next()?, fields.next()?, fields.next()?];
-    let memory = number(&bytes_used).zip(number(&bytes_max)).map(|(bytes_used, bytes_max)| {
-        let policy = String::from_utf8_lossy(policy.bytes().unwrap_or_default()).into_owned();
-        Memory { bytes_used, bytes_max, policy }
-    });
+    let memory = number(&bytes_used)
+        .zip(number(&bytes_max))
+        .map(|(bytes_used, bytes_max)| {
+            let policy = String::from_utf8_lossy(policy.bytes().unwrap_or_default()).into_owned();
+            Memory {
+                bytes_used,
+                bytes_max,
+                policy,
+            }
+        });
     let (mut missed, mut caught_up) = (Vec::new(), Vec::new());
     for &member_id in member_ids {
-        missed
-            .extend(Some(Missed { member_id, keys: number(&fields.next()?) }).filter(|missed| missed.keys != Some(0)));
+        missed.extend(
+            Some(Missed {
+                member_id,
+                keys: number(&fields.next()?),
+            })
+            .filter(|missed| missed.keys != Some(0)),
+        );
         caught_up.extend(number(&fields.next()?).map(|at_ms: u64| (member_id, at_ms)));
     }
     Some(Heartbeat {
@@ -385,7 +449,11 @@ fn heartbeat<'a>(
 /// The rank of a membership record, from its first line.
 fn rank(text: &[u8]) -> Rank {
     let line = text.split(|&byte| byte == b'\n').next().unwrap_or_default();
-    let words =
-        from_utf8(line).ok().and_then(|line| line.strip_prefix("dcc-fleet 1 ")).and_then(|rest| rest.split_once(' '));
-    words.and_then(|(number, digest)| Some((number.parse().ok()?, digest.parse().ok()?))).unwrap_or_default()
+    let words = from_utf8(line)
+        .ok()
+        .and_then(|line| line.strip_prefix("dcc-fleet 1 "))
+        .and_then(|rest| rest.split_once(' '));
+    words
+        .and_then(|(number, digest)| Some((number.parse().ok()?, digest.parse().ok()?)))
+        .unwrap_or_default()
 }

@@ -48,7 +48,9 @@ impl Command {
             | KeyCount
             | Monitor(Monitoring::Info(_)) => Some(Self::Info),
             Monitor(request) => Some(Self::Monitoring(discriminant(request))),
-            other => Some(Self::Other(BuildHasherDefault::<DefaultHasher>::new().hash_one(discriminant(other)))),
+            other => Some(Self::Other(
+                BuildHasherDefault::<DefaultHasher>::new().hash_one(discriminant(other)),
+            )),
         }
     }
 }
@@ -90,7 +92,11 @@ impl Denials {
     /// Whether the user seems to lack the permission to write.
     pub(super) fn denies_writes(&self) -> bool {
         let probe = Command::of(&Request::ProbeWrite(0));
-        self.0.load().iter().flat_map(|all| all.iter()).any(|of| Some(of.command) == probe && of.is_recent())
+        self.0
+            .load()
+            .iter()
+            .flat_map(|all| all.iter())
+            .any(|of| Some(of.command) == probe && of.is_recent())
     }
 
     /// Records an error reply to `request`, if it is a denial.
@@ -102,15 +108,25 @@ impl Denials {
 
     /// Records that the server has denied `request`. The pause doubles if it was the first try after the last one.
     pub(super) fn record(&self, request: &Request<'_>, error: &[u8], is_optional: bool) {
-        let Some(command) = Command::of(request).filter(|_| self.standing(request).is_none()) else { return };
+        let Some(command) = Command::of(request).filter(|_| self.standing(request).is_none()) else {
+            return;
+        };
         let is_optional = is_optional || matches!(request, Request::ProbeWrite(_));
         let (first, longest) = if is_optional { OPTIONAL_PAUSES } else { REQUIRED_PAUSES };
         self.0.rcu(|all| {
             let mut all = all.as_deref().cloned().unwrap_or_default();
-            let last = all.iter().position(|denial| denial.command == command).map(|at| all.swap_remove(at));
+            let last = all
+                .iter()
+                .position(|denial| denial.command == command)
+                .map(|at| all.swap_remove(at));
             let last = last.filter(Denial::is_recent);
             let pause = last.map_or(first, |last| longest.min(2 * last.pause));
-            all.push(Denial { command, error: error.into(), at: Instant::now(), pause });
+            all.push(Denial {
+                command,
+                error: error.into(),
+                at: Instant::now(),
+                pause,
+            });
             Some(Arc::new(all))
         });
     }

@@ -70,7 +70,11 @@ impl Encoder<'_> {
                     1
                 }
                 Request::Put(put) => {
-                    let next = if self.is_single_key || batch.is_asking { &[] } else { &chosen[from + 1..] };
+                    let next = if self.is_single_key || batch.is_asking {
+                        &[]
+                    } else {
+                        &chosen[from + 1..]
+                    };
                     self.similar_puts(put, &batch.requests, next)
                 }
                 Request::Read(_) if !self.is_single_key && !batch.is_asking && batch.requests.len() >= READS_MIN => {
@@ -80,7 +84,8 @@ impl Encoder<'_> {
                     });
                     let count = keys.clone().count().min(RECORDS_MAX);
                     self.into.command(b"MGET", count);
-                    keys.take(count).for_each(|key| _ = self.into.argument_of(&self.keyspace.of(key)));
+                    keys.take(count)
+                        .for_each(|key| _ = self.into.argument_of(&self.keyspace.of(key)));
                     count
                 }
                 Request::Delete(_) => {
@@ -88,9 +93,14 @@ impl Encoder<'_> {
                         Request::Delete(key) => Some(key),
                         _ => None,
                     });
-                    let keys = keys.take(if self.is_single_key || batch.is_asking { 1 } else { RECORDS_MAX });
+                    let keys = keys.take(if self.is_single_key || batch.is_asking {
+                        1
+                    } else {
+                        RECORDS_MAX
+                    });
                     self.into.command(b"DEL", keys.clone().count());
-                    keys.map(|key| _ = self.into.argument_of(&self.keyspace.of(key))).count()
+                    keys.map(|key| _ = self.into.argument_of(&self.keyspace.of(key)))
+                        .count()
                 }
                 other => {
                     self.one(other);
@@ -121,21 +131,36 @@ impl Encoder<'_> {
     }
 
     pub(super) fn begin(&mut self, script: Script, keys: usize, arguments: usize) {
-        let name = self.scripts.get(script as usize).map_or(&b""[..], |name| name.as_bytes());
-        self.into.command(b"EVALSHA", 2 + keys + arguments).argument(name).number(keys as i64);
+        let name = self
+            .scripts
+            .get(script as usize)
+            .map_or(&b""[..], |name| name.as_bytes());
+        self.into
+            .command(b"EVALSHA", 2 + keys + arguments)
+            .argument(name)
+            .number(keys as i64);
     }
 
     fn lease(&self, kind: LeaseKind) -> Vec<u8> {
-        if self.is_proxy { self.keyspace.lease_behind_proxy(kind) } else { self.keyspace.lease(kind) }
+        if self.is_proxy {
+            self.keyspace.lease_behind_proxy(kind)
+        } else {
+            self.keyspace.lease(kind)
+        }
     }
 
     pub(super) fn header_or_none(&mut self, header: Option<Header>) {
-        self.into.argument(header.map(Header::to_bytes).as_ref().map_or(&[], |bytes| bytes));
+        self.into
+            .argument(header.map(Header::to_bytes).as_ref().map_or(&[], |bytes| bytes));
     }
 
     /// Reads the bytes where a key's header would be.
     pub(super) fn head(&mut self, key: &[u8]) {
-        self.into.command(b"GETRANGE", 3).argument_of(&self.keyspace.of(key)).number(0).number(HEADER_BYTES as i64 - 1);
+        self.into
+            .command(b"GETRANGE", 3)
+            .argument_of(&self.keyspace.of(key))
+            .number(0)
+            .number(HEADER_BYTES as i64 - 1);
     }
 
     /// A server-side TTL.
@@ -146,12 +171,27 @@ impl Encoder<'_> {
         };
     }
 
-    fn edit(&mut self, key: &[u8], Edit { change, cleared, now_ms }: &Edit) {
+    fn edit(
+        &mut self,
+        key: &[u8],
+        Edit {
+            change,
+            cleared,
+            now_ms,
+        }: &Edit,
+    ) {
         let (script, lease) = match change {
-            Change::Claim(Claim { print, slot: Some(slot), .. }) => {
+            Change::Claim(Claim {
+                print,
+                slot: Some(slot),
+                ..
+            }) => {
                 // An open brace in the prefix defeats the lease's hash tag.
                 let name = Some(self.lease(LeaseKind::FillInSlot(*print, *slot))).filter(|_| !self.omits_leases);
-                (Script::Claim, name.filter(|name| !self.is_single_key || slot_of(&[name]) == *slot))
+                (
+                    Script::Claim,
+                    name.filter(|name| !self.is_single_key || slot_of(&[name]) == *slot),
+                )
             }
             Change::Claim(_) => (Script::Claim, None),
             Change::Touch { .. } => (Script::Touch, None),
@@ -170,15 +210,30 @@ impl Encoder<'_> {
                 } else {
                     self.into.argument(b"")
                 };
-                self.into.argument(claim.holder.to_string().as_bytes()).number(claim.ms as i64);
+                self.into
+                    .argument(claim.holder.to_string().as_bytes())
+                    .number(claim.ms as i64);
                 self.header_or_none(claim.placeholder);
             }
-            Change::Touch { lifetime, tombstone_ms, before_ms } => {
-                self.into.number(*now_ms as i64).number(lifetime.expires_at_ms() as i64).number(*tombstone_ms as i64);
+            Change::Touch {
+                lifetime,
+                tombstone_ms,
+                before_ms,
+            } => {
+                self.into
+                    .number(*now_ms as i64)
+                    .number(lifetime.expires_at_ms() as i64)
+                    .number(*tombstone_ms as i64);
                 self.into.number(before_ms.min(&(1 << 48)).cast_signed());
             }
-            Change::Increment { counter, creates, verified } => {
-                self.into.number(*now_ms as i64).argument_of(&[&counter.header.to_bytes(), &counter.value]);
+            Change::Increment {
+                counter,
+                creates,
+                verified,
+            } => {
+                self.into
+                    .number(*now_ms as i64)
+                    .argument_of(&[&counter.header.to_bytes(), &counter.value]);
                 match creates {
                     Some(keep_ms) => self.keep(*keep_ms),
                     None => _ = self.into.argument(b"no"),
@@ -199,35 +254,56 @@ impl Encoder<'_> {
             }
             Request::Head(key) => self.head(key),
             Request::Edit(key, edit) => self.edit(key, edit),
-            Request::Renew { key, held, header, keep_ms } => {
+            Request::Renew {
+                key,
+                held,
+                header,
+                keep_ms,
+            } => {
                 let command = self.call(Script::Renew, &[&keyspace.of(key).concat()], 3);
                 command.argument(&held.to_bytes()).argument(&header.to_bytes());
                 self.keep(*keep_ms);
             }
             Request::Clear(number, header) => {
-                self.call(Script::Clear, &[&keyspace.metadata(*number)], 1).argument(&header.to_bytes());
+                self.call(Script::Clear, &[&keyspace.metadata(*number)], 1)
+                    .argument(&header.to_bytes());
             }
             Request::Scan(from) => {
                 let command = self.into.command(b"SCAN", 5).argument(from.to_string().as_bytes());
-                command.argument(b"MATCH").argument(&keyspace.pattern()).argument(b"COUNT").number(KEYS_PER_PAGE);
+                command
+                    .argument(b"MATCH")
+                    .argument(&keyspace.pattern())
+                    .argument(b"COUNT")
+                    .number(KEYS_PER_PAGE);
             }
             Request::Topology => {
                 self.into.command(b"GET", 1).argument(&keyspace.ring());
             }
             Request::Lease { kind, holder, ms } => {
                 let name = self.lease(*kind);
-                let command = self.call(Script::Lease, &[&name], 3).argument(holder.to_string().as_bytes());
-                command.number(*ms as i64).argument(if kind.is_fill() { b"1" } else { b"" });
+                let command = self
+                    .call(Script::Lease, &[&name], 3)
+                    .argument(holder.to_string().as_bytes());
+                command
+                    .number(*ms as i64)
+                    .argument(if kind.is_fill() { b"1" } else { b"" });
             }
             Request::Guard(key, placeholder, cleared) => {
-                self.call(Script::Guard, &[&keyspace.of(key).concat()], 2).argument(&placeholder.to_bytes());
+                self.call(Script::Guard, &[&keyspace.of(key).concat()], 2)
+                    .argument(&placeholder.to_bytes());
                 self.header_or_none(*cleared);
             }
             Request::Replication => _ = self.into.command(b"INFO", 1).argument(b"replication"),
             Request::Persistence => _ = self.into.command(b"INFO", 1).argument(b"persistence"),
             Request::Evictions => _ = self.into.command(b"INFO", 1).argument(b"stats"),
             Request::KeysWithoutTtl | Request::KeyCount => _ = self.into.command(b"INFO", 1).argument(b"keyspace"),
-            Request::ClientLimit => _ = self.into.command(b"CONFIG", 2).argument(b"GET").argument(b"maxmemory-clients"),
+            Request::ClientLimit => {
+                _ = self
+                    .into
+                    .command(b"CONFIG", 2)
+                    .argument(b"GET")
+                    .argument(b"maxmemory-clients")
+            }
             Request::Hello => _ = self.into.command(b"HELLO", 1).argument(b"3"),
             Request::Time => _ = self.into.command(b"TIME", 0),
             Request::Memory => _ = self.into.command(b"INFO", 1).argument(b"memory"),
@@ -241,7 +317,10 @@ impl Encoder<'_> {
         let keyspace = self.keyspace;
         match request {
             Request::ReadHistory(number) => {
-                self.into.command(b"HGET", 2).argument(&keyspace.metadata(*number)).argument(b"history");
+                self.into
+                    .command(b"HGET", 2)
+                    .argument(&keyspace.metadata(*number))
+                    .argument(b"history");
             }
             Request::SetHistory(number, id) => {
                 let command = self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number));
@@ -249,12 +328,19 @@ impl Encoder<'_> {
             }
             Request::ReadEpoch(number) => {
                 let command = self.into.command(b"HMGET", 4).argument(&keyspace.metadata(*number));
-                command.argument(b"epoch").argument(b"watermark").argument(b"quarantine");
+                command
+                    .argument(b"epoch")
+                    .argument(b"watermark")
+                    .argument(b"quarantine");
             }
             Request::SetEpoch(number, epoch, quarantined_us) => {
                 let command = self.into.command(b"HSET", 5).argument(&keyspace.metadata(*number));
-                let command = command.argument(b"epoch").argument(epoch.in_database(self.database).text().as_bytes());
-                command.argument(b"quarantine").argument(quarantined_us.to_string().as_bytes());
+                let command = command
+                    .argument(b"epoch")
+                    .argument(epoch.in_database(self.database).text().as_bytes());
+                command
+                    .argument(b"quarantine")
+                    .argument(quarantined_us.to_string().as_bytes());
             }
             Request::Mark(number) => {
                 let command = self.into.command(b"HINCRBY", 3).argument(&keyspace.metadata(*number));
@@ -282,15 +368,27 @@ impl Encoder<'_> {
                     .argument(b"sweep");
             }
             Request::ReadMarker(number) => {
-                self.into.command(b"HMGET", 2).argument(&keyspace.metadata(*number)).argument(b"cleared");
+                self.into
+                    .command(b"HMGET", 2)
+                    .argument(&keyspace.metadata(*number))
+                    .argument(b"cleared");
             }
             Request::Purge(key, cleared) => {
-                self.call(Script::Purge, &[&keyspace.of(key).concat()], 1).argument(&cleared.to_bytes());
+                self.call(Script::Purge, &[&keyspace.of(key).concat()], 1)
+                    .argument(&cleared.to_bytes());
             }
             Request::SetSweep(number, sweep) => {
-                let command = self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number)).argument(b"sweep");
+                let command = self
+                    .into
+                    .command(b"HSET", 3)
+                    .argument(&keyspace.metadata(*number))
+                    .argument(b"sweep");
                 // Earlier releases parse only two words. They must recognize a complete sweep.
-                let run = if sweep.run == 0 { String::new() } else { format!(" {}", sweep.run) };
+                let run = if sweep.run == 0 {
+                    String::new()
+                } else {
+                    format!(" {}", sweep.run)
+                };
                 command.argument(format!("{} {}{run}", sweep.cleared_ms, sweep.cursor).as_bytes());
             }
             Request::ProbeWrite(number) => {
@@ -304,10 +402,17 @@ impl Encoder<'_> {
             Request::ClusterInfo => _ = self.into.command(b"CLUSTER", 1).argument(b"INFO"),
             Request::NodeName => _ = self.into.command(b"CLUSTER", 1).argument(b"MYID"),
             Request::PrimaryEpoch(service) => {
-                _ = self.into.command(b"SENTINEL", 2).argument(b"MASTER").argument(service.as_bytes())
+                _ = self
+                    .into
+                    .command(b"SENTINEL", 2)
+                    .argument(b"MASTER")
+                    .argument(service.as_bytes())
             }
             Request::PrimaryAddress(service) => {
-                self.into.command(b"SENTINEL", 2).argument(b"GET-MASTER-ADDR-BY-NAME").argument(service.as_bytes());
+                self.into
+                    .command(b"SENTINEL", 2)
+                    .argument(b"GET-MASTER-ADDR-BY-NAME")
+                    .argument(service.as_bytes());
             }
             other => self.for_fleet(other),
         }
@@ -330,7 +435,10 @@ impl Encoder<'_> {
             }
             Request::Heartbeat(member_ids) => self.heartbeat(member_ids),
             Request::Hints(member_id) => {
-                let command = self.into.command(b"HRANDFIELD", 3).argument(&keyspace.hints(*member_id));
+                let command = self
+                    .into
+                    .command(b"HRANDFIELD", 3)
+                    .argument(&keyspace.hints(*member_id));
                 command.number(HINTS_PER_PAGE).argument(b"WITHVALUES");
             }
             Request::Brought(member_id, hints) => {
@@ -344,7 +452,8 @@ impl Encoder<'_> {
             Request::Begin(subject, ticket) => self.resync(b"begin", *subject, *ticket),
             Request::End(subject, ticket) => self.resync(b"end", *subject, *ticket),
             Request::StoreTopology(text) => {
-                self.call(Script::StoreTopology, &[&keyspace.ring()], 1).argument(text.as_bytes());
+                self.call(Script::StoreTopology, &[&keyspace.ring()], 1)
+                    .argument(text.as_bytes());
             }
             Request::Touch(keys) => {
                 self.into.command(b"TOUCH", keys.len());
@@ -353,7 +462,10 @@ impl Encoder<'_> {
                 }
             }
             Request::Usage(metric, key) => {
-                self.into.command(b"OBJECT", 2).argument(metric.keyword()).argument_of(&keyspace.of(key));
+                self.into
+                    .command(b"OBJECT", 2)
+                    .argument(metric.keyword())
+                    .argument_of(&keyspace.of(key));
             }
             Request::SetUsage(metric, usages) => self.set_usage(*metric, usages),
             other => debug_assert!(false, "{other:?} has no encoding"),
@@ -374,7 +486,10 @@ impl Encoder<'_> {
     }
 
     fn heartbeat(&mut self, member_ids: &[MemberId]) {
-        let hints: Vec<_> = member_ids.iter().map(|member_id| self.keyspace.hints(*member_id)).collect();
+        let hints: Vec<_> = member_ids
+            .iter()
+            .map(|member_id| self.keyspace.hints(*member_id))
+            .collect();
         let ours = [self.keyspace.metadata(0).into_owned(), self.keyspace.ring()];
         let keys: Vec<&[u8]> = ours.iter().chain(&hints).map(Vec::as_slice).collect();
         let command = self.call(Script::Heartbeat, &keys, member_ids.len());

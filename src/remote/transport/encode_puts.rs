@@ -75,9 +75,11 @@ impl Encoder<'_> {
 
     /// A `SET` with a condition, whose arguments are given in parts.
     fn set(&mut self, put: &PutRequest<'_>, condition: &[&[&[u8]]]) {
-        self.into.command(b"SET", 2 + condition.len() + 2 * usize::from(put.keep_ms.is_some()));
+        self.into
+            .command(b"SET", 2 + condition.len() + 2 * usize::from(put.keep_ms.is_some()));
         self.into.argument_of(&self.keyspace.of(&put.key));
-        self.into.argument_of(&[&put.record.header.to_bytes(), &put.record.value]);
+        self.into
+            .argument_of(&[&put.record.header.to_bytes(), &put.record.value]);
         for parts in condition {
             self.into.argument_of(parts);
         }
@@ -91,13 +93,21 @@ impl Encoder<'_> {
     fn puts(&mut self, puts: &[&PutRequest<'_>], values: Values<'_>) {
         let (first, member_ids) = (puts[0], &puts[0].missed[..]);
         let options = |put: &PutRequest<'_>| (put.keep_ms, put.only, put.guard, put.removes_current);
-        let with_options = if puts[1..].iter().all(|put| options(put) == options(first)) { &puts[..1] } else { puts };
+        let with_options = if puts[1..].iter().all(|put| options(put) == options(first)) {
+            &puts[..1]
+        } else {
+            puts
+        };
         let mut keys = usize::from(first.uses_metadata) + member_ids.len();
         for put in puts {
             keys += 1 + usize::from(put.marker.is_some());
         }
         keys += usize::from(matches!(values, Values::Staged(_)));
-        self.begin(Script::Put, keys, 4 + member_ids.len() + puts.len() + 2 * with_options.len());
+        self.begin(
+            Script::Put,
+            keys,
+            4 + member_ids.len() + puts.len() + 2 * with_options.len(),
+        );
         if first.uses_metadata {
             self.into.argument(&self.keyspace.metadata(0));
         }
@@ -110,7 +120,9 @@ impl Encoder<'_> {
         for put in puts {
             if let Some(slot) = put.marker {
                 let prefix = self.keyspace.prefix();
-                marker::lend_of_key(&put.key, slot, |[a, b, c, d]| _ = self.into.argument_of(&[prefix, a, b, c, d]));
+                marker::lend_of_key(&put.key, slot, |[a, b, c, d]| {
+                    _ = self.into.argument_of(&[prefix, a, b, c, d])
+                });
             }
         }
         if let Values::Staged(staging) = values {
@@ -132,7 +144,11 @@ impl Encoder<'_> {
             self.into.argument(member_id.to_string().as_bytes());
         }
         for put in puts {
-            let value: &[u8] = if matches!(values, Values::InArguments) { &put.record.value } else { &[] };
+            let value: &[u8] = if matches!(values, Values::InArguments) {
+                &put.record.value
+            } else {
+                &[]
+            };
             self.into.argument_of(&[&put.record.header.to_bytes(), value]);
         }
         for put in with_options {

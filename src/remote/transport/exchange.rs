@@ -114,8 +114,12 @@ impl Exchange {
             && !batch.is_asking
             && let Some(peer) = transport.peers.get(batch.server)
         {
-            exchange.plan =
-                Plan::new(&batch.requests, &peer.learned, || peer.main.facts(), |key| transport.staging_ticket(key));
+            exchange.plan = Plan::new(
+                &batch.requests,
+                &peer.learned,
+                || peer.main.facts(),
+                |key| transport.staging_ticket(key),
+            );
         }
         if is_bulk_read(batch) {
             exchange.window = transport.reads_within_budget(transport.value_bytes.load(Ordering::Relaxed));
@@ -132,13 +136,17 @@ impl Exchange {
         if !batch.requests.iter().any(Denials::may_cover) {
             return Ok(());
         }
-        let Some(peer) = transport.peers.get(batch.server).filter(|peer| !peer.main.is_down()) else { return Ok(()) };
+        let Some(peer) = transport.peers.get(batch.server).filter(|peer| !peer.main.is_down()) else {
+            return Ok(());
+        };
         let asks_cluster = |request: &Request<'_>| matches!(request, Request::ClusterInfo | Request::NodeName);
         let connect = || {
             let may_wait = batch.requests.iter().any(asks_cluster) && EventLoop::present().is_none();
             may_wait.then(|| peer.main.ensure_connected().ok())?
         };
-        let Some(info) = peer.main.facts().or_else(connect) else { return Ok(()) };
+        let Some(info) = peer.main.facts().or_else(connect) else {
+            return Ok(());
+        };
         for (index, request) in batch.requests.iter().enumerate() {
             // The handshake has found out whether CONFIG GET works.
             if matches!(request, Request::ClientLimit) && info.value_bytes_max.is_none() {
@@ -147,8 +155,14 @@ impl Exchange {
             if info.denies_cluster_info && asks_cluster(request) {
                 self.responses[index] = Some(Response::Done);
             }
-            let Some(error) = peer.denials.standing(request) else { continue };
-            let decoder = Decoder { transport, from: &peer.main, info: &info };
+            let Some(error) = peer.denials.standing(request) else {
+                continue;
+            };
+            let decoder = Decoder {
+                transport,
+                from: &peer.main,
+                info: &info,
+            };
             if let Err(error) = decoder.decode(&batch.requests, &[index], Reply::Error(&error), &mut self.responses) {
                 let error = Arc::new(error);
                 peer.main.refuse(Arc::clone(&error));
@@ -177,7 +191,10 @@ impl Exchange {
         loads_scripts: bool,
         deadline: Instant,
     ) -> Result<Pipeline, TransportError> {
-        let peer = transport.peers.get(batch.server).filter(|_| !transport.is_cut_off.load(Ordering::Relaxed));
+        let peer = transport
+            .peers
+            .get(batch.server)
+            .filter(|_| !transport.is_cut_off.load(Ordering::Relaxed));
         let peer = peer.ok_or(TransportError::Down)?;
         let (scripts, deadline) = match transport.scripts.get() {
             Some(scripts) => (&scripts[..], deadline),
@@ -186,7 +203,10 @@ impl Exchange {
             None if EventLoop::present().is_some() => return Err(TransportError::Down),
             None => {
                 let info = peer.main.ensure_connected().map_err(error_of)?;
-                (&transport.scripts.get_or_init(|| info.scripts.clone())[..], Instant::now() + transport.timeout)
+                (
+                    &transport.scripts.get_or_init(|| info.scripts.clone())[..],
+                    Instant::now() + transport.timeout,
+                )
             }
         };
         let server = peer.connection(batch.requests.iter().any(Request::is_write));
@@ -214,11 +234,21 @@ impl Exchange {
         };
         encoder.encode(batch, &self.sent, &mut commands);
         // The time that it took to copy a large value is not the server's.
-        let deadline = if bytes.bytes().len() > STEP_BYTES { Instant::now() + transport.timeout } else { deadline };
+        let deadline = if bytes.bytes().len() > STEP_BYTES {
+            Instant::now() + transport.timeout
+        } else {
+            deadline
+        };
         let in_flight = InFlight::send(&server, &bytes, deadline, transport.timeout);
         bytes.clear();
         let _ = COMMANDS.try_with(|buffer| buffer.set(bytes));
-        Ok(Pipeline { peer, server, in_flight: in_flight.map_err(error_of)?, commands, checks_slots })
+        Ok(Pipeline {
+            peer,
+            server,
+            in_flight: in_flight.map_err(error_of)?,
+            commands,
+            checks_slots,
+        })
     }
 
     /// Receives all responses, and sends whatever is still missing.
@@ -234,7 +264,14 @@ impl Exchange {
             match self.receive(transport, batch, deadline).await {
                 Ok((info, findings)) => {
                     // A server process has one identity, whichever connection carried the requests.
-                    let main = || transport.peers.get(batch.server)?.main.facts().filter(|of| of.run_id == info.run_id);
+                    let main = || {
+                        transport
+                            .peers
+                            .get(batch.server)?
+                            .main
+                            .facts()
+                            .filter(|of| of.run_id == info.run_id)
+                    };
                     let is_mixed =
                         batch.requests.iter().any(Request::is_write) && batch.requests.iter().any(Request::reads_value);
                     let info = is_mixed.then(main).flatten().unwrap_or(info);
@@ -249,8 +286,10 @@ impl Exchange {
                         transport.value_bytes.store(findings.largest_value, Ordering::Relaxed);
                     }
                     if self.overflows < 2 {
-                        self.window =
-                            self.window.saturating_mul(2).min(transport.reads_within_budget(findings.largest_value));
+                        self.window = self
+                            .window
+                            .saturating_mul(2)
+                            .min(transport.reads_within_budget(findings.largest_value));
                     }
                 }
                 Err(failure) => self.recover(transport, batch, failure)?,
@@ -258,9 +297,15 @@ impl Exchange {
             if self.missing() == 0 {
                 let took_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
                 // Unlike `flatten`, this reuses the allocation.
-                let responses =
-                    std::mem::take(&mut self.responses).into_iter().map_while(std::convert::identity).collect();
-                return Ok(BatchReply { link, took_us, responses });
+                let responses = std::mem::take(&mut self.responses)
+                    .into_iter()
+                    .map_while(std::convert::identity)
+                    .collect();
+                return Ok(BatchReply {
+                    link,
+                    took_us,
+                    responses,
+                });
             }
             if self.lost > LOST_MAX {
                 return Err(TransportError::Silent);
@@ -277,7 +322,10 @@ impl Exchange {
         let mut follows_write = false;
         for (request, response) in requests.iter().zip(&mut self.responses) {
             if follows_write
-                && matches!(request, Request::Read(_) | Request::Head(_) | Request::ReadMarker(_) | Request::Delete(_))
+                && matches!(
+                    request,
+                    Request::Read(_) | Request::Head(_) | Request::ReadMarker(_) | Request::Delete(_)
+                )
             {
                 *response = None;
             }
@@ -299,7 +347,13 @@ impl Exchange {
         deadline: Instant,
     ) -> Result<(Arc<ServerInfo>, Findings), Failure> {
         let pipeline = std::mem::replace(&mut self.pipeline, Err(TransportError::Down));
-        let Pipeline { peer, server, in_flight, commands, checks_slots } = pipeline.map_err(Failure::Final)?;
+        let Pipeline {
+            peer,
+            server,
+            in_flight,
+            commands,
+            checks_slots,
+        } = pipeline.map_err(Failure::Final)?;
         let (until, mut findings) = (in_flight.until(deadline), Findings::default());
         let (sent, responses, omits_leases) = (&self.sent, &mut self.responses, &mut self.omits_leases);
         let plan = &mut self.plan;
@@ -307,13 +361,19 @@ impl Exchange {
             if checks_slots && index == 0 {
                 transport.note_slot_check(reply, &peer, info);
             }
-            let Some(carried) = commands.get(index).filter(|range| !range.is_empty()) else { return };
+            let Some(carried) = commands.get(index).filter(|range| !range.is_empty()) else {
+                return;
+            };
             let request = &batch.requests[sent[carried.start]];
             if !plan.is_usual()
                 && let Request::Put(put) = request
             {
-                let step =
-                    Step { put, index: sent[carried.start], reply, is_last: commands.get(index + 1) != Some(carried) };
+                let step = Step {
+                    put,
+                    index: sent[carried.start],
+                    reply,
+                    is_last: commands.get(index + 1) != Some(carried),
+                };
                 if plan.read(&step, &peer.learned, responses) {
                     return;
                 }
@@ -321,7 +381,11 @@ impl Exchange {
             if let Reply::Error(error) = reply {
                 peer.denials.record_if_denied(request, error, is_optional(request));
             }
-            let decoder = Decoder { transport, from: &peer.main, info };
+            let decoder = Decoder {
+                transport,
+                from: &peer.main,
+                info,
+            };
             match decoder.decode(&batch.requests, &sent[carried.clone()], reply, responses) {
                 Err(error) if error.kind == ServerErrorKind::NoScript => findings.lacks_script = true,
                 Err(error) if error.said.contains("CROSSSLOT") && transport.peers.deployment.is_some() => {
@@ -400,7 +464,9 @@ impl Exchange {
             }
             Failure::Lost { has_left: true } if is_bulk_read(batch) && self.sent.len() > 1 => {
                 let budget = transport.reply_budget.load(Ordering::Relaxed);
-                transport.reply_budget.store((budget / 4).max(REPLY_BUDGET_MIN), Ordering::Relaxed);
+                transport
+                    .reply_budget
+                    .store((budget / 4).max(REPLY_BUDGET_MIN), Ordering::Relaxed);
                 (self.window, self.overflows) = (1, self.overflows + 1);
             }
             Failure::Lost { has_left: true } => (self.lost, self.is_repeat) = (self.lost + 1, true),

@@ -56,7 +56,10 @@ impl InFlight {
             }
             Self::ByLoop(sent) => {
                 let arrived = sent.arrive().await;
-                let facts = arrived.map_err(|why| Missing { why, has_left: sent.has_left() })?;
+                let facts = arrived.map_err(|why| Missing {
+                    why,
+                    has_left: sent.has_left(),
+                })?;
                 sent.lend(&mut |index, reply| each(index, reply, &facts));
                 Ok(facts)
             }

@@ -16,7 +16,11 @@ fn number<T: FromStr>(info: &str, name: &str) -> Option<T> {
 
 pub(super) fn memory(info: &str) -> Option<Memory> {
     let policy = text(info, "maxmemory_policy").unwrap_or_default().to_owned();
-    Some(Memory { bytes_used: number(info, "used_memory")?, bytes_max: number(info, "maxmemory")?, policy })
+    Some(Memory {
+        bytes_used: number(info, "used_memory")?,
+        bytes_max: number(info, "maxmemory")?,
+        policy,
+    })
 }
 
 pub(super) fn replication(info: &str, started_empty: bool) -> Option<Replication> {
@@ -28,7 +32,14 @@ pub(super) fn replication(info: &str, started_empty: bool) -> Option<Replication
     // A promoted replica still has the backlog of its old primary. One that loads a snapshot begins a new one.
     let is_reloaded =
         promoted_from.is_some_and(|(_, from)| number(info, "repl_backlog_first_byte_offset") == Some(from));
-    Some(Replication { id: id("master_replid")?, offset, replicas, promoted_from, started_empty, is_reloaded })
+    Some(Replication {
+        id: id("master_replid")?,
+        offset,
+        replicas,
+        promoted_from,
+        started_empty,
+        is_reloaded,
+    })
 }
 
 pub(super) fn evictions(info: &str) -> Option<u64> {
@@ -41,7 +52,9 @@ pub(super) fn persistence(info: &str) -> Option<Persistence> {
     }
     // A snapshot holds the data from when it began. Both times are rounded to seconds.
     let took_s = number(info, "rdb_last_bgsave_time_sec").map_or(0, |took_s: u64| took_s.saturating_add(1));
-    Some(Persistence::Snapshot(number::<u64>(info, "rdb_last_save_time")?.saturating_sub(took_s)))
+    Some(Persistence::Snapshot(
+        number::<u64>(info, "rdb_last_save_time")?.saturating_sub(took_s),
+    ))
 }
 
 /// `CLUSTER INFO`.
@@ -58,12 +71,15 @@ pub(super) fn cluster(info: &str) -> Option<ClusterInfo> {
 
 /// A number in a line such as `db0:keys=12,expires=7,avg_ttl=0`.
 fn count(line: &str, name: &str) -> Option<u64> {
-    line.split([':', ',']).find_map(|part| part.strip_prefix(name)?.parse().ok())
+    line.split([':', ','])
+        .find_map(|part| part.strip_prefix(name)?.parse().ok())
 }
 
 /// The keys of all databases.
 pub(super) fn keys(info: &str) -> u64 {
-    info.lines().filter_map(|line| count(line, "keys=")).fold(0, u64::saturating_add)
+    info.lines()
+        .filter_map(|line| count(line, "keys="))
+        .fold(0, u64::saturating_add)
 }
 
 /// The keys of all databases that have no TTL.

@@ -56,7 +56,9 @@ const SLEEP_STEP: Duration = Duration::from_millis(50);
 /// # Errors
 /// [`Error::Url`].
 pub fn endpoint(url: impl AsRef<str>) -> Result<Endpoint, Error> {
-    url.as_ref().parse().map_err(|why: WrongUrl| Error::Url { why: why.to_string() })
+    url.as_ref()
+        .parse()
+        .map_err(|why: WrongUrl| Error::Url { why: why.to_string() })
 }
 
 /// Connections to real servers.
@@ -131,8 +133,11 @@ impl RespTransport {
             return;
         }
         for batch in batches {
-            let Some(peer) = self.peers.get(batch.server) else { continue };
-            peer.connection(batch.requests.iter().any(Request::is_write)).start_connecting();
+            let Some(peer) = self.peers.get(batch.server) else {
+                continue;
+            };
+            peer.connection(batch.requests.iter().any(Request::is_write))
+                .start_connecting();
         }
     }
 
@@ -151,7 +156,9 @@ impl RespTransport {
     /// # Errors
     /// If it is unreachable or cannot be used.
     pub(super) fn introduce(&self, endpoint: Endpoint) -> Result<(String, u64), ConnectionError> {
-        self.peers.introduce(endpoint).map(|(address, info)| (address, run_of(&info)))
+        self.peers
+            .introduce(endpoint)
+            .map(|(address, info)| (address, run_of(&info)))
     }
 
     pub(super) const fn keyspace(&self) -> &Keyspace {
@@ -208,7 +215,10 @@ impl Transport for RespTransport {
             // The next reader of the connection discards the replies, unless a denial among them must be remembered.
             if batch.requests.iter().all(Denials::may_cover)
                 && EventLoop::present().is_none()
-                && self.peers.get(batch.server).is_some_and(|peer| peer.denials.denies_writes())
+                && self
+                    .peers
+                    .get(batch.server)
+                    .is_some_and(|peer| peer.denials.denies_writes())
             {
                 drop(block_on(exchange.finish(self, batch, deadline)));
             }
@@ -232,7 +242,9 @@ impl Transport for RespTransport {
     }
 
     fn restrict_writes(&self, server: NodeId, run: u64) {
-        self.peers.get(server).inspect(|peer| peer.write_run.store(run, Ordering::Release));
+        self.peers
+            .get(server)
+            .inspect(|peer| peer.write_run.store(run, Ordering::Release));
     }
 
     async fn sleep(&self, ms: u64) {
@@ -252,7 +264,11 @@ impl Transport for RespTransport {
 
     fn ticket(&self) -> u64 {
         static LAST: AtomicU64 = AtomicU64::new(0);
-        let words = [LAST.fetch_add(1, Ordering::Relaxed), std::process::id().into(), hybrid_clock::now().get()];
+        let words = [
+            LAST.fetch_add(1, Ordering::Relaxed),
+            std::process::id().into(),
+            hybrid_clock::now().get(),
+        ];
         point(&words) | 1
     }
 }
@@ -260,5 +276,12 @@ impl Transport for RespTransport {
 /// Is pending once, so that `block_on_while` can cancel the operation here.
 async fn yield_now() {
     let mut was_polled = false;
-    poll_fn(|_| if std::mem::replace(&mut was_polled, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+    poll_fn(|_| {
+        if std::mem::replace(&mut was_polled, true) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
+    .await;
 }

@@ -47,15 +47,31 @@ pub(super) struct Peer {
 impl Peer {
     /// The connection for a batch.
     pub(super) fn connection(&self, is_write: bool) -> Arc<Server> {
-        let settings = self.write_settings.as_ref().filter(|_| is_write && !self.main.is_down());
-        let Some(settings) = settings else { return Arc::clone(&self.main) };
-        let (epoch, known) = ((self.main.epoch(), self.write_run.load(Ordering::Acquire)), self.writes.load());
+        let settings = self
+            .write_settings
+            .as_ref()
+            .filter(|_| is_write && !self.main.is_down());
+        let Some(settings) = settings else {
+            return Arc::clone(&self.main);
+        };
+        let (epoch, known) = (
+            (self.main.epoch(), self.write_run.load(Ordering::Acquire)),
+            self.writes.load(),
+        );
         if let Some((_, server)) = known.as_deref().filter(|(of, _)| *of == epoch) {
             return Arc::clone(server);
         }
         // The main connection was replaced, perhaps after a failover, and writes must follow it.
-        let server = Arc::new(Server::new(self.main.endpoint().clone(), Settings { run: epoch.1, ..settings.clone() }));
-        let before = self.writes.compare_and_swap(&known, Some(Arc::new((epoch, Arc::clone(&server)))));
+        let server = Arc::new(Server::new(
+            self.main.endpoint().clone(),
+            Settings {
+                run: epoch.1,
+                ..settings.clone()
+            },
+        ));
+        let before = self
+            .writes
+            .compare_and_swap(&known, Some(Arc::new((epoch, Arc::clone(&server)))));
         if before.as_ref().map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr) {
             return self.connection(is_write);
         }
@@ -83,9 +99,18 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn new(given: Vec<Endpoint>, settings: Settings) -> Self {
-        let given = given.into_iter().map(|endpoint| (endpoint.to_string(), endpoint)).collect();
+        let given = given
+            .into_iter()
+            .map(|endpoint| (endpoint.to_string(), endpoint))
+            .collect();
         let (given, peers) = (ArcSwap::from_pointee(given), ArcSwap::default());
-        Self { settings, given, deployment: None, only_local: false, peers }
+        Self {
+            settings,
+            given,
+            deployment: None,
+            only_local: false,
+            peers,
+        }
     }
 
     pub(super) fn get(&self, id: NodeId) -> Option<Arc<Peer>> {
@@ -95,9 +120,13 @@ impl Peers {
     /// Counts the servers as down that `other` has failed to reach, so that no call waits for them a second time.
     pub(super) fn copy_failures(&self, other: &Self) {
         for failed in other.peers.load().values() {
-            let Some((_, why @ ConnectionError::Down(_))) = failed.main.health().down else { continue };
+            let Some((_, why @ ConnectionError::Down(_))) = failed.main.health().down else {
+                continue;
+            };
             let (address, peers) = (failed.main.endpoint().to_string(), self.peers.load());
-            let same = peers.values().filter(|peer| peer.main.endpoint().to_string() == address);
+            let same = peers
+                .values()
+                .filter(|peer| peer.main.endpoint().to_string() == address);
             same.for_each(|peer| peer.main.presume_down(&why));
         }
     }
@@ -105,28 +134,48 @@ impl Peers {
     /// Lets the certificate of a deployment's server match any host name that the user listed for it.
     pub(super) fn set_discovery(&mut self, template: Endpoint, sentinels: Vec<Endpoint>) {
         let given = self.given.load_full();
-        let listed: Vec<_> = given.iter().map(|(_, endpoint)| endpoint).chain(&sentinels).cloned().collect();
-        let given = given.iter().map(|(address, endpoint)| (address.clone(), endpoint.clone().among(&listed)));
+        let listed: Vec<_> = given
+            .iter()
+            .map(|(_, endpoint)| endpoint)
+            .chain(&sentinels)
+            .cloned()
+            .collect();
+        let given = given
+            .iter()
+            .map(|(address, endpoint)| (address.clone(), endpoint.clone().among(&listed)));
         self.given.store(Arc::new(given.collect()));
         let sentinels = sentinels.into_iter().map(|sentinel| sentinel.among(&listed)).collect();
-        self.deployment = Some(Discovery { template: template.among(&listed), sentinels });
+        self.deployment = Some(Discovery {
+            template: template.among(&listed),
+            sentinels,
+        });
     }
 
     pub(super) fn set_members(&self, members: &[Member]) {
         let (before, mut peers) = (self.peers.load(), BTreeMap::<NodeId, Arc<Peer>>::new());
         for member in members {
-            let Some((endpoint, is_sentinel)) = self.endpoint(&member.address) else { continue };
+            let Some((endpoint, is_sentinel)) = self.endpoint(&member.address) else {
+                continue;
+            };
             // Several connections to one address may reach different Sentinels.
             let may_share = |(id, _): &(&NodeId, _)| !is_sentinel || **id == member.member_id.id;
             let mut known = before.iter().chain(&peers).filter(may_share).map(|(_, peer)| peer);
             let known = known.find(|peer| *peer.main.endpoint() == endpoint).cloned();
-            peers.insert(member.member_id.id, known.unwrap_or_else(|| Arc::new(self.peer(endpoint, is_sentinel))));
+            peers.insert(
+                member.member_id.id,
+                known.unwrap_or_else(|| Arc::new(self.peer(endpoint, is_sentinel))),
+            );
         }
         self.peers.store(Arc::new(peers));
     }
 
     pub(super) fn set_alias(&self, stored: &str, given: &str) {
-        let endpoint = self.given.load().iter().find(|(address, _)| address == given).map(|(_, of)| of.clone());
+        let endpoint = self
+            .given
+            .load()
+            .iter()
+            .find(|(address, _)| address == given)
+            .map(|(_, of)| of.clone());
         endpoint.inspect(|endpoint| self.remember(stored, endpoint));
     }
 
@@ -152,7 +201,11 @@ impl Peers {
         };
         let endpoint = endpoint.filter(|endpoint| !self.only_local || endpoint.is_local());
         let endpoint = endpoint.ok_or_else(|| ConnectionError::Down(NOT_LOCAL.into()))?;
-        let settings = Settings { accepts: Accepts::Standalone, is_quiet: true, ..self.settings.clone() };
+        let settings = Settings {
+            accepts: Accepts::Standalone,
+            is_quiet: true,
+            ..self.settings.clone()
+        };
         let info = Server::new(endpoint.clone(), settings).ensure_connected()?;
         let address = endpoint.to_string();
         self.remember(&address, &endpoint);
@@ -161,24 +214,45 @@ impl Peers {
 
     pub(super) fn listener(&self, address: &str, on_push: OnPush) -> Option<Server> {
         let name = format!("{}-near", self.settings.name);
-        let settings =
-            Settings { name, scripts: Vec::new(), on_push: Some(on_push), is_quiet: true, ..self.settings.clone() };
+        let settings = Settings {
+            name,
+            scripts: Vec::new(),
+            on_push: Some(on_push),
+            is_quiet: true,
+            ..self.settings.clone()
+        };
         Some(Server::new(self.endpoint(address)?.0, settings))
     }
 
     /// The address of a node that `from` has named. A node without a host is on the same host as `from`.
     pub(super) fn address_of(&self, host: &str, port: u16, from: &Endpoint) -> Arc<str> {
-        let host = if matches!(host, "" | "?") { from.host().unwrap_or_default() } else { host };
-        self.deployment.as_ref().map_or(from, |discovery| &discovery.template).at(host, port).to_string().into()
+        let host = if matches!(host, "" | "?") {
+            from.host().unwrap_or_default()
+        } else {
+            host
+        };
+        self.deployment
+            .as_ref()
+            .map_or(from, |discovery| &discovery.template)
+            .at(host, port)
+            .to_string()
+            .into()
     }
 
     fn peer(&self, endpoint: Endpoint, is_sentinel: bool) -> Peer {
         let settings = match is_sentinel {
-            true => Settings { accepts: Accepts::Sentinel, scripts: Vec::new(), ..self.settings.clone() },
+            true => Settings {
+                accepts: Accepts::Sentinel,
+                scripts: Vec::new(),
+                ..self.settings.clone()
+            },
             false => self.settings.clone(),
         };
         // The main connection logs what happens to the server.
-        let write_settings = self.deployment.is_some().then(|| Settings { is_quiet: true, ..settings.clone() });
+        let write_settings = self.deployment.is_some().then(|| Settings {
+            is_quiet: true,
+            ..settings.clone()
+        });
         Peer {
             main: Arc::new(Server::new(endpoint, settings)),
             is_sentinel,

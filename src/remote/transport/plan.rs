@@ -77,7 +77,8 @@ impl Learned {
 
     /// Records the server's reply to `TIME`.
     pub(super) fn note_time(&self, time_us: u64) {
-        self.clock_offset_us.store(time_us.wrapping_sub(steady_now_us()) | 1, Ordering::Relaxed);
+        self.clock_offset_us
+            .store(time_us.wrapping_sub(steady_now_us()) | 1, Ordering::Relaxed);
     }
 
     fn time_us(&self) -> Option<u64> {
@@ -92,21 +93,27 @@ impl Learned {
         !put.uses_metadata
             && put.marker.is_none()
             && !new.is_remove()
-            && put.cleared.is_none_or(|cleared| new.version > cleared.version && !cleared.clears(&new))
+            && put
+                .cleared
+                .is_none_or(|cleared| new.version > cleared.version && !cleared.clears(&new))
             && (!put.by_clock || self.time_us().is_some_and(is_in_time))
             && !is_paused(&self.native_paused_us)
     }
 
     /// Whether the script is sure to take a record for a value.
     fn is_live(&self, held: Header, put: &PutRequest<'_>) -> bool {
-        self.time_us().is_some_and(|now_us| !held.is_over((now_us + CLOCK_MARGIN_US) / 1000))
+        self.time_us()
+            .is_some_and(|now_us| !held.is_over((now_us + CLOCK_MARGIN_US) / 1000))
             && put.cleared.is_none_or(|cleared| !cleared.clears(&held))
     }
 
     /// The encoding of a put that the script must decide.
     fn scripted(&self, put: &PutRequest<'_>, ticket: &impl Fn(&[u8]) -> Option<u64>) -> Encoding {
         let is_staged = put.record.value.len() >= STAGED_BYTES_MIN && !is_paused(&self.staging_paused_us);
-        is_staged.then(|| ticket(&put.key)).flatten().map_or(Encoding::Usual, |ticket| Encoding::Staged { ticket })
+        is_staged
+            .then(|| ticket(&put.key))
+            .flatten()
+            .map_or(Encoding::Usual, |ticket| Encoding::Staged { ticket })
     }
 }
 
@@ -158,7 +165,11 @@ impl Plan {
     ) -> Self {
         let mut encodings = vec![Encoding::Usual; requests.len()];
         // Releases come in the order of their fills.
-        let mut releases = requests.iter().enumerate().filter_map(|(at, of)| Some((at, release(of)?))).peekable();
+        let mut releases = requests
+            .iter()
+            .enumerate()
+            .filter_map(|(at, of)| Some((at, release(of)?)))
+            .peekable();
         let mut has_set_if_equal = None;
         for (index, request) in requests.iter().enumerate() {
             let Request::Put(put) = request else { continue };
@@ -184,10 +195,14 @@ impl Plan {
                 }
                 _ => None,
             };
-            encodings[index] =
-                native.filter(|_| learned.is_ordinary(put)).unwrap_or_else(|| learned.scripted(put, &ticket));
+            encodings[index] = native
+                .filter(|_| learned.is_ordinary(put))
+                .unwrap_or_else(|| learned.scripted(put, &ticket));
         }
-        Self { encodings, undecided: Vec::new() }
+        Self {
+            encodings,
+            undecided: Vec::new(),
+        }
     }
 
     #[inline]
@@ -197,7 +212,11 @@ impl Plan {
 
     #[inline]
     pub(super) fn encoding(&self, index: usize) -> Encoding {
-        if index < self.encodings.len() { self.encodings[index] } else { Encoding::Usual }
+        if index < self.encodings.len() {
+            self.encodings[index]
+        } else {
+            Encoding::Usual
+        }
     }
 
     /// Reads a reply. Returns false if it must be decoded like the reply of the script.
@@ -210,7 +229,15 @@ impl Plan {
     }
 
     fn read_native(&mut self, step: &Step<'_>, learned: &Learned, responses: &mut [Option<Response>]) -> bool {
-        let (Step { put, index, reply, is_last }, encoding) = (*step, self.encodings[step.index]);
+        let (
+            Step {
+                put,
+                index,
+                reply,
+                is_last,
+            },
+            encoding,
+        ) = (*step, self.encodings[step.index]);
         if responses[index].is_some() || self.is_undecided(index) {
             return true;
         }
@@ -218,8 +245,12 @@ impl Plan {
         let held = match reply {
             Reply::Error(error) if error.starts_with(b"MOVED ") || error.starts_with(b"ASK ") => return false,
             Reply::Error(error) => {
-                let is_passing = matches!(ServerError::of(error).kind.trouble(), Trouble::Writes | Trouble::Passing)
-                    || [&b"WRONGTYPE"[..], b"CLUSTERDOWN", b"TRYAGAIN"].iter().any(|word| error.starts_with(word));
+                let is_passing = matches!(
+                    ServerError::of(error).kind.trouble(),
+                    Trouble::Writes | Trouble::Passing
+                ) || [&b"WRONGTYPE"[..], b"CLUSTERDOWN", b"TRYAGAIN"]
+                    .iter()
+                    .any(|word| error.starts_with(word));
                 if !is_passing {
                     pause(&learned.native_paused_us);
                 }
@@ -282,7 +313,9 @@ impl Plan {
     ) -> bool {
         let mut is_changed = false;
         for (index, next) in std::mem::take(&mut self.undecided) {
-            let (Request::Put(put), None) = (&requests[index], &responses[index]) else { continue };
+            let (Request::Put(put), None) = (&requests[index], &responses[index]) else {
+                continue;
+            };
             if matches!(self.encodings[index], Encoding::SetIfAbsent { .. }) {
                 learned.scripted_adds.store(SCRIPTED_ADDS, Ordering::Relaxed);
             }
@@ -299,7 +332,9 @@ impl Plan {
                         PutResult::Before(Some(_)) => Some(SCRIPTED_ADDS),
                         _ => left.checked_sub(1),
                     };
-                    let _ = learned.scripted_adds.update_if(Ordering::Relaxed, Ordering::Relaxed, left);
+                    let _ = learned
+                        .scripted_adds
+                        .update_if(Ordering::Relaxed, Ordering::Relaxed, left);
                 }
                 _ => {}
             }
@@ -320,7 +355,14 @@ impl Plan {
 /// The key and the holder, if a request releases the lease of a fill that has ended.
 fn release<'a>(request: &'a Request<'_>) -> Option<(&'a [u8], u64)> {
     let Request::Edit(key, edit) = request else { return None };
-    let Change::Claim(Claim { holder, ms: 0, placeholder: None, is_only_for_miss: false, .. }) = edit.change else {
+    let Change::Claim(Claim {
+        holder,
+        ms: 0,
+        placeholder: None,
+        is_only_for_miss: false,
+        ..
+    }) = edit.change
+    else {
         return None;
     };
     Some((key, holder))
@@ -329,7 +371,9 @@ fn release<'a>(request: &'a Request<'_>) -> Option<(&'a [u8], u64)> {
 /// The response to the release of a fill's lease, if the fill has overwritten its placeholder. The key has had that placeholder
 /// since the fill began, so the holder has never taken a separate lease.
 fn released_by(fill: &Request<'_>, response: Option<&Response>) -> Option<Response> {
-    let (Request::Put(put), Some(Response::Put(PutResult::Before(Some(held))))) = (fill, response) else { return None };
+    let (Request::Put(put), Some(Response::Put(PutResult::Before(Some(held))))) = (fill, response) else {
+        return None;
+    };
     let record = Some(Record::without_value(put.record.header));
     (held.version < put.record.header.version).then(|| Response::Edited(Box::new(Edited { is_done: true, record })))
 }

@@ -25,7 +25,12 @@ impl RespTransport {
             && peer.main.facts().is_some_and(|info| info.mode == Mode::Standalone);
         if is_due {
             let [one, other] = self.keyspace.in_two_slots();
-            commands.command(b"EVAL", 4).argument(SLOT_CHECK).number(2).argument(&one).argument(&other);
+            commands
+                .command(b"EVAL", 4)
+                .argument(SLOT_CHECK)
+                .number(2)
+                .argument(&one)
+                .argument(&other);
         }
         is_due
     }
@@ -47,7 +52,9 @@ impl RespTransport {
         match reply {
             Reply::Error(error) if ServerError::of(error).said.contains("CROSSSLOT") => self.note_cross_slot(info),
             Reply::Error(_) => {}
-            _ => [&self.is_single_key, &self.is_proxy].iter().for_each(|flag| flag.store(false, Ordering::Relaxed)),
+            _ => [&self.is_single_key, &self.is_proxy]
+                .iter()
+                .for_each(|flag| flag.store(false, Ordering::Relaxed)),
         }
     }
 }

@@ -44,14 +44,24 @@ impl Violation {
         catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
             let text = panic.downcast_ref::<String>().cloned();
             let what = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-            Self { invariant: "a panic", at_us: 0, what: what.unwrap_or_default() }
+            Self {
+                invariant: "a panic",
+                at_us: 0,
+                what: what.unwrap_or_default(),
+            }
         })
     }
 }
 
 impl std::fmt::Display for Violation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} broken at {:.6} s: {}", self.invariant, self.at_us as f64 / 1e6, self.what)
+        write!(
+            f,
+            "{} broken at {:.6} s: {}",
+            self.invariant,
+            self.at_us as f64 / 1e6,
+            self.what
+        )
     }
 }
 
@@ -155,7 +165,10 @@ fn tail(key: &[u8]) -> u64 {
 impl Oracle {
     /// An oracle for a cluster with this many partitions.
     pub fn new(partitions: u16) -> Self {
-        Self { keys_of: vec![Vec::new(); usize::from(partitions)], ..Self::default() }
+        Self {
+            keys_of: vec![Vec::new(); usize::from(partitions)],
+            ..Self::default()
+        }
     }
 
     /// Sets the cancellation flag. Once it is true, checking stops and the result is meaningless.
@@ -176,7 +189,10 @@ impl Oracle {
     pub fn number(&mut self, key: &[u8]) -> KeyNumber {
         let tail = tail(key);
         let is_it = |known: &[u8]| known.len() == key.len() && (key.len() <= 8 || known == key);
-        if let Some(&(_, number)) = self.names.find(tail, |&(of, number)| of == tail && is_it(&self.keys[number])) {
+        if let Some(&(_, number)) = self
+            .names
+            .find(tail, |&(of, number)| of == tail && is_it(&self.keys[number]))
+        {
             return number;
         }
         let number = self.keys.len();
@@ -216,7 +232,9 @@ impl Oracle {
 
     /// Checks a finished call against `promised`, from when it began. `found` is the version read or acknowledged.
     pub fn keeps_promise(&mut self, key: KeyNumber, promised: Option<Version>, found: Option<Version>, is_read: bool) {
-        let Some(promised) = promised.filter(|_| self.is_planned && !self.something_fell_out) else { return };
+        let Some(promised) = promised.filter(|_| self.is_planned && !self.something_fell_out) else {
+            return;
+        };
         // An expired version may be dropped, and then an older version counts as a new write.
         let issued = || self.issued[key].iter().map(|(version, _)| *version);
         let may_be_gone = |version: Version| version.kind() == Kind::Remove || self.may_have_ended(key, version);
@@ -236,12 +254,16 @@ impl Oracle {
 
     /// A version's expiry time, in virtual microseconds. By a node's clock it may be a little earlier or later.
     fn ends_us(&self, key: KeyNumber, version: Version) -> Option<u64> {
-        self.ends[key].iter().find(|(known, _)| *known == version).map(|(_, ends_us)| *ends_us)
+        self.ends[key]
+            .iter()
+            .find(|(known, _)| *known == version)
+            .map(|(_, ends_us)| *ends_us)
     }
 
     /// Whether a version may have expired by some node's clock.
     fn may_have_ended(&self, key: KeyNumber, version: Version) -> bool {
-        self.ends_us(key, version).is_some_and(|ends_us| ends_us <= self.now_us + self.skew_us + CLOCK_US)
+        self.ends_us(key, version)
+            .is_some_and(|ends_us| ends_us <= self.now_us + self.skew_us + CLOCK_US)
     }
 
     /// The first violated invariant.
@@ -262,7 +284,11 @@ impl Oracle {
     /// Records a violation, unless there is an earlier one.
     pub fn fail(&mut self, invariant: &'static str, what: impl FnOnce() -> String) {
         if self.violation.is_none() {
-            self.violation = Some(Violation { invariant, at_us: self.now_us, what: what() });
+            self.violation = Some(Violation {
+                invariant,
+                at_us: self.now_us,
+                what: what(),
+            });
         }
     }
 
@@ -272,13 +298,21 @@ impl Oracle {
         let rank = |version: Version| {
             let lifetime = version.lifetime;
             let decided = (lifetime.shortened(), lifetime.expires_at_ms());
-            (version.timestamp.get(), version.kind() == Kind::Remove, decided, version.digest)
+            (
+                version.timestamp.get(),
+                version.kind() == Kind::Remove,
+                decided,
+                version.digest,
+            )
         };
-        if let Some((other, _)) =
-            self.issued[key].iter().find(|(other, _)| rank(*other).cmp(&rank(version)) != other.cmp(&version))
+        if let Some((other, _)) = self.issued[key]
+            .iter()
+            .find(|(other, _)| rank(*other).cmp(&rank(version)) != other.cmp(&version))
         {
             let other = *other;
-            self.fail("I2", || format!("{other:?} and {version:?} of key {key} are in the wrong order"));
+            self.fail("I2", || {
+                format!("{other:?} and {version:?} of key {key} are in the wrong order")
+            });
         }
         self.issued[key].push((version, None));
         self.ends[key].extend(ends_us.map(|ends_us| (version, ends_us)));
@@ -292,7 +326,9 @@ impl Oracle {
     /// Records that a write restarted with the same expiry time, marked as set later.
     pub fn issue_again(&mut self, key: KeyNumber, before: Version, version: Version) {
         if !version.is_same_value(before) || version.lifetime.expires_at_ms() != before.lifetime.expires_at_ms() {
-            self.fail("I3", || format!("a write of {before:?} of key {key} became one of {version:?}"));
+            self.fail("I3", || {
+                format!("a write of {before:?} of key {key} became one of {version:?}")
+            });
         }
         self.issue(key, version, self.ends_us(key, before));
     }
@@ -302,17 +338,25 @@ impl Oracle {
     pub fn accepted(&mut self, key: KeyNumber, version: Version, dot: Dot, by: &Node) {
         let newer = |&&(known, _): &&(Version, Option<Dot>)| known > version;
         let partition = self.hashes[key].partition(by.partitions_in_all());
-        let (vector, synced) = by.vector(partition).map_or((None, false), |(vector, synced)| (Some(vector), synced));
+        let (vector, synced) = by
+            .vector(partition)
+            .map_or((None, false), |(vector, synced)| (Some(vector), synced));
         let forgotten = |&(_, known): &(Version, Option<Dot>)| {
             known.is_some_and(|known| !synced || vector.is_some_and(|vector| vector.has(known)))
         };
         let life = self.life(by.peer().incarnation);
         let known = life.known.get(key).copied().flatten();
         // The state at the last observation, before this write.
-        let held = [&life.live, &life.marked].map(|held| held.get(key).copied().flatten()).into_iter().max().flatten();
+        let held = [&life.live, &life.marked]
+            .map(|held| held.get(key).copied().flatten())
+            .into_iter()
+            .max()
+            .flatten();
         if held > Some(version) {
             let peer = by.peer();
-            self.fail("I4", || format!("{peer:?} accepted {version:?} of key {key} while it held {held:?}"));
+            self.fail("I4", || {
+                format!("{peer:?} accepted {version:?} of key {key} while it held {held:?}")
+            });
         }
         if known > Some(version) || self.issued[key].iter().filter(newer).any(forgotten) {
             self.late[key] = true;
@@ -331,7 +375,9 @@ impl Oracle {
             Ordering::Greater => true,
         });
         if !is_reason {
-            self.fail("I19", || format!("a write of {version:?} of key {key} was refused because of {by:?}"));
+            self.fail("I19", || {
+                format!("a write of {version:?} of key {key} was refused because of {by:?}")
+            });
         }
     }
 
@@ -342,7 +388,9 @@ impl Oracle {
 
     /// Whether a node has had this version or a newer one, or has seen its dot.
     pub fn has_seen(&self, key: KeyNumber, version: Version, node: &Node) -> bool {
-        let vector = node.vector(self.partition(key, node.partitions_in_all())).map(|(vector, _)| vector);
+        let vector = node
+            .vector(self.partition(key, node.partitions_in_all()))
+            .map(|(vector, _)| vector);
         let seen = |&(issued, dot): &(Version, Option<Dot>)| {
             issued >= version && dot.is_some_and(|dot| vector.is_some_and(|vector| vector.has(dot)))
         };
@@ -355,7 +403,11 @@ impl Oracle {
         let has = |peer: &Peer| self.life(peer.incarnation).known.get(key).copied().flatten() >= Some(version);
         let witnesses = holders.filter(has).map(|peer| peer.incarnation).collect();
         self.promised[key] = self.promised[key].max(Some(version));
-        self.acknowledged.push(Acknowledged { key, version, witnesses });
+        self.acknowledged.push(Acknowledged {
+            key,
+            version,
+            witnesses,
+        });
     }
 
     /// Checks a read's version against `heard`, the replies of the owners that it asked.
@@ -367,9 +419,15 @@ impl Oracle {
             Known::Nothing => false,
         });
         if let Some(newer) = newer {
-            self.fail("I5", || format!("a read of key {key} gave {version:?} though an owner answered {newer:?}"));
+            self.fail("I5", || {
+                format!("a read of key {key} gave {version:?} though an owner answered {newer:?}")
+            });
         }
-        if has_authority && !heard.iter().any(|read| read.synced && read.known == Known::Live(version)) {
+        if has_authority
+            && !heard
+                .iter()
+                .any(|read| read.synced && read.known == Known::Live(version))
+        {
             self.fail("I5", || {
                 format!("a read of key {key} gave {version:?} of an owner that is not synced: {heard:?}")
             });
@@ -378,14 +436,18 @@ impl Oracle {
 
     /// Checks a read's version, which it received at `heard_us`.
     pub fn read(&mut self, key: KeyNumber, version: Version, value_is_right: bool, heard_us: u64) {
-        let ends_us = self.ends_us(key, version).map(|ends_us| ends_us + self.skew_us + CLOCK_US);
+        let ends_us = self
+            .ends_us(key, version)
+            .map(|ends_us| ends_us + self.skew_us + CLOCK_US);
         if let Some(ends_us) = ends_us.filter(|&ends_us| ends_us <= heard_us) {
             self.fail("I18", || {
                 format!("a read of key {key} gave {version:?} at {heard_us}, which ended at {ends_us}")
             });
         }
         if !value_is_right || !self.is_issued(key, version) {
-            self.fail("I3", || format!("a read of key {key} gave {version:?}, which was never put so"));
+            self.fail("I3", || {
+                format!("a read of key {key} gave {version:?}, which was never put so")
+            });
         }
     }
 
@@ -416,9 +478,14 @@ impl Oracle {
             None => version.kind() == Kind::Remove,
         };
         if !is_right || !self.is_issued(key, version) {
-            self.fail("I3", || format!("a snapshot has {version:?} of key {key}, which was never written so"));
+            self.fail("I3", || {
+                format!("a snapshot has {version:?} of key {key}, which was never written so")
+            });
         }
-        if self.ends_us(key, version).is_some_and(|ends_us| ends_us + self.skew_us + CLOCK_US <= began_us) {
+        if self
+            .ends_us(key, version)
+            .is_some_and(|ends_us| ends_us + self.skew_us + CLOCK_US <= began_us)
+        {
             self.fail("I18", || {
                 format!("a snapshot begun at {began_us} has {version:?} of key {key}, which had ended")
             });

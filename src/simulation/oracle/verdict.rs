@@ -27,10 +27,14 @@ impl Oracle {
             let newest_live = live.iter().copied().max().flatten();
             let newest = owners.iter().filter_map(|(_, known)| known.rank().0).max();
             if live.iter().flatten().any(|version| Some(*version) != newest_live) {
-                self.fail("I7", || format!("owners have different values of key {key}: {owners:?}"));
+                self.fail("I7", || {
+                    format!("owners have different values of key {key}: {owners:?}")
+                });
             }
             if newest_live.is_some() && newest > newest_live {
-                self.fail("I7", || format!("a value of key {key} is older than a marker: {owners:?}"));
+                self.fail("I7", || {
+                    format!("a value of key {key} is older than a marker: {owners:?}")
+                });
             }
             let known = |life: &&Incarnation| self.life(**life).known.get(key).copied().flatten();
             let top = present.iter().filter_map(|life| known(&life)).max();
@@ -38,7 +42,9 @@ impl Oracle {
                 continue;
             }
             if newest_live.is_some() && top > newest_live {
-                self.fail("I8", || format!("key {key} has {newest_live:?}, and a present node knew {top:?}"));
+                self.fail("I8", || {
+                    format!("key {key} has {newest_live:?}, and a present node knew {top:?}")
+                });
             }
             if everything_fits
                 && !self.evicted[key]
@@ -58,7 +64,10 @@ impl Oracle {
     fn check_acknowledged(&mut self, present: &[Incarnation], owners_of: &impl Fn(&[u8]) -> Vec<(Peer, Known)>) {
         let lost = self.acknowledged.iter().find(|acknowledged| {
             let key = acknowledged.key;
-            let top = present.iter().filter_map(|life| self.life(*life).known.get(key).copied().flatten()).max();
+            let top = present
+                .iter()
+                .filter_map(|life| self.life(*life).known.get(key).copied().flatten())
+                .max();
             // A stable tombstone may be dropped, which leaves no trace of the write.
             let is_removed = top.is_some_and(|top| top.kind() == Kind::Remove);
             // So may the marker of an expired value.
@@ -71,7 +80,10 @@ impl Oracle {
                 && acknowledged.witnesses.iter().any(|witness| {
                     present.contains(witness) && self.life(*witness).known[key] >= Some(acknowledged.version)
                 })
-                && owners_of(&self.keys[key]).iter().filter_map(|(_, known)| known.rank().0).max()
+                && owners_of(&self.keys[key])
+                    .iter()
+                    .filter_map(|(_, known)| known.rank().0)
+                    .max()
                     < Some(acknowledged.version)
         });
         if let Some(Acknowledged { key, version, .. }) = lost {
@@ -84,5 +96,9 @@ impl Oracle {
 }
 
 fn live_of(known: Known) -> Option<Version> {
-    if let Known::Live(version) = known { Some(version) } else { None }
+    if let Known::Live(version) = known {
+        Some(version)
+    } else {
+        None
+    }
 }

@@ -24,7 +24,9 @@ impl Oracle {
     /// Whether a key was removed between two of its versions.
     pub fn was_removed(&self, key: KeyNumber, between: Range<Version>) -> bool {
         let is_it = |version: Version| version.kind() == Kind::Remove && between.contains(&version);
-        self.issued[key].iter().any(|&(version, dot)| dot.is_some() && is_it(version))
+        self.issued[key]
+            .iter()
+            .any(|&(version, dot)| dot.is_some() && is_it(version))
     }
 
     /// Checks a node after an event.
@@ -40,12 +42,16 @@ impl Oracle {
             self.fail("I1", || format!("{peer:?} uses too much: {stats:?}"));
         }
         if stats.marker_bytes > stats.bytes_max / 8 {
-            self.fail("I12", || format!("node {} has {} bytes of markers", peer.node, stats.marker_bytes));
+            self.fail("I12", || {
+                format!("node {} has {} bytes of markers", peer.node, stats.marker_bytes)
+            });
         }
         let evictions = stats.evictions - stats.evictions_for_clocks;
         let repaired = stats.repairs + stats.fixes;
         if cause == Cause::Repair && evictions > life.evictions && repaired == life.repaired {
-            self.fail("I10", || format!("node {} evicted, but received nothing: {stats:?}", peer.node));
+            self.fail("I10", || {
+                format!("node {} evicted, but received nothing: {stats:?}", peer.node)
+            });
         }
         life.repaired = repaired;
         // Evictions for version vectors count with the others here.
@@ -55,9 +61,15 @@ impl Oracle {
         let fallen = stats.evictions + stats.refused + stats.markers_lost;
         self.something_fell_out |= fallen > 0;
         let has_lost = std::mem::replace(&mut life.fallen, fallen) != fallen || given_back > 0;
-        [&mut life.known, &mut life.live, &mut life.marked, &mut life.was_live, &mut life.was_marked]
-            .into_iter()
-            .for_each(|of_key| of_key.resize(self.keys.len(), None));
+        [
+            &mut life.known,
+            &mut life.live,
+            &mut life.marked,
+            &mut life.was_live,
+            &mut life.was_marked,
+        ]
+        .into_iter()
+        .for_each(|of_key| of_key.resize(self.keys.len(), None));
         life.lost_watermarks.resize(usize::from(node.partitions_in_all()), None);
         let ended = match place {
             Where::Condition(partitions) if !has_lost && partitions.iter().all(|&id| node.vector(id).is_some()) => {
@@ -67,7 +79,9 @@ impl Oracle {
         };
         let is_watched = cause != Cause::Writes;
         if is_watched && given_back > ended {
-            self.fail("I18", || format!("{peer:?} gave back {given_back} entries, of which {ended} had ended"));
+            self.fail("I18", || {
+                format!("{peer:?} gave back {given_back} entries, of which {ended} had ended")
+            });
         }
         let still_there = |live: &&Option<Version>| live.is_some_and(|live| live.lifetime.is_expired(node.now_ms()));
         if is_watched
@@ -75,7 +89,9 @@ impl Oracle {
             && let Some(there) = life.live.iter().find(still_there)
         {
             let there = *there;
-            self.fail("I18", || format!("{peer:?} evicted while it held {there:?}, which had ended"));
+            self.fail("I18", || {
+                format!("{peer:?} evicted while it held {there:?}, which had ended")
+            });
         }
         self.lives[number] = life;
     }
@@ -119,14 +135,17 @@ impl Oracle {
             self.named(life, number, known, dot);
             self.look(life, (node, partition), number, known)
         });
-        (0..self.keys_of[of_partition].len()).filter(|&at| self.is_gone(life, self.keys_of[of_partition][at])).count()
-            as u64
+        (0..self.keys_of[of_partition].len())
+            .filter(|&at| self.is_gone(life, self.keys_of[of_partition][at]))
+            .count() as u64
     }
 
     /// Records an entry that is no longer live. Returns whether it may have expired.
     fn is_gone(&mut self, life: &Life, key: KeyNumber) -> bool {
         let at = |versions: &[Option<Version>]| versions.get(key).copied().flatten();
-        let Some(was) = at(&life.was_live).filter(|&was| at(&life.live) != Some(was)) else { return false };
+        let Some(was) = at(&life.was_live).filter(|&was| at(&life.live) != Some(was)) else {
+            return false;
+        };
         let may_have_ended = self.may_have_ended(key, was);
         // It is gone, or a marker at the same version: it was evicted, dropped as possibly stale, or rebalanced.
         self.evicted[key] |= !may_have_ended && at(&life.live).is_none() && at(&life.known) == Some(was);
@@ -165,13 +184,20 @@ impl Oracle {
             // A write known only to ended incarnations is lost, although a version vector may still count it as seen.
             let is_known = |newer: &Version| {
                 let lives = [&*life].into_iter().chain(&self.lives).filter(|life| !life.is_over);
-                lives.filter_map(|life| life.ever.get(key)).any(|ever| ever.contains(newer))
+                lives
+                    .filter_map(|life| life.ever.get(key))
+                    .any(|ever| ever.contains(newer))
             };
             // A version may have been accepted more than once, with only one of its dots lost.
-            let all_seen =
-                |newer: &Version| self.issued[key].iter().all(|one| one.0 != *newer || one.1.is_none() || seen(one));
+            let all_seen = |newer: &Version| {
+                self.issued[key]
+                    .iter()
+                    .all(|one| one.0 != *newer || one.1.is_none() || seen(one))
+            };
             let all_newer = self.issued[key].iter().copied().filter(seen);
-            let newer = all_newer.into_iter().find(|(newer, _)| is_known(newer) && all_seen(newer));
+            let newer = all_newer
+                .into_iter()
+                .find(|(newer, _)| is_known(newer) && all_seen(newer));
             if let Some((newer, dot)) = newer {
                 self.fail("I5", || {
                     format!("{peer:?} installs {version:?} of key {key} though it has seen {dot:?}: {newer:?}")
@@ -180,7 +206,9 @@ impl Oracle {
         }
         if is_new && !self.is_issued(key, version) {
             let name = String::from_utf8_lossy(&self.keys[key]).into_owned();
-            self.fail("I3", || format!("{peer:?} holds {version:?} of {name}, which no client wrote"));
+            self.fail("I3", || {
+                format!("{peer:?} holds {version:?} of {name}, which no client wrote")
+            });
         }
         // Only the marker of an evicted value is left.
         if !is_live && version.kind() == Kind::Put && !self.may_have_ended(key, version) {
@@ -199,7 +227,9 @@ impl Oracle {
 
     /// Records the dot under which a node holds a version. After re-dotting, it differs from the accepted one.
     fn named(&mut self, life: &mut Life, key: KeyNumber, known: Known, dot: Dot) {
-        let (Known::Live(version) | Known::Marker(version)) = known else { return };
+        let (Known::Live(version) | Known::Marker(version)) = known else {
+            return;
+        };
         if key >= life.dots.len() {
             life.dots.resize(key + 1, None);
         }

@@ -19,7 +19,13 @@ pub enum Call {
     /// A bulk read.
     Get { keys: Vec<Vec<u8>> },
     /// A put, or with `if_absent` an `add`. Without a value, it stores a unique one.
-    Put { key: Vec<u8>, value: Option<Vec<u8>>, timestamp: Option<u64>, ttl_ms: Option<u64>, if_absent: bool },
+    Put {
+        key: Vec<u8>,
+        value: Option<Vec<u8>>,
+        timestamp: Option<u64>,
+        ttl_ms: Option<u64>,
+        if_absent: bool,
+    },
     /// A remove.
     Remove { key: Vec<u8>, timestamp: Option<u64> },
     /// Sets a new TTL.
@@ -27,13 +33,22 @@ pub enum Call {
     /// Adds a unique amount to a counter, which it creates if there is none.
     Increment { key: Vec<u8> },
     /// `get_or_compute`: reads the key, and fills it after a miss unless another client has the lease.
-    Compute { key: Vec<u8>, compute_us: u64, ttl_ms: Option<u64>, is_tagged: bool },
+    Compute {
+        key: Vec<u8>,
+        compute_us: u64,
+        ttl_ms: Option<u64>,
+        is_tagged: bool,
+    },
     /// `get_or_compute` of a result that uses others.
     Nested(Nested),
     /// A guarded fill that computes even if the key has a value or another client has the lease, as a refresh may.
     Fill { key: Vec<u8>, compute_us: u64 },
     /// Reads the key, and after a miss and a computation makes a guarded set or add.
-    GetThenSet { key: Vec<u8>, compute_us: u64, is_add: bool },
+    GetThenSet {
+        key: Vec<u8>,
+        compute_us: u64,
+        is_add: bool,
+    },
     /// A remove with a delete record.
     Delete { key: Vec<u8>, deletion: Deletion },
     /// Clears the cache.
@@ -59,7 +74,13 @@ pub(super) type Row = (Version, Vec<u8>);
 impl Call {
     /// A put of a unique value with the clock's timestamp.
     pub(super) fn put(key: &[u8], ttl_ms: Option<u64>, if_absent: bool) -> Self {
-        Self::Put { key: key.to_vec(), value: None, timestamp: None, ttl_ms, if_absent }
+        Self::Put {
+            key: key.to_vec(),
+            value: None,
+            timestamp: None,
+            ttl_ms,
+            if_absent,
+        }
     }
 }
 
@@ -95,9 +116,16 @@ impl Workload {
                 0 => Call::put(&key, ttl_ms, false),
                 1 => Call::put(&key, ttl_ms, true),
                 2 => Call::Touch { key, ttl_ms },
-                3 => Call::Increment { key: format!("counter {}", chance.below(2)).into_bytes() },
+                3 => Call::Increment {
+                    key: format!("counter {}", chance.below(2)).into_bytes(),
+                },
                 4 if chance.permille(400) => Call::put(MARKER, Some(MARKER_TTL_MS), false),
-                _ => Call::Compute { key, compute_us: chance.below(longest_us), ttl_ms, is_tagged: has(4) },
+                _ => Call::Compute {
+                    key,
+                    compute_us: chance.below(longest_us),
+                    ttl_ms,
+                    is_tagged: has(4),
+                },
             };
             if has(kind) {
                 calls.push((at_us, index(chance, clients), call));
@@ -122,11 +150,19 @@ fn nested_calls(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> V
         let (row, ttl_ms) = pick(chance, &[(b"row 0", None), (b"row 1", Some(700))]);
         let (row, longest_us) = (row.to_vec(), pick(chance, &[1_000, 200_000]));
         let call = match chance.permille(writes_permille) {
-            true if chance.permille(500) => Call::Remove { key: row, timestamp: None },
+            true if chance.permille(500) => Call::Remove {
+                key: row,
+                timestamp: None,
+            },
             true => Call::put(&row, ttl_ms, false),
             false => {
                 let (level, compute_us) = (chance.below(3) as u8, chance.below(longest_us));
-                Call::Nested(Nested { row, level, compute_us, ttl_ms })
+                Call::Nested(Nested {
+                    row,
+                    level,
+                    compute_us,
+                    ttl_ms,
+                })
             }
         };
         calls.push((at_us, index(chance, clients), call));
@@ -140,11 +176,24 @@ fn guarded_sets(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> V
     let (mut calls, mut at_us) = (Vec::new(), during_us.start);
     // A read, a computation and a set must all fit before the end of the run.
     while at_us + 2_000_000 < during_us.end {
-        let (key, longest_us) = (format!("role {}", chance.below(2)).into_bytes(), pick(chance, &[5_000, 1_300_000]));
+        let (key, longest_us) = (
+            format!("role {}", chance.below(2)).into_bytes(),
+            pick(chance, &[5_000, 1_300_000]),
+        );
         let call = match chance.below(8) {
-            0 | 1 => Call::Delete { key, deletion: Deletion::Invalidation },
-            2 => Call::Delete { key, deletion: Deletion::Release },
-            kind => Call::GetThenSet { key, compute_us: chance.below(longest_us), is_add: kind == 3 },
+            0 | 1 => Call::Delete {
+                key,
+                deletion: Deletion::Invalidation,
+            },
+            2 => Call::Delete {
+                key,
+                deletion: Deletion::Release,
+            },
+            kind => Call::GetThenSet {
+                key,
+                compute_us: chance.below(longest_us),
+                is_add: kind == 3,
+            },
         };
         calls.push((at_us, index(chance, clients), call));
         at_us += 1 + chance.below(200_000);

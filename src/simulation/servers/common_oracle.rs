@@ -55,13 +55,22 @@ impl CommonOracle {
         match (&started.key, started.change) {
             (None, _) => self.has_cleared = true,
             (_, Change::Remove | Change::Increment) => {}
-            (Some(key), _) => self.changes.entry(key.clone()).or_default().push((started.clone(), u64::MAX)),
+            (Some(key), _) => self
+                .changes
+                .entry(key.clone())
+                .or_default()
+                .push((started.clone(), u64::MAX)),
         }
     }
 
     /// A change has ended at this time by its client's clock, which may have been set back meanwhile.
     pub(super) fn end_change(&mut self, started: &Started, client_ms: u64) {
-        let mut changes = started.key.as_ref().and_then(|key| self.changes.get_mut(key)).into_iter().flatten();
+        let mut changes = started
+            .key
+            .as_ref()
+            .and_then(|key| self.changes.get_mut(key))
+            .into_iter()
+            .flatten();
         if let Some(((_, expires_ms), ttl_ms)) =
             changes.rfind(|(of, _)| of.number == started.number).zip(started.ttl_ms)
         {
@@ -73,15 +82,33 @@ impl CommonOracle {
     pub(super) fn check_hit(&mut self, read: Span, key: &[u8], value: &[u8], client_ms: u64) {
         let changes = self.changes.get(key).into_iter().flatten();
         let setting = changes.filter(|(of, _)| of.change == Change::Touch || of.value == value);
-        if let Some(expires_ms) = setting.map(|(_, expires_ms)| *expires_ms).max().filter(|&ms| ms <= client_ms) {
-            let what = format!("{read:?} read {} {} ms after its TTL", key.escape_ascii(), client_ms - expires_ms);
-            self.violation.get_or_insert(Violation { invariant: "S1", at_us: read.ended_us, what });
+        if let Some(expires_ms) = setting
+            .map(|(_, expires_ms)| *expires_ms)
+            .max()
+            .filter(|&ms| ms <= client_ms)
+        {
+            let what = format!(
+                "{read:?} read {} {} ms after its TTL",
+                key.escape_ascii(),
+                client_ms - expires_ms
+            );
+            self.violation.get_or_insert(Violation {
+                invariant: "S1",
+                at_us: read.ended_us,
+                what,
+            });
         }
     }
 
     /// The marker that a value was computed with, if it is tagged.
     pub(super) fn marker_of(&self, key: &[u8], value: &[u8]) -> Option<(Version, Vec<u8>)> {
-        self.changes.get(key)?.iter().find(|(of, _)| of.value == value)?.0.marker.clone()
+        self.changes
+            .get(key)?
+            .iter()
+            .find(|(of, _)| of.value == value)?
+            .0
+            .marker
+            .clone()
     }
 
     /// The value of a new result that contains this row.
@@ -98,14 +125,24 @@ impl CommonOracle {
     /// The next increment of a counter. `None` if its amounts are used up.
     pub(super) fn begin_increment(&mut self, key: &[u8]) -> Option<Increment> {
         let counter = self.counters.entry(key.to_vec()).or_default();
-        let amount = Some(counter.begun.count_ones()).filter(|&count| count < 30).map(|count| 1 << (2 * count))?;
+        let amount = Some(counter.begun.count_ones())
+            .filter(|&count| count < 30)
+            .map(|count| 1 << (2 * count))?;
         counter.begun += amount;
-        Some(Increment { amount, acknowledged_before: counter.acknowledged })
+        Some(Increment {
+            amount,
+            acknowledged_before: counter.acknowledged,
+        })
     }
 
     pub(super) fn check_sum(&mut self, call: Span, key: &[u8], increment: Increment, sum: i64, is_undisturbed: bool) {
-        let (counter, Increment { amount, acknowledged_before }) =
-            (self.counters.entry(key.to_vec()).or_default(), increment);
+        let (
+            counter,
+            Increment {
+                amount,
+                acknowledged_before,
+            },
+        ) = (self.counters.entry(key.to_vec()).or_default(), increment);
         counter.acknowledged |= amount;
         let invariant = if sum & amount == 0 || sum & !counter.begun != 0 {
             "S2"
@@ -118,6 +155,10 @@ impl CommonOracle {
             "{call:?} added {amount:#x} to {acknowledged_before:#x} in {}, and got {sum:#x}",
             key.escape_ascii()
         );
-        self.violation.get_or_insert(Violation { invariant, at_us: call.ended_us, what });
+        self.violation.get_or_insert(Violation {
+            invariant,
+            at_us: call.ended_us,
+            what,
+        });
     }
 }

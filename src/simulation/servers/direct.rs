@@ -39,18 +39,28 @@ impl Direct {
     /// Adds a server.
     pub fn add(&self) {
         let run = self.ticket();
-        self.servers.borrow_mut().push(Server { run, is_up: true, hints_max: 100, ..Server::default() });
+        self.servers.borrow_mut().push(Server {
+            run,
+            is_up: true,
+            hints_max: 100,
+            ..Server::default()
+        });
     }
 
     /// The same servers, seen by another client.
     #[must_use]
     pub fn another(&self) -> Self {
-        Self { members: Rc::default(), ..self.clone() }
+        Self {
+            members: Rc::default(),
+            ..self.clone()
+        }
     }
 
     /// The addresses of all servers.
     pub fn addresses(&self) -> Vec<String> {
-        (0..self.servers.borrow().len()).map(|server| format!("sim:{server}")).collect()
+        (0..self.servers.borrow().len())
+            .map(|server| format!("sim:{server}"))
+            .collect()
     }
 
     /// Restarts a server: it gets a new run id, and its connections are lost.
@@ -67,17 +77,33 @@ impl Direct {
     }
 
     fn answer(&self, batch: &ServerBatch<'_>) -> Result<BatchReply, TransportError> {
-        let place = self.members.borrow().get(&batch.server).copied().ok_or(TransportError::Down)?;
+        let place = self
+            .members
+            .borrow()
+            .get(&batch.server)
+            .copied()
+            .ok_or(TransportError::Down)?;
         let mut servers = self.servers.borrow_mut();
         if let Some((leaving, messages)) = self.leaving.get().filter(|(leaving, _)| *leaving == place) {
             self.leaving.set(messages.checked_sub(1).map(|left| (leaving, left)));
             servers[place].is_up = messages > 0;
         }
-        let server = servers.get_mut(place).filter(|server| server.is_up).ok_or(TransportError::Down)?;
+        let server = servers
+            .get_mut(place)
+            .filter(|server| server.is_up)
+            .ok_or(TransportError::Down)?;
         let now_us = EPOCH_US + self.now_us.get();
-        let responses =
-            batch.requests.iter().cloned().map(|ask| server.answer(Request::into_owned(ask), now_us)).collect();
-        Ok(BatchReply { link: server.run, took_us: 0, responses })
+        let responses = batch
+            .requests
+            .iter()
+            .cloned()
+            .map(|ask| server.answer(Request::into_owned(ask), now_us))
+            .collect();
+        Ok(BatchReply {
+            link: server.run,
+            took_us: 0,
+            responses,
+        })
     }
 }
 

@@ -32,7 +32,10 @@ impl<S: Checked> Process<S> {
         let verdict = put_after_misses(&self.client, &self.codec, &[put]).await?[0];
 
         let (span, network) = (self.span_since(began_us), &mut *self.network.borrow_mut());
-        let what = format!("{span:?} {only:?} of {} after a miss at {missed}: {verdict:?}", key.bytes().escape_ascii());
+        let what = format!(
+            "{span:?} {only:?} of {} after a miss at {missed}: {verdict:?}",
+            key.bytes().escape_ascii()
+        );
         network.note(|| what.clone());
         let counts = |delete: &&Delete| delete.key == key.bytes() && !(is_add && delete.deletion == Deletion::Release);
         let mut deletes = network.common_oracle.deletes.iter().filter(counts);
@@ -46,7 +49,11 @@ impl<S: Checked> Process<S> {
             }
             _ => return Ok(()),
         };
-        network.common_oracle.violation.get_or_insert(Violation { invariant, at_us: span.ended_us, what });
+        network.common_oracle.violation.get_or_insert(Violation {
+            invariant,
+            at_us: span.ended_us,
+            what,
+        });
         Ok(())
     }
 
@@ -54,17 +61,30 @@ impl<S: Checked> Process<S> {
         let (began_us, began) = (self.now_us(), self.backend().stamp());
         let number = {
             let deletes = &mut self.network.borrow_mut().common_oracle.deletes;
-            deletes.push(Delete { key: key.bytes().to_vec(), deletion, began, ended: None });
+            deletes.push(Delete {
+                key: key.bytes().to_vec(),
+                deletion,
+                began,
+                ended: None,
+            });
             deletes.len() - 1
         };
-        let verb = Verb::Delete { deletions: vec![deletion], reads: true };
+        let verb = Verb::Delete {
+            deletions: vec![deletion],
+            reads: true,
+        };
         if self.client.read_and_apply(&self.codec, &[key], &verb).await?.is_none() {
             self.client.record_deletes(&[key], &[deletion]).await?;
             self.client.remove(key, None, None).await?;
         }
         let (span, ended) = (self.span_since(began_us), self.backend().stamp());
         let mut network = self.network.borrow_mut();
-        network.note(|| format!("{span:?} {deletion:?} of {} from {began} to {ended}", key.bytes().escape_ascii()));
+        network.note(|| {
+            format!(
+                "{span:?} {deletion:?} of {} from {began} to {ended}",
+                key.bytes().escape_ascii()
+            )
+        });
         network.common_oracle.deletes[number].ended = Some((ended, span.ended_us));
         Ok(())
     }

@@ -25,9 +25,16 @@ impl<S: Site> Network<S> {
             };
             server.replicate();
             let listens = |listener: &Listener| listener.stream.as_ref().is_some_and(|stream| stream.node == node);
-            let numbers: Vec<_> =
-                self.listeners.0.iter().filter(|(_, of)| listens(of)).map(|(number, _)| *number).collect();
-            numbers.into_iter().for_each(|number| _ = self.push(number, message.clone()));
+            let numbers: Vec<_> = self
+                .listeners
+                .0
+                .iter()
+                .filter(|(_, of)| listens(of))
+                .map(|(number, _)| *number)
+                .collect();
+            numbers
+                .into_iter()
+                .for_each(|number| _ = self.push(number, message.clone()));
         }
     }
 
@@ -39,30 +46,48 @@ impl<S: Site> Network<S> {
             keys.first()?;
         }
         let (client, node, run) = (listener.client, listener.stream.as_ref()?.node, listener.run);
-        let delay_us = self.delay_us(client, node).filter(|_| self.nodes.server(node).run == run);
+        let delay_us = self
+            .delay_us(client, node)
+            .filter(|_| self.nodes.server(node).run == run);
         let stream = self.listeners.0.get_mut(&number)?.stream.as_mut()?;
-        stream.last_arrival_us = stream.last_arrival_us.zip(delay_us).map(|(last_us, us)| last_us.max(now_us + us));
-        self.events.after(stream.last_arrival_us? - now_us, Event::Push(client, stream.number, message));
+        stream.last_arrival_us = stream
+            .last_arrival_us
+            .zip(delay_us)
+            .map(|(last_us, us)| last_us.max(now_us + us));
+        self.events.after(
+            stream.last_arrival_us? - now_us,
+            Event::Push(client, stream.number, message),
+        );
         Some(())
     }
 
     /// One step of a listener: gives up a silent connection, connects, or sends a `PING`. Returns whether it has failed.
     fn step_listener(&mut self, number: u64, client_us: u64, staleness_us: u64) -> bool {
         let (now_us, new_number) = (self.events.now_us(), self.next_number());
-        let Some(listener) = self.listeners.0.get_mut(&number) else { return false };
+        let Some(listener) = self.listeners.0.get_mut(&number) else {
+            return false;
+        };
         let is_same_run = |node: usize| self.nodes.server(node).is_up && self.nodes.server(node).run == listener.run;
         listener
             .stream
             .take_if(|stream| !is_same_run(stream.node) || now_us > stream.received_us + staleness_us * 3 / 4);
         let has_failed = listener.stream.is_none() && listener.tracked_us.take().is_some();
-        let node = listener.stream.as_ref().map(|stream| stream.node).or_else(|| self.nodes.resolve(&listener.address));
+        let node = listener
+            .stream
+            .as_ref()
+            .map(|stream| stream.node)
+            .or_else(|| self.nodes.resolve(&listener.address));
         let node = node.filter(|&node| is_same_run(node) && self.nodes.frozen_until_us(node) <= now_us);
         let pause_us = if node.is_some() { staleness_us / 4 } else { RETRY_US };
         self.events.after(pause_us, Event::Ping(listener.client, number));
         let Some(node) = node else { return has_failed };
         if listener.stream.is_none() {
-            listener.stream =
-                Some(Stream { number: new_number, node, last_arrival_us: Some(now_us), received_us: now_us });
+            listener.stream = Some(Stream {
+                number: new_number,
+                node,
+                last_arrival_us: Some(now_us),
+                received_us: now_us,
+            });
             self.push(number, Push::InvalidateAll);
         }
         self.push(number, Push::Pong(client_us));
@@ -72,9 +97,16 @@ impl<S: Site> Network<S> {
 
 /// Starts a listener for each server that has none, and stops those of servers that changed or of another scope.
 pub(super) fn follow(network: &RefCell<Network<impl Site>>, number: usize, backend: &impl Backend) {
-    let Some(scope) = backend.shared().near.as_ref().map(|near| near.scope()) else { return };
+    let Some(scope) = backend.shared().near.as_ref().map(|near| near.scope()) else {
+        return;
+    };
     let (roster, network) = (backend.roster(), &mut *network.borrow_mut());
-    if network.listeners.0.values().any(|listener| listener.client == number && listener.scope != scope) {
+    if network
+        .listeners
+        .0
+        .values()
+        .any(|listener| listener.client == number && listener.scope != scope)
+    {
         let what = match (scope.is_all(), scope.is_empty()) {
             (true, _) => "all keys again",
             (_, true) => "no key",
@@ -128,16 +160,25 @@ pub(super) fn receive(
     stream: u64,
     message: &Push,
 ) {
-    let (mut borrowed, Some(near)) = (network.borrow_mut(), &backend.shared().near) else { return };
+    let (mut borrowed, Some(near)) = (network.borrow_mut(), &backend.shared().near) else {
+        return;
+    };
     let now_us = borrowed.events.now_us();
-    let mut streams =
-        borrowed.listeners.0.values_mut().filter_map(|of| Some((of.stream.as_mut()?, &mut of.tracked_us)));
-    let Some((stream, tracked_us)) = streams.find(|(of, _)| of.number == stream) else { return };
+    let mut streams = borrowed
+        .listeners
+        .0
+        .values_mut()
+        .filter_map(|of| Some((of.stream.as_mut()?, &mut of.tracked_us)));
+    let Some((stream, tracked_us)) = streams.find(|(of, _)| of.number == stream) else {
+        return;
+    };
     stream.received_us = now_us;
     match message {
         Push::InvalidateAll => near.invalidate_all(),
         Push::Invalidate(keys) => {
-            keys.iter().filter_map(|key| Key::new(key).ok()).for_each(|key| near.invalidate(key));
+            keys.iter()
+                .filter_map(|key| Key::new(key).ok())
+                .for_each(|key| near.invalidate(key));
             near.note_push(keys.iter().map(|key| &key[..]));
         }
         Push::Pong(sent_us) => {

@@ -191,13 +191,19 @@ impl<S: Site> Network<S> {
     }
 
     pub(super) fn is_partitioned(&self, client: usize, node: usize) -> bool {
-        let mut current = self.partitions.iter().filter(|(.., until_us)| self.events.now_us() < *until_us);
+        let mut current = self
+            .partitions
+            .iter()
+            .filter(|(.., until_us)| self.events.now_us() < *until_us);
         current.any(|&(of, to, _)| of.is_none_or(|of| of == client) && to == node)
     }
 
     /// The extra delay of a node's messages.
     pub(super) fn slow_us(&self, node: usize) -> u64 {
-        self.slow.get(&node).filter(|(_, until_us)| self.events.now_us() < *until_us).map_or(0, |(by_us, _)| *by_us)
+        self.slow
+            .get(&node)
+            .filter(|(_, until_us)| self.events.now_us() < *until_us)
+            .map_or(0, |(by_us, _)| *by_us)
     }
 
     /// How long a message between a client and a node takes. `None` if it is lost.
@@ -208,7 +214,9 @@ impl<S: Site> Network<S> {
             return None;
         }
         if is_partitioned || now_us < self.faults_end_us && chance.permille(loss.permille) {
-            return chance.permille(loss.late_permille).then(|| chance.below(loss.late_us_max));
+            return chance
+                .permille(loss.late_permille)
+                .then(|| chance.below(loss.late_us_max));
         }
         Some(50 + chance.below(2_000) + slow_us)
     }
@@ -221,16 +229,28 @@ impl<S: Site> Network<S> {
     /// The client's connection to an address, which is opened if there is none.
     fn connect(&mut self, client: usize, address: &Arc<str>) -> Result<Connection, TransportError> {
         let key = (client, Arc::clone(address));
-        if let Some(&open) = self.connections.get(&key).filter(|open| self.is_in_run(open.node, open.run)) {
+        if let Some(&open) = self
+            .connections
+            .get(&key)
+            .filter(|open| self.is_in_run(open.node, open.run))
+        {
             return Ok(open);
         }
         // Behind a partition, a client cannot tell that a node is down.
         let may_be_up = |&node: &usize| self.nodes.server(node).is_up || self.is_partitioned(client, node);
-        let node = self.nodes.resolve(address).filter(may_be_up).ok_or(TransportError::Down)?;
+        let node = self
+            .nodes
+            .resolve(address)
+            .filter(may_be_up)
+            .ok_or(TransportError::Down)?;
         if let Some(error) = self.nodes.refusal(node) {
             return Err(error);
         }
-        let connection = Connection { link: self.next_number(), node, run: self.nodes.server(node).run };
+        let connection = Connection {
+            link: self.next_number(),
+            node,
+            run: self.nodes.server(node).run,
+        };
         self.connections.insert(key, connection);
         Ok(connection)
     }
@@ -251,12 +271,23 @@ impl<S: Site> Network<S> {
         if let left_us @ 1.. = self.nodes.frozen_until_us(node).saturating_sub(now_us) {
             return self.events.after(left_us, Event::Arrive(message));
         }
-        let Message { client, sent_us, reply_to, .. } = *message;
+        let Message {
+            client,
+            sent_us,
+            reply_to,
+            ..
+        } = *message;
         self.note(|| format!("  client {client} -> node {node}: {:?}", message.requests));
         let responses = S::execute(self, *message);
         self.note(|| format!("  client {client} <- node {node}: {responses:?}"));
-        let Some(delay_us) = self.delay_us(client, node) else { return };
-        let reply = responses.map(|responses| BatchReply { link, took_us: now_us + delay_us - sent_us, responses });
+        let Some(delay_us) = self.delay_us(client, node) else {
+            return;
+        };
+        let reply = responses.map(|responses| BatchReply {
+            link,
+            took_us: now_us + delay_us - sent_us,
+            responses,
+        });
         self.events.after(delay_us, Event::Reply(reply_to.0, reply_to.1, reply));
     }
 
@@ -268,21 +299,35 @@ impl<S: Site> Network<S> {
             self.connections.retain(|_, connection| connection.link != *link);
         }
         slot.get_or_insert(reply);
-        round_trip.batches.iter().all(|(_, reply)| reply.is_some()).then_some(round_trip.task)
+        round_trip
+            .batches
+            .iter()
+            .all(|(_, reply)| reply.is_some())
+            .then_some(round_trip.task)
     }
 
     /// Fails the batches that have no reply yet. Returns the waiting task, if there is one.
     pub(super) fn time_out(&mut self, number: u64) -> Option<usize> {
         let batches = self.round_trips.get(&number)?.batches.iter().enumerate();
-        let missing: Vec<_> = batches.filter(|(_, (_, reply))| reply.is_none()).map(|(index, _)| index).collect();
-        missing.into_iter().fold(None, |_, index| self.receive(number, index, Err(TransportError::Silent)))
+        let missing: Vec<_> = batches
+            .filter(|(_, (_, reply))| reply.is_none())
+            .map(|(index, _)| index)
+            .collect();
+        missing.into_iter().fold(None, |_, index| {
+            self.receive(number, index, Err(TransportError::Silent))
+        })
     }
 
     /// The replies of a round trip, once it has all of them.
     fn take_replies(&mut self, number: u64) -> Option<impl Iterator<Item = Reply> + use<S>> {
-        self.round_trips.get(&number).filter(|of| of.batches.iter().all(|(_, reply)| reply.is_some()))?;
+        self.round_trips
+            .get(&number)
+            .filter(|of| of.batches.iter().all(|(_, reply)| reply.is_some()))?;
         let RoundTrip { client, batches, .. } = self.round_trips.remove(&number)?;
-        let replies: Vec<_> = batches.iter().filter_map(|(_, reply)| reply.as_ref()?.as_ref().ok()).collect();
+        let replies: Vec<_> = batches
+            .iter()
+            .filter_map(|(_, reply)| reply.as_ref()?.as_ref().ok())
+            .collect();
         replies.iter().for_each(|reply| S::observe(self, client, reply));
         S::observe_round_trip(self, client, &replies);
         Some(batches.into_iter().filter_map(|(_, reply)| reply))
@@ -321,21 +366,40 @@ impl<S: Site> SimulatedTransport<S> {
                 Ok(connection) => connection,
                 Err(error) => return (0, Some(Err(error))),
             };
-            let run = addresses.get(&batch.server).and_then(|of| self.write_runs.borrow().get(of).copied());
+            let run = addresses
+                .get(&batch.server)
+                .and_then(|of| self.write_runs.borrow().get(of).copied());
             if run.is_some_and(|run| run != 0 && run != connection.run) && batch.requests.iter().any(Request::is_write)
             {
-                return (0, Some(Err(TransportError::Refused(ServerError::other_process().into()))));
+                return (
+                    0,
+                    Some(Err(TransportError::Refused(ServerError::other_process().into()))),
+                );
             }
             if let Some(delay_us) = network.delay_us(client, connection.node) {
                 let requests = batch.requests.iter().cloned().map(Request::into_owned).collect();
                 let (reply_to, is_asking) = ((number, index), batch.is_asking);
-                let message = Message { client, connection, sent_us, reply_to, requests, is_asking };
+                let message = Message {
+                    client,
+                    connection,
+                    sent_us,
+                    reply_to,
+                    requests,
+                    is_asking,
+                };
                 network.events.after(delay_us, Event::Arrive(Box::new(message)));
             }
             (connection.link, None)
         };
         let batches = batches.iter().enumerate().map(send).collect();
-        network.round_trips.insert(number, RoundTrip { client, task: network.running, batches });
+        network.round_trips.insert(
+            number,
+            RoundTrip {
+                client,
+                task: network.running,
+                batches,
+            },
+        );
         network.events.after(TIMEOUT_US, Event::Timeout(number));
         number
     }
@@ -345,16 +409,31 @@ impl<S: Site> SimulatedTransport<S> {
         let until_us = self.now_us() + us;
         let task = self.network.borrow().running;
         self.network.borrow_mut().events.after(us, Event::Wake(task));
-        poll_fn(|_| if self.now_us() >= until_us || is_interrupted() { Poll::Ready(()) } else { Poll::Pending }).await;
+        poll_fn(|_| {
+            if self.now_us() >= until_us || is_interrupted() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
     }
 }
 
 impl<S: Site> Transport for SimulatedTransport<S> {
     async fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> Vec<ServerBatch<'a>> {
         let number = self.send(&batches);
-        let replies = poll_fn(|_| self.network.borrow_mut().take_replies(number).map_or(Poll::Pending, Poll::Ready));
+        let replies = poll_fn(|_| {
+            self.network
+                .borrow_mut()
+                .take_replies(number)
+                .map_or(Poll::Pending, Poll::Ready)
+        });
         let replies = replies.await;
-        batches.iter_mut().zip(replies).for_each(|(batch, reply)| batch.reply = reply);
+        batches
+            .iter_mut()
+            .zip(replies)
+            .for_each(|(batch, reply)| batch.reply = reply);
         batches
     }
 
@@ -365,19 +444,30 @@ impl<S: Site> Transport for SimulatedTransport<S> {
 
     fn set_members(&self, members: &[Member]) {
         let is_kept = |address: &str| members.iter().any(|member| member.address == address);
-        self.network.borrow_mut().connections.retain(|(client, address), _| *client != self.client || is_kept(address));
+        self.network
+            .borrow_mut()
+            .connections
+            .retain(|(client, address), _| *client != self.client || is_kept(address));
         self.write_runs.borrow_mut().retain(|address, _| is_kept(address));
-        *self.addresses.borrow_mut() = members.iter().map(|of| (of.member_id.id, of.address.as_str().into())).collect();
+        *self.addresses.borrow_mut() = members
+            .iter()
+            .map(|of| (of.member_id.id, of.address.as_str().into()))
+            .collect();
     }
 
     fn reconnect(&self, server: NodeId) {
         if let Some(address) = self.addresses.borrow().get(&server) {
-            self.network.borrow_mut().connections.remove(&(self.client, Arc::clone(address)));
+            self.network
+                .borrow_mut()
+                .connections
+                .remove(&(self.client, Arc::clone(address)));
         }
     }
 
     fn restrict_writes(&self, server: NodeId, run: u64) {
-        self.write_runs.borrow_mut().extend(self.addresses.borrow().get(&server).map(|of| (Arc::clone(of), run)));
+        self.write_runs
+            .borrow_mut()
+            .extend(self.addresses.borrow().get(&server).map(|of| (Arc::clone(of), run)));
     }
 
     fn sleep(&self, ms: u64) -> impl Future<Output = ()> {

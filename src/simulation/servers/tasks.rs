@@ -24,7 +24,10 @@ impl Tasks {
         if number == self.tasks.len() {
             self.tasks.push(None);
         }
-        self.tasks[number] = Some(Task { client, future: Box::pin(future) });
+        self.tasks[number] = Some(Task {
+            client,
+            future: Box::pin(future),
+        });
         number
     }
 
@@ -46,7 +49,9 @@ impl Tasks {
 
     /// Drops all tasks of a client.
     pub(super) fn cancel(&mut self, client: usize) {
-        self.tasks.iter_mut().for_each(|task| drop(task.take_if(|task| task.client == client)));
+        self.tasks
+            .iter_mut()
+            .for_each(|task| drop(task.take_if(|task| task.client == client)));
     }
 
     /// Freezes a client until this time. A freeze is never shortened, so postponed events keep their order.
@@ -57,6 +62,8 @@ impl Tasks {
 
     /// How much longer a client is frozen. 0 if it runs.
     pub(super) fn frozen_for_us(&self, client: usize, now_us: u64) -> u64 {
-        self.frozen_until_us.get(&client).map_or(0, |until_us| until_us.saturating_sub(now_us))
+        self.frozen_until_us
+            .get(&client)
+            .map_or(0, |until_us| until_us.saturating_sub(now_us))
     }
 }

@@ -48,6 +48,8 @@ impl Listeners {
     }
 
     pub(super) fn find(&self, client: usize, member_id: MemberId) -> Option<&Listener> {
-        self.0.values().find(|listener| (listener.client, listener.member_id) == (client, member_id))
+        self.0
+            .values()
+            .find(|listener| (listener.client, listener.member_id) == (client, member_id))
     }
 }

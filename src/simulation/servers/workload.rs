@@ -62,7 +62,11 @@ pub(super) struct Ended {
 
 impl From<Result<bool, Error>> for Ended {
     fn from(result: Result<bool, Error>) -> Self {
-        Self { result, version: None, reached: 0 }
+        Self {
+            result,
+            version: None,
+            reached: 0,
+        }
     }
 }
 
@@ -102,7 +106,12 @@ pub(super) struct Process<S: Checked> {
 impl<S: Checked> Process<S> {
     pub(super) fn new(number: usize, backend: S::Backend, network: Rc<RefCell<Network<S>>>) -> Self {
         let codec = ValueCodec::new(&Config::new(1, None).expect("one node is valid"));
-        Self { number, client: Client::new(backend), network, codec }
+        Self {
+            number,
+            client: Client::new(backend),
+            network,
+            codec,
+        }
     }
 
     pub(super) const fn backend(&self) -> &S::Backend {
@@ -114,12 +123,21 @@ impl<S: Checked> Process<S> {
     }
 
     pub(super) fn span_since(&self, began_us: u64) -> Span {
-        Span { client: self.number, began_us, ended_us: self.now_us() }
+        Span {
+            client: self.number,
+            began_us,
+            ended_us: self.now_us(),
+        }
     }
 
     /// Lets a computation take its time, which ends with the recovery after the last fault at the latest.
     pub(super) async fn spend(&self, compute_us: u64) {
-        let left_us = self.network.borrow().faults_end_us.saturating_add(RECOVERY_US).saturating_sub(self.now_us());
+        let left_us = self
+            .network
+            .borrow()
+            .faults_end_us
+            .saturating_add(RECOVERY_US)
+            .saturating_sub(self.now_us());
         self.backend().transport().wait(compute_us.min(left_us), || false).await;
     }
 
@@ -135,7 +153,10 @@ impl<S: Checked> Process<S> {
         loop {
             self.client.tick(&mut last_repair_us, listen, || {}).await;
             backend.transport().wait(early_us, || false).await;
-            backend.transport().wait(pause_us - early_us, || backend.shared().take_heartbeat_request()).await;
+            backend
+                .transport()
+                .wait(pause_us - early_us, || backend.shared().take_heartbeat_request())
+                .await;
         }
     }
 
@@ -147,23 +168,45 @@ impl<S: Checked> Process<S> {
     async fn try_call(&self, call: Call) -> Result<(), Error> {
         match call {
             Call::Get { keys } => {
-                self.get_many(&keys.iter().map(|key| Key::new(key)).collect::<Result<Vec<_>, _>>()?).await
+                self.get_many(&keys.iter().map(|key| Key::new(key)).collect::<Result<Vec<_>, _>>()?)
+                    .await
             }
-            Call::Put { key, value, timestamp, ttl_ms, if_absent } => {
+            Call::Put {
+                key,
+                value,
+                timestamp,
+                ttl_ms,
+                if_absent,
+            } => {
                 let started = self.started(if if_absent { Change::Add } else { Change::Put }, Some(&key), ttl_ms);
-                let started = self.begin(Started { value: value.unwrap_or(started.value), ..started });
-                self.end(&started, self.put(Key::new(&key)?, &started, timestamp.and_then(Timestamp::new)).await?);
+                let started = self.begin(Started {
+                    value: value.unwrap_or(started.value),
+                    ..started
+                });
+                self.end(
+                    &started,
+                    self.put(Key::new(&key)?, &started, timestamp.and_then(Timestamp::new))
+                        .await?,
+                );
             }
             Call::Remove { key, timestamp } => {
                 let started = self.begin(self.started(Change::Remove, Some(&key), None));
-                self.end(&started, self.remove(Key::new(&key)?, timestamp.and_then(Timestamp::new)).await);
+                self.end(
+                    &started,
+                    self.remove(Key::new(&key)?, timestamp.and_then(Timestamp::new)).await,
+                );
             }
             Call::Touch { key, ttl_ms } => {
                 let started = self.begin(self.started(Change::Touch, Some(&key), ttl_ms));
                 self.end(&started, self.client.touch(Key::new(&key)?, ttl(ttl_ms)).await.into());
             }
             Call::Increment { key } => self.increment(Key::new(&key)?).await?,
-            Call::Compute { key, compute_us, ttl_ms, is_tagged } => {
+            Call::Compute {
+                key,
+                compute_us,
+                ttl_ms,
+                is_tagged,
+            } => {
                 let key = Key::new(&key)?;
                 if let Some(fill) = self.get_or_begin_fill(key, is_tagged).await? {
                     let marker = if is_tagged { self.marker().await? } else { None };
@@ -177,9 +220,11 @@ impl<S: Checked> Process<S> {
                 }
             }
             Call::Nested(call) => _ = self.call_nested(&call, call.level).await?,
-            Call::GetThenSet { key, compute_us, is_add } => {
-                self.get_then_set(Key::new(&key)?, compute_us, is_add).await?
-            }
+            Call::GetThenSet {
+                key,
+                compute_us,
+                is_add,
+            } => self.get_then_set(Key::new(&key)?, compute_us, is_add).await?,
             Call::Delete { key, deletion } => self.delete(Key::new(&key)?, deletion).await?,
             Call::Clear => {
                 let started = self.begin(self.started(Change::Clear, None, None));
@@ -191,10 +236,22 @@ impl<S: Checked> Process<S> {
 
     /// The next change, whose value is its number.
     fn started(&self, change: Change, key: Option<&[u8]>, ttl_ms: Option<u64>) -> Started {
-        let (number, began_us, client_ms) =
-            (self.network.borrow().counts.writes, self.now_us(), self.backend().now_ms());
+        let (number, began_us, client_ms) = (
+            self.network.borrow().counts.writes,
+            self.now_us(),
+            self.backend().now_ms(),
+        );
         let (key, value) = (key.map(<[u8]>::to_vec), number.to_be_bytes().to_vec());
-        Started { number, change, key, value, ttl_ms, marker: None, began_us, client_ms }
+        Started {
+            number,
+            change,
+            key,
+            value,
+            ttl_ms,
+            marker: None,
+            began_us,
+            client_ms,
+        }
     }
 
     fn begin(&self, started: Started) -> Started {
@@ -208,7 +265,12 @@ impl<S: Checked> Process<S> {
     fn end(&self, started: &Started, ended: Ended) {
         S::end_change(self, started, &ended);
         let (span, client_ms) = (self.span_since(started.began_us), self.backend().now_ms());
-        let (Started { change, number, ttl_ms, .. }, mut network) = (started, self.network.borrow_mut());
+        let (
+            Started {
+                change, number, ttl_ms, ..
+            },
+            mut network,
+        ) = (started, self.network.borrow_mut());
         network.counts.refused += u64::from(ended.result.is_err());
         network.common_oracle.end_change(started, client_ms);
         let name = started.key.as_deref().unwrap_or(b"all").escape_ascii();
@@ -250,9 +312,15 @@ impl<S: Checked> Process<S> {
 
     pub(super) fn hit(&self, key: Key<'_>, version: Version, stored: Value<'_>) -> Seen {
         match self.codec.unpack(key, version, stored, &NoDictionaries) {
-            Ok((bytes, form)) => Seen::Hit { version, value: Value::stored(&bytes, form).whole().into_owned() },
+            Ok((bytes, form)) => Seen::Hit {
+                version,
+                value: Value::stored(&bytes, form).whole().into_owned(),
+            },
             // The oracles reject it as a value that was never put.
-            Err(error) => Seen::Hit { version, value: error.to_string().into_bytes() },
+            Err(error) => Seen::Hit {
+                version,
+                value: error.to_string().into_bytes(),
+            },
         }
     }
 
@@ -261,17 +329,23 @@ impl<S: Checked> Process<S> {
         // A tagged value in the near cache may still need its marker from a server.
         let is_remote = |key: &&Key<'_>| {
             let mut is_tagged = false;
-            self.client.get_near(**key, false, true, &mut |_, lent| is_tagged = lent.tagged().is_some()).is_none()
+            self.client
+                .get_near(**key, false, true, &mut |_, lent| is_tagged = lent.tagged().is_some())
+                .is_none()
                 || is_tagged
         };
         let remote: Vec<_> = keys.iter().filter(is_remote).map(|key| key.bytes()).collect();
-        let read = self.client.get_many_with_reasons::<OwnedValue>(keys, None, |at, why| misses[at] = Some(why));
+        let read = self
+            .client
+            .get_many_with_reasons::<OwnedValue>(keys, None, |at, why| misses[at] = Some(why));
         let (all, client_ms) = self.watch_clock(read).await;
         for ((&key, found), miss) in keys.iter().zip(all).zip(misses) {
             let seen = match (found, miss) {
                 (Ok(Some((version, stored))), _) => self.hit(key, version, stored.value()),
                 (Ok(None), Some(Miss::ServerDown)) => Seen::ServerDown,
-                (Ok(None), _) => Seen::Miss { is_near: !remote.contains(&key.bytes()) },
+                (Ok(None), _) => Seen::Miss {
+                    is_near: !remote.contains(&key.bytes()),
+                },
                 (Err(_), _) => Seen::Error,
             };
             self.report_read(key, &seen, began_us, client_ms);
@@ -289,21 +363,36 @@ impl<S: Checked> Process<S> {
         let (version, stored) = found.ok()??;
         let seen = self.hit(key, version, stored.value());
         self.report_read(key, &seen, began_us, client_ms);
-        if let Seen::Hit { value, .. } = seen { Some((version, value)) } else { None }
+        if let Seen::Hit { value, .. } = seen {
+            Some((version, value))
+        } else {
+            None
+        }
     }
 
     async fn put(&self, key: Key<'_>, started: &Started, timestamp: Option<Timestamp>) -> Result<Ended, Error> {
-        let (stamp, lifetime) =
-            (timestamp.unwrap_or_else(|| self.backend().stamp()), self.client.lifetime_from_now(ttl(started.ttl_ms)));
-        let only = if started.change == Change::Add { Condition::IfAbsent } else { Condition::Always };
+        let (stamp, lifetime) = (
+            timestamp.unwrap_or_else(|| self.backend().stamp()),
+            self.client.lifetime_from_now(ttl(started.ttl_ms)),
+        );
+        let only = if started.change == Change::Add {
+            Condition::IfAbsent
+        } else {
+            Condition::Always
+        };
         let put = Write::put_expiring(key, stamp, Value::new(&started.value)?, lifetime)
             .only(only)
             .by_clock(timestamp.is_none());
         let last = self.client.put(&self.codec, put, &[], None).await.map(|(last, _)| last);
-        let (timestamp, reached) = last.as_ref().map_or((stamp, 0), |last| (last.timestamp, last.outcome.reached));
+        let (timestamp, reached) = last
+            .as_ref()
+            .map_or((stamp, 0), |last| (last.timestamp, last.outcome.reached));
         Ok(Ended {
             result: last.map(|last| last.outcome.newest),
-            version: Some(Version { timestamp, ..put.version }),
+            version: Some(Version {
+                timestamp,
+                ..put.version
+            }),
             reached,
         })
     }
@@ -311,12 +400,26 @@ impl<S: Checked> Process<S> {
     async fn remove(&self, key: Key<'_>, timestamp: Option<Timestamp>) -> Ended {
         let tried = Version::remove(timestamp.unwrap_or_else(|| self.backend().stamp()));
         let written = match timestamp {
-            Some(_) => self.client.remove(key, timestamp, None).await.map(|(last, _)| (tried, last.outcome)),
+            Some(_) => self
+                .client
+                .remove(key, timestamp, None)
+                .await
+                .map(|(last, _)| (tried, last.outcome)),
             // Unlike `remove`, which calls it, this returns the tombstone's version.
-            None => self.client.remove_by_clock(key, None).await.map(|outcome| (outcome.version, outcome.into())),
+            None => self
+                .client
+                .remove_by_clock(key, None)
+                .await
+                .map(|outcome| (outcome.version, outcome.into())),
         };
-        let (version, reached) = written.as_ref().map_or((tried, 0), |(version, outcome)| (*version, outcome.reached));
-        Ended { result: written.map(|(_, outcome)| outcome.newest), version: Some(version), reached }
+        let (version, reached) = written
+            .as_ref()
+            .map_or((tried, 0), |(version, outcome)| (*version, outcome.reached));
+        Ended {
+            result: written.map(|(_, outcome)| outcome.newest),
+            version: Some(version),
+            reached,
+        }
     }
 
     async fn increment(&self, key: Key<'_>) -> Result<(), Error> {
@@ -324,17 +427,24 @@ impl<S: Checked> Process<S> {
             return Ok(());
         };
         let started = self.begin(self.started(Change::Increment, Some(key.bytes()), None));
-        let sum = self.client.increment(&self.codec, key, increment.amount, Some(Ttl::Forever), None).await;
+        let sum = self
+            .client
+            .increment(&self.codec, key, increment.amount, Some(Ttl::Forever), None)
+            .await;
         self.end(&started, sum.clone().map(|sum| sum.is_some()).into());
         if let Some(sum) = sum?.flatten() {
             let (span, network) = (self.span_since(started.began_us), &mut *self.network.borrow_mut());
             let is_undisturbed = S::is_undisturbed(network);
             network.note(|| format!("  added {:#x}, and got {sum:#x}", increment.amount));
-            network.common_oracle.check_sum(span, key.bytes(), increment, sum, is_undisturbed);
+            network
+                .common_oracle
+                .check_sum(span, key.bytes(), increment, sum, is_undisturbed);
         } else {
             // A fleet's scripts create no counter. The next increment turns this integer into one.
             let zero = Write::put(key, self.backend().stamp(), Value::new(ZERO)?);
-            self.client.put(&self.codec, zero.only(Condition::IfAbsent).by_clock(true), &[], None).await?;
+            self.client
+                .put(&self.codec, zero.only(Condition::IfAbsent).by_clock(true), &[], None)
+                .await?;
         }
         Ok(())
     }
@@ -346,7 +456,11 @@ impl<S: Checked> Process<S> {
         let (found, client_ms) = self.watch_clock(self.client.get_or_begin_fill(key, &markers)).await;
         match found? {
             Some((Some(record), _)) => {
-                let seen = self.hit(key, record.header.version, Value::stored(&record.value, record.header.form));
+                let seen = self.hit(
+                    key,
+                    record.header.version,
+                    Value::stored(&record.value, record.header.form),
+                );
                 self.report_read(key, &seen, began_us, client_ms);
                 Ok(None)
             }
@@ -355,7 +469,12 @@ impl<S: Checked> Process<S> {
                 Ok(Some(fill))
             }
             None if self.get(key).await.is_some() => Ok(None),
-            _ => Ok(self.client.begin_fills(&[key]).await?.pop().filter(|fill| fill.start.is_granted)),
+            _ => Ok(self
+                .client
+                .begin_fills(&[key])
+                .await?
+                .pop()
+                .filter(|fill| fill.start.is_granted)),
         }
     }
 
@@ -385,11 +504,17 @@ impl<S: Checked> Process<S> {
         ttl_ms: Option<u64>,
         marker: Option<(Version, Vec<u8>)>,
     ) -> Result<Option<Row>, Error> {
-        let started = self.begin(Started { marker, ..self.started(Change::Fill, Some(key.bytes()), ttl_ms) });
+        let started = self.begin(Started {
+            marker,
+            ..self.started(Change::Fill, Some(key.bytes()), ttl_ms)
+        });
         self.spend(compute_us).await;
         S::end_computation(self, &started);
         // The TTL counts from now, and the clock may step back before the value is stored.
-        let started = Started { client_ms: started.client_ms.max(self.backend().now_ms()), ..started };
+        let started = Started {
+            client_ms: started.client_ms.max(self.backend().now_ms()),
+            ..started
+        };
         if started.marker.is_some() {
             self.client.extend_marker(
                 &mut fill,
@@ -407,8 +532,17 @@ impl<S: Checked> Process<S> {
         let version = Some(computed.pack(key, &self.codec)?.write().version);
         let results = self.client.end_fills(&self.codec, vec![(fill, Some(computed))]).await;
         let result = results.and_then(|mut results| results.remove(0));
-        let stored = version.filter(|_| matches!(result, Ok(true))).map(|version| (version, started.value.clone()));
-        self.end(&started, Ended { result, version, reached: 0 });
+        let stored = version
+            .filter(|_| matches!(result, Ok(true)))
+            .map(|version| (version, started.value.clone()));
+        self.end(
+            &started,
+            Ended {
+                result,
+                version,
+                reached: 0,
+            },
+        );
         Ok(stored)
     }
 }

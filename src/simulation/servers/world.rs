@@ -31,7 +31,11 @@ pub(super) struct ClientPlan {
 
 /// In every fourth seed, near caches drop keys and try them again several times in one run.
 pub(super) fn near_pace(seed: u64) -> Option<near::Pace> {
-    (seed % 4 == 3).then_some(near::Pace { window_pushes: 2, window_us: 0, retry_us: 600_000 })
+    (seed % 4 == 3).then_some(near::Pace {
+        window_pushes: 2,
+        window_us: 0,
+        retry_us: 600_000,
+    })
 }
 
 /// What the event loop needs from a simulator.
@@ -61,7 +65,13 @@ pub(super) struct World<S: Simulator> {
 impl<S: Simulator> World<S> {
     pub(super) fn new(network: Network<S>, plans: Vec<ClientPlan>) -> Self {
         let (network, tasks) = (Rc::new(RefCell::new(network)), Tasks::default());
-        let mut world = Self { network, plans, tasks, processes: Rc::default(), background: BTreeMap::new() };
+        let mut world = Self {
+            network,
+            plans,
+            tasks,
+            processes: Rc::default(),
+            background: BTreeMap::new(),
+        };
         (0..world.plans.len()).for_each(|client| world.start_client(client));
         world
     }
@@ -88,14 +98,25 @@ impl<S: Simulator> World<S> {
     pub(super) fn result(&self) -> Result<Counts, Violation> {
         let network = self.network.borrow();
         let node_us = network.events.now_us() * network.nodes.count() as u64;
-        network.violation().map_or(Ok(Counts { node_us, ..network.counts }), Err)
+        network.violation().map_or(
+            Ok(Counts {
+                node_us,
+                ..network.counts
+            }),
+            Err,
+        )
     }
 
     fn next_event(&self, until_us: u64) -> Option<Event<S::Fault>> {
         let network = &mut *self.network.borrow_mut();
-        let at_us = network.events.next_us().filter(|&at_us| at_us <= until_us && network.violation().is_none())?;
+        let at_us = network
+            .events
+            .next_us()
+            .filter(|&at_us| at_us <= until_us && network.violation().is_none())?;
         network.counts.events += 1;
-        network.counts.trace = (network.counts.trace ^ at_us).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(23);
+        network.counts.trace = (network.counts.trace ^ at_us)
+            .wrapping_mul(0x9E37_79B9_7F4A_7C15)
+            .rotate_left(23);
         network.events.next_event()
     }
 
@@ -113,10 +134,13 @@ impl<S: Simulator> World<S> {
             Event::Wake(task) => woken = Some(task),
             // An application makes no call before `connect` has returned.
             Event::Call(client, call) => {
-                woken = self.process(client).map(|of| self.tasks.insert(client, of.run_call(call)))
+                woken = self
+                    .process(client)
+                    .map(|of| self.tasks.insert(client, of.run_call(call)))
             }
             Event::Ping(client, listener) => {
-                self.process(client).inspect(|of| listeners::ping(&self.network, client, of.backend(), listener));
+                self.process(client)
+                    .inspect(|of| listeners::ping(&self.network, client, of.backend(), listener));
             }
             Event::Push(client, stream, push) => {
                 self.process(client)
@@ -142,7 +166,9 @@ impl<S: Simulator> World<S> {
 
     /// Polls a task, and then its client's background task, so that it sees a request for an early heartbeat.
     fn poll(&mut self, task: usize) {
-        let Some(client) = self.tasks.client_of(task) else { return };
+        let Some(client) = self.tasks.client_of(task) else {
+            return;
+        };
         if let left_us @ 1.. = self.tasks.frozen_for_us(client, self.now_us()) {
             return self.network.borrow_mut().events.after(left_us, Event::Wake(task));
         }
@@ -168,7 +194,9 @@ impl<S: Simulator> World<S> {
         next: S::Fault,
         report: impl FnOnce(&mut Network<S>, bool) + 'static,
     ) {
-        let Some(process) = self.processes.borrow_mut().remove(&client) else { return };
+        let Some(process) = self.processes.borrow_mut().remove(&client) else {
+            return;
+        };
         self.spawn(client, async move {
             let is_delivered = process.client.deliver_pending(process.backend().now_us()).await;
             let network = &mut *process.network.borrow_mut();
@@ -182,7 +210,10 @@ impl<S: Simulator> World<S> {
     pub(super) fn age_client(&self, client: usize) {
         let Some(process) = self.process(client) else { return };
         let (backend, journal) = (process.backend(), &process.backend().shared().journal);
-        let large = Record { header: Header::placeholder(0, 0), value: vec![0; JOURNAL_BYTES_MAX].into() };
+        let large = Record {
+            header: Header::placeholder(0, 0),
+            value: vec![0; JOURNAL_BYTES_MAX].into(),
+        };
         for kept in [Some(Arc::new(large)), None] {
             journal.acknowledged(
                 b"other",
@@ -197,7 +228,11 @@ impl<S: Simulator> World<S> {
     fn start_client(&mut self, client: usize) {
         let (plan, network, processes) = (self.plans[client], Rc::clone(&self.network), Rc::clone(&self.processes));
         let task = self.tasks.insert(client, async move {
-            let shared = Shared::new(Settings { near: plan.near, near_pace: plan.near_pace, ..Settings::default() });
+            let shared = Shared::new(Settings {
+                near: plan.near,
+                near_pace: plan.near_pace,
+                ..Settings::default()
+            });
             let transport = SimulatedTransport::new(client, &network, plan.ahead_us);
             let backend = S::connect(&network, plan, transport, shared).await;
             let process = Rc::new(Process::new(client, backend, network));

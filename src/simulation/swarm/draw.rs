@@ -32,8 +32,13 @@ pub fn trial(seed: u64, options: Options) -> Result<Trial, Error> {
 /// The sizes, network behaviour and faults of an ordinary seed.
 fn usual(seed: u64, options: Options) -> Result<Trial, Error> {
     let mut chance = Chance::new(seed ^ 0x5EED);
-    let nodes = options.nodes.unwrap_or_else(|| 2 + chance.below(5) as u8).max(options.replicas.unwrap_or(1));
-    let replicas = options.replicas.unwrap_or_else(|| 1 + chance.below(3.min(u64::from(nodes))) as u8);
+    let nodes = options
+        .nodes
+        .unwrap_or_else(|| 2 + chance.below(5) as u8)
+        .max(options.replicas.unwrap_or(1));
+    let replicas = options
+        .replicas
+        .unwrap_or_else(|| 1 + chance.below(3.min(u64::from(nodes))) as u8);
     let roomy = chance.permille(350);
     let node_bytes = if roomy { 64 * 1024 } else { 16 * 1024 };
     let quorum = |chance: &mut Chance| match chance.below(6) {
@@ -41,7 +46,11 @@ fn usual(seed: u64, options: Options) -> Result<Trial, Error> {
         1 => Quorum::Majority,
         _ => Quorum::All,
     };
-    let reads = if chance.permille(700) { Quorum::One } else { Quorum::Majority };
+    let reads = if chance.permille(700) {
+        Quorum::One
+    } else {
+        Quorum::Majority
+    };
     let config = Config::new(usize::from(nodes), Some(usize::from(replicas)))?
         .node_bytes(node_bytes)?
         .write_quorum(quorum(&mut chance))?
@@ -113,7 +122,12 @@ fn make_special(trial: &mut Trial, options: Options) -> Result<(), Error> {
     trial.keys_share_hashes = Chance::new(trial.seed ^ SHARED).permille(60);
     // A restore may rightly bring back cleared entries, so a seed has either restores or clears.
     let mut clears = Chance::new(trial.seed ^ CLEARS);
-    if clears.permille(80) && !trial.faults.iter().any(|(_, fault)| matches!(fault, Fault::Restore { .. })) {
+    if clears.permille(80)
+        && !trial
+            .faults
+            .iter()
+            .any(|(_, fault)| matches!(fault, Fault::Restore { .. }))
+    {
         for _ in 0..1 + clears.below(4) {
             trial.faults.push((clears.below(trial.ends_us), Fault::Clear));
         }

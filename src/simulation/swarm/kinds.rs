@@ -30,14 +30,19 @@ pub(super) fn add_snapshots(trial: &mut Trial, chance: &mut Chance) {
         let at_us = chance.below(trial.ends_us);
         let events = chance.below(30) as u32;
         trial.faults.push((at_us, Fault::Save { events }));
-        trial.faults.push((at_us + chance.below(3_000_000), Fault::Restore { events }));
+        trial
+            .faults
+            .push((at_us + chance.below(3_000_000), Fault::Restore { events }));
     }
 }
 
 /// A short run with few nodes, very many keys, and room for all of them.
 pub(super) fn make_large(trial: &mut Trial, options: Options) -> Result<(), Error> {
     let mut chance = Chance::new(trial.seed ^ 0x1A46E);
-    let nodes = options.nodes.unwrap_or_else(|| 2 + chance.below(2) as u8).max(options.replicas.unwrap_or(1));
+    let nodes = options
+        .nodes
+        .unwrap_or_else(|| 2 + chance.below(2) as u8)
+        .max(options.replicas.unwrap_or(1));
     let replicas = options.replicas.unwrap_or_else(|| 1 + chance.below(2) as u8);
     let node_bytes = 32 << 20;
     trial.config = Config::new(usize::from(nodes), Some(usize::from(replicas)))?.node_bytes(node_bytes)?;
@@ -46,7 +51,9 @@ pub(super) fn make_large(trial: &mut Trial, options: Options) -> Result<(), Erro
     (trial.keys, trial.keys_share_hashes) = (trial.filled + 100, false);
     (trial.is_planned, trial.chunk_bytes) = (false, trial.chunk_bytes.map(|bytes| bytes + 1_000));
     trial.faults = faults(&mut chance, nodes, replicas, node_bytes, trial.ends_us);
-    trial.faults.push((chance.below(trial.ends_us), Fault::Save { events: 20 }));
+    trial
+        .faults
+        .push((chance.below(trial.ends_us), Fault::Save { events: 20 }));
     Ok(())
 }
 
@@ -56,7 +63,11 @@ pub(super) const CROWDS: u64 = 0x4A68;
 /// Up to 100 small nodes with up to as many replicas, and few timestamps. Nodes crash and are partitioned.
 pub(super) fn make_crowded(trial: &mut Trial, chance: &mut Chance) -> Result<(), Error> {
     let nodes = 10 + chance.below(91);
-    let replicas = 1 + if chance.permille(300) { nodes - 1 } else { chance.below(nodes) };
+    let replicas = 1 + if chance.permille(300) {
+        nodes - 1
+    } else {
+        chance.below(nodes)
+    };
     make_small(trial, chance, nodes, replicas)?;
     trial.ends_us = 600_000 + chance.below(1_200_000);
     trial.gossip_us = 200_000 + chance.below(300_000);
@@ -70,10 +81,19 @@ pub(super) fn make_crowded(trial: &mut Trial, chance: &mut Chance) -> Result<(),
         let (node, back_us) = (chance.below(nodes) as NodeId, chance.below(300_000));
         let fault = match chance.below(4) {
             0 => Fault::Suspect { node },
-            1 => Fault::Cut { sides: u128::from(chance.bits()) << 64 | u128::from(chance.bits()) },
-            _ => Fault::Crash { node, noticed_us: chance.below(50_000) },
+            1 => Fault::Cut {
+                sides: u128::from(chance.bits()) << 64 | u128::from(chance.bits()),
+            },
+            _ => Fault::Crash {
+                node,
+                noticed_us: chance.below(50_000),
+            },
         };
-        let end = if matches!(fault, Fault::Cut { .. }) { Fault::Heal } else { Fault::Recover { node } };
+        let end = if matches!(fault, Fault::Cut { .. }) {
+            Fault::Heal
+        } else {
+            Fault::Recover { node }
+        };
         trial.faults.push((at, fault));
         trial.faults.push((at + back_us, end));
     }
@@ -82,7 +102,11 @@ pub(super) fn make_crowded(trial: &mut Trial, chance: &mut Chance) -> Result<(),
 /// A few small nodes: one is unreachable for a long time, detected or not, and another crashes and recovers repeatedly.
 pub(super) fn make_haunted(trial: &mut Trial, chance: &mut Chance) -> Result<(), Error> {
     let nodes = 3 + chance.below(2);
-    let replicas = if chance.permille(850) { nodes } else { 2 + chance.below(nodes - 1) };
+    let replicas = if chance.permille(850) {
+        nodes
+    } else {
+        2 + chance.below(nodes - 1)
+    };
     make_small(trial, chance, nodes, replicas)?;
     // Each incarnation should issue a dot in each partition.
     (trial.ends_us, trial.gossip_us) = (8_000_000 + chance.below(4_000_000), 4_000 + chance.below(8_000));
@@ -95,15 +119,29 @@ pub(super) fn make_haunted(trial: &mut Trial, chance: &mut Chance) -> Result<(),
         _ => (Fault::Split { sides: 1 << away }, Fault::Unblock),
     };
     trial.faults.push((chance.below(300_000), gone));
-    trial.faults.push((trial.ends_us - chance.below(trial.ends_us / 2), back));
+    trial
+        .faults
+        .push((trial.ends_us - chance.below(trial.ends_us / 2), back));
     let pause_us = 15_000 + chance.below(30_000);
     let haunted = (away + 1) % nodes as NodeId;
     let mut at = 300_000;
     while at < trial.ends_us {
         at += pause_us / 2 + chance.below(pause_us);
-        let node = if chance.permille(995) { haunted } else { chance.below(nodes) as NodeId };
-        trial.faults.push((at, Fault::Crash { node, noticed_us: chance.below(3_000) }));
-        trial.faults.push((at + 3_000 + chance.below(3_000), Fault::Recover { node }));
+        let node = if chance.permille(995) {
+            haunted
+        } else {
+            chance.below(nodes) as NodeId
+        };
+        trial.faults.push((
+            at,
+            Fault::Crash {
+                node,
+                noticed_us: chance.below(3_000),
+            },
+        ));
+        trial
+            .faults
+            .push((at + 3_000 + chance.below(3_000), Fault::Recover { node }));
     }
     Ok(())
 }
@@ -113,9 +151,17 @@ pub(super) fn make_small(trial: &mut Trial, chance: &mut Chance, nodes: u64, rep
     let config = Config::new(nodes as usize, Some(replicas as usize))?.node_bytes(16 * 1024)?;
     trial.config = config.write_quorum(if chance.permille(500) { Quorum::One } else { Quorum::All })?;
     let lost_permille = if chance.permille(500) { 0 } else { chance.below(50) };
-    trial.weather = Weather { delay_us_max: 100 + chance.below(20_000), lost_permille, ..Weather::FINE };
+    trial.weather = Weather {
+        delay_us_max: 100 + chance.below(20_000),
+        lost_permille,
+        ..Weather::FINE
+    };
     (trial.keys, trial.key_bytes, trial.value_bytes_max) = (20 + chance.below(44), 1, 60);
-    trial.times = if chance.permille(700) { Times::Few } else { Times::Nearly };
+    trial.times = if chance.permille(700) {
+        Times::Few
+    } else {
+        Times::Nearly
+    };
     trial.call_us_max = 2_000 + chance.below(10_000);
     (trial.is_planned, trial.keys_share_hashes, trial.broken, trial.ttls) = (false, false, 0, None);
     (trial.jumps, trial.faults) = (Vec::new(), Vec::new());
@@ -128,7 +174,11 @@ pub(super) fn jumps(chance: &mut Chance, nodes: u8, ends_us: u64) -> Vec<Jump> {
     let next = || {
         at_us += 1 + chance.below(2_000_000);
         let (node, ahead_permille) = (chance.below(u64::from(nodes)) as NodeId, chance.below(1001));
-        (at_us < ends_us).then_some(Jump { at_us, node, ahead_permille })
+        (at_us < ends_us).then_some(Jump {
+            at_us,
+            node,
+            ahead_permille,
+        })
     };
     std::iter::from_fn(next).collect()
 }
@@ -145,7 +195,10 @@ pub(super) fn make_planned(trial: &mut Trial, chance: &mut Chance, options: Opti
     };
     let node_bytes = 64 * 1024;
     trial.config = Config::new(usize::from(nodes), Some(usize::from(replicas)))?.node_bytes(node_bytes)?;
-    trial.weather = Weather { delay_us_max: 100 + chance.below(60_000), ..Weather::FINE };
+    trial.weather = Weather {
+        delay_us_max: 100 + chance.below(60_000),
+        ..Weather::FINE
+    };
     (trial.keys, trial.key_bytes, trial.value_bytes_max) = (2 + chance.below(14), 1, 60);
     (trial.is_planned, trial.broken) = (true, 0);
     let pause_us = 20_000 + chance.below(400_000);

@@ -41,8 +41,15 @@ pub fn run(seed: u64, options: Options) -> Result<Counts, Violation> {
 /// The first violated invariant.
 pub fn run_until_over(seed: u64, options: Options, is_over: &Arc<AtomicBool>) -> Result<Counts, Violation> {
     match trial(seed, options) {
-        Ok(trial) => run_with(&Trial { is_over: Arc::clone(is_over), ..trial }),
-        Err(error) => Err(Violation { invariant: "options", at_us: 0, what: error.to_string() }),
+        Ok(trial) => run_with(&Trial {
+            is_over: Arc::clone(is_over),
+            ..trial
+        }),
+        Err(error) => Err(Violation {
+            invariant: "options",
+            at_us: 0,
+            what: error.to_string(),
+        }),
     }
 }
 
@@ -66,7 +73,11 @@ impl Keys {
     fn of(trial: &Trial) -> Self {
         let count = if trial.filled == 0 { 0 } else { trial.keys };
         let names = (0..count).map(|number| format!("key {number}").into_bytes()).collect();
-        Self { names, share_hashes: trial.keys_share_hashes, bytes: trial.key_bytes }
+        Self {
+            names,
+            share_hashes: trial.keys_share_hashes,
+            bytes: trial.key_bytes,
+        }
     }
 
     fn key(&self, number: u64) -> &[u8] {
@@ -135,11 +146,24 @@ fn play(trial: &Trial) -> Result<Counts, Violation> {
         let bytes = 8 + chance.below(trial.value_bytes_max as u64) as usize;
         let what = chance.below(1000);
         // TTLs have their own random stream, so that they do not change the rest of a seed's run.
-        let is_touch = trial.ttls.as_ref().is_some_and(|ttls| endings.permille(ttls.touches_permille));
-        let ends = trial.ttls.as_ref().is_some_and(|ttls| endings.permille(ttls.puts_permille));
+        let is_touch = trial
+            .ttls
+            .as_ref()
+            .is_some_and(|ttls| endings.permille(ttls.touches_permille));
+        let ends = trial
+            .ttls
+            .as_ref()
+            .is_some_and(|ttls| endings.permille(ttls.puts_permille));
         let ttl = trial.ttls.as_ref().and_then(|ttls| ttls.ttl(&mut endings));
-        let is_same = trial.ttls.as_ref().is_some_and(|ttls| endings.permille(ttls.same_permille));
-        let value = if is_same { value_of(0, 8) } else { value_of(number, bytes) };
+        let is_same = trial
+            .ttls
+            .as_ref()
+            .is_some_and(|ttls| endings.permille(ttls.same_permille));
+        let value = if is_same {
+            value_of(0, 8)
+        } else {
+            value_of(number, bytes)
+        };
         let operation = if what < trial.reads_permille && is_touch {
             Operation::Touch { key, ttl }
         } else if what < trial.reads_permille {
@@ -147,7 +171,12 @@ fn play(trial: &Trial) -> Result<Counts, Violation> {
         } else if chance.permille(trial.removes_permille) {
             Operation::Remove { key, timestamp }
         } else {
-            Operation::Put { key, value, timestamp, ttl: ttl.filter(|_| ends) }
+            Operation::Put {
+                key,
+                value,
+                timestamp,
+                ttl: ttl.filter(|_| ends),
+            }
         };
         world.call(at_us, home, operation);
     }
@@ -174,7 +203,10 @@ mod tests {
         let large = (LARGE_EVERY - 1..100 * LARGE_EVERY).step_by(LARGE_EVERY as usize);
         for seed in large.chain(0..2000).chain([12_039_999]) {
             let trial = trial(seed, Options::default()).expect("valid");
-            assert!(trial.jumps.iter().all(|jump| jump.node < trial.config.nodes()), "seed {seed}");
+            assert!(
+                trial.jumps.iter().all(|jump| jump.node < trial.config.nodes()),
+                "seed {seed}"
+            );
         }
     }
 }

@@ -97,7 +97,13 @@ impl Ttls {
         let ms_max = [20, 300, 3_000][chance.below(3) as usize];
         let skew_ms = [1, 50, 2_000][chance.below(3) as usize];
         let skews_ms = (0..NODES_MAX).map(|_| chance.below(skew_ms)).collect();
-        Self { puts_permille, touches_permille, same_permille: chance.below(700), ms_max, skews_ms }
+        Self {
+            puts_permille,
+            touches_permille,
+            same_permille: chance.below(700),
+            ms_max,
+            skews_ms,
+        }
     }
 
     pub(super) fn ttl(&self, chance: &mut Chance) -> Option<Duration> {

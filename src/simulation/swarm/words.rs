@@ -8,9 +8,15 @@ pub(super) fn key_of(number: u64, bytes: usize) -> &'static [u8] {
     static KEYS: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
     let keys = KEYS.get_or_init(|| {
         let name = |length: usize, number: usize| format!("{:k>length$}{number:02}", "").into_bytes();
-        LENGTHS.iter().flat_map(|&length| (0..64).map(move |number| name(length, number))).collect()
+        LENGTHS
+            .iter()
+            .flat_map(|&length| (0..64).map(move |number| name(length, number)))
+            .collect()
     });
-    let length = LENGTHS.iter().position(|&length| length >= bytes).unwrap_or(LENGTHS.len() - 1);
+    let length = LENGTHS
+        .iter()
+        .position(|&length| length >= bytes)
+        .unwrap_or(LENGTHS.len() - 1);
     &keys[length * 64 + (number % 64) as usize]
 }
 
@@ -37,8 +43,11 @@ pub const KEYS_OF_ONE_HASH: [[&[u8; 16]; 2]; 13] = [
 /// Values are slices of one text without repetition.
 pub(super) fn value_of(number: u64, bytes: usize) -> &'static [u8] {
     static TEXT: OnceLock<Vec<u8>> = OnceLock::new();
-    let text =
-        TEXT.get_or_init(|| (0..(1_u64 << 14)).flat_map(|word| Chance::new(word).bits().to_le_bytes()).collect());
+    let text = TEXT.get_or_init(|| {
+        (0..(1_u64 << 14))
+            .flat_map(|word| Chance::new(word).bits().to_le_bytes())
+            .collect()
+    });
     let from = (number as usize * 8) % (text.len() - bytes);
     &text[from..from + bytes]
 }

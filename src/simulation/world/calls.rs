@@ -77,7 +77,12 @@ impl<'w> World<'w> {
             Operation::Get { key } => (key, None, None),
             Operation::Touch { key, ttl } => (key, Some(ttl), None),
             Operation::Remove { key, timestamp } => (key, None, Some((timestamp, None, None))),
-            Operation::Put { key, value, timestamp, ttl } => (key, None, Some((timestamp, Some(value), ttl))),
+            Operation::Put {
+                key,
+                value,
+                timestamp,
+                ttl,
+            } => (key, None, Some((timestamp, Some(value), ttl))),
         };
         let Ok(key) = Key::new(key) else { return };
         let number = self.oracle.number(key.bytes());
@@ -86,9 +91,21 @@ impl<'w> World<'w> {
             self.read_keys.insert(key.bytes(), key);
             let get = self.cluster.begin_read(key, None);
             let promised = self.oracle.promised(number);
-            return self.begin(home, Kind::Read { get, key, best: None, heard: Vec::new(), promised, touch });
+            return self.begin(
+                home,
+                Kind::Read {
+                    get,
+                    key,
+                    best: None,
+                    heard: Vec::new(),
+                    promised,
+                    touch,
+                },
+            );
         };
-        let Some(timestamp) = Timestamp::new(timestamp) else { return };
+        let Some(timestamp) = Timestamp::new(timestamp) else {
+            return;
+        };
         let write = match value.map(Value::new) {
             None => Write::remove(key, timestamp),
             Some(Ok(value)) => {
@@ -110,7 +127,15 @@ impl<'w> World<'w> {
                 let ends_us = ttl.map(|ttl| self.network.now_us() + ttl.as_micros() as u64);
                 self.oracle.issue(number, write.version, ends_us);
                 let promised = self.oracle.promised(number);
-                self.begin(home, Kind::Write { writing, key, version: write.version, promised });
+                self.begin(
+                    home,
+                    Kind::Write {
+                        writing,
+                        key,
+                        version: write.version,
+                        promised,
+                    },
+                );
             }
             Err(_) => self.counts.refused += 1,
         }
@@ -121,7 +146,9 @@ impl<'w> World<'w> {
     pub(super) fn go_on_after_clear(&mut self) {
         for call in &mut self.calls {
             match call.as_mut().map(|call| &mut call.kind) {
-                Some(Kind::Write { writing, key, promised, .. }) => {
+                Some(Kind::Write {
+                    writing, key, promised, ..
+                }) => {
                     let key = self.oracle.number(key.bytes());
                     self.oracle.issue(key, writing.version(), None);
                     *promised = None;
@@ -176,15 +203,26 @@ impl<'w> World<'w> {
 
     /// Sends a call's next message, or finishes the call.
     pub(super) fn advance(&mut self, number: usize) {
-        let Some(mut call) = self.calls[number].take() else { return };
+        let Some(mut call) = self.calls[number].take() else {
+            return;
+        };
         call.turn += 1;
         let (home, turn) = (call.home, call.turn);
         // The home of an exchange between nodes is the node that asks.
         self.use_clock_of(home);
         let (to, source, request) = match &mut call.kind {
-            Kind::Write { writing, key, version, promised } => match self.cluster.turn(writing) {
+            Kind::Write {
+                writing,
+                key,
+                version,
+                promised,
+            } => match self.cluster.turn(writing) {
                 Ok(Turn::Send(to, request)) => {
-                    let source = if let Request::Update { from, .. } = &request { from.node } else { home };
+                    let source = if let Request::Update { from, .. } = &request {
+                        from.node
+                    } else {
+                        home
+                    };
                     (to, source, Carried::Request(request))
                 }
                 Ok(Turn::Pause(_)) => {
@@ -204,7 +242,14 @@ impl<'w> World<'w> {
                     return;
                 }
             },
-            Kind::Read { get, key, best, heard, promised, touch } => match get.next(self.cluster.routes()) {
+            Kind::Read {
+                get,
+                key,
+                best,
+                heard,
+                promised,
+                touch,
+            } => match get.next(self.cluster.routes()) {
                 Some(owner) => (owner, home, Carried::Read(*key)),
                 None => match get.answer(self.cluster.routes()) {
                     Some(answer) => {
@@ -231,7 +276,11 @@ impl<'w> World<'w> {
                         break (to, asker.node, Carried::Request(owned(request)));
                     }
                     // A node's request to itself bypasses the network.
-                    let place = if self.is_large { changed_by(&request, &self.cluster) } else { Where::All };
+                    let place = if self.is_large {
+                        changed_by(&request, &self.cluster)
+                    } else {
+                        Where::All
+                    };
                     let reply = self.cluster.runtime().carry(to, &request, Wait::Blocking);
                     exchange.reply(reply);
                     observe(&mut self.oracle, &self.cluster, asker.node, Cause::Repair, &place);
@@ -239,7 +288,13 @@ impl<'w> World<'w> {
             }
         };
         self.calls[number] = Some(call);
-        let event = || Event::Request { call: number, turn, home: source, to, request: request.clone() };
+        let event = || Event::Request {
+            call: number,
+            turn,
+            home: source,
+            to,
+            request: request.clone(),
+        };
         self.network.send(source, to.node, event);
         self.network.after(TIMEOUT_US, Event::Timeout { call: number, turn });
     }
@@ -247,18 +302,24 @@ impl<'w> World<'w> {
     /// Checks that enough owners have seen an acknowledged write.
     fn acknowledged(&mut self, key: KeyNumber, version: Version, outcome: Outcome) {
         let view = self.cluster.view();
-        self.oracle.acknowledge(key, version, view.live().iter().map(|node| view.peer(node)));
+        self.oracle
+            .acknowledge(key, version, view.live().iter().map(|node| view.peer(node)));
         let owners = view.owners(self.oracle.partition(key, view.partitions()));
         let (mut seen, mut all_there) = (0, true);
         for &owner in owners {
             let oracle = &self.oracle;
             let look = &mut |node: &mut Node| seen += u8::from(oracle.has_seen(key, version, node));
-            all_there &= self.cluster.runtime().visit(view.peer(owner), Wait::Blocking, look).is_ok();
+            all_there &= self
+                .cluster
+                .runtime()
+                .visit(view.peer(owner), Wait::Blocking, look)
+                .is_ok();
         }
         // An owner that has just crashed, undetected, may have seen it.
         if all_there && seen < outcome.reached {
-            self.oracle
-                .fail("I9", || format!("{outcome:?} for {version:?} of key {key}, which {seen} owners have seen"));
+            self.oracle.fail("I9", || {
+                format!("{outcome:?} for {version:?} of key {key}, which {seen} owners have seen")
+            });
         }
     }
 
@@ -273,8 +334,16 @@ impl<'w> World<'w> {
         touch: Option<Option<Duration>>,
     ) {
         let number = self.oracle.number(key.bytes());
-        self.oracle.keeps_promise(number, promised, found.as_ref().map(|best| best.version), true);
-        let Some(Best { version, is_right, heard_us }) = found else { return };
+        self.oracle
+            .keeps_promise(number, promised, found.as_ref().map(|best| best.version), true);
+        let Some(Best {
+            version,
+            is_right,
+            heard_us,
+        }) = found
+        else {
+            return;
+        };
         self.counts.hits += 1;
         self.oracle.read(number, version, is_right, heard_us);
         self.oracle.read_heard(number, version, heard);
@@ -286,30 +355,50 @@ impl<'w> World<'w> {
     /// Rewrites the value that a touch found, with its new TTL.
     fn touch(&mut self, home: NodeId, number: KeyNumber, key: Key<'w>, found: Version, ttl: Option<Duration>) {
         self.use_clock_of(home);
-        let Some(&value) = self.values.get(&found.digest) else { return };
-        let Some(lifetime) = Lifetime::new(self.clock_ms(home), ttl).after(found.lifetime) else { return };
-        self.write(home, number, Write::new(key, found.with_expiry(lifetime), Some(value)), ttl);
+        let Some(&value) = self.values.get(&found.digest) else {
+            return;
+        };
+        let Some(lifetime) = Lifetime::new(self.clock_ms(home), ttl).after(found.lifetime) else {
+            return;
+        };
+        self.write(
+            home,
+            number,
+            Write::new(key, found.with_expiry(lifetime), Some(value)),
+            ttl,
+        );
     }
 
     /// Delivers a message to a node, which may have stopped.
     pub(super) fn arrive(&mut self, call: usize, turn: u32, home: NodeId, to: Peer, request: Carried<'w>) -> u64 {
         let node = to.node;
-        let Some(life) = self.cluster.runtime().incarnation(node) else { return 8 << 32 };
+        let Some(life) = self.cluster.runtime().incarnation(node) else {
+            return 8 << 32;
+        };
         self.use_clock_of(node);
         let reply = match &request {
             Carried::Read(key) => {
                 let mut is_right = true;
-                let read = self.cluster.runtime().read(to, *key, true, Wait::Blocking, &mut |read, borrowed| {
-                    let Known::Live(version) = read.known else { return };
-                    is_right = match borrowed {
-                        BorrowedValue::Now(value) => value.digest() == version.digest,
-                        BorrowedValue::Shared(share) => share.value().digest() == version.digest,
-                    };
-                });
-                read.map_or(Answered::Reply(Err(Unreached::Down)), |read| Answered::Read(read, is_right))
+                let read = self
+                    .cluster
+                    .runtime()
+                    .read(to, *key, true, Wait::Blocking, &mut |read, borrowed| {
+                        let Known::Live(version) = read.known else { return };
+                        is_right = match borrowed {
+                            BorrowedValue::Now(value) => value.digest() == version.digest,
+                            BorrowedValue::Shared(share) => share.value().digest() == version.digest,
+                        };
+                    });
+                read.map_or(Answered::Reply(Err(Unreached::Down)), |read| {
+                    Answered::Read(read, is_right)
+                })
             }
             Carried::Request(request) => {
-                let place = if self.is_large { changed_by(request, &self.cluster) } else { Where::All };
+                let place = if self.is_large {
+                    changed_by(request, &self.cluster)
+                } else {
+                    Where::All
+                };
                 if self.is_large && matches!(request, Request::Write { .. }) {
                     // Record the state that the write is checked against.
                     self.observe(node, Cause::Repair, &place);
@@ -332,14 +421,23 @@ impl<'w> World<'w> {
                 }
                 if let (Request::Write { write, .. }, Ok(Reply::Written(Written::Superseded))) = (request, &reply) {
                     let number = self.oracle.number(write.key.bytes());
-                    let by = self.cluster.runtime().read(to, write.key, false, Wait::Blocking, &mut |_, _| {});
-                    self.oracle.superseded(number, write.version, by.ok().and_then(|read| read.known.version()));
+                    let by = self
+                        .cluster
+                        .runtime()
+                        .read(to, write.key, false, Wait::Blocking, &mut |_, _| {});
+                    self.oracle
+                        .superseded(number, write.version, by.ok().and_then(|read| read.known.version()));
                 }
                 self.observe(node, if is_write { Cause::Write } else { Cause::Repair }, &place);
                 Answered::Reply(reply)
             }
         };
-        self.network.send(node, home, || Event::Reply { call, turn, from: to, reply: reply.clone() });
+        self.network.send(node, home, || Event::Reply {
+            call,
+            turn,
+            from: to,
+            reply: reply.clone(),
+        });
         let prints = life.0;
         9 << 32 ^ prints << 8 ^ u64::from(node)
     }
@@ -349,9 +447,16 @@ impl<'w> World<'w> {
         let now_us = self.network.now_us();
         let home = self.calls[number].as_ref().map_or(0, |call| call.home);
         let clock_ms = self.clock_ms(home);
-        let Some(call) = self.calls[number].as_mut().filter(|call| call.turn == turn) else { return };
+        let Some(call) = self.calls[number].as_mut().filter(|call| call.turn == turn) else {
+            return;
+        };
         let ended = match (&mut call.kind, answered) {
-            (Kind::Write { writing, key, version, .. }, Answered::Reply(reply)) => {
+            (
+                Kind::Write {
+                    writing, key, version, ..
+                },
+                Answered::Reply(reply),
+            ) => {
                 let ended = writing.reply(from, reply).is_err();
                 if writing.version() != *version {
                     let number = self.oracle.number(key.bytes());
@@ -376,7 +481,11 @@ impl<'w> World<'w> {
                 if let Known::Live(version) = read.known
                     && get.improves(read)
                 {
-                    *best = Some(Best { version, is_right, heard_us: now_us });
+                    *best = Some(Best {
+                        version,
+                        is_right,
+                        heard_us: now_us,
+                    });
                 }
                 get.hear(from.node, read);
                 false

@@ -64,7 +64,9 @@ impl World<'_> {
         self.counts.rounds = self.agree(any_broken, silence)?;
         self.conclude(any_broken);
         // Later reads use the slowest clock.
-        self.cluster.runtime().set_now_ms(EPOCH_MS + self.network.now_us() / 1000);
+        self.cluster
+            .runtime()
+            .set_now_ms(EPOCH_MS + self.network.now_us() / 1000);
         self.result()
     }
 
@@ -102,7 +104,9 @@ impl World<'_> {
     fn write_for_silence(&mut self, time: u64, quorum: Quorum) {
         for number in 0..self.oracle.keys().len().min(SILENCE_KEYS) {
             let key = self.oracle.keys()[number].clone();
-            let (Ok(key), Ok(value)) = (Key::new(&key), Value::new(b"silence")) else { continue };
+            let (Ok(key), Ok(value)) = (Key::new(&key), Value::new(b"silence")) else {
+                continue;
+            };
             // From key to key, the timestamps rise, fall or repeat.
             let timestamp = SILENCE_TIME + time * 5 + number as u64 * 7 % 5;
             let write = Write::put(key, Timestamp::new(timestamp).unwrap_or_default(), value);
@@ -129,7 +133,9 @@ impl World<'_> {
             }
         }
         let what = self.disagreement();
-        self.oracle.fail("I7", || format!("no agreement, or no silence, after {rounds_max} rounds: {what}"));
+        self.oracle.fail("I7", || {
+            format!("no agreement, or no silence, after {rounds_max} rounds: {what}")
+        });
         Ok(agreed_after + 1)
     }
 
@@ -138,23 +144,35 @@ impl World<'_> {
         let vector = |cluster: &Cluster<Embedded>, peer: Peer, id| {
             let mut seen = None;
             // A node that is down is skipped.
-            let _ = cluster
-                .runtime()
-                .visit(peer, Wait::Blocking, &mut |node| seen = node.vector(id).map(|(vector, _)| vector.clone()));
+            let _ = cluster.runtime().visit(peer, Wait::Blocking, &mut |node| {
+                seen = node.vector(id).map(|(vector, _)| vector.clone())
+            });
             seen
         };
         let view = self.cluster.view();
-        let of = |id| view.holders(id).iter().map(move |holder| (holder, id)).collect::<Vec<_>>();
+        let of = |id| {
+            view.holders(id)
+                .iter()
+                .map(move |holder| (holder, id))
+                .collect::<Vec<_>>()
+        };
         let held: Vec<_> = (0..view.partitions()).flat_map(of).collect();
-        let held: Vec<_> =
-            held.into_iter().map(|(holder, id)| (holder, id, vector(&self.cluster, view.peer(holder), id))).collect();
+        let held: Vec<_> = held
+            .into_iter()
+            .map(|(holder, id)| (holder, id, vector(&self.cluster, view.peer(holder), id)))
+            .collect();
         self.cluster.release_handed_over();
         let now = self.cluster.view();
-        for (holder, id, had) in held.iter().filter(|(holder, id, _)| !now.holders(*id).contains(*holder)) {
+        for (holder, id, had) in held
+            .iter()
+            .filter(|(holder, id, _)| !now.holders(*id).contains(*holder))
+        {
             let had = had.clone().unwrap_or_default();
             for &owner in now.owners(*id) {
                 if !vector(&self.cluster, now.peer(owner), *id).is_some_and(|seen| seen.covers(&had)) {
-                    self.oracle.fail("I9", || format!("{holder} gave up {id} though {owner} has not seen {had:?}"));
+                    self.oracle.fail("I9", || {
+                        format!("{holder} gave up {id} though {owner} has not seen {had:?}")
+                    });
                 }
             }
         }
@@ -187,16 +205,23 @@ impl World<'_> {
         let vector = |node: NodeId, id| {
             let mut seen = None;
             // A node that is down is skipped.
-            let _ = self.cluster.runtime().visit(view.peer(node), Wait::Blocking, &mut |node| {
-                node.note_held(id);
-                seen = node.vector(id).map(|(vector, _)| vector.clone());
-            });
+            let _ = self
+                .cluster
+                .runtime()
+                .visit(view.peer(node), Wait::Blocking, &mut |node| {
+                    node.note_held(id);
+                    seen = node.vector(id).map(|(vector, _)| vector.clone());
+                });
             seen.unwrap_or_default()
         };
         (0..view.partitions()).all(|id| {
             let owners = view.owners(id);
-            let Some(first) = owners.first().map(|&owner| vector(owner, id)) else { return true };
-            owners.iter().all(|&owner| vector(owner, id).fingerprint() == first.fingerprint())
+            let Some(first) = owners.first().map(|&owner| vector(owner, id)) else {
+                return true;
+            };
+            owners
+                .iter()
+                .all(|&owner| vector(owner, id).fingerprint() == first.fingerprint())
                 && view
                     .holders(id)
                     .iter()
@@ -211,15 +236,18 @@ impl World<'_> {
         for id in 0..view.partitions() {
             for node in view.all_holders(id).iter() {
                 // A node that is down is skipped.
-                let _ = self.cluster.runtime().visit(view.peer(node), Wait::Blocking, &mut |node| {
-                    let owns = view.owners(id).contains(&node.peer().node);
-                    let is_live = view.live().contains(node.peer().node);
-                    all += &format!(
-                        "\n  partition {id} {:?} live {is_live} owner {owns}: {:?}",
-                        node.peer(),
-                        node.vector(id)
-                    );
-                });
+                let _ = self
+                    .cluster
+                    .runtime()
+                    .visit(view.peer(node), Wait::Blocking, &mut |node| {
+                        let owns = view.owners(id).contains(&node.peer().node);
+                        let is_live = view.live().contains(node.peer().node);
+                        all += &format!(
+                            "\n  partition {id} {:?} live {is_live} owner {owns}: {:?}",
+                            node.peer(),
+                            node.vector(id)
+                        );
+                    });
             }
         }
         all
@@ -228,7 +256,8 @@ impl World<'_> {
     fn conclude(&mut self, any_broken: bool) {
         let view = self.cluster.view();
         if let Some(member) = view.members().find(|member| !any_broken && member.state != State::Live) {
-            self.oracle.fail("I15", || format!("all is well, and {member:?} has not come back"));
+            self.oracle
+                .fail("I15", || format!("all is well, and {member:?} has not come back"));
         }
         let mut with_expiry = Vec::new();
         for member in view.members().filter(|member| member.state == State::Live) {
@@ -242,7 +271,9 @@ impl World<'_> {
                 counts.expired += stats.expired;
                 counts.markers_lost += stats.markers_lost;
                 for partition in node.partitions() {
-                    let Some((vector, synced)) = node.vector(partition) else { continue };
+                    let Some((vector, synced)) = node.vector(partition) else {
+                        continue;
+                    };
                     if !any_broken && (vector.gaps() > 0 || !synced) {
                         let peer = node.peer();
                         let peers = view.all_holders(partition);
@@ -265,7 +296,9 @@ impl World<'_> {
             owners.iter().map(known).collect()
         };
         self.oracle.conclude(&with_expiry, owners_of, any_broken);
-        self.counts.late_keys = (0..self.oracle.keys().len()).filter(|&key| self.oracle.is_late(key)).count() as u64;
+        self.counts.late_keys = (0..self.oracle.keys().len())
+            .filter(|&key| self.oracle.is_late(key))
+            .count() as u64;
         self.counts.node_us = self.network.now_us() * with_expiry.len() as u64;
     }
 }

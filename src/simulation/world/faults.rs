@@ -100,7 +100,9 @@ impl World<'_> {
     pub(super) fn notice(&mut self, life: Peer) {
         self.failures += 1;
         let view = self.cluster.view();
-        let known = view.member(life.node).filter(|member| member.peer == life && member.state == State::Live);
+        let known = view
+            .member(life.node)
+            .filter(|member| member.peer == life && member.state == State::Live);
         if known.is_some() && self.cluster.runtime().incarnation(life.node) != Some(life.incarnation) {
             let noticed = self.cluster.fail_node(life.node.into(), true).is_ok();
             self.must(noticed);
@@ -108,8 +110,10 @@ impl World<'_> {
     }
 
     pub(super) fn apply(&mut self, fault: &Fault) {
-        self.failures +=
-            u64::from(matches!(fault, Fault::Crash { .. } | Fault::Recover { .. } | Fault::Suspect { .. }));
+        self.failures += u64::from(matches!(
+            fault,
+            Fault::Crash { .. } | Fault::Recover { .. } | Fault::Suspect { .. }
+        ));
         let view = self.cluster.view();
         let member = |node: NodeId| view.member(node);
         let is_last = |node: NodeId| view.members().filter(|member| member.peer.node != node).count() == 0;
@@ -145,7 +149,10 @@ impl World<'_> {
             Fault::Cut { sides } => {
                 let of = |side: u128| {
                     let nodes = view.members().map(|member| member.peer.node);
-                    nodes.filter(|node| sides >> node & 1 == side).map(usize::from).collect::<Vec<_>>()
+                    nodes
+                        .filter(|node| sides >> node & 1 == side)
+                        .map(usize::from)
+                        .collect::<Vec<_>>()
                 };
                 let cut = self.cluster.cut(&of(0), &of(1)).is_ok();
                 self.must(cut);
@@ -207,16 +214,21 @@ impl World<'_> {
 
     /// Adds an incarnation's counters to the totals before it ends.
     fn count_life(&mut self, node: NodeId) {
-        let Some(incarnation) = self.cluster.runtime().incarnation(node) else { return };
+        let Some(incarnation) = self.cluster.runtime().incarnation(node) else {
+            return;
+        };
         self.oracle.end(incarnation);
         let counts = &mut self.counts;
         // The visit succeeds: no other thread can stop the node.
-        let _ = self.cluster.runtime().visit(Peer { node, incarnation }, Wait::Blocking, &mut |node| {
-            let stats = node.stats();
-            counts.evictions += stats.evictions;
-            counts.expired += stats.expired;
-            counts.markers_lost += stats.markers_lost;
-        });
+        let _ = self
+            .cluster
+            .runtime()
+            .visit(Peer { node, incarnation }, Wait::Blocking, &mut |node| {
+                let stats = node.stats();
+                counts.evictions += stats.evictions;
+                counts.expired += stats.expired;
+                counts.markers_lost += stats.markers_lost;
+            });
     }
 }
 

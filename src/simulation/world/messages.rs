@@ -91,20 +91,52 @@ pub(super) fn changed_by(request: &Request<'_>, cluster: &Cluster<Embedded>) -> 
 /// Copies a request between nodes into owned data, so that it can be queued.
 pub(super) fn owned<'w>(request: Request<'_>) -> Request<'w> {
     match request {
-        Request::Compare { from, partitions, fingerprint, epoch } => {
-            Request::Compare { from, partitions: Cow::Owned(partitions.into_owned()), fingerprint, epoch }
-        }
-        Request::Pull { from, partition, ticket, vector, epoch, after, chunk_bytes } => {
+        Request::Compare {
+            from,
+            partitions,
+            fingerprint,
+            epoch,
+        } => Request::Compare {
+            from,
+            partitions: Cow::Owned(partitions.into_owned()),
+            fingerprint,
+            epoch,
+        },
+        Request::Pull {
+            from,
+            partition,
+            ticket,
+            vector,
+            epoch,
+            after,
+            chunk_bytes,
+        } => {
             let vector = Cow::Owned(vector.into_owned());
-            Request::Pull { from, partition, ticket, vector, epoch, after, chunk_bytes }
+            Request::Pull {
+                from,
+                partition,
+                ticket,
+                vector,
+                epoch,
+                after,
+                chunk_bytes,
+            }
         }
-        Request::Repair { items } => Request::Repair { items: Cow::Owned(items.into_owned()) },
+        Request::Repair { items } => Request::Repair {
+            items: Cow::Owned(items.into_owned()),
+        },
         Request::Begin { partition } => Request::Begin { partition },
-        Request::Apply { partition, delta } => Request::Apply { partition, delta: Cow::Owned(delta.into_owned()) },
-        Request::Audit { listing } => Request::Audit { listing: Cow::Owned(listing.into_owned()) },
-        Request::CompareBriefs { from, briefs } => {
-            Request::CompareBriefs { from, briefs: Cow::Owned(briefs.into_owned()) }
-        }
+        Request::Apply { partition, delta } => Request::Apply {
+            partition,
+            delta: Cow::Owned(delta.into_owned()),
+        },
+        Request::Audit { listing } => Request::Audit {
+            listing: Cow::Owned(listing.into_owned()),
+        },
+        Request::CompareBriefs { from, briefs } => Request::CompareBriefs {
+            from,
+            briefs: Cow::Owned(briefs.into_owned()),
+        },
         other => unreachable!("{other:?} is not what one node sends another in an exchange"),
     }
 }

@@ -44,14 +44,37 @@ const EPOCH_MS: u64 = 1_000_000_000_000;
 
 /// An event in the queue.
 enum Event<'w> {
-    Request { call: usize, turn: u32, home: NodeId, to: Peer, request: Carried<'w> },
-    Reply { call: usize, turn: u32, from: Peer, reply: Answered },
-    Timeout { call: usize, turn: u32 },
-    Resume { call: usize },
-    Gossip { node: NodeId },
-    Start { home: NodeId, operation: Operation<'w> },
+    Request {
+        call: usize,
+        turn: u32,
+        home: NodeId,
+        to: Peer,
+        request: Carried<'w>,
+    },
+    Reply {
+        call: usize,
+        turn: u32,
+        from: Peer,
+        reply: Answered,
+    },
+    Timeout {
+        call: usize,
+        turn: u32,
+    },
+    Resume {
+        call: usize,
+    },
+    Gossip {
+        node: NodeId,
+    },
+    Start {
+        home: NodeId,
+        operation: Operation<'w>,
+    },
     Fault(Fault),
-    Notice { life: Peer },
+    Notice {
+        life: Peer,
+    },
 }
 
 /// The statistics of a run.
@@ -234,7 +257,8 @@ impl<'w> World<'w> {
             self.values.insert(value.digest(), value);
             self.counts.writes += 1;
             if let Err(error) = self.cluster.write(write, None, None) {
-                self.oracle.fail("I17", || format!("a put was refused before anything happened: {error}"));
+                self.oracle
+                    .fail("I17", || format!("a put was refused before anything happened: {error}"));
                 break;
             }
         }
@@ -244,12 +268,16 @@ impl<'w> World<'w> {
 
     /// Schedules a fault at this virtual time.
     pub fn plan(&mut self, at_us: u64, fault: Fault) {
-        self.network.after(at_us.saturating_sub(self.network.now_us()), Event::Fault(fault));
+        self.network
+            .after(at_us.saturating_sub(self.network.now_us()), Event::Fault(fault));
     }
 
     /// Schedules an operation at this virtual time, by a client on the node `home`.
     pub fn call(&mut self, at_us: u64, home: NodeId, operation: Operation<'w>) {
-        self.network.after(at_us.saturating_sub(self.network.now_us()), Event::Start { home, operation });
+        self.network.after(
+            at_us.saturating_sub(self.network.now_us()),
+            Event::Start { home, operation },
+        );
     }
 
     /// Runs until `until_us`, or until an invariant is violated.
@@ -268,7 +296,8 @@ impl<'w> World<'w> {
 
     fn must(&mut self, holds: bool) {
         if !holds {
-            self.oracle.fail("I15", || "a change of the membership was refused".to_owned());
+            self.oracle
+                .fail("I15", || "a change of the membership was refused".to_owned());
         }
     }
 
@@ -289,13 +318,32 @@ impl<'w> World<'w> {
         self.counts.events += 1;
         self.oracle.set_now(self.network.now_us());
         let mark = match event {
-            Event::Request { call, turn, home, to, request } => self.arrive(call, turn, home, to, request),
-            Event::Reply { call, turn, from, reply } => {
+            Event::Request {
+                call,
+                turn,
+                home,
+                to,
+                request,
+            } => self.arrive(call, turn, home, to, request),
+            Event::Reply {
+                call,
+                turn,
+                from,
+                reply,
+            } => {
                 self.reply(call, turn, from, reply);
                 1 << 32 | call as u64
             }
             Event::Timeout { call, turn } => {
-                self.reply(call, turn, Peer { node: 0, incarnation: Incarnation(0) }, Answered::Nothing);
+                self.reply(
+                    call,
+                    turn,
+                    Peer {
+                        node: 0,
+                        incarnation: Incarnation(0),
+                    },
+                    Answered::Nothing,
+                );
                 2 << 32 | call as u64
             }
             Event::Resume { call } => {
@@ -325,7 +373,9 @@ impl<'w> World<'w> {
             }
         };
         for word in [self.network.now_us(), mark] {
-            self.counts.trace = (self.counts.trace ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(23);
+            self.counts.trace = (self.counts.trace ^ word)
+                .wrapping_mul(0x9E37_79B9_7F4A_7C15)
+                .rotate_left(23);
         }
     }
 
@@ -354,9 +404,13 @@ fn observe(oracle: &mut Oracle, cluster: &Cluster<Embedded>, node: NodeId, cause
         // The cluster has not detected this yet.
         oracle.end(cluster.view().peer(node).incarnation);
     }
-    let Some(incarnation) = cluster.runtime().incarnation(node) else { return };
+    let Some(incarnation) = cluster.runtime().incarnation(node) else {
+        return;
+    };
     // The visit succeeds: no other thread can stop the node.
     let _ = cluster
         .runtime()
-        .visit(Peer { node, incarnation }, Wait::Blocking, &mut |node| oracle.observe(node, cause, place));
+        .visit(Peer { node, incarnation }, Wait::Blocking, &mut |node| {
+            oracle.observe(node, cause, place)
+        });
 }

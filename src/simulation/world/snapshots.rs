@@ -84,7 +84,9 @@ impl World<'_> {
 
     /// Saves and restores use the slowest possible clock.
     fn use_slowest_clock(&self) {
-        self.cluster.runtime().set_now_ms(EPOCH_MS + self.network.now_us() / 1000);
+        self.cluster
+            .runtime()
+            .set_now_ms(EPOCH_MS + self.network.now_us() / 1000);
     }
 
     fn let_happen(&mut self, events: u32) {
@@ -150,7 +152,8 @@ impl World<'_> {
             for write in block.writes() {
                 let write = write.map_err(of)?;
                 let (key, version) = (self.oracle.number(write.key.bytes()), write.version);
-                self.oracle.saved(key, version, write.value.map(|value| value.digest()), began_us);
+                self.oracle
+                    .saved(key, version, write.value.map(|value| value.digest()), began_us);
                 is_known.resize(is_known.len().max(key + 1), false);
                 if std::mem::replace(&mut is_known[key], true) {
                     self.oracle.fail("I21", || format!("key {key} is in a snapshot twice"));
@@ -174,7 +177,9 @@ impl World<'_> {
                 && (saved[key].is_some() || !self.oracle.was_removed(key, before..after))
             {
                 let saved = saved[key];
-                self.oracle.fail("I21", || format!("{before:?} of key {key} was live, and a snapshot has {saved:?}"));
+                self.oracle.fail("I21", || {
+                    format!("{before:?} of key {key} was live, and a snapshot has {saved:?}")
+                });
             }
         }
     }
@@ -186,17 +191,26 @@ impl World<'_> {
         let report = loaded.restore(folder.file())?;
         let all = report.applied + report.expired + report.superseded + report.too_large;
         if all != records.len() as u64 || report.entries + report.removes != all || report.superseded > 0 {
-            self.oracle.fail("I21", || format!("of {} records were loaded: {report:?}", records.len()));
+            self.oracle.fail("I21", || {
+                format!("of {} records were loaded: {report:?}", records.len())
+            });
         }
-        let has_room =
-            loaded.nodes().iter().all(|(_, stats)| stats.evictions + stats.refused + stats.markers_lost == 0)
-                && report.too_large == 0;
+        let has_room = loaded
+            .nodes()
+            .iter()
+            .all(|(_, stats)| stats.evictions + stats.refused + stats.markers_lost == 0)
+            && report.too_large == 0;
         let view = loaded.view();
         for &(number, version) in records {
-            let Ok(key) = Key::new(&self.oracle.keys()[number]) else { continue };
+            let Ok(key) = Key::new(&self.oracle.keys()[number]) else {
+                continue;
+            };
             let owners = view.owners(key.hash().partition(view.partitions()));
             let known = |to: Peer| loaded.runtime().read(to, key, false, Wait::Blocking, &mut |_, _| {});
-            let known: Vec<_> = owners.iter().map(|&owner| known(view.peer(owner)).map(|read| read.known)).collect();
+            let known: Vec<_> = owners
+                .iter()
+                .map(|&owner| known(view.peer(owner)).map(|read| read.known))
+                .collect();
             let is_live = version.kind() == Kind::Put && !version.lifetime.is_expired(now_ms);
             let is_right = |known: &Known| match known {
                 Known::Live(live) => is_live && *live == version,
@@ -205,14 +219,17 @@ impl World<'_> {
                 Known::Nothing => !(is_live && has_room),
             };
             if !known.iter().all(|known| known.as_ref().is_ok_and(is_right)) {
-                self.oracle.fail("I21", || format!("{version:?} of key {number} was loaded as {known:?}"));
+                self.oracle
+                    .fail("I21", || format!("{version:?} of key {number} was loaded as {known:?}"));
             }
         }
         Ok(())
     }
 
     fn restore_among(&mut self, events: u32) -> Result<(), Error> {
-        let Some(Saved { folder, records }) = self.saved.take() else { return Ok(()) };
+        let Some(Saved { folder, records }) = self.saved.take() else {
+            return Ok(());
+        };
         let cluster = Arc::clone(&self.cluster);
         self.use_slowest_clock();
         let mut restoring = cluster.begin_restore(folder.file())?;
@@ -266,17 +283,22 @@ impl World<'_> {
         for &(peer, known, dot) in after {
             let expires_at_ms = |version: Version| version.lifetime.expires_at_ms();
             let is_it = |now: &Version| now.is_same_value(version) && expires_at_ms(*now) == expires_at_ms(version);
-            let Some(now) = known.version().filter(is_it) else { continue };
+            let Some(now) = known.version().filter(is_it) else {
+                continue;
+            };
             if before.iter().any(|(.., known)| *known == dot) {
                 continue;
             }
             if !self.oracle.is_issued(key, now) {
                 self.oracle.issue_again(key, version, now);
             }
-            let newer =
-                before.iter().find(|(at, known, _)| *at == peer && matches!(known, Known::Live(had) if *had > now));
+            let newer = before
+                .iter()
+                .find(|(at, known, _)| *at == peer && matches!(known, Known::Live(had) if *had > now));
             if let Some((_, newer, _)) = newer.filter(|_| has_room) {
-                self.oracle.fail("I21", || format!("{peer:?} had {newer:?} of key {key}, and has {now:?} restored"));
+                self.oracle.fail("I21", || {
+                    format!("{peer:?} had {newer:?} of key {key}, and has {now:?} restored")
+                });
             }
             self.oracle.is_late_from_now_on(key, now);
         }

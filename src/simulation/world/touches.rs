@@ -15,12 +15,24 @@ impl World<'_> {
     pub(super) fn send_touches(&mut self, node: NodeId) {
         let view = self.cluster.view();
         let reader = view.peer(node);
-        let taken = self.cluster.runtime().carry(reader, &Request::TakeTouches, Wait::Blocking);
-        let Ok(Reply::Touches { batch, .. }) = taken else { return };
+        let taken = self
+            .cluster
+            .runtime()
+            .carry(reader, &Request::TakeTouches, Wait::Blocking);
+        let Ok(Reply::Touches { batch, .. }) = taken else {
+            return;
+        };
 
         for touch in self.cluster.deliver_touches(&view, node, &batch) {
-            let reply = self.cluster.runtime().carry(reader, &Request::Reissue { touch }, Wait::Blocking);
-            self.observe(node, Cause::Repair, &Where::Condition(vec![touch.hash.partition(view.partitions())]));
+            let reply = self
+                .cluster
+                .runtime()
+                .carry(reader, &Request::Reissue { touch }, Wait::Blocking);
+            self.observe(
+                node,
+                Cause::Repair,
+                &Where::Condition(vec![touch.hash.partition(view.partitions())]),
+            );
             if let Ok(Reply::Reissued(Some(reissued))) = reply {
                 self.send_reissued(reader, &reissued);
             }
@@ -28,10 +40,16 @@ impl World<'_> {
     }
 
     fn send_reissued(&mut self, from: Peer, reissued: &Reissued) {
-        let Some((item, last_use)) = reissued.entry.with_last_uses().next() else { return };
+        let Some((item, last_use)) = reissued.entry.with_last_uses().next() else {
+            return;
+        };
         // A message may stay in the queue, so it borrows the run's own key and value.
-        let Some(&key) = self.read_keys.get(item.key.bytes()) else { return };
-        let Some(&value) = self.values.get(&item.version.digest) else { return };
+        let Some(&key) = self.read_keys.get(item.key.bytes()) else {
+            return;
+        };
+        let Some(&value) = self.values.get(&item.version.digest) else {
+            return;
+        };
         let update = Carried::Request(Request::Update {
             from,
             item: Write::new(key, item.version, Some(value)).item(item.dot),
@@ -48,7 +66,13 @@ impl World<'_> {
         let replicas = view.asked(key.hash().partition(view.partitions()));
         for replica in replicas.filter(|&replica| replica != from.node && !view.is_cut(from.node, replica)) {
             let to = view.peer(replica);
-            let arrival = || Event::Request { call, turn: 0, home: from.node, to, request: update.clone() };
+            let arrival = || Event::Request {
+                call,
+                turn: 0,
+                home: from.node,
+                to,
+                request: update.clone(),
+            };
             self.network.send(from.node, replica, arrival);
         }
     }

@@ -17,7 +17,11 @@ impl Lists {
     pub(super) fn new() -> Option<Box<Self>> {
         let mut list = Vec::new();
         list.try_reserve_exact(1).ok()?;
-        list.push(Self { heads: [[std::ptr::null_mut(); COLUMNS]; ROWS], rows: 0, columns: [0; ROWS] });
+        list.push(Self {
+            heads: [[std::ptr::null_mut(); COLUMNS]; ROWS],
+            rows: 0,
+            columns: [0; ROWS],
+        });
         // Convert the one-element slice to a box of its element.
         let list: Box<[Self; 1]> = list.into_boxed_slice().try_into().ok()?;
         // Safety: an array of one has the layout of its only element.
@@ -139,5 +143,9 @@ const fn place(length: usize) -> (usize, usize) {
     }
     let log = units.ilog2();
     let row = log as usize - 2;
-    if row >= ROWS { (ROWS - 1, COLUMNS - 1) } else { (row, (units >> (log - 3)) & (COLUMNS - 1)) }
+    if row >= ROWS {
+        (ROWS - 1, COLUMNS - 1)
+    } else {
+        (row, (units >> (log - 3)) & (COLUMNS - 1))
+    }
 }

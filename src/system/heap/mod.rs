@@ -89,7 +89,14 @@ impl<const MOVES: bool> Heap<MOVES> {
 
     /// An empty heap with pools of `pool_bytes` bytes.
     pub fn in_pools_of(pool_bytes: usize) -> Self {
-        Self { pools: Vec::new(), lists: None, pool_bytes, bytes: 0, free_bytes: 0, resident_bytes: 0 }
+        Self {
+            pools: Vec::new(),
+            lists: None,
+            pool_bytes,
+            bytes: 0,
+            free_bytes: 0,
+            resident_bytes: 0,
+        }
     }
 
     /// The address of the first pool.
@@ -129,7 +136,11 @@ impl<const MOVES: bool> Heap<MOVES> {
     #[inline]
     const fn block_bytes(len: usize) -> usize {
         let bytes = (len + HEADER_BYTES + UNIT - 1) & !(UNIT - 1);
-        if bytes < BLOCK_BYTES_MIN { BLOCK_BYTES_MIN } else { bytes }
+        if bytes < BLOCK_BYTES_MIN {
+            BLOCK_BYTES_MIN
+        } else {
+            bytes
+        }
     }
 
     /// Allocates `len` bytes, aligned to 16. Returns `None` if no free block is long enough.
@@ -252,7 +263,11 @@ impl<const MOVES: bool> Heap<MOVES> {
         // Safety: guaranteed by the caller.
         let header = unsafe { *block };
         let units = header >> LENGTH_SHIFT;
-        let units = if MOVES && header & FREE == 0 { units & ((1 << SHORT_BITS) - 1) } else { units };
+        let units = if MOVES && header & FREE == 0 {
+            units & ((1 << SHORT_BITS) - 1)
+        } else {
+            units
+        };
         units as usize * UNIT
     }
 
@@ -272,7 +287,11 @@ impl<const MOVES: bool> Heap<MOVES> {
     #[expect(unsafe_code, reason = "blocks are raw memory")]
     #[inline]
     unsafe fn set_length(block: Block, length: usize) {
-        let mask = if MOVES { ((1 << SHORT_BITS) - 1) << LENGTH_SHIFT } else { u64::MAX << LENGTH_SHIFT };
+        let mask = if MOVES {
+            ((1 << SHORT_BITS) - 1) << LENGTH_SHIFT
+        } else {
+            u64::MAX << LENGTH_SHIFT
+        };
         // Safety: guaranteed by the caller.
         unsafe { *block = *block & !mask | ((length / UNIT) as u64) << LENGTH_SHIFT };
     }
@@ -303,7 +322,11 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// Panics unless headers, lists and counts agree. Calls `each` with the owner and address of each used block.
     pub fn check(&self, mut each: impl FnMut(u32, NonNull<u8>)) {
         let (mut free_bytes, mut listed, mut bytes) = (0, 0, 0);
-        for (number, pool) in self.pools.iter().enumerate().filter_map(|(number, pool)| Some((number, pool.as_ref()?)))
+        for (number, pool) in self
+            .pools
+            .iter()
+            .enumerate()
+            .filter_map(|(number, pool)| Some((number, pool.as_ref()?)))
         {
             bytes += pool.bytes;
             let mut free_of_pool = 0;
@@ -317,19 +340,29 @@ impl<const MOVES: bool> Heap<MOVES> {
                     let length = Self::length(block);
                     assert!(length >= BLOCK_BYTES_MIN, "a block is too short");
                     assert_eq!(Self::pool_of(block), number, "a block is in another pool");
-                    assert_eq!(*block & FREE_BEFORE != 0, was_free, "a block's FREE_BEFORE flag is wrong");
+                    assert_eq!(
+                        *block & FREE_BEFORE != 0,
+                        was_free,
+                        "a block's FREE_BEFORE flag is wrong"
+                    );
                     assert!(!(was_free && *block & FREE != 0), "two free blocks were not coalesced");
                     was_free = *block & FREE != 0;
                     if was_free {
                         free_of_pool += length;
                     } else {
-                        each((*block >> OWNER_SHIFT) as u32, NonNull::new_unchecked(block.add(1).cast()));
+                        each(
+                            (*block >> OWNER_SHIFT) as u32,
+                            NonNull::new_unchecked(block.add(1).cast()),
+                        );
                     }
                     block = Self::after(block, length);
                 }
                 assert_eq!(block, end, "blocks do not fill their pool");
             }
-            assert_eq!(free_of_pool, pool.free_bytes, "the count of a pool's free bytes is wrong");
+            assert_eq!(
+                free_of_pool, pool.free_bytes,
+                "the count of a pool's free bytes is wrong"
+            );
             free_bytes += free_of_pool;
         }
         for list in self.lists.iter().flat_map(|lists| lists.heads.iter().flatten()) {
@@ -343,13 +376,20 @@ impl<const MOVES: bool> Heap<MOVES> {
                 }
             }
         }
-        assert_eq!((free_bytes, listed, bytes), (self.free_bytes, self.free_bytes, self.bytes), "the counts are wrong");
+        assert_eq!(
+            (free_bytes, listed, bytes),
+            (self.free_bytes, self.free_bytes, self.bytes),
+            "the counts are wrong"
+        );
     }
 }
 
 impl<const MOVES: bool> Drop for Heap<MOVES> {
     fn drop(&mut self) {
-        self.pools.drain(..).flatten().for_each(|pool| pages::unmap(pool.start, pool.bytes));
+        self.pools
+            .drain(..)
+            .flatten()
+            .for_each(|pool| pages::unmap(pool.start, pool.bytes));
     }
 }
 

@@ -21,8 +21,11 @@ impl<const MOVES: bool> Heap<MOVES> {
     #[cold]
     pub fn grow(&mut self, len: usize) -> bool {
         let need = Self::block_bytes(len) + POOL_EXTRA_BYTES;
-        let bytes =
-            if need <= self.pool_bytes { self.pool_bytes } else { need.next_multiple_of(pages::PAGE_BYTES_MIN) };
+        let bytes = if need <= self.pool_bytes {
+            self.pool_bytes
+        } else {
+            need.next_multiple_of(pages::PAGE_BYTES_MIN)
+        };
         if self.lists.is_none() {
             let Some(lists) = Lists::new() else { return false };
             self.lists = Some(lists);
@@ -33,7 +36,13 @@ impl<const MOVES: bool> Heap<MOVES> {
         }
         let Some(start) = pages::map(bytes) else { return false };
         let length = bytes - POOL_EXTRA_BYTES;
-        let pool = Pool { start, bytes, free_bytes: 0, resident_bytes: 0, is_dense: true };
+        let pool = Pool {
+            start,
+            bytes,
+            free_bytes: 0,
+            resident_bytes: 0,
+            is_dense: true,
+        };
         if number == self.pools.len() {
             self.pools.push(Some(pool));
         } else {
@@ -74,17 +83,26 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// `None` if none is worth compacting.
     pub fn loosest(&self, bytes: usize) -> Option<usize> {
         let loose = |(number, pool): (usize, &Option<Pool>)| {
-            let pool = pool.as_ref().filter(|pool| !pool.is_dense && pool.free_bytes >= bytes)?;
+            let pool = pool
+                .as_ref()
+                .filter(|pool| !pool.is_dense && pool.free_bytes >= bytes)?;
             (pool.resident_bytes >= pool.bytes / 16).then_some((pool.resident_bytes, number))
         };
-        self.pools.iter().enumerate().filter_map(loose).max().map(|(_, number)| number)
+        self.pools
+            .iter()
+            .enumerate()
+            .filter_map(loose)
+            .max()
+            .map(|(_, number)| number)
     }
 
     /// Compacts a pool: moves its blocks to the start, leaving one free block at the end, which is purged if too much
     /// is free. Calls `moved` with the owner id and new address of each moved block.
     pub fn slide(&mut self, number: usize, mut moved: impl FnMut(u32, NonNull<u8>)) {
         assert!(MOVES, "this heap's blocks cannot move");
-        let Some(pool) = self.pools.get(number).and_then(Option::as_ref) else { return };
+        let Some(pool) = self.pools.get(number).and_then(Option::as_ref) else {
+            return;
+        };
         let (start, bytes) = (pool.start, pool.bytes);
         // Safety: headers lead from the first block to the end of the pool. Each block moves towards the start, over
         // free or already moved memory, and its owner gets the new address before any other access.
@@ -131,7 +149,9 @@ impl<const MOVES: bool> Heap<MOVES> {
     }
 
     pub(super) fn purge_pool(&mut self, number: usize) {
-        let Some(pool) = self.pools[number].as_ref() else { return };
+        let Some(pool) = self.pools[number].as_ref() else {
+            return;
+        };
         let (start, bytes) = (pool.start, pool.bytes);
         if bytes < pages::mapped_from_bytes() && pool.free_bytes + POOL_EXTRA_BYTES < bytes {
             return;

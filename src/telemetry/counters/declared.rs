@@ -140,8 +140,15 @@ impl Miss {
     ];
 
     /// The reasons that servers have. What one evicted it does not know any more.
-    pub const OF_SERVERS: &[Self] =
-        &[Self::NeverSeen, Self::Removed, Self::Expired, Self::Superseded, Self::ServerDown, Self::Cold, Self::Behind];
+    pub const OF_SERVERS: &[Self] = &[
+        Self::NeverSeen,
+        Self::Removed,
+        Self::Expired,
+        Self::Superseded,
+        Self::ServerDown,
+        Self::Cold,
+        Self::Behind,
+    ];
 }
 
 named! {

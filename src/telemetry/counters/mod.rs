@@ -90,8 +90,10 @@ pub struct Counters {
 impl Counters {
     /// Zeroed counters, for nodes with this total capacity.
     pub fn new(bytes: u64) -> Self {
-        let clocked =
-            || Clocked { left: Striped::from_fn(|| AtomicU32::new(TIMED_EVERY / 2)), times: Mutex::new(histogram()) };
+        let clocked = || Clocked {
+            left: Striped::from_fn(|| AtomicU32::new(TIMED_EVERY / 2)),
+            times: Mutex::new(histogram()),
+        };
         Self {
             nodes: (0..NODES_MAX).map(|_| OfNode::default()).collect(),
             gossip: Gossip::default(),
@@ -225,7 +227,10 @@ impl Counters {
         times.saturating_record(nanoseconds.min(NANOSECONDS_MAX));
         // The lowest bits of a clock are random enough here.
         let chance = crate::model::hash::point(&[nanoseconds, times.len()]);
-        clocked.left.own().store(chance as u32 % (2 * TIMED_EVERY - 1), Ordering::Relaxed);
+        clocked
+            .left
+            .own()
+            .store(chance as u32 % (2 * TIMED_EVERY - 1), Ordering::Relaxed);
     }
 
     /// A copy of the histogram. Calls wait only for the copying, which is quick.

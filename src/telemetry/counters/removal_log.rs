@@ -31,7 +31,11 @@ const MARKS_A_WORD: u64 = 4;
 impl RemovalLog {
     /// For nodes with this total capacity.
     pub fn new(bytes: u64) -> Self {
-        let marks = if ON { (bytes / BYTES_A_MARK).clamp(*MARKS.start(), *MARKS.end()) } else { MARKS_A_WORD };
+        let marks = if ON {
+            (bytes / BYTES_A_MARK).clamp(*MARKS.start(), *MARKS.end())
+        } else {
+            MARKS_A_WORD
+        };
         let (mut words, mut room) = ((marks / MARKS_A_WORD) as usize, Vec::new());
         // If memory is short, use a smaller table: fewer misses then have a reason.
         while room.try_reserve_exact(words).is_err() && words > 1 {
@@ -47,7 +51,9 @@ impl RemovalLog {
         let (place, tag) = self.place(hash);
         let word = place.load(Ordering::Relaxed);
         // The marks up to the one of the same key, or to the oldest, move on by one.
-        let at = (0..MARKS_A_WORD as u32 - 1).find(|&at| mark(word, at) & !3 == tag).unwrap_or(MARKS_A_WORD as u32 - 1);
+        let at = (0..MARKS_A_WORD as u32 - 1)
+            .find(|&at| mark(word, at) & !3 == tag)
+            .unwrap_or(MARKS_A_WORD as u32 - 1);
         let moved = u64::MAX >> (u64::BITS - MARK_BITS * (at + 1));
         let newest = u64::from(tag | why as u16);
         place.store(word & !moved | (word << MARK_BITS | newest) & moved, Ordering::Relaxed);
@@ -57,7 +63,9 @@ impl RemovalLog {
     pub fn why(&self, hash: KeyHash) -> Option<RemovalReason> {
         let (place, tag) = self.place(hash);
         let word = place.load(Ordering::Relaxed);
-        let mark = (0..MARKS_A_WORD as u32).map(|at| mark(word, at)).find(|mark| mark & !3 == tag)?;
+        let mark = (0..MARKS_A_WORD as u32)
+            .map(|at| mark(word, at))
+            .find(|mark| mark & !3 == tag)?;
         match mark & 3 {
             1 => Some(RemovalReason::Evicted),
             2 => Some(RemovalReason::Expired),
@@ -97,12 +105,15 @@ mod tests {
             (Some(RemovalReason::Removed), Some(RemovalReason::Expired))
         );
         assert!((0..100).all(|number| forgotten.why(key(number)).is_some()));
-        let others = (1_000..101_000).filter(|&number| forgotten.why(key(number)).is_some()).count();
+        let others = (1_000..101_000)
+            .filter(|&number| forgotten.why(key(number)).is_some())
+            .count();
         assert!(others < 60, "{others} of 100,000 were taken for others");
         // Of as many keys as there are marks, nearly all of the last half are known.
         (0..16_384).for_each(|number| forgotten.note(key(number), RemovalReason::Evicted));
-        let known =
-            (8_192..16_384).filter(|&number| forgotten.why(key(number)) == Some(RemovalReason::Evicted)).count();
+        let known = (8_192..16_384)
+            .filter(|&number| forgotten.why(key(number)) == Some(RemovalReason::Evicted))
+            .count();
         assert!(known > 7_700, "{known} of 8,192");
     }
 }

@@ -15,8 +15,15 @@ use crate::model::marker::Dependency;
 use crate::model::tokens;
 
 /// What follows "dcc:" in the keys that the library itself makes. They belong to no group.
-const INTERNAL_KINDS: [&[u8]; 7] =
-    [b"tag:", b"namespace:", b"failing:", b"takeover:", b"deleted:", b"added:", b"committed:"];
+const INTERNAL_KINDS: [&[u8]; 7] = [
+    b"tag:",
+    b"namespace:",
+    b"failing:",
+    b"takeover:",
+    b"deleted:",
+    b"added:",
+    b"committed:",
+];
 
 /// The most names of functions and namespaces that are remembered. Keys of further ones are grouped by their prefix.
 const NAMES_MAX: usize = 4096;
@@ -78,7 +85,13 @@ impl Names {
 
     /// `None` for the cache's own keys, such as the markers of tags and namespaces.
     pub(super) fn group_of<'k>(&self, key: &'k [u8], key_hash: u64) -> Option<Group<'k>> {
-        let (mut group, mut rest) = (Group { key_id: key_hash, ..Group::default() }, key);
+        let (mut group, mut rest) = (
+            Group {
+                key_id: key_hash,
+                ..Group::default()
+            },
+            key,
+        );
         let mut path = 0;
         while let Some((name, generation, inner)) = self.split_namespace(rest) {
             if !group.namespace.is_empty() {
@@ -88,10 +101,15 @@ impl Names {
             path = point(&[path, digest(name)]);
             (group.generation, rest) = (group.generation ^ digest(generation) as u16, inner);
         }
-        if rest.strip_prefix(b"dcc:").is_some_and(|name| INTERNAL_KINDS.iter().any(|kind| name.starts_with(kind))) {
+        if rest
+            .strip_prefix(b"dcc:")
+            .is_some_and(|name| INTERNAL_KINDS.iter().any(|kind| name.starts_with(kind)))
+        {
             return None;
         }
-        group.function = function_name(rest).filter(|name| self.functions.contains(&digest(name))).unwrap_or_default();
+        group.function = function_name(rest)
+            .filter(|name| self.functions.contains(&digest(name)))
+            .unwrap_or_default();
         if rest.len() < key.len() {
             group.key_id = point(&[path, digest(rest)]);
         } else if group.function.is_empty() {
@@ -121,11 +139,17 @@ impl Names {
             return None;
         }
         let colons = head(key).iter().enumerate().filter(|(_, byte)| **byte == b':');
-        colons.map(|(at, _)| (&key[..at], &key[at + 1..])).find_map(|(name, after)| {
-            let (generation, rest) = after.split_at_checked(GENERATION_BYTES)?;
-            let rest = rest.strip_prefix(b":").filter(|_| generation[1..].iter().all(u8::is_ascii_hexdigit))?;
-            self.namespaces.contains(&digest(&without_ids(name))).then_some((name, generation, rest))
-        })
+        colons
+            .map(|(at, _)| (&key[..at], &key[at + 1..]))
+            .find_map(|(name, after)| {
+                let (generation, rest) = after.split_at_checked(GENERATION_BYTES)?;
+                let rest = rest
+                    .strip_prefix(b":")
+                    .filter(|_| generation[1..].iter().all(u8::is_ascii_hexdigit))?;
+                self.namespaces
+                    .contains(&digest(&without_ids(name)))
+                    .then_some((name, generation, rest))
+            })
     }
 }
 
@@ -135,7 +159,10 @@ fn head(key: &[u8]) -> &[u8] {
 
 /// The text before the arguments, or before the object that a method is bound to.
 fn function_name(key: &[u8]) -> Option<&[u8]> {
-    head(key).iter().position(|byte| matches!(byte, b'(' | b'[')).map(|end| &key[..end])
+    head(key)
+        .iter()
+        .position(|byte| matches!(byte, b'(' | b'['))
+        .map(|end| &key[..end])
 }
 
 fn is_id(word: &[u8]) -> bool {
@@ -150,13 +177,18 @@ fn without_ids(name: &[u8]) -> Text {
         name.drain(token.start + 1..token.end);
     }
     let runs = name.chunk_by(|one, other| one.is_ascii_alphanumeric() == other.is_ascii_alphanumeric());
-    runs.flat_map(|run| if is_id(run) { b"*" } else { run }).copied().collect()
+    runs.flat_map(|run| if is_id(run) { b"*" } else { run })
+        .copied()
+        .collect()
 }
 
 /// The first segment of a key, and each later one that follows an id. Segments end with a colon.
 fn prefix_of(key: &[u8]) -> Text {
     let (mut prefix, mut end, mut follows_id) = (Text::new(), 0, true);
-    for segment in head(key).split_inclusive(|&byte| byte == b':').filter(|segment| segment.ends_with(b":")) {
+    for segment in head(key)
+        .split_inclusive(|&byte| byte == b':')
+        .filter(|segment| segment.ends_with(b":"))
+    {
         if is_id(segment) && !segment.contains(&b'.') || segment[0].is_ascii_digit() {
             prefix.extend_from_slice(b"*:");
             follows_id = true;
@@ -183,12 +215,19 @@ mod tests {
         let generation = "x123456789abcdef";
         let group = |key: &str| {
             let group = names.group_of(key.as_bytes(), 0)?;
-            Some([&group.namespace[..], group.function, &group.prefix].map(String::from_utf8_lossy).join("|"))
+            Some(
+                [&group.namespace[..], group.function, &group.prefix]
+                    .map(String::from_utf8_lossy)
+                    .join("|"),
+            )
         };
         for (key, expected) in [
             ("shop.price(7)", Some("|shop.price|")),
             ("mail:ada.example(7)", Some("||mail:")),
-            (&format!("user:8:{generation}:shop.price(7)"), Some("user:*|shop.price|")),
+            (
+                &format!("user:8:{generation}:shop.price(7)"),
+                Some("user:*|shop.price|"),
+            ),
             (&format!("session:{generation}:data"), Some("||session:")),
             (&format!("user:8:{generation}:dcc:namespace:inner"), None),
             (":1:product:12", Some("||:*:product:")),

@@ -127,7 +127,9 @@ impl Profile {
             // A key that is being computed looks expired, so the trace decides that too.
             if matches!(why, Miss::NeverSeen | Miss::Expired) {
                 counted.set_missed(key.bytes());
-                counted.trace.note(group.key_id, || (now_ms(), trace::MISS, group.generation));
+                counted
+                    .trace
+                    .note(group.key_id, || (now_ms(), trace::MISS, group.generation));
             }
         });
     }
@@ -139,9 +141,15 @@ impl Profile {
             counted.trace.note(group.key_id, || {
                 let put =
                     |ttl: Option<Duration>| ttl.map_or(trace::WRITE_WITHOUT_TTL, |ttl| ttl.as_millis().max(1) as i64);
-                (now_ms(), value.map_or(trace::REMOVE, |(_, ttl)| put(ttl)), group.generation)
+                (
+                    now_ms(),
+                    value.map_or(trace::REMOVE, |(_, ttl)| put(ttl)),
+                    group.generation,
+                )
             });
-            let Some((bytes, _)) = value else { return counted.add("removes", 1) };
+            let Some((bytes, _)) = value else {
+                return counted.add("removes", 1);
+            };
             counted.add("writes", 1);
             counted.add("bytes", bytes as u64);
             tally.note_size(key.bytes(), key.hash().0, bytes as u64);
@@ -183,7 +191,9 @@ impl Profile {
         self.is_dirty.store(false, Relaxed);
         for stripe in 0..STRIPES {
             self.near_hits.at(stripe).restart(near_hits(stripe));
-            self.other_reads.at(stripe).restart(self.other_read_count.at(stripe).load(Relaxed));
+            self.other_reads
+                .at(stripe)
+                .restart(self.other_read_count.at(stripe).load(Relaxed));
         }
     }
 

@@ -22,7 +22,11 @@ pub(super) struct Sampler {
 impl Sampler {
     pub(super) const fn new(is_enabled: bool) -> Self {
         let next = AtomicU64::new(if is_enabled { 0 } else { u64::MAX });
-        Self { next, last: AtomicU64::new(0), taken: AtomicU64::new(0) }
+        Self {
+            next,
+            last: AtomicU64::new(0),
+            taken: AtomicU64::new(0),
+        }
     }
 
     #[inline]
@@ -41,7 +45,9 @@ impl Sampler {
     /// Records every call again. The calls since the last sample are dropped.
     pub(super) fn restart(&self, calls: u64) {
         if self.next.load(Relaxed) != u64::MAX {
-            [(&self.next, 0), (&self.last, calls), (&self.taken, 0)].iter().for_each(|(at, to)| at.store(*to, Relaxed));
+            [(&self.next, 0), (&self.last, calls), (&self.taken, 0)]
+                .iter()
+                .for_each(|(at, to)| at.store(*to, Relaxed));
         }
     }
 }

@@ -56,7 +56,9 @@ impl GroupTally {
 
     pub(super) fn add_invalidated(&mut self, by: Option<Label>) {
         self.add("invalidated", 1);
-        let Some(by) = by.map(|(kind, name)| (kind, cut(&name).to_vec())) else { return };
+        let Some(by) = by.map(|(kind, name)| (kind, cut(&name).to_vec())) else {
+            return;
+        };
         match self.invalidated_by.iter().position(|(known, _)| *known == by) {
             Some(at) => self.invalidated_by[at].1 += 1,
             None if self.invalidated_by.len() < DEPENDENCIES_MAX => self.invalidated_by.push((by, 1)),
@@ -70,7 +72,11 @@ impl GroupTally {
     }
 
     fn sum(&self, is_chosen: impl Fn(&str) -> bool) -> u64 {
-        self.counts.iter().filter(|(name, _)| is_chosen(name)).map(|(_, count)| count).sum()
+        self.counts
+            .iter()
+            .filter(|(name, _)| is_chosen(name))
+            .map(|(_, count)| count)
+            .sum()
     }
 }
 
@@ -111,7 +117,14 @@ pub struct KeysSummary {
 
 impl Tally {
     pub(super) fn group(&mut self, group: &Group<'_>) -> &mut GroupTally {
-        let (id, limit) = (group.id(), if group.prefix.is_empty() { GROUPS_MAX } else { PREFIX_GROUPS_MAX });
+        let (id, limit) = (
+            group.id(),
+            if group.prefix.is_empty() {
+                GROUPS_MAX
+            } else {
+                PREFIX_GROUPS_MAX
+            },
+        );
         if self.groups.len() >= limit && !self.groups.contains_key(&id) {
             return self.groups.entry(Group::default().id()).or_default();
         }
@@ -124,7 +137,14 @@ impl Tally {
     }
 
     pub(super) fn note_reads(&mut self, key: &[u8], hash: u64, reads: u64) {
-        self.hot.entry(hash).or_insert_with(|| TopKey { hash, text: cut(key).into(), amount: 0 }).amount += reads;
+        self.hot
+            .entry(hash)
+            .or_insert_with(|| TopKey {
+                hash,
+                text: cut(key).into(),
+                amount: 0,
+            })
+            .amount += reads;
         if self.hot.len() > HOT_CANDIDATES_MAX {
             let mut amounts: Vec<_> = self.hot.values().map(|key| (key.amount, key.hash)).collect();
             let median = *amounts.select_nth_unstable(HOT_CANDIDATES_MAX / 2).1;
@@ -133,12 +153,24 @@ impl Tally {
     }
 
     pub(super) fn note_size(&mut self, key: &[u8], hash: u64, bytes: u64) {
-        if self.largest.get(TOP_KEYS - 1).is_some_and(|smallest| smallest.amount >= bytes) || bytes == 0 {
+        if self
+            .largest
+            .get(TOP_KEYS - 1)
+            .is_some_and(|smallest| smallest.amount >= bytes)
+            || bytes == 0
+        {
             return;
         }
         self.largest.retain(|known| known.hash != hash);
         let at = self.largest.partition_point(|known| known.amount >= bytes);
-        self.largest.insert(at, TopKey { hash, text: cut(key).into(), amount: bytes });
+        self.largest.insert(
+            at,
+            TopKey {
+                hash,
+                text: cut(key).into(),
+                amount: bytes,
+            },
+        );
         self.largest.truncate(TOP_KEYS);
     }
 
@@ -180,7 +212,11 @@ impl Tally {
                 function: String::from_utf8_lossy(&group.function).into_owned(),
                 prefix: text(&group.prefix, digest(&group.prefix)),
                 counts: group.counts.iter().copied().collect(),
-                missed: if shows_keys { text(&group.missed, 0) } else { String::new() },
+                missed: if shows_keys {
+                    text(&group.missed, 0)
+                } else {
+                    String::new()
+                },
                 trace: (keys > 0).then(|| group.trace.summary(keys.max(4), now_ms)),
             }
         };
@@ -196,7 +232,11 @@ impl Tally {
         hot.sort_by_key(|key| Reverse(key.amount));
         let top = |key: &TopKey| (text(&key.text, key.hash), key.amount);
         let hottest = hot.into_iter().take(TOP_KEYS).map(top).collect();
-        KeysSummary { groups, hottest, largest: self.largest.iter().map(top).collect() }
+        KeysSummary {
+            groups,
+            hottest,
+            largest: self.largest.iter().map(top).collect(),
+        }
     }
 }
 

@@ -51,7 +51,10 @@ pub(super) struct TraceSummary {
 
 impl Default for Trace {
     fn default() -> Self {
-        Self { threshold: u32::MAX, keys: BTreeMap::new() }
+        Self {
+            threshold: u32::MAX,
+            keys: BTreeMap::new(),
+        }
     }
 }
 
@@ -80,7 +83,10 @@ impl Trace {
     pub(super) fn roll_over(&mut self, now_ms: u64) -> bool {
         self.keys.retain(|_, history| {
             history.misses = 0;
-            history.events.last().is_some_and(|event| now_ms.saturating_sub(event.0) < IDLE_MS_MAX)
+            history
+                .events
+                .last()
+                .is_some_and(|event| now_ms.saturating_sub(event.0) < IDLE_MS_MAX)
         });
         if self.keys.len() < KEYS_MAX / 4 {
             self.threshold = self.threshold.saturating_mul(2).max(1);
@@ -91,10 +97,20 @@ impl Trace {
     /// The keys with the lowest hashes, at most `keys_max`.
     pub(super) fn summary(&self, keys_max: usize, now_ms: u64) -> TraceSummary {
         let key = |(&hash, history): (&u32, &History)| {
-            let events = history.events.iter().map(|&(at, code, of)| (now_ms.saturating_sub(at), code, of));
+            let events = history
+                .events
+                .iter()
+                .map(|&(at, code, of)| (now_ms.saturating_sub(at), code, of));
             (hash, history.misses, history.is_truncated, events.collect())
         };
-        let threshold = self.keys.keys().nth(keys_max).map_or(self.threshold, |hash| hash.saturating_sub(1));
-        TraceSummary { threshold, keys: self.keys.iter().take(keys_max).map(key).collect() }
+        let threshold = self
+            .keys
+            .keys()
+            .nth(keys_max)
+            .map_or(self.threshold, |hash| hash.saturating_sub(1));
+        TraceSummary {
+            threshold,
+            keys: self.keys.iter().take(keys_max).map(key).collect(),
+        }
     }
 }

@@ -35,10 +35,18 @@ impl Assembler {
     /// The files of the library hold only `local function` statements.
     pub(super) fn new(library: &[&'static str], constants: Vec<(&'static str, String)>) -> Self {
         let function = |(first_line, text): (&'static str, String)| {
-            let name = first_line.strip_prefix("local function ").and_then(|rest| rest.split_once('('));
-            Function { name: name.expect("a library has only functions").0, text }
+            let name = first_line
+                .strip_prefix("local function ")
+                .and_then(|rest| rest.split_once('('));
+            Function {
+                name: name.expect("a library has only functions").0,
+                text,
+            }
         };
-        Self { functions: library.iter().flat_map(|file| statements(file)).map(function).collect(), constants }
+        Self {
+            functions: library.iter().flat_map(|file| statements(file)).map(function).collect(),
+            constants,
+        }
     }
 
     /// The text to send to a server.
@@ -69,7 +77,11 @@ impl Assembler {
             code = &code[piece.len()..];
             if let Some(name) = piece.strip_prefix('$') {
                 let constant = self.constants.iter().find(|(known, _)| *known == name);
-                expanded.push_str(&constant.unwrap_or_else(|| panic!("the constant {piece} is not defined")).1);
+                expanded.push_str(
+                    &constant
+                        .unwrap_or_else(|| panic!("the constant {piece} is not defined"))
+                        .1,
+                );
             } else if let Some((parameters, expression)) = self.function(piece).and_then(Function::one_line) {
                 let call = code.strip_prefix('(').and_then(|rest| rest.split_once(')'));
                 let (arguments, rest) = call.unwrap_or_else(|| panic!("{piece} is inlined, so it can only be called"));
@@ -92,17 +104,34 @@ fn inline(expression: &str, parameters: &str, arguments: &str) -> String {
     let is_plain = |argument: &str| argument.starts_with('\'') || !argument.contains(['(', ' ']);
     let are_plain =
         arguments.split(", ").all(is_plain) && arguments.split(", ").count() == parameters.split(", ").count();
-    assert!(are_plain, "cannot inline `{expression}` with the arguments `{arguments}`: assign them to locals first");
-    let argument = |piece| parameters.split(", ").zip(arguments.split(", ")).find(|(name, _)| *name == piece);
-    let pasted: String = pieces(expression).map(|piece| argument(piece).map_or(piece, |(_, value)| value)).collect();
+    assert!(
+        are_plain,
+        "cannot inline `{expression}` with the arguments `{arguments}`: assign them to locals first"
+    );
+    let argument = |piece| {
+        parameters
+            .split(", ")
+            .zip(arguments.split(", "))
+            .find(|(name, _)| *name == piece)
+    };
+    let pasted: String = pieces(expression)
+        .map(|piece| argument(piece).map_or(piece, |(_, value)| value))
+        .collect();
     // Parentheses keep the precedence, but would drop all results of `unpack` except the first.
-    if expression.starts_with("struct.unpack(") { pasted } else { format!("({pasted})") }
+    if expression.starts_with("struct.unpack(") {
+        pasted
+    } else {
+        format!("({pasted})")
+    }
 }
 
 /// The top-level statements of a file: the first line of each, and its text without comments and indentation.
 fn statements(file: &str) -> Vec<(&str, String)> {
     let mut statements: Vec<(&str, String)> = Vec::new();
-    for line in file.lines().filter(|line| !line.is_empty() && !line.trim_start().starts_with("--")) {
+    for line in file
+        .lines()
+        .filter(|line| !line.is_empty() && !line.trim_start().starts_with("--"))
+    {
         let continues = matches!(pieces(line).next(), Some("end" | "else" | "elseif")) || line.starts_with([' ', '}']);
         match statements.last_mut().filter(|_| continues) {
             Some((_, text)) => text.extend([line.trim_start(), "\n"]),
@@ -117,7 +146,11 @@ fn pieces(mut code: &str) -> impl Iterator<Item = &str> {
     let is_word = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$');
     std::iter::from_fn(move || {
         let in_word = is_word(code.bytes().next()?);
-        let more = code.bytes().skip(1).take_while(|&byte| byte != b'$' && is_word(byte) == in_word).count();
+        let more = code
+            .bytes()
+            .skip(1)
+            .take_while(|&byte| byte != b'$' && is_word(byte) == in_word)
+            .count();
         let (piece, rest) = code.split_at(1 + more);
         code = rest;
         Some(piece)
@@ -151,7 +184,10 @@ end
             assemble("return 2 * size(ARGV[1]), 'I$EXTRA', resize"),
             "return 2 * (#ARGV[1] + 7), 'I7', resize\n"
         );
-        assert_eq!(assemble("local high, low = words(held)"), "local high, low = struct.unpack('>I4I4', held)\n");
+        assert_eq!(
+            assemble("local high, low = words(held)"),
+            "local high, low = struct.unpack('>I4I4', held)\n"
+        );
     }
 
     #[test]

@@ -59,7 +59,10 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
     ];
     let mut all = vec![
         ("MARK", escaped(&MARK)),
-        ("PLACEHOLDER_FIELDS", escaped(&placeholder.to_bytes()[STAMP.start..LIFETIME.end])),
+        (
+            "PLACEHOLDER_FIELDS",
+            escaped(&placeholder.to_bytes()[STAMP.start..LIFETIME.end]),
+        ),
     ];
     all.extend(layout.map(|(name, value)| (name, value.to_string())));
     all.extend(numbers.map(|(name, value)| (name, value.to_string())));
@@ -68,5 +71,8 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
 
 /// Bytes as they are written inside a Lua string.
 fn escaped(bytes: &[u8]) -> String {
-    bytes.iter().flat_map(|byte| ["\\".to_owned(), byte.to_string()]).collect()
+    bytes
+        .iter()
+        .flat_map(|byte| ["\\".to_owned(), byte.to_string()])
+        .collect()
 }

@@ -28,9 +28,11 @@ impl Network<Nodes> {
             }
             Fault::ReuseAddress(outage) => self.reuse_address(outage),
             Fault::ResetSentinels { promotes } => self.reset_sentinels(promotes),
-            Fault::OutdateSentinel { sentinel, names_dead, epoch } => {
-                self.outdate_sentinel(sentinel, names_dead, epoch)
-            }
+            Fault::OutdateSentinel {
+                sentinel,
+                names_dead,
+                epoch,
+            } => self.outdate_sentinel(sentinel, names_dead, epoch),
             Fault::RestartNode(node) => self.restart(node),
             Fault::Lag(shard) => {
                 let primary = &mut self.nodes.all[self.nodes.truth.primaries[shard]];
@@ -44,7 +46,8 @@ impl Network<Nodes> {
             Fault::Partition { client, shard, for_us } => {
                 self.oracle.disturb_shard(shard);
                 self.oracle.losses.hinder(Some(client), self.end_of(for_us));
-                self.partitions.push((Some(client), self.nodes.truth.primaries[shard], self.end_of(for_us)));
+                self.partitions
+                    .push((Some(client), self.nodes.truth.primaries[shard], self.end_of(for_us)));
             }
             Fault::PartitionSentinel { sentinel, for_us } => {
                 self.oracle.disturb_shard(0);
@@ -53,7 +56,8 @@ impl Network<Nodes> {
             Fault::Slow { shard, by_us, for_us } => {
                 self.oracle.disturb_shard(shard);
                 self.oracle.losses.slow_down(shard, self.end_of(for_us));
-                self.slow.insert(self.nodes.truth.primaries[shard], (by_us, self.end_of(for_us)));
+                self.slow
+                    .insert(self.nodes.truth.primaries[shard], (by_us, self.end_of(for_us)));
             }
             Fault::Gossip(node) if self.nodes.is_running(node, now_us) || now_us >= self.faults_end_us => {
                 self.nodes.update_view(node);
@@ -70,7 +74,10 @@ impl Network<Nodes> {
     }
 
     fn schedule(&mut self, after_us: u64, step: Fault) {
-        self.events.after(self.end_of(after_us).saturating_sub(self.events.now_us()), Event::Fault(step));
+        self.events.after(
+            self.end_of(after_us).saturating_sub(self.events.now_us()),
+            Event::Fault(step),
+        );
     }
 
     /// Schedules steps after separate delays, which are sometimes longer than any `staleness`.
@@ -93,7 +100,15 @@ impl Network<Nodes> {
     }
 
     /// Schedules the consequences of an outage, and returns the node that it hits.
-    fn begin_outage(&mut self, Outage { shard, for_us, failover_us, stops_cluster }: Outage) -> usize {
+    fn begin_outage(
+        &mut self,
+        Outage {
+            shard,
+            for_us,
+            failover_us,
+            stops_cluster,
+        }: Outage,
+    ) -> usize {
         self.oracle.disturb_shard(shard);
         if let Some(after_us) = failover_us {
             self.schedule(after_us, Fault::Failover(shard));
@@ -113,22 +128,39 @@ impl Network<Nodes> {
             if had_marker && server.cleared_here().is_none() {
                 self.oracle.losses.evict_marker(self.events.now_us());
             }
-            server.changed.1.iter().for_each(|key| self.oracle.losses.evict(key, self.events.now_us()));
+            server
+                .changed
+                .1
+                .iter()
+                .for_each(|key| self.oracle.losses.evict(key, self.events.now_us()));
             self.counts.evictions += server.changed.1.len() as u64;
         }
     }
 
     fn restart(&mut self, node: usize) {
-        let (run, Node { server, snapshot, lagging, .. }) = (self.events.chance.bits() | 1, &mut self.nodes.all[node]);
+        let (
+            run,
+            Node {
+                server,
+                snapshot,
+                lagging,
+                ..
+            },
+        ) = (self.events.chance.bits() | 1, &mut self.nodes.all[node]);
         // Its replica copies it anew.
         *lagging = None;
-        let Some((backup, saved_us)) = snapshot.clone() else { return server.start(run) };
+        let Some((backup, saved_us)) = snapshot.clone() else {
+            return server.start(run);
+        };
         server.promote(backup, run);
         let continued = server.replication;
         server.start(run);
         // From Redis 7 on, the snapshot of a primary with replicas names its replication id and offset.
         if self.events.chance.permille(500) {
-            server.replication = continued.map(|of| Replication { is_reloaded: true, ..of });
+            server.replication = continued.map(|of| Replication {
+                is_reloaded: true,
+                ..of
+            });
         }
         self.lose_writes(node, saved_us);
     }
@@ -147,8 +179,10 @@ impl Network<Nodes> {
         let (true, Ok([from, to])) = (nodes.is_running(new, now_us), nodes.all.get_disjoint_mut([old, new])) else {
             return;
         };
-        let (backup, lost_since_us) =
-            from.lagging.take().map_or_else(|| (from.server.backup(), None), |(of, us)| (of, Some(us)));
+        let (backup, lost_since_us) = from
+            .lagging
+            .take()
+            .map_or_else(|| (from.server.backup(), None), |(of, us)| (of, Some(us)));
         to.server.promote(backup, self.events.chance.bits());
         from.snapshot = None;
         (nodes.truth.primaries[shard], nodes.truth.epoch) = (new, nodes.truth.epoch + 1);
@@ -163,7 +197,13 @@ impl Network<Nodes> {
                 let (sentinel, after_us) = (chance.below(SENTINELS as u64) as usize, chance.below(1_500_000));
                 nodes.update_view(2 + sentinel);
                 if chance.permille(400) {
-                    self.schedule(after_us, Fault::PartitionSentinel { sentinel, for_us: 3_000_000 });
+                    self.schedule(
+                        after_us,
+                        Fault::PartitionSentinel {
+                            sentinel,
+                            for_us: 3_000_000,
+                        },
+                    );
                 }
             }
             Kind::Single => {
@@ -185,12 +225,17 @@ impl Network<Nodes> {
     /// The primaries of a range's owner and of `target`, if they are different and both run.
     fn migration_pair(&self, range: usize, target: usize) -> Option<[usize; 2]> {
         let pair = [self.nodes.truth.owners[range], target].map(|shard| self.nodes.truth.primaries[shard]);
-        (pair[0] != pair[1] && pair.iter().all(|&node| self.nodes.is_running(node, self.events.now_us())))
-            .then_some(pair)
+        (pair[0] != pair[1]
+            && pair
+                .iter()
+                .all(|&node| self.nodes.is_running(node, self.events.now_us())))
+        .then_some(pair)
     }
 
     fn begin_migration(&mut self, range: usize, target: usize, for_us: u64) {
-        let pair = self.migration_pair(range, target).filter(|_| self.nodes.importers[range].is_none());
+        let pair = self
+            .migration_pair(range, target)
+            .filter(|_| self.nodes.importers[range].is_none());
         let Some(pair) = pair else { return };
         pair.into_iter().for_each(|node| self.nodes.update_view(node));
         self.nodes.importers[range] = Some(target);
@@ -208,12 +253,17 @@ impl Network<Nodes> {
         let nodes = &mut self.nodes;
         let slots = nodes.starts[range]..nodes.starts.get(range + 1).copied().unwrap_or(u16::MAX);
         let [from, to] = nodes.all.get_disjoint_mut(pair).ok()?;
-        Some(from.server.migrate_key(&mut to.server, &nodes.keyspace, |slot| slots.contains(&slot)))
+        Some(
+            from.server
+                .migrate_key(&mut to.server, &nodes.keyspace, |slot| slots.contains(&slot)),
+        )
     }
 
     /// Moves the remaining keys and assigns the slots: first on the target, then on the source, as `valkey-cli` does.
     fn end_migration(&mut self, range: usize) {
-        let Some(target) = self.nodes.importers[range] else { return };
+        let Some(target) = self.nodes.importers[range] else {
+            return;
+        };
         let Some([source, importer]) = self.migration_pair(range, target) else {
             return self.schedule(300_000, Fault::EndMigration { range });
         };

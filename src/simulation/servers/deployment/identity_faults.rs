@@ -29,7 +29,11 @@ impl Nodes {
 
     /// A node's address in the slot map of `asked`. A node that has moved still names its old one.
     pub(super) fn announced_address(&self, node: usize, asked: usize) -> Arc<str> {
-        let old = self.identities.reused.iter().rfind(|&&(of, _)| of == node && node == asked);
+        let old = self
+            .identities
+            .reused
+            .iter()
+            .rfind(|&&(of, _)| of == node && node == asked);
         Arc::clone(old.map_or(&self.all[node].address, |(_, address)| address))
     }
 
@@ -60,17 +64,30 @@ impl Plan {
         }
         let sentinel = index(chance, SENTINELS);
         for _ in 0..=chance.below(2) {
-            let (at_us, longest_us) =
-                (chance.below(self.faults_end_us - START_US), pick(chance, &[300_000, 4_000_000]));
+            let (at_us, longest_us) = (
+                chance.below(self.faults_end_us - START_US),
+                pick(chance, &[300_000, 4_000_000]),
+            );
             let for_us = 1 + chance.below(longest_us);
             let fault = if self.nodes.kind == Kind::Cluster {
                 let failover_us = chance.permille(500).then(|| chance.below(for_us.min(1_500_000)));
                 let shard = index(chance, self.nodes.shards());
-                Fault::ReuseAddress(Outage { shard, for_us, failover_us, stops_cluster: chance.permille(300) })
+                Fault::ReuseAddress(Outage {
+                    shard,
+                    for_us,
+                    failover_us,
+                    stops_cluster: chance.permille(300),
+                })
             } else if chance.permille(500) {
-                Fault::ResetSentinels { promotes: chance.permille(800) }
+                Fault::ResetSentinels {
+                    promotes: chance.permille(800),
+                }
             } else {
-                Fault::OutdateSentinel { sentinel, names_dead: chance.permille(500), epoch: pick(chance, &[0, 9]) }
+                Fault::OutdateSentinel {
+                    sentinel,
+                    names_dead: chance.permille(500),
+                    epoch: pick(chance, &[0, 9]),
+                }
             };
             self.events.push((START_US + at_us, Event::Fault(fault)));
         }
@@ -95,27 +112,53 @@ impl Network<Nodes> {
     }
 
     pub(super) fn outdate_sentinel(&mut self, sentinel: usize, names_dead: bool, epoch: u64) {
-        let address = if names_dead { "nowhere".into() } else { Arc::clone(&self.nodes.all[0].address) };
+        let address = if names_dead {
+            "nowhere".into()
+        } else {
+            Arc::clone(&self.nodes.all[0].address)
+        };
         self.nodes.identities.outdated = Some((2 + sentinel, address, epoch));
     }
 
     /// The answers of the other cluster, which owns every slot and accepts everything.
     pub(super) fn answer_as_foreign_node(&mut self, node: usize, requests: Vec<Request<'static>>) -> Vec<Response> {
         if let Some(write) = requests.iter().find(|request| request.is_write()) {
-            self.oracle.violate("D8", self.events.now_us(), format!("another cluster got {write:?}"));
+            self.oracle
+                .violate("D8", self.events.now_us(), format!("another cluster got {write:?}"));
         }
         let (clock_us, Node { server, address, .. }) = (self.clock_us(), &mut self.nodes.all[node]);
         let answer = |request| match request {
-            Request::Hello => Response::Hello(Hello { is_cluster: true, is_primary: true, run: server.run }),
+            Request::Hello => Response::Hello(Hello {
+                is_cluster: true,
+                is_primary: true,
+                run: server.run,
+            }),
             Request::Time => Response::Time(server.clock_us(clock_us)),
             Request::Memory => Response::Memory(None),
             Request::NodeName => Response::NodeName(node as u64),
             Request::ClusterInfo => Response::ClusterInfo(
-                ClusterInfo { is_ok: true, epoch: 99, shards: 1, nodes: 1, slots: SLOTS.into() }.into(),
+                ClusterInfo {
+                    is_ok: true,
+                    epoch: 99,
+                    shards: 1,
+                    nodes: 1,
+                    slots: SLOTS.into(),
+                }
+                .into(),
             ),
             Request::Slots => {
-                let ranges = vec![(0, SLOTS - 1, ClusterNode { name: node as u64, address: Arc::clone(address) })];
-                Response::Slots(Box::new(SlotReport { ranges, replicas: Vec::new() }))
+                let ranges = vec![(
+                    0,
+                    SLOTS - 1,
+                    ClusterNode {
+                        name: node as u64,
+                        address: Arc::clone(address),
+                    },
+                )];
+                Response::Slots(Box::new(SlotReport {
+                    ranges,
+                    replicas: Vec::new(),
+                }))
             }
             other => server.answer(other, clock_us),
         };
@@ -133,7 +176,10 @@ impl Network<Nodes> {
             // After a failover there and back, answers from before the first name the true primary too.
             let epoch = self.nodes.truth.epoch - self.nodes.identities.reset_epoch;
             let is_current = |of: &Response| matches!(*of, Response::PrimaryEpoch { epoch: said, .. } if said == epoch);
-            if replies.iter().any(|reply| reply.responses.first().is_some_and(is_current)) {
+            if replies
+                .iter()
+                .any(|reply| reply.responses.first().is_some_and(is_current))
+            {
                 self.oracle.learn_epoch(client, self.nodes.truth.epoch);
             }
             self.nodes.identities.without_majority.remove(&client);

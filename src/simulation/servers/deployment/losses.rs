@@ -43,7 +43,11 @@ impl Losses {
 
     /// A failover there and back keeps connections open, so clients notice it only with their next heartbeat.
     pub(super) fn fail_over(&mut self, shard: usize, at_us: u64) {
-        if self.failed_over_us.insert(shard, at_us).is_some_and(|before_us| at_us < before_us + REPEAT_US) {
+        if self
+            .failed_over_us
+            .insert(shard, at_us)
+            .is_some_and(|before_us| at_us < before_us + REPEAT_US)
+        {
             self.hinder(None, at_us);
         }
     }
@@ -59,12 +63,17 @@ impl Losses {
 
     /// When the marker of this clear may first have been evicted.
     pub(super) fn marker_evicted_us(&self, clear: Span) -> Option<u64> {
-        self.marker_evictions_us.iter().copied().find(|&at_us| at_us >= clear.began_us)
+        self.marker_evictions_us
+            .iter()
+            .copied()
+            .find(|&at_us| at_us >= clear.began_us)
     }
 
     /// Whether a clear marker that was evicted may still be missing at this time.
     pub(super) fn may_lack_marker(&self, now_us: u64) -> bool {
-        self.marker_evictions_us.iter().any(|&at_us| now_us <= at_us + REPEAT_US)
+        self.marker_evictions_us
+            .iter()
+            .any(|&at_us| now_us <= at_us + REPEAT_US)
     }
 
     pub(super) fn slow_down(&mut self, shard: usize, until_us: u64) {
@@ -87,18 +96,29 @@ impl Losses {
     /// When one of these shards, as bits, first lost data that may include this call's write.
     pub(super) fn lost_us(&self, call: Span, shards: u64) -> Option<u64> {
         let is_hit = |loss: &&Loss| shards >> loss.shard & 1 == 1 && call.ended_us >= loss.since_us;
-        self.all.iter().filter(|loss| call.began_us <= loss.at_us).find(is_hit).map(|loss| loss.at_us)
+        self.all
+            .iter()
+            .filter(|loss| call.began_us <= loss.at_us)
+            .find(is_hit)
+            .map(|loss| loss.at_us)
     }
 
     /// Whether one of these shards has lost data since this time.
     pub(super) fn has_lost_since(&self, since_us: u64, shards: u64) -> bool {
-        self.all.iter().any(|loss| shards >> loss.shard & 1 == 1 && loss.at_us >= since_us)
+        self.all
+            .iter()
+            .any(|loss| shards >> loss.shard & 1 == 1 && loss.at_us >= since_us)
     }
 
     /// Whether a client that had to repeat an invalidation from `since_us` on may have been kept from that until `now_us`.
     pub(super) fn is_hindered(&self, client: usize, shards: u64, since_us: u64, now_us: u64) -> bool {
         let is_in_the_way = |until_us| until_us + REPEAT_US >= since_us && now_us <= until_us + REPEAT_US;
-        self.hindered.iter().any(|&(of, until_us)| of.is_none_or(|of| of == client) && is_in_the_way(until_us))
-            || self.slow.iter().any(|&(shard, until_us)| shards >> shard & 1 == 1 && is_in_the_way(until_us))
+        self.hindered
+            .iter()
+            .any(|&(of, until_us)| of.is_none_or(|of| of == client) && is_in_the_way(until_us))
+            || self
+                .slow
+                .iter()
+                .any(|&(shard, until_us)| shards >> shard & 1 == 1 && is_in_the_way(until_us))
     }
 }

@@ -45,17 +45,40 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
     let mut plan = Plan::new(seed, workload);
     plan.add_identity_faults(seed);
     let oracle = Oracle::new(&plan);
-    let Plan { nodes, clients, events, faults_end_us, lost_permille: permille, .. } = plan;
-    let (kind, clocks) = (nodes.kind, nodes.all.iter().map(|node| node.server.ahead_us).collect::<Vec<_>>());
+    let Plan {
+        nodes,
+        clients,
+        events,
+        faults_end_us,
+        lost_permille: permille,
+        ..
+    } = plan;
+    let (kind, clocks) = (
+        nodes.kind,
+        nodes.all.iter().map(|node| node.server.ahead_us).collect::<Vec<_>>(),
+    );
     let mut network = Network::new(seed, nodes, oracle);
     (network.faults_end_us, network.log) = (faults_end_us, log);
-    network.loss = MessageLoss { permille, late_permille: 300, late_us_max: 4 * TIMEOUT_US, crosses_partitions: false };
-    network.counts.faults = events.iter().filter(|(_, event)| matches!(event, Event::Fault(_))).count() as u64;
-    events.into_iter().for_each(|(at_us, event)| network.events.after(at_us, event));
+    network.loss = MessageLoss {
+        permille,
+        late_permille: 300,
+        late_us_max: 4 * TIMEOUT_US,
+        crosses_partitions: false,
+    };
+    network.counts.faults = events
+        .iter()
+        .filter(|(_, event)| matches!(event, Event::Fault(_)))
+        .count() as u64;
+    events
+        .into_iter()
+        .for_each(|(at_us, event)| network.events.after(at_us, event));
     network.note(|| format!("{kind:?}, {clients:?}, loss {permille} in 1000, faults until {faults_end_us} us"));
     network.note(|| format!("the nodes' clocks are ahead by {clocks:?} us"));
 
-    let (mut world, end_us) = (World::new(network, clients), faults_end_us + RECOVERY_US + 2 * TIMEOUT_US);
+    let (mut world, end_us) = (
+        World::new(network, clients),
+        faults_end_us + RECOVERY_US + 2 * TIMEOUT_US,
+    );
     world.run_until(end_us);
     if world.tasks.unfinished() > world.plans.len() {
         // A read may be waiting for the end of a quarantine.
@@ -64,7 +87,11 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
     // Each client has a background task, and an exit may still be waiting for a replica.
     let exits = world.plans.len() - world.processes.borrow().len();
     if world.result().is_ok() && world.tasks.unfinished() > world.plans.len() + exits {
-        world.network.borrow_mut().oracle.violate("D6", end_us, "a call has not returned".to_owned());
+        world
+            .network
+            .borrow_mut()
+            .oracle
+            .violate("D6", end_us, "a call has not returned".to_owned());
     }
     let log = world.network.borrow_mut().log.take();
     (world.result(), log.unwrap_or_default())

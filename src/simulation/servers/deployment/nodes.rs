@@ -69,7 +69,14 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) const fn new(server: Server, address: Arc<str>, view: View) -> Self {
-        Self { server, address, view, frozen_until_us: 0, lagging: None, snapshot: None }
+        Self {
+            server,
+            address,
+            view,
+            frozen_until_us: 0,
+            lagging: None,
+            snapshot: None,
+        }
     }
 }
 
@@ -106,7 +113,9 @@ impl Nodes {
             server.start(number as u64 + 1);
             Node::new(server, format!("node:{number}").into(), truth.clone())
         };
-        let all = (0..2 * shards + if kind == Kind::Sentinel { SENTINELS } else { 0 }).map(node).collect();
+        let all = (0..2 * shards + if kind == Kind::Sentinel { SENTINELS } else { 0 })
+            .map(node)
+            .collect();
         let importers = vec![None; ranges.len()];
         Self {
             kind,
@@ -140,12 +149,21 @@ impl Nodes {
 
     /// Whether a node considers itself a replica.
     pub(super) fn is_replica(&self, node: usize) -> bool {
-        self.all[node].view.primaries.get(node / 2).is_some_and(|&primary| primary != node)
+        self.all[node]
+            .view
+            .primaries
+            .get(node / 2)
+            .is_some_and(|&primary| primary != node)
     }
 
     /// Whether a node still considers itself the primary after its replica was promoted.
     pub(super) fn is_superseded(&self, node: usize) -> bool {
-        !self.is_replica(node) && self.truth.primaries.get(node / 2).is_some_and(|&primary| primary != node)
+        !self.is_replica(node)
+            && self
+                .truth
+                .primaries
+                .get(node / 2)
+                .is_some_and(|&primary| primary != node)
     }
 
     /// Brings a node's view up to date.
@@ -183,16 +201,20 @@ impl Nodes {
             }
             let is_call = !matches!(request, Request::ReadClear(_) | Request::ReadMarker(_));
             if is_call && self.importers[self.range_of(slot)].is_some() && chance.permille(TRY_AGAIN_PERMILLE) {
-                return Ok(Response::Retry(error("TRYAGAIN Multiple keys request during rehashing of slot")));
+                return Ok(Response::Retry(error(
+                    "TRYAGAIN Multiple keys request during rehashing of slot",
+                )));
             }
             if let Some(redirect) = self.redirect(node, slot, &request, is_asking) {
                 return Ok(redirect);
             }
         }
         Ok(match request {
-            Request::Hello => {
-                Response::Hello(Hello { is_cluster, is_primary: !self.is_replica(node), run: server.run })
-            }
+            Request::Hello => Response::Hello(Hello {
+                is_cluster,
+                is_primary: !self.is_replica(node),
+                run: server.run,
+            }),
             Request::Memory => Response::Memory(None),
             Request::Replication => {
                 Response::Replication(server.replication.map(|of| Replication { replicas: 1, ..of }))
@@ -237,7 +259,9 @@ impl Nodes {
             return (!is_asking || !is_importing).then(|| Response::Moved(slot, self.address_of(view, owner)));
         }
         // The target takes a slot over before the source gives it up.
-        let target = Some(self.truth.owners[range]).filter(|&shard| shard != owner).or(importer)?;
+        let target = Some(self.truth.owners[range])
+            .filter(|&shard| shard != owner)
+            .or(importer)?;
         (!server.has_key_of(request)).then(|| Response::Ask(self.address_of(view, target)))
     }
 
@@ -248,11 +272,20 @@ impl Nodes {
     /// `CLUSTER SLOTS`, which does not list shards without slots.
     fn slot_report(&self, asked: usize) -> SlotReport {
         let view = &self.all[asked].view;
-        let node = |node: usize| ClusterNode { name: node as u64, address: self.announced_address(node, asked) };
-        let range = |(range, &shard): (usize, &usize)| {
-            (self.starts[range], self.starts.get(range + 1).unwrap_or(&SLOTS) - 1, node(view.primaries[shard]))
+        let node = |node: usize| ClusterNode {
+            name: node as u64,
+            address: self.announced_address(node, asked),
         };
-        let primaries = (0..self.shards()).filter(|shard| view.owners.contains(shard)).map(|of| view.primaries[of]);
+        let range = |(range, &shard): (usize, &usize)| {
+            (
+                self.starts[range],
+                self.starts.get(range + 1).unwrap_or(&SLOTS) - 1,
+                node(view.primaries[shard]),
+            )
+        };
+        let primaries = (0..self.shards())
+            .filter(|shard| view.owners.contains(shard))
+            .map(|of| view.primaries[of]);
         SlotReport {
             ranges: view.owners.iter().enumerate().map(range).collect(),
             replicas: primaries.map(|primary| (primary as u64, node(primary ^ 1))).collect(),

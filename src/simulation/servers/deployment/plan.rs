@@ -36,8 +36,14 @@ impl Plan {
         // A near cache that adapts may keep one family of keys and drop the other.
         let family = |at: u64| near_pace(seed).map_or("", |_| ["a:", "b:"][at as usize % 2]);
         let count = 2 + chance.below(7);
-        let keys: Vec<_> = (0..count).map(|at| format!("{}k{}", family(at), chance.below(1000)).into_bytes()).collect();
-        let near = |ms| near::Settings { bytes: 16 << 10, ttl: None, staleness: Duration::from_millis(ms) };
+        let keys: Vec<_> = (0..count)
+            .map(|at| format!("{}k{}", family(at), chance.below(1000)).into_bytes())
+            .collect();
+        let near = |ms| near::Settings {
+            bytes: 16 << 10,
+            ttl: None,
+            staleness: Duration::from_millis(ms),
+        };
         let client = |_| ClientPlan {
             near: pick(chance, &[None, Some(800), Some(1_000), Some(2_000)]).map(near),
             near_pace: near_pace(seed),
@@ -46,7 +52,14 @@ impl Plan {
         };
         let clients = (0..2 + seed % 2).map(client).collect();
         let (nodes, faults_end_us) = (nodes(chance, kind, &keys[0]), 2_000_000 + chance.below(4_000_000));
-        let mut plan = Self { nodes, clients, keys, events: Vec::new(), faults_end_us, lost_permille: 0 };
+        let mut plan = Self {
+            nodes,
+            clients,
+            keys,
+            events: Vec::new(),
+            faults_end_us,
+            lost_permille: 0,
+        };
         plan.set_clocks(chance);
         plan.add_calls(chance);
         match chance.below(20) {
@@ -58,13 +71,24 @@ impl Plan {
             }
             _ => {
                 let kinds = chance.bits() & chance.bits() | 1 << chance.below(4);
-                (0..13).filter(|kind| kinds >> kind & 1 == 1).for_each(|kind| plan.add_faults(chance, kind, 3));
+                (0..13)
+                    .filter(|kind| kinds >> kind & 1 == 1)
+                    .for_each(|kind| plan.add_faults(chance, kind, 3));
                 plan.lost_permille = if chance.permille(150) { 1 + chance.below(60) } else { 0 };
             }
         }
         plan.add_lives(&mut Chance::new(seed ^ 0x11FE));
-        let calls = workload.calls(seed, plan.clients.len(), &plan.keys, START_US..faults_end_us + RECOVERY_US);
-        plan.events.extend(calls.into_iter().map(|(at_us, client, call)| (at_us, Event::Call(client, call))));
+        let calls = workload.calls(
+            seed,
+            plan.clients.len(),
+            &plan.keys,
+            START_US..faults_end_us + RECOVERY_US,
+        );
+        plan.events.extend(
+            calls
+                .into_iter()
+                .map(|(at_us, client, call)| (at_us, Event::Call(client, call))),
+        );
         plan
     }
 
@@ -93,27 +117,45 @@ impl Plan {
                 (_, true) => Call::put(&key, None, false),
                 _ if chance.permille(fills_permille) => {
                     let longest_us = pick(chance, &[10_000, 600_000, 4_000_000]);
-                    Call::Fill { key, compute_us: chance.below(longest_us) }
+                    Call::Fill {
+                        key,
+                        compute_us: chance.below(longest_us),
+                    }
                 }
-                _ => Call::Get { keys: self.keys[at..keys.min(at + pick(chance, &[1, 1, 4]))].to_vec() },
+                _ => Call::Get {
+                    keys: self.keys[at..keys.min(at + pick(chance, &[1, 1, 4]))].to_vec(),
+                },
             };
             self.events.push((at_us, Event::Call(index(chance, clients), call)));
-            at_us += 1 + chance.below(if at_us < self.faults_end_us { pause_us } else { 3 * pause_us });
+            at_us += 1 + chance.below(if at_us < self.faults_end_us {
+                pause_us
+            } else {
+                3 * pause_us
+            });
         }
         for client in 0..clients {
-            let calls =
-                [Call::Get { keys: self.keys.clone() }, Call::put(&self.keys[index(chance, keys)], None, false)];
-            self.events.extend(calls.map(|call| (recovered_us, Event::Call(client, call))));
+            let calls = [
+                Call::Get {
+                    keys: self.keys.clone(),
+                },
+                Call::put(&self.keys[index(chance, keys)], None, false),
+            ];
+            self.events
+                .extend(calls.map(|call| (recovered_us, Event::Call(client, call))));
         }
     }
 
     /// In half of the runs, clients end normally or fill their journals.
     fn add_lives(&mut self, chance: &mut Chance) {
         for _ in 0..pick(chance, &[0, 0, 2, 6]) {
-            let (at_us, client) =
-                (START_US + chance.below(self.faults_end_us - START_US), index(chance, self.clients.len()));
-            self.events
-                .push((at_us, Event::Fault(pick(chance, &[Fault::ExitClient(client), Fault::AgeClient(client)]))));
+            let (at_us, client) = (
+                START_US + chance.below(self.faults_end_us - START_US),
+                index(chance, self.clients.len()),
+            );
+            self.events.push((
+                at_us,
+                Event::Fault(pick(chance, &[Fault::ExitClient(client), Fault::AgeClient(client)])),
+            ));
         }
     }
 
@@ -126,32 +168,64 @@ impl Plan {
             let longest_us = pick(chance, &[300_000, 4_000_000]);
             let for_us = 1 + chance.below(longest_us);
             let failover_us = chance.permille(700).then(|| chance.below(for_us.min(1_500_000)));
-            let outage = Outage { shard, for_us, failover_us, stops_cluster: chance.permille(300) };
+            let outage = Outage {
+                shard,
+                for_us,
+                failover_us,
+                stops_cluster: chance.permille(300),
+            };
             let fault = match (kind, nodes.kind) {
                 (0 | 8, Kind::Cluster) => {
                     let slot = nodes.keyspace.slot(&self.keys[index(chance, self.keys.len())]);
-                    let range = if chance.permille(700) { nodes.range_of(slot) } else { index(chance, nodes.ranges()) };
-                    Fault::Migrate { range, target: shard, for_us }
+                    let range = if chance.permille(700) {
+                        nodes.range_of(slot)
+                    } else {
+                        index(chance, nodes.ranges())
+                    };
+                    Fault::Migrate {
+                        range,
+                        target: shard,
+                        for_us,
+                    }
                 }
-                (8 | 9, Kind::Sentinel) => Fault::PartitionSentinel { sentinel: index(chance, SENTINELS), for_us },
+                (8 | 9, Kind::Sentinel) => Fault::PartitionSentinel {
+                    sentinel: index(chance, SENTINELS),
+                    for_us,
+                },
                 (0 | 1 | 8, _) => Fault::Failover(shard),
                 (2, _) => Fault::Crash(outage),
                 (3, _) => Fault::Freeze(outage),
                 (4 | 9, _) => Fault::Partition { client, shard, for_us },
-                (5, _) => Fault::Slow { shard, by_us: chance.below(200_000), for_us },
+                (5, _) => Fault::Slow {
+                    shard,
+                    by_us: chance.below(200_000),
+                    for_us,
+                },
                 (6, _) => Fault::FreezeClient { client, for_us },
                 (10 | 11, _) => {
                     let longest_us = pick(chance, &[500_000, 4_000_000]);
-                    let before = Event::Fault(if kind == 10 { Fault::Lag(shard) } else { Fault::Save(shard) });
-                    self.events.push((at_us.saturating_sub(chance.below(longest_us)).max(START_US), before));
+                    let before = Event::Fault(if kind == 10 {
+                        Fault::Lag(shard)
+                    } else {
+                        Fault::Save(shard)
+                    });
+                    self.events
+                        .push((at_us.saturating_sub(chance.below(longest_us)).max(START_US), before));
                     match kind {
-                        10 => pick(chance, &[Fault::Failover(shard), Fault::Crash(outage), Fault::Freeze(outage)]),
-                        _ => Fault::Crash(Outage { failover_us: None, ..outage }),
+                        10 => pick(
+                            chance,
+                            &[Fault::Failover(shard), Fault::Crash(outage), Fault::Freeze(outage)],
+                        ),
+                        _ => Fault::Crash(Outage {
+                            failover_us: None,
+                            ..outage
+                        }),
                     }
                 }
                 (12, _) => {
                     let later = (at_us..self.faults_end_us.min(at_us + for_us)).step_by(150_000).skip(1);
-                    self.events.extend(later.map(|at_us| (at_us, Event::Fault(Fault::Evict))));
+                    self.events
+                        .extend(later.map(|at_us| (at_us, Event::Fault(Fault::Evict))));
                     Fault::Evict
                 }
                 _ => Fault::RestartClient(client),
@@ -175,6 +249,9 @@ fn nodes(chance: &mut Chance, kind: Kind, key: &[u8]) -> Nodes {
         starts.sort_unstable();
         starts.dedup();
     }
-    let ranges: Vec<_> = starts.into_iter().map(|start| (start, usize::from(start / (SLOTS / 6)) % owners)).collect();
+    let ranges: Vec<_> = starts
+        .into_iter()
+        .map(|start| (start, usize::from(start / (SLOTS / 6)) % owners))
+        .collect();
     Nodes::new(kind, keyspace, owners + 1, &ranges)
 }

@@ -37,7 +37,11 @@ impl Site for Nodes {
 
     fn resolve(&self, address: &str) -> Option<usize> {
         let by_address = || self.all.iter().position(|of| *of.address == *address);
-        if address == ENDPOINT { Some(self.endpoint) } else { self.identities.resolve(address).or_else(by_address) }
+        if address == ENDPOINT {
+            Some(self.endpoint)
+        } else {
+            self.identities.resolve(address).or_else(by_address)
+        }
     }
 
     fn frozen_until_us(&self, node: usize) -> u64 {
@@ -53,10 +57,15 @@ impl Site for Nodes {
         if network.nodes.identities.is_foreign(node) {
             return Ok(network.answer_as_foreign_node(node, message.requests));
         }
-        let Network { nodes, oracle, events, .. } = network;
+        let Network {
+            nodes, oracle, events, ..
+        } = network;
         if nodes.kind == Kind::Sentinel && nodes.is_superseded(node) {
-            let epoch =
-                if nodes.identities.may_mislead(message.client) { u64::MAX } else { nodes.all[node].view.epoch };
+            let epoch = if nodes.identities.may_mislead(message.client) {
+                u64::MAX
+            } else {
+                nodes.all[node].view.epoch
+            };
             oracle.reach_superseded_primary(message.client, epoch, events.now_us());
         }
         let answer = |request| nodes.answer(node, (request, message.is_asking), time, &mut events.chance);
@@ -86,17 +95,29 @@ impl Checked for Nodes {
     type Backend = Deployment<SimulatedTransport<Self>>;
 
     fn begin_change(process: &Process<Self>, started: &Started) {
-        process.network.borrow_mut().oracle.begin_change(process.number, started);
+        process
+            .network
+            .borrow_mut()
+            .oracle
+            .begin_change(process.number, started);
     }
 
     fn end_computation(process: &Process<Self>, started: &Started) {
         let span = process.span_since(started.began_us);
-        process.network.borrow_mut().oracle.end_computation(started.number, span);
+        process
+            .network
+            .borrow_mut()
+            .oracle
+            .end_computation(started.number, span);
     }
 
     fn end_change(process: &Process<Self>, started: &Started, ended: &Ended) {
         let (span, client_ms) = (process.span_since(started.began_us), process.backend().now_ms());
-        let has_suspects = process.backend().shared().history.has_suspects(process.backend().now_us());
+        let has_suspects = process
+            .backend()
+            .shared()
+            .history
+            .has_suspects(process.backend().now_us());
         let oracle = &mut process.network.borrow_mut().oracle;
         let outcome = match ended.result {
             _ if started.change == Change::Fill => return oracle.end_fill(started.number, span.ended_us),
@@ -111,7 +132,10 @@ impl Checked for Nodes {
         let backend = process.backend();
         let found = match *seen {
             Seen::Hit { ref value, .. } => Found::Value(value.clone()),
-            Seen::Miss { is_near } => Found::Miss { is_near, client_ms: backend.now_ms() },
+            Seen::Miss { is_near } => Found::Miss {
+                is_near,
+                client_ms: backend.now_ms(),
+            },
             Seen::ServerDown if backend.shared().history.has_suspects(backend.now_us()) => Found::Quarantined,
             Seen::ServerDown | Seen::Error => Found::Failure,
         };
@@ -181,11 +205,17 @@ fn config(nodes: &Nodes, plan: ClientPlan) -> Config {
     let address = |node: usize| nodes.seed_address(node);
     let seeds = match nodes.kind {
         Kind::Single => Seeds::Server(ENDPOINT.into()),
-        Kind::Sentinel => {
-            Seeds::Sentinel { service: "cache".into(), sentinels: (2..nodes.all.len()).map(address).collect() }
-        }
+        Kind::Sentinel => Seeds::Sentinel {
+            service: "cache".into(),
+            sentinels: (2..nodes.all.len()).map(address).collect(),
+        },
         Kind::Cluster if plan.has_seed_list => Seeds::Cluster(vec![address(1), address(2)]),
         Kind::Cluster => Seeds::Server(address(0)),
     };
-    Config { seeds, keyspace: nodes.keyspace.clone(), tombstone_ms: 3_600_000, timeout_ms: TIMEOUT_US / 1000 }
+    Config {
+        seeds,
+        keyspace: nodes.keyspace.clone(),
+        tombstone_ms: 3_600_000,
+        timeout_ms: TIMEOUT_US / 1000,
+    }
 }

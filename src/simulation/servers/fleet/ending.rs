@@ -30,18 +30,24 @@ impl World<Nodes> {
         // Let calls finish, heartbeats spread, and background repair run.
         let now_us = self.now_us();
         self.run_until(now_us + 4_000_000);
-        let Some(process) = self.first_process() else { return self.fail("no client could connect".to_owned()) };
+        let Some(process) = self.first_process() else {
+            return self.fail("no client could connect".to_owned());
+        };
         // Half of all runs check that background repair is enough.
         if now_us.is_multiple_of(2) {
             self.run_until(now_us + REPAIRED_US);
             self.check_in_sync(&process, "still, and no client repairs it");
         }
-        let before: Vec<_> =
-            members(&process.backend().view().topology).into_iter().map(|(_, server)| server).collect();
+        let before: Vec<_> = members(&process.backend().view().topology)
+            .into_iter()
+            .map(|(_, server)| server)
+            .collect();
         let newest = Oracle::newest(&self.network.borrow(), &before);
         let repaired = Rc::new(RefCell::new(None));
         let (repairing, result) = (Rc::clone(&process), Rc::clone(&repaired));
-        self.spawn(usize::MAX, async move { *result.borrow_mut() = Some(repairing.client.sync().await) });
+        self.spawn(usize::MAX, async move {
+            *result.borrow_mut() = Some(repairing.client.sync().await)
+        });
         // Allow for the slowest repair: a rebalance, which starts only once all clients know of it.
         let (mut until_us, last_us) = (self.now_us(), self.now_us() + 60_000_000);
         while repaired.borrow().is_none() && until_us < last_us {
@@ -58,7 +64,14 @@ impl World<Nodes> {
             self.fail(format!("a repair ended as {:?}", repaired.borrow()));
         }
         self.check_in_sync(&process, "in the end");
-        if process.backend().view().topology.members.iter().any(|member| member.part != Part::Stays) {
+        if process
+            .backend()
+            .view()
+            .topology
+            .members
+            .iter()
+            .any(|member| member.part != Part::Stays)
+        {
             self.fail("keys are still to be rebalanced".to_owned());
         }
         let mut network = self.network.borrow_mut();
@@ -85,14 +98,24 @@ impl World<Nodes> {
     }
 
     fn check_in_sync(&self, process: &Process<Nodes>, when: &str) {
-        for member in process.backend().view().members().iter().filter(|member| member.state != State::Live) {
+        for member in process
+            .backend()
+            .view()
+            .members()
+            .iter()
+            .filter(|member| member.state != State::Live)
+        {
             self.fail(format!("server {} is {:?} {when}", member.member_id, member.state));
         }
     }
 
     fn fail(&self, what: String) {
         if self.result().is_ok() {
-            self.network.borrow().oracle.borrow_mut().fail("F6", self.now_us(), what);
+            self.network
+                .borrow()
+                .oracle
+                .borrow_mut()
+                .fail("F6", self.now_us(), what);
         }
     }
 }

@@ -40,7 +40,10 @@ impl Simulator for Nodes {
             Fault::Exit(client) => world.exit_client(client, Fault::Die(client), |_, _| {}),
             Fault::Age(client) => world.age_client(client),
             Fault::Freeze(client, us) => world.tasks.freeze(client, world.now_us() + us),
-            _ => match fault.server().filter(|&server| server < world.network.borrow().nodes.all.len()) {
+            _ => match fault
+                .server()
+                .filter(|&server| server < world.network.borrow().nodes.all.len())
+            {
                 Some(server) => world.network.borrow_mut().apply(fault, server, world.plans.len()),
                 // The server has not joined yet.
                 None => return,
@@ -60,7 +63,11 @@ impl Network<Nodes> {
             Fault::Stop(_) => server.is_up = false,
             Fault::Start(_, comeback) if !server.is_up => {
                 if comeback != Comeback::Whole {
-                    server.memory = if comeback == Comeback::Old { server.saved.clone() } else { Memory::default() };
+                    server.memory = if comeback == Comeback::Old {
+                        server.saved.clone()
+                    } else {
+                        Memory::default()
+                    };
                     oracle.lose(node, now_us);
                 }
                 server.start(self.events.chance.bits() | 1);
@@ -79,7 +86,9 @@ impl Network<Nodes> {
                 server.is_evicting = is_evicting;
                 // The first server stands for the policies that ignore the use of keys.
                 server.reports_lru = node > 0;
-                oracle.evicting_us.insert(node, if is_evicting { u64::MAX } else { now_us });
+                oracle
+                    .evicting_us
+                    .insert(node, if is_evicting { u64::MAX } else { now_us });
             }
             Fault::Slow(_, by_us) => _ = self.slow.insert(node, (by_us, u64::MAX)),
             Fault::Partition(client, _, begins) => {
@@ -98,8 +107,17 @@ impl World<Nodes> {
         let Some(process) = self.process(client) else { return };
         let address = {
             let network = &mut *self.network.borrow_mut();
-            let Server { hints_max, ahead_us, .. } = network.nodes.all[0];
-            network.nodes.start(Server { hints_max, ahead_us, ..Server::default() }, &mut network.events.chance)
+            let Server {
+                hints_max, ahead_us, ..
+            } = network.nodes.all[0];
+            network.nodes.start(
+                Server {
+                    hints_max,
+                    ahead_us,
+                    ..Server::default()
+                },
+                &mut network.events.chance,
+            )
         };
         self.spawn(client, async move {
             let _ = process.backend().add_server(&address, 1).await;
@@ -124,14 +142,29 @@ impl World<Nodes> {
 
     /// A client whose URLs name no member is refused. So once all listed servers have left, new clients get the members' URLs.
     fn update_list(&self) {
-        let views: Vec<_> = self.processes.borrow().values().map(|process| process.backend().view()).collect();
-        let Some(view) = views.iter().max_by_key(|view| view.topology.rank()) else { return };
-        let addresses: Vec<_> = view.topology.members.iter().map(|member| member.address.clone()).collect();
+        let views: Vec<_> = self
+            .processes
+            .borrow()
+            .values()
+            .map(|process| process.backend().view())
+            .collect();
+        let Some(view) = views.iter().max_by_key(|view| view.topology.rank()) else {
+            return;
+        };
+        let addresses: Vec<_> = view
+            .topology
+            .members
+            .iter()
+            .map(|member| member.address.clone())
+            .collect();
         let list = &mut self.network.borrow_mut().nodes.list;
         if list.members.iter().all(|listed| !addresses.contains(&listed.address))
             && let Ok(new) = Topology::first(&addresses, 1, list.remember_ms)
         {
-            *list = Topology { partitions: list.partitions, ..new };
+            *list = Topology {
+                partitions: list.partitions,
+                ..new
+            };
         }
     }
 }

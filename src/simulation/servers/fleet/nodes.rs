@@ -31,5 +31,9 @@ pub(super) fn server_at(address: &str) -> Option<usize> {
 
 /// The members in a membership record, each with the number of its server.
 pub(super) fn members(topology: &Topology) -> Vec<(NodeId, usize)> {
-    topology.members.iter().filter_map(|member| Some((member.member_id.id, server_at(&member.address)?))).collect()
+    topology
+        .members
+        .iter()
+        .filter_map(|member| Some((member.member_id.id, server_at(&member.address)?)))
+        .collect()
 }

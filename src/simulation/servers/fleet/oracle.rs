@@ -80,7 +80,10 @@ impl Oracle {
 
     /// Records that a change has begun.
     pub(super) fn begin(&mut self, network: &Network, started: &Started) {
-        let Some(key) = started.key.as_ref().filter(|_| !matches!(started.change, Change::Remove | Change::Touch))
+        let Some(key) = started
+            .key
+            .as_ref()
+            .filter(|_| !matches!(started.change, Change::Remove | Change::Touch))
         else {
             return;
         };
@@ -88,7 +91,8 @@ impl Oracle {
         if started.change == Change::Fill {
             self.ended_us.insert(started.value.clone(), started.began_us);
             let all = (0..network.nodes.all.len()).filter_map(|server| held(network, server, key));
-            self.before_fill.insert(started.number, all.map(|held| held.header.version).max());
+            self.before_fill
+                .insert(started.number, all.map(|held| held.header.version).max());
         }
     }
 
@@ -110,8 +114,14 @@ impl Oracle {
     /// A clear that began at this time was acknowledged.
     pub(super) fn acknowledge_clear(&mut self, network: &Network, began_us: u64) {
         let last = last_clear(network);
-        let takers = (0..network.nodes.all.len()).filter(|&server| network.nodes.all[server].cleared == last).collect();
-        self.cleared.push(Cleared { began_us, at_us: network.events.now_us(), takers });
+        let takers = (0..network.nodes.all.len())
+            .filter(|&server| network.nodes.all[server].cleared == last)
+            .collect();
+        self.cleared.push(Cleared {
+            began_us,
+            at_us: network.events.now_us(),
+            takers,
+        });
     }
 
     /// A write was acknowledged.
@@ -127,7 +137,10 @@ impl Oracle {
             self.ended_us.insert(value.to_vec(), at_us);
         }
         let written = |server: &Server| {
-            server.held(key, now_us).filter(|held| held.header.version == version).map(|held| held.header.written_ms)
+            server
+                .held(key, now_us)
+                .filter(|held| held.header.version == version)
+                .map(|held| held.header.written_ms)
         };
         // If no server holds it any more, its write time is 0, which exempts it from the checks.
         let written_ms = network.nodes.all.iter().filter_map(written).max().unwrap_or(0);
@@ -181,19 +194,36 @@ impl Oracle {
         version: Version,
         value: &[u8],
     ) {
-        let Span { client, began_us, ended_us: now_us } = read;
+        let Span {
+            client,
+            began_us,
+            ended_us: now_us,
+        } = read;
         if self.put.get(value).is_none_or(|put_under| !put_under.contains(key)) {
-            self.fail("F1", now_us, format!("{} has a value that was never put there", name(key)));
+            self.fail(
+                "F1",
+                now_us,
+                format!("{} has a value that was never put there", name(key)),
+            );
         }
         // No eviction excuses this. A server that went back to its snapshot can have the fill's guard again.
         if let Some((at_us, owners)) = self.late.get(value)
             && owners.iter().all(|&owner| self.has_kept(owner, *at_us))
         {
-            let what = format!("client {client} reads a fill of {} that was late for a write at {at_us}", name(key));
+            let what = format!(
+                "client {client} reads a fill of {} that was late for a write at {at_us}",
+                name(key)
+            );
             return self.fail("F7", now_us, what);
         }
         // Below a version that was evicted or never had room, a value counts as a new write.
-        let refused = network.nodes.all.iter().filter_map(|server| server.refused.get(key)).max().copied();
+        let refused = network
+            .nodes
+            .all
+            .iter()
+            .filter_map(|server| server.refused.get(key))
+            .max()
+            .copied();
         let forgotten = forgotten(network, key).max(refused);
         let Some(stale_us) = began_us.checked_sub(STALE_US).filter(|_| forgotten <= Some(version)) else {
             return;
@@ -206,7 +236,10 @@ impl Oracle {
             network.nodes.all[server].is_up
                 && !network.is_partitioned(client, server)
                 && network.slow_us(server) == 0
-                && self.wrong_us.get(&(client, server)).is_none_or(|&wrong_us| wrong_us < stale_us)
+                && self
+                    .wrong_us
+                    .get(&(client, server))
+                    .is_none_or(|&wrong_us| wrong_us < stale_us)
         };
         let ended_us = self.ended_us.get(value).copied();
         let is_old = |clear: &&Cleared| {
@@ -215,20 +248,30 @@ impl Oracle {
             is_before && clear.at_us < stale_us && clear.takers.iter().any(hears)
         };
         if let Some(clear) = self.cleared.iter().find(is_old) {
-            let what = format!("client {client} reads {}, which was cleared at {}", name(key), clear.at_us);
+            let what = format!(
+                "client {client} reads {}, which was cleared at {}",
+                name(key),
+                clear.at_us
+            );
             return self.fail("F2", now_us, what);
         }
         let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
         let stays = |known: &&Acknowledged| known.written_ms > last_clear_ms;
-        let newer = self.acknowledged.get(key).into_iter().flatten().filter(stays).find(|known| {
-            let hears =
-                |server: &usize| owners.contains(server) && self.has_kept(*server, known.at_us) && is_calm(*server);
-            let is_put_later = ended_us.is_none_or(|ended_us| ended_us > known.at_us);
-            known.version > version
-                && known.at_us < stale_us
-                && known.takers.iter().any(hears)
-                && !(is_put_later && self.is_crowded_out(known))
-        });
+        let newer = self
+            .acknowledged
+            .get(key)
+            .into_iter()
+            .flatten()
+            .filter(stays)
+            .find(|known| {
+                let hears =
+                    |server: &usize| owners.contains(server) && self.has_kept(*server, known.at_us) && is_calm(*server);
+                let is_put_later = ended_us.is_none_or(|ended_us| ended_us > known.at_us);
+                known.version > version
+                    && known.at_us < stale_us
+                    && known.takers.iter().any(hears)
+                    && !(is_put_later && self.is_crowded_out(known))
+            });
         if let Some(newer) = newer.filter(|newer| self.changed_us < newer.at_us.min(stale_us)) {
             let what = format!(
                 "client {client} reads {} as {version:?}, and {:?} was acknowledged at {} by {:?}",
@@ -261,7 +304,13 @@ impl Oracle {
         let held = |server: &usize| held(network, *server, key).map(|held| held.header.version);
         let newest_held = owners.iter().map(held).max().flatten();
         // An expired value counts as absent, and servers may delete it at different times.
-        let latest_us = network.nodes.all.iter().map(|server| server.clock_us(now_us)).max().unwrap_or(now_us);
+        let latest_us = network
+            .nodes
+            .all
+            .iter()
+            .map(|server| server.clock_us(now_us))
+            .max()
+            .unwrap_or(now_us);
         let has_not_ended = |version: &Version| !version.lifetime.is_expired(latest_us / 1000);
         let all: Vec<_> = owners.iter().map(|server| held(server).filter(has_not_ended)).collect();
         if all.iter().any(|one| *one != all[0]) {
@@ -269,26 +318,48 @@ impl Oracle {
         }
         let is_forgotten = forgotten(network, key) > newest_held;
         if newest_held < newest.filter(has_not_ended) && !is_forgotten {
-            self.fail("F4", at_us, format!("owners of {} have {all:?}, and a server had {newest:?}", name(key)));
+            self.fail(
+                "F4",
+                at_us,
+                format!("owners of {} have {all:?}, and a server had {newest:?}", name(key)),
+            );
         }
         // A write older than a lost one need not survive: it would be a stale result.
         let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
         let stays = |known: &&Acknowledged| known.written_ms > last_clear_ms;
-        let last = self.acknowledged.get(key).into_iter().flatten().filter(stays).max_by_key(|known| known.version);
+        let last = self
+            .acknowledged
+            .get(key)
+            .into_iter()
+            .flatten()
+            .filter(stays)
+            .max_by_key(|known| known.version);
         let survives = |known: &&Acknowledged| {
-            known.takers.iter().any(|&taker| owners.contains(&taker) && self.has_kept(taker, known.at_us))
+            known
+                .takers
+                .iter()
+                .any(|&taker| owners.contains(&taker) && self.has_kept(taker, known.at_us))
         };
         // A client that did not know of the clear may have overwritten it with a write that then counts as cleared.
         let is_there = |last: &&Acknowledged| {
             let all = self.acknowledged.get(key).into_iter().flatten();
-            !all.filter(|known| !stays(known)).any(|known| known.version > last.version && known.at_us > last.at_us)
+            !all.filter(|known| !stays(known))
+                .any(|known| known.version > last.version && known.at_us > last.at_us)
         };
-        let acknowledged = last.filter(survives).filter(is_there).map(|known| known.version).filter(has_not_ended);
+        let acknowledged = last
+            .filter(survives)
+            .filter(is_there)
+            .map(|known| known.version)
+            .filter(has_not_ended);
         // An owner that evicts may have lost a tombstone, so a value that only a server out of sync holds is dropped.
         let may_be_dropped = last.is_some_and(|last| self.is_crowded_out(last));
         let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged);
         if newest_held < acknowledged && !is_forgotten && !may_be_dropped && !is_invalidated {
-            self.fail("F5", at_us, format!("{} was acknowledged as {acknowledged:?}, and is {all:?}", name(key)));
+            self.fail(
+                "F5",
+                at_us,
+                format!("{} was acknowledged as {acknowledged:?}, and is {all:?}", name(key)),
+            );
         }
     }
 
@@ -300,7 +371,12 @@ impl Oracle {
 
 /// The last clear that any server ever received.
 fn last_clear(network: &Network) -> Option<Header> {
-    network.nodes.all.iter().filter_map(|server| server.cleared).max_by_key(|clear| clear.written_ms)
+    network
+        .nodes
+        .all
+        .iter()
+        .filter_map(|server| server.cleared)
+        .max_by_key(|clear| clear.written_ms)
 }
 
 /// A server's record for a key, unless it is a placeholder or was cleared.
@@ -313,7 +389,13 @@ fn held<'n>(network: &'n Network, server: usize, key: &[u8]) -> Option<&'n Recor
 
 /// The newest version of a key that any server evicted or expired.
 fn forgotten(network: &Network, key: &[u8]) -> Option<Version> {
-    network.nodes.all.iter().filter_map(|server| server.forgotten.get(key)).max().copied()
+    network
+        .nodes
+        .all
+        .iter()
+        .filter_map(|server| server.forgotten.get(key))
+        .max()
+        .copied()
 }
 
 fn name(key: &[u8]) -> String {

@@ -44,18 +44,32 @@ fn begin(seed: u64, workload: Workload) -> Result<(Scenario, u64), Violation> {
     let servers = 2 + chance.below(4) as usize;
     let copies = 1 + chance.below(3) as u8;
     let clients = 2 + chance.below(3) as usize;
-    let kinds = if chance.permille(100) { 0 } else { chance.bits() & chance.bits() };
+    let kinds = if chance.permille(100) {
+        0
+    } else {
+        chance.bits() & chance.bits()
+    };
     let has = |kind: u64| kinds >> (kind % KINDS) & 1 == 1;
-    let skews: Vec<i64> = (0..clients).map(|_| if has(8) { skew(&mut chance) } else { 0 }).collect();
+    let skews: Vec<i64> = (0..clients)
+        .map(|_| if has(8) { skew(&mut chance) } else { 0 })
+        .collect();
     let hints_max = 1 + chance.below(12);
     let made = Scenario::new(seed, servers, copies, &skews, hints_max);
-    let world = made.map_err(|error| Violation { invariant: "F0", at_us: 0, what: error.to_string() })?;
+    let world = made.map_err(|error| Violation {
+        invariant: "F0",
+        at_us: 0,
+        what: error.to_string(),
+    })?;
 
     let lost_permille = if chance.permille(100) { 1 + chance.below(30) } else { 0 };
     world.lose_messages(lost_permille, chance.below(3) * 300);
     let ends_us = 5_000_000 + chance.below(20_000_000);
     // With many, rarely written keys, the next write does not hide a missed one.
-    let (keys, quiet) = if chance.permille(400) { (20 + chance.below(40), 5) } else { (1 + chance.below(12), 1) };
+    let (keys, quiet) = if chance.permille(400) {
+        (20 + chance.below(40), 5)
+    } else {
+        (1 + chance.below(12), 1)
+    };
     let (by_clock, ends) = (chance.below(3) * 500, chance.permille(300));
     let pause_us = (5_000 + chance.below(100_000)) * quiet;
     let mut at_us = 100_000;
@@ -63,12 +77,25 @@ fn begin(seed: u64, workload: Workload) -> Result<(Scenario, u64), Violation> {
         at_us += 1 + chance.below(pause_us);
         let client = chance.below(clients as u64) as usize;
         let key = key_of(chance.below(keys));
-        let timestamp = (!chance.permille(by_clock))
-            .then(|| 1 + if chance.permille(300) { chance.below(50) } else { at_us / 1000 });
+        let timestamp = (!chance.permille(by_clock)).then(|| {
+            1 + if chance.permille(300) {
+                chance.below(50)
+            } else {
+                at_us / 1000
+            }
+        });
         let ttl_ms = (ends && chance.permille(500)).then(|| 1 + chance.below(8_000));
         let call = match chance.below(20) {
-            0..8 => Call::Get { keys: (0..1 + chance.below(4)).map(|_| key_of(chance.below(keys))).collect() },
-            8..16 => Call::Put { key, value: None, timestamp, ttl_ms, if_absent: chance.permille(100) },
+            0..8 => Call::Get {
+                keys: (0..1 + chance.below(4)).map(|_| key_of(chance.below(keys))).collect(),
+            },
+            8..16 => Call::Put {
+                key,
+                value: None,
+                timestamp,
+                ttl_ms,
+                if_absent: chance.permille(100),
+            },
             16 => Call::Touch { key, ttl_ms },
             _ => Call::Remove { key, timestamp },
         };
@@ -97,13 +124,24 @@ fn begin(seed: u64, workload: Workload) -> Result<(Scenario, u64), Violation> {
 
 /// Guarded fills. Many race with a remove, and some with the eviction of its tombstone too.
 fn plan_fills(world: &Scenario, chance: &mut Chance, (clients, keys): (usize, u64), ends_us: u64) {
-    let evicting = if chance.permille(500) { world.0.network.borrow().nodes.all.len() } else { 0 };
+    let evicting = if chance.permille(500) {
+        world.0.network.borrow().nodes.all.len()
+    } else {
+        0
+    };
     for _ in 0..chance.below(2) * chance.below(16) {
         let (key, at_us) = (key_of(chance.below(keys)), chance.below(ends_us));
         let longest_ms = [10, 600, 3_000][chance.below(3) as usize];
         let compute_ms = 1 + chance.below(longest_ms);
         let [filler, remover] = [(); 2].map(|()| chance.below(clients as u64) as usize);
-        world.call(at_us, filler, Call::Fill { key: key.clone(), compute_us: compute_ms * 1000 });
+        world.call(
+            at_us,
+            filler,
+            Call::Fill {
+                key: key.clone(),
+                compute_us: compute_ms * 1000,
+            },
+        );
         let removed_us = at_us + chance.below(2 * compute_ms * 1000);
         if removed_us < (at_us + compute_ms * 1000).min(ends_us) {
             world.call(removed_us, remover, Call::Remove { key, timestamp: None });
@@ -175,10 +213,17 @@ fn plan(
         }
         // Clock skew is set at the start.
         8 => {}
-        9 => fault(from_us, [Fault::Die, Fault::Exit, Fault::Age][(from_us % 3) as usize](client)),
+        9 => fault(
+            from_us,
+            [Fault::Die, Fault::Exit, Fault::Age][(from_us % 3) as usize](client),
+        ),
         10 => fault(from_us, Fault::Freeze(client, until_us.min(ends_us) - from_us)),
         _ => {
-            let change = if chance.permille(500) { Fault::Join(client) } else { Fault::Leave(client, server) };
+            let change = if chance.permille(500) {
+                Fault::Join(client)
+            } else {
+                Fault::Leave(client, server)
+            };
             fault(from_us, change);
         }
     }

@@ -26,27 +26,47 @@ impl Scenario {
     pub fn new(seed: u64, servers: usize, copies: u8, clients: &[i64], hints_max: u64) -> Result<Self, crate::Error> {
         let addresses: Vec<String> = (0..servers).map(address).collect();
         // Few partitions, so that rings are quick to build.
-        let list = Topology { partitions: 8, ..Topology::first(&addresses, copies, 3_600_000)? };
+        let list = Topology {
+            partitions: 8,
+            ..Topology::first(&addresses, copies, 3_600_000)?
+        };
         let mut network = Network::new(seed, Nodes { all: Vec::new(), list }, RefCell::default());
         for _ in 0..servers {
-            network.nodes.start(Server { hints_max, ..Server::default() }, &mut network.events.chance);
+            network.nodes.start(
+                Server {
+                    hints_max,
+                    ..Server::default()
+                },
+                &mut network.events.chance,
+            );
         }
         // Every second client has a near cache.
-        let near = near::Settings { bytes: 64 << 10, ..near::Settings::default() };
+        let near = near::Settings {
+            bytes: 64 << 10,
+            ..near::Settings::default()
+        };
         let plan = |(client, &ahead_us): (usize, &i64)| ClientPlan {
             near: client.is_multiple_of(2).then_some(near),
             near_pace: near_pace(seed),
             ahead_us,
             has_seed_list: true,
         };
-        Ok(Self(World::new(network, clients.iter().enumerate().map(plan).collect())))
+        Ok(Self(World::new(
+            network,
+            clients.iter().enumerate().map(plan).collect(),
+        )))
     }
 
     /// Loses `permille` of the messages. Of those, `late_permille` arrive after all, mostly after their timeout.
     pub fn lose_messages(&self, permille: u64, late_permille: u64) {
         let mut network = self.0.network.borrow_mut();
         network.oracle.get_mut().is_lossy = permille > 0;
-        network.loss = MessageLoss { permille, late_permille, late_us_max: 8 * TIMEOUT_US, crosses_partitions: true };
+        network.loss = MessageLoss {
+            permille,
+            late_permille,
+            late_us_max: 8 * TIMEOUT_US,
+            crosses_partitions: true,
+        };
     }
 
     /// Schedules a call of a client.
@@ -82,11 +102,15 @@ impl Scenario {
     pub fn values(&mut self, keys: &BTreeSet<String>) -> BTreeMap<String, (Vec<u8>, u64)> {
         let found = Rc::new(RefCell::new(BTreeMap::new()));
         for name in keys.clone() {
-            let (Some(process), found) = (self.0.first_process(), Rc::clone(&found)) else { continue };
+            let (Some(process), found) = (self.0.first_process(), Rc::clone(&found)) else {
+                continue;
+            };
             self.0.spawn(usize::MAX, async move {
                 let Ok(key) = Key::new(name.as_bytes()) else { return };
                 if let Some((version, value)) = process.get(key).await {
-                    found.borrow_mut().insert(name.clone(), (value, version.timestamp.get()));
+                    found
+                        .borrow_mut()
+                        .insert(name.clone(), (value, version.timestamp.get()));
                 }
             });
         }

@@ -39,7 +39,11 @@ impl Site for Nodes {
 
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
         let (clock_us, server) = (network.clock_us(), &mut network.nodes.all[message.connection.node]);
-        Ok(message.requests.into_iter().map(|request| server.answer(request, clock_us)).collect())
+        Ok(message
+            .requests
+            .into_iter()
+            .map(|request| server.answer(request, clock_us))
+            .collect())
     }
 
     fn violation(oracle: &Self::Oracle) -> Option<Violation> {
@@ -50,7 +54,9 @@ impl Site for Nodes {
 /// The servers that own a key, as a client sees it.
 pub(super) fn owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
     let view = process.backend().view();
-    view.owners(KeyHash::of(key)).filter_map(|id| server_at(view.topology.address(id)?)).collect()
+    view.owners(KeyHash::of(key))
+        .filter_map(|id| server_at(view.topology.address(id)?))
+        .collect()
 }
 
 impl Checked for Nodes {
@@ -63,7 +69,12 @@ impl Checked for Nodes {
 
     fn end_computation(process: &Process<Self>, started: &Started) {
         let Some(key) = &started.key else { return };
-        process.network.borrow().oracle.borrow_mut().end_computation(started, key, &owners(process, key));
+        process
+            .network
+            .borrow()
+            .oracle
+            .borrow_mut()
+            .end_computation(started, key, &owners(process, key));
     }
 
     fn end_change(process: &Process<Self>, started: &Started, ended: &Ended) {
@@ -87,8 +98,17 @@ impl Checked for Nodes {
     }
 
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &Seen) {
-        let (Seen::Hit { version, value }, network) = (seen, process.network.borrow()) else { return };
-        network.oracle.borrow_mut().read(&network, span, key.bytes(), &owners(process, key.bytes()), *version, value);
+        let (Seen::Hit { version, value }, network) = (seen, process.network.borrow()) else {
+            return;
+        };
+        network.oracle.borrow_mut().read(
+            &network,
+            span,
+            key.bytes(),
+            &owners(process, key.bytes()),
+            *version,
+            value,
+        );
     }
 
     fn is_undisturbed(network: &Network<Self>) -> bool {

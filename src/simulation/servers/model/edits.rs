@@ -29,22 +29,36 @@ impl Server {
                 let (is_done, header) = self.claim(key, header, claim, now_us);
                 (is_done, header.map(Record::without_value))
             }
-            Change::Touch { lifetime, tombstone_ms, before_ms } => {
+            Change::Touch {
+                lifetime,
+                tombstone_ms,
+                before_ms,
+            } => {
                 let sent_ms = edit.now_ms.max(edit.cleared.map_or(0, |cleared| cleared.written_ms));
                 let earlier = live.filter(|live| live.written_ms <= sent_ms + TOUCH_SLACK_MS);
                 let touched = earlier.and_then(|live| touched(live, lifetime, before_ms));
                 if let Some((header, held)) = touched.zip(held) {
-                    let until_us = header.keep_ms(edit.now_ms, tombstone_ms).map(|ms| now_us + ms.max(1) * 1000);
+                    let until_us = header
+                        .keep_ms(edit.now_ms, tombstone_ms)
+                        .map(|ms| now_us + ms.max(1) * 1000);
                     self.store(key, Record { header, ..held }, until_us);
                 }
                 (touched.is_some(), live.map(Record::without_value))
             }
             Change::Increment { creates: None, .. } if live.is_none() => (false, None),
-            Change::Increment { ref counter, creates, verified } => match sum(held, counter, verified, edit.now_ms) {
+            Change::Increment {
+                ref counter,
+                creates,
+                verified,
+            } => match sum(held, counter, verified, edit.now_ms) {
                 Ok(_) if self.is_full => return Response::Failed(ServerError::of(b"OOM command not allowed").into()),
                 Ok(sum) => {
                     let created_until_us = creates.flatten().map(|ms| now_us + ms.clamp(1, 1 << 40) * 1000);
-                    let until_us = if live.is_some() { self.memory.records[key].1 } else { created_until_us };
+                    let until_us = if live.is_some() {
+                        self.memory.records[key].1
+                    } else {
+                        created_until_us
+                    };
                     self.store(key, sum.clone(), until_us);
                     (true, Some(sum))
                 }
@@ -68,10 +82,19 @@ impl Server {
             if !other.is_empty() && other != ticket && is_renewed {
                 return (false, held);
             }
-            if let Some(header) = held.or(claim.placeholder).filter(|_| claim.placeholder.is_some() || other == ticket)
+            if let Some(header) = held
+                .or(claim.placeholder)
+                .filter(|_| claim.placeholder.is_some() || other == ticket)
             {
                 let value = if claim.ms == 0 { Vec::new() } else { ticket };
-                self.store(key, Record { header, value: value.into() }, Some(now_us + PLACEHOLDER_MS * 1000));
+                self.store(
+                    key,
+                    Record {
+                        header,
+                        value: value.into(),
+                    },
+                    Some(now_us + PLACEHOLDER_MS * 1000),
+                );
                 held = Some(header);
                 if claim.ms > 0 {
                     return (true, held);
@@ -81,8 +104,11 @@ impl Server {
             self.guard(key, placeholder, None, now_us);
         }
         let Some(slot) = claim.slot else { return (true, held) };
-        let lease =
-            Request::Lease { kind: LeaseKind::FillInSlot(claim.print, slot), holder: claim.holder, ms: claim.ms };
+        let lease = Request::Lease {
+            kind: LeaseKind::FillInSlot(claim.print, slot),
+            holder: claim.holder,
+            ms: claim.ms,
+        };
         (matches!(self.answer(lease, now_us), Response::Lease(true)), held)
     }
 }
@@ -91,7 +117,10 @@ impl Server {
 fn touched(held: Header, lifetime: Lifetime, before_ms: u64) -> Option<Header> {
     let lifetime = lifetime.after(held.version.lifetime)?;
     let is_touched = !held.has_tags && held.version.lifetime.expires_at_ms() < before_ms;
-    is_touched.then(|| Header { version: held.version.with_expiry(lifetime), ..held })
+    is_touched.then(|| Header {
+        version: held.version.with_expiry(lifetime),
+        ..held
+    })
 }
 
 /// The record that an increment stores, or else the one that is in its way.
@@ -102,8 +131,10 @@ fn sum(
     now_ms: u64,
 ) -> Result<Record<'static>, Record<'static>> {
     let (mut header, mut number) = (counter.header, number_of(&counter.value).unwrap_or(0));
-    let (prefix, mut timestamp) =
-        (&counter.value[..counter.value.len() - COUNTER_TAIL_BYTES], header.version.timestamp);
+    let (prefix, mut timestamp) = (
+        &counter.value[..counter.value.len() - COUNTER_TAIL_BYTES],
+        header.version.timestamp,
+    );
     if let Some(held) = held {
         let (old, has_value) = (held.header, !held.header.is_over(now_ms));
         let (old_us, in_the_way) = (old.version.timestamp.get(), || Record::without_value(old));
@@ -121,16 +152,29 @@ fn sum(
                 && held.value.starts_with(prefix);
             let verified = verified.filter(|(of, _)| *of == old).map(|(_, number)| number);
             let Some(base) = number_of(&held.value).filter(|_| is_counter).or(verified) else {
-                return Err(if HEADER_BYTES + held.value.len() < COUNTER_READ_BYTES { held } else { in_the_way() });
+                return Err(if HEADER_BYTES + held.value.len() < COUNTER_READ_BYTES {
+                    held
+                } else {
+                    in_the_way()
+                });
             };
             number = number.checked_add(base).ok_or_else(in_the_way)?;
-            (header.version.lifetime, header.written_ms) =
-                (old.version.lifetime.of_stored_value(), old.written_ms.max(header.written_ms));
+            (header.version.lifetime, header.written_ms) = (
+                old.version.lifetime.of_stored_value(),
+                old.written_ms.max(header.written_ms),
+            );
         }
     }
     // The digest is the five lowest bytes of the number.
     let digest = number.cast_unsigned().swap_bytes() >> 24;
-    header.version = Version { timestamp, digest, ..header.version };
+    header.version = Version {
+        timestamp,
+        digest,
+        ..header.version
+    };
     let value = [prefix, &number.to_le_bytes(), &counter.value[counter.value.len() - 1..]].concat();
-    Ok(Record { header, value: value.into() })
+    Ok(Record {
+        header,
+        value: value.into(),
+    })
 }

@@ -38,11 +38,20 @@ impl Server {
         let has_name = |name: Vec<u8>| is_migrating(slot_of(&[&name]));
         if from.metadata.is_some() && has_name(keyspace.metadata(0).into()) {
             to.metadata = from.metadata.take();
-        } else if let Some(key) = from.records.keys().find(|key| is_migrating(keyspace.slot(key))).cloned() {
+        } else if let Some(key) = from
+            .records
+            .keys()
+            .find(|key| is_migrating(keyspace.slot(key)))
+            .cloned()
+        {
             to.records.extend(from.records.remove_entry(&key));
             self.changed.1.push(key.clone());
             target.changed.1.push(key);
-        } else if let Some(&number) = from.numbered.keys().find(|&&number| has_name(keyspace.metadata(number).into())) {
+        } else if let Some(&number) = from
+            .numbered
+            .keys()
+            .find(|&&number| has_name(keyspace.metadata(number).into()))
+        {
             to.numbered.extend(from.numbered.remove_entry(&number));
         } else if let Some(&kind) = from.leases.keys().find(|&&kind| has_name(keyspace.lease(kind))) {
             to.leases.extend(from.leases.remove_entry(&kind));

@@ -65,11 +65,19 @@ pub struct Memory {
 
 impl Memory {
     fn metadata(&self, number: MetadataKey) -> Option<&Metadata> {
-        if number == 0 { self.metadata.as_ref() } else { self.numbered.get(&number) }
+        if number == 0 {
+            self.metadata.as_ref()
+        } else {
+            self.numbered.get(&number)
+        }
     }
 
     fn metadata_mut(&mut self, number: MetadataKey) -> &mut Metadata {
-        if number == 0 { self.metadata.get_or_insert_default() } else { self.numbered.entry(number).or_default() }
+        if number == 0 {
+            self.metadata.get_or_insert_default()
+        } else {
+            self.numbered.entry(number).or_default()
+        }
     }
 }
 
@@ -167,7 +175,13 @@ impl Server {
     /// Deletes the expired records.
     pub fn expire(&mut self, now_us: u64) {
         let is_expired = |(_, (_, until_us)): &(&Vec<u8>, &Entry)| until_us.is_some_and(|until_us| until_us <= now_us);
-        let ended: Vec<Vec<u8>> = self.memory.records.iter().filter(is_expired).map(|(key, _)| key.clone()).collect();
+        let ended: Vec<Vec<u8>> = self
+            .memory
+            .records
+            .iter()
+            .filter(is_expired)
+            .map(|(key, _)| key.clone())
+            .collect();
         ended.iter().for_each(|key| self.forget(key));
     }
 
@@ -181,7 +195,12 @@ impl Server {
             Request::Guard(key, placeholder, cleared) => {
                 Response::Head(Some(self.guard(&key, placeholder, cleared, now_us)))
             }
-            Request::Renew { key, held, header, keep_ms } => {
+            Request::Renew {
+                key,
+                held,
+                header,
+                keep_ms,
+            } => {
                 let has_it = self.held(&key, now_us).is_some_and(|record| record.header == held);
                 if let Some(entry) = self.memory.records.get_mut(&*key).filter(|_| has_it) {
                     self.changed.1.push(key.to_vec());
@@ -192,7 +211,11 @@ impl Server {
             }
             Request::Forget(key, upto) => {
                 let is_old = self.cleared_here().is_some_and(|cleared| cleared.clears(&upto));
-                if !is_old && self.held(&key, now_us).is_none_or(|held| held.header.version <= upto.version) {
+                if !is_old
+                    && self
+                        .held(&key, now_us)
+                        .is_none_or(|held| held.header.version <= upto.version)
+                {
                     if self.filled.get(&*key) == Some(&upto.version) {
                         self.forget(&key);
                     }
@@ -213,7 +236,12 @@ impl Server {
             Request::Scan(from) => self.scan(from),
             Request::Hints(member_id) => {
                 let hints = self.memory.hints.get(&member_id).into_iter().flatten();
-                Response::Hints(hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header)).collect())
+                Response::Hints(
+                    hints
+                        .take(KEYS_MAX)
+                        .map(|(key, header)| (key.clone(), *header))
+                        .collect(),
+                )
             }
             Request::Brought(member_id, hints) => self.brought(member_id, hints, self.clock_us(now_us) / 1000),
             Request::Begin(subject, ticket) => self.begin(subject, ticket),
@@ -245,7 +273,10 @@ impl Server {
     fn answer_deployment(&mut self, request: Request<'static>, now_us: u64) -> Response {
         match request {
             Request::ReadClear(number) => {
-                let state = |metadata: &Metadata| ClearState { cleared: metadata.cleared, sweep: metadata.sweep };
+                let state = |metadata: &Metadata| ClearState {
+                    cleared: metadata.cleared,
+                    sweep: metadata.sweep,
+                };
                 return Response::ClearState(self.memory.metadata(number).map(state).unwrap_or_default());
             }
             Request::ReadMarker(number) => {
@@ -305,9 +336,14 @@ impl Server {
     /// Stores this clear unless it has a later one, and returns the later.
     fn clear(&mut self, number: MetadataKey, clear: Header) -> Header {
         let known = &mut self.memory.metadata_mut(number).cleared;
-        let last = known.filter(|known| known.written_ms >= clear.written_ms).unwrap_or(clear);
+        let last = known
+            .filter(|known| known.written_ms >= clear.written_ms)
+            .unwrap_or(clear);
         *known = Some(last);
-        self.cleared = self.cleared.filter(|before| before.written_ms >= last.written_ms).or(Some(last));
+        self.cleared = self
+            .cleared
+            .filter(|before| before.written_ms >= last.written_ms)
+            .or(Some(last));
         last
     }
 
@@ -321,7 +357,10 @@ impl Server {
         let missed = |&member_id: &MemberId| {
             let (count, all) = metadata.missed.get(&member_id).copied().unwrap_or_default();
             let hints = self.memory.hints.get(&member_id).map_or(0, BTreeMap::len) as u64;
-            Missed { member_id, keys: Some(count).filter(|_| all.is_none() && count == hints) }
+            Missed {
+                member_id,
+                keys: Some(count).filter(|_| all.is_none() && count == hints),
+            }
         };
         Heartbeat {
             time_us: self.clock_us(now_us),
@@ -329,9 +368,16 @@ impl Server {
             filled: metadata.filled,
             whole_since_s: metadata.whole_since_s,
             cleared: metadata.cleared,
-            missed: member_ids.iter().map(missed).filter(|missed| missed.keys != Some(0)).collect(),
+            missed: member_ids
+                .iter()
+                .map(missed)
+                .filter(|missed| missed.keys != Some(0))
+                .collect(),
             topology: self.rank().unwrap_or_default(),
-            caught_up: member_ids.iter().filter_map(|id| Some((*id, *metadata.caught_up.get(id)?))).collect(),
+            caught_up: member_ids
+                .iter()
+                .filter_map(|id| Some((*id, *metadata.caught_up.get(id)?)))
+                .collect(),
             has_no_touch: true,
             has_room: !self.is_full && !self.is_evicting,
             memory: self.reported_memory(),
@@ -343,15 +389,21 @@ impl Server {
         let mut after: Vec<_> = hashed.filter(|(hash, _)| *hash > from).collect();
         after.sort_unstable();
         let next = after.get(KEYS_MAX - 1).map_or(0, |(hash, _)| *hash);
-        Response::Keys(after.into_iter().take(KEYS_MAX).map(|(_, key)| key.clone()).collect(), next)
+        Response::Keys(
+            after.into_iter().take(KEYS_MAX).map(|(_, key)| key.clone()).collect(),
+            next,
+        )
     }
 
     fn brought(&mut self, member_id: MemberId, brought: Vec<Hint>, now_ms: u64) -> Response {
         let last = self.cleared_here();
         let is_cleared = |header: &Header| last.is_some_and(|last| last.clears(header));
         if let Some(hints) = self.memory.hints.get_mut(&member_id)
-            && let Some((count, _)) =
-                self.memory.metadata.as_mut().and_then(|metadata| metadata.missed.get_mut(&member_id))
+            && let Some((count, _)) = self
+                .memory
+                .metadata
+                .as_mut()
+                .and_then(|metadata| metadata.missed.get_mut(&member_id))
             && *count == hints.len() as u64
             && *count > 0
         {
@@ -380,13 +432,19 @@ impl Server {
     }
 
     fn end(&mut self, subject: Subject, ticket: u64, now_ms: u64) -> Response {
-        let Some(metadata) = &mut self.memory.metadata else { return Response::Done };
+        let Some(metadata) = &mut self.memory.metadata else {
+            return Response::Done;
+        };
         match subject {
             Subject::Own(run, member_id) if metadata.life == Some(ticket) => {
                 (metadata.filled, metadata.whole_since_s) = (Some((run, member_id)), now_ms / 1000);
             }
             Subject::Other(member_id) => {
-                if let Some((_, all)) = metadata.missed.get_mut(&member_id).filter(|(_, all)| *all == Some(ticket)) {
+                if let Some((_, all)) = metadata
+                    .missed
+                    .get_mut(&member_id)
+                    .filter(|(_, all)| *all == Some(ticket))
+                {
                     *all = None;
                     metadata.caught_up.insert(member_id, now_ms);
                 }

@@ -13,7 +13,10 @@ pub struct Backup {
 impl Server {
     /// Its current data.
     pub fn backup(&self) -> Backup {
-        Backup { memory: self.memory.clone(), replication: self.replication.unwrap_or_default() }
+        Backup {
+            memory: self.memory.clone(),
+            replication: self.replication.unwrap_or_default(),
+        }
     }
 
     /// Advances the replication offset, as every change does.
@@ -26,11 +29,20 @@ impl Server {
     /// Continues from a backup under the replication id `id`, and invalidates the keys that change.
     pub fn promote(&mut self, Backup { memory, replication }: Backup, id: u64) {
         let (old, new) = (&self.memory.records, &memory.records);
-        self.changed.1.extend(old.keys().chain(new.keys()).filter(|&key| old.get(key) != new.get(key)).cloned());
+        self.changed.1.extend(
+            old.keys()
+                .chain(new.keys())
+                .filter(|&key| old.get(key) != new.get(key))
+                .cloned(),
+        );
         self.memory = memory;
         let promoted_from = Some((replication.id, replication.offset + 1));
-        self.replication =
-            Some(Replication { id, offset: replication.offset, promoted_from, ..Replication::default() });
+        self.replication = Some(Replication {
+            id,
+            offset: replication.offset,
+            promoted_from,
+            ..Replication::default()
+        });
     }
 
     /// Starts a new run that does not report where its data came from.
@@ -38,6 +50,10 @@ impl Server {
         let started_empty =
             self.memory.records.is_empty() && self.memory.metadata.is_none() && self.memory.numbered.is_empty();
         (self.run, self.is_up) = (run, true);
-        self.replication = Some(Replication { id: run, started_empty, ..Replication::default() });
+        self.replication = Some(Replication {
+            id: run,
+            started_empty,
+            ..Replication::default()
+        });
     }
 }

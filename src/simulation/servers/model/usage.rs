@@ -7,21 +7,34 @@ use crate::remote::protocol::request::{Memory, Response};
 impl Server {
     pub(super) fn reported_memory(&self) -> Option<Memory> {
         if self.is_full {
-            return Some(Memory { bytes_used: 1, bytes_max: 1, policy: "noeviction".into() });
+            return Some(Memory {
+                bytes_used: 1,
+                bytes_max: 1,
+                policy: "noeviction".into(),
+            });
         }
 
-        let memory = || Memory { bytes_used: 1 << 30, bytes_max: 1 << 30, policy: "allkeys-lru".into() };
+        let memory = || Memory {
+            bytes_used: 1 << 30,
+            bytes_max: 1 << 30,
+            policy: "allkeys-lru".into(),
+        };
         (self.is_evicting && self.reports_lru).then(memory)
     }
 
     pub(super) fn count_existing(&self, keys: &[Vec<u8>], now_us: u64) -> Response {
-        Response::Number(Some(keys.iter().filter(|key| self.held(key, now_us).is_some()).count() as u64))
+        Response::Number(Some(
+            keys.iter().filter(|key| self.held(key, now_us).is_some()).count() as u64
+        ))
     }
 
     /// The age of a record stands in for its idle time.
     pub(super) fn usage(&self, key: &[u8], now_us: u64) -> Response {
         let now_ms = self.clock_us(now_us) / 1000;
-        Response::Number(self.held(key, now_us).map(|record| now_ms.saturating_sub(record.header.written_ms) / 1000))
+        Response::Number(
+            self.held(key, now_us)
+                .map(|record| now_ms.saturating_sub(record.header.written_ms) / 1000),
+        )
     }
 
     /// `RESTORE` leaves a record as it is, but invalidates its key.

@@ -14,7 +14,12 @@ use crate::remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, PLACEHOLDER_
 impl Server {
     pub(super) fn guard(&mut self, key: &[u8], placeholder: Header, cleared: Option<Header>, now_us: u64) -> Header {
         let is_cleared = |header: &Header| cleared.is_some_and(|cleared| cleared.clears(header));
-        if let Some((held, until_us)) = self.memory.records.get_mut(key).filter(|(held, _)| !is_cleared(&held.header)) {
+        if let Some((held, until_us)) = self
+            .memory
+            .records
+            .get_mut(key)
+            .filter(|(held, _)| !is_cleared(&held.header))
+        {
             *until_us = until_us.map(|until_us| until_us.max(now_us + FILL_LEASE_MS * 1000));
             return held.header;
         }
@@ -43,7 +48,14 @@ impl Server {
         if put.by_clock && is_ahead(version) {
             return PutResult::Ahead;
         }
-        let (new, cleared) = (put.record.header, if put.uses_metadata { self.cleared_here() } else { put.cleared });
+        let (new, cleared) = (
+            put.record.header,
+            if put.uses_metadata {
+                self.cleared_here()
+            } else {
+                put.cleared
+            },
+        );
         if let Some(cleared) = cleared {
             let is_late = put.only != Condition::Copy
                 && version <= cleared.version
@@ -78,10 +90,16 @@ impl Server {
                 self.forget(&put.key);
             }
             remember(&mut self.refused, &put.key, version);
-            return if is_remove && put.missed.is_empty() { PutResult::Before(None) } else { PutResult::NoRoom };
+            return if is_remove && put.missed.is_empty() {
+                PutResult::Before(None)
+            } else {
+                PutResult::NoRoom
+            };
         }
         let newest = held.filter(|_| !is_newer).unwrap_or(put.record.header);
-        put.missed.iter().for_each(|member_id| self.note(*member_id, &put.key, newest));
+        put.missed
+            .iter()
+            .for_each(|member_id| self.note(*member_id, &put.key, newest));
         if is_newer {
             if let Some(held) = held
                 .filter(|held| !held.is_remove())
@@ -102,7 +120,13 @@ impl Server {
     /// Stores a hint that another member missed this write.
     fn note(&mut self, member_id: MemberId, key: &[u8], header: Header) {
         let cleared = self.cleared_here();
-        let (count, all) = self.memory.metadata.get_or_insert_default().missed.entry(member_id).or_default();
+        let (count, all) = self
+            .memory
+            .metadata
+            .get_or_insert_default()
+            .missed
+            .entry(member_id)
+            .or_default();
         let hints = self.memory.hints.entry(member_id).or_default();
         if *count != hints.len() as u64 {
             *all = Some(LOST);
@@ -110,7 +134,11 @@ impl Server {
         if *all != Some(LOST) {
             let known = hints.entry(key.to_vec()).or_insert(header);
             let is_cleared = cleared.is_some_and(|cleared| cleared.clears(known));
-            *known = if known.version < header.version || is_cleared { header } else { *known };
+            *known = if known.version < header.version || is_cleared {
+                header
+            } else {
+                *known
+            };
             if hints.len() as u64 > self.hints_max {
                 *all = Some(LOST);
             }

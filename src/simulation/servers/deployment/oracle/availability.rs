@@ -25,7 +25,12 @@ impl Oracle {
         // A client that starts during a fault may find none of its seeds.
         let needed = if client.started_us > 0 { u64::MAX } else { range.shards };
         // After a migration and a failover, a stale node can redirect to a replica, and the call fails at once.
-        let faulty = self.disturbed | if range.migrated_us.is_some() { self.failed_over } else { 0 };
+        let faulty = self.disturbed
+            | if range.migrated_us.is_some() {
+                self.failed_over
+            } else {
+                0
+            };
         needed & faulty == 0 && client.frozen_until_us <= call.began_us
     }
 
@@ -56,7 +61,11 @@ impl Oracle {
                 && range.shards & self.disturbed != 0
         });
         if !may_follow && keys.iter().all(|key| self.is_healthy(call, key)) {
-            self.violate("D5", call.ended_us, format!("{call:?} waited, although its shards had no fault"));
+            self.violate(
+                "D5",
+                call.ended_us,
+                format!("{call:?} waited, although its shards had no fault"),
+            );
         }
     }
 }

@@ -95,7 +95,10 @@ impl Oracle {
             violation: None,
             losses,
             fastest_us: clocks().max().unwrap_or(0),
-            skew_us: clocks().max().zip(clocks().min()).map_or(0, |(most, least)| most.abs_diff(least)),
+            skew_us: clocks()
+                .max()
+                .zip(clocks().min())
+                .map_or(0, |(most, least)| most.abs_diff(least)),
             history: Vec::new(),
             clients: plan.clients.iter().map(|of| client(of.near)).collect(),
             keys: plan.keys.clone(),
@@ -105,7 +108,10 @@ impl Oracle {
                 .truth
                 .owners
                 .iter()
-                .map(|shard| RangeState { shards: 1 << shard, migrated_us: None })
+                .map(|shard| RangeState {
+                    shards: 1 << shard,
+                    migrated_us: None,
+                })
                 .collect(),
             disturbed: if plan.lost_permille > 0 { u64::MAX } else { 0 },
             failed_over: 0,
@@ -131,8 +137,10 @@ impl Oracle {
     }
 
     pub(super) fn begin_migration(&mut self, range: usize, target: usize) {
-        self.ranges[range] =
-            RangeState { shards: self.ranges[range].shards | 1 << target, migrated_us: Some(u64::MAX) };
+        self.ranges[range] = RangeState {
+            shards: self.ranges[range].shards | 1 << target,
+            migrated_us: Some(u64::MAX),
+        };
     }
 
     pub(super) fn end_migration(&mut self, range: usize, now_us: u64) {
@@ -151,14 +159,24 @@ impl Oracle {
 
     pub(super) fn restart_client(&mut self, client: usize, now_us: u64) {
         let state = &mut self.clients[client];
-        *state = ClientState { started_us: now_us, epoch: 0, fastest_us: None, dated_us: None, ..*state };
+        *state = ClientState {
+            started_us: now_us,
+            epoch: 0,
+            fastest_us: None,
+            dated_us: None,
+            ..*state
+        };
     }
 
     /// A client that began to exit at `began_us` has ended.
     pub(super) fn exit_client(&mut self, client: usize, began_us: u64, is_delivered: bool) {
         let started_us = self.clients[client].started_us;
-        let own = self.history.iter_mut().filter(|of| of.span.client == client && of.span.began_us >= started_us);
-        own.filter(|entry| entry.returned_us < began_us).for_each(|entry| entry.is_delivered = is_delivered);
+        let own = self
+            .history
+            .iter_mut()
+            .filter(|of| of.span.client == client && of.span.began_us >= started_us);
+        own.filter(|entry| entry.returned_us < began_us)
+            .for_each(|entry| entry.is_delivered = is_delivered);
     }
 
     pub(super) fn age_client(&mut self, client: usize, now_us: u64) {
@@ -189,13 +207,21 @@ impl Oracle {
         self.history.push(Entry {
             change: started.change,
             key: started.key.clone(),
-            span: Span { client, began_us: started.began_us, ended_us: started.began_us },
+            span: Span {
+                client,
+                began_us: started.began_us,
+                ended_us: started.began_us,
+            },
             outcome: Outcome::Unknown,
             returned_us: u64::MAX,
             is_delivered: false,
             unseen_us: 0,
             is_undated: false,
-            ttl_ms: if started.marker.is_some() { Some(0) } else { started.ttl_ms },
+            ttl_ms: if started.marker.is_some() {
+                Some(0)
+            } else {
+                started.ttl_ms
+            },
             client_ms: started.client_ms,
         });
     }
@@ -212,20 +238,36 @@ impl Oracle {
         let entry = &mut self.history[number as usize];
         (entry.span, entry.outcome, entry.returned_us) = (span, outcome, span.ended_us);
         if outcome == Outcome::Failed {
-            entry.unseen_us = self.clients[span.client].fastest_us.map_or(0, |us| us.abs_diff(self.fastest_us));
-            entry.is_undated =
-                self.clients[span.client].dated_us.is_none_or(|at_us| span.began_us <= at_us + TIMEOUT_US);
+            entry.unseen_us = self.clients[span.client]
+                .fastest_us
+                .map_or(0, |us| us.abs_diff(self.fastest_us));
+            entry.is_undated = self.clients[span.client]
+                .dated_us
+                .is_none_or(|at_us| span.began_us <= at_us + TIMEOUT_US);
         }
         entry.client_ms = entry.client_ms.min(client_ms);
-        let (change, keys) = (entry.change, entry.key.clone().map_or_else(|| self.keys.clone(), |key| vec![key]));
-        let (is_clear, keys) = (change == Change::Clear, keys.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        let (change, keys) = (
+            entry.change,
+            entry.key.clone().map_or_else(|| self.keys.clone(), |key| vec![key]),
+        );
+        let (is_clear, keys) = (
+            change == Change::Clear,
+            keys.iter().map(Vec::as_slice).collect::<Vec<_>>(),
+        );
         // These results say that the key had no value. A touch also says so if no server answers.
         let is_added = (change, outcome) == (Change::Add, Outcome::Acknowledged);
         if is_added || (change, outcome) == (Change::Touch, Outcome::Rejected) && self.is_undisturbed() {
             // The put script tells by its server's clock whether a value has expired.
             let server_ms = (EPOCH_US + span.ended_us).saturating_add_signed(self.fastest_us) / 1000;
             let client_ms = if is_added { client_ms.max(server_ms) } else { client_ms };
-            self.check_read(span, keys[0], &Found::Miss { is_near: false, client_ms });
+            self.check_read(
+                span,
+                keys[0],
+                &Found::Miss {
+                    is_near: false,
+                    client_ms,
+                },
+            );
         }
         if is_added {
             self.history[number as usize].change = Change::Put;
@@ -264,19 +306,30 @@ impl Oracle {
     }
 
     fn changes_of(&self, key: &[u8]) -> impl DoubleEndedIterator<Item = &Entry> {
-        self.history.iter().filter(move |entry| entry.key.as_ref().is_none_or(|of| of == key))
+        self.history
+            .iter()
+            .filter(move |entry| entry.key.as_ref().is_none_or(|of| of == key))
     }
 
     /// The changes that a read must reflect, in the order in which they began. `is_result`: it has found a computed result.
     fn due(&self, read: Span, key: &[u8], is_result: bool) -> impl DoubleEndedIterator<Item = &Entry> {
         let client = self.clients[read.client];
-        let is_misled = client.misled_us.is_some_and(|at_us| read.began_us <= at_us + client.staleness_us);
+        let is_misled = client
+            .misled_us
+            .is_some_and(|at_us| read.began_us <= at_us + client.staleness_us);
         let shards = self.range(key).shards;
         self.changes_of(key).filter(move |entry @ Entry { change, span, .. }| {
             let is_own = span.client == read.client && span.began_us >= client.started_us;
             let is_old = span.ended_us + client.staleness_us < read.began_us;
             // A failed change is written by its retry, at some later time.
-            let written = if entry.outcome == Outcome::Failed { Span { ended_us: u64::MAX, ..*span } } else { *span };
+            let written = if entry.outcome == Outcome::Failed {
+                Span {
+                    ended_us: u64::MAX,
+                    ..*span
+                }
+            } else {
+                *span
+            };
             // A retry is lost if it went to a superseded primary.
             let is_misdirected = entry.outcome == Outcome::Failed && client.misled_us >= Some(span.began_us);
             let is_due = match self.repeated_from_us(entry, shards) {
@@ -297,8 +350,15 @@ impl Oracle {
         if entry.outcome == Outcome::Failed {
             return Some(entry.span.ended_us);
         }
-        let evicted_us = self.losses.marker_evicted_us(entry.span).filter(|_| entry.change == Change::Clear);
-        self.losses.lost_us(entry.span, shards).into_iter().chain(evicted_us).min()
+        let evicted_us = self
+            .losses
+            .marker_evicted_us(entry.span)
+            .filter(|_| entry.change == Change::Clear);
+        self.losses
+            .lost_us(entry.span, shards)
+            .into_iter()
+            .chain(evicted_us)
+            .min()
     }
 
     /// Whether a read must reflect a change that had to be repeated from `from_us` on.
@@ -307,7 +367,11 @@ impl Oracle {
         // A hit in the near cache may have been read this early.
         let fetched_us = read.began_us.saturating_sub(reader.staleness_us);
         // A failed change waits for its retry, and a client that connects or resumes meanwhile does not know of the outage.
-        let awake_us = reader.started_us.max(if change.client == read.client { 0 } else { reader.frozen_until_us });
+        let awake_us = reader.started_us.max(if change.client == read.client {
+            0
+        } else {
+            reader.frozen_until_us
+        });
         let is_unaware = entry.outcome == Outcome::Failed && awake_us > 0 && fetched_us < awake_us + BOUND_US;
         // Without a journal, a stored value stays as the server has it.
         let is_known = match writer.started_us <= change.began_us {
@@ -317,7 +381,9 @@ impl Oracle {
         let lacks_marker = entry.change == Change::Clear && !is_result && self.losses.may_lack_marker(fetched_us);
         // A client that has started while its only seed was down repeats nothing until it has reached a server.
         let is_connected = writer.started_us > change.began_us
-            || writer.dated_us.is_some_and(|at_us| at_us <= change.began_us || at_us + REPEAT_US < fetched_us);
+            || writer
+                .dated_us
+                .is_some_and(|at_us| at_us <= change.began_us || at_us + REPEAT_US < fetched_us);
         change.ended_us + BOUND_US < read.began_us
             && is_connected
             && is_known
@@ -327,7 +393,10 @@ impl Oracle {
     }
 
     fn judge_value(&self, read: Span, key: &[u8], value: &[u8]) -> Option<(&'static str, String)> {
-        let put = value.try_into().ok().and_then(|number| self.history.get(u64::from_be_bytes(number) as usize));
+        let put = value
+            .try_into()
+            .ok()
+            .and_then(|number| self.history.get(u64::from_be_bytes(number) as usize));
         let Some(put) = put.filter(|put| {
             matches!(put.change, Change::Put | Change::Add | Change::Fill) && put.key.as_deref() == Some(key)
         }) else {
@@ -343,7 +412,10 @@ impl Oracle {
                 && self.repeated_from_us(other, self.range(key).shards).is_none()
         };
         if let Some(Entry { change, span, .. }) = self.changes_of(key).find(is_during) {
-            return Some(("D7", format!("the fill of {:?}, which was late for {change:?} {span:?}", put.span)));
+            return Some((
+                "D7",
+                format!("the fill of {:?}, which was late for {change:?} {span:?}", put.span),
+            ));
         }
         // A change cannot outrank a value from a faster clock that its server had lost or evicted, and that a later
         // failover or a replay brings back.
@@ -371,16 +443,23 @@ impl Oracle {
             false if (newer.change, newer.outcome) == (Change::Clear, Outcome::Failed) => self.skew_us,
             false => newer.unseen_us,
         };
-        let newer =
-            self.due(read, key, put.change == Change::Fill).find(|newer| newer.supersedes(put, margin_us(newer)))?;
-        Some(("D2", format!("the value of {:?}, after {:?} {:?}", put.span, newer.change, newer.span)))
+        let newer = self
+            .due(read, key, put.change == Change::Fill)
+            .find(|newer| newer.supersedes(put, margin_us(newer)))?;
+        Some((
+            "D2",
+            format!("the value of {:?}, after {:?} {:?}", put.span, newer.change, newer.span),
+        ))
     }
 
     fn judge_miss(&self, read: Span, key: &[u8], is_near: bool, client_ms: u64) -> Option<(&'static str, String)> {
         // A key that is created on an importing node is invalidated only there, and clients may not know that node yet.
         let staleness_us = self.clients[read.client].staleness_us;
         if is_near
-            && self.range(key).migrated_us.is_some_and(|at_us| read.began_us <= at_us.saturating_add(staleness_us))
+            && self
+                .range(key)
+                .migrated_us
+                .is_some_and(|at_us| read.began_us <= at_us.saturating_add(staleness_us))
         {
             return None;
         }
@@ -432,7 +511,9 @@ impl Oracle {
             Change::Clear => put.supersedes(other, clear_grace_us + self.skew_us),
             Change::Fill | Change::Add | Change::Touch | Change::Increment => true,
         };
-        self.changes_of(key).all(is_superseded).then(|| ("D3", format!("a miss, after Put {:?}", put.span)))
+        self.changes_of(key)
+            .all(is_superseded)
+            .then(|| ("D3", format!("a miss, after Put {:?}", put.span)))
     }
 
     fn range(&self, key: &[u8]) -> RangeState {
