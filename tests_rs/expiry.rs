@@ -9,7 +9,7 @@ use distributed_consistent_cache::embedded::cluster::Cluster;
 use distributed_consistent_cache::embedded::cluster::get::Answer;
 use distributed_consistent_cache::embedded::node::{Node, entry_bytes};
 use distributed_consistent_cache::embedded::protocol::anti_entropy::Delta;
-use distributed_consistent_cache::embedded::protocol::item::Held;
+use distributed_consistent_cache::embedded::protocol::item::{Held, Item};
 use distributed_consistent_cache::embedded::protocol::version_vector::Incarnation;
 use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, Written};
 use distributed_consistent_cache::embedded::runtime::Wait;
@@ -80,7 +80,7 @@ pub(super) fn update(node: &mut Node, from: &Node, write: Write<'_>, written: &W
     };
     let update = Request::Update {
         from: from.peer(),
-        item: write.item(dot),
+        item: Item::of_write(&write, dot),
         stable_upto: 0,
         last_use: None,
         epoch: 0,

@@ -84,7 +84,8 @@ class Edit:
             start, end = function.span()
         # Match token by token, so that reformatting does not break a mutant.
         tokens = [rf"\b{word}\b" if word else re.escape(sign) for word, sign in re.findall(r"(\w+)|(\S)", self.old)]
-        matches = list(re.compile(r"\s*".join(tokens)).finditer(text, start, end))
+        # rustfmt adds a comma before a closing bracket when it wraps a list.
+        matches = list(re.compile(r"\s*(?:,\s*(?=[)\]}]))?".join(tokens)).finditer(text, start, end))
         if len(matches) != 1:
             where = f"`{self.inside}` in {self.file}" if self.inside else self.file
             raise MutantError(f"{where} contains this text {len(matches)} times, not once: {self.old}")
@@ -107,7 +108,7 @@ class Mutant:
         """The example that runs the seeds for this mutant, followed by its options."""
         if self.edits[0].file.startswith("src/remote/deployment/") or re.match(r"D\d", self.breaks):
             return "fleet_days --deployment"
-        return "fleet_days" if self.edits[0].file.startswith(("src/remote/", "src/near/")) else "simulate"
+        return "fleet_days" if self.edits[0].file.startswith(("src/remote/", "src/remote/near/")) else "simulate"
 
     def mutated_files(self) -> dict[str, str]:
         """Returns the mutated text of each file that it changes."""

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use distributed_consistent_cache::embedded::node::Node;
 use distributed_consistent_cache::embedded::protocol::anti_entropy::{KeyName, Listing};
-use distributed_consistent_cache::embedded::protocol::item::Items;
+use distributed_consistent_cache::embedded::protocol::item::{Item, Items};
 use distributed_consistent_cache::embedded::protocol::version_vector::VersionVector;
 use distributed_consistent_cache::embedded::protocol::{Reply, Request, Written};
 use distributed_consistent_cache::model::hash::digest;
@@ -58,7 +58,7 @@ fn items(node: &Node, write: Write<'_>, counter: u64) -> Items {
         incarnation: node.peer().incarnation,
         counter,
     };
-    items.push(write.item(dot));
+    items.push(Item::of_write(&write, dot));
     items
 }
 

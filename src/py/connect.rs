@@ -20,17 +20,17 @@ use super::runtime::interrupts::connecting;
 use super::runtime::unwinding::Run;
 use super::settings::parse_settings;
 use super::timestamps;
-use crate::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
-use crate::model::error::Error;
-use crate::model::lifetime::Ttl;
-use crate::near;
-use crate::remote::backend::OnDataLoss;
-use crate::remote::connect::Options;
-use crate::remote::engine::Servers;
-use crate::remote::publisher::Reporting;
-use crate::remote::targets::{Target, parse_urls};
-use crate::system::warn_once::log_once;
-use crate::values::ValueCodec;
+use dcc_core::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
+use dcc_core::model::error::Error;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::system::warn_once::log_once;
+use dcc_core::values::ValueCodec;
+use dcc_remote::backend::OnDataLoss;
+use dcc_remote::connect::Options;
+use dcc_remote::engine::Servers;
+use dcc_remote::near;
+use dcc_remote::publisher::Reporting;
+use dcc_remote::targets::{Target, parse_urls};
 
 /// An empty server uses 1 to 2 MiB, and each connected process adds to that.
 const LOCAL_BYTES_MIN: u64 = 8 << 20;

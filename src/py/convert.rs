@@ -14,18 +14,18 @@ use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyIterator, PyList, PyString,
 use super::errors::{made, raise};
 use super::given::{shown, type_name};
 use super::runtime::unwinding::Run;
-use crate::embedded::cluster::Cluster;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::model::config::{
+use dcc_core::model::config::{
     Compression, NODE_BYTES_MAX, NODE_BYTES_MIN, Quorum, SigningKey, check_signing_key_count, parse_bytes,
 };
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::key::{KEY_BYTES_MAX, Key};
-use crate::model::lifetime::{Ttl, check_ttl};
-use crate::model::version::Timestamp;
-use crate::model::write::Condition;
-use crate::remote::engine::Servers;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::{KEY_BYTES_MAX, Key};
+use dcc_core::model::lifetime::{Ttl, check_ttl};
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Condition;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_remote::engine::Servers;
 
 /// A key: a `str` that UTF-8 can encode, at most 64 KiB of it.
 #[inline]

@@ -14,8 +14,10 @@ use pyo3::prelude::*;
 use super::convert;
 use super::runtime::native::WithoutGil;
 use super::runtime::unwinding::Run;
-use crate::remote::targets::{CredentialProvider, Credentials};
-use crate::system::signals::held_back;
+use dcc_core::system::signals::held_back;
+use dcc_remote::targets::{CredentialProvider, Credentials};
+
+const LOG_TARGET: &str = "distributed_consistent_cache::py::credentials";
 
 const MODULE: &str = "distributed_consistent_cache._credentials";
 
@@ -119,7 +121,7 @@ impl Refresher {
             .import(MODULE)
             .and_then(|module| module.run_method("restart", arguments))
         {
-            log::warn!("credentials are not refreshed in this process: {}", error.value(py));
+            log::warn!(target: LOG_TARGET, "credentials are not refreshed in this process: {}", error.value(py));
         }
     }
 

@@ -15,14 +15,14 @@ use super::fill::{as_keys, keys_of};
 use super::handle::Cache;
 use super::runtime::once::Once;
 use super::runtime::unwinding::call;
-use crate::model::key::Key;
-use crate::model::marker;
-use crate::model::version::{Timestamp, Version};
-use crate::remote::backend::Backend;
-use crate::remote::client::dependencies::NewMarker;
-use crate::store::Store;
-use crate::values::layout::tags_of;
-use crate::values::tags;
+use dcc_core::model::key::Key;
+use dcc_core::model::marker;
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::store::Store;
+use dcc_core::values::layout::tags_of;
+use dcc_core::values::tags;
+use dcc_remote::backend::Backend;
+use dcc_remote::client::dependencies::NewMarker;
 
 /// Returns the dependencies that the caller's context records, or `None`.
 static RECORDING: Once<Py<PyAny>> = Once::new();

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use crate::embedded::cluster::Cluster;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::observe::Observe;
-use crate::remote::engine::Servers;
-use crate::store::Store;
-use crate::telemetry::counters::Counters;
+use dcc_core::observe::Observe;
+use dcc_core::store::Store;
+use dcc_core::telemetry::counters::Counters;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_remote::engine::Servers;
 
 /// Where a cache stores its entries.
 #[derive(Clone)]

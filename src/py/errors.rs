@@ -27,8 +27,8 @@ use std::path::Path;
 use super::given::text_of;
 use super::runtime::native::WithoutGil;
 use super::runtime::unwinding::Run;
-use crate::model::error::{Error, IS_REPLACED};
-use crate::model::shown::{Shown, ShownWhole};
+use dcc_core::model::error::{Error, IS_REPLACED};
+use dcc_core::model::shown::{Shown, ShownWhole};
 
 /// The module that users see.
 const MODULE: &str = "distributed_consistent_cache";
@@ -251,9 +251,9 @@ pub(super) fn raise(error: Error) -> PyErr {
         Error::Quorum { .. } => &QUORUM,
         Error::Serialization(_) => &SERIALIZATION,
         Error::Snapshot { .. } => &SNAPSHOT,
-        // Restores are not nested.
-        Error::BrokenOff { .. } | Error::Server { .. } => &CACHE_ERROR,
         Error::Closed => &CLOSED,
+        // A server's error, and any variant that the core adds later.
+        _ => &CACHE_ERROR,
     };
     Python::attach(|py| kind.error(py, message))
 }

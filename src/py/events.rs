@@ -17,13 +17,15 @@ use super::engine::Engine;
 use super::errors::made;
 use super::runtime::native::WithoutGil;
 use super::runtime::unwinding::Run;
-use crate::embedded::cluster::Cluster;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::model::ids::NodeId;
-use crate::model::tokens;
-use crate::system::lock::{Mutex, RawLock, raw};
-use crate::system::signals::held_back;
-use crate::telemetry::events::{self, Became, Events, What};
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::tokens;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_core::system::signals::held_back;
+use dcc_core::telemetry::events::{self, Became, Events, What};
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
+
+const LOG_TARGET: &str = "distributed_consistent_cache::py::events";
 
 /// The shortest time between two reports of evictions.
 const EVICTIONS_EVERY: Duration = Duration::from_millis(250);
@@ -191,7 +193,7 @@ impl Listeners {
             return;
         }
         if let Err(error) = self.run(py, engine) {
-            log::warn!("callbacks of Cache.on_event will not run: {}", error.value(py));
+            log::warn!(target: LOG_TARGET, "callbacks of Cache.on_event will not run: {}", error.value(py));
         }
     }
 

@@ -23,19 +23,19 @@ use super::pickle::objects::LARGE_BYTES;
 use super::pickle::serialized_once::SerializedOnce;
 use super::runtime::native::WithoutGil;
 use super::timestamps::seconds_left;
-use crate::embedded::cluster::fills::NodeFill;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::model::error::{Error, Need};
-use crate::model::key::Key;
-use crate::model::lifetime::Ttl;
-use crate::model::marker;
-use crate::model::version::Timestamp;
-use crate::remote::client;
-use crate::remote::engine::Servers;
-use crate::store::fill::{Computed, FillStart};
-use crate::system::lock::Mutex;
-use crate::system::shortage;
-use crate::values::tags;
+use dcc_core::model::error::{Error, Need};
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::marker;
+use dcc_core::model::version::Timestamp;
+use dcc_core::store::fill::{Computed, FillStart};
+use dcc_core::system::lock::Mutex;
+use dcc_core::system::shortage;
+use dcc_core::values::tags;
+use dcc_embedded::cluster::fills::NodeFill;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_remote::client;
+use dcc_remote::engine::Servers;
 
 enum Open {
     Node(NodeFill<Embedded>),

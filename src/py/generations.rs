@@ -10,12 +10,12 @@ use super::errors::is_cache_error;
 use super::key_text::KeyText;
 use super::lookup::Reader;
 use super::pickle::decode::FetchedValue;
-use crate::embedded::cluster::get::Answer;
-use crate::model::hash::KeyHash;
-use crate::model::key::{KEY_BYTES_MAX, Key};
-use crate::model::known::Read;
-use crate::model::version::{Timestamp, Version};
-use crate::values::lent::BorrowedValue;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::key::{KEY_BYTES_MAX, Key};
+use dcc_core::model::known::Read;
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::values::lent::BorrowedValue;
+use dcc_embedded::cluster::get::Answer;
 
 /// The 16 bytes of a generation, as two little-endian words, which stay in registers.
 type Generation = (u64, u64);

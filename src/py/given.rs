@@ -12,8 +12,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PySlice, PyString, PyTuple, PyType};
 
 use super::runtime::unwinding::Run;
-use crate::model::shown::Shown;
-use crate::model::tokens;
+use dcc_core::model::shown::Shown;
+use dcc_core::model::tokens;
 
 /// An int of more bits is not written out: that takes time with the square of its length, and Python refuses it.
 const BITS_MAX: usize = 4096;

@@ -14,9 +14,9 @@ use super::asyncio::executor::LoopExecutor;
 use super::runtime::native::{WithoutGil, imported_modules};
 use super::runtime::once::intern;
 use super::runtime::unwinding::Run;
-use crate::remote::executor::LocalExecutor;
-use crate::system::block_on::{Scheduler, with_scheduler};
-use crate::system::stack;
+use dcc_core::system::block_on::{Scheduler, with_scheduler};
+use dcc_core::system::stack;
+use dcc_remote::executor::LocalExecutor;
 
 /// One call of a greenlet.
 struct GreenCall {

@@ -21,15 +21,15 @@ use super::runtime::native::WithoutGil;
 use super::runtime::once::intern;
 use super::runtime::process::{self, Background};
 use super::runtime::refcounts::ForeignCalls;
-use crate::embedded::cluster::Cluster;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::model::config::Quorum;
-use crate::model::key::Key;
-use crate::model::version::Timestamp;
-use crate::remote::engine::Servers;
-use crate::store::Store;
-use crate::values::ValueCodec;
-use crate::values::lent::Entry;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Timestamp;
+use dcc_core::store::Store;
+use dcc_core::values::ValueCodec;
+use dcc_core::values::lent::Entry;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_remote::engine::Servers;
 
 /// An in-process cache of N nodes that stores each entry on R of them. The
 /// newest timestamp wins. It is thread-safe. For a cache on Redis or Valkey,

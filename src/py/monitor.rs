@@ -17,11 +17,11 @@ use super::errors::{closed, raise};
 use super::runtime::interrupts::interruptible;
 use super::runtime::native::WithoutGil;
 use super::runtime::process;
-use crate::model::shown::Quoted;
-use crate::monitor::{Values, metrics, serve};
-use crate::observe::Observe;
-use crate::observe::services::Service;
-use crate::values::ValueCodec;
+use dcc_core::model::shown::Quoted;
+use dcc_core::observe::Observe;
+use dcc_core::observe::services::Service;
+use dcc_core::values::ValueCodec;
+use distributed_consistent_cache::monitor::{Values, metrics, serve};
 
 /// OpenMetrics text.
 pub(super) fn text<'py>(py: Python<'py>, engine: &dyn Observe, codec: &ValueCodec) -> PyResult<Bound<'py, PyString>> {

@@ -12,8 +12,8 @@ use super::green::wait_for;
 use super::handle::{Cache, miss};
 use super::pickle::decode::{FetchedValue, hit};
 use super::runtime::native::WithoutGil;
-use crate::model::ids::NodeId;
-use crate::values::lent::BorrowedValue;
+use dcc_core::model::ids::NodeId;
+use dcc_core::values::lent::BorrowedValue;
 
 /// A client of one node of a cache. Its reads return that node's current state.
 /// On servers, `put` and `remove` raise CacheError.

@@ -14,9 +14,9 @@ use super::handle::Cache;
 use super::hot::{Atoms, Call};
 use super::key_text::KeyText;
 use super::lookup::{Lookup, Options, Reader};
-use crate::model::key::Key;
-use crate::model::lifetime::Ttl;
-use crate::system::stripes::{FREE_THREADED, Striped};
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::system::stripes::{FREE_THREADED, Striped};
 
 /// What the native hit path has read for a call that it cannot answer.
 #[pyclass(frozen, name = "_NoHit", module = "distributed_consistent_cache")]

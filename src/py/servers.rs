@@ -12,12 +12,12 @@ use super::handle::Cache;
 use super::runtime::interrupts::{interruptible, watched};
 use super::runtime::unwinding::Run;
 use super::views::reports::SyncReport;
-use crate::model::error::Error;
-use crate::model::tokens;
-use crate::remote::client::check::Copies;
-use crate::remote::engine::Servers;
-use crate::remote::targets::parse_urls;
-use crate::store::{ShouldContinue, Store};
+use dcc_core::model::error::Error;
+use dcc_core::model::tokens;
+use dcc_core::store::{ShouldContinue, Store};
+use dcc_remote::client::check::Copies;
+use dcc_remote::engine::Servers;
+use dcc_remote::targets::parse_urls;
 
 /// Connects read-only: it creates no cache where none exists, and runs no
 /// background repair.

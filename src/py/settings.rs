@@ -12,8 +12,8 @@ use pyo3::types::PyString;
 
 use super::convert::Given;
 use super::given::shown;
-use crate::model::text::{parse_bool, trim};
-use crate::remote::targets::mask_urls;
+use dcc_core::model::text::{parse_bool, trim};
+use dcc_remote::targets::mask_urls;
 
 /// How a setting is written. With `OrOff`, a word such as "off" also means `None`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -138,11 +138,11 @@ pub(super) fn nullable<'py>(name: &str, value: Given<'py>) -> PyResult<Given<'py
 /// Shadows each argument with the result of [`optional`] or [`nullable`]. The variable's name is the setting's.
 macro_rules! parse_settings {
     (optional: $($name:ident),+) => {$(
-        let $name = $crate::py::settings::optional(stringify!($name), $name)?;
+        let $name = $crate::settings::optional(stringify!($name), $name)?;
         let $name = $name.as_ref();
     )+};
     (nullable: $($name:ident),+) => {$(
-        let $name = $crate::py::settings::nullable(stringify!($name), $name)?;
+        let $name = $crate::settings::nullable(stringify!($name), $name)?;
     )+};
 }
 pub(super) use parse_settings;

@@ -17,13 +17,13 @@ use super::errors::{is_cache_error, raise};
 use super::runtime::native::WithoutGil;
 use super::runtime::unwinding::Run;
 use super::{convert, timestamps};
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::snapshot::restore::{Restoring, Target};
-use crate::snapshot::verify::{self, Verifying};
-use crate::snapshot::{FORMAT, Info};
-use crate::telemetry::stats;
-use crate::values::ValueCodec;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::snapshot::restore::{Restoring, Target};
+use dcc_core::snapshot::verify::{self, Verifying};
+use dcc_core::snapshot::{FORMAT, Info};
+use dcc_core::telemetry::stats;
+use dcc_core::values::ValueCodec;
 
 pub(super) fn save(py: Python<'_>, engine: &Engine, path: &Bound<'_, PyAny>) -> PyResult<SaveReport> {
     let path = convert::path(path)?;

@@ -1,11 +1,11 @@
 //! The parts of a put besides its key and value, and a put that owns those for an event loop.
 
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::lifetime::Lifetime;
-use crate::model::value::{Form, Value};
-use crate::model::version::Timestamp;
-use crate::model::write::{Condition, Write};
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::{Condition, Write};
 
 /// When a put is made, when it expires, and on what condition.
 #[derive(Clone, Copy)]

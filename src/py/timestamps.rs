@@ -10,16 +10,16 @@ use pyo3::prelude::*;
 use super::convert;
 use super::errors::timestamp_warning;
 use super::green::wait_and_catch;
-use crate::model::hybrid_clock;
-use crate::model::key::Key;
-use crate::model::lifetime::Ttl;
-use crate::model::shown::Quoted;
-use crate::model::version::{Kind, Timestamp};
-use crate::model::write::Condition;
-use crate::snapshot::restore::Ahead;
-use crate::store::retry::{Attempt, Written, retry_after_skew};
-use crate::store::{Outcome, RejectReason, Store};
-use crate::system::block_on::block_on;
+use dcc_core::model::hybrid_clock;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::shown::Quoted;
+use dcc_core::model::version::{Kind, Timestamp};
+use dcc_core::model::write::Condition;
+use dcc_core::snapshot::restore::Ahead;
+use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
+use dcc_core::store::{Outcome, RejectReason, Store};
+use dcc_core::system::block_on::block_on;
 
 /// A clock that is further ahead than this causes a warning.
 const AHEAD_MIN: Duration = Duration::from_secs(60);

@@ -3,7 +3,7 @@
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-use crate::remote::targets::{self, Target};
+use dcc_remote::targets::{self, Target};
 
 /// Split a list of server URLs as `Cache.connect` does. Does not validate them.
 #[pyfunction]

@@ -7,7 +7,7 @@ use super::protocol::member::State;
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::{ServerBatch, Transport};
 use super::status::{NO_CLIENT_LIMIT, VOLATILE};
-use crate::model::ids::NodeId;
+use dcc_core::model::ids::NodeId;
 
 /// A cache's own keys have no TTL either: its metadata, its member list and its hints.
 const OWN_KEYS_MAX: u64 = 10;

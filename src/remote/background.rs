@@ -9,14 +9,16 @@ use super::engine::Servers;
 use super::events::ServerEvents;
 use super::protocol::member::State;
 use super::status::log_advice;
-use crate::model::ids::NodeId;
-use crate::system::block_on::block_on;
-use crate::system::signals::begin;
+use dcc_core::model::ids::NodeId;
+use dcc_core::system::block_on::block_on;
+use dcc_core::system::signals::begin;
+
+const LOG_TARGET: &str = "distributed_consistent_cache::remote::background";
 
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
 /// The shortest time between two heartbeats when failing calls ask for early ones.
-pub(crate) const EARLY_HEARTBEAT: Duration = Duration::from_millis(200);
+pub const EARLY_HEARTBEAT: Duration = Duration::from_millis(200);
 
 /// How often a fleet's touches are sent. A server's LRU clock counts seconds, and each message costs it as much as a read.
 const TOUCH_EVERY: Duration = Duration::from_millis(250);
@@ -39,7 +41,9 @@ impl Servers {
         let servers = Arc::downgrade(self);
         match begin("cache-fleet", move || run(&servers, &initial, &woken)) {
             Ok(_) => *background = Some(wake),
-            Err(error) => log::warn!("cannot start the heartbeat thread, so calls send heartbeats themselves: {error}"),
+            Err(error) => {
+                log::warn!(target: LOG_TARGET, "cannot start the heartbeat thread, so calls send heartbeats themselves: {error}")
+            }
         }
     }
 
@@ -93,7 +97,7 @@ fn open(servers: &Weak<Servers>) -> Option<Arc<Servers>> {
 }
 
 /// The pause between two heartbeats. A lagging server must be noticed before near-cache entries exceed their staleness bound.
-pub(crate) fn heartbeat_pause(settings: &Settings) -> Duration {
+pub fn heartbeat_pause(settings: &Settings) -> Duration {
     settings
         .near
         .map_or(HEARTBEAT, |near| HEARTBEAT.min(near.staleness / 2))

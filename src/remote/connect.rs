@@ -14,14 +14,14 @@ use super::publisher::Reporting;
 use super::selection::Selection;
 use super::status::warn_if_unused;
 use super::transport::RespTransport;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::hybrid_clock::ManualClock;
-use crate::model::shown::Shown;
 use crate::near;
-use crate::store::{ShouldContinue, throttled};
-use crate::system::block_on::block_on;
-use crate::wire::{self, Accepts, Endpoint, Target, parse_urls};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock::ManualClock;
+use dcc_core::model::shown::Shown;
+use dcc_core::store::{ShouldContinue, throttled};
+use dcc_core::system::block_on::block_on;
+use dcc_resp::wire::{self, Accepts, Endpoint, Target, parse_urls};
 
 /// The options of a cache on servers. Released programs may name every field, so none is added.
 #[derive(Clone, Debug)]

@@ -20,22 +20,22 @@ use super::selection::Selection;
 pub use super::status::ServerStatus;
 use super::status::same_as;
 use super::transport::endpoint;
-use crate::model::dictionary::Dictionary;
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
 use crate::near::Near;
-use crate::observe::recent::Recent;
-use crate::observe::services::Services;
-use crate::store::{ShouldContinue, WarnOnce, throttled};
-use crate::system::block_on::{block_on, block_on_while};
-use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
-use crate::telemetry::events::Events;
-use crate::telemetry::profile::Profile;
-use crate::wire::ConnectionError;
+use dcc_core::model::dictionary::Dictionary;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::observe::recent::Recent;
+use dcc_core::observe::services::Services;
+use dcc_core::store::{ShouldContinue, WarnOnce, throttled};
+use dcc_core::system::block_on::{block_on, block_on_while};
+use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw};
+use dcc_core::telemetry::events::Events;
+use dcc_core::telemetry::profile::Profile;
+use dcc_resp::wire::ConnectionError;
 
 /// A cache on Valkey or Redis servers. Any number of threads may share it.
 pub struct Servers {
-    pub(crate) client: Client<Selection>,
+    pub client: Client<Selection>,
     pub(super) events: Arc<Events>,
     pub(super) warned: WarnOnce,
     pub(super) recent: Recent,

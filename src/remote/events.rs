@@ -6,8 +6,8 @@
 use super::backend::Roster;
 use super::protocol::member::State;
 use super::status::ServerStatus;
-use crate::model::ids::NodeId;
-use crate::telemetry::events::{Became, Events, What};
+use dcc_core::model::ids::NodeId;
+use dcc_core::telemetry::events::{Became, Events, What};
 
 /// The states that were last reported.
 pub(super) struct ServerEvents {

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use crate::system::lock::Mutex;
-use crate::wire::EventLoop;
+use dcc_core::system::lock::Mutex;
+use dcc_resp::wire::EventLoop;
 
 /// One call to the servers.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send>>;

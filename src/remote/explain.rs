@@ -7,18 +7,18 @@ use super::engine::Servers;
 use super::protocol::member::State;
 use super::protocol::monitoring::Monitoring;
 use super::protocol::record::HEADER_BYTES;
-use crate::model::error::Error;
-use crate::model::hybrid_clock::age;
-use crate::model::key::Key;
-use crate::model::value::Value;
 use crate::near::Usage;
 use crate::near::{Here, Near};
-use crate::observe::explained::{Explanation, INVALIDATED, OwnerReport};
-use crate::store::tags::why_invalid;
-use crate::system::block_on::block_on;
-use crate::telemetry::counters::Miss;
-use crate::values::layout::tags_of;
-use crate::values::tags;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock::age;
+use dcc_core::model::key::Key;
+use dcc_core::model::value::Value;
+use dcc_core::observe::explained::{Explanation, INVALIDATED, OwnerReport};
+use dcc_core::store::tags::why_invalid;
+use dcc_core::system::block_on::block_on;
+use dcc_core::telemetry::counters::Miss;
+use dcc_core::values::layout::tags_of;
+use dcc_core::values::tags;
 
 impl Servers {
     /// Reports what each owner holds for a key, and what a read would return.

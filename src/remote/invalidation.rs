@@ -21,14 +21,16 @@ use super::backend::{Backend, ServerState};
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{Member, MemberId};
 use super::transport::{RespTransport, run_of};
-use crate::model::hybrid_clock::steady_now_us;
-use crate::model::key::Key;
 use crate::near::{Near, Scope};
-use crate::resp::{Commands, List, Reply};
-use crate::system::lock::{Mutex, RawLock, raw};
-use crate::system::signals::begin;
-use crate::system::warn_once::warn_once;
-use crate::wire::{ConnectionError, Server, ServerError, ServerInfo, Trouble};
+use dcc_core::model::hybrid_clock::steady_now_us;
+use dcc_core::model::key::Key;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_core::system::signals::begin;
+use dcc_core::system::warn_once::warn_once;
+use dcc_resp::codec::{Commands, List, Reply};
+use dcc_resp::wire::{ConnectionError, Server, ServerError, ServerInfo, Trouble};
+
+const LOG_TARGET: &str = "distributed_consistent_cache::remote::invalidation";
 
 /// The wait before reconnecting a listener.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -105,7 +107,7 @@ impl Trackers {
             match begin(format!("cache-near-{}", member_id.id), move || listener.run()) {
                 Ok(_) => drop(trackers.insert(*member_id, tracker)),
                 Err(error) => {
-                    log::warn!("cannot start the invalidation listener, so near-cache entries expire early: {error}")
+                    log::warn!(target: LOG_TARGET, "cannot start the invalidation listener, so near-cache entries expire early: {error}")
                 }
             }
         }

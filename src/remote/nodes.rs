@@ -8,16 +8,16 @@ use super::engine::Servers;
 use super::protocol::member::State;
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::{ServerBatch, Transport};
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::known::{Known, Read};
-use crate::model::value::Value;
-use crate::store::{Found, ShouldContinue, Visit, throttled};
-use crate::system::block_on::{block_on, block_on_while};
-use crate::telemetry::events::What;
-use crate::telemetry::stats::SyncReport;
-use crate::values::lent::BorrowedValue;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::{Known, Read};
+use dcc_core::model::value::Value;
+use dcc_core::store::{Found, ShouldContinue, Visit, throttled};
+use dcc_core::system::block_on::{block_on, block_on_while};
+use dcc_core::telemetry::events::What;
+use dcc_core::telemetry::stats::SyncReport;
+use dcc_core::values::lent::BorrowedValue;
 
 impl Servers {
     /// The reachable servers that own a key, in read order.

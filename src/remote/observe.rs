@@ -7,17 +7,17 @@ use super::backend::Backend;
 use super::engine::Servers;
 use super::protocol::member::Part;
 use super::status::ServerStatus;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::observe::explained::Explanation;
-use crate::observe::recent::Recent;
-use crate::observe::services::Services;
-use crate::observe::{Observe, OnRing, RingReport};
-use crate::store::{ShouldContinue, Store, throttled};
-use crate::system::block_on::block_on;
-use crate::telemetry::counters::Call;
-use crate::telemetry::servers::ServerReport;
-use crate::telemetry::stats::{Gauges, NodeReport, NodeStats, Statistics};
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::observe::explained::Explanation;
+use dcc_core::observe::recent::Recent;
+use dcc_core::observe::services::Services;
+use dcc_core::observe::{Observe, OnRing, RingReport};
+use dcc_core::store::{ShouldContinue, Store, throttled};
+use dcc_core::system::block_on::block_on;
+use dcc_core::telemetry::counters::Call;
+use dcc_core::telemetry::servers::ServerReport;
+use dcc_core::telemetry::stats::{Gauges, NodeReport, NodeStats, Statistics};
 
 /// Scan steps per server for frequent callers such as `/metrics`. The cost does not depend on the number of keys, and
 /// the count is exact up to two thousand keys.

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use super::backend::{Backend, WriteOptions};
 use super::engine::Servers;
-use crate::model::dictionary::Dictionary;
-use crate::model::error::Error;
-use crate::model::value::{Form, Value};
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
-use crate::snapshot::restore::{Fate, Restoring, Target, Writes};
-use crate::store::Store;
-use crate::system::block_on::block_on;
-use crate::telemetry::stats::RestoreReport;
-use crate::values::{ValueCodec, layout};
+use dcc_core::model::dictionary::Dictionary;
+use dcc_core::model::error::Error;
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_core::snapshot::restore::{Fate, Restoring, Target, Writes};
+use dcc_core::store::Store;
+use dcc_core::system::block_on::block_on;
+use dcc_core::telemetry::stats::RestoreReport;
+use dcc_core::values::{ValueCodec, layout};
 
 /// Servers as the target of a restore.
 pub struct IntoServers<'s> {

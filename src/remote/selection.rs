@@ -26,17 +26,17 @@ use super::protocol::request::{Request, Response};
 use super::protocol::transport::{ServerBatch, Transport};
 use super::status::ServerStatus;
 use super::transport::RespTransport;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::key::Key;
-use crate::model::lifetime::Lifetime;
-use crate::model::write::Write;
-use crate::system::lock::RawLock;
-use crate::wire::ConnectionError;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::write::Write;
+use dcc_core::system::lock::RawLock;
+use dcc_resp::wire::ConnectionError;
 
 /// The backend of a cache on real servers.
-pub(crate) struct Selection {
+pub struct Selection {
     shared: Arc<Shared>,
     deployment: Deployment<RespTransport>,
     fleet: Fleet<RespTransport>,

@@ -3,10 +3,12 @@
 use super::backend::Problem;
 use super::protocol::member::State;
 use super::protocol::request::{AHEAD_MAX_MS, Memory};
-use crate::model::ids::NodeId;
-use crate::model::shown::Shown;
-use crate::system::warn_once::log_once;
-use crate::wire::{ConnectionError, Health, ServerError, ServerErrorKind, Trouble};
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::shown::Shown;
+use dcc_core::system::warn_once::log_once;
+use dcc_resp::wire::{ConnectionError, Health, ServerError, ServerErrorKind, Trouble};
+
+const LOG_TARGET: &str = "distributed_consistent_cache::remote::status";
 
 pub(super) const VOLATILE: &str = "its maxmemory-policy evicts only keys with a TTL, and some entries have none, so it will refuse writes \
                         once they fill it: set maxmemory-policy to allkeys-lru, or give every entry a TTL (default_ttl=)";
@@ -158,14 +160,14 @@ fn of_clock(ahead_us: i64) -> Option<&'static str> {
 /// Warns about given servers that the existing fleet does not use, and about fewer replicas than this client asked for.
 pub(super) fn warn_if_unused(unused: &[String], found_replicas: u8, replicas: u8) {
     for address in unused {
-        log::warn!(
+        log::warn!(target: LOG_TARGET,
             "{}: not used, because the existing fleet with this prefix does not list it. Add it with add_server or \
              `dccache fleet add`",
             Shown(address)
         );
     }
     if found_replicas < replicas {
-        log::warn!(
+        log::warn!(target: LOG_TARGET,
             "the existing fleet with this prefix keeps its replicas={found_replicas} (asked for: {replicas}). For another \
              number, use a new prefix"
         );

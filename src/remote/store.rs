@@ -6,20 +6,20 @@ use std::time::Duration;
 use super::backend::{Backend, WriteOptions};
 use super::client::put::VALUE_BYTES_MAX;
 use super::engine::Servers;
-use crate::model::config::Quorum;
-use crate::model::dictionary::{Dictionary, DictionaryId, Library};
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::lifetime::{Lifetime, Ttl};
-use crate::model::value::Value;
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
-use crate::store::{Cleared, Found, Keys, Outcome, RejectReason, ShouldContinue, Store, Visit, VisitMany, WarnOnce};
-use crate::system::block_on::block_on;
-use crate::telemetry::counters::Counters;
-use crate::telemetry::events::Events;
-use crate::telemetry::stats::SyncReport;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::dictionary::{Dictionary, DictionaryId, Library};
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_core::store::{Cleared, Found, Keys, Outcome, RejectReason, ShouldContinue, Store, Visit, VisitMany, WarnOnce};
+use dcc_core::system::block_on::block_on;
+use dcc_core::telemetry::counters::Counters;
+use dcc_core::telemetry::events::Events;
+use dcc_core::telemetry::stats::SyncReport;
 
 /// Values on servers use no compression dictionaries, because every process would need the same ones. Only a snapshot that is
 /// being restored has some.

@@ -16,9 +16,9 @@ use super::protocol::request::{Request, Response};
 use super::protocol::slot::slot_of;
 use super::protocol::transport::{ServerBatch, Transport};
 use super::publisher::{Published, Publisher};
-use crate::model::ids::NodeId;
-use crate::telemetry::near::{ScopeReport, Staleness};
-use crate::telemetry::profile::{KeysSummary, Profile};
+use dcc_core::model::ids::NodeId;
+use dcc_core::telemetry::near::{ScopeReport, Staleness};
+use dcc_core::telemetry::profile::{KeysSummary, Profile};
 
 /// A summary that a full server evicts is published again for this long after the process was last used.
 const GUARD_US: u64 = 15_000_000;

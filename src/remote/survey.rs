@@ -8,10 +8,10 @@ use super::backend::{Backend, ServerState};
 use super::engine::Servers;
 use super::protocol::keyspace::prefix_of_metadata;
 use super::protocol::monitoring::{Monitoring, PERIOD_MS, Period};
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::store::ShouldContinue;
-use crate::system::block_on::block_on;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::store::ShouldContinue;
+use dcc_core::system::block_on::block_on;
 
 /// The most bytes of summaries that are read. It is enough for several thousand processes.
 const SUMMARIES_BYTES_MAX: usize = 64 << 20;

@@ -6,17 +6,17 @@
 use std::collections::HashSet;
 
 use super::oracle::Violation;
-use crate::embedded::cluster::Cluster;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::embedded::runtime::simulated::Chance;
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::config::Config;
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::value::Value;
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
+use dcc_core::model::config::Config;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::{Runtime, Wait};
 
 const NODE_BYTES: u64 = 128 << 10;
 const VALUE_BYTES_MAX: usize = 200;

@@ -1,6 +1,6 @@
 """A near cache drops the keys whose invalidations cost more than their hits save, and tries them again.
 
-The rules and their times are tested in src/near, without a clock. These tests wait for what real listeners then do.
+The rules and their times are tested in src/remote/near, without a clock. These tests wait for what real listeners then do.
 """
 
 import contextlib

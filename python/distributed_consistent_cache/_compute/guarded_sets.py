@@ -1,7 +1,7 @@
 """Guarded sets: a `set` or `add` after a miss loses to another context's delete since that miss, and to nothing else.
 
 Used by the Django and Flask backends, and by a cache with `guard_sets`. `_recent.py` knows what the caller has missed,
-and the native module decides (`src/store/guarded_set.rs`). A key that the caller has not missed takes the plain call.
+and the native module decides (`src/core/store/guarded_set.rs`). A key that the caller has not missed takes the plain call.
 
 A lock is taken with `add` too, and must not look taken because another holder has released it. So no `add` loses
 to a release. That is a delete by the process that has added the key without a miss, or by the context that has added a

@@ -5,13 +5,13 @@
 //! Invariant: read-only. A prediction covers all reads since the cache was created, as if it had always had that size.
 
 use super::Cluster;
-use crate::embedded::node::entry_bytes;
-use crate::embedded::runtime::Runtime;
-use crate::model::error::Error;
-use crate::model::write::Write;
-use crate::ring::partition_count;
-use crate::store::ShouldContinue;
-use crate::telemetry::miss_ratio::Use;
+use crate::node::entry_bytes;
+use crate::runtime::Runtime;
+use dcc_core::model::error::Error;
+use dcc_core::model::write::Write;
+use dcc_core::ring::partition_count;
+use dcc_core::store::ShouldContinue;
+use dcc_core::telemetry::miss_ratio::Use;
 
 /// The sizes to predict, as multiples of the current size.
 pub const SIZES: [f64; 5] = [0.25, 0.5, 1.0, 2.0, 4.0];

@@ -17,13 +17,13 @@
 //! Invariant: each step is self-contained. If a message is lost or a node fails, the exchange ends with nothing half
 //! done, and the next round starts over.
 
-use crate::embedded::gossip::Topics;
-use crate::embedded::protocol::anti_entropy::{Begun, Brief, Compared, Delta, Listing, Older};
-use crate::embedded::protocol::version_vector::VersionVector;
-use crate::embedded::protocol::{Peer, Reply, Request};
-use crate::embedded::runtime::Unreached;
-use crate::model::ids::PartitionId;
-use crate::telemetry::stats::SyncReport;
+use crate::gossip::Topics;
+use crate::protocol::anti_entropy::{Begun, Brief, Compared, Delta, Listing, Older};
+use crate::protocol::version_vector::VersionVector;
+use crate::protocol::{Peer, Reply, Request};
+use crate::runtime::Unreached;
+use dcc_core::model::ids::PartitionId;
+use dcc_core::telemetry::stats::SyncReport;
 use std::borrow::Cow;
 
 /// The approximate size of one chunk of a pull. It bounds how long a node is locked to copy the items.

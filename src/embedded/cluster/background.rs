@@ -12,10 +12,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::Cluster;
-use crate::embedded::runtime::Runtime;
-use crate::model::ids::NodeId;
-use crate::system::shortage;
-use crate::system::signals::{begin, join};
+use crate::runtime::Runtime;
+use dcc_core::model::ids::NodeId;
+use dcc_core::system::shortage;
+use dcc_core::system::signals::{begin, join};
+
+const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::background";
 
 /// The pause between two steps of training.
 const TRAINING_INTERVAL: Duration = Duration::from_millis(100);
@@ -71,7 +73,7 @@ impl<R: Runtime + 'static> Cluster<R> {
                     self.has_no_tick.store(false, Ordering::Relaxed);
                 }
             }
-            Err(error) => log::warn!("cannot start the background thread for {name}: {error}"),
+            Err(error) => log::warn!(target: LOG_TARGET, "cannot start the background thread for {name}: {error}"),
         }
     }
 }
@@ -85,7 +87,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// Closes the cache, and waits for its services and for background work in progress. Gossip stops, and every later
-    /// call fails with [`Error::Closed`](crate::model::error::Error::Closed).
+    /// call fails with [`Error::Closed`](dcc_core::model::error::Error::Closed).
     pub fn close(&self) {
         for thread in self.tell_to_end() {
             join(thread);

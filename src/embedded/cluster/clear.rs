@@ -10,11 +10,11 @@ use std::sync::atomic::Ordering;
 
 use super::Cluster;
 use super::view::{Member, State};
-use crate::embedded::protocol::Peer;
-use crate::embedded::runtime::Runtime;
-use crate::model::error::Error;
-use crate::model::hybrid_clock;
-use crate::system::{shortage, workers};
+use crate::protocol::Peer;
+use crate::runtime::Runtime;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock;
+use dcc_core::system::{shortage, workers};
 
 impl<R: Runtime> Cluster<R> {
     /// Deletes everything that was written until now.

@@ -8,15 +8,15 @@
 use rayon::prelude::*;
 
 use super::Cluster;
-use crate::embedded::runtime::Runtime;
-use crate::model::key::Key;
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
-use crate::store::Cleared;
-use crate::store::RejectReason;
-use crate::store::{Keys, ShouldContinue};
-use crate::system::shortage;
-use crate::system::workers;
+use crate::runtime::Runtime;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_core::store::Cleared;
+use dcc_core::store::RejectReason;
+use dcc_core::store::{Keys, ShouldContinue};
+use dcc_core::system::shortage;
+use dcc_core::system::workers;
 
 /// Removes per step: a few milliseconds of work.
 const REMOVES_A_STEP: usize = 8192;

@@ -13,12 +13,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::Cluster;
 use super::view::{State, View};
-use crate::embedded::protocol::{Reply, Request};
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::atomic::UpdateIf;
-use crate::model::dictionary::{Dictionary, DictionaryId, Library};
-use crate::model::ids::NodeId;
-use crate::values::layout;
+use crate::protocol::{Reply, Request};
+use crate::runtime::{Runtime, Wait};
+use dcc_core::model::atomic::UpdateIf;
+use dcc_core::model::dictionary::{Dictionary, DictionaryId, Library};
+use dcc_core::model::ids::NodeId;
+use dcc_core::values::layout;
 
 impl<R: Runtime> Cluster<R> {
     /// The dictionaries that values may need.

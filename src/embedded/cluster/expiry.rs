@@ -11,15 +11,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Cluster;
-use crate::embedded::protocol::{Peer, Request};
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::model::lifetime::{Lifetime, Ttl};
-use crate::model::version::Version;
-use crate::model::write::{Condition, Write};
-use crate::values::lent::BorrowedValue;
+use crate::protocol::{Peer, Request};
+use crate::runtime::{Runtime, Wait};
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::version::Version;
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::values::lent::BorrowedValue;
 
 /// How often `touch` retries when it keeps losing to newer writes.
 const TOUCHES_MAX: u32 = 40;

@@ -9,22 +9,22 @@ use std::time::Duration;
 
 use super::Cluster;
 use super::view::State;
-use crate::embedded::cluster::get::Answer;
-use crate::embedded::node::inventory::Described;
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::error::Error;
-use crate::model::hybrid_clock::age;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::model::version::Kind;
-use crate::observe::explained::{Explanation, INVALIDATED, OwnerReport};
-use crate::store::tags::why_invalid;
-use crate::store::{Found, Store};
-use crate::telemetry::counters::Miss;
-use crate::values::layout::tags_of;
-use crate::values::lent::BorrowedValue;
-use crate::values::tags;
+use crate::cluster::get::Answer;
+use crate::node::inventory::Described;
+use crate::runtime::{Runtime, Wait};
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock::age;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::version::Kind;
+use dcc_core::observe::explained::{Explanation, INVALIDATED, OwnerReport};
+use dcc_core::store::tags::why_invalid;
+use dcc_core::store::{Found, Store};
+use dcc_core::telemetry::counters::Miss;
+use dcc_core::values::layout::tags_of;
+use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::tags;
 
 /// Nodes receive the time at least this often, in milliseconds, which limits the precision of last-use times.
 const TOLD_MS: u64 = 100;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::Cluster;
-use crate::embedded::runtime::Runtime;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::write::{Condition, Write};
-use crate::store::Store;
-use crate::store::fill::FillStart;
-use crate::system::lock::{Mutex, RawLock, raw};
+use crate::runtime::Runtime;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::Store;
+use dcc_core::store::fill::FillStart;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
 
 /// The number of counters. A write takes the lock only if a running fill shares its key's counter.
 const COUNTERS: usize = 256;

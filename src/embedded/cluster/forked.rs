@@ -7,12 +7,12 @@
 use std::sync::atomic::Ordering;
 
 use super::Cluster;
-use crate::embedded::runtime::Runtime;
-use crate::system::lock::OnlyThread;
-use crate::system::lock::{RawLock, raw};
+use crate::runtime::Runtime;
+use dcc_core::system::lock::OnlyThread;
+use dcc_core::system::lock::{RawLock, raw};
 
 impl<R: Runtime> Cluster<R> {
-    /// Visits each of the cluster's locks: see [`Forked::locks`](crate::system::fork::Forked::locks).
+    /// Visits each of the cluster's locks: see [`Forked::locks`](dcc_core::system::fork::Forked::locks).
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         // Its holder takes the other locks, so it comes first.
         each(raw(&self.changes));

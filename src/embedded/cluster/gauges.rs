@@ -10,17 +10,17 @@ use std::collections::HashMap;
 use super::Cluster;
 use super::scan::{Alike, Whom};
 use super::view::View;
-use crate::embedded::node::Node;
-use crate::embedded::protocol::version_vector::{Dot, VersionVector};
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::error::Error;
-use crate::model::hash::KeyPrint;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::model::version::{Timestamp, Version};
-use crate::store::ShouldContinue;
-use crate::telemetry::gauges::{Gauges, ReplicaSample};
+use crate::node::Node;
+use crate::protocol::version_vector::{Dot, VersionVector};
+use crate::runtime::{Runtime, Wait};
+use dcc_core::model::error::Error;
+use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::store::ShouldContinue;
+use dcc_core::telemetry::gauges::{Gauges, ReplicaSample};
 
 /// The sample of keys in use, over all nodes. Each key costs about two visits to a node.
 const SAMPLED_KEYS_MAX: usize = 2048;

@@ -15,15 +15,15 @@
 //! stand in for the owners that have not pulled yet.
 
 use super::routes::Routes;
-use crate::embedded::protocol::Peer;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::known::{Known, Read};
-use crate::model::node_set::NodeSet;
-use crate::model::version::Timestamp;
-use crate::model::version::{Kind, Version};
-use crate::telemetry::counters::Miss;
+use crate::protocol::Peer;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::known::{Known, Read};
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::version::{Kind, Version};
+use dcc_core::telemetry::counters::Miss;
 
 /// The result of a read. Kept small so that it is returned in registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -264,9 +264,9 @@ impl Get {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::embedded::cluster::view::View;
-    use crate::embedded::protocol::version_vector::Incarnation;
-    use crate::model::config::Config;
+    use crate::cluster::view::View;
+    use crate::protocol::version_vector::Incarnation;
+    use dcc_core::model::config::Config;
 
     fn at(timestamp: u64) -> Version {
         Version::put(Timestamp::new(timestamp).expect("small"), 0)

@@ -1,13 +1,13 @@
 //! Guarded sets on nodes in this process. The rules are in `store/guarded_set.rs`.
 
 use super::Cluster;
-use crate::embedded::runtime::Runtime;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
-use crate::store::guarded_set::{Deletion, Guarding, Versions, record_writes};
-use crate::store::{Outcome, Store};
+use crate::runtime::Runtime;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_core::store::guarded_set::{Deletion, Guarding, Versions, record_writes};
+use dcc_core::store::{Outcome, Store};
 
 impl<R: Runtime> Guarding for Cluster<R> {
     fn clock(&self) -> Timestamp {

@@ -8,14 +8,14 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 use super::Cluster;
-use crate::embedded::runtime::Runtime;
-use crate::model::hash::KeyHash;
-use crate::model::hybrid_clock;
-use crate::model::key::Key;
-use crate::model::marker;
-use crate::model::version::{Kind, Timestamp};
-use crate::model::write::{Condition, Write};
-use crate::system::lock::{Mutex, RawLock, raw};
+use crate::runtime::Runtime;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::hybrid_clock;
+use dcc_core::model::key::Key;
+use dcc_core::model::marker;
+use dcc_core::model::version::{Kind, Timestamp};
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::system::lock::{Mutex, RawLock, raw};
 
 /// Threads that write different keys seldom wait for each other.
 const SHARDS: usize = 16;

@@ -7,14 +7,14 @@
 
 use super::Cluster;
 use super::get::Get;
-use crate::embedded::cluster::get::Answer;
-use crate::embedded::protocol::Peer;
-use crate::embedded::runtime::{Runtime, Unread, Wait};
-use crate::model::config::Quorum;
-use crate::model::ids::{NODES_MAX, NodeId};
-use crate::model::key::Key;
-use crate::model::known::{Known, Read};
-use crate::values::lent::BorrowedValue;
+use crate::cluster::get::Answer;
+use crate::protocol::Peer;
+use crate::runtime::{Runtime, Unread, Wait};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_core::model::key::Key;
+use dcc_core::model::known::{Known, Read};
+use dcc_core::values::lent::BorrowedValue;
 
 /// The end of a chain of keys.
 const END: u32 = u32::MAX;

@@ -16,19 +16,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::scan::paced;
 use super::view::{Member, State, View};
 use super::{Cluster, Now};
-use crate::embedded::node::partition_bytes;
-use crate::embedded::protocol::recency::UseTime;
-use crate::embedded::protocol::{Peer, Request};
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::atomic::UpdateIf;
-use crate::model::config::check_node_bytes;
-use crate::model::error::{Error, Need};
-use crate::model::ids::{NODES_MAX, NodeId, PartitionId};
-use crate::model::node_set::NodeSet;
-use crate::store::ShouldContinue;
-use crate::system::shortage;
-use crate::telemetry::events::What;
-use crate::telemetry::stats::SyncReport;
+use crate::node::partition_bytes;
+use crate::protocol::recency::UseTime;
+use crate::protocol::{Peer, Request};
+use crate::runtime::{Runtime, Wait};
+use dcc_core::model::atomic::UpdateIf;
+use dcc_core::model::config::check_node_bytes;
+use dcc_core::model::error::{Error, Need};
+use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::store::ShouldContinue;
+use dcc_core::system::shortage;
+use dcc_core::telemetry::events::What;
+use dcc_core::telemetry::stats::SyncReport;
+
+const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::membership";
 
 /// The most pull attempts of a recovering node. Gossip does the rest.
 const PULLS_MAX: u32 = 4;
@@ -66,7 +68,7 @@ impl<R: Runtime> Cluster<R> {
             ..member
         });
         drop(changes);
-        log::info!(
+        log::info!(target: LOG_TARGET,
             "node {id} {}",
             if state == State::Failed { "failed" } else { "is cut off" }
         );
@@ -98,7 +100,7 @@ impl<R: Runtime> Cluster<R> {
         let missed_since = self.missed_touches_since(node);
         if self.readmit_node(node)? {
             moved = self.pull_missing(missed_since, &mut paced(go_on));
-            log::info!("node {node} recovered and pulled {} items", moved.items);
+            log::info!(target: LOG_TARGET, "node {node} recovered and pulled {} items", moved.items);
             self.events().tell(|| What::NodeRecovered {
                 node: node as NodeId,
                 items: moved.items,
@@ -149,7 +151,7 @@ impl<R: Runtime> Cluster<R> {
         let _pulling = Pulling::begin(&self.pulling);
         let id = self.admit_node(bytes_max)?;
         let moved = self.pull_missing(UseTime::MAX, &mut paced(go_on));
-        log::info!("node {id} joined and pulled {} items", moved.items);
+        log::info!(target: LOG_TARGET, "node {id} joined and pulled {} items", moved.items);
         self.events().tell(|| What::NodeJoined {
             node: id,
             items: moved.items,
@@ -265,7 +267,7 @@ impl<R: Runtime> Cluster<R> {
         self.publish(self.view().with_members(|members| members[usize::from(id)] = None));
         self.stop(id);
         drop(changes);
-        log::info!("node {id} left");
+        log::info!(target: LOG_TARGET, "node {id} left");
         self.events().tell(|| What::NodeLeft { node: id });
         Ok(())
     }
@@ -335,7 +337,7 @@ impl<R: Runtime> Cluster<R> {
             let id = member.peer.node;
             if member.state == State::Live {
                 self.stop(id);
-                log::warn!("node {id} dropped all its entries: its version vectors no longer fit in its capacity");
+                log::warn!(target: LOG_TARGET, "node {id} dropped all its entries: its version vectors no longer fit in its capacity");
                 self.events().tell(|| What::NodeFailed {
                     node: id,
                     memory_lost: true,

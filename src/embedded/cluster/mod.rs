@@ -48,27 +48,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::system::lock::{Mutex, MutexGuard};
 use arc_swap::ArcSwap;
+use dcc_core::system::lock::{Mutex, MutexGuard};
 
-use crate::embedded::node::Node;
-use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::version_vector::Incarnation;
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::config::Config;
-use crate::model::dictionary::{Dictionary, DictionaryId};
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::version::Timestamp;
-use crate::observe::recent::Recent;
-use crate::observe::services::Services;
-use crate::ring::partition_count;
-use crate::telemetry::counters::{self, Counters};
-use crate::telemetry::events::Events;
-use crate::telemetry::miss_ratio::Sample;
-use crate::telemetry::stats::NodeStats;
+use crate::node::Node;
+use crate::protocol::Peer;
+use crate::protocol::version_vector::Incarnation;
+use crate::runtime::{Runtime, Wait};
 use background::{Background, Training};
+use dcc_core::model::config::Config;
+use dcc_core::model::dictionary::{Dictionary, DictionaryId};
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Timestamp;
+use dcc_core::observe::recent::Recent;
+use dcc_core::observe::services::Services;
+use dcc_core::ring::partition_count;
+use dcc_core::telemetry::counters::{self, Counters};
+use dcc_core::telemetry::events::Events;
+use dcc_core::telemetry::miss_ratio::Sample;
+use dcc_core::telemetry::stats::NodeStats;
 use routes::Routes;
 use view::{Member, State, View};
 
@@ -128,7 +128,7 @@ pub struct Cluster<R: Runtime> {
     /// The requests for a sample of the keys, for sizing advice.
     sample: Sample,
     events: Arc<Events>,
-    told: crate::store::WarnOnce,
+    told: dcc_core::store::WarnOnce,
     fills: fills::Fills,
     key_markers: key_markers::KeyMarkers,
 }
@@ -170,7 +170,7 @@ impl<R: Runtime> Cluster<R> {
             services: Services::default(),
             sample: Sample::default(),
             events: Arc::default(),
-            told: crate::store::WarnOnce::default(),
+            told: dcc_core::store::WarnOnce::default(),
             fills: fills::Fills::new(),
             key_markers: key_markers::KeyMarkers::default(),
         };
@@ -206,7 +206,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// The timestamp of the last `clear`.
-    pub(crate) fn last_clear(&self) -> Option<Timestamp> {
+    pub fn last_clear(&self) -> Option<Timestamp> {
         Timestamp::new(self.cleared_us.load(Ordering::Relaxed)).filter(|at| at.get() > 0)
     }
 
@@ -240,7 +240,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// Fails with [`Error::Closed`] once the cache is closed.
     #[inline]
-    pub(crate) fn check_open(&self) -> Result<(), Error> {
+    pub fn check_open(&self) -> Result<(), Error> {
         if self.is_closed() { Err(Error::Closed) } else { Ok(()) }
     }
 

@@ -2,15 +2,15 @@
 
 use super::Cluster;
 use super::view::Member;
-use crate::embedded::runtime::Runtime;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::observe::explained::Explanation;
-use crate::observe::recent::Recent;
-use crate::observe::services::Services;
-use crate::observe::{Observe, OnRing, RingReport};
-use crate::store::ShouldContinue;
-use crate::telemetry::stats::{Gauges, Statistics};
+use crate::runtime::Runtime;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::observe::explained::Explanation;
+use dcc_core::observe::recent::Recent;
+use dcc_core::observe::services::Services;
+use dcc_core::observe::{Observe, OnRing, RingReport};
+use dcc_core::store::ShouldContinue;
+use dcc_core::telemetry::stats::{Gauges, Statistics};
 
 impl<R: Runtime> Observe for Cluster<R> {
     fn is_up(&self) -> bool {

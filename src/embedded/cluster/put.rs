@@ -14,20 +14,20 @@
 //! Invariant: on success, as many owners as the quorum requires have the write or a newer version.
 
 use super::routes::Routes;
-use crate::embedded::protocol::item::{Held, Items, Reissued};
-use crate::embedded::protocol::recency::UseTime;
-use crate::embedded::protocol::version_vector::{Dot, Incarnation};
-use crate::embedded::protocol::{Peer, Reply, Request, Written};
-use crate::embedded::runtime::Unreached;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::hybrid_clock::was_of_clock;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::known::Known;
-use crate::model::node_set::NodeSet;
-use crate::model::version::Version;
-use crate::model::write::Write;
-use crate::store::Outcome;
+use crate::protocol::item::{Held, Item, Items, Reissued};
+use crate::protocol::recency::UseTime;
+use crate::protocol::version_vector::{Dot, Incarnation};
+use crate::protocol::{Peer, Reply, Request, Written};
+use crate::runtime::Unreached;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::known::Known;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::version::Version;
+use dcc_core::model::write::Write;
+use dcc_core::store::Outcome;
 use std::borrow::Cow;
 
 /// The next action of a write.
@@ -416,7 +416,7 @@ impl<'a> Put<'a> {
                 },
                 Stage::Spread => match self.next_to_tell(routes) {
                     Some(owner) => {
-                        let item = self.write.item(self.dot);
+                        let item = Item::of_write(&self.write, self.dot);
                         return Step::Send(
                             owner,
                             Request::Update {

@@ -9,18 +9,18 @@
 
 use super::Cluster;
 use super::get::Get;
-use crate::embedded::cluster::get::Answer;
-use crate::embedded::node::{Visit, entry_bytes};
-use crate::embedded::runtime::{Runtime, Unread, Wait};
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::key::Key;
-use crate::model::known::{Known, Read};
-use crate::model::version::Timestamp;
-use crate::telemetry::counters::{self, Miss, RemovalReason};
-use crate::telemetry::miss_ratio::Use;
-use crate::values::lent::BorrowedValue;
+use crate::cluster::get::Answer;
+use crate::node::{Visit, entry_bytes};
+use crate::runtime::{Runtime, Unread, Wait};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::key::Key;
+use dcc_core::model::known::{Known, Read};
+use dcc_core::model::version::Timestamp;
+use dcc_core::telemetry::counters::{self, Miss, RemovalReason};
+use dcc_core::telemetry::miss_ratio::Use;
+use dcc_core::values::lent::BorrowedValue;
 
 impl<R: Runtime> Cluster<R> {
     /// Reads a key. On a hit, the last call of `visit` received the value. `promote` updates the LRU order.

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use super::Cluster;
 use super::dictionaries::Keeping;
-use crate::embedded::runtime::Runtime;
-use crate::model::config::Quorum;
-use crate::model::dictionary::{Dictionary, DictionaryId};
-use crate::model::error::Error;
-use crate::model::hybrid_clock;
-use crate::model::version::Timestamp;
-use crate::snapshot::restore::{Fate, Restoring, Target, Writes};
-use crate::telemetry::stats::RestoreReport;
-use crate::values::layout;
+use crate::runtime::Runtime;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::dictionary::{Dictionary, DictionaryId};
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock;
+use dcc_core::model::version::Timestamp;
+use dcc_core::snapshot::restore::{Fate, Restoring, Target, Writes};
+use dcc_core::telemetry::stats::RestoreReport;
+use dcc_core::values::layout;
 
 /// A cluster that a snapshot is being restored into.
 pub struct IntoNodes<'c, R: Runtime> {

@@ -16,15 +16,17 @@ use super::Cluster;
 use super::anti_entropy::AntiEntropy;
 use super::scan::paced;
 use super::view::View;
-use crate::embedded::gossip::{self, Need};
-use crate::embedded::protocol::recency::UseTime;
-use crate::embedded::protocol::{Peer, Reply, Request};
-use crate::embedded::runtime::{Runtime, Unreached, Wait};
-use crate::model::ids::{NodeId, PartitionId};
-use crate::store::ShouldContinue;
-use crate::system::workers;
-use crate::telemetry::events::What;
-use crate::telemetry::stats::SyncReport;
+use crate::gossip::{self, Need};
+use crate::protocol::recency::UseTime;
+use crate::protocol::{Peer, Reply, Request};
+use crate::runtime::{Runtime, Unreached, Wait};
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::store::ShouldContinue;
+use dcc_core::system::workers;
+use dcc_core::telemetry::events::What;
+use dcc_core::telemetry::stats::SyncReport;
+
+const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::rounds";
 
 /// `sync` gives up after this many rounds: there is a network partition, or writes arrive faster than they spread.
 const ROUNDS_MAX: u64 = 64;
@@ -135,7 +137,7 @@ impl<R: Runtime> Cluster<R> {
             idle_rounds = if moved.items == 0 { idle_rounds + 1 } else { 0 };
             if report.converged || idle_rounds == IDLE_ROUNDS_MAX || report.rounds == ROUNDS_MAX {
                 report.seconds = started.elapsed().as_secs_f64();
-                log::info!(
+                log::info!(target: LOG_TARGET,
                     "sync finished after {} rounds: {} items, {} bytes, {}",
                     report.rounds,
                     report.items,

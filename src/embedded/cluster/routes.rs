@@ -10,10 +10,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::view::View;
-use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::version_vector::Incarnation;
-use crate::model::ids::{NODES_MAX, NodeId, PartitionId};
-use crate::model::node_set::NodeSet;
+use crate::protocol::Peer;
+use crate::protocol::version_vector::Incarnation;
+use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
+use dcc_core::model::node_set::NodeSet;
 
 /// No owner.
 const NO_OWNER: u64 = 0;

@@ -19,14 +19,14 @@ use rayon::prelude::*;
 
 use super::view::View;
 use super::{Cluster, PATIENCE};
-use crate::embedded::node::{Node, Tally};
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::hash::KeyHash;
-use crate::model::ids::PartitionId;
-use crate::model::known::Known;
-use crate::model::node_set::NodeSet;
-use crate::store::{Keys, ShouldContinue};
-use crate::system::workers;
+use crate::node::{Node, Tally};
+use crate::runtime::{Runtime, Wait};
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::known::Known;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::store::{Keys, ShouldContinue};
+use dcc_core::system::workers;
 
 /// Long operations run in steps of about this length, and check for Ctrl-C between steps.
 pub(super) const STEP: Duration = Duration::from_millis(10);

@@ -12,17 +12,17 @@
 use std::time::Duration;
 
 use super::Cluster;
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::hybrid_clock;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::model::version::{Kind, Timestamp, Version};
-use crate::model::write::Write;
-use crate::store::Outcome;
-use crate::store::{RejectReason, TRIES_MAX, WarnOnce};
+use crate::runtime::{Runtime, Wait};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::version::{Kind, Timestamp, Version};
+use dcc_core::model::write::Write;
+use dcc_core::store::Outcome;
+use dcc_core::store::{RejectReason, TRIES_MAX, WarnOnce};
 
 impl<R: Runtime> Cluster<R> {
     /// Why a write with the timestamp `tried` was rejected. `by_clock` says that the clock supplied it, not the caller.
@@ -93,7 +93,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// The newest known version of a key, even if it was removed, evicted or has expired. During rebalancing this
     /// includes former owners, which have writes that the owners have yet to pull.
-    pub(crate) fn newest_known(&self, key: Key<'_>) -> Option<Version> {
+    pub fn newest_known(&self, key: Key<'_>) -> Option<Version> {
         let (mut restarts, mut no_changes) = (0, None);
         loop {
             let epoch = self.routes.epoch();

@@ -9,10 +9,10 @@ use std::sync::atomic::Ordering;
 
 use super::Cluster;
 use super::view::{Member, State};
-use crate::embedded::runtime::Runtime;
-use crate::model::ids::{NODES_MAX, NodeId};
-use crate::telemetry::counters::Call;
-use crate::telemetry::stats::{Activity, NodeReport, NodeStats, Statistics};
+use crate::runtime::Runtime;
+use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_core::telemetry::counters::Call;
+use dcc_core::telemetry::stats::{Activity, NodeReport, NodeStats, Statistics};
 
 impl<R: Runtime> Cluster<R> {
     /// The counters and contents of each node, and their totals. Visits each node once.

@@ -4,21 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Cluster;
-use crate::embedded::cluster::get::Answer;
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::hybrid_clock;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::key::Key;
-use crate::model::lifetime::{Lifetime, Ttl};
-use crate::model::marker;
-use crate::model::version::Timestamp;
-use crate::model::write::{Condition, Write};
-use crate::store::{Cleared, Found, Keys, Outcome, RejectReason, ShouldContinue, Store, Visit, VisitMany, WarnOnce};
-use crate::telemetry::counters::Counters;
-use crate::telemetry::events::Events;
-use crate::telemetry::stats::SyncReport;
+use crate::cluster::get::Answer;
+use crate::runtime::{Runtime, Wait};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::marker;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::{Cleared, Found, Keys, Outcome, RejectReason, ShouldContinue, Store, Visit, VisitMany, WarnOnce};
+use dcc_core::telemetry::counters::Counters;
+use dcc_core::telemetry::events::Events;
+use dcc_core::telemetry::stats::SyncReport;
 
 impl<R: Runtime> Store for Cluster<R> {
     fn read(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>, visit: Visit<'_>) -> Found {

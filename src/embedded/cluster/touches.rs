@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use super::Cluster;
 use super::put::{Put, Step};
 use super::view::View;
-use crate::embedded::protocol::recency::{Touch, UseTime};
-use crate::embedded::protocol::{Peer, Reply, Request};
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::ids::{NODES_MAX, NodeId, PartitionId};
-use crate::store::ShouldContinue;
+use crate::protocol::recency::{Touch, UseTime};
+use crate::protocol::{Peer, Reply, Request};
+use crate::runtime::{Runtime, Wait};
+use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
+use dcc_core::store::ShouldContinue;
 
 impl<R: Runtime> Cluster<R> {
     /// Sends one batch of a node's reads to the other replicas. Returns whether the node has more.
@@ -93,7 +93,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// Sends each replica its part of a batch. Returns the touches of entries that some replica has evicted.
-    pub(crate) fn deliver_touches(&self, view: &View, reader: NodeId, batch: &[Touch]) -> Vec<Touch> {
+    pub fn deliver_touches(&self, view: &View, reader: NodeId, batch: &[Touch]) -> Vec<Touch> {
         if batch.is_empty() {
             return Vec::new();
         }

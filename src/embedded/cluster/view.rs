@@ -12,14 +12,14 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::embedded::node::entry_bytes_max;
-use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::version_vector::Incarnation;
-use crate::model::config::Config;
-use crate::model::error::Error;
-use crate::model::ids::{NODES_MAX, NodeId, PartitionId};
-use crate::model::node_set::NodeSet;
-use crate::ring::Ring;
+use crate::node::entry_bytes_max;
+use crate::protocol::Peer;
+use crate::protocol::version_vector::Incarnation;
+use dcc_core::model::config::Config;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::ring::Ring;
 
 /// The state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,21 +9,21 @@
 
 use super::Cluster;
 use super::put::{Put, Step};
-use crate::embedded::node::{entry_bytes, entry_bytes_max};
-use crate::embedded::protocol::{Peer, Reply, Request};
-use crate::embedded::runtime::{Runtime, Unreached, Wait};
-use crate::model::config::{NODE_BYTES_MIN, Quorum};
-use crate::model::dictionary::Library;
-use crate::model::error::{self, Error, Need};
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::value::{Form, Value};
-use crate::model::version::{Kind, Version};
-use crate::model::write::{Condition, Write};
-use crate::store::guarded_set::is_delete_record;
-use crate::store::{Outcome, Store};
-use crate::system::shortage;
-use crate::values::layout;
+use crate::node::{entry_bytes, entry_bytes_max};
+use crate::protocol::{Peer, Reply, Request};
+use crate::runtime::{Runtime, Unreached, Wait};
+use dcc_core::model::config::{NODE_BYTES_MIN, Quorum};
+use dcc_core::model::dictionary::Library;
+use dcc_core::model::error::{self, Error, Need};
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::{Kind, Version};
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::guarded_set::is_delete_record;
+use dcc_core::store::{Outcome, Store};
+use dcc_core::system::shortage;
+use dcc_core::values::layout;
 
 /// The restart limit of a non-blocking call, which cannot block membership changes. It then reports the replicas that
 /// it has reached.

@@ -11,8 +11,8 @@
 //! Invariant: partners are chosen round-robin, not at random, so each is contacted within twice as many rounds as there
 //! are partners. A node that lacks writes, or has writes that others lack, does not wait for its turn.
 
-use crate::embedded::protocol::version_vector::sum_of_fingerprints;
-use crate::model::ids::PartitionId;
+use crate::protocol::version_vector::sum_of_fingerprints;
+use dcc_core::model::ids::PartitionId;
 
 /// How many partners a node asks in a round while it is not synced. With 100 nodes it shares its partitions with all
 /// others, a few with each, and is synced after a dozen rounds.

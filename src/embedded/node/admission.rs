@@ -9,7 +9,7 @@
 
 use super::Node;
 use super::slot::{SLOT_BYTES, State};
-use crate::embedded::protocol::recency::UseTime;
+use crate::protocol::recency::UseTime;
 
 /// The number of slots from which the median last use is estimated, to within 3 % of the entries.
 const MEDIAN_SAMPLE_LEN: usize = 256;

@@ -21,11 +21,11 @@
 use super::Node;
 use super::slot::At;
 use super::tally::number_of;
-use crate::embedded::protocol::anti_entropy::{Brief, Compared, KeyName, Listing, Older};
-use crate::embedded::protocol::version_vector::VersionVector;
-use crate::model::hash::{KeyHash, digest};
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::node_set::NodeSet;
+use crate::protocol::anti_entropy::{Brief, Compared, KeyName, Listing, Older};
+use crate::protocol::version_vector::VersionVector;
+use dcc_core::model::hash::{KeyHash, digest};
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::node_set::NodeSet;
 
 /// The number of keys hashed for one message, exceeded by at most one partition: a few milliseconds of work.
 const KEYS_MAX: usize = 8192;

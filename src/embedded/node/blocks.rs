@@ -15,7 +15,7 @@ use super::memory::Memory;
 use super::payload::{Parts, Payload};
 use super::slot::{At, NONE, State};
 use super::store::{PAGE, Store, Table};
-use crate::system::heap::Heap;
+use dcc_core::system::heap::Heap;
 
 impl Memory {
     /// Bytes taken from the operating system for slots, keys and values.

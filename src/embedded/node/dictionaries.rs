@@ -7,9 +7,9 @@
 
 use super::slot::State;
 use super::{Node, PartitionId};
-use crate::embedded::protocol::item::Held;
-use crate::model::dictionary::{Dictionary, DictionaryId};
-use crate::model::value::Value;
+use crate::protocol::item::Held;
+use dcc_core::model::dictionary::{Dictionary, DictionaryId};
+use dcc_core::model::value::Value;
 
 /// Dictionaries take at most `1 / DICTIONARY_PART` of a node's memory.
 const DICTIONARY_PART: usize = 16;

@@ -6,10 +6,10 @@
 //! ```
 
 use super::Node;
-use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::version_vector::{VersionVector, sum_of_fingerprints};
-use crate::model::ids::PartitionId;
-use crate::model::version::Timestamp;
+use crate::protocol::Peer;
+use crate::protocol::version_vector::{VersionVector, sum_of_fingerprints};
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::version::Timestamp;
 
 use super::holders::is_over;
 use super::replicate::Heard;

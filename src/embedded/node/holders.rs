@@ -8,9 +8,9 @@
 
 use super::partition::Partition;
 use super::{NOT_HELD, Node};
-use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::version_vector::{Incarnation, VersionVector};
-use crate::model::ids::PartitionId;
+use crate::protocol::Peer;
+use crate::protocol::version_vector::{Incarnation, VersionVector};
+use dcc_core::model::ids::PartitionId;
 
 impl Node {
     /// Holds a partition together with these peers, and returns its index in `held`.

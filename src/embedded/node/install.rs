@@ -9,17 +9,17 @@ use super::admission::Admission;
 use super::payload::{Parts, Payload};
 use super::slot::{At, Entry, SLOT_BYTES, State};
 use super::{Node, entry_bytes};
-use crate::embedded::protocol::Written;
-use crate::embedded::protocol::item::{Held, Item};
-use crate::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
-use crate::model::error::{Error, Need};
-use crate::model::hybrid_clock::was_of_clock;
-use crate::model::ids::PartitionId;
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::model::lifetime::LIFETIME_BYTES;
-use crate::model::version::Version;
-use crate::model::write::{Condition, Write};
+use crate::protocol::Written;
+use crate::protocol::item::{Held, Item};
+use crate::protocol::version_vector::{Dot, Incarnation, VersionVector};
+use dcc_core::model::error::{Error, Need};
+use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::lifetime::LIFETIME_BYTES;
+use dcc_core::model::version::Version;
+use dcc_core::model::write::{Condition, Write};
 
 impl Node {
     /// Accepts a write under a new dot, unless an equal or newer version is known.
@@ -70,10 +70,13 @@ impl Node {
             }
         }
         self.check_fits(write)?;
-        let item = write.item(Dot {
-            incarnation: self.peer.incarnation,
-            counter: 0,
-        });
+        let item = Item::of_write(
+            write,
+            Dot {
+                incarnation: self.peer.incarnation,
+                counter: 0,
+            },
+        );
         // Do not store an expired value or evict for it. It must still replace an older value, so store a ghost.
         let held = if item.version.lifetime.is_expired(self.now_ms()) {
             Held::Evicted

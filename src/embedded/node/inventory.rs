@@ -10,14 +10,14 @@
 
 use super::slot::{At, State};
 use super::{Node, Tally};
-use crate::embedded::protocol::recency::UseTime;
-use crate::embedded::protocol::version_vector::Dot;
-use crate::model::hash::{KeyHash, KeyPrint};
-use crate::model::ids::PartitionId;
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::telemetry::gauges::in_use_len;
-use crate::values::lent::BorrowedValue;
+use crate::protocol::recency::UseTime;
+use crate::protocol::version_vector::Dot;
+use dcc_core::model::hash::{KeyHash, KeyPrint};
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::telemetry::gauges::in_use_len;
+use dcc_core::values::lent::BorrowedValue;
 
 /// The number of keys prefetched at a time.
 const AT_A_TIME: usize = 16;

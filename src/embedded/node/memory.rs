@@ -18,12 +18,12 @@ use super::expiry::Expiry;
 use super::payload::Payload;
 use super::slot::{self, At, Entry, NONE, SLOT_BYTES, ShortDot, Slot, State, UseKind};
 use super::store::{PAGE, Slots, Store, Table};
-use crate::embedded::protocol::item::Held;
-use crate::embedded::protocol::recency::UseTime;
-use crate::model::hash::KeyHash;
-use crate::model::ids::PartitionId;
-use crate::model::key::Key;
-use crate::model::version::Version;
+use crate::protocol::item::Held;
+use crate::protocol::recency::UseTime;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Version;
 
 /// The list of pages grows by `1 / PAGES_GROWTH` of its length.
 const PAGES_GROWTH: usize = 8;

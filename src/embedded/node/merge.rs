@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use super::memory::Memory;
 use super::slot::{At, NONE, State, UseKind};
-use crate::embedded::protocol::recency::UseTime;
+use crate::protocol::recency::UseTime;
 
 /// The size of a cursor's first sample of the slots.
 const FIRST_SAMPLE_LEN: usize = 32;

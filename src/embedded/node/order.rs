@@ -8,7 +8,7 @@
 
 use super::memory::Memory;
 use super::slot::{At, Entry, NONE, State, USE_OFFSET_MAX, UseKind};
-use crate::embedded::protocol::recency::UseTime;
+use crate::protocol::recency::UseTime;
 
 impl Memory {
     /// Records a read: moves a live entry to the front.

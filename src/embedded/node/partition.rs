@@ -15,10 +15,10 @@ use super::slot::ShortDot;
 use super::store::Table;
 use super::table::TABLE_BYTES_LEAST;
 use super::tally::Tally;
-use crate::embedded::protocol::anti_entropy::Lost;
-use crate::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
-use crate::model::ids::PartitionId;
-use crate::model::node_set::NodeSet;
+use crate::protocol::anti_entropy::Lost;
+use crate::protocol::version_vector::{Dot, Incarnation, VersionVector};
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::node_set::NodeSet;
 
 /// A partition's overhead in bytes, excluding entries, given the size of one version vector. There are three vectors:
 /// seen, stable, and that of a stability round.

@@ -11,11 +11,11 @@
 
 use std::ptr::NonNull;
 
-use crate::model::key::KEY_BYTES_MAX;
-use crate::model::lifetime::LIFETIME_BYTES;
-use crate::model::value::{Form, Value};
-use crate::system::shared::{HEAD_BYTES, Vault};
-use crate::values::lent::SharedValue;
+use dcc_core::model::key::KEY_BYTES_MAX;
+use dcc_core::model::lifetime::LIFETIME_BYTES;
+use dcc_core::model::value::{Form, Value};
+use dcc_core::system::shared::{HEAD_BYTES, Vault};
+use dcc_core::values::lent::SharedValue;
 
 /// From this size of key plus value, a reader takes a counted reference instead of copying under the node's lock.
 pub(super) const SHARED_FROM_BYTES: usize = 16 * 1024;
@@ -25,8 +25,8 @@ const KEY_MASK: u32 = (1 << KEY_BITS) - 1;
 const _: () = assert!(KEY_BYTES_MAX <= KEY_MASK as usize);
 
 /// The heap's overhead for each block: a header. Blocks are also rounded up to 16 bytes.
-const ALLOCATION_BYTES: usize = crate::system::heap::HEADER_BYTES;
-const _: () = assert!(SHARED_FROM_BYTES <= crate::system::heap::MOVING_BYTES_MAX);
+const ALLOCATION_BYTES: usize = dcc_core::system::heap::HEADER_BYTES;
+const _: () = assert!(SHARED_FROM_BYTES <= dcc_core::system::heap::MOVING_BYTES_MAX);
 
 /// The stored form of a TTL.
 pub(super) type LifetimeBytes = [u8; LIFETIME_BYTES];

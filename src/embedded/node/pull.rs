@@ -13,13 +13,13 @@ use std::cmp::Reverse;
 use super::Node;
 use super::admission::Admission;
 use super::slot::State;
-use crate::embedded::protocol::anti_entropy::{Begun, Delta, Loss};
-use crate::embedded::protocol::item::{Item, Items};
-use crate::embedded::protocol::version_vector::{Dot, VersionVector};
-use crate::model::error::Error;
-use crate::model::hash::{KeyHash, KeyPrint};
-use crate::model::ids::PartitionId;
-use crate::model::key::Key;
+use crate::protocol::anti_entropy::{Begun, Delta, Loss};
+use crate::protocol::item::{Item, Items};
+use crate::protocol::version_vector::{Dot, VersionVector};
+use dcc_core::model::error::Error;
+use dcc_core::model::hash::{KeyHash, KeyPrint};
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::key::Key;
 
 use super::replicate::{Heard, Via};
 

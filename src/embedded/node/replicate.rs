@@ -14,14 +14,14 @@ use super::admission::Admission;
 use super::install::next_dot;
 use super::slot::{At, State};
 use super::unsettled::Sender;
-use crate::embedded::protocol::item::{Held, Item, Items};
-use crate::embedded::protocol::recency::UseTime;
-use crate::embedded::protocol::version_vector::{Dot, VersionVector};
-use crate::embedded::protocol::{Peer, Reply};
-use crate::model::ids::PartitionId;
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::model::node_set::NodeSet;
+use crate::protocol::item::{Held, Item, Items};
+use crate::protocol::recency::UseTime;
+use crate::protocol::version_vector::{Dot, VersionVector};
+use crate::protocol::{Peer, Reply};
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::node_set::NodeSet;
 
 /// With more gaps than this, commit notices are ignored; gossip closes all the gaps later. A thread that is descheduled
 /// for 4 ms between a write and its commit notice lets others commit a hundred writes in its partition.

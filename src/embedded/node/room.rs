@@ -13,14 +13,14 @@ use super::partition::Partition;
 use super::payload::Payload;
 use super::slot::{At, SLOT_BYTES, State};
 use super::{Node, expiry};
-use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::version_vector::{Incarnation, VersionVector};
-use crate::model::error::{self, Error};
-use crate::model::hash::KeyHash;
-use crate::model::ids::PartitionId;
-use crate::model::key::Key;
-use crate::model::write::Write;
-use crate::telemetry::counters::RemovalReason;
+use crate::protocol::Peer;
+use crate::protocol::version_vector::{Incarnation, VersionVector};
+use dcc_core::model::error::{self, Error};
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::key::Key;
+use dcc_core::model::write::Write;
+use dcc_core::telemetry::counters::RemovalReason;
 
 /// Markers may take an eighth of a node's memory.
 const MARKER_PART: usize = 8;
@@ -363,8 +363,8 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::embedded::protocol::Peer;
-    use crate::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
+    use crate::protocol::Peer;
+    use crate::protocol::version_vector::{Dot, Incarnation, VersionVector};
 
     #[test]
     fn one_stability_round_is_kept_under_memory_pressure_so_metadata_can_shrink() {

@@ -5,10 +5,10 @@
 
 use super::slot::State;
 use super::{Node, Visit};
-use crate::model::key::Key;
-use crate::model::known::{Known, Read};
-use crate::system::read_mostly::{Hit, Replay};
-use crate::values::lent::BorrowedValue;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::{Known, Read};
+use dcc_core::system::read_mostly::{Hit, Replay};
+use dcc_core::values::lent::BorrowedValue;
 
 /// A thread's log has an entry for every so many bytes of the node, so it takes less than a hundredth of them.
 const BYTES_PER_LOGGED_HIT: usize = 16 << 10;

@@ -7,14 +7,14 @@
 //! Invariant: every packed field reads back as written, and a slot stays at 48 bytes, because fewer larger ones fit.
 
 use super::payload::{Parts, Payload};
-use crate::embedded::protocol::item::Held;
-use crate::embedded::protocol::recency::UseTime;
-use crate::model::ids::PartitionId;
-use crate::model::key::Key;
-use crate::model::lifetime::{LIFETIME_BYTES, Lifetime};
-use crate::model::value::{Form, Value};
-use crate::model::version::{DIGEST_BITS, Timestamp, Version};
-use crate::values::lent::SharedValue;
+use crate::protocol::item::Held;
+use crate::protocol::recency::UseTime;
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::{LIFETIME_BYTES, Lifetime};
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::{DIGEST_BITS, Timestamp, Version};
+use dcc_core::values::lent::SharedValue;
 
 pub(super) const SLOT_BYTES: usize = size_of::<Slot>();
 const _: () = assert!(SLOT_BYTES == 48);

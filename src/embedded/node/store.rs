@@ -10,8 +10,8 @@ use std::ptr::NonNull;
 use hashbrown::HashTable;
 
 use super::slot::Slot;
-use crate::system::heap::Heap;
-use crate::system::shared::Vault;
+use dcc_core::system::heap::Heap;
+use dcc_core::system::shared::Vault;
 
 /// Slots per page: unused slots take at most 1.5 KiB, and a page's allocation overhead is one byte per slot.
 pub(super) const PAGE: usize = 32;

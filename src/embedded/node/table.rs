@@ -6,8 +6,8 @@
 use super::memory::Memory;
 use super::slot::At;
 use super::store::Table;
-use crate::model::hash::KeyHash;
-use crate::model::key::Key;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::key::Key;
 
 /// A table whose capacity exceeds this many times its entries is rebuilt smaller.
 const TABLE_SPARSE: usize = 8;

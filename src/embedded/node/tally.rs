@@ -6,7 +6,7 @@
 //! Invariant: nodes with equal tallies of a partition have the same live writes. A dot identifies one write, so
 //! different sums mean different sets; two sets have the same sum with probability 2^-64.
 
-use crate::embedded::protocol::version_vector::Dot;
+use crate::protocol::version_vector::Dot;
 
 /// The count and checksum of live entries. Aligned like the count, so that a partition needs no padding for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub(super) const fn number_of(dot: Dot) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::embedded::protocol::version_vector::Incarnation;
+    use crate::protocol::version_vector::Incarnation;
     use std::collections::HashSet;
 
     fn dots() -> impl Iterator<Item = Dot> {

@@ -8,9 +8,9 @@
 
 use super::Node;
 use super::slot::{At, State, UseKind};
-use crate::embedded::protocol::item::{Items, Reissued};
-use crate::embedded::protocol::recency::{Touch, UseTime};
-use crate::model::hash::KeyHash;
+use crate::protocol::item::{Items, Reissued};
+use crate::protocol::recency::{Touch, UseTime};
+use dcc_core::model::hash::KeyHash;
 
 /// How often a node reports its reads while writes turn its memory over once. In between, a replica can evict only
 /// those keys in use that were in this last part of its list.

@@ -7,11 +7,11 @@
 //! ```
 
 use super::partition::{Partition, Pull, StabilityRound, Unsettled};
-use crate::embedded::protocol::anti_entropy::Lost;
-use crate::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
-use crate::model::ids::NodeId;
-use crate::model::node_set::NodeSet;
-use crate::model::version::Timestamp;
+use crate::protocol::anti_entropy::Lost;
+use crate::protocol::version_vector::{Dot, Incarnation, VersionVector};
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::version::Timestamp;
 
 impl Partition {
     /// The highest timestamp of a marker that had to be dropped, if any had to.

@@ -6,11 +6,11 @@
 
 use super::Peer;
 use super::item::Items;
-use crate::embedded::protocol::version_vector::VersionVector;
-use crate::model::hash::{KeyHash, KeyPrint};
-use crate::model::ids::PartitionId;
-use crate::model::lifetime::LIFETIME_BYTES;
-use crate::model::version::{Timestamp, Version};
+use crate::protocol::version_vector::VersionVector;
+use dcc_core::model::hash::{KeyHash, KeyPrint};
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::lifetime::LIFETIME_BYTES;
+use dcc_core::model::version::{Timestamp, Version};
 
 /// The requester's state at the start of a pull.
 #[derive(Clone, Debug)]

@@ -7,16 +7,16 @@
 //! ```
 //! There are two kinds of marker: a remove leaves a *tombstone*, and an eviction or an expiry leaves a *ghost*.
 
-use crate::embedded::protocol::recency::UseTime;
-use crate::embedded::protocol::version_vector::Dot;
-use crate::model::error::{Error, Need};
-use crate::model::hash::KeyHash;
-use crate::model::key::Key;
-use crate::model::lifetime::LIFETIME_BYTES;
-use crate::model::value::{Form, Value};
-use crate::model::version::Version;
-use crate::model::write::Write;
-use crate::system::shortage;
+use crate::protocol::recency::UseTime;
+use crate::protocol::version_vector::Dot;
+use dcc_core::model::error::{Error, Need};
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::LIFETIME_BYTES;
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::Version;
+use dcc_core::model::write::Write;
+use dcc_core::system::shortage;
 
 /// The state of a key: a value or a marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,16 +42,15 @@ pub struct Item<'a> {
     pub held: Held<'a>,
 }
 
-impl<'a> Write<'a> {
-    /// The item to send to the other replicas once the write has its dot.
+impl<'a> Item<'a> {
+    /// The item to send to the other replicas once a write has its dot.
     #[inline]
-    pub fn item(&self, dot: Dot) -> Item<'a> {
-        let held = self.value.map_or(Held::Removed, Held::Live);
-        Item {
-            key: self.key,
-            version: self.version,
+    pub fn of_write(write: &Write<'a>, dot: Dot) -> Self {
+        Self {
+            key: write.key,
+            version: write.version,
             dot,
-            held,
+            held: write.value.map_or(Held::Removed, Held::Live),
         }
     }
 }

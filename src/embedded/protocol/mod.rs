@@ -38,14 +38,14 @@ pub mod version_vector;
 
 use std::borrow::Cow;
 
-use crate::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
-use crate::model::dictionary::{Dictionary, DictionaryId};
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::known::Known;
-use crate::model::node_set::NodeSet;
-use crate::model::version::Version;
-use crate::model::write::Write;
+use crate::protocol::version_vector::{Dot, Incarnation, VersionVector};
 use anti_entropy::{Begun, Brief, Compared, Delta, Listing, Older};
+use dcc_core::model::dictionary::{Dictionary, DictionaryId};
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::known::Known;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::version::Version;
+use dcc_core::model::write::Write;
 use item::{Item, Items, Reissued};
 use recency::{Touch, UseTime};
 

@@ -1,7 +1,7 @@
 //! Recency between nodes: last-use times that all nodes can compare, and the touches that carry them to replicas.
 
 use super::version_vector::Dot;
-use crate::model::hash::KeyHash;
+use dcc_core::model::hash::KeyHash;
 
 /// When an entry was used, by a Lamport clock that counts the uses on all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

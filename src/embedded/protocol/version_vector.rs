@@ -10,8 +10,8 @@
 //! Invariant: joining is commutative, associative and idempotent, and a vector never loses a dot. An ended incarnation
 //! costs nothing once every replica has seen all its dots: only the last such incarnation of each node is stored.
 
-use crate::model::hash::point;
-use crate::model::ids::{NodeId, PartitionId};
+use dcc_core::model::hash::point;
+use dcc_core::model::ids::{NodeId, PartitionId};
 
 /// One run of a node, from an empty start to a crash or stop. Later incarnations of a node have higher numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

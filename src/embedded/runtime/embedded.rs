@@ -7,19 +7,19 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use crate::system::lock::{MutexGuard, RawLock};
-use crate::system::read_mostly::ReadMostly;
+use dcc_core::system::lock::{MutexGuard, RawLock};
+use dcc_core::system::read_mostly::ReadMostly;
 
 use super::timeline::Timeline;
 use super::{Runtime, Unreached, Unread, Wait};
-use crate::embedded::node::{Node, Visit};
-use crate::embedded::protocol::recency::UseTime;
-use crate::embedded::protocol::version_vector::Incarnation;
-use crate::embedded::protocol::{Peer, Reply, Request};
-use crate::model::hybrid_clock::{self, ManualClock};
-use crate::model::ids::{NODES_MAX, NodeId};
-use crate::model::key::Key;
-use crate::model::known::Read;
+use crate::node::{Node, Visit};
+use crate::protocol::recency::UseTime;
+use crate::protocol::version_vector::Incarnation;
+use crate::protocol::{Peer, Reply, Request};
+use dcc_core::model::hybrid_clock::{self, ManualClock};
+use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Read;
 
 /// Nodes in this process.
 pub struct Embedded {

@@ -8,15 +8,15 @@ pub mod embedded;
 pub mod simulated;
 mod timeline;
 
-use crate::embedded::node::{Node, Visit};
-use crate::embedded::protocol::recency::UseTime;
-use crate::embedded::protocol::version_vector::Incarnation;
-use crate::embedded::protocol::{Peer, Reply, Request};
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::known::Read;
-use crate::system::lock::RawLock;
+use crate::node::{Node, Visit};
+use crate::protocol::recency::UseTime;
+use crate::protocol::version_vector::Incarnation;
+use crate::protocol::{Peer, Reply, Request};
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Read;
+use dcc_core::system::lock::RawLock;
 
 /// Whether a message may wait for a node that is busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

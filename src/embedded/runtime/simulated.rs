@@ -7,8 +7,8 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::model::ids::{NODES_MAX, NodeId};
-use crate::model::node_set::NodeSet;
+use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_core::model::node_set::NodeSet;
 
 /// A seeded pseudorandom generator: SplitMix64 (Steele, Lea and Flood, 2014).
 #[derive(Clone, Debug)]

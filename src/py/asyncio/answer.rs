@@ -6,20 +6,20 @@ use std::time::Instant;
 
 use pyo3::prelude::*;
 
-use crate::model::error::Error;
-use crate::py::errors::raise;
-use crate::remote::engine::Servers;
-use crate::remote::executor::LocalExecutor;
-use crate::store::Store;
-use crate::system::lock::Mutex;
-use crate::telemetry::counters::Call;
+use crate::errors::raise;
+use dcc_core::model::error::Error;
+use dcc_core::store::Store;
+use dcc_core::system::lock::Mutex;
+use dcc_core::telemetry::counters::Call;
+use dcc_remote::engine::Servers;
+use dcc_remote::executor::LocalExecutor;
 
 /// Converts a call's outcome to a Python object.
 type Finish = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
 /// The handle of an awaited call.
 #[pyclass(frozen, name = "_Answer", module = "distributed_consistent_cache")]
-pub(in crate::py) struct PendingCall {
+pub(crate) struct PendingCall {
     /// The number that `turn` reports when the call finishes, or None if it
     /// finished at once.
     #[pyo3(get)]
@@ -46,14 +46,14 @@ impl PendingCall {
 }
 
 /// Records a call's latency when it finishes or is cancelled.
-pub(in crate::py) struct Timed {
+pub(crate) struct Timed {
     servers: Arc<Servers>,
     call: Call,
     began: Instant,
 }
 
 impl Timed {
-    pub(in crate::py) fn begin(servers: &Arc<Servers>, call: Call) -> Option<Self> {
+    pub(crate) fn begin(servers: &Arc<Servers>, call: Call) -> Option<Self> {
         let began = || Self {
             servers: Arc::clone(servers),
             call,
@@ -70,7 +70,7 @@ impl Drop for Timed {
 }
 
 /// Starts a call. `finish` converts its outcome when the coroutine resumes.
-pub(in crate::py) fn begin<T: Send + 'static>(
+pub(crate) fn begin<T: Send + 'static>(
     executor: &LocalExecutor,
     timed: Option<Timed>,
     future: impl Future<Output = Result<T, Error>> + Send + 'static,

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use pyo3::prelude::*;
 
-use crate::remote::executor::LocalExecutor;
-use crate::system::stack;
+use dcc_core::system::stack;
+use dcc_remote::executor::LocalExecutor;
 
 /// Runs the server calls of one event loop. Only the loop's thread may use
 /// it.
 #[derive(Clone)]
 #[pyclass(frozen, name = "_Conversations", module = "distributed_consistent_cache")]
-pub(in crate::py) struct LoopExecutor(pub(in crate::py) Arc<LocalExecutor>);
+pub(crate) struct LoopExecutor(pub(crate) Arc<LocalExecutor>);
 
 #[pymethods]
 impl LoopExecutor {

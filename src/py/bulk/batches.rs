@@ -9,31 +9,31 @@ use pyo3::types::{PyIterator, PyString};
 use rayon::prelude::*;
 
 use super::stopped::{Call, Since};
-use crate::model::error::Error;
-use crate::model::hash::KeyHash;
-use crate::model::key::Key;
-use crate::py::convert;
-use crate::py::errors::raise;
-use crate::py::timestamps::tell_written;
-use crate::store::retry::Written;
-use crate::store::{Outcome, Store};
-use crate::system::workers;
+use crate::convert;
+use crate::errors::raise;
+use crate::timestamps::tell_written;
+use dcc_core::model::error::Error;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::key::Key;
+use dcc_core::store::retry::Written;
+use dcc_core::store::{Outcome, Store};
+use dcc_core::system::workers;
 
 /// Entries per batch. Encoding them takes a fraction of a millisecond, which is how long other threads may wait for the
 /// GIL.
-pub(in crate::py) const BATCH: usize = 256;
+pub(crate) const BATCH: usize = 256;
 
 /// How long a call holds the GIL before it yields: short enough to go unnoticed.
-pub(in crate::py) const TURN: Duration = Duration::from_millis(1);
+pub(crate) const TURN: Duration = Duration::from_millis(1);
 
 /// Smaller batches run on the calling thread, because distributing them costs more than the writes.
-pub(in crate::py) const PARALLEL_FROM: usize = 64;
+pub(crate) const PARALLEL_FROM: usize = 64;
 
 /// The result of a write, or `None` if it was skipped after an earlier failure.
-pub(in crate::py) type Tried = Option<Result<Outcome, Error>>;
+pub(crate) type Tried = Option<Result<Outcome, Error>>;
 
 /// Why a batch ended.
-pub(in crate::py) enum Ending {
+pub(crate) enum Ending {
     /// It is full.
     More,
     /// There are no more entries.
@@ -46,14 +46,14 @@ pub(in crate::py) enum Ending {
 
 /// Whether a call has finished.
 #[derive(PartialEq, Eq)]
-pub(in crate::py) enum Ended {
+pub(crate) enum Ended {
     All,
     NotYet,
 }
 
 impl Ending {
     /// Decides after a batch whether the call continues. Checks for Ctrl-C.
-    pub(in crate::py) fn go_on(self, py: Python<'_>, call: &Call, done: usize) -> PyResult<Ended> {
+    pub(crate) fn go_on(self, py: Python<'_>, call: &Call, done: usize) -> PyResult<Ended> {
         match self {
             Self::Last => Ok(Ended::All),
             Self::Wrong(error, key) => Err(call.at(py, error, done, key.bind(py))),
@@ -67,10 +67,10 @@ impl Ending {
 }
 
 /// Takes keys until a batch is full.
-pub(in crate::py) fn take_keys<'py>(keys: &mut Bound<'py, PyIterator>) -> (Vec<Bound<'py, PyString>>, Ending) {
+pub(crate) fn take_keys<'py>(keys: &mut Bound<'py, PyIterator>) -> (Vec<Bound<'py, PyString>>, Ending) {
     let mut batch = Vec::with_capacity(BATCH);
     while batch.len() < BATCH {
-        let key = match crate::py::runtime::unwinding::next(keys) {
+        let key = match crate::runtime::unwinding::next(keys) {
             Some(Ok(key)) => key,
             Some(Err(error)) => return (batch, Ending::Source(error)),
             None => return (batch, Ending::Last),
@@ -83,7 +83,7 @@ pub(in crate::py) fn take_keys<'py>(keys: &mut Bound<'py, PyIterator>) -> (Vec<B
     (batch, Ending::More)
 }
 
-pub(in crate::py) fn hashed<'a>(batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
+pub(crate) fn hashed<'a>(batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
     batch.iter().map(|key| convert::key(key)).collect()
 }
 
@@ -99,7 +99,7 @@ impl Since {
 }
 
 /// Warns about the rejected writes of a batch on servers. Returns an outcome for each key, and the first warning that is an error.
-pub(in crate::py) fn outcomes_of(
+pub(crate) fn outcomes_of(
     py: Python<'_>,
     store: &dyn Store,
     keys: &[Bound<'_, PyString>],
@@ -121,7 +121,7 @@ pub(in crate::py) fn outcomes_of(
 
 /// Passes each outcome of a batch to `done`, in order. The first failure raises an error that says how far the call
 /// got.
-pub(in crate::py) fn check_all<'a, 'py: 'a>(
+pub(crate) fn check_all<'a, 'py: 'a>(
     py: Python<'py>,
     call: &Call,
     outcomes: Vec<Tried>,
@@ -155,7 +155,7 @@ pub(in crate::py) fn check_all<'a, 'py: 'a>(
 /// Runs `run` for each entry, on all cores if there are many. Entries with the same key run in order on one core,
 /// because order breaks ties between writes. Each core reuses one buffer. No entry starts after an earlier one has
 /// failed, and all entries before the failed one are completed.
-pub(in crate::py) fn each<T: Sync>(
+pub(crate) fn each<T: Sync>(
     of: &[T],
     hash: impl Fn(&T) -> KeyHash + Sync,
     run: impl Fn(&T, &mut Vec<u8>) -> Result<Outcome, Error> + Sync,

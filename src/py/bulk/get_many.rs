@@ -8,23 +8,23 @@ use pyo3::types::{PyDict, PyIterator, PyString};
 
 use super::batches::{Ended, Ending, TURN, hashed, take_keys};
 use super::stopped::{Call, GET_MANY};
-use crate::embedded::cluster::Cluster;
-use crate::embedded::cluster::get::Answer;
-use crate::embedded::runtime::Wait;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::py::convert;
-use crate::py::engine::Engine;
-use crate::py::errors::{is_serialization, raise};
-use crate::py::green::wait_for;
-use crate::py::handle::Handle;
-use crate::py::pickle::decode::{FetchedValue, Unpacker, hit};
-use crate::py::runtime::native::WithoutGil;
-use crate::store::{Found, Store};
-use crate::system::block_on::block_on;
-use crate::values::lent::{BorrowedValue, Entry};
+use crate::convert;
+use crate::engine::Engine;
+use crate::errors::{is_serialization, raise};
+use crate::green::wait_for;
+use crate::handle::Handle;
+use crate::pickle::decode::{FetchedValue, Unpacker, hit};
+use crate::runtime::native::WithoutGil;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::store::{Found, Store};
+use dcc_core::system::block_on::block_on;
+use dcc_core::values::lent::{BorrowedValue, Entry};
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::runtime::Wait;
+use dcc_embedded::runtime::embedded::Embedded;
 
 /// Unpack in parallel from this many bytes. Less takes no longer than waking the workers.
 const UNPACKED_BYTES_MIN: usize = 32 * 1024;
@@ -34,7 +34,7 @@ const UNPACKED_BYTES_MAX: usize = 256 * 1024;
 
 /// What to do with a value that cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::py) enum OnError {
+pub(crate) enum OnError {
     /// Stop the call.
     Raise,
     /// Treat it as a miss.
@@ -44,7 +44,7 @@ pub(in crate::py) enum OnError {
 }
 
 impl OnError {
-    pub(in crate::py) fn new(given: Option<&Bound<'_, PyAny>>) -> PyResult<Self> {
+    pub(crate) fn new(given: Option<&Bound<'_, PyAny>>) -> PyResult<Self> {
         let Some(given) = given else { return Ok(Self::Raise) };
         let Ok(text) = given.cast::<PyString>() else {
             return Err(convert::wrong_type("on_error", "str", given));
@@ -63,16 +63,16 @@ impl OnError {
 }
 
 /// A `get_many` in progress.
-pub(in crate::py) struct Reads {
+pub(crate) struct Reads {
     keys: Py<PyIterator>,
     on_error: OnError,
     call: Call,
-    pub(in crate::py) found: Py<PyDict>,
+    pub(crate) found: Py<PyDict>,
     done: usize,
 }
 
 impl Reads {
-    pub(in crate::py) fn begin(cache: Handle<'_>, keys: &Bound<'_, PyAny>, on_error: OnError) -> PyResult<Self> {
+    pub(crate) fn begin(cache: Handle<'_>, keys: &Bound<'_, PyAny>, on_error: OnError) -> PyResult<Self> {
         cache.store().check_open().map_err(raise)?;
         let found = PyDict::new(keys.py()).unbind();
         let call = Call::begin(&GET_MANY);
@@ -86,17 +86,17 @@ impl Reads {
     }
 
     /// The next batch of keys.
-    pub(in crate::py) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, Ending) {
+    pub(crate) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, Ending) {
         take_keys(&mut self.keys.bind(py).clone())
     }
 
     /// Hashes the keys of a batch.
-    pub(in crate::py) fn hashed<'a>(&self, py: Python<'_>, batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
+    pub(crate) fn hashed<'a>(&self, py: Python<'_>, batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
         hashed(batch).map_err(|error| self.call.after(py, error, self.done))
     }
 
     /// Deserializes the values found for a batch.
-    pub(in crate::py) fn read(
+    pub(crate) fn read(
         &mut self,
         py: Python<'_>,
         cache: Handle<'_>,
@@ -131,7 +131,7 @@ impl Reads {
     }
 }
 
-pub(in crate::py) fn get_many<'py>(
+pub(crate) fn get_many<'py>(
     py: Python<'py>,
     cache: Handle<'_>,
     mut reads: Reads,
@@ -157,7 +157,7 @@ pub(in crate::py) fn get_many<'py>(
 }
 
 /// Separates the values that servers returned from their timestamps, so that they can be unpacked together.
-pub(in crate::py) fn split(all: Vec<Result<Entry<FetchedValue>, Error>>) -> (Vec<Found>, Vec<FetchedValue>) {
+pub(crate) fn split(all: Vec<Result<Entry<FetchedValue>, Error>>) -> (Vec<Found>, Vec<FetchedValue>) {
     let split = |entry: Result<Entry<FetchedValue>, Error>| match entry {
         Ok(Some((version, fetched))) => (Ok(Some(version.timestamp)), fetched),
         other => (other.map(|_| None), FetchedValue::Nothing),

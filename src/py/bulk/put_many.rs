@@ -9,27 +9,27 @@ use pyo3::types::{PyDict, PyIterator, PyList, PyMapping, PyString, PyTuple};
 use super::batches::{BATCH, Ended, Ending, PARALLEL_FROM, TURN, Tried, check_all, each, outcomes_of};
 use super::stopped::{Call, PUT_MANY};
 use super::unreached::Unreached;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::lifetime::{Lifetime, Ttl};
-use crate::model::value::Value;
-use crate::model::version::Timestamp;
-use crate::model::write::{Condition, Write};
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::green::wait_for;
-use crate::py::handle::Handle;
-use crate::py::pickle::encode::{Encoded, Later};
-use crate::py::runtime::native::WithoutGil;
-use crate::py::runtime::unwinding::Run;
-use crate::py::stamp::{OwnedPut, Stamp};
-use crate::py::{convert, timestamps};
-use crate::remote::engine::Servers;
-use crate::store::Outcome;
-use crate::store::retry::{Attempt, Written};
-use crate::system::block_on::block_on;
-use crate::values::ValueCodec;
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::green::wait_for;
+use crate::handle::Handle;
+use crate::pickle::encode::{Encoded, Later};
+use crate::runtime::native::WithoutGil;
+use crate::runtime::unwinding::Run;
+use crate::stamp::{OwnedPut, Stamp};
+use crate::{convert, timestamps};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::Outcome;
+use dcc_core::store::retry::{Attempt, Written};
+use dcc_core::system::block_on::block_on;
+use dcc_core::values::ValueCodec;
+use dcc_remote::engine::Servers;
 
 /// Writes per batch. Waking the workers costs as much as tens of writes.
 const WRITES: usize = 2048;
@@ -42,17 +42,17 @@ const LISTED_MAX: usize = 20_000;
 const BATCH_BYTES: u64 = 4 << 20;
 
 /// A `put_many` in progress.
-pub(in crate::py) struct Writes {
+pub(crate) struct Writes {
     rows: Py<PyIterator>,
     timestamp: Option<Timestamp>,
     call: Call,
     unreached: Unreached,
-    pub(in crate::py) refused: Py<PyList>,
+    pub(crate) refused: Py<PyList>,
     written: usize,
 }
 
 impl Writes {
-    pub(in crate::py) fn begin(
+    pub(crate) fn begin(
         cache: Handle<'_>,
         items: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
@@ -77,17 +77,17 @@ impl Writes {
     }
 
     /// The next batch of items, serialized.
-    pub(in crate::py) fn batch<'py>(&self, py: Python<'py>, cache: Handle<'_>) -> (Vec<Item<'py>>, Ending) {
+    pub(crate) fn batch<'py>(&self, py: Python<'py>, cache: Handle<'_>) -> (Vec<Item<'py>>, Ending) {
         collect(py, cache, &mut self.rows.bind(py).clone(), self.timestamp)
     }
 
     /// Adds the call's progress to the error of a batch that was not written.
-    pub(in crate::py) fn not_written(&self, py: Python<'_>, error: PyErr) -> PyErr {
+    pub(crate) fn not_written(&self, py: Python<'_>, error: PyErr) -> PyErr {
         self.call.after(py, error, self.written)
     }
 
     /// Records the outcomes of a batch. A warning that is an error stops the call now that the whole batch is written.
-    pub(in crate::py) fn wrote<'py>(
+    pub(crate) fn wrote<'py>(
         &mut self,
         py: Python<'py>,
         keys: &[Bound<'py, PyString>],
@@ -139,7 +139,7 @@ fn rows_of<'py>(items: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     }
 }
 
-pub(in crate::py) fn put_many<'py>(
+pub(crate) fn put_many<'py>(
     py: Python<'py>,
     cache: Handle<'_>,
     mut writes: Writes,
@@ -231,8 +231,8 @@ fn write_to_servers(
 }
 
 /// One serialized item. A string is encoded later, by the thread that writes it.
-pub(in crate::py) struct Item<'py> {
-    pub(in crate::py) key: Bound<'py, PyString>,
+pub(crate) struct Item<'py> {
+    pub(crate) key: Bound<'py, PyString>,
     timestamp: Timestamp,
     by_clock: bool,
     value: Bound<'py, PyAny>,
@@ -242,7 +242,7 @@ pub(in crate::py) struct Item<'py> {
 
 impl Item<'_> {
     /// An owned copy, for an awaited call.
-    pub(in crate::py) fn own(&self, lifetime: Lifetime) -> PyResult<OwnedPut> {
+    pub(crate) fn own(&self, lifetime: Lifetime) -> PyResult<OwnedPut> {
         let put = self.put(lifetime)?;
         Ok(OwnedPut::new(
             put.key,
@@ -344,7 +344,7 @@ fn collect<'py>(
         if batch.len() % PARALLEL_FROM == PARALLEL_FROM - 1 && turn.elapsed() > TURN {
             break;
         }
-        let row = match crate::py::runtime::unwinding::next(rows) {
+        let row = match crate::runtime::unwinding::next(rows) {
             Some(Ok(row)) => row,
             Some(Err(error)) => return (batch, Ending::Source(error)),
             None => return (batch, Ending::Last),

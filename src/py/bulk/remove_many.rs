@@ -6,31 +6,31 @@ use pyo3::types::{PyIterator, PyString};
 use super::batches::{Ended, Ending, Tried, check_all, each, hashed, outcomes_of, take_keys};
 use super::stopped::{Call, REMOVE_MANY};
 use super::unreached::Unreached;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::green::wait_for;
-use crate::py::{convert, timestamps};
-use crate::store::retry::Written;
-use crate::store::{Outcome, Store};
-use crate::system::block_on::block_on;
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::green::wait_for;
+use crate::{convert, timestamps};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_core::store::retry::Written;
+use dcc_core::store::{Outcome, Store};
+use dcc_core::system::block_on::block_on;
 
 /// A `remove_many` in progress.
-pub(in crate::py) struct Removes {
+pub(crate) struct Removes {
     keys: Py<PyIterator>,
-    pub(in crate::py) timestamp: Option<Timestamp>,
+    pub(crate) timestamp: Option<Timestamp>,
     call: Call,
     unreached: Unreached,
-    pub(in crate::py) removed: usize,
+    pub(crate) removed: usize,
     done: usize,
 }
 
 impl Removes {
-    pub(in crate::py) fn begin(
+    pub(crate) fn begin(
         engine: &Engine,
         keys: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
@@ -52,17 +52,17 @@ impl Removes {
     }
 
     /// The next batch of keys.
-    pub(in crate::py) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, Ending) {
+    pub(crate) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, Ending) {
         take_keys(&mut self.keys.bind(py).clone())
     }
 
     /// Hashes the keys of a batch.
-    pub(in crate::py) fn hashed<'a>(&self, py: Python<'_>, batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
+    pub(crate) fn hashed<'a>(&self, py: Python<'_>, batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
         hashed(batch).map_err(|error| self.call.after(py, error, self.done))
     }
 
     /// Records the outcomes of a batch. A warning that is an error stops the call now that the whole batch is done.
-    pub(in crate::py) fn removed(
+    pub(crate) fn removed(
         &mut self,
         py: Python<'_>,
         batch: &[Bound<'_, PyString>],
@@ -85,7 +85,7 @@ impl Removes {
     }
 }
 
-pub(in crate::py) fn remove_many(
+pub(crate) fn remove_many(
     py: Python<'_>,
     engine: &Engine,
     mut removes: Removes,
@@ -118,7 +118,7 @@ pub(in crate::py) fn remove_many(
 }
 
 /// Drops the reasons of rejected removes without a timestamp, about which a bulk call does not warn on any engine.
-pub(in crate::py) fn without_clock_warnings(mut results: Vec<Result<Written, Error>>) -> Vec<Result<Written, Error>> {
+pub(crate) fn without_clock_warnings(mut results: Vec<Result<Written, Error>>) -> Vec<Result<Written, Error>> {
     results
         .iter_mut()
         .flatten()

@@ -17,11 +17,11 @@ use pyo3::exceptions::{
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString, PyTuple, PyType};
 
-use crate::py::errors::made;
-use crate::py::given;
-use crate::py::pickle::objects::has_room;
-use crate::py::runtime::once::Once;
-use crate::py::runtime::unwinding::Run;
+use crate::errors::made;
+use crate::given;
+use crate::pickle::objects::has_room;
+use crate::runtime::once::Once;
+use crate::runtime::unwinding::Run;
 
 thread_local! {
     /// How many errors this thread has annotated.
@@ -29,28 +29,28 @@ thread_local! {
 }
 
 /// The words that describe a bulk call in messages.
-pub(in crate::py) struct Verb {
+pub(crate) struct Verb {
     name: &'static str,
     one: &'static str,
     done: &'static str,
 }
 
-pub(in crate::py) const PUT_MANY: Verb = Verb {
+pub(crate) const PUT_MANY: Verb = Verb {
     name: "put_many",
     one: "item",
     done: "written",
 };
-pub(in crate::py) const GET_MANY: Verb = Verb {
+pub(crate) const GET_MANY: Verb = Verb {
     name: "get_many",
     one: "key",
     done: "read",
 };
-pub(in crate::py) const CLEAR: Verb = Verb {
+pub(crate) const CLEAR: Verb = Verb {
     name: "clear",
     one: "value",
     done: "removed",
 };
-pub(in crate::py) const REMOVE_MANY: Verb = Verb {
+pub(crate) const REMOVE_MANY: Verb = Verb {
     name: "remove_many",
     one: "key",
     done: "done",
@@ -60,20 +60,20 @@ static VERBS: [&Verb; 4] = [&PUT_MANY, &GET_MANY, &CLEAR, &REMOVE_MANY];
 
 /// The outcomes of the entries after a failed one.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::py) struct Since {
+pub(crate) struct Since {
     /// How many were completed.
-    pub(in crate::py) done: usize,
+    pub(crate) done: usize,
     /// How many have an unknown outcome.
-    pub(in crate::py) unsure: usize,
+    pub(crate) unsure: usize,
 }
 
 impl Since {
     /// None of them was started.
-    pub(in crate::py) const NOTHING: Self = Self { done: 0, unsure: 0 };
+    pub(crate) const NOTHING: Self = Self { done: 0, unsure: 0 };
 }
 
 /// The progress of one bulk call.
-pub(in crate::py) struct Call {
+pub(crate) struct Call {
     verb: &'static Verb,
     /// The value of `ANNOTATED` when the call began.
     annotated_before: u64,
@@ -82,7 +82,7 @@ pub(in crate::py) struct Call {
 }
 
 impl Call {
-    pub(in crate::py) fn begin(verb: &'static Verb) -> Self {
+    pub(crate) fn begin(verb: &'static Verb) -> Self {
         Self {
             verb,
             annotated_before: ANNOTATED.get(),
@@ -91,12 +91,12 @@ impl Call {
     }
 
     /// Sets the number of entries rejected so far.
-    pub(in crate::py) fn refused(&self, count: usize) {
+    pub(crate) fn refused(&self, count: usize) {
         self.refused.set(count);
     }
 
     /// The error for an invalid entry at index `at`. Neither it nor any later entry was processed.
-    pub(in crate::py) fn at(&self, py: Python<'_>, error: PyErr, at: usize, key: &Bound<'_, PyAny>) -> PyErr {
+    pub(crate) fn at(&self, py: Python<'_>, error: PyErr, at: usize, key: &Bound<'_, PyAny>) -> PyErr {
         let (place, rest) = (self.place(at, key), "it and those after it are not");
         let note = format!("{place}: the {}s before it are {}, {rest}", self.verb.one, self.done());
         let text = format!("{} {place}: {}, {rest}", self.verb.name, self.count(at));
@@ -111,7 +111,7 @@ impl Call {
     }
 
     /// The error for an entry that too few owners confirmed, or after which other entries were completed.
-    pub(in crate::py) fn half_done(
+    pub(crate) fn half_done(
         &self,
         py: Python<'_>,
         error: PyErr,
@@ -133,7 +133,7 @@ impl Call {
     }
 
     /// The error for a failed iterable or Ctrl-C after `done` entries.
-    pub(in crate::py) fn after(&self, py: Python<'_>, error: PyErr, done: usize) -> PyErr {
+    pub(crate) fn after(&self, py: Python<'_>, error: PyErr, done: usize) -> PyErr {
         let text = format!(
             "{} stopped after {} {}: {}",
             self.verb.name,
@@ -196,7 +196,7 @@ impl Call {
 }
 
 /// Adds `text` to an error's message, or else as a note.
-pub(in crate::py) fn saying(py: Python<'_>, error: PyErr, text: &str) -> PyErr {
+pub(crate) fn saying(py: Python<'_>, error: PyErr, text: &str) -> PyErr {
     let error = made(py, error);
     let value = error.value(py);
     if !extend_message(value, text, Suffix::Keep).unwrap_or_default() {

@@ -7,13 +7,13 @@ use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyTuple};
 
 use super::batches::Tried;
-use crate::model::error::Error;
-use crate::model::version::Timestamp;
-use crate::py::convert;
-use crate::py::engine::Engine;
-use crate::py::runtime::unwinding::{Run, next};
-use crate::remote::engine::Servers;
-use crate::store::Store;
+use crate::convert;
+use crate::engine::Engine;
+use crate::runtime::unwinding::{Run, next};
+use dcc_core::model::error::Error;
+use dcc_core::model::version::Timestamp;
+use dcc_core::store::Store;
+use dcc_remote::engine::Servers;
 
 /// Records the keys that a failed bulk call did not reach.
 pub(super) struct Unreached {

@@ -3,14 +3,14 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
 
-use crate::py::convert::Given;
-use crate::py::generations::Seen;
-use crate::py::handle::Cache;
-use crate::py::miss::{Ended, Missed};
-use crate::py::read_through::{Freshness, NoHit, ReadThrough, is_verified};
-use crate::py::runtime::native::check_room_for_miss;
-use crate::py::runtime::once::intern;
-use crate::py::runtime::unwinding::{Run, call};
+use crate::convert::Given;
+use crate::generations::Seen;
+use crate::handle::Cache;
+use crate::miss::{Ended, Missed};
+use crate::read_through::{Freshness, NoHit, ReadThrough, is_verified};
+use crate::runtime::native::check_room_for_miss;
+use crate::runtime::once::intern;
+use crate::runtime::unwinding::{Run, call};
 
 #[pymethods]
 impl Cache {

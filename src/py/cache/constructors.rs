@@ -6,22 +6,22 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString, PyTuple};
 
-use crate::embedded::cluster::Cluster;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::model::config::Config;
-use crate::model::error::Need;
-use crate::model::lifetime::Ttl;
-use crate::py::connect::{Arguments, connect, connect_locally};
-use crate::py::convert::{self, Given};
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::handle::Cache;
-use crate::py::pickle::format::Format;
-use crate::py::settings::parse_settings;
-use crate::py::timestamps::{self};
-use crate::system::shortage;
-use crate::system::stack;
-use crate::values::ValueCodec;
+use crate::connect::{Arguments, connect, connect_locally};
+use crate::convert::{self, Given};
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::handle::Cache;
+use crate::pickle::format::Format;
+use crate::settings::parse_settings;
+use crate::timestamps::{self};
+use dcc_core::model::config::Config;
+use dcc_core::model::error::Need;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::system::shortage;
+use dcc_core::system::stack;
+use dcc_core::values::ValueCodec;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
 
 /// Whether an argument is a URL or a list of them. Its text stays out of the error, because it may hold a password.
 fn may_be_urls(given: &Bound<'_, PyAny>) -> bool {

@@ -6,11 +6,11 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::{PyTraverseError, PyVisit};
 
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::handle::Cache;
-use crate::py::runtime::native::WithoutGil;
-use crate::py::runtime::process;
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::handle::Cache;
+use crate::runtime::native::WithoutGil;
+use crate::runtime::process;
 
 #[pymethods]
 impl Cache {

@@ -1,19 +1,19 @@
 //! The methods of `Cache` for many keys or all of them.
 
-use crate::py::green::wait_for;
-use crate::py::keys;
-use crate::py::runtime::native::WithoutGil;
+use crate::green::wait_for;
+use crate::keys;
+use crate::runtime::native::WithoutGil;
 
 use pyo3::prelude::*;
 
-use crate::py::calls::caller::Reply;
-use crate::py::convert::{self};
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::handle::Cache;
-use crate::py::keys::KeyIterator;
-use crate::py::runtime::unwinding::Run;
-use crate::store::Store;
+use crate::calls::caller::Reply;
+use crate::convert::{self};
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::handle::Cache;
+use crate::keys::KeyIterator;
+use crate::runtime::unwinding::Run;
+use dcc_core::store::Store;
 
 #[pymethods]
 impl Cache {

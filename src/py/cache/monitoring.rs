@@ -3,25 +3,25 @@
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-use crate::embedded::cluster::Cluster;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::model::error::Error;
-use crate::observe::Observe;
-use crate::py::convert::{self, Given};
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::green::wait_for;
-use crate::py::handle::Cache;
-use crate::py::monitor::{self, ServerHandle};
-use crate::py::runtime::interrupts::interruptible;
-use crate::py::runtime::native::WithoutGil;
-use crate::py::settings::parse_settings;
-use crate::py::views::advice::Advice;
-use crate::py::views::explanation::Explanation;
-use crate::py::views::reports::{Gauges, ValueStats};
-use crate::py::views::statistics::Stats;
-use crate::store::ShouldContinue;
-use crate::telemetry::stats::Gauges as Counted;
+use crate::convert::{self, Given};
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::green::wait_for;
+use crate::handle::Cache;
+use crate::monitor::{self, ServerHandle};
+use crate::runtime::interrupts::interruptible;
+use crate::runtime::native::WithoutGil;
+use crate::settings::parse_settings;
+use crate::views::advice::Advice;
+use crate::views::explanation::Explanation;
+use crate::views::reports::{Gauges, ValueStats};
+use crate::views::statistics::Stats;
+use dcc_core::model::error::Error;
+use dcc_core::observe::Observe;
+use dcc_core::store::ShouldContinue;
+use dcc_core::telemetry::stats::Gauges as Counted;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
 
 impl Cache {
     /// Runs a long operation in steps without the GIL, and checks for Ctrl-C in between. `run` returns `None` if it was

@@ -3,16 +3,16 @@
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
-use crate::embedded::cluster::get::Answer;
-use crate::embedded::runtime::Wait;
-use crate::model::known::Read;
-use crate::py::calls::caller::Reply;
-use crate::py::convert;
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::handle::Cache;
-use crate::py::lookup::{Lookup, Options, Reader};
-use crate::values::lent::BorrowedValue;
+use crate::calls::caller::Reply;
+use crate::convert;
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::handle::Cache;
+use crate::lookup::{Lookup, Options, Reader};
+use dcc_core::model::known::Read;
+use dcc_core::values::lent::BorrowedValue;
+use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::runtime::Wait;
 
 #[pymethods]
 impl Cache {
@@ -37,7 +37,7 @@ impl Cache {
     /// >>> cache.get("missing")
     /// (None, -1)
     #[pyo3(signature = (key, default=None, *, read_quorum=None, copy=None))]
-    pub(in crate::py) fn get<'py>(
+    pub(crate) fn get<'py>(
         slf: &Bound<'py, Self>,
         key: &Bound<'py, PyAny>,
         default: Option<&Bound<'py, PyAny>>,
@@ -62,7 +62,7 @@ impl Cache {
     /// Returns the result of `get` if this process has it, or None if the
     /// servers must be asked.
     #[pyo3(signature = (key, default, read_quorum, copy=None))]
-    pub(in crate::py) fn _get_here<'py>(
+    pub(crate) fn _get_here<'py>(
         &self,
         py: Python<'py>,
         key: &Bound<'py, PyAny>,

@@ -1,12 +1,12 @@
 //! The methods of `Cache` that save and restore snapshots.
 
-use crate::py::snapshot;
+use crate::snapshot;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyType};
 
-use crate::py::handle::Cache;
-use crate::py::snapshot::{RestoreReport, SaveReport};
+use crate::handle::Cache;
+use crate::snapshot::{RestoreReport, SaveReport};
 
 #[pymethods]
 impl Cache {

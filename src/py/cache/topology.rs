@@ -3,19 +3,19 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyString};
 
-use crate::embedded::cluster::Cluster;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::model::ids::NodeId;
-use crate::py::convert::{self, Given};
-use crate::py::engine::Engine;
-use crate::py::errors::{not_a_local_server, noted, raise};
-use crate::py::green::wait_for;
-use crate::py::handle::Cache;
-use crate::py::node::NodeHandle;
-use crate::py::runtime::interrupts::{interruptible, with_signals};
-use crate::py::runtime::native::WithoutGil;
-use crate::py::runtime::unwinding::Run;
-use crate::py::views::reports::{NodeStatus, ServerStatus, SyncReport};
+use crate::convert::{self, Given};
+use crate::engine::Engine;
+use crate::errors::{not_a_local_server, noted, raise};
+use crate::green::wait_for;
+use crate::handle::Cache;
+use crate::node::NodeHandle;
+use crate::runtime::interrupts::{interruptible, with_signals};
+use crate::runtime::native::WithoutGil;
+use crate::runtime::unwinding::Run;
+use crate::views::reports::{NodeStatus, ServerStatus, SyncReport};
+use dcc_core::model::ids::NodeId;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
 
 /// The attribute in which `Cache.local` leaves the Python object that stops and starts its servers.
 const LOCAL_NODES: &str = "_local_nodes";

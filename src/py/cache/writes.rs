@@ -3,14 +3,14 @@
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 
-use crate::py::calls::caller::Reply;
-use crate::py::convert::{self};
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::green::wait_for;
-use crate::py::handle::Cache;
-use crate::py::timestamps::seconds_left;
-use crate::system::block_on::block_on;
+use crate::calls::caller::Reply;
+use crate::convert::{self};
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::green::wait_for;
+use crate::handle::Cache;
+use crate::timestamps::seconds_left;
+use dcc_core::system::block_on::block_on;
 
 #[pymethods]
 impl Cache {

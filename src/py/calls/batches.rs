@@ -8,19 +8,19 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 
 use super::caller::{Caller, Reply};
-use crate::model::config::Quorum;
-use crate::model::lifetime::Ttl;
-use crate::py::asyncio::executor::LoopExecutor;
-use crate::py::bulk::batches::{Ended, outcomes_of};
-use crate::py::bulk::get_many::{Reads, split};
-use crate::py::bulk::put_many::Writes;
-use crate::py::bulk::remove_many::{Removes, without_clock_warnings};
-use crate::py::errors::not_for_nodes;
-use crate::py::fill::as_keys;
-use crate::py::handle::Cache;
-use crate::py::stamp::OwnedPut;
-use crate::remote::engine::Servers;
-use crate::store::Store;
+use crate::asyncio::executor::LoopExecutor;
+use crate::bulk::batches::{Ended, outcomes_of};
+use crate::bulk::get_many::{Reads, split};
+use crate::bulk::put_many::Writes;
+use crate::bulk::remove_many::{Removes, without_clock_warnings};
+use crate::errors::not_for_nodes;
+use crate::fill::as_keys;
+use crate::handle::Cache;
+use crate::stamp::OwnedPut;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::store::Store;
+use dcc_remote::engine::Servers;
 
 fn servers_of(cache: &Bound<'_, Cache>) -> PyResult<Arc<Servers>> {
     cache.get().engine()?.servers().cloned().ok_or_else(not_for_nodes)

@@ -11,33 +11,33 @@
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
-use crate::model::error::Error;
-use crate::py::asyncio::answer::{Timed, begin};
-use crate::py::asyncio::executor::LoopExecutor;
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::green::wait_for;
-use crate::py::handle::Cache;
-use crate::py::runtime::native::WithoutGil;
-use crate::system::block_on::block_on;
-use crate::system::stack;
+use crate::asyncio::answer::{Timed, begin};
+use crate::asyncio::executor::LoopExecutor;
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::green::wait_for;
+use crate::handle::Cache;
+use crate::runtime::native::WithoutGil;
+use dcc_core::model::error::Error;
+use dcc_core::system::block_on::block_on;
+use dcc_core::system::stack;
 
 /// The result of a binding, or an `_Answer` if it runs on an event loop.
-pub(in crate::py) type Reply = PyResult<Py<PyAny>>;
+pub(crate) type Reply = PyResult<Py<PyAny>>;
 
 /// Where and how one call runs.
-pub(in crate::py) struct Caller<'a, 'py> {
-    pub(in crate::py) cache: &'a Bound<'py, Cache>,
-    pub(in crate::py) executor: Option<&'a LoopExecutor>,
+pub(crate) struct Caller<'a, 'py> {
+    pub(crate) cache: &'a Bound<'py, Cache>,
+    pub(crate) executor: Option<&'a LoopExecutor>,
     /// It runs to its end even if its task is cancelled.
-    pub(in crate::py) is_write: bool,
+    pub(crate) is_write: bool,
     /// It packs large values when it starts, so an event loop releases the GIL for that.
-    pub(in crate::py) is_long: bool,
-    pub(in crate::py) timed: Option<Timed>,
+    pub(crate) is_long: bool,
+    pub(crate) timed: Option<Timed>,
 }
 
 impl<'a, 'py> Caller<'a, 'py> {
-    pub(in crate::py) const fn reading(cache: &'a Bound<'py, Cache>, executor: Option<&'a LoopExecutor>) -> Self {
+    pub(crate) const fn reading(cache: &'a Bound<'py, Cache>, executor: Option<&'a LoopExecutor>) -> Self {
         Self {
             cache,
             executor,
@@ -47,7 +47,7 @@ impl<'a, 'py> Caller<'a, 'py> {
         }
     }
 
-    pub(in crate::py) const fn writing(cache: &'a Bound<'py, Cache>, executor: Option<&'a LoopExecutor>) -> Self {
+    pub(crate) const fn writing(cache: &'a Bound<'py, Cache>, executor: Option<&'a LoopExecutor>) -> Self {
         Self {
             cache,
             executor,
@@ -60,7 +60,7 @@ impl<'a, 'py> Caller<'a, 'py> {
     /// Runs an operation, and converts its result with the GIL.
     ///
     /// `operation` creates the future, which may be too large for the caller's stack.
-    pub(in crate::py) fn run<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+    pub(crate) fn run<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
         self,
         operation: impl FnOnce() -> F + Send,
         convert: impl FnOnce(&Bound<'_, Cache>, T) -> Reply + Send + 'static,
@@ -88,7 +88,7 @@ impl<'a, 'py> Caller<'a, 'py> {
     }
 
     /// Runs an operation whose result needs no conversion of its own.
-    pub(in crate::py) fn answer<
+    pub(crate) fn answer<
         T: for<'p> IntoPyObject<'p> + Send + 'static,
         F: Future<Output = Result<T, Error>> + Send + 'static,
     >(
@@ -100,7 +100,7 @@ impl<'a, 'py> Caller<'a, 'py> {
 }
 
 /// Makes a call to nodes in this process that may wait for a busy one.
-pub(in crate::py) fn on_nodes<'py, T: IntoPyObject<'py> + Send>(
+pub(crate) fn on_nodes<'py, T: IntoPyObject<'py> + Send>(
     py: Python<'py>,
     call: impl FnOnce() -> Result<T, Error> + Send,
 ) -> Reply {

@@ -8,25 +8,25 @@ use pyo3::prelude::*;
 
 use super::caller::{Caller, Reply, on_nodes};
 use super::guarded_set::deletions_of;
-use crate::model::key::Key;
-use crate::model::known::{Known, Read};
-use crate::model::value::Value;
-use crate::model::version::{Kind, Timestamp, Version};
-use crate::py::asyncio::answer::Timed;
-use crate::py::asyncio::executor::LoopExecutor;
-use crate::py::convert;
-use crate::py::engine::Engine;
-use crate::py::errors::{is_serialization, raise};
-use crate::py::fill::{Fill, as_keys, keys_of};
-use crate::py::handle::Cache;
-use crate::py::pickle::decode::FetchedValue;
-use crate::py::pickle::objects::LARGE_BYTES;
-use crate::remote::client::edits::{Met, Verb};
-use crate::remote::engine::Servers;
-use crate::remote::protocol::record::Record;
-use crate::store::Store;
-use crate::telemetry::counters::Call;
-use crate::values::lent::BorrowedValue;
+use crate::asyncio::answer::Timed;
+use crate::asyncio::executor::LoopExecutor;
+use crate::convert;
+use crate::engine::Engine;
+use crate::errors::{is_serialization, raise};
+use crate::fill::{Fill, as_keys, keys_of};
+use crate::handle::Cache;
+use crate::pickle::decode::FetchedValue;
+use crate::pickle::objects::LARGE_BYTES;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::{Known, Read};
+use dcc_core::model::value::Value;
+use dcc_core::model::version::{Kind, Timestamp, Version};
+use dcc_core::store::Store;
+use dcc_core::telemetry::counters::Call;
+use dcc_core::values::lent::BorrowedValue;
+use dcc_remote::client::edits::{Met, Verb};
+use dcc_remote::engine::Servers;
+use dcc_remote::protocol::record::Record;
 
 /// The cache's servers, unless it is in the process or on a fleet.
 fn deployment(cache: &Bound<'_, Cache>) -> PyResult<Option<Arc<Servers>>> {
@@ -76,7 +76,7 @@ fn value_or_error<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_
 impl Cache {
     /// See `touch`.
     #[pyo3(signature = (key, ttl, executor=None))]
-    pub(in crate::py) fn _run_touch(
+    pub(crate) fn _run_touch(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         ttl: Option<&Bound<'_, PyAny>>,
@@ -222,7 +222,7 @@ impl Cache {
     /// Reads a key from its server. Returns what `get` does, and a fill if it
     /// missed and got the lease. `markers` are read into the near cache.
     #[pyo3(signature = (key, markers, executor=None))]
-    pub(in crate::py) fn _get_or_begin_fill(
+    pub(crate) fn _get_or_begin_fill(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         markers: Vec<Bound<'_, PyAny>>,

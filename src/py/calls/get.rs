@@ -7,23 +7,23 @@ use pyo3::prelude::*;
 
 use super::batches;
 use super::caller::{Caller, Reply, on_nodes};
-use crate::model::key::Key;
-use crate::py::asyncio::answer::Timed;
-use crate::py::asyncio::executor::LoopExecutor;
-use crate::py::bulk::get_many::{OnError, Reads, get_many};
-use crate::py::convert;
-use crate::py::engine::Engine;
-use crate::py::handle::Cache;
-use crate::py::pickle::decode::FetchedValue;
-use crate::py::timestamps::seconds_left;
-use crate::store::Store;
-use crate::telemetry::counters::Call;
+use crate::asyncio::answer::Timed;
+use crate::asyncio::executor::LoopExecutor;
+use crate::bulk::get_many::{OnError, Reads, get_many};
+use crate::convert;
+use crate::engine::Engine;
+use crate::handle::Cache;
+use crate::pickle::decode::FetchedValue;
+use crate::timestamps::seconds_left;
+use dcc_core::model::key::Key;
+use dcc_core::store::Store;
+use dcc_core::telemetry::counters::Call;
 
 #[pymethods]
 impl Cache {
     /// Continues a `get` that `_get_here` could not answer.
     #[pyo3(signature = (key, default, read_quorum, executor=None))]
-    pub(in crate::py) fn _run_get(
+    pub(crate) fn _run_get(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         default: Option<&Bound<'_, PyAny>>,
@@ -58,7 +58,7 @@ impl Cache {
 
     /// See `get_many`.
     #[pyo3(signature = (keys, on_error, read_quorum, executor=None))]
-    pub(in crate::py) fn _run_get_many(
+    pub(crate) fn _run_get_many(
         slf: &Bound<'_, Self>,
         keys: &Bound<'_, PyAny>,
         on_error: Option<&Bound<'_, PyAny>>,
@@ -76,7 +76,7 @@ impl Cache {
 
     /// See `__contains__`.
     #[pyo3(signature = (key, executor=None))]
-    pub(in crate::py) fn _run_contains(
+    pub(crate) fn _run_contains(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         executor: Option<&LoopExecutor>,
@@ -91,11 +91,7 @@ impl Cache {
 
     /// See `ttl`.
     #[pyo3(signature = (key, executor=None))]
-    pub(in crate::py) fn _run_ttl(
-        slf: &Bound<'_, Self>,
-        key: &Bound<'_, PyAny>,
-        executor: Option<&LoopExecutor>,
-    ) -> Reply {
+    pub(crate) fn _run_ttl(slf: &Bound<'_, Self>, key: &Bound<'_, PyAny>, executor: Option<&LoopExecutor>) -> Reply {
         let key = convert::key(key)?;
         let (servers, key) = match slf.get().engine()? {
             Engine::Nodes(cluster) => {

@@ -5,21 +5,21 @@ use std::sync::Arc;
 use pyo3::prelude::*;
 
 use super::caller::{Caller, Reply, on_nodes};
-use crate::model::error::Error;
-use crate::model::version::Timestamp;
-use crate::model::write::Condition;
-use crate::py::asyncio::answer::Timed;
-use crate::py::asyncio::executor::LoopExecutor;
-use crate::py::convert;
-use crate::py::engine::Engine;
-use crate::py::fill::{as_keys, keys_of};
-use crate::py::handle::Cache;
-use crate::py::pickle::objects::LARGE_BYTES;
-use crate::py::stamp::{OwnedPut, Stamp};
-use crate::store::guarded_set::{Deletion, Guarding, Verdict, histories, is_recent, put_after_misses};
-use crate::system::block_on::block_on;
-use crate::telemetry::counters::Call;
-use crate::values::ValueCodec;
+use crate::asyncio::answer::Timed;
+use crate::asyncio::executor::LoopExecutor;
+use crate::convert;
+use crate::engine::Engine;
+use crate::fill::{as_keys, keys_of};
+use crate::handle::Cache;
+use crate::pickle::objects::LARGE_BYTES;
+use crate::stamp::{OwnedPut, Stamp};
+use dcc_core::model::error::Error;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Condition;
+use dcc_core::store::guarded_set::{Deletion, Guarding, Verdict, histories, is_recent, put_after_misses};
+use dcc_core::system::block_on::block_on;
+use dcc_core::telemetry::counters::Call;
+use dcc_core::values::ValueCodec;
 
 /// The kinds of deletes, from whether each releases a lock.
 pub(super) fn deletions_of(releases: &[bool]) -> Vec<Deletion> {

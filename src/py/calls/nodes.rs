@@ -6,40 +6,40 @@ use std::future::ready;
 
 use pyo3::prelude::*;
 
-use crate::embedded::cluster::{Cluster, Progress};
-use crate::embedded::runtime::Wait;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::lifetime::Lifetime;
-use crate::model::value::Value;
-use crate::model::version::{Timestamp, Version};
-use crate::model::write::Write;
-use crate::py::bulk::stopped::saying;
-use crate::py::errors::raise;
-use crate::py::green::wait_for;
-use crate::py::handle::Handle;
-use crate::py::pickle::objects::LARGE_BYTES;
-use crate::py::runtime::native::WithoutGil;
-use crate::py::{convert, timestamps};
-use crate::store::retry::{Attempt, Written, retry_after_skew};
-use crate::store::{Outcome, RejectReason, Store};
-use crate::system::block_on::block_on;
-use crate::values::ValueCodec;
+use crate::bulk::stopped::saying;
+use crate::errors::raise;
+use crate::green::wait_for;
+use crate::handle::Handle;
+use crate::pickle::objects::LARGE_BYTES;
+use crate::runtime::native::WithoutGil;
+use crate::{convert, timestamps};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::model::write::Write;
+use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
+use dcc_core::store::{Outcome, RejectReason, Store};
+use dcc_core::system::block_on::block_on;
+use dcc_core::values::ValueCodec;
+use dcc_embedded::cluster::{Cluster, Progress};
+use dcc_embedded::runtime::Wait;
+use dcc_embedded::runtime::embedded::Embedded;
 
 /// How a write is routed: its cluster, its quorum, and the node that it goes through, if any.
 #[derive(Clone, Copy)]
-pub(in crate::py) struct By<'a> {
-    pub(in crate::py) cluster: &'a Cluster<Embedded>,
-    pub(in crate::py) quorum: Option<Quorum>,
-    pub(in crate::py) via: Option<NodeId>,
+pub(crate) struct By<'a> {
+    pub(crate) cluster: &'a Cluster<Embedded>,
+    pub(crate) quorum: Option<Quorum>,
+    pub(crate) via: Option<NodeId>,
 }
 
 /// Encodes a value and writes it.
 #[inline]
-pub(in crate::py) fn put(
+pub(crate) fn put(
     py: Python<'_>,
     cache: Handle<'_>,
     by: By<'_>,
@@ -124,7 +124,7 @@ fn put_at(
     write(py, by, packed.write())
 }
 
-pub(in crate::py) fn remove(
+pub(crate) fn remove(
     py: Python<'_>,
     cache: Handle<'_>,
     by: By<'_>,

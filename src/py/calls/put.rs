@@ -8,25 +8,25 @@ use pyo3::prelude::*;
 use super::batches;
 use super::caller::{Caller, Reply};
 use super::nodes::{self, By};
-use crate::model::config::Quorum;
-use crate::model::key::Key;
-use crate::model::lifetime::Ttl;
-use crate::model::version::Timestamp;
-use crate::model::write::Condition;
-use crate::py::asyncio::answer::Timed;
-use crate::py::asyncio::executor::LoopExecutor;
-use crate::py::bulk::put_many::{Writes, put_many};
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::green::wait_for;
-use crate::py::handle::Cache;
-use crate::py::pickle::objects::LARGE_BYTES;
-use crate::py::stamp::{OwnedPut, Stamp};
-use crate::py::{convert, timestamps};
-use crate::store::retry::Written;
-use crate::store::{Store, compare};
-use crate::system::block_on::block_on;
-use crate::telemetry::counters::Call;
+use crate::asyncio::answer::Timed;
+use crate::asyncio::executor::LoopExecutor;
+use crate::bulk::put_many::{Writes, put_many};
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::green::wait_for;
+use crate::handle::Cache;
+use crate::pickle::objects::LARGE_BYTES;
+use crate::stamp::{OwnedPut, Stamp};
+use crate::{convert, timestamps};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Condition;
+use dcc_core::store::retry::Written;
+use dcc_core::store::{Store, compare};
+use dcc_core::system::block_on::block_on;
+use dcc_core::telemetry::counters::Call;
 
 /// A put with its arguments converted, and its value not yet serialized.
 struct Put<'a, 'py> {
@@ -142,7 +142,7 @@ impl Cache {
     /// See `put`.
     #[pyo3(signature = (key, value, timestamp, ttl, write_quorum, executor=None))]
     #[inline(always)]
-    pub(in crate::py) fn _run_put(
+    pub(crate) fn _run_put(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         value: &Bound<'_, PyAny>,
@@ -170,7 +170,7 @@ impl Cache {
 
     /// See `compare_and_put`.
     #[pyo3(signature = (key, value, expected, ttl, write_quorum, executor=None))]
-    pub(in crate::py) fn _run_compare_and_put(
+    pub(crate) fn _run_compare_and_put(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         value: &Bound<'_, PyAny>,
@@ -200,7 +200,7 @@ impl Cache {
 
     /// See `put_many`.
     #[pyo3(signature = (items, timestamp, ttl, write_quorum, executor=None))]
-    pub(in crate::py) fn _run_put_many(
+    pub(crate) fn _run_put_many(
         slf: &Bound<'_, Self>,
         items: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,

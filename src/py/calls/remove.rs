@@ -8,16 +8,16 @@ use pyo3::prelude::*;
 use super::batches;
 use super::caller::{Caller, Reply, on_nodes};
 use super::nodes::{self, By};
-use crate::model::key::Key;
-use crate::py::asyncio::answer::Timed;
-use crate::py::asyncio::executor::LoopExecutor;
-use crate::py::bulk::remove_many::{Removes, remove_many};
-use crate::py::engine::Engine;
-use crate::py::errors::raise;
-use crate::py::handle::Cache;
-use crate::py::{convert, timestamps};
-use crate::store::{Outcome, Store, compare};
-use crate::telemetry::counters::Call;
+use crate::asyncio::answer::Timed;
+use crate::asyncio::executor::LoopExecutor;
+use crate::bulk::remove_many::{Removes, remove_many};
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::handle::Cache;
+use crate::{convert, timestamps};
+use dcc_core::model::key::Key;
+use dcc_core::store::{Outcome, Store, compare};
+use dcc_core::telemetry::counters::Call;
 
 const fn has_removed(outcome: Outcome) -> bool {
     outcome.newest && outcome.was_live
@@ -27,7 +27,7 @@ const fn has_removed(outcome: Outcome) -> bool {
 impl Cache {
     /// See `remove`.
     #[pyo3(signature = (key, timestamp, write_quorum, executor=None))]
-    pub(in crate::py) fn _run_remove(
+    pub(crate) fn _run_remove(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
@@ -79,7 +79,7 @@ impl Cache {
 
     /// See `compare_and_remove`.
     #[pyo3(signature = (key, expected, write_quorum, executor=None))]
-    pub(in crate::py) fn _run_compare_and_remove(
+    pub(crate) fn _run_compare_and_remove(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         expected: &Bound<'_, PyAny>,
@@ -112,7 +112,7 @@ impl Cache {
 
     /// See `remove_many`.
     #[pyo3(signature = (keys, timestamp, write_quorum, executor=None))]
-    pub(in crate::py) fn _run_remove_many(
+    pub(crate) fn _run_remove_many(
         slf: &Bound<'_, Self>,
         keys: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,

@@ -17,7 +17,7 @@ const POSITIONAL_MAX: usize = 6;
 const ARGUMENT_BYTES: usize = 96;
 
 /// The arguments of a call, all of them str, int, float, bool or None.
-pub(in crate::py) struct Atoms<'a, 'py> {
+pub(crate) struct Atoms<'a, 'py> {
     /// The first `count` are `Some`.
     positional: [Option<Borrowed<'a, 'py, PyAny>>; POSITIONAL_MAX],
     count: usize,
@@ -28,7 +28,7 @@ pub(in crate::py) struct Atoms<'a, 'py> {
 
 impl<'a, 'py> Atoms<'a, 'py> {
     #[inline(always)]
-    pub(in crate::py) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             positional: [None; POSITIONAL_MAX],
             count: 0,
@@ -39,7 +39,7 @@ impl<'a, 'py> Atoms<'a, 'py> {
 
     /// Adds a positional argument. Returns `None` if it is not an atom, or one too many.
     #[inline(always)]
-    pub(in crate::py) fn add(&mut self, argument: Borrowed<'a, 'py, PyAny>) -> Option<()> {
+    pub(crate) fn add(&mut self, argument: Borrowed<'a, 'py, PyAny>) -> Option<()> {
         self.hash = mix(self.hash, hash_of(&argument)?);
         *self.positional.get_mut(self.count)? = Some(argument);
         self.count += 1;
@@ -48,11 +48,7 @@ impl<'a, 'py> Atoms<'a, 'py> {
 
     /// Adds all arguments of a call. Returns `None` unless they are atoms.
     #[inline(always)]
-    pub(in crate::py) fn add_all(
-        &mut self,
-        args: &'a Bound<'py, PyTuple>,
-        kwargs: Option<&Bound<'py, PyDict>>,
-    ) -> Option<()> {
+    pub(crate) fn add_all(&mut self, args: &'a Bound<'py, PyTuple>, kwargs: Option<&Bound<'py, PyDict>>) -> Option<()> {
         for argument in args.iter_borrowed() {
             self.add(argument)?;
         }
@@ -70,7 +66,7 @@ impl<'a, 'py> Atoms<'a, 'py> {
 }
 
 /// A call of one function, in the current generation of its namespace.
-pub(in crate::py) struct Call<'a, 'py> {
+pub(crate) struct Call<'a, 'py> {
     /// Identifies the function, and whether the caller accepts a shared object.
     caller: u64,
     /// The prefix that its namespaces give its key.
@@ -82,7 +78,7 @@ pub(in crate::py) struct Call<'a, 'py> {
 impl<'a, 'py> Call<'a, 'py> {
     /// `function`: a number below 2^63 that no other function has.
     #[inline(always)]
-    pub(in crate::py) fn new(function: u64, shares: bool, prefix: &'a [u8], atoms: &'a Atoms<'a, 'py>) -> Self {
+    pub(crate) fn new(function: u64, shares: bool, prefix: &'a [u8], atoms: &'a Atoms<'a, 'py>) -> Self {
         let caller = function << 1 | u64::from(shares);
         // A prefix ends with a random generation and a colon.
         let generation = prefix

@@ -13,11 +13,11 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use super::calls::{Call, KeptCall};
-use crate::model::hash::KeyHash;
-use crate::model::key::Key;
-use crate::model::value::{Form, Value};
-use crate::model::version::{Timestamp, Version};
-use crate::values::layout::{LENGTH_BYTES_MAX, SIGNATURE_BYTES, tags_of};
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::key::Key;
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::values::layout::{LENGTH_BYTES_MAX, SIGNATURE_BYTES, tags_of};
 
 /// This many stored bytes are compared on a hit, and the tags in addition: the flag, the signature and the length of the tags.
 const HEAD_BYTES: usize = 1 + SIGNATURE_BYTES + LENGTH_BYTES_MAX;
@@ -37,7 +37,7 @@ const BYTES_PER_SLOT: usize = 512;
 const SLOTS_MAX: usize = 1 << 15;
 
 /// What is kept of a value.
-pub(in crate::py) enum Content {
+pub(crate) enum Content {
     /// A deeply immutable object.
     Immutable(Py<PyAny>),
     /// The object, for callers that passed `copy=False`.
@@ -47,22 +47,22 @@ pub(in crate::py) enum Content {
 }
 
 /// The marker of one of a value's tags, and the timestamp that it must have.
-pub(in crate::py) struct TagMarker {
+pub(crate) struct TagMarker {
     pub(super) key: Box<[u8]>,
-    pub(in crate::py) hash: KeyHash,
-    pub(in crate::py) expected: Timestamp,
+    pub(crate) hash: KeyHash,
+    pub(crate) expected: Timestamp,
 }
 
 /// All markers of a value.
-pub(in crate::py) struct Stamps {
-    pub(in crate::py) markers: Box<[TagMarker]>,
+pub(crate) struct Stamps {
+    pub(crate) markers: Box<[TagMarker]>,
     /// Stands for the state of the engine in which they were last found unchanged, or is 0.
-    pub(in crate::py) checked: AtomicU64,
+    pub(crate) checked: AtomicU64,
 }
 
 impl TagMarker {
     #[inline]
-    pub(in crate::py) fn key(&self) -> Key<'_> {
+    pub(crate) fn key(&self) -> Key<'_> {
         Key::hashed(&self.key, self.hash)
     }
 }

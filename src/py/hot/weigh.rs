@@ -9,8 +9,8 @@ use pyo3::types::{
     PyBool, PyBytes, PyCFunction, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, PyModule, PyString, PyTuple, PyType,
 };
 
-use crate::py::pickle::plain_types;
-use crate::py::runtime::unwinding::{Run, call};
+use crate::pickle::plain_types;
+use crate::runtime::unwinding::{Run, call};
 
 /// The allocator's rounding, and its header for larger objects.
 const ALLOCATION_BYTES: usize = 16;
@@ -32,7 +32,7 @@ struct Tools {
 static TOOLS: PyOnceLock<Tools> = PyOnceLock::new();
 
 /// Imports what [`weigh`] needs. An import during a later call could fail at exit, or hang after a fork.
-pub(in crate::py) fn prepare(py: Python<'_>) -> PyResult<()> {
+pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
     let find = |module, name| py.import(module)?.getattr(name).map(Bound::unbind);
     let (size_of, referents_of) = (find("sys", "getsizeof")?, find("gc", "get_referents")?);
     let function = find("types", "FunctionType")?;

@@ -3,16 +3,16 @@
 use pyo3::prelude::*;
 
 use super::{Lookup, Options, Reader, Then};
-use crate::embedded::cluster::get::Answer;
-use crate::model::key::Key;
-use crate::model::known::Read;
-use crate::model::lifetime::Lifetime;
-use crate::model::version::Timestamp;
-use crate::py::errors::raise;
-use crate::py::hot::{Call, Heat};
-use crate::py::key_text::KeyText;
-use crate::py::pickle::decode::FetchedValue;
-use crate::values::lent::BorrowedValue;
+use crate::errors::raise;
+use crate::hot::{Call, Heat};
+use crate::key_text::KeyText;
+use crate::pickle::decode::FetchedValue;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Read;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::version::Timestamp;
+use dcc_core::values::lent::BorrowedValue;
+use dcc_embedded::cluster::get::Answer;
 
 /// Writes the cache key of a call to an empty text. Returns false if it cannot.
 type WriteKey<'a> = &'a dyn Fn(&mut KeyText) -> PyResult<bool>;
@@ -31,7 +31,7 @@ impl<'py> Reader<'_, 'py> {
     /// Looks a call up, and passes the result on. It is [`Lookup::Unknown`] if its key cannot be written. `options` must
     /// have no quorum, and the same `needs_function_tag` for all calls of a function.
     #[inline(always)]
-    pub(in crate::py) fn get_call<R>(
+    pub(crate) fn get_call<R>(
         &self,
         call: &Call<'_, 'py>,
         write_key: WriteKey<'_>,

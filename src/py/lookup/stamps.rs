@@ -3,13 +3,13 @@
 use std::sync::atomic::Ordering;
 
 use super::Reader;
-use crate::embedded::cluster::get::Answer;
-use crate::model::key::Key;
-use crate::model::marker;
-use crate::model::version::Timestamp;
-use crate::py::engine::Engine;
-use crate::py::hot::{Stamps, TagMarker};
-use crate::py::runtime::native::WithoutGil;
+use crate::engine::Engine;
+use crate::hot::{Stamps, TagMarker};
+use crate::runtime::native::WithoutGil;
+use dcc_core::model::key::Key;
+use dcc_core::model::marker;
+use dcc_core::model::version::Timestamp;
+use dcc_embedded::cluster::get::Answer;
 
 /// With fewer markers, reading them costs about as much as their fingerprint.
 const MANY: usize = 3;

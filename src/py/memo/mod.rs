@@ -27,8 +27,8 @@ use super::read_through::{Freshness, NoHit, ReadThrough};
 use super::runtime::once::intern;
 use super::runtime::refcounts::ForeignCalls;
 use super::runtime::unwinding::Run;
-use crate::py::runtime::native::check_room_for_miss;
-use crate::system::stripes::Striped;
+use crate::runtime::native::check_room_for_miss;
+use dcc_core::system::stripes::Striped;
 use plan::{Arguments, Plan};
 
 /// The number of the next memoized function. 0 stands for the `get` of a namespace.

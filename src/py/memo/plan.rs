@@ -10,9 +10,9 @@ use pyo3::{PyTraverseError, PyVisit};
 use smallvec::SmallVec;
 
 use super::text::{CHARS_MAX, escape_braces, write_plain};
-use crate::py::key_text::KeyText;
-use crate::py::runtime::once::intern;
-use crate::py::runtime::unwinding::{Run, call};
+use crate::key_text::KeyText;
+use crate::runtime::once::intern;
+use crate::runtime::unwinding::{Run, call};
 
 /// The arguments of a call.
 #[derive(Clone, Copy)]

@@ -3,7 +3,7 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PyString, PyTuple};
 
-use crate::py::key_text::KeyText;
+use crate::key_text::KeyText;
 
 /// Longer arguments are replaced by a digest: `CHARS_MAX` in `_keys/text.py`.
 pub(super) const CHARS_MAX: usize = 200;

@@ -5,12 +5,12 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyString, PyTuple};
 
 use super::lead::{Lead, TagStamp, is_usual};
-use crate::py::errors::{is_cache_error, is_unreadable};
-use crate::py::fill::Fill;
-use crate::py::handle::Cache;
-use crate::py::read_through::NoHit;
-use crate::py::runtime::once::intern;
-use crate::py::runtime::unwinding::Run;
+use crate::errors::{is_cache_error, is_unreadable};
+use crate::fill::Fill;
+use crate::handle::Cache;
+use crate::read_through::NoHit;
+use crate::runtime::once::intern;
+use crate::runtime::unwinding::Run;
 
 type Object<'py> = Bound<'py, PyAny>;
 
@@ -18,15 +18,15 @@ type Object<'py> = Bound<'py, PyAny>;
 type Found<'py> = (Bound<'py, PyTuple>, Option<Bound<'py, Fill>>);
 
 /// A call outside all namespaces that the hit path could not answer.
-pub(in crate::py) struct Missed<'a, 'py> {
-    pub(in crate::py) cache: &'a Bound<'py, Cache>,
-    pub(in crate::py) key: &'a Bound<'py, PyString>,
+pub(crate) struct Missed<'a, 'py> {
+    pub(crate) cache: &'a Bound<'py, Cache>,
+    pub(crate) key: &'a Bound<'py, PyString>,
     /// A `Recipe` of `_compute/usual_miss.py`.
-    pub(in crate::py) recipe: &'a Object<'py>,
+    pub(crate) recipe: &'a Object<'py>,
 }
 
 /// How far a call has got.
-pub(in crate::py) enum Ended<'py> {
+pub(crate) enum Ended<'py> {
     /// With its result.
     Value(Object<'py>),
     /// Before the factory. Python code continues with this `_NoHit`.
@@ -39,7 +39,7 @@ fn is_hit(found: &Bound<'_, PyTuple>) -> PyResult<bool> {
 
 impl<'py> Missed<'_, 'py> {
     /// Continues a call from its `_NoHit`.
-    pub(in crate::py) fn run(
+    pub(crate) fn run(
         &self,
         no_hit: Object<'py>,
         factory: impl FnOnce() -> PyResult<Object<'py>>,

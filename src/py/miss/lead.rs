@@ -9,18 +9,18 @@ use pyo3::types::{PyDict, PyString, PyTuple};
 use pyo3::{PyTraverseError, PyVisit, ffi};
 
 use super::stand_in::StandIn;
-use crate::model::lifetime::Ttl;
-use crate::model::version::Timestamp;
-use crate::py::convert;
-use crate::py::dependencies::note_recording_getter;
-use crate::py::fill::{Fill, serialized};
-use crate::py::handle::Cache;
-use crate::py::pickle::serialized_once::SerializedOnce;
-use crate::py::runtime::native::WithoutGil;
-use crate::py::runtime::once::intern;
-use crate::py::runtime::unwinding::{Run, call};
-use crate::store::fill::Computed;
-use crate::values::tags;
+use crate::convert;
+use crate::dependencies::note_recording_getter;
+use crate::fill::{Fill, serialized};
+use crate::handle::Cache;
+use crate::pickle::serialized_once::SerializedOnce;
+use crate::runtime::native::WithoutGil;
+use crate::runtime::once::intern;
+use crate::runtime::unwinding::{Run, call};
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::version::Timestamp;
+use dcc_core::store::fill::Computed;
+use dcc_core::values::tags;
 
 /// The key of a tag's marker, whether a clear has written it, and its timestamp.
 pub(super) type TagStamp = (String, bool, u64);
@@ -36,7 +36,7 @@ struct Entered {
 /// The leader of a usual miss. Its steps are `claim`, `enter`, `stage` and
 /// `finish`. If one returns False, Python code continues. `leave` must follow.
 #[pyclass(name = "_Lead", module = "distributed_consistent_cache")]
-pub(in crate::py) struct Lead {
+pub(crate) struct Lead {
     cache: Py<Cache>,
     recipe: Py<PyAny>,
     /// The key that it computes.

@@ -3,10 +3,10 @@
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-use crate::py::handle::Cache;
-use crate::py::runtime::once::intern;
-use crate::py::runtime::unwinding::Run;
-use crate::system::lock::Mutex;
+use crate::handle::Cache;
+use crate::runtime::once::intern;
+use crate::runtime::unwinding::Run;
+use dcc_core::system::lock::Mutex;
 
 /// What a scope is made from: the `Recipe`, the cache and the key.
 pub(super) type Source = (Py<PyAny>, Py<Cache>, Py<PyString>);
@@ -25,7 +25,7 @@ struct State {
 /// Stands in for the waiter, the frame and the dependencies of a usual
 /// miss until another call needs them.
 #[pyclass(frozen, name = "_Miss", module = "distributed_consistent_cache")]
-pub(in crate::py) struct StandIn(Mutex<State>);
+pub(crate) struct StandIn(Mutex<State>);
 
 impl StandIn {
     pub(super) fn new(source: Source, waiter: Option<Py<PyAny>>) -> Self {

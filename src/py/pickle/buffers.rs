@@ -12,9 +12,9 @@
 //! when there are out-of-band buffers. A decoded value owns its memory, which is writable if the original was. Bytes that were
 //! not written here are an error.
 
-use crate::py::runtime::native::serializing;
-use crate::system::lock::Mutex;
-use crate::system::stripes::{FREE_THREADED, Padded, STRIPES, Striped};
+use crate::runtime::native::serializing;
+use dcc_core::system::lock::Mutex;
+use dcc_core::system::stripes::{FREE_THREADED, Padded, STRIPES, Striped};
 use pyo3::buffer::{PyBuffer, PyUntypedBuffer};
 use pyo3::exceptions::{PyBufferError, PyMemoryError, PyValueError};
 use pyo3::ffi;
@@ -24,10 +24,10 @@ use pyo3::types::{PyBytes, PyDict, PyList, PyMemoryView};
 
 use super::byte_arrays::ByteArrayCopies;
 use super::objects::LARGE_BYTES;
-use crate::model::error::Need;
-use crate::py::errors::raise;
-use crate::py::runtime::unwinding::{Run, call};
-use crate::system::shortage;
+use crate::errors::raise;
+use crate::runtime::unwinding::{Run, call};
+use dcc_core::model::error::Need;
+use dcc_core::system::shortage;
 
 /// The first byte of a pickle with out-of-band buffers. No pickle begins with it.
 pub(super) const TAG: u8 = 0;

@@ -10,11 +10,11 @@ use pyo3::prelude::*;
 use pyo3::types::PyByteArray;
 
 use super::objects::{BINBYTES, BINUNICODE, BYTEARRAY8, LONG1, SHORT_BINBYTES, SHORT_BINUNICODE};
-use crate::model::error::Need;
-use crate::py::errors::raise;
-use crate::py::runtime::unwinding::Run;
-use crate::system::lock::Mutex;
-use crate::system::shortage;
+use crate::errors::raise;
+use crate::runtime::unwinding::Run;
+use dcc_core::model::error::Need;
+use dcc_core::system::lock::Mutex;
+use dcc_core::system::shortage;
 
 const BINPERSID: u8 = b'Q';
 const FRAME: u8 = 0x95;

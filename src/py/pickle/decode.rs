@@ -20,21 +20,21 @@ use super::objects::{
     TAG_MAX, bytes_object, bytes_of, float_object, int_object, long, small_int, text_object,
 };
 use super::plain;
-use crate::model::dictionary::Library;
-use crate::model::error::{Error, Need};
-use crate::model::key::Key;
-use crate::model::known::Read;
-use crate::model::value::{Form, Value};
-use crate::model::version::{Timestamp, Version};
-use crate::py::errors::raise;
-use crate::py::runtime::native::{WithoutGil, serializing};
-use crate::py::runtime::once::Once;
-use crate::py::runtime::unwinding::call;
-use crate::system::shortage;
-use crate::system::workers;
-use crate::values::layout::{Parts, tags_of};
-use crate::values::lent::{BorrowedValue, Kept, OwnedValue};
-use crate::values::{Opened, ValueCodec};
+use crate::errors::raise;
+use crate::runtime::native::{WithoutGil, serializing};
+use crate::runtime::once::Once;
+use crate::runtime::unwinding::call;
+use dcc_core::model::dictionary::Library;
+use dcc_core::model::error::{Error, Need};
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Read;
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::system::shortage;
+use dcc_core::system::workers;
+use dcc_core::values::layout::{Parts, tags_of};
+use dcc_core::values::lent::{BorrowedValue, Kept, OwnedValue};
+use dcc_core::values::{Opened, ValueCodec};
 
 /// A value that was lent by a node. Small, because it is moved in the middle of every read.
 pub(crate) enum FetchedValue {

@@ -21,13 +21,13 @@ use super::objects::{
 use super::opcodes::{number_opcodes, text_head};
 use super::records;
 use super::serialized_once::{SerializedOnce, SharedBytes};
-use crate::model::error::{Error, Need};
-use crate::model::value::{Form, Value};
-use crate::py::errors::{raise, serialization};
-use crate::py::given::type_name;
-use crate::py::runtime::native::WithoutGil;
-use crate::system::shortage;
-use crate::system::stripes::FREE_THREADED;
+use crate::errors::{raise, serialization};
+use crate::given::type_name;
+use crate::runtime::native::WithoutGil;
+use dcc_core::model::error::{Error, Need};
+use dcc_core::model::value::{Form, Value};
+use dcc_core::system::shortage;
+use dcc_core::system::stripes::FREE_THREADED;
 
 /// From this length on pickle writes a string outside of its frames.
 const FRAME_BYTES_MAX: usize = 64 * 1024;
@@ -79,7 +79,7 @@ impl Encoded<'_> {
     /// `ValueTooLargeError`.
     #[inline]
     pub(crate) fn value(&self) -> PyResult<Value<'_>> {
-        self.as_value().map_err(crate::py::errors::raise)
+        self.as_value().map_err(crate::errors::raise)
     }
 
     /// The value as nodes take it, with an error that needs no Python.

@@ -17,17 +17,17 @@ use super::decode::{FetchedValue, Unpacker, decode_plain};
 use super::encode::{Encoded, encode, encode_once};
 use super::objects::{MEMOIZE, STOP, TAG_MAX, byte_array, bytes_object};
 use super::serialized_once::SerializedOnce;
-use crate::model::key::Key;
-use crate::model::known::Read;
-use crate::model::shown::Quoted;
-use crate::model::value::{Form, Value};
-use crate::py::convert;
-use crate::py::errors::{raise, serialization};
-use crate::py::given::type_name;
-use crate::py::runtime::native::serializing;
-use crate::py::runtime::unwinding::call;
-use crate::values::ValueCodec;
-use crate::values::lent::BorrowedValue;
+use crate::convert;
+use crate::errors::{raise, serialization};
+use crate::given::type_name;
+use crate::runtime::native::serializing;
+use crate::runtime::unwinding::call;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Read;
+use dcc_core::model::shown::Quoted;
+use dcc_core::model::value::{Form, Value};
+use dcc_core::values::ValueCodec;
+use dcc_core::values::lent::BorrowedValue;
 
 /// How a cache's values become bytes and values again.
 pub(crate) enum Format {

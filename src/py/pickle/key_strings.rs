@@ -4,8 +4,8 @@
 //! Invariant: at most 1,024 strings of at most 31 bytes are kept in each stripe. A thread that finds its table in use works
 //! without it.
 
-use crate::system::lock::{Mutex, MutexGuard};
-use crate::system::stripes::{Padded, STRIPES, Striped};
+use dcc_core::system::lock::{Mutex, MutexGuard};
+use dcc_core::system::stripes::{Padded, STRIPES, Striped};
 use pyo3::prelude::*;
 
 use super::objects::text_object;

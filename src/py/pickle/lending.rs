@@ -6,10 +6,10 @@
 use super::buffers::{Kind, READ_ONLY, TAG};
 use super::objects::{Copying, byte_array, bytes_object, bytes_of};
 use super::plain;
-use crate::py::runtime::native::serializing;
-use crate::py::runtime::once::Once;
-use crate::py::runtime::unwinding::Run;
-use crate::values::lent::OwnedValue;
+use crate::runtime::native::serializing;
+use crate::runtime::once::Once;
+use crate::runtime::unwinding::Run;
+use dcc_core::values::lent::OwnedValue;
 use pyo3::exceptions::PyValueError;
 use pyo3::ffi;
 use pyo3::prelude::*;

@@ -4,7 +4,7 @@ use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyString};
 
-use crate::py::runtime::native::WithoutGil;
+use crate::runtime::native::WithoutGil;
 
 /// Values of this many bytes are copied with the GIL released: a copy of 16 KiB takes about as long as releasing it.
 pub(crate) const LARGE_BYTES: usize = 16 * 1024;

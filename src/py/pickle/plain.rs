@@ -10,7 +10,7 @@
 //! `plain_types`, returns none of those classes, does not recurse, and allocates nothing for a length or an index that the
 //! bytes do not have. Its time is proportional to their length (`plain_work` limits what a key may cost).
 
-use crate::system::lock::MutexGuard;
+use dcc_core::system::lock::MutexGuard;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PySet, PyTuple};
 use smallvec::SmallVec;
@@ -21,7 +21,7 @@ use super::objects::{
 };
 use super::plain_atoms::{Stop, are_flat, atom_bytes, drop_error, long_object, no_memory, surrogates};
 use super::plain_work::Work;
-use crate::py::errors;
+use crate::errors;
 
 /// Objects for which the stack has room at first: those of a dict of ten.
 const STACK: usize = 24;

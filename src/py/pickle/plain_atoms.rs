@@ -4,10 +4,10 @@
 //! The unusual atoms of plain data, and the reasons why a read stops.
 
 use super::objects::bytes_object;
-use crate::model::error::Need;
-use crate::py::errors::raise;
-use crate::py::runtime::unwinding::Run;
-use crate::system::shortage;
+use crate::errors::raise;
+use crate::runtime::unwinding::Run;
+use dcc_core::model::error::Need;
+use dcc_core::system::shortage;
 use pyo3::exceptions::PyMemoryError;
 use pyo3::ffi;
 use pyo3::prelude::*;

@@ -8,8 +8,8 @@
 //! the types and ranges that pickle writes for it. So a call's time is bounded by its arguments, and no call creates an object
 //! that the class itself would not.
 
-use crate::py::runtime::once::Once;
-use crate::py::runtime::unwinding::Run;
+use crate::runtime::once::Once;
+use crate::runtime::unwinding::Run;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyFloat, PyInt, PyString, PyTuple, PyType};
 

@@ -18,8 +18,8 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyFrozenSet, PyInt, PySet, P
 
 use super::plain_slots::Slots;
 use super::plain_types;
-use crate::py::runtime::unwinding::Run;
-use crate::system::stack;
+use crate::runtime::unwinding::Run;
+use dcc_core::system::stack;
 
 /// What is granted for each byte. Hashing a tuple of a hundred objects that is a key for the second time takes a hundred
 /// visits, and the six bytes that say so are granted 384.

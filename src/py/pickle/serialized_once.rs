@@ -9,8 +9,8 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use pyo3::{PyTraverseError, PyVisit};
 
-use crate::model::value::Form;
-use crate::py::runtime::once::Once;
+use crate::runtime::once::Once;
+use dcc_core::model::value::Form;
 
 /// The bytes of a value, which several writes can use without a copy.
 pub(crate) enum SharedBytes {

@@ -15,23 +15,23 @@ thread_local! {
 }
 
 /// Records that this thread has begun the shutdown.
-pub(in crate::py) fn begin_to_end() {
+pub(crate) fn begin_to_end() {
     IS_ENDING_THREAD.set(true);
     IS_ENDING.store(true, Ordering::SeqCst);
 }
 
 /// Whether shutdown has begun.
-pub(in crate::py) fn is_ending() -> bool {
+pub(crate) fn is_ending() -> bool {
     IS_ENDING.load(Ordering::SeqCst)
 }
 
 /// Whether another thread has begun the shutdown.
-pub(in crate::py) fn is_too_late() -> bool {
+pub(crate) fn is_too_late() -> bool {
     is_ending() && !IS_ENDING_THREAD.get()
 }
 
 /// Whether this is a Python thread, which may acquire the GIL.
-pub(in crate::py) fn is_pythons() -> bool {
+pub(crate) fn is_pythons() -> bool {
     // Safety: both functions may be called at any time.
     #[expect(unsafe_code, reason = "Python has to be asked")]
     unsafe {
@@ -40,7 +40,7 @@ pub(in crate::py) fn is_pythons() -> bool {
 }
 
 /// Schedules a call on the main thread, with the GIL, for when it next runs Python code. Returns false if that fails.
-pub(in crate::py) fn call_soon(call: extern "C" fn(*mut c_void) -> c_int) -> bool {
+pub(crate) fn call_soon(call: extern "C" fn(*mut c_void) -> c_int) -> bool {
     if is_ending() {
         return false;
     }

@@ -9,9 +9,9 @@ use pyo3::prelude::*;
 
 use super::native::WithoutGil;
 use super::unwinding::Run;
-use crate::py::green::{hub_sleep, outside, wait_and_catch};
-use crate::store::ShouldContinue;
-use crate::system::{fork, signals, stack};
+use crate::green::{hub_sleep, outside, wait_and_catch};
+use dcc_core::store::ShouldContinue;
+use dcc_core::system::{fork, signals, stack};
 
 /// A greenlet checks this often whether its thread has connected. A connection over loopback takes about as long.
 const CONNECT_POLL_SECONDS: f64 = 0.002;
@@ -20,7 +20,7 @@ const CONNECT_POLL_SECONDS: f64 = 0.002;
 /// one stops it.
 ///
 /// Returns the operation's result and that exception.
-pub(in crate::py) fn with_signals<T: Send>(
+pub(crate) fn with_signals<T: Send>(
     py: Python<'_>,
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
 ) -> (T, Option<PyErr>) {
@@ -42,7 +42,7 @@ fn poll(raised: &mut Option<PyErr>, watch: impl FnOnce(Python<'_>) -> PyResult<(
 }
 
 /// Like [`with_signals`], and also calls `watch` at each poll. It blocks all greenlets, so it may open a first connection.
-pub(in crate::py) fn watched<T: Send>(
+pub(crate) fn watched<T: Send>(
     py: Python<'_>,
     mut watch: impl FnMut(Python<'_>) -> PyResult<()> + Send,
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
@@ -53,7 +53,7 @@ pub(in crate::py) fn watched<T: Send>(
 }
 
 /// Like [`interruptible`], for a first connection, which blocks its thread. A greenlet gives it a thread of its own, and sleeps.
-pub(in crate::py) fn connecting<T: Send + 'static>(
+pub(crate) fn connecting<T: Send + 'static>(
     py: Python<'_>,
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send + 'static,
 ) -> PyResult<T> {
@@ -82,10 +82,7 @@ pub(in crate::py) fn connecting<T: Send + 'static>(
 }
 
 /// Like [`with_signals`], but discards the result after an exception. For operations with no partial result to report.
-pub(in crate::py) fn interruptible<T: Send>(
-    py: Python<'_>,
-    run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
-) -> PyResult<T> {
+pub(crate) fn interruptible<T: Send>(py: Python<'_>, run: impl FnOnce(ShouldContinue<'_>) -> T + Send) -> PyResult<T> {
     match with_signals(py, run) {
         (_, Some(raised)) => Err(raised),
         (done, None) => Ok(done),

@@ -13,10 +13,10 @@ use pyo3::prelude::*;
 
 use super::interpreter;
 use super::unwinding::Run;
-use crate::py::simulation::seeds;
-use crate::system::block_on::has_scheduler;
-use crate::system::lock::{Mutex, RawLock, raw};
-use crate::system::stack;
+use crate::simulation::seeds;
+use dcc_core::system::block_on::has_scheduler;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_core::system::stack;
 
 /// The queue's limit. Non-Python threads log little.
 const QUEUE_MAX: usize = 256;
@@ -29,18 +29,18 @@ static RAISED: Mutex<Vec<PyErr>> = Mutex::new(Vec::new());
 static UNDER_WAY: AtomicUsize = AtomicUsize::new(0);
 
 /// Whether a thread is in Python's logging. No other thread enters it after shutdown has begun.
-pub(in crate::py) fn is_under_way() -> bool {
+pub(crate) fn is_under_way() -> bool {
     UNDER_WAY.load(Ordering::SeqCst) > 0
 }
 
 /// Visits this module's locks.
-pub(in crate::py) fn locks(each: &mut dyn FnMut(&RawLock)) {
+pub(crate) fn locks(each: &mut dyn FnMut(&RawLock)) {
     each(raw(&QUEUE));
     each(raw(&RAISED));
 }
 
 /// Resets the state in a forked child. The parent logs the queued records, and no other thread exists.
-pub(in crate::py) fn in_child(is_whole: bool) {
+pub(crate) fn in_child(is_whole: bool) {
     if is_whole {
         QUEUE.lock().clear();
     }
@@ -56,7 +56,7 @@ struct QueuedRecord {
 
 /// Starts forwarding. Levels and handlers can change at any time, so only the loggers are cached. Looking one up takes
 /// logging's global lock, which Python never releases if a signal handler raises at the wrong moment.
-pub(in crate::py) fn start(py: Python<'_>) {
+pub(crate) fn start(py: Python<'_>) {
     let Ok(logger) = pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers) else {
         return;
     };
@@ -149,7 +149,7 @@ fn enqueue(record: &log::Record<'_>) {
 }
 
 /// Logs the queued records. Each is tried once: an interpreter that is being finalized puts it back into the queue.
-pub(in crate::py) fn flush_queue() {
+pub(crate) fn flush_queue() {
     // Do not hold the lock while Python code runs.
     let queued = std::mem::take(&mut *QUEUE.lock());
     for next in queued {

@@ -7,14 +7,14 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
 use super::once::{Once, intern};
-use crate::system::stack;
+use dcc_core::system::stack;
 
 /// The stack that one miss needs for its own Python and native frames, outside the spare stack.
 /// Much more would refuse a nested miss on a stack of 32 KiB.
 const MISS_BYTES: usize = 12 * 1024;
 
 /// The replacement for pyo3's `detach`.
-pub(in crate::py) trait WithoutGil {
+pub(crate) trait WithoutGil {
     /// Releases the GIL, and runs `run` with enough stack.
     fn without_gil<T: Send>(self, run: impl FnOnce() -> T + Send) -> T;
 }
@@ -28,7 +28,7 @@ impl WithoutGil for Python<'_> {
 
 /// Runs a serializer, which recurses in C for each level of a value. It gets the spare stack if Python code may run there.
 #[inline]
-pub(in crate::py) fn serializing<T>(py: Python<'_>, run: impl FnOnce() -> T) -> T {
+pub(crate) fn serializing<T>(py: Python<'_>, run: impl FnOnce() -> T) -> T {
     if stack::is_low() && may_leave_own_stack(py) {
         stack::with_room(run)
     } else {
@@ -50,7 +50,7 @@ fn may_leave_own_stack(py: Python<'_>) -> bool {
 
 /// `sys.modules`.
 #[inline]
-pub(in crate::py) fn imported_modules(py: Python<'_>) -> PyResult<&Bound<'_, PyDict>> {
+pub(crate) fn imported_modules(py: Python<'_>) -> PyResult<&Bound<'_, PyDict>> {
     static MODULES: Once<Py<PyDict>> = Once::new();
     let modules =
         MODULES.get_or_try_init(|| PyResult::Ok(py.import("sys")?.getattr("modules")?.cast_into()?.unbind()))?;
@@ -59,7 +59,7 @@ pub(in crate::py) fn imported_modules(py: Python<'_>) -> PyResult<&Bound<'_, PyD
 
 /// Raises RecursionError if the stack has no room to compute a missing value.
 #[pyfunction(name = "_check_room_for_miss")]
-pub(in crate::py) fn check_room_for_miss() -> PyResult<()> {
+pub(crate) fn check_room_for_miss() -> PyResult<()> {
     if stack::remaining_bytes() >= MISS_BYTES {
         return Ok(());
     }
@@ -71,6 +71,6 @@ pub(in crate::py) fn check_room_for_miss() -> PyResult<()> {
 
 /// Whether this thread's stack is too small for code that recurses in C.
 #[pyfunction(name = "_is_stack_low")]
-pub(in crate::py) fn is_stack_low() -> bool {
+pub(crate) fn is_stack_low() -> bool {
     stack::is_low()
 }

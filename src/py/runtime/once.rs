@@ -7,26 +7,26 @@ use std::convert::Infallible;
 use std::sync::OnceLock;
 
 /// A value that is made at its first use.
-pub(in crate::py) struct Once<T>(OnceLock<T>);
+pub(crate) struct Once<T>(OnceLock<T>);
 
 impl<T> Once<T> {
-    pub(in crate::py) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self(OnceLock::new())
     }
 
     #[inline]
-    pub(in crate::py) fn get(&self) -> Option<&T> {
+    pub(crate) fn get(&self) -> Option<&T> {
         self.0.get()
     }
 
     #[inline]
-    pub(in crate::py) fn get_or_init(&self, make: impl FnOnce() -> T) -> &T {
+    pub(crate) fn get_or_init(&self, make: impl FnOnce() -> T) -> &T {
         let Ok(value) = self.get_or_try_init(|| Ok::<T, Infallible>(make()));
         value
     }
 
     #[inline]
-    pub(in crate::py) fn get_or_try_init<E>(&self, make: impl FnOnce() -> Result<T, E>) -> Result<&T, E> {
+    pub(crate) fn get_or_try_init<E>(&self, make: impl FnOnce() -> Result<T, E>) -> Result<&T, E> {
         if let Some(value) = self.get() {
             return Ok(value);
         }
@@ -38,12 +38,11 @@ impl<T> Once<T> {
 /// The interned `str` of a literal, made at its first use.
 macro_rules! intern {
     ($py:expr, $text:literal) => {{
-        static TEXT: $crate::py::runtime::once::Once<pyo3::Py<pyo3::types::PyString>> =
-            $crate::py::runtime::once::Once::new();
+        static TEXT: $crate::runtime::once::Once<pyo3::Py<pyo3::types::PyString>> = $crate::runtime::once::Once::new();
         let py = $py;
         TEXT.get_or_init(|| pyo3::types::PyString::intern(py, $text).unbind())
             .bind(py)
     }};
 }
 
-pub(in crate::py) use intern;
+pub(crate) use intern;

@@ -17,14 +17,14 @@ use pyo3::{ffi, prelude::*};
 use super::native::{WithoutGil, imported_modules};
 use super::unwinding::Run;
 use super::{interpreter, logging};
-use crate::py::credentials::Refresher;
-use crate::py::engine::Engine;
-use crate::py::events::Listeners;
-use crate::py::hot::HotValues;
-use crate::py::snapshot::RestoreReport;
-use crate::system::fork::{self, Forked};
-use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
-use crate::values::ValueCodec;
+use crate::credentials::Refresher;
+use crate::engine::Engine;
+use crate::events::Listeners;
+use crate::hot::HotValues;
+use crate::snapshot::RestoreReport;
+use dcc_core::system::fork::{self, Forked};
+use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw};
+use dcc_core::values::ValueCodec;
 
 /// All live caches.
 static LIVE_CACHES: Mutex<Vec<Weak<Background>>> = Mutex::new(Vec::new());
@@ -34,7 +34,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A number that changes with each fork.
 #[inline]
-pub(in crate::py) fn generation() -> u32 {
+pub(crate) fn generation() -> u32 {
     fork::generation()
 }
 
@@ -43,7 +43,7 @@ pub(in crate::py) fn generation() -> u32 {
 ///
 /// # Errors
 /// `ImportError` in a subinterpreter, and in an interpreter started after the first has ended.
-pub(in crate::py) fn claim(py: Python<'_>) -> PyResult<()> {
+pub(crate) fn claim(py: Python<'_>) -> PyResult<()> {
     static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
     const MAIN: i64 = 0;
     let mark = "distributed_consistent_cache._core";
@@ -101,7 +101,7 @@ impl Forked for ModuleState {
 }
 
 /// Registers the fork and exit handlers.
-pub(in crate::py) fn watch(py: Python<'_>) -> PyResult<()> {
+pub(crate) fn watch(py: Python<'_>) -> PyResult<()> {
     static MODULE_STATE: OnceLock<Arc<ModuleState>> = OnceLock::new();
     MODULE_STATE.get_or_init(|| {
         let state = Arc::new(ModuleState);
@@ -119,7 +119,7 @@ pub(in crate::py) fn watch(py: Python<'_>) -> PyResult<()> {
 
 /// Retries the pending invalidations of all caches, for a few seconds at most.
 #[pyfunction(name = "_deliver_pending")]
-pub(in crate::py) fn deliver_pending(py: Python<'_>) {
+pub(crate) fn deliver_pending(py: Python<'_>) {
     let background: Vec<_> = LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect();
     py.without_gil(|| {
         let mut began_us = None;
@@ -160,14 +160,14 @@ fn at_exit(py: Python<'_>) {
 }
 
 /// The part of a cache outside its Python object: its background work, and the state that survives a fork.
-pub(in crate::py) struct Background {
+pub(crate) struct Background {
     engine: Engine,
-    pub(in crate::py) codec: Arc<ValueCodec>,
+    pub(crate) codec: Arc<ValueCodec>,
     hot: Arc<HotValues>,
-    pub(in crate::py) listeners: Arc<Listeners>,
+    pub(crate) listeners: Arc<Listeners>,
     /// Set by `Cache.connect` if it was given `credentials=`.
-    pub(in crate::py) credentials: OnceLock<Refresher>,
-    pub(in crate::py) restored: Mutex<Option<RestoreReport>>,
+    pub(crate) credentials: OnceLock<Refresher>,
+    pub(crate) restored: Mutex<Option<RestoreReport>>,
     /// The fork generation in which its threads run.
     thread_generation: AtomicU32,
     /// The fork could not take its locks, so this process must not use it.
@@ -175,7 +175,7 @@ pub(in crate::py) struct Background {
 }
 
 impl Background {
-    pub(in crate::py) fn new(engine: Engine, codec: Arc<ValueCodec>, hot: Arc<HotValues>) -> Arc<Self> {
+    pub(crate) fn new(engine: Engine, codec: Arc<ValueCodec>, hot: Arc<HotValues>) -> Arc<Self> {
         let background = Arc::new(Self {
             engine,
             codec,
@@ -212,7 +212,7 @@ impl Background {
 
     /// Restarts the background threads after a fork. Returns false if the cache is unusable.
     #[cold]
-    pub(in crate::py) fn begin_anew(&self, py: Python<'_>) -> bool {
+    pub(crate) fn begin_anew(&self, py: Python<'_>) -> bool {
         if self.is_lost() {
             return false;
         }
@@ -226,7 +226,7 @@ impl Background {
     }
 
     /// Whether a fork left the cache unusable in this process.
-    pub(in crate::py) fn is_lost(&self) -> bool {
+    pub(crate) fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Relaxed)
     }
 }

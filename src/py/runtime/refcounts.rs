@@ -7,19 +7,19 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use pyo3::prelude::*;
 
-use crate::system::stripes::{FREE_THREADED, stripe};
+use dcc_core::system::stripes::{FREE_THREADED, stripe};
 
 /// Calls from other threads after which the count is deferred. Short-lived objects stay below it, and are freed at once.
 const FOREIGN_CALLS_MAX: u32 = 10_000;
 
 /// Counts the calls of an object by threads other than the one that made it.
-pub(in crate::py) struct ForeignCalls {
+pub(crate) struct ForeignCalls {
     own_stripe: u32,
     count: AtomicU32,
 }
 
 impl ForeignCalls {
-    pub(in crate::py) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             own_stripe: stripe() as u32,
             count: AtomicU32::new(0),
@@ -28,7 +28,7 @@ impl ForeignCalls {
 
     /// Notes a call of `object`, which owns this counter.
     #[inline(always)]
-    pub(in crate::py) fn note(&self, object: &Bound<'_, PyAny>) {
+    pub(crate) fn note(&self, object: &Bound<'_, PyAny>) {
         if FREE_THREADED
             && self.count.load(Ordering::Relaxed) < FOREIGN_CALLS_MAX
             && stripe() as u32 != self.own_stripe

@@ -13,15 +13,14 @@ use pyo3::types::{PyBytes, PyString, PyTuple};
 use super::report::ScenarioReport;
 use super::scenario::{AFTERWARDS_US, SECONDS_MAX, SIGNALS_EVERY, lives, microseconds, no_step, permille};
 use super::seeds::{self, Violation, quietly, seconds};
-use crate::model::value::Value;
-use crate::py::convert;
-use crate::py::errors::raise;
-use crate::py::given::shown;
-use crate::py::runtime::native::WithoutGil;
-use crate::py::runtime::unwinding::Run;
-use crate::simulation;
-use crate::simulation::servers::Call;
-use crate::simulation::servers::fleet::{self, Comeback, Fault};
+use crate::convert;
+use crate::errors::raise;
+use crate::given::shown;
+use crate::runtime::native::WithoutGil;
+use crate::runtime::unwinding::Run;
+use dcc_core::model::value::Value;
+use dcc_simulation::servers::Call;
+use dcc_simulation::servers::fleet::{self, Comeback, Fault};
 
 /// The most servers, with those that join, and the most clients.
 const SERVERS_MAX: u64 = 16;
@@ -141,7 +140,7 @@ impl Scenario {
             Ok(counts) => ScenarioReport::new(seconds, counts, world.values(&self.keys())),
             Err(violation) => {
                 let at_us = violation.at_us.saturating_sub(BEGIN_US);
-                let violation = simulation::Violation { at_us, ..violation };
+                let violation = dcc_simulation::Violation { at_us, ..violation };
                 ScenarioReport::broken(seconds, Violation::new(self.seed, violation))
             }
         })

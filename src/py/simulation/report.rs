@@ -1,7 +1,7 @@
 //! What became of a user's own scenario, as Python sees it.
 
 use super::seeds::Violation;
-use crate::simulation::{self, Counts};
+use dcc_simulation::Counts;
 use pyo3::prelude::*;
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ impl ScenarioReport {
     /// What a run says; an assertion that fails in it is a broken promise like any other.
     pub(super) fn or_panic(seed: u64, run: impl FnOnce() -> PyResult<Self>) -> PyResult<Self> {
         let broken = |violation| Ok(Self::broken(0.0, Violation::new(seed, violation)));
-        simulation::Violation::or_panic(run).unwrap_or_else(broken)
+        dcc_simulation::Violation::or_panic(run).unwrap_or_else(broken)
     }
 
     pub(super) const fn new(seconds: f64, counts: Counts, values: BTreeMap<String, (Vec<u8>, u64)>) -> Self {

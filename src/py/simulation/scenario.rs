@@ -12,20 +12,20 @@ use pyo3::types::{PyBytes, PyString, PyTuple};
 
 use super::report::ScenarioReport;
 use super::seeds::{self, NODES_MAX, Violation, quietly, seconds};
-use crate::embedded::runtime::Wait;
-use crate::embedded::runtime::simulated::Weather;
-use crate::model::config::{Config, Quorum, check_node_bytes};
-use crate::model::ids::{self, NodeId};
-use crate::model::key::Key;
-use crate::model::lifetime::Ttl;
-use crate::model::value::Value;
-use crate::py::convert;
-use crate::py::errors::raise;
-use crate::py::given::shown;
-use crate::py::runtime::native::WithoutGil;
-use crate::py::runtime::unwinding::Run;
-use crate::simulation::{Fault, Operation, World};
-use crate::values::lent::BorrowedValue;
+use crate::convert;
+use crate::errors::raise;
+use crate::given::shown;
+use crate::runtime::native::WithoutGil;
+use crate::runtime::unwinding::Run;
+use dcc_core::model::config::{Config, Quorum, check_node_bytes};
+use dcc_core::model::ids::{self, NodeId};
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::value::Value;
+use dcc_core::values::lent::BorrowedValue;
+use dcc_embedded::runtime::Wait;
+use dcc_embedded::runtime::simulated::Weather;
+use dcc_simulation::{Fault, Operation, World};
 
 /// A day: a scenario's last step is not later.
 pub(super) const SECONDS_MAX: f64 = 86_400.0;

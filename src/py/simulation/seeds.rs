@@ -12,11 +12,11 @@ use std::sync::atomic::AtomicBool;
 
 use pyo3::prelude::*;
 
-use crate::py::convert;
-use crate::py::runtime::unwinding::Run;
-use crate::simulation::servers::{Workload, deployment, fleet};
-use crate::simulation::{self, Counts, Options};
-use crate::system::workers;
+use crate::convert;
+use crate::runtime::unwinding::Run;
+use dcc_core::system::workers;
+use dcc_simulation::servers::{Workload, deployment, fleet};
+use dcc_simulation::{Counts, Options};
 
 /// The most nodes that a simulation begins with.
 pub(crate) const NODES_MAX: u64 = 16;
@@ -61,7 +61,7 @@ pub(crate) fn simulate(
     })?;
     let options = options(nodes, replicas)?;
     run_seeds(py, first..first + seeds, progress, |seed, is_over| {
-        simulation::run_until_over(seed, options, is_over)
+        dcc_simulation::run_until_over(seed, options, is_over)
     })
 }
 
@@ -131,7 +131,7 @@ fn run_seeds(
     py: Python<'_>,
     seeds: Range<u64>,
     progress: Option<&Bound<'_, PyAny>>,
-    run: impl Fn(u64, &Arc<AtomicBool>) -> Result<Counts, simulation::Violation> + Sync,
+    run: impl Fn(u64, &Arc<AtomicBool>) -> Result<Counts, dcc_simulation::Violation> + Sync,
 ) -> PyResult<SimulationReport> {
     if let Some(progress) = progress.filter(|progress| !progress.is_callable()) {
         return Err(convert::wrong_type("progress", "a callable or None", progress));
@@ -189,7 +189,7 @@ pub(crate) fn shrink(
     let (mut shrunken, mut raised) = (None, None);
     // This thread only waits and calls Python code, so it stays on its own stack.
     py.detach(|| {
-        let run = |seed, is_over: &_| quietly(|| simulation::shrink(seed, options, is_over));
+        let run = |seed, is_over: &_| quietly(|| dcc_simulation::shrink(seed, options, is_over));
         workers::each_alone(seed..seed + 1, run, |result| {
             if let Some(result) = result {
                 shrunken = result;
@@ -201,7 +201,7 @@ pub(crate) fn shrink(
     if let Some(raised) = raised {
         return Err(raised);
     }
-    let line = |(at_us, fault): &(u64, simulation::Fault)| format!("{:.6} s: {fault}", *at_us as f64 / 1e6);
+    let line = |(at_us, fault): &(u64, dcc_simulation::Fault)| format!("{:.6} s: {fault}", *at_us as f64 / 1e6);
     Ok(shrunken.map(|(trial, _)| trial.faults.iter().map(line).collect()))
 }
 
@@ -265,8 +265,8 @@ pub(crate) struct Violation {
 }
 
 impl Violation {
-    pub(crate) fn new(seed: u64, violation: simulation::Violation) -> Self {
-        let simulation::Violation { invariant, at_us, what } = violation;
+    pub(crate) fn new(seed: u64, violation: dcc_simulation::Violation) -> Self {
+        let dcc_simulation::Violation { invariant, at_us, what } = violation;
         Self {
             seed,
             invariant,
@@ -336,7 +336,7 @@ pub(crate) struct SimulationReport {
 }
 
 impl SimulationReport {
-    fn add(&mut self, seed: u64, result: Result<Counts, simulation::Violation>) {
+    fn add(&mut self, seed: u64, result: Result<Counts, dcc_simulation::Violation>) {
         self.seeds += 1;
         let trace = match result {
             Ok(counts) => {

@@ -8,7 +8,7 @@ use pyo3::types::PyDict;
 
 use super::as_dict::to_dict;
 use super::table::{number, size, table};
-use crate::embedded::cluster::advise;
+use dcc_embedded::cluster::advise;
 
 /// The predicted hit rate at one capacity.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]

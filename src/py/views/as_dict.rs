@@ -3,7 +3,7 @@
 //! ```
 //! What every `as_dict` does.
 
-use crate::py::runtime::unwinding::Run;
+use crate::runtime::unwinding::Run;
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};

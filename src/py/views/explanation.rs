@@ -8,7 +8,7 @@ use pyo3::types::PyDict;
 
 use super::as_dict::to_dict;
 use super::table::{duration, size, table};
-use crate::observe::explained::{Explanation as Explained, OwnerReport};
+use dcc_core::observe::explained::{Explanation as Explained, OwnerReport};
 
 /// The state of a key on one of its replicas.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]

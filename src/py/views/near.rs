@@ -4,7 +4,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
 use super::as_dict::to_dict;
-use crate::telemetry::near::{NearReport, ScopeReport, Staleness as Measured};
+use dcc_core::telemetry::near::{NearReport, ScopeReport, Staleness as Measured};
 
 /// Measured staleness of the near cache: one read in 256 is compared with the
 /// key's replicas.

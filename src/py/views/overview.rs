@@ -7,8 +7,8 @@
 //! What a cache has done and holds, as tables of at most 80 columns.
 
 use super::table::{duration, number, size, table};
-use crate::telemetry::counters::{Call, Miss};
-use crate::telemetry::stats::{Activity, Gauges, KINDS, Latency, Statistics};
+use dcc_core::telemetry::counters::{Call, Miss};
+use dcc_core::telemetry::stats::{Activity, Gauges, KINDS, Latency, Statistics};
 
 /// All tables.
 pub(crate) fn overview(report: &Statistics, gauges: &Gauges) -> String {

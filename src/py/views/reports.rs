@@ -4,10 +4,10 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
 use super::as_dict::to_dict;
-use crate::embedded::cluster::view::Member;
-use crate::model::shown::Shown;
-use crate::remote::engine;
-use crate::telemetry::stats::{self, NodeStats};
+use dcc_core::model::shown::Shown;
+use dcc_core::telemetry::stats::{self, NodeStats};
+use dcc_embedded::cluster::view::Member;
+use dcc_remote::engine;
 
 /// The current status of one node. Its counts are 0 while it is down.
 #[pyclass(frozen, get_all, module = "distributed_consistent_cache")]

@@ -11,10 +11,10 @@ use super::as_dict::to_dict;
 use super::near::{NearStats, Staleness};
 use super::overview::overview;
 use super::reports::ValueStats;
-use crate::telemetry::counters::declared::each_counter;
-use crate::telemetry::counters::{Call, Miss};
-use crate::telemetry::servers::{FleetReport, JournalReport};
-use crate::telemetry::stats::{self, Activity, Gauges, KINDS, NodeReport, Statistics, figures};
+use dcc_core::telemetry::counters::declared::each_counter;
+use dcc_core::telemetry::counters::{Call, Miss};
+use dcc_core::telemetry::servers::{FleetReport, JournalReport};
+use dcc_core::telemetry::stats::{self, Activity, Gauges, KINDS, NodeReport, Statistics, figures};
 
 /// The latency of one kind of call, sampled from about one call in 64 at the
 /// Python boundary.

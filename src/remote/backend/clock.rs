@@ -8,10 +8,10 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use super::skew::{ClockOffset, Spread, common_offset_us};
-use crate::model::atomic::UpdateIf;
-use crate::model::hybrid_clock::{ManualClock, OF_CLOCK_FROM_US};
-use crate::model::version::Timestamp;
-use crate::remote::protocol::request::AHEAD_MAX_MS;
+use crate::protocol::request::AHEAD_MAX_MS;
+use dcc_core::model::atomic::UpdateIf;
+use dcc_core::model::hybrid_clock::{ManualClock, OF_CLOCK_FROM_US};
+use dcc_core::model::version::Timestamp;
 
 /// The measured offset jitters by a few milliseconds with each heartbeat. The TTL clock ignores changes up to this
 /// size, or a remaining TTL could exceed the original one.
@@ -19,7 +19,7 @@ const OFFSET_JITTER_US: u64 = 50_000;
 
 /// This process's estimate of server time.
 #[derive(Debug, Default)]
-pub(in crate::remote) struct Clock {
+pub(crate) struct Clock {
     /// Measures TTLs instead of server time, if set.
     manual: Option<ManualClock>,
     ahead_us: AtomicI64,
@@ -44,7 +44,7 @@ impl Clock {
 
     /// The time for TTLs, in milliseconds since 1970, when this process's clock reads `now_us`.
     #[inline]
-    pub(in crate::remote) fn lifetime_ms(&self, now_us: u64) -> u64 {
+    pub(crate) fn lifetime_ms(&self, now_us: u64) -> u64 {
         let steady_us = || now_us.saturating_add_signed(self.steady_ahead_us.load(Ordering::Relaxed));
         self.manual
             .as_ref()
@@ -52,7 +52,7 @@ impl Clock {
     }
 
     /// Sets the clock from each server's offset. If none is known, as right after a failover, the last estimate stays.
-    pub(in crate::remote) fn update(&self, offsets: impl Iterator<Item = ClockOffset> + Clone, now_us: u64) {
+    pub(crate) fn update(&self, offsets: impl Iterator<Item = ClockOffset> + Clone, now_us: u64) {
         if offsets.clone().any(|offset| offset.ahead_us.is_some()) {
             self.set(common_offset_us(offsets.clone()));
             let error_us = offsets.clone().map(|offset| offset.error_us).max().unwrap_or(0);
@@ -85,28 +85,28 @@ impl Clock {
 
     /// How far an earlier write can be dated ahead of a later one, because their clients followed different servers: other
     /// shards or members, or the primaries before and after a failover.
-    pub(in crate::remote) fn spread_us(&self) -> u64 {
+    pub(crate) fn spread_us(&self) -> u64 {
         self.spread.us()
     }
 
     /// How far an earlier write can be dated ahead of a timestamp from this clock.
-    pub(in crate::remote) fn uncertainty_us(&self) -> u64 {
+    pub(crate) fn uncertainty_us(&self) -> u64 {
         self.spread_us() + self.error_us.load(Ordering::Relaxed)
     }
 
     /// Whether a timestamp from this clock is likely to be server time: it is not from before a server told its time, and not far ahead.
-    pub(in crate::remote) fn is_plausible(&self, timestamp: Timestamp, now_us: u64) -> bool {
+    pub(crate) fn is_plausible(&self, timestamp: Timestamp, now_us: u64) -> bool {
         let from_us = self.set_from_us.load(Ordering::Relaxed);
         from_us > 0 && (from_us..=self.time_us(now_us) + AHEAD_MAX_MS * 1000).contains(&timestamp.get())
     }
 
     /// Server time when this process's clock reads `now_us`.
-    pub(in crate::remote) fn time_us(&self, now_us: u64) -> u64 {
+    pub(crate) fn time_us(&self, now_us: u64) -> u64 {
         now_us.saturating_add_signed(self.ahead_us.load(Ordering::Relaxed))
     }
 
     /// How far the servers' clocks are ahead of this process's.
-    pub(in crate::remote) fn ahead_us(&self) -> i64 {
+    pub(crate) fn ahead_us(&self) -> i64 {
         self.ahead_us.load(Ordering::Relaxed)
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::telemetry::servers::{FleetReport, JournalReport};
+use dcc_core::telemetry::servers::{FleetReport, JournalReport};
 
 /// Counters since the client connected.
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ pub struct Counts {
 
 impl Counts {
     /// Counts reads or writes that were sent again.
-    pub(in crate::remote) fn retried(&self, calls: u64) {
+    pub(crate) fn retried(&self, calls: u64) {
         // Usually zero: skip the write to a shared cache line.
         if calls > 0 {
             self.retries.fetch_add(calls, Ordering::Relaxed);
@@ -24,12 +24,12 @@ impl Counts {
     }
 
     /// Counts keys whose replicas were compared, and the replicas that changed as a result.
-    pub(in crate::remote) fn repaired(&self, keys: usize, replicas: usize) {
+    pub(crate) fn repaired(&self, keys: usize, replicas: usize) {
         self.compared.fetch_add(keys as u64, Ordering::Relaxed);
         self.repaired.fetch_add(replicas as u64, Ordering::Relaxed);
     }
 
-    pub(in crate::remote) fn set_progress(&self, progress: f64) {
+    pub(crate) fn set_progress(&self, progress: f64) {
         self.remaining_permille
             .store(1000_u64.saturating_sub((progress * 1000.0) as u64), Ordering::Relaxed);
     }

@@ -7,8 +7,8 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::model::atomic::UpdateIf;
-use crate::model::hybrid_clock::steady_now_us;
+use dcc_core::model::atomic::UpdateIf;
+use dcc_core::model::hybrid_clock::steady_now_us;
 
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -17,23 +17,23 @@ const IDLE_US: u64 = 10;
 
 /// Counts this process's writes since its last read from a server.
 #[derive(Debug, Default)]
-pub(in crate::remote) struct Echoes(AtomicU32);
+pub(crate) struct Echoes(AtomicU32);
 
 impl Echoes {
     /// Records a write.
     #[inline]
-    pub(in crate::remote) fn note_write(&self) {
+    pub(crate) fn note_write(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records a read. It ends a burst, because a late echo would drop its result from the near cache.
     #[inline]
-    pub(in crate::remote) fn note_read(&self) {
+    pub(crate) fn note_read(&self) {
         self.0.store(0, Ordering::Relaxed);
     }
 
     /// Runs `apply` for a message, and then pauses if that is due. `finished_us` is when this listener finished its last message.
-    pub(in crate::remote) fn pace(&self, finished_us: &AtomicU64, apply: impl FnOnce()) {
+    pub(crate) fn pace(&self, finished_us: &AtomicU64, apply: impl FnOnce()) {
         let was_idle = steady_now_us().saturating_sub(finished_us.load(Ordering::Relaxed)) > IDLE_US;
         apply();
         let in_burst = |writes| (writes > 1).then_some(1);

@@ -11,9 +11,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::model::ids::NodeId;
-use crate::remote::protocol::durability::StoredEpoch;
-use crate::system::lock::{Mutex, RawLock, raw};
+use crate::protocol::durability::StoredEpoch;
+use dcc_core::model::ids::NodeId;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
 
 /// How long a new client leaves the decision to the others. They notice a change with their next heartbeat.
 const DECISION_US: u64 = 1_200_000;

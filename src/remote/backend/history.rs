@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::epoch::Verdict;
 use super::observation::Observation;
-use crate::model::hybrid_clock::was_of_clock;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::remote::protocol::durability::Persistence;
-use crate::remote::protocol::record::Header;
-use crate::system::lock::{Mutex, RawLock, raw};
+use crate::protocol::durability::Persistence;
+use crate::protocol::record::Header;
+use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::system::lock::{Mutex, RawLock, raw};
 
 /// An invalidation that is delayed by less than this still arrives within the staleness bound of two seconds.
 const TOLERATED_US: u64 = 1_500_000;
@@ -431,7 +431,7 @@ fn remember(servers: &mut Servers, now: &Observation, ahead_us: u64, has_changed
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::remote::protocol::durability::{EpochReport, Replication};
+    use crate::protocol::durability::{EpochReport, Replication};
 
     const SECOND: u64 = 1_000_000;
 

@@ -1,8 +1,8 @@
 //! Which records a put or a remove has made stale. The journal keeps this for each call, so that the call can be repeated later.
 
-use crate::model::hybrid_clock::was_of_clock;
-use crate::model::version::{Timestamp, Version};
-use crate::remote::protocol::record::Header;
+use crate::protocol::record::Header;
+use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::version::{Timestamp, Version};
 
 /// Which records of a key a call has made stale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,12 +98,12 @@ impl Invalidation {
     }
 
     /// Whether the call has no timestamp, so that its tombstone takes that of the record.
-    pub(in crate::remote) const fn is_undated(self) -> bool {
+    pub(crate) const fn is_undated(self) -> bool {
         matches!(self, Self::RemoveResult | Self::RemoveOther { .. })
     }
 
     /// The timestamp of a remove. `None` for any other call.
-    pub(in crate::remote) const fn deleted_at(self) -> Option<Timestamp> {
+    pub(crate) const fn deleted_at(self) -> Option<Timestamp> {
         match self {
             Self::Remove(timestamp) | Self::RemoveCurrent { timestamp, .. } => Some(timestamp),
             _ => None,
@@ -121,7 +121,7 @@ impl Invalidation {
 
     /// Whether this acknowledged write has replaced whatever a failed call wanted to remove. It has not if it began before that
     /// call, as a slow fill does.
-    pub(in crate::remote) fn replaces(self, failed: Self) -> bool {
+    pub(crate) fn replaces(self, failed: Self) -> bool {
         match (self, failed) {
             (
                 Self::Put(own, _) | Self::Remove(own),
@@ -135,7 +135,7 @@ impl Invalidation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::value::Form;
+    use dcc_core::model::value::Form;
 
     const CLOCK: u64 = 1_800_000_000_000_000;
 

@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::invalidation::Invalidation;
-use crate::model::version::Timestamp;
-use crate::remote::protocol::record::{Header, Record};
-use crate::system::lock::{Mutex, RawLock, raw};
-use crate::telemetry::servers::JournalReport;
+use crate::protocol::record::{Header, Record};
+use dcc_core::model::version::Timestamp;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_core::telemetry::servers::JournalReport;
 
 /// The journal's memory limit: about 60,000 keys of 20 bytes.
 pub const JOURNAL_BYTES_MAX: usize = 8 << 20;

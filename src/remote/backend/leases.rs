@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::lifetime::Lifetime;
-use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::FILL_LEASE_MS;
-use crate::system::lock::{Mutex, RawLock, raw};
+use crate::protocol::record::Header;
+use crate::protocol::request::FILL_LEASE_MS;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
 
 /// A lease is renewed this often, so that two renewals may fail.
 const RENEW_EVERY_US: u64 = FILL_LEASE_MS * 1000 / 4;

@@ -29,14 +29,14 @@ use super::protocol::member::MemberId;
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{AHEAD_MAX_MS, Request};
 use super::protocol::transport::Transport;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::key::Key;
-use crate::model::lifetime::Lifetime;
-use crate::model::marker;
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::marker;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
 use leases::{LeaseRequest, Leased};
 pub use outcome::{
     Fetch, Lookup, Other, ReadOutcome, Reads, Repaired, Replica, Unsettled, WriteOptions, WriteOutcome, foreign_key,

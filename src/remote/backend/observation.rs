@@ -4,9 +4,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::epoch::Outdated;
-use crate::model::hash::point;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::remote::protocol::durability::{EpochReport, Persistence, Replication, StoredEpoch};
+use crate::protocol::durability::{EpochReport, Persistence, Replication, StoredEpoch};
+use dcc_core::model::hash::point;
+use dcc_core::model::ids::{NodeId, PartitionId};
 
 /// A primary's answers to one heartbeat.
 #[derive(Clone, Debug)]

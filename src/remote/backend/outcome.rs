@@ -1,17 +1,17 @@
 //! The arguments and results of a backend's operations.
 
 use super::leases::{Extension, Guard};
-use crate::model::config::Quorum;
-use crate::model::error::{Error, short};
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::node_set::NodeSet;
-use crate::model::version::Version;
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::record::{Header, NotOurs, Record};
-use crate::remote::protocol::request::Response;
-use crate::store::Outcome;
-use crate::telemetry::counters::Miss;
+use crate::protocol::member::State;
+use crate::protocol::record::{Header, NotOurs, Record};
+use crate::protocol::request::Response;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::{Error, short};
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::version::Version;
+use dcc_core::store::Outcome;
+use dcc_core::telemetry::counters::Miss;
 
 /// How much of a record a read fetches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub enum Other {
 }
 
 impl Replica {
-    /// A replica from its response to [`Request::Head`](crate::remote::protocol::request::Request::Head), if it gave one.
+    /// A replica from its response to [`Request::Head`](crate::protocol::request::Request::Head), if it gave one.
     pub fn new(server: NodeId, state: State, response: Option<&Response>, cleared: Option<Header>) -> Self {
         let (held, other) = match response {
             Some(Response::Head(Some(header))) if header.is_placeholder() => (Some(None), Some(Other::Placeholder)),

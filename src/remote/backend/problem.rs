@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::model::shown::Shown;
-use crate::wire::ServerError;
+use dcc_core::model::shown::Shown;
+use dcc_resp::wire::ServerError;
 
 /// A problem with a server. `Display` says what is wrong and what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]

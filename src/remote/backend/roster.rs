@@ -1,11 +1,11 @@
 //! A snapshot of a backend's servers, for status reports, scans and invalidation listeners. Not for the hot path.
 
 use super::Problem;
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::node_set::NodeSet;
-use crate::remote::protocol::member::{Member, Part, State};
-use crate::remote::protocol::request::{Memory, MetadataKey};
+use crate::protocol::member::{Member, Part, State};
+use crate::protocol::request::{Memory, MetadataKey};
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
 
 /// The servers of a cache at one moment.
 #[derive(Clone, Debug)]

@@ -3,8 +3,8 @@
 //! A key appears once for each server that has it, and a server may return it twice.
 
 use super::{Backend, Roster, ServerState};
-use crate::model::ids::NodeId;
-use crate::model::node_set::NodeSet;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
 
 /// The position of a scan.
 #[derive(Debug)]

@@ -12,11 +12,11 @@ use super::history::History;
 use super::journal::Journal;
 use super::leases::Leases;
 use super::observation::Observation;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::hybrid_clock::ManualClock;
 use crate::near::{self, Near, Recency};
-use crate::system::lock::Mutex;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock::ManualClock;
+use dcc_core::system::lock::Mutex;
 
 /// What a client does when a server may have lost writes, by a failover or a restart from a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -79,12 +79,12 @@ pub struct Shared {
     pub epoch: Epoch,
     /// The leases of running computations.
     pub leases: Leases,
-    pub(in crate::remote) echoes: Arc<Echoes>,
+    pub(crate) echoes: Arc<Echoes>,
     has_written_without_ttl: AtomicBool,
-    pub(in crate::remote) clock: Clock,
+    pub(crate) clock: Clock,
     is_closed: AtomicBool,
     /// Wakes the background thread. Dropping it stops the thread.
-    pub(in crate::remote) background: Mutex<Option<Sender<()>>>,
+    pub background: Mutex<Option<Sender<()>>>,
     wants_heartbeat: AtomicBool,
 }
 
@@ -213,10 +213,10 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::version::Timestamp;
-    use crate::remote::backend::invalidation::Invalidation;
-    use crate::remote::backend::journal::JOURNAL_BYTES_MAX;
-    use crate::remote::protocol::durability::Replication;
+    use crate::backend::invalidation::Invalidation;
+    use crate::backend::journal::JOURNAL_BYTES_MAX;
+    use crate::protocol::durability::Replication;
+    use dcc_core::model::version::Timestamp;
 
     fn primary(sent_us: u64, run: u64, promoted_from: Option<(u64, u64)>) -> Observation {
         Observation {

@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
-use crate::model::ids::NodeId;
-use crate::remote::protocol::request::{AHEAD_MAX_MS, Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::protocol::request::{AHEAD_MAX_MS, Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::ids::NodeId;
 
 /// A server's clock counts for the [`Spread`] for at least this long. Its timestamps are in the past by then.
 const PERIOD_US: u64 = 2 * AHEAD_MAX_MS * 1000;
@@ -52,7 +52,7 @@ impl ClockOffset {
 ///
 /// A heartbeat ends with its last reply, so one silent server makes the times of all others a timeout old. A client without an
 /// earlier estimate would date its writes that much too early. `asked` has each server's estimate, and its time if it answered.
-pub(in crate::remote) async fn resample(
+pub(crate) async fn resample(
     transport: &impl Transport,
     asked: Vec<(NodeId, ClockOffset, Option<u64>)>,
     sent_us: u64,

@@ -1,18 +1,18 @@
 //! The rules and errors of a write that are the same on every backend.
 
 use super::WriteOptions;
-use crate::model::error::{Error, short};
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::marker;
-use crate::model::value::Form;
-use crate::model::write::Write;
-use crate::remote::protocol::edit::{Change, Edit};
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::Request;
-use crate::store::guarded_set::{RECORD_MS, is_delete_record};
-use crate::values::layout::tags_of;
-use crate::wire::{ServerError, ServerErrorKind};
+use crate::protocol::edit::{Change, Edit};
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::Request;
+use dcc_core::model::error::{Error, short};
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::marker;
+use dcc_core::model::value::Form;
+use dcc_core::model::write::Write;
+use dcc_core::store::guarded_set::{RECORD_MS, is_delete_record};
+use dcc_core::values::layout::tags_of;
+use dcc_resp::wire::{ServerError, ServerErrorKind};
 
 /// How often a write is sent again after it met a clear, or a version that it should replace.
 pub const RETRIES_MAX: u32 = 8;

@@ -7,13 +7,13 @@
 use std::collections::HashSet;
 
 use super::Client;
-use crate::model::error::Error;
-use crate::model::hash::KeyPrint;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::remote::backend::scan::Scan;
-use crate::remote::backend::{Backend, Replica};
-use crate::remote::protocol::transport::Transport;
+use crate::backend::scan::Scan;
+use crate::backend::{Backend, Replica};
+use crate::protocol::transport::Transport;
+use dcc_core::model::error::Error;
+use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
 
 /// The report names at most this many keys that differ.
 const NAMED_MAX: usize = 10;

@@ -7,18 +7,18 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 use super::Client;
-use crate::model::error::Error;
-use crate::model::hash::KeyPrint;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::marker;
-use crate::remote::backend::scan::cursor_progress;
-use crate::remote::backend::{Backend, ServerState};
-use crate::remote::protocol::monitoring::Monitoring;
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::slot::{SLOTS, Slot};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
-use crate::telemetry::gauges::{ReplicaSample, in_use_len};
+use crate::backend::scan::cursor_progress;
+use crate::backend::{Backend, ServerState};
+use crate::protocol::monitoring::Monitoring;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::slot::{SLOTS, Slot};
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::error::Error;
+use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::marker;
+use dcc_core::telemetry::gauges::{ReplicaSample, in_use_len};
 
 /// Each server is asked for the idle times of about this many keys. Fewer than half of them end up in the sample.
 const IDLE_TIMES_PER_SERVER: usize = 1000;

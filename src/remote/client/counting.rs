@@ -1,17 +1,17 @@
 //! Counts each read and write, for `stats()` and for the summary that a process publishes.
 
 use super::Client;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::known::{Known, Read};
-use crate::model::marker;
-use crate::model::value::Value;
-use crate::model::write::Write;
+use crate::backend::{Backend, Lookup, WriteOutcome};
 use crate::near::{Here, Usage};
-use crate::remote::backend::{Backend, Lookup, WriteOutcome};
-use crate::store::{Found, Outcome, Visit};
-use crate::telemetry::profile::Sampled;
-use crate::values::lent::BorrowedValue;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::{Known, Read};
+use dcc_core::model::marker;
+use dcc_core::model::value::Value;
+use dcc_core::model::write::Write;
+use dcc_core::store::{Found, Outcome, Visit};
+use dcc_core::telemetry::profile::Sampled;
+use dcc_core::values::lent::BorrowedValue;
 
 impl<B: Backend> Client<B> {
     /// Answers a read from the near cache, or returns `None` if the servers must be asked. A hit is lent to `visit`.
@@ -43,7 +43,7 @@ impl<B: Backend> Client<B> {
 
     /// The number of near hits so far, by stripe.
     #[inline]
-    pub(in crate::remote) fn near_hits(&self) -> impl Fn(usize) -> u64 {
+    pub(crate) fn near_hits(&self) -> impl Fn(usize) -> u64 {
         |stripe| self.near().map_or(0, |near| near.hits(stripe))
     }
 
@@ -83,7 +83,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Counts a write.
-    pub(in crate::remote) fn count_write(
+    pub(crate) fn count_write(
         &self,
         write: &Write<'_>,
         written: Result<WriteOutcome, Error>,

@@ -12,25 +12,25 @@ use std::collections::BTreeMap;
 
 use super::Client;
 use super::edits::Verb;
-use crate::model::error::Error;
-use crate::model::hybrid_clock::is_of_clock;
-use crate::model::key::Key;
-use crate::model::lifetime::Ttl;
-use crate::model::marker::{self, Dependency};
-use crate::model::value::{Form, Value};
-use crate::model::version::{Timestamp, Version};
-use crate::model::write::{Condition, Write};
-use crate::remote::backend::{Backend, Lookup, Replica, WriteOptions};
-use crate::remote::protocol::transport::Transport;
-use crate::store::tags::stale_value_removal;
-use crate::values::layout::tags_of;
-use crate::values::{Packed, ValueCodec, tags};
+use crate::backend::{Backend, Lookup, Replica, WriteOptions};
+use crate::protocol::transport::Transport;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock::is_of_clock;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::marker::{self, Dependency};
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::tags::stale_value_removal;
+use dcc_core::values::layout::tags_of;
+use dcc_core::values::{Packed, ValueCodec, tags};
 
 /// The range of the random part of a key marker's timestamp. A prime, so that all bits of a ticket count.
 const MARKER_JITTER_US: u64 = 65_521;
 
 /// A value that was read: its key, its timestamp, and its stored bytes.
-pub(in crate::remote) type Tagged<'a> = (Key<'a>, Timestamp, Value<'a>);
+pub(crate) type Tagged<'a> = (Key<'a>, Timestamp, Value<'a>);
 
 /// What a new key marker holds. Only its timestamp is ever read.
 pub struct NewMarker {
@@ -47,7 +47,7 @@ fn keys_of<'a>(names: impl IntoIterator<Item = &'a Vec<u8>>) -> Vec<Key<'a>> {
 impl<B: Backend> Client<B> {
     /// Checks the stamps of values, and removes those that are invalid. Returns whether each is valid. The markers that the near
     /// cache lacks are read with one message per server.
-    pub(in crate::remote) async fn keep_if_current(&self, values: &[Tagged<'_>]) -> Vec<bool> {
+    pub(crate) async fn keep_if_current(&self, values: &[Tagged<'_>]) -> Vec<bool> {
         let all: Vec<_> = values.iter().map(|&(.., stored)| tags::read(tags_of(stored))).collect();
         let (mut changed, mut unknown) = (vec![None; values.len()], Vec::new());
         for (index, stamps) in all.iter().enumerate() {
@@ -277,9 +277,9 @@ impl<B: Backend> Client<B> {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::key::Key;
-    use crate::model::marker;
-    use crate::remote::protocol::slot::{SLOTS, slot_of};
+    use crate::protocol::slot::{SLOTS, slot_of};
+    use dcc_core::model::key::Key;
+    use dcc_core::model::marker;
 
     #[test]
     fn key_marker_is_in_the_given_slot() {

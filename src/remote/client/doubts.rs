@@ -3,17 +3,17 @@
 //! A record is judged by the time at which its read began, `read_us`: a slow reply can outlast the quarantine that it was sent in.
 
 use super::Client;
-use crate::model::error::Error;
-use crate::model::hybrid_clock::was_of_clock;
-use crate::model::key::Key;
-use crate::model::marker;
-use crate::remote::backend::invalidation::Invalidation;
-use crate::remote::backend::journal::Pending;
-use crate::remote::backend::{Backend, Fetch, Lookup, ReadOutcome, WriteOptions};
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::transport::Transport;
-use crate::store::tags::stale_value_removal;
-use crate::telemetry::counters::Miss;
+use crate::backend::invalidation::Invalidation;
+use crate::backend::journal::Pending;
+use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, WriteOptions};
+use crate::protocol::record::{Header, Record};
+use crate::protocol::transport::Transport;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::key::Key;
+use dcc_core::model::marker;
+use dcc_core::store::tags::stale_value_removal;
+use dcc_core::telemetry::counters::Miss;
 
 /// The longest wait for a quarantine: enough for two in a row.
 const WAIT_MAX_US: u64 = 3_000_000;
@@ -214,7 +214,7 @@ impl<B: Backend> Client<B> {
 
     /// Whether a record may be stale although the servers hold it.
     #[inline]
-    pub(in crate::remote) fn has_doubts(&self) -> bool {
+    pub(crate) fn has_doubts(&self) -> bool {
         self.has_doubts_since(self.backend.now_us())
     }
 

@@ -6,18 +6,18 @@
 
 use super::put::VALUE_BYTES_MAX;
 use super::{Client, single};
-use crate::model::config::Quorum;
-use crate::model::dictionary::{Dictionary, DictionaryId, Library};
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::lifetime::{Lifetime, Ttl};
-use crate::model::value::{Form, Value};
-use crate::model::version::Timestamp;
-use crate::model::write::{Condition, Write};
-use crate::remote::backend::{Backend, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
-use crate::remote::protocol::record::{Header, Record};
-use crate::store::guarded_set::{Deletion, record_writes};
-use crate::values::{Packed, ValueCodec, counter};
+use crate::backend::{Backend, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
+use crate::protocol::record::{Header, Record};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::dictionary::{Dictionary, DictionaryId, Library};
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::guarded_set::{Deletion, record_writes};
+use dcc_core::values::{Packed, ValueCodec, counter};
 
 /// How often `incr` tries to turn a value into a counter while others replace it or clear the cache.
 const INCREMENT_TRIES: u32 = 8;
@@ -50,7 +50,7 @@ pub struct Met {
 }
 
 /// Values on servers use no compression dictionaries, because every process would need the same ones.
-pub(crate) struct NoDictionaries;
+pub struct NoDictionaries;
 
 impl Library for NoDictionaries {
     fn find(&self, _: DictionaryId) -> Option<Dictionary> {

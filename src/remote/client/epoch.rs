@@ -1,13 +1,15 @@
 //! Begins epochs, and stores them on the servers. See `backend/epoch.rs`.
 
 use super::Client;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::remote::backend::Backend;
-use crate::remote::backend::epoch::Outdated;
-use crate::remote::protocol::durability::{Persistence, StoredEpoch};
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::backend::Backend;
+use crate::backend::epoch::Outdated;
+use crate::protocol::durability::{Persistence, StoredEpoch};
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+
+const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::epoch";
 
 const LOST: &str = "invalidations may have been lost, so all computed results are now misses; stored values stay";
 
@@ -19,7 +21,7 @@ impl<B: Backend> Client<B> {
         due.retain(|&server, of| is_chosen(server) && of.decide_at_us.is_none_or(|at_us| at_us <= due_us));
         let mut is_lost = self.is_epoch_due();
         if is_lost {
-            log::warn!("{LOST}");
+            log::warn!(target: LOG_TARGET, "{LOST}");
         }
         for (&server, of) in &due {
             is_lost = is_lost || self.has_lost(server, of).await;
@@ -90,7 +92,7 @@ impl<B: Backend> Client<B> {
         };
         let has_log = matches!(persistence, Some(Response::Persistence(Some(Persistence::AppendOnly))));
         if !has_log {
-            log::warn!("{LOST}");
+            log::warn!(target: LOG_TARGET, "{LOST}");
         }
         !has_log
     }

@@ -1,9 +1,11 @@
 //! What a client does before it is closed or its process ends, when it can no longer repeat its invalidations.
 
 use super::Client;
-use crate::remote::backend::{Backend, Roster, ServerState};
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::backend::{Backend, Roster, ServerState};
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport};
+
+const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::exit";
 
 /// The longest wait for servers that do not take the pending invalidations.
 const DELIVERY_US: u64 = 3_000_000;
@@ -44,7 +46,7 @@ impl<B: Backend> Client<B> {
         while journal.has_work() {
             if backend.now_us() >= until_us {
                 journal.give_up();
-                log::error!(
+                log::error!(target: LOG_TARGET,
                     "the servers did not take {} pending invalidations in time, so old values may still be served; repeat \
                      those writes, or clear the cache",
                     journal.report().pending.max(1)
@@ -83,7 +85,7 @@ impl<B: Backend> Client<B> {
                 && !shared.journal.has_work();
             let is_over = backend.now_us() >= until_us;
             if is_over && !is_confirmed {
-                log::error!(
+                log::error!(target: LOG_TARGET,
                     "a replica has not confirmed the last writes of this process, so a failover to it may bring back old \
                      values; check the replication lag"
                 );

@@ -13,19 +13,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Client;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::model::lifetime::Ttl;
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
-use crate::remote::backend::leases::{Extension, Guard, LeaseRequest, Leased};
-use crate::remote::backend::{Backend, Shared, WriteOptions, WriteOutcome};
-use crate::remote::protocol::record::Record;
-use crate::remote::protocol::request::FILL_LEASE_MS;
-use crate::remote::protocol::transport::Transport;
-use crate::store::fill::{Computed, FillStart};
-use crate::values::{Packed, ValueCodec};
+use crate::backend::leases::{Extension, Guard, LeaseRequest, Leased};
+use crate::backend::{Backend, Shared, WriteOptions, WriteOutcome};
+use crate::protocol::record::Record;
+use crate::protocol::request::FILL_LEASE_MS;
+use crate::protocol::transport::Transport;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_core::store::fill::{Computed, FillStart};
+use dcc_core::values::{Packed, ValueCodec};
 
 /// Each renewal is a script call, and a round trip must end well within the timeout.
 const RENEWALS_PER_TRIP: usize = 500;

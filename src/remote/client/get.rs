@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use super::{Client, single};
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::known::{Known, Read};
-use crate::model::value::Value;
-use crate::remote::backend::{Backend, Lookup};
-use crate::remote::protocol::record::{Header, Record};
-use crate::store::Found;
-use crate::telemetry::counters::Miss;
-use crate::values::lent::{BorrowedValue, Entry, Kept, OwnedValue, entry};
+use crate::backend::{Backend, Lookup};
+use crate::protocol::record::{Header, Record};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::{Known, Read};
+use dcc_core::model::value::Value;
+use dcc_core::store::Found;
+use dcc_core::telemetry::counters::Miss;
+use dcc_core::values::lent::{BorrowedValue, Entry, Kept, OwnedValue, entry};
 
 /// Keeps a value only if it has tags to check.
 struct OnlyTagged(Option<OwnedValue>);
@@ -90,7 +90,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Reads a key from the near cache or the servers, and lends a hit to `visit`. Does not check its tags.
-    pub(in crate::remote) async fn get_stored(
+    pub(crate) async fn get_stored(
         &self,
         key: Key<'_>,
         promote: bool,
@@ -107,7 +107,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Reads many keys, with one message per server for those that the near cache lacks. Does not check tags.
-    pub(in crate::remote) async fn get_many_stored(
+    pub(crate) async fn get_many_stored(
         &self,
         keys: &[Key<'_>],
         quorum: Option<Quorum>,

@@ -4,15 +4,15 @@
 use std::sync::atomic::Ordering;
 
 use super::Client;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::version::{Kind, Timestamp, Version};
-use crate::model::write::Write;
-use crate::remote::backend::invalidation::Invalidation;
-use crate::remote::backend::{Backend, WriteOptions};
-use crate::remote::protocol::slot::tag_for;
-use crate::store::Outcome;
-use crate::store::guarded_set::{
+use crate::backend::invalidation::Invalidation;
+use crate::backend::{Backend, WriteOptions};
+use crate::protocol::slot::tag_for;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::{Kind, Timestamp, Version};
+use dcc_core::model::write::Write;
+use dcc_core::store::Outcome;
+use dcc_core::store::guarded_set::{
     Deletion, Guarding, Versions, is_delete_record, is_recent, record_name, record_writes,
 };
 

@@ -30,16 +30,16 @@ use std::time::Duration;
 
 use super::backend::{Backend, Fetch, Lookup, ReadOutcome, Unsettled, WriteOptions, WriteOutcome, writes};
 use super::protocol::record::{Header, Record};
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::lifetime::{Lifetime, Ttl};
-use crate::model::value::Value;
-use crate::model::write::Write;
 use crate::near::{Here, Near, Usage};
-use crate::store::Visit;
-use crate::telemetry::counters::Counters;
-use crate::telemetry::profile::Profile;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::value::Value;
+use dcc_core::model::write::Write;
+use dcc_core::store::Visit;
+use dcc_core::telemetry::counters::Counters;
+use dcc_core::telemetry::profile::Profile;
 
 /// One process's client of a cache on servers.
 pub struct Client<B> {

@@ -4,18 +4,18 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use super::Client;
-use crate::model::error::Error;
-use crate::model::hash::KeyPrint;
-use crate::model::hybrid_clock;
-use crate::model::key::Key;
-use crate::model::marker;
-use crate::model::version::{Kind, Timestamp, Version};
+use crate::backend::scan::Scan;
+use crate::backend::{Backend, Fetch, Lookup, Repaired, Replica};
 use crate::near::Sample;
-use crate::remote::backend::scan::Scan;
-use crate::remote::backend::{Backend, Fetch, Lookup, Repaired, Replica};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::record::Header;
-use crate::store::RejectReason;
+use crate::protocol::member::State;
+use crate::protocol::record::Header;
+use dcc_core::model::error::Error;
+use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hybrid_clock;
+use dcc_core::model::key::Key;
+use dcc_core::model::marker;
+use dcc_core::model::version::{Kind, Timestamp, Version};
+use dcc_core::store::RejectReason;
 
 impl<B: Backend> Client<B> {
     /// What every replica of a key holds.

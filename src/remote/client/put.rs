@@ -1,18 +1,18 @@
 //! The puts that callers make: `put`, with or without a condition or tags, and `put_many`. The third way to store a value is a fill.
 
 use super::{Client, single};
-use crate::model::config::Quorum;
-use crate::model::error::{Error, short};
-use crate::model::key::Key;
-use crate::model::version::Version;
-use crate::model::write::{Condition, Write};
-use crate::remote::backend::{Backend, WriteOptions};
-use crate::store::Outcome;
-use crate::store::retry::{Attempt, Written, retry_after_skew};
-use crate::values::{Packed, ValueCodec};
+use crate::backend::{Backend, WriteOptions};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::{Error, short};
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Version;
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::Outcome;
+use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
+use dcc_core::values::{Packed, ValueCodec};
 
 /// The largest stored value. Valkey and Redis allow 512 MiB, including our header.
-pub(in crate::remote) const VALUE_BYTES_MAX: u64 = (512 << 20) - REQUEST_OVERHEAD_BYTES;
+pub(crate) const VALUE_BYTES_MAX: u64 = (512 << 20) - REQUEST_OVERHEAD_BYTES;
 
 /// What a put's command needs besides the key and the value: the header, the prefix and the script's arguments.
 const REQUEST_OVERHEAD_BYTES: u64 = 1024;
@@ -28,7 +28,7 @@ impl<B: Backend> Client<B> {
     /// Compresses, signs and writes a value with its encoded tags. A put that lost only to clock skew is repeated.
     ///
     /// # Errors
-    /// Those of [`ValueCodec::pack`] and of [`Store::write`](crate::store::Store::write).
+    /// Those of [`ValueCodec::pack`] and of [`Store::write`](dcc_core::store::Store::write).
     pub async fn put(
         &self,
         codec: &ValueCodec,
@@ -127,7 +127,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// The size of an entry, or [`Error::ValueTooLarge`] if one of its servers could not hold it.
-    pub(in crate::remote) fn check_size(&self, key: Key<'_>, value_bytes: usize) -> Result<u64, Error> {
+    pub(crate) fn check_size(&self, key: Key<'_>, value_bytes: usize) -> Result<u64, Error> {
         let bytes = (key.bytes().len() + value_bytes) as u64;
         if bytes <= ALWAYS_FITS_BYTES {
             return Ok(bytes);
@@ -161,11 +161,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Applies one put or remove, with or without a condition.
-    pub(in crate::remote) async fn write_one(
-        &self,
-        write: Write<'_>,
-        quorum: Option<Quorum>,
-    ) -> Result<Outcome, Error> {
+    pub(crate) async fn write_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         self.check_size(write.key, write.value_bytes())?;
         // The replica that decides may have evicted a value that others still have.
         if write.only == Condition::IfAbsent
@@ -209,11 +205,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Applies many writes: with one message per server, unless one has a condition or is too large.
-    pub(in crate::remote) async fn write_all(
-        &self,
-        writes: &[Write<'_>],
-        quorum: Option<Quorum>,
-    ) -> Vec<Result<Outcome, Error>> {
+    pub(crate) async fn write_all(&self, writes: &[Write<'_>], quorum: Option<Quorum>) -> Vec<Result<Outcome, Error>> {
         let is_simple =
             |write: &Write<'_>| !write.only.is_condition() && self.check_size(write.key, write.value_bytes()).is_ok();
         if !writes.iter().all(is_simple) {

@@ -4,12 +4,12 @@
 use std::borrow::Cow;
 
 use super::Client;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::remote::backend::{Backend, Lookup, ReadOutcome, ServerState};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::request::Request;
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::backend::{Backend, Lookup, ReadOutcome, ServerState};
+use crate::protocol::member::State;
+use crate::protocol::request::Request;
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
 
 /// A call sends at most this many touches ahead of its own request. They delay it by about a microsecond each.
 const KEYS_PER_CALL: usize = 200;

@@ -22,21 +22,23 @@
 use std::sync::Arc;
 
 use super::Client;
-use crate::model::error::Error;
-use crate::model::hybrid_clock::was_of_clock;
-use crate::model::key::Key;
-use crate::model::marker;
-use crate::model::node_set::NodeSet;
-use crate::model::value::Value;
-use crate::model::version::Timestamp;
-use crate::model::write::{Condition, Write};
-use crate::remote::backend::history::Unverified;
-use crate::remote::backend::invalidation::Invalidation;
-use crate::remote::backend::journal::{KEPT_BYTES_MAX, Kept, Pending};
-use crate::remote::backend::{Backend, Other, Replica, WriteOptions, WriteOutcome, writes};
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::backend::history::Unverified;
+use crate::backend::invalidation::Invalidation;
+use crate::backend::journal::{KEPT_BYTES_MAX, Kept, Pending};
+use crate::backend::{Backend, Other, Replica, WriteOptions, WriteOutcome, writes};
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::key::Key;
+use dcc_core::model::marker;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::{Condition, Write};
+
+const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::recovery";
 
 /// Pending invalidations are repeated in batches of this size.
 const BATCH_KEYS: usize = 1_000;
@@ -155,7 +157,7 @@ impl<B: Backend> Client<B> {
     pub(super) fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: Kept) {
         let shared = self.backend.shared();
         if shared.journal.failed(key.bytes(), invalidation, kept) {
-            log::warn!(
+            log::warn!(target: LOG_TARGET,
                 "more writes have failed than the invalidation journal can hold; all computed results will be misses when \
                  the servers are back, and stored values may keep their old contents"
             );
@@ -378,7 +380,7 @@ impl<B: Backend> Client<B> {
                 if self.clear().await.is_err() {
                     continue;
                 }
-                log::warn!("a server has restarted or failed over, so the cache was cleared (on_data_loss=\"clear\")");
+                log::warn!(target: LOG_TARGET, "a server has restarted or failed over, so the cache was cleared (on_data_loss=\"clear\")");
                 is_cleared = true;
             }
             if let Some(number) = metadata.filter(|_| !is_current) {

@@ -1,20 +1,20 @@
 //! The removes that callers make: with a timestamp, of whatever a key holds, or on a condition.
 
 use super::{Client, single};
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::version::Timestamp;
-use crate::model::write::{Condition, Write};
-use crate::remote::backend::{Backend, WriteOptions, WriteOutcome};
-use crate::store::retry::{Attempt, Written};
-use crate::store::{Outcome, compare};
+use crate::backend::{Backend, WriteOptions, WriteOutcome};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::retry::{Attempt, Written};
+use dcc_core::store::{Outcome, compare};
 
 impl<B: Backend> Client<B> {
     /// Removes a key unless it is newer than `timestamp`. Without a timestamp, removes its current value.
     ///
     /// # Errors
-    /// Those of [`Store::write`](crate::store::Store::write).
+    /// Those of [`Store::write`](dcc_core::store::Store::write).
     pub async fn remove(
         &self,
         key: Key<'_>,
@@ -60,7 +60,7 @@ impl<B: Backend> Client<B> {
     /// Removes a key on a condition.
     ///
     /// # Errors
-    /// Those of [`Store::write`](crate::store::Store::write).
+    /// Those of [`Store::write`](dcc_core::store::Store::write).
     pub async fn remove_if(&self, key: Key<'_>, only: Condition, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         let seen = match only {
             Condition::IfNothingSince(seen) => Some(seen),

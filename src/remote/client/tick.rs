@@ -1,9 +1,11 @@
 //! One round of a client's background work. A thread of `Servers` runs it, and so does the simulator.
 
 use super::Client;
-use crate::remote::backend::{Backend, HEARTBEAT_MS, ServerState};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::transport::Transport;
+use crate::backend::{Backend, HEARTBEAT_MS, ServerState};
+use crate::protocol::member::State;
+use crate::protocol::transport::Transport;
+
+const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::tick";
 
 impl<B: Backend> Client<B> {
     /// Sends a heartbeat, repeats invalidations, renews leases and repairs replicas. `last_repair_us` starts as `None`.
@@ -48,8 +50,8 @@ impl<B: Backend> Client<B> {
         };
         if near.review(now_us, || self.backend.transport().ticket()) {
             match near.scope_report(now_us) {
-                Some(scope) => log::info!("{}", scope.reason()),
-                None => log::info!("The near cache tries all keys again."),
+                Some(scope) => log::info!(target: LOG_TARGET, "{}", scope.reason()),
+                None => log::info!(target: LOG_TARGET, "The near cache tries all keys again."),
             }
         }
     }

@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering;
 
 use super::Deployment;
 use super::route::{Mode, Reply};
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::remote::backend::{Backend, writes};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{ClearState, LeaseKind, MetadataKey, Request, Response, Sweep};
-use crate::remote::protocol::transport::{ServerBatch, Transport, TransportError};
+use crate::backend::{Backend, writes};
+use crate::protocol::member::State;
+use crate::protocol::record::Header;
+use crate::protocol::request::{ClearState, LeaseKind, MetadataKey, Request, Response, Sweep};
+use crate::protocol::transport::{ServerBatch, Transport, TransportError};
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
 
 /// The sweep lease is renewed every second. If its holder dies, another client continues after this time.
 const LEASE_MS: u64 = 3_000;

@@ -12,13 +12,13 @@ use super::identity::Verdict;
 use super::layout::{Layout, Primary};
 use super::report::Report;
 use super::slot_map::{NodeView, SlotMap, Standing};
-use crate::model::ids::NODES_MAX;
-use crate::remote::backend::{Backend, Problem};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::request::{ClusterNode, MetadataKey, Request, SlotReport};
-use crate::remote::protocol::slot::{Slot, slot_of};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
-use crate::system::warn_once::warn_once;
+use crate::backend::{Backend, Problem};
+use crate::protocol::member::State;
+use crate::protocol::request::{ClusterNode, MetadataKey, Request, SlotReport};
+use crate::protocol::slot::{Slot, slot_of};
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::ids::NODES_MAX;
+use dcc_core::system::warn_once::warn_once;
 
 /// How many metadata key names are tried to find one in each primary's slots. Enough for a primary with 1 % of the slots.
 const METADATA_KEYS: MetadataKey = 1024;

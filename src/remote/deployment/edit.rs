@@ -5,17 +5,17 @@ use std::borrow::Cow;
 use super::Deployment;
 use super::route::{Mode, Reply};
 use super::write::failure;
-use crate::model::error::Error;
-use crate::model::hash::KeyPrint;
-use crate::model::key::Key;
-use crate::model::lifetime::Lifetime;
-use crate::model::write::Write;
-use crate::remote::backend::leases::{LeaseRequest, Leased};
-use crate::remote::backend::{Backend, Reads, writes};
-use crate::remote::protocol::edit::{Change, Claim, Edit, Edited};
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{LeaseKind, Request, Response};
-use crate::remote::protocol::transport::Transport;
+use crate::backend::leases::{LeaseRequest, Leased};
+use crate::backend::{Backend, Reads, writes};
+use crate::protocol::edit::{Change, Claim, Edit, Edited};
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{LeaseKind, Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::error::Error;
+use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::write::Write;
 
 impl<T: Transport> Deployment<T> {
     fn edit<'a>(&self, key: Key<'a>, cleared: Option<Header>, change: Change) -> Request<'a> {

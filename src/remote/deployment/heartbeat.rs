@@ -10,15 +10,15 @@ use std::sync::atomic::Ordering;
 use super::layout::{Layout, Primary};
 use super::report::Report;
 use super::{Deployment, Seeds};
-use crate::model::hash::point;
-use crate::model::ids::{NODES_MAX, NodeId};
-use crate::remote::backend::observation::Observation;
-use crate::remote::backend::skew::{self, ClockOffset};
-use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, HEARTBEAT_MS, Problem};
-use crate::remote::protocol::member::{MemberId, State};
-use crate::remote::protocol::request::{Hello, Request};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
-use crate::system::warn_once::warn_once;
+use crate::backend::observation::Observation;
+use crate::backend::skew::{self, ClockOffset};
+use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, HEARTBEAT_MS, Problem};
+use crate::protocol::member::{MemberId, State};
+use crate::protocol::request::{Hello, Request};
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::hash::point;
+use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_core::system::warn_once::warn_once;
 
 /// Heartbeat rounds that may follow each other at once: the known cluster is gone, a seed reveals another, its map reveals the
 /// primaries, and they are asked in turn.

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use super::layout::{Layout, Primary};
 use super::report::Report;
 use super::slot_map::Standing;
-use crate::model::hash::{digest, point};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::request::{ClusterNode, NodeName, Request};
-use crate::remote::protocol::transport::ServerBatch;
+use crate::protocol::member::State;
+use crate::protocol::request::{ClusterNode, NodeName, Request};
+use crate::protocol::transport::ServerBatch;
+use dcc_core::model::hash::{digest, point};
 
 /// A hint that has not changed the map is followed again after this time.
 pub(super) const HINT_VALID_US: u64 = 30_000_000;

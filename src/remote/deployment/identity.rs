@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use super::Seeds;
 use super::layout::{Layout, Primary};
 use super::report::Report;
-use crate::remote::protocol::request::NodeName;
+use crate::protocol::request::NodeName;
 
 /// How long no known node must have answered before the client follows its URL to other servers. Longer than the time that
 /// connections need to come back after a short outage.

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use super::slot_map::{SlotMap, Standing};
 use super::votes::Votes;
-use crate::model::ids::{NODES_MAX, NodeId};
-use crate::remote::backend::skew::{ClockOffset, common_offset_us};
-use crate::remote::backend::{Problem, ServerState};
-use crate::remote::protocol::member::{Member, MemberId, Part, State};
-use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{ClearState, ClusterInfo, ClusterNode, Memory, MetadataKey, NodeName};
-use crate::remote::protocol::slot::Slot;
+use crate::backend::skew::{ClockOffset, common_offset_us};
+use crate::backend::{Problem, ServerState};
+use crate::protocol::member::{Member, MemberId, Part, State};
+use crate::protocol::record::Header;
+use crate::protocol::request::{ClearState, ClusterInfo, ClusterNode, Memory, MetadataKey, NodeName};
+use crate::protocol::slot::Slot;
+use dcc_core::model::ids::{NODES_MAX, NodeId};
 
 /// The server number of the first contact. Primaries have the numbers below it.
 const FIRST_CONTACT: NodeId = NODES_MAX;

@@ -46,13 +46,13 @@ use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
 use super::protocol::slot::SLOTS;
 use super::protocol::transport::{ServerBatch, Transport};
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::key::Key;
-use crate::model::lifetime::Lifetime;
-use crate::model::write::Write;
-use crate::system::lock::{Mutex, RawLock, raw};
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::write::Write;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
 use layout::Layout;
 
 /// Where a client first looks for a deployment. Addresses are URLs without credentials.

@@ -4,14 +4,14 @@ use std::borrow::Cow;
 
 use super::Deployment;
 use super::route::{Mode, Reply};
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::remote::backend::{Backend, Fetch, Lookup, ReadOutcome, Replica, foreign_key};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::Transport;
-use crate::telemetry::counters::Miss;
+use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, Replica, foreign_key};
+use crate::protocol::member::State;
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::telemetry::counters::Miss;
 
 /// What a primary holds for a key.
 enum Held {

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::remote::backend::Problem;
-use crate::remote::backend::skew::ClockOffset;
-use crate::remote::protocol::durability::{EpochReport, Persistence, Replication};
-use crate::remote::protocol::request::{
+use crate::backend::Problem;
+use crate::backend::skew::ClockOffset;
+use crate::protocol::durability::{EpochReport, Persistence, Replication};
+use crate::protocol::request::{
     ClearState, ClusterInfo, Hello, Memory, MetadataKey, NodeName, Request, Response, SlotReport,
 };
-use crate::remote::protocol::transport::ServerBatch;
+use crate::protocol::transport::ServerBatch;
 
 /// The answers of a primary, or of a cluster's contact.
 #[derive(Debug, Default)]

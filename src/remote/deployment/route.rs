@@ -9,12 +9,12 @@ use smallvec::SmallVec;
 
 use super::Deployment;
 use super::layout::{Layout, Primary};
-use crate::model::ids::NodeId;
-use crate::remote::backend::Backend;
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport, TransportError};
+use crate::backend::Backend;
+use crate::protocol::member::State;
+use crate::protocol::record::Header;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport, TransportError};
+use dcc_core::model::ids::NodeId;
 
 /// This many rounds follow redirects without a pause, even past the timeout. A key that is migrating needs at most three.
 const FREE_ROUNDS: u32 = 5;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use super::Deployment;
 use super::layout::Layout;
 use super::votes::{Ballot, Claim, Current, Redial, Role};
-use crate::model::hash::{digest, point};
-use crate::model::ids::NodeId;
-use crate::remote::backend::{Backend, Problem};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport, TransportError};
+use crate::backend::{Backend, Problem};
+use crate::protocol::member::State;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport, TransportError};
+use dcc_core::model::hash::{digest, point};
+use dcc_core::model::ids::NodeId;
 
 /// The connections to a service address. Most services have this many Sentinels.
 const SERVICE_CONNECTIONS: usize = 3;

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::remote::protocol::slot::{SLOTS, Slot};
+use crate::protocol::slot::{SLOTS, Slot};
 
 /// The owner of each slot, as sorted ranges that do not overlap. Slots between ranges have no known owner.
 #[derive(Clone, Debug, PartialEq, Eq)]

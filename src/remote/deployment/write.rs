@@ -10,17 +10,17 @@ use smallvec::SmallVec;
 use super::Deployment;
 use super::layout::Layout;
 use super::route::{Mode, Reply};
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::write::{Condition, Write};
-use crate::remote::backend::invalidation::Invalidation;
-use crate::remote::backend::leases::{Extension, LeaseRequest};
-use crate::remote::backend::writes::{self, RETRIES_MAX};
-use crate::remote::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, foreign_key, skew};
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response};
-use crate::remote::protocol::transport::{Transport, TransportError};
+use crate::backend::invalidation::Invalidation;
+use crate::backend::leases::{Extension, LeaseRequest};
+use crate::backend::writes::{self, RETRIES_MAX};
+use crate::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, foreign_key, skew};
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{PutRequest, PutResult, Request, Response};
+use crate::protocol::transport::{Transport, TransportError};
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::write::{Condition, Write};
 
 /// The error for a write that got this instead of its script's result.
 pub(super) fn failure(server: NodeId, write: &Write<'_>, response: Result<Response, TransportError>) -> Error {

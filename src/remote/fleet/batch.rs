@@ -8,10 +8,10 @@
 //! ```
 
 use super::Fleet;
-use crate::model::ids::NodeId;
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport, TransportError};
+use crate::protocol::member::State;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport, TransportError};
+use dcc_core::model::ids::NodeId;
 
 /// The requests of one round trip, grouped by server.
 #[derive(Default)]

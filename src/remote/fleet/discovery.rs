@@ -11,10 +11,10 @@ use std::sync::Arc;
 use super::Fleet;
 use super::history::HeartbeatReply;
 use super::topology::Topology;
-use crate::model::ids::NodeId;
-use crate::model::node_set::NodeSet;
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
 
 /// The membership record of another fleet, and our servers that hold it.
 pub(super) struct ForeignRecord {

@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 use super::Fleet;
 use super::batch::FanOut;
 use super::reconcile::Admission;
-use crate::model::hash::KeyHash;
-use crate::model::ids::NodeId;
-use crate::model::node_set::NodeSet;
-use crate::remote::protocol::eviction::UsageMetric;
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::Transport;
+use crate::protocol::eviction::UsageMetric;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
 
 /// The most memory for keys that are sorted together: about a million.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;

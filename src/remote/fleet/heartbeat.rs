@@ -15,13 +15,13 @@ use super::Fleet;
 use super::history::{HeartbeatReply, TimedHeartbeat};
 use super::topology::Topology;
 use super::view::{MemberState, View};
-use crate::model::error::Error;
-use crate::model::hash::point;
-use crate::model::ids::NodeId;
-use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, skew};
-use crate::remote::protocol::member::{Member, MemberId, Rank, State};
-use crate::remote::protocol::request::{Heartbeat, Request, Response};
-use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport};
+use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, skew};
+use crate::protocol::member::{Member, MemberId, Rank, State};
+use crate::protocol::request::{Heartbeat, Request, Response};
+use crate::protocol::transport::{BatchReply, ServerBatch, Transport};
+use dcc_core::model::error::Error;
+use dcc_core::model::hash::point;
+use dcc_core::model::ids::NodeId;
 
 impl<T: Transport> Fleet<T> {
     /// Runs before each call: sends a heartbeat if the last one is too old.

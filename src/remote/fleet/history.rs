@@ -2,11 +2,11 @@
 
 use super::Fleet;
 use super::view::{MemberState, View};
-use crate::model::ids::NodeId;
-use crate::remote::backend::observation::Observation;
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::request::{Heartbeat, Request, Response, Subject};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::backend::observation::Observation;
+use crate::protocol::member::State;
+use crate::protocol::request::{Heartbeat, Request, Response, Subject};
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::ids::NodeId;
 
 /// A heartbeat response, the id of its connection, and when it had arrived.
 pub(super) type TimedHeartbeat = (Heartbeat, u64, u64);

@@ -4,13 +4,13 @@
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
 use super::view::View;
-use crate::model::key::Key;
-use crate::model::write::Write;
-use crate::remote::backend::{Backend, Unsettled, WriteOptions, writes};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::Transport;
+use crate::backend::{Backend, Unsettled, WriteOptions, writes};
+use crate::protocol::member::State;
+use crate::protocol::record::Header;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::key::Key;
+use dcc_core::model::write::Write;
 
 /// The search for one write's marker.
 struct Sought {

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
 use super::topology::Topology;
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::node_set::NodeSet;
-use crate::remote::backend::Backend;
-use crate::remote::protocol::member::{Part, State};
-use crate::remote::protocol::request::{LeaseKind, Request, Response};
-use crate::remote::protocol::transport::Transport;
+use crate::backend::Backend;
+use crate::protocol::member::{Part, State};
+use crate::protocol::request::{LeaseKind, Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
 
 /// How often a change is tried if it gets no lease or no majority. The pause grows with each try.
 const TRIES_MAX: u64 = 12;

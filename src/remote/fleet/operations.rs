@@ -6,20 +6,20 @@ use super::Fleet;
 use super::batch::FanOut;
 use super::reconcile::newest;
 use super::view::View;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::hash::KeyPrint;
-use crate::model::key::Key;
-use crate::model::node_set::NodeSet;
-use crate::model::value::Value;
-use crate::model::write::Write;
-use crate::remote::backend::leases::{LeaseRequest, Leased};
-use crate::remote::backend::{Backend, Replica, WriteOptions, writes};
-use crate::remote::protocol::edit::Edited;
-use crate::remote::protocol::member::{Part, State};
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{ClearState, LeaseKind, Request, Response};
-use crate::remote::protocol::transport::Transport;
+use crate::backend::leases::{LeaseRequest, Leased};
+use crate::backend::{Backend, Replica, WriteOptions, writes};
+use crate::protocol::edit::Edited;
+use crate::protocol::member::{Part, State};
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{ClearState, LeaseKind, Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::key::Key;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::value::Value;
+use dcc_core::model::write::Write;
 
 impl<T: Transport> Fleet<T> {
     /// Asks every owner that is up for the header of each key.
@@ -262,7 +262,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Records a clear that a server reported.
-    pub(in crate::remote) fn note_clear(&self, cleared: Header) {
+    pub(crate) fn note_clear(&self, cleared: Header) {
         let before = self.last_clear();
         self.view.rcu(|view| {
             let mut view = View::clone(view);

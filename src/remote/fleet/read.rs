@@ -18,17 +18,17 @@ use smallvec::SmallVec;
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
 use super::view::View;
-use crate::model::config::Quorum;
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::node_set::NodeSet;
-use crate::remote::backend::{Backend, Fetch, Lookup, ReadOutcome, foreign_key};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::record::Record;
-use crate::remote::protocol::request::{PutRequest, Request, Response};
-use crate::remote::protocol::transport::Transport;
-use crate::telemetry::counters::Miss;
+use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, foreign_key};
+use crate::protocol::member::State;
+use crate::protocol::record::Record;
+use crate::protocol::request::{PutRequest, Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::telemetry::counters::Miss;
 
 /// The state of one key's read.
 struct PendingRead<'k> {

@@ -18,13 +18,13 @@ use arc_swap::ArcSwap;
 use super::Fleet;
 use super::batch::FanOut;
 use super::reconcile::Admission;
-use crate::model::hash::KeyHash;
-use crate::model::ids::NodeId;
-use crate::remote::backend::HEARTBEAT_MS;
-use crate::remote::protocol::eviction::UsageMetric;
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::backend::HEARTBEAT_MS;
+use crate::protocol::eviction::UsageMetric;
+use crate::protocol::member::State;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::NodeId;
 
 /// The keys in one `TOUCH`. About one in a hundred is missing, and its whole group is then looked up again.
 const KEYS_PER_GROUP: usize = 16;

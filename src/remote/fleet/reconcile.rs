@@ -17,15 +17,15 @@ use std::sync::atomic::Ordering;
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
 use super::view::View;
-use crate::model::hash::KeyHash;
-use crate::model::ids::NodeId;
-use crate::model::node_set::NodeSet;
-use crate::remote::backend::Backend;
-use crate::remote::protocol::eviction::{KeyUsage, UsageMetric};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{Memory, PutRequest, PutResult, Request, Response};
-use crate::remote::protocol::transport::Transport;
+use crate::backend::Backend;
+use crate::protocol::eviction::{KeyUsage, UsageMetric};
+use crate::protocol::member::State;
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{Memory, PutRequest, PutResult, Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
 
 /// Limits of one batch, in keys and (approximately) in value bytes. The values pass through this process, and other
 /// clients of the servers wait behind them.

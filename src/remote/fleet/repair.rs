@@ -21,14 +21,14 @@ use super::recency::KEYS_PER_TRIP;
 use super::reconcile::Admission;
 use super::topology::Topology;
 use super::view::{MemberState, View};
-use crate::model::hash::{KeyHash, point};
-use crate::model::ids::NodeId;
-use crate::model::node_set::NodeSet;
-use crate::remote::backend::scan::Scan;
-use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, Repaired};
-use crate::remote::protocol::member::{MemberId, Part, State};
-use crate::remote::protocol::request::{HINTS_MAX, LeaseKind, Request, Response, Subject};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::backend::scan::Scan;
+use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, Repaired};
+use crate::protocol::member::{MemberId, Part, State};
+use crate::protocol::request::{HINTS_MAX, LeaseKind, Request, Response, Subject};
+use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::hash::{KeyHash, point};
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
 
 /// The TTL of the repair lease. It is renewed every second, so repair pauses this long after its holder dies.
 const LEASE_MS: u64 = 3_000;

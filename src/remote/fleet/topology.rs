@@ -17,11 +17,11 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use crate::model::error::Error;
-use crate::model::hash;
-use crate::model::ids::{NODES_MAX, NodeId};
-use crate::remote::protocol::member::{Member, MemberId, Part, Rank};
-use crate::ring::Ring;
+use crate::protocol::member::{Member, MemberId, Part, Rank};
+use dcc_core::model::error::Error;
+use dcc_core::model::hash;
+use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_core::ring::Ring;
 
 /// The size limit of a record: enough for 100 servers with long addresses.
 const BYTES_MAX: usize = 64 * 1024;

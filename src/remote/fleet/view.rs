@@ -11,16 +11,16 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::topology::Topology;
-use crate::model::hash::KeyHash;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::remote::backend::skew::{self, ClockOffset};
-use crate::remote::backend::{Roster, ServerState};
-use crate::remote::protocol::eviction::UsageMetric;
-use crate::remote::protocol::member::{Member, MemberId, State};
-use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{Heartbeat, Memory, Response};
-use crate::remote::protocol::transport::BatchReply;
-use crate::ring::Ring;
+use crate::backend::skew::{self, ClockOffset};
+use crate::backend::{Roster, ServerState};
+use crate::protocol::eviction::UsageMetric;
+use crate::protocol::member::{Member, MemberId, State};
+use crate::protocol::record::Header;
+use crate::protocol::request::{Heartbeat, Memory, Response};
+use crate::protocol::transport::BatchReply;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::ring::Ring;
 
 /// What this client knows about one server.
 #[derive(Clone, Debug)]

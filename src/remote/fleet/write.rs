@@ -19,17 +19,17 @@ use super::batch::{FanOut, ReplicaReply};
 use super::markers::MarkerSearch;
 use super::reconcile::{Admission, newest};
 use super::view::View;
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::node_set::NodeSet;
-use crate::model::write::{Condition, Write};
-use crate::remote::backend::leases::Guard;
-use crate::remote::backend::writes::{self, RETRIES_MAX};
-use crate::remote::backend::{Backend, Unsettled, WriteOptions, WriteOutcome, foreign_key};
-use crate::remote::protocol::member::{MemberId, State};
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response};
-use crate::remote::protocol::transport::Transport;
+use crate::backend::leases::Guard;
+use crate::backend::writes::{self, RETRIES_MAX};
+use crate::backend::{Backend, Unsettled, WriteOptions, WriteOutcome, foreign_key};
+use crate::protocol::member::{MemberId, State};
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{PutRequest, PutResult, Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::write::{Condition, Write};
 
 /// Where a write is sent next.
 #[derive(Clone, Copy, PartialEq, Eq)]

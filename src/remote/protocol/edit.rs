@@ -3,8 +3,8 @@
 
 use super::record::{Header, Record};
 use super::slot::Slot;
-use crate::model::hash::KeyPrint;
-use crate::model::lifetime::Lifetime;
+use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::lifetime::Lifetime;
 
 /// A touch leaves a value alone that is dated this much later: it may have timed out, and arrive after the key's next put.
 /// Longer than the clocks of two clients differ.

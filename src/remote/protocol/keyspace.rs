@@ -15,7 +15,7 @@ use super::member::MemberId;
 use super::monitoring::Period;
 use super::request::{LeaseKind, MetadataKey, Request};
 use super::slot::{Slot, plain_tag_for, slot_of, tag_for};
-use crate::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyPrint;
 
 /// The first byte of our own keys, after the prefix.
 const OURS: u8 = b'~';

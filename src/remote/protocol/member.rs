@@ -4,7 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::model::ids::{NODES_MAX, NodeId};
+use dcc_core::model::ids::{NODES_MAX, NodeId};
 
 /// Orders membership records: the record's number, then the digest of its text as a tie-breaker.
 pub type Rank = (u32, u32);

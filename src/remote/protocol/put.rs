@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use super::member::MemberId;
 use super::record::{Header, Record};
 use super::slot::Slot;
-use crate::model::write::Condition;
+use dcc_core::model::write::Condition;
 
 /// A conditional write of one record.
 #[derive(Clone, Debug)]

@@ -15,10 +15,10 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::model::hybrid_clock::OF_CLOCK_FROM_US;
-use crate::model::lifetime::Lifetime;
-use crate::model::value::Form;
-use crate::model::version::{DIGEST_BITS, Kind, Timestamp, Version, digest_of};
+use dcc_core::model::hybrid_clock::OF_CLOCK_FROM_US;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::value::Form;
+use dcc_core::model::version::{DIGEST_BITS, Kind, Timestamp, Version, digest_of};
 
 /// The size of a header.
 pub const HEADER_BYTES: usize = 31;
@@ -27,9 +27,9 @@ pub const HEADER_BYTES: usize = 31;
 pub const MARK: [u8; 2] = [0xDC, 0xC1];
 
 // Where the fields are in a header. The stamp is twice the timestamp, plus 1 for a remove.
-pub(in crate::remote) const STAMP: Range<usize> = 2..10;
+pub(crate) const STAMP: Range<usize> = 2..10;
 pub(super) const LIFETIME: Range<usize> = 10..18;
-pub(in crate::remote) const DIGEST: Range<usize> = 18..24;
+pub(crate) const DIGEST: Range<usize> = 18..24;
 pub(super) const WRITTEN: Range<usize> = 24..30;
 pub(super) const FORM: usize = 30;
 

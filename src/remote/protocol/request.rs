@@ -16,8 +16,8 @@ pub use super::reports::{
     ClearState, ClusterInfo, ClusterNode, Heartbeat, Hello, Memory, Missed, NodeName, SlotReport, Sweep,
 };
 use super::slot::Slot;
-use crate::model::hash::KeyPrint;
-use crate::wire::ServerError;
+use dcc_core::model::hash::KeyPrint;
+use dcc_resp::wire::ServerError;
 
 /// A key or a value, borrowed from the caller or taken from a response.
 pub type Bytes<'a> = Cow<'a, [u8]>;

@@ -13,7 +13,7 @@ use constants::constants;
 /// A script, by its index in [`texts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
-pub(in crate::remote) enum Script {
+pub(crate) enum Script {
     /// Stores records if they are newer, with hints for the owners that miss them.
     Put,
     /// Deletes a record unless it is newer.
@@ -49,7 +49,7 @@ pub(in crate::remote) enum Script {
 }
 
 /// The text of each script, as it is sent to a server.
-pub(in crate::remote) fn texts() -> impl Iterator<Item = String> {
+pub(crate) fn texts() -> impl Iterator<Item = String> {
     let assembler = Assembler::new(&LIBRARY, constants());
     SOURCES.into_iter().map(move |source| assembler.assemble(source))
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use super::member::Member;
 use super::request::{Request, Response};
-use crate::model::ids::NodeId;
-use crate::wire::ServerError;
+use dcc_core::model::ids::NodeId;
+use dcc_resp::wire::ServerError;
 
 /// A server's responses to one batch.
 #[derive(Clone, Debug)]

@@ -9,18 +9,18 @@ use std::sync::atomic::Ordering;
 use super::info;
 use super::peers::NOT_LOCAL;
 use super::{RespTransport, run_of};
-use crate::model::hash::digest;
-use crate::remote::protocol::durability::{EpochReport, StoredEpoch};
-use crate::remote::protocol::edit::Edited;
-use crate::remote::protocol::keyspace::Keyspace;
-use crate::remote::protocol::member::{MemberId, Rank};
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{
+use crate::protocol::durability::{EpochReport, StoredEpoch};
+use crate::protocol::edit::Edited;
+use crate::protocol::keyspace::Keyspace;
+use crate::protocol::member::{MemberId, Rank};
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{
     ClearState, ClusterNode, Heartbeat, Hello, Memory, Missed, PutResult, Request, Response, SlotReport, Sweep,
 };
-use crate::remote::protocol::slot::SLOTS;
-use crate::resp::Reply;
-use crate::wire::{Server, ServerError, ServerErrorKind, ServerInfo, Trouble};
+use crate::protocol::slot::SLOTS;
+use dcc_core::model::hash::digest;
+use dcc_resp::codec::Reply;
+use dcc_resp::wire::{Server, ServerError, ServerErrorKind, ServerInfo, Trouble};
 
 /// Reads the replies of one server.
 pub(super) struct Decoder<'a> {

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 
-use crate::remote::protocol::monitoring::Monitoring;
-use crate::remote::protocol::request::Request;
-use crate::wire::{ServerError, ServerErrorKind};
+use crate::protocol::monitoring::Monitoring;
+use crate::protocol::request::Request;
+use dcc_resp::wire::{ServerError, ServerErrorKind};
 
 /// The first and the longest pause for a request that the client can do without.
 const OPTIONAL_PAUSES: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));

@@ -5,16 +5,16 @@ use std::ops::Range;
 use smallvec::SmallVec;
 
 use super::plan::{Encoding, Plan};
-use crate::remote::protocol::edit::{Change, Claim, Edit};
-use crate::remote::protocol::eviction::{KeyUsage, UsageMetric};
-use crate::remote::protocol::keyspace::Keyspace;
-use crate::remote::protocol::member::MemberId;
-use crate::remote::protocol::record::{HEADER_BYTES, Header};
-use crate::remote::protocol::request::{LeaseKind, Request, Subject};
-use crate::remote::protocol::script::Script;
-use crate::remote::protocol::slot::slot_of;
-use crate::remote::protocol::transport::ServerBatch;
-use crate::resp::Commands;
+use crate::protocol::edit::{Change, Claim, Edit};
+use crate::protocol::eviction::{KeyUsage, UsageMetric};
+use crate::protocol::keyspace::Keyspace;
+use crate::protocol::member::MemberId;
+use crate::protocol::record::{HEADER_BYTES, Header};
+use crate::protocol::request::{LeaseKind, Request, Subject};
+use crate::protocol::script::Script;
+use crate::protocol::slot::slot_of;
+use crate::protocol::transport::ServerBatch;
+use dcc_resp::codec::Commands;
 
 /// The most records in one script call. The server does nothing else meanwhile, for about half a millisecond.
 pub(super) const RECORDS_MAX: usize = 100;

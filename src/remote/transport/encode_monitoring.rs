@@ -1,8 +1,8 @@
 //! Turns the requests of reports and statistics into commands.
 
 use super::encode::{Encoder, KEYS_PER_PAGE};
-use crate::remote::protocol::keyspace::METADATA_PATTERN;
-use crate::remote::protocol::monitoring::Monitoring;
+use crate::protocol::keyspace::METADATA_PATTERN;
+use crate::protocol::monitoring::Monitoring;
 
 /// A page of summaries must not make a small server evict entries.
 const SUMMARIES_PER_PAGE: i64 = 32;

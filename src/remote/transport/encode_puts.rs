@@ -4,12 +4,12 @@ use smallvec::SmallVec;
 
 use super::encode::{Encoder, RECORDS_MAX};
 use super::plan::Encoding;
-use crate::model::marker;
-use crate::model::version::Timestamp;
-use crate::model::write::Condition;
-use crate::remote::protocol::record::{DIGEST, MARK, STAMP};
-use crate::remote::protocol::request::{PutRequest, Request};
-use crate::remote::protocol::script::Script;
+use crate::protocol::record::{DIGEST, MARK, STAMP};
+use crate::protocol::request::{PutRequest, Request};
+use crate::protocol::script::Script;
+use dcc_core::model::marker;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Condition;
 
 /// The most bytes of values in a script call with several records: half of the lowest `client-query-buffer-limit`.
 const RECORDS_BYTES_MAX: usize = 512 << 10;

@@ -20,12 +20,12 @@ use super::in_flight::{InFlight, Missing};
 use super::peers::Peer;
 use super::plan::{Encoding, Plan, Step};
 use super::{RespTransport, run_of};
-use crate::remote::protocol::record::HEADER_BYTES;
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::script::texts;
-use crate::remote::protocol::transport::{BatchReply, ServerBatch, TransportError};
-use crate::resp::{Commands, Reply};
-use crate::wire::{ConnectionError, EventLoop, STEP_BYTES, Server, ServerError, ServerErrorKind, ServerInfo};
+use crate::protocol::record::HEADER_BYTES;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::script::texts;
+use crate::protocol::transport::{BatchReply, ServerBatch, TransportError};
+use dcc_resp::codec::{Commands, Reply};
+use dcc_resp::wire::{ConnectionError, EventLoop, STEP_BYTES, Server, ServerError, ServerErrorKind, ServerInfo};
 
 thread_local! {
     /// This thread's encoding buffer, kept for its capacity. Calls from inside C's `exit` find it destroyed.

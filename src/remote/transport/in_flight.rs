@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::resp::{Commands, Reply};
-use crate::wire::{ConnectionError, EventLoop, Sent, SentByLoop, Server, ServerInfo};
+use dcc_resp::codec::{Commands, Reply};
+use dcc_resp::wire::{ConnectionError, EventLoop, Sent, SentByLoop, Server, ServerInfo};
 
 /// Why the replies did not arrive, and whether any command may have reached the server.
 pub(super) struct Missing {

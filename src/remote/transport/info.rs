@@ -2,9 +2,9 @@
 
 use std::str::FromStr;
 
-use crate::model::hash::digest;
-use crate::remote::protocol::durability::{Persistence, Replication};
-use crate::remote::protocol::request::{ClusterInfo, Memory};
+use crate::protocol::durability::{Persistence, Replication};
+use crate::protocol::request::{ClusterInfo, Memory};
+use dcc_core::model::hash::digest;
 
 fn text<'i>(info: &'i str, name: &str) -> Option<&'i str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))

@@ -11,10 +11,10 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::denials::Denials;
 use super::plan::Learned;
-use crate::model::ids::NodeId;
-use crate::remote::protocol::member::Member;
-use crate::system::warn_once::warn_once;
-use crate::wire::{Accepts, ConnectionError, Endpoint, OnPush, Server, ServerInfo, Settings};
+use crate::protocol::member::Member;
+use dcc_core::model::ids::NodeId;
+use dcc_core::system::warn_once::warn_once;
+use dcc_resp::wire::{Accepts, ConnectionError, Endpoint, OnPush, Server, ServerInfo, Settings};
 
 /// Why a server on a network is refused while pickles are unsigned.
 pub(super) const NOT_LOCAL: &str = "it is reached over a network, and this cache reads unsigned pickles: pass signing_key=, \

@@ -14,14 +14,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use crate::model::atomic::UpdateIf;
-use crate::model::hybrid_clock::steady_now_us;
-use crate::model::write::Condition;
-use crate::remote::protocol::edit::{Change, Claim, Edited};
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{AHEAD_MAX_MS, PutRequest, PutResult, Request, Response};
-use crate::resp::Reply;
-use crate::wire::{ConnectionError, ServerError, ServerInfo, Trouble};
+use crate::protocol::edit::{Change, Claim, Edited};
+use crate::protocol::record::{Header, Record};
+use crate::protocol::request::{AHEAD_MAX_MS, PutRequest, PutResult, Request, Response};
+use dcc_core::model::atomic::UpdateIf;
+use dcc_core::model::hybrid_clock::steady_now_us;
+use dcc_core::model::write::Condition;
+use dcc_resp::codec::Reply;
+use dcc_resp::wire::{ConnectionError, ServerError, ServerInfo, Trouble};
 
 /// From this size on, a value is staged. Lua copies and hashes each argument, which then costs more than the extra commands.
 const STAGED_BYTES_MIN: usize = 64 << 10;

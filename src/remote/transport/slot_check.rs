@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 
 use super::RespTransport;
 use super::peers::Peer;
-use crate::remote::protocol::request::Request;
-use crate::remote::protocol::slot::slot_of;
-use crate::remote::protocol::transport::Transport;
-use crate::resp::{Commands, Reply};
-use crate::wire::{Mode, ServerError, ServerInfo};
+use crate::protocol::request::Request;
+use crate::protocol::slot::slot_of;
+use crate::protocol::transport::Transport;
+use dcc_resp::codec::{Commands, Reply};
+use dcc_resp::wire::{Mode, ServerError, ServerInfo};
 
 /// Sent with two keys of different slots, it shows whether a server that looks standalone is a proxy that enforces slots. The
 /// flag lets it run while writes pause.

@@ -16,13 +16,13 @@ use std::sync::atomic::{self, AtomicBool};
 
 use hashbrown::HashTable;
 
-use crate::embedded::node::Node;
-use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::version_vector::{Dot, Incarnation};
-use crate::model::hash::KeyHash;
-use crate::model::ids::PartitionId;
-use crate::model::known::{Known, Read};
-use crate::model::version::{Kind, Timestamp, Version};
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::known::{Known, Read};
+use dcc_core::model::version::{Kind, Timestamp, Version};
+use dcc_embedded::node::Node;
+use dcc_embedded::protocol::Peer;
+use dcc_embedded::protocol::version_vector::{Dot, Incarnation};
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]

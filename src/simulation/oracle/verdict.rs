@@ -4,10 +4,10 @@
 //! ```
 
 use super::{Acknowledged, Oracle};
-use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::version_vector::Incarnation;
-use crate::model::known::Known;
-use crate::model::version::{Kind, Version};
+use dcc_core::model::known::Known;
+use dcc_core::model::version::{Kind, Version};
+use dcc_embedded::protocol::Peer;
+use dcc_embedded::protocol::version_vector::Incarnation;
 
 impl Oracle {
     /// Checks the converged state. `present` lists the running incarnations, and `owners_of` gives a key's live owners.

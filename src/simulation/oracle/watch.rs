@@ -6,11 +6,11 @@
 use std::ops::Range;
 
 use super::{Cause, KeyNumber, Life, Oracle, Where};
-use crate::embedded::node::Node;
-use crate::embedded::protocol::version_vector::Dot;
-use crate::model::ids::PartitionId;
-use crate::model::known::Known;
-use crate::model::version::{Kind, Version};
+use dcc_core::model::ids::PartitionId;
+use dcc_core::model::known::Known;
+use dcc_core::model::version::{Kind, Version};
+use dcc_embedded::node::Node;
+use dcc_embedded::protocol::version_vector::Dot;
 
 impl Oracle {
     /// Records a clear. From now on, any older entry that a node holds counts as never written.

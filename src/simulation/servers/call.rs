@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use crate::embedded::runtime::simulated::Chance;
-use crate::model::version::Version;
-use crate::store::guarded_set::Deletion;
+use dcc_core::model::version::Version;
+use dcc_core::store::guarded_set::Deletion;
+use dcc_embedded::runtime::simulated::Chance;
 
 /// The marker of the tag that all tagged values have. A put of it invalidates the tag.
 pub(super) const MARKER: &[u8] = b"dcc:tag:tag";

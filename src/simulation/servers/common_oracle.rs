@@ -11,9 +11,9 @@
 use std::collections::BTreeMap;
 
 use super::call::{Change, Row, Span, Started};
-use crate::model::version::{Timestamp, Version};
-use crate::simulation::Violation;
-use crate::store::guarded_set::Deletion;
+use crate::Violation;
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::store::guarded_set::Deletion;
 
 /// Sets of amounts, each as their sum.
 #[derive(Clone, Copy, Default)]

@@ -10,10 +10,10 @@ use std::rc::Rc;
 
 use super::model::Server;
 use super::network::EPOCH_US;
-use crate::model::ids::NodeId;
-use crate::remote::protocol::member::Member;
-use crate::remote::protocol::request::Request;
-use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
+use dcc_core::model::ids::NodeId;
+use dcc_remote::protocol::member::Member;
+use dcc_remote::protocol::request::Request;
+use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 
 /// Servers that answer at once, at the addresses `sim:0`, `sim:1` and so on.
 #[derive(Clone, Default)]

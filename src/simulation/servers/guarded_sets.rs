@@ -8,16 +8,16 @@
 //! These calls have keys of their own, which the other oracles do not see.
 
 use super::workload::{Checked, Process};
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::value::Value;
-use crate::model::write::{Condition, Write};
-use crate::remote::backend::Backend;
-use crate::remote::client::edits::Verb;
-use crate::simulation::Violation;
-use crate::simulation::servers::common_oracle::Delete;
-use crate::store::guarded_set::{Deletion, Verdict, put_after_misses};
-use crate::values::lent::OwnedValue;
+use crate::Violation;
+use crate::servers::common_oracle::Delete;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::value::Value;
+use dcc_core::model::write::{Condition, Write};
+use dcc_core::store::guarded_set::{Deletion, Verdict, put_after_misses};
+use dcc_core::values::lent::OwnedValue;
+use dcc_remote::backend::Backend;
+use dcc_remote::client::edits::Verb;
 
 impl<S: Checked> Process<S> {
     pub(super) async fn get_then_set(&self, key: Key<'_>, compute_us: u64, is_add: bool) -> Result<(), Error> {

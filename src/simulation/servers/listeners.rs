@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use super::network::{Event, Network, Site};
 use super::tracking::{Listener, Push, Stream};
-use crate::model::key::Key;
-use crate::remote::backend::{Backend, ServerState};
+use dcc_core::model::key::Key;
+use dcc_remote::backend::{Backend, ServerState};
 
 /// The wait before a listener connects again.
 const RETRY_US: u64 = 100_000;

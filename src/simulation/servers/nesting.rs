@@ -4,16 +4,16 @@
 
 use super::call::{Nested, Row, Span};
 use super::workload::{Checked, Process, Seen};
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::lifetime::Ttl;
-use crate::model::value::Form;
-use crate::model::version::Timestamp;
-use crate::remote::client::dependencies::NewMarker;
-use crate::store::fill::Computed;
-use crate::values::layout::tags_of;
-use crate::values::lent::OwnedValue;
-use crate::values::tags;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::value::Form;
+use dcc_core::model::version::Timestamp;
+use dcc_core::store::fill::Computed;
+use dcc_core::values::layout::tags_of;
+use dcc_core::values::lent::OwnedValue;
+use dcc_core::values::tags;
+use dcc_remote::client::dependencies::NewMarker;
 
 /// A result that may be used: its row, and the stamps for its user.
 type Used = (Row, Vec<(Vec<u8>, Timestamp)>);

@@ -14,13 +14,13 @@ use super::call::Call;
 use super::common_oracle::CommonOracle;
 use super::model::Server;
 use super::tracking::{Listeners, Push};
-use crate::embedded::runtime::simulated::{Simulated, Weather};
-use crate::model::ids::NodeId;
-use crate::remote::protocol::member::Member;
-use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
-use crate::simulation::{Counts, Violation};
-use crate::wire::ServerError;
+use crate::{Counts, Violation};
+use dcc_core::model::ids::NodeId;
+use dcc_embedded::runtime::simulated::{Simulated, Weather};
+use dcc_remote::protocol::member::Member;
+use dcc_remote::protocol::request::{Request, Response};
+use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
+use dcc_resp::wire::ServerError;
 
 /// A client's timeout for a message.
 pub(super) const TIMEOUT_US: u64 = 250_000;

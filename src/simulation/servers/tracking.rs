@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::near::Scope;
-use crate::remote::protocol::member::MemberId;
+use dcc_remote::near::Scope;
+use dcc_remote::protocol::member::MemberId;
 
 /// A message to a listener.
 #[derive(Clone, Debug)]

@@ -10,12 +10,12 @@ use super::listeners;
 use super::network::{Event, Network, SimulatedTransport};
 use super::tasks::Tasks;
 use super::workload::{Checked, Process};
-use crate::near;
-use crate::remote::backend::invalidation::Invalidation;
-use crate::remote::backend::journal::JOURNAL_BYTES_MAX;
-use crate::remote::backend::{Backend, Settings, Shared};
-use crate::remote::protocol::record::{Header, Record};
-use crate::simulation::{Counts, Violation};
+use crate::{Counts, Violation};
+use dcc_remote::backend::invalidation::Invalidation;
+use dcc_remote::backend::journal::JOURNAL_BYTES_MAX;
+use dcc_remote::backend::{Backend, Settings, Shared};
+use dcc_remote::near;
+use dcc_remote::protocol::record::{Header, Record};
 
 /// The settings of one client.
 #[derive(Clone, Copy, Debug)]

@@ -10,10 +10,10 @@ use super::kinds::{
 };
 use super::trial::{Options, Times, Trial, Ttls};
 use super::words::LENGTHS;
-use crate::embedded::runtime::simulated::{Chance, Weather};
-use crate::model::config::{Config, Quorum};
-use crate::model::error::Error;
-use crate::simulation::world::Fault;
+use crate::world::Fault;
+use dcc_core::model::config::{Config, Quorum};
+use dcc_core::model::error::Error;
+use dcc_embedded::runtime::simulated::{Chance, Weather};
 use std::sync::Arc;
 
 /// The trial of a seed, within the caller's options.

@@ -4,11 +4,11 @@
 //! ```
 
 use super::trial::{Jump, Options, Times, Trial};
-use crate::embedded::runtime::simulated::{Chance, Weather};
-use crate::model::config::{Config, Quorum};
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::simulation::world::Fault;
+use crate::world::Fault;
+use dcc_core::model::config::{Config, Quorum};
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_embedded::runtime::simulated::{Chance, Weather};
 
 /// The streams that pick seeds with snapshots and with colliding keys. They too preserve the seeds that found bugs.
 pub(super) const FILES: u64 = 0x1091;

@@ -15,8 +15,8 @@ use std::sync::atomic::AtomicBool;
 use super::full_cache;
 use super::oracle::Violation;
 use super::world::{Counts, Operation, World};
-use crate::embedded::runtime::simulated::Chance;
-use crate::model::ids::NodeId;
+use dcc_core::model::ids::NodeId;
+use dcc_embedded::runtime::simulated::Chance;
 
 pub use draw::trial;
 pub use trial::{Jump, Options, Trial, Ttls};

@@ -3,10 +3,10 @@
 //!   Options  fixed by the caller  ->  Trial  everything that a seed decides: cluster, network, clients, clocks, faults
 //! ```
 
-use crate::embedded::runtime::simulated::{Chance, Weather};
-use crate::model::config::Config;
-use crate::model::ids::{NODES_MAX, NodeId};
-use crate::simulation::world::Fault;
+use crate::world::Fault;
+use dcc_core::model::config::Config;
+use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_embedded::runtime::simulated::{Chance, Weather};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;

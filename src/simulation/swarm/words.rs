@@ -1,6 +1,6 @@
 //! The keys and values of simulations, generated once per process.
 
-use crate::embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Chance;
 use std::sync::OnceLock;
 
 /// One of 64 key names, in a short or long form.

@@ -5,21 +5,21 @@
 //! ```
 
 use super::{Counts, EPOCH_MS, Fault, World};
-use crate::embedded::cluster::Cluster;
-use crate::embedded::cluster::view::State;
-use crate::embedded::protocol::Peer;
-use crate::embedded::runtime::Runtime;
-use crate::embedded::runtime::Wait;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::embedded::runtime::simulated::Weather;
-use crate::model::config::Quorum;
-use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::model::value::Value;
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
-use crate::simulation::oracle::Violation;
+use crate::oracle::Violation;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::cluster::view::State;
+use dcc_embedded::protocol::Peer;
+use dcc_embedded::runtime::Runtime;
+use dcc_embedded::runtime::Wait;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_embedded::runtime::simulated::Weather;
 
 /// The limit on gossip rounds after the faults end: a base, and an amount per node. Within it, all nodes must converge
 /// and then stay idle until each pair has met twice.

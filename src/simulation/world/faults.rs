@@ -7,10 +7,10 @@
 use std::fmt;
 
 use super::{Event, World};
-use crate::embedded::cluster::view::State;
-use crate::embedded::protocol::Peer;
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::ids::{NODES_MAX, NodeId};
+use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_embedded::cluster::view::State;
+use dcc_embedded::protocol::Peer;
+use dcc_embedded::runtime::{Runtime, Wait};
 
 /// An event that affects nodes or the network between them.
 #[derive(Clone, Debug, PartialEq, Eq)]

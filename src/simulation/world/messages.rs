@@ -3,13 +3,13 @@
 //!   Operation  a client's call        Carried  a message in flight to a node        Answered  its reply
 //! ```
 
-use crate::embedded::cluster::Cluster;
-use crate::embedded::protocol::{Reply, Request};
-use crate::embedded::runtime::Unreached;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::model::key::Key;
-use crate::model::known::Read;
-use crate::simulation::oracle::Where;
+use crate::oracle::Where;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Read;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::protocol::{Reply, Request};
+use dcc_embedded::runtime::Unreached;
+use dcc_embedded::runtime::embedded::Embedded;
 use std::borrow::Cow;
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! One simulated cluster: the real [`Cluster`] and [`Node`](crate::embedded::node::Node) code, with a faulty network
+//! One simulated cluster: the real [`Cluster`] and [`Node`](dcc_embedded::node::Node) code, with a faulty network
 //! between them and one event queue in virtual time. Thousands of operations run concurrently on one thread.
 //! ```text
 //!   client calls, gossip rounds     ->  messages  ->  network  ->  nodes  ->  replies  ->  ...
@@ -19,19 +19,19 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use super::oracle::{Cause, Oracle, Violation, Where};
-use crate::embedded::cluster::Cluster;
-use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::version_vector::Incarnation;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::embedded::runtime::simulated::{Simulated, Weather};
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::config::Config;
-use crate::model::ids::{NODES_MAX, NodeId};
-use crate::model::key::Key;
-use crate::model::value::Value;
-use crate::model::version::Timestamp;
-use crate::model::write::Write;
 use calls::Call;
+use dcc_core::model::config::Config;
+use dcc_core::model::ids::{NODES_MAX, NodeId};
+use dcc_core::model::key::Key;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::protocol::Peer;
+use dcc_embedded::protocol::version_vector::Incarnation;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_embedded::runtime::simulated::{Simulated, Weather};
+use dcc_embedded::runtime::{Runtime, Wait};
 use messages::{Answered, Carried};
 use snapshots::Saved;
 
@@ -227,7 +227,7 @@ impl<'w> World<'w> {
     }
 
     /// The run's random number generator.
-    pub const fn chance(&mut self) -> &mut crate::embedded::runtime::simulated::Chance {
+    pub const fn chance(&mut self) -> &mut dcc_embedded::runtime::simulated::Chance {
         &mut self.network.chance
     }
 

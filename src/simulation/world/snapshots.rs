@@ -13,19 +13,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{EPOCH_MS, World};
-use crate::embedded::cluster::Cluster;
-use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::version_vector::Dot;
-use crate::embedded::runtime::embedded::Embedded;
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::error::Error;
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::model::version::{Kind, Version};
-use crate::simulation::oracle::KeyNumber;
-use crate::snapshot::Fault;
-use crate::snapshot::reader::{Next, Reader};
-use crate::telemetry::stats::NodeStats;
+use crate::oracle::KeyNumber;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::version::{Kind, Version};
+use dcc_core::snapshot::Fault;
+use dcc_core::snapshot::reader::{Next, Reader};
+use dcc_core::telemetry::stats::NodeStats;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::protocol::Peer;
+use dcc_embedded::protocol::version_vector::Dot;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_embedded::runtime::{Runtime, Wait};
 
 /// A temporary folder, removed with its contents on drop.
 struct Folder(PathBuf);

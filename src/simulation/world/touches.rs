@@ -3,12 +3,12 @@
 
 use super::messages::Carried;
 use super::{Event, World};
-use crate::embedded::protocol::item::Reissued;
-use crate::embedded::protocol::{Peer, Reply, Request};
-use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::ids::NodeId;
-use crate::model::write::Write;
-use crate::simulation::oracle::{Cause, Where};
+use crate::oracle::{Cause, Where};
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::write::Write;
+use dcc_embedded::protocol::item::{Item, Reissued};
+use dcc_embedded::protocol::{Peer, Reply, Request};
+use dcc_embedded::runtime::{Runtime, Wait};
 
 impl World<'_> {
     /// Sends one batch of a node's touches, and the entries that other replicas lack.
@@ -52,7 +52,7 @@ impl World<'_> {
         };
         let update = Carried::Request(Request::Update {
             from,
-            item: Write::new(key, item.version, Some(value)).item(item.dot),
+            item: Item::of_write(&Write::new(key, item.version, Some(value)), item.dot),
             stable_upto: reissued.stable_upto,
             last_use: Some(last_use),
             epoch: reissued.epoch,

@@ -1,13 +1,13 @@
 //! The values of `$NAME` in the Lua scripts. A value that Rust uses too is imported from its one definition.
 
-use crate::model::hybrid_clock::OF_CLOCK_FROM_US;
-use crate::model::lifetime::Lifetime;
-use crate::remote::protocol::edit::TOUCH_SLACK_MS;
-use crate::remote::protocol::record::{
+use crate::protocol::edit::TOUCH_SLACK_MS;
+use crate::protocol::record::{
     CLOCK_HIGH, DIGEST, EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS, FORM, HAS_TAGS, HEADER_BYTES, Header, LIFETIME, MARK,
     STAMP, WRITTEN,
 };
-use crate::remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, HINTS_MAX, PLACEHOLDER_MS};
+use crate::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, HINTS_MAX, PLACEHOLDER_MS};
+use dcc_core::model::hybrid_clock::OF_CLOCK_FROM_US;
+use dcc_core::model::lifetime::Lifetime;
 
 /// How much of a record the increment script reads. A signed counter fits.
 const COUNTER_READ_BYTES: usize = 128;

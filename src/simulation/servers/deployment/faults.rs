@@ -4,9 +4,9 @@
 
 use super::fault::{Fault, Outage};
 use super::nodes::{Kind, Node, Nodes, SENTINELS};
-use crate::remote::protocol::durability::Replication;
-use crate::simulation::servers::call::pick;
-use crate::simulation::servers::network::{Event, Network};
+use crate::servers::call::pick;
+use crate::servers::network::{Event, Network};
+use dcc_remote::protocol::durability::Replication;
 
 impl Network<Nodes> {
     /// Applies a fault to the servers and the network. The world applies those of clients.

@@ -1,6 +1,6 @@
 //! What the oracle sees of a call: when it began and ended, and what it returned.
 
-use crate::simulation::servers::call::{Change, Span};
+use crate::servers::call::{Change, Span};
 
 /// The result of reading one key.
 #[derive(Debug, PartialEq, Eq)]

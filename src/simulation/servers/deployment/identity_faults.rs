@@ -7,13 +7,13 @@ use super::fault::{Fault, Outage};
 use super::identities::HOST_NAME;
 use super::nodes::{Kind, Node, Nodes, SENTINELS};
 use super::plan::{Plan, START_US};
-use crate::embedded::runtime::simulated::Chance;
-use crate::remote::protocol::request::{ClusterInfo, ClusterNode, Hello, Request, Response, SlotReport};
-use crate::remote::protocol::slot::SLOTS;
-use crate::remote::protocol::transport::BatchReply;
-use crate::simulation::servers::call::{index, pick};
-use crate::simulation::servers::model::Server;
-use crate::simulation::servers::network::{Event, Network};
+use crate::servers::call::{index, pick};
+use crate::servers::model::Server;
+use crate::servers::network::{Event, Network};
+use dcc_embedded::runtime::simulated::Chance;
+use dcc_remote::protocol::request::{ClusterInfo, ClusterNode, Hello, Request, Response, SlotReport};
+use dcc_remote::protocol::slot::SLOTS;
+use dcc_remote::protocol::transport::BatchReply;
 
 /// The share of the seeds that have these faults.
 const PERMILLE: u64 = 300;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::simulation::servers::call::Span;
+use crate::servers::call::Span;
 
 /// A client that can reach the servers again has repeated its invalidations after this time.
 pub(super) const REPEAT_US: u64 = 1_500_000;

@@ -23,7 +23,7 @@ use super::call::Workload;
 use super::network::{Event, MessageLoss, Network, TIMEOUT_US};
 use super::workload::RECOVERY_US;
 use super::world::World;
-use crate::simulation::{Counts, Violation};
+use crate::{Counts, Violation};
 use oracle::Oracle;
 use plan::Plan;
 

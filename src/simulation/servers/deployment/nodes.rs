@@ -8,15 +8,15 @@
 use std::sync::Arc;
 
 use super::identities::Identities;
-use crate::embedded::runtime::simulated::Chance;
-use crate::remote::protocol::durability::Replication;
-use crate::remote::protocol::keyspace::Keyspace;
-use crate::remote::protocol::request::{ClusterInfo, ClusterNode, Hello, Request, Response, SlotReport};
-use crate::remote::protocol::slot::{SLOTS, Slot};
-use crate::remote::protocol::transport::TransportError;
-use crate::simulation::servers::model::Server;
-use crate::simulation::servers::model::recovery::Backup;
-use crate::wire::ServerError;
+use crate::servers::model::Server;
+use crate::servers::model::recovery::Backup;
+use dcc_embedded::runtime::simulated::Chance;
+use dcc_remote::protocol::durability::Replication;
+use dcc_remote::protocol::keyspace::Keyspace;
+use dcc_remote::protocol::request::{ClusterInfo, ClusterNode, Hello, Request, Response, SlotReport};
+use dcc_remote::protocol::slot::{SLOTS, Slot};
+use dcc_remote::protocol::transport::TransportError;
+use dcc_resp::wire::ServerError;
 
 /// How many Sentinels monitor a service.
 pub(super) const SENTINELS: usize = 3;

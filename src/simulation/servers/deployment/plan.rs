@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use super::fault::{Fault, Outage};
 use super::nodes::{Kind, Nodes, SENTINELS};
-use crate::embedded::runtime::simulated::Chance;
-use crate::near;
-use crate::remote::protocol::keyspace::Keyspace;
-use crate::remote::protocol::slot::{SLOTS, Slot};
-use crate::simulation::servers::call::{Call, Workload, index, pick};
-use crate::simulation::servers::network::Event;
-use crate::simulation::servers::workload::RECOVERY_US;
-use crate::simulation::servers::world::{ClientPlan, near_pace};
+use crate::servers::call::{Call, Workload, index, pick};
+use crate::servers::network::Event;
+use crate::servers::workload::RECOVERY_US;
+use crate::servers::world::{ClientPlan, near_pace};
+use dcc_embedded::runtime::simulated::Chance;
+use dcc_remote::near;
+use dcc_remote::protocol::keyspace::Keyspace;
+use dcc_remote::protocol::slot::{SLOTS, Slot};
 
 /// The clients have connected by this time. Calls and faults begin after it.
 pub(super) const START_US: u64 = 50_000;

@@ -7,17 +7,17 @@ use super::fault::Fault;
 use super::history::{Found, Outcome};
 use super::nodes::{ENDPOINT, Kind, Nodes, read_only};
 use super::oracle::Oracle;
-use crate::model::key::Key;
-use crate::remote::backend::{Backend, Shared};
-use crate::remote::deployment::{Config, Deployment, Seeds};
-use crate::remote::protocol::request::Response;
-use crate::remote::protocol::transport::{BatchReply, TransportError};
-use crate::simulation::Violation;
-use crate::simulation::servers::call::{Change, Span, Started};
-use crate::simulation::servers::model::Server;
-use crate::simulation::servers::network::{Message, Network, SimulatedTransport, Site, TIMEOUT_US};
-use crate::simulation::servers::workload::{Checked, Ended, Process, Seen};
-use crate::simulation::servers::world::{ClientPlan, Simulator, World};
+use crate::Violation;
+use crate::servers::call::{Change, Span, Started};
+use crate::servers::model::Server;
+use crate::servers::network::{Message, Network, SimulatedTransport, Site, TIMEOUT_US};
+use crate::servers::workload::{Checked, Ended, Process, Seen};
+use crate::servers::world::{ClientPlan, Simulator, World};
+use dcc_core::model::key::Key;
+use dcc_remote::backend::{Backend, Shared};
+use dcc_remote::deployment::{Config, Deployment, Seeds};
+use dcc_remote::protocol::request::Response;
+use dcc_remote::protocol::transport::{BatchReply, TransportError};
 
 impl Site for Nodes {
     type Fault = Fault;

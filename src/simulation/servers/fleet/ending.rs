@@ -9,10 +9,10 @@ use std::rc::Rc;
 use super::nodes::{Nodes, members};
 use super::oracle::Oracle;
 use super::site::owners;
-use crate::remote::protocol::member::{Part, State};
-use crate::simulation::servers::network::MessageLoss;
-use crate::simulation::servers::workload::Process;
-use crate::simulation::servers::world::World;
+use crate::servers::network::MessageLoss;
+use crate::servers::workload::Process;
+use crate::servers::world::World;
+use dcc_remote::protocol::member::{Part, State};
 
 /// All servers are in sync this long after the last fault, without a manual repair. The repairing client may have died,
 /// so that the next waits for its lease; a rebalance may be in progress; and each message takes time.

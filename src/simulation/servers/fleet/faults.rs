@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use super::fault::{Comeback, Fault};
 use super::nodes::{Nodes, members};
-use crate::model::ids::NodeId;
-use crate::remote::backend::Shared;
-use crate::remote::fleet::Fleet;
-use crate::remote::fleet::topology::Topology;
-use crate::simulation::servers::model::{Memory, Server};
-use crate::simulation::servers::network::{Network, SimulatedTransport};
-use crate::simulation::servers::world::{ClientPlan, Simulator, World};
+use crate::servers::model::{Memory, Server};
+use crate::servers::network::{Network, SimulatedTransport};
+use crate::servers::world::{ClientPlan, Simulator, World};
+use dcc_core::model::ids::NodeId;
+use dcc_remote::backend::Shared;
+use dcc_remote::fleet::Fleet;
+use dcc_remote::fleet::topology::Topology;
 
 impl Simulator for Nodes {
     async fn connect(

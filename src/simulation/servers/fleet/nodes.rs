@@ -1,9 +1,9 @@
 //! The modelled servers of a fleet. Server `n` has the address `sim:n`.
 
-use crate::embedded::runtime::simulated::Chance;
-use crate::model::ids::NodeId;
-use crate::remote::fleet::topology::Topology;
-use crate::simulation::servers::model::Server;
+use crate::servers::model::Server;
+use dcc_core::model::ids::NodeId;
+use dcc_embedded::runtime::simulated::Chance;
+use dcc_remote::fleet::topology::Topology;
 
 pub(super) struct Nodes {
     /// Every server of the run, including former members.

@@ -9,12 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::nodes::Nodes;
-use crate::model::version::Version;
-use crate::remote::protocol::record::{Header, Record};
-use crate::simulation::oracle::Violation;
-use crate::simulation::servers::call::{Change, Span, Started};
-use crate::simulation::servers::model::Server;
-use crate::simulation::servers::network;
+use crate::oracle::Violation;
+use crate::servers::call::{Change, Span, Started};
+use crate::servers::model::Server;
+use crate::servers::network;
+use dcc_core::model::version::Version;
+use dcc_remote::protocol::record::{Header, Record};
 
 type Network = network::Network<Nodes>;
 

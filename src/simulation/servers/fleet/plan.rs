@@ -6,9 +6,9 @@
 
 use super::fault::{Comeback, Fault};
 use super::scenario::Scenario;
-use crate::embedded::runtime::simulated::Chance;
-use crate::simulation::servers::call::{Call, Workload};
-use crate::simulation::{Counts, Violation};
+use crate::servers::call::{Call, Workload};
+use crate::{Counts, Violation};
+use dcc_embedded::runtime::simulated::Chance;
 
 /// The number of fault kinds. A seed enables some of them, one bit each.
 const KINDS: u64 = 12;

@@ -6,14 +6,14 @@ use std::rc::Rc;
 
 use super::fault::Fault;
 use super::nodes::{Nodes, address};
-use crate::model::key::Key;
-use crate::near;
-use crate::remote::fleet::topology::Topology;
-use crate::simulation::servers::call::Call;
-use crate::simulation::servers::model::Server;
-use crate::simulation::servers::network::{Event, MessageLoss, Network, TIMEOUT_US};
-use crate::simulation::servers::world::{ClientPlan, World, near_pace};
-use crate::simulation::{Counts, Violation};
+use crate::servers::call::Call;
+use crate::servers::model::Server;
+use crate::servers::network::{Event, MessageLoss, Network, TIMEOUT_US};
+use crate::servers::world::{ClientPlan, World, near_pace};
+use crate::{Counts, Violation};
+use dcc_core::model::key::Key;
+use dcc_remote::fleet::topology::Topology;
+use dcc_remote::near;
 
 /// Clients and servers. Times are virtual, in microseconds since the start.
 pub struct Scenario(pub(super) World<Nodes>);
@@ -23,7 +23,13 @@ impl Scenario {
     ///
     /// # Errors
     /// Those of [`Topology::first`].
-    pub fn new(seed: u64, servers: usize, copies: u8, clients: &[i64], hints_max: u64) -> Result<Self, crate::Error> {
+    pub fn new(
+        seed: u64,
+        servers: usize,
+        copies: u8,
+        clients: &[i64],
+        hints_max: u64,
+    ) -> Result<Self, dcc_core::model::error::Error> {
         let addresses: Vec<String> = (0..servers).map(address).collect();
         // Few partitions, so that rings are quick to build.
         let list = Topology {

@@ -5,16 +5,16 @@ use std::cell::RefCell;
 use super::fault::Fault;
 use super::nodes::{Nodes, server_at};
 use super::oracle::Oracle;
-use crate::model::hash::KeyHash;
-use crate::model::key::Key;
-use crate::remote::fleet::Fleet;
-use crate::remote::protocol::request::Response;
-use crate::remote::protocol::transport::TransportError;
-use crate::simulation::Violation;
-use crate::simulation::servers::call::{Change, MARKER, Span, Started};
-use crate::simulation::servers::model::Server;
-use crate::simulation::servers::network::{Message, Network, SimulatedTransport, Site};
-use crate::simulation::servers::workload::{Checked, Ended, Process, Seen};
+use crate::Violation;
+use crate::servers::call::{Change, MARKER, Span, Started};
+use crate::servers::model::Server;
+use crate::servers::network::{Message, Network, SimulatedTransport, Site};
+use crate::servers::workload::{Checked, Ended, Process, Seen};
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::key::Key;
+use dcc_remote::fleet::Fleet;
+use dcc_remote::protocol::request::Response;
+use dcc_remote::protocol::transport::TransportError;
 
 impl Site for Nodes {
     type Fault = Fault;

@@ -1,13 +1,13 @@
 //! The models of `claim.lua`, `touch.lua` and `increment.lua`.
 
 use super::Server;
-use crate::model::lifetime::Lifetime;
-use crate::model::version::{Timestamp, Version};
-use crate::remote::protocol::edit::{Change, Claim, Edit, Edited, TOUCH_SLACK_MS};
-use crate::remote::protocol::record::{HEADER_BYTES, Header, Record};
-use crate::remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, LeaseKind, PLACEHOLDER_MS, Request, Response};
-use crate::values::counter::number_of;
-use crate::wire::ServerError;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::values::counter::number_of;
+use dcc_remote::protocol::edit::{Change, Claim, Edit, Edited, TOUCH_SLACK_MS};
+use dcc_remote::protocol::record::{HEADER_BYTES, Header, Record};
+use dcc_remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, LeaseKind, PLACEHOLDER_MS, Request, Response};
+use dcc_resp::wire::ServerError;
 
 /// `increment.lua` returns the value of a record that is shorter than this.
 const COUNTER_READ_BYTES: usize = 128;

@@ -1,9 +1,9 @@
 //! Moving data between modelled servers: `MIGRATE` of single keys.
 
 use super::Server;
-use crate::remote::protocol::keyspace::Keyspace;
-use crate::remote::protocol::request::Request;
-use crate::remote::protocol::slot::{Slot, slot_of};
+use dcc_remote::protocol::keyspace::Keyspace;
+use dcc_remote::protocol::request::Request;
+use dcc_remote::protocol::slot::{Slot, slot_of};
 
 impl Server {
     /// Whether the key that a deployment's request names exists here.

@@ -13,15 +13,15 @@ mod writes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::embedded::runtime::simulated::Chance;
-use crate::model::hash::KeyHash;
-use crate::model::version::Timestamp;
-use crate::model::version::Version;
-use crate::remote::fleet::topology::Topology;
-use crate::remote::protocol::durability::{EpochReport, Persistence, Replication};
-use crate::remote::protocol::member::{MemberId, Rank};
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::version::Version;
+use dcc_embedded::runtime::simulated::Chance;
+use dcc_remote::fleet::topology::Topology;
+use dcc_remote::protocol::durability::{EpochReport, Persistence, Replication};
+use dcc_remote::protocol::member::{MemberId, Rank};
+use dcc_remote::protocol::record::{Header, Record};
+use dcc_remote::protocol::request::{
     ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, Request, Response, Subject, Sweep,
 };
 

@@ -1,7 +1,7 @@
 //! What a modelled server loses and reports when it restarts or is promoted.
 
 use super::{Memory, Server};
-use crate::remote::protocol::durability::Replication;
+use dcc_remote::protocol::durability::Replication;
 
 /// A server's data at one moment: a snapshot on its disk, or the state of a replica.
 #[derive(Clone, Debug)]

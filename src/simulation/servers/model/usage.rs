@@ -1,8 +1,8 @@
 //! The model of `TOUCH`, `OBJECT` and `set_usage.lua`. A modelled server evicts any key, so it keeps no eviction order.
 
 use super::Server;
-use crate::remote::protocol::eviction::KeyUsage;
-use crate::remote::protocol::request::{Memory, Response};
+use dcc_remote::protocol::eviction::KeyUsage;
+use dcc_remote::protocol::request::{Memory, Response};
 
 impl Server {
     pub(super) fn reported_memory(&self) -> Option<Memory> {

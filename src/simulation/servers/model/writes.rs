@@ -1,15 +1,15 @@
 //! The model of `put.lua` and `guard.lua`.
 
 use super::{LOST, Server, remember};
-use crate::model::hybrid_clock;
-use crate::model::key::Key;
-use crate::model::known::Known;
-use crate::model::marker;
-use crate::model::version::{Timestamp, Version};
-use crate::model::write::Condition;
-use crate::remote::protocol::member::MemberId;
-use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, PLACEHOLDER_MS, PutRequest, PutResult};
+use dcc_core::model::hybrid_clock;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::marker;
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::model::write::Condition;
+use dcc_remote::protocol::member::MemberId;
+use dcc_remote::protocol::record::{Header, Record};
+use dcc_remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, PLACEHOLDER_MS, PutRequest, PutResult};
 
 impl Server {
     pub(super) fn guard(&mut self, key: &[u8], placeholder: Header, cleared: Option<Header>, now_us: u64) -> Header {

@@ -1,9 +1,9 @@
 //! The invariants D4 to D6: which calls may fail, and which may wait.
 
 use super::{Oracle, QUARANTINE_US};
-use crate::simulation::servers::call::{MARKER, Span};
-use crate::simulation::servers::network::TIMEOUT_US;
-use crate::simulation::servers::workload::RECOVERY_US;
+use crate::servers::call::{MARKER, Span};
+use crate::servers::network::TIMEOUT_US;
+use crate::servers::workload::RECOVERY_US;
 
 impl Oracle {
     /// A client that was frozen, or whose heartbeats waited for another shard, cannot tell a planned failover from an outage.

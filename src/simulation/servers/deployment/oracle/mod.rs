@@ -20,14 +20,14 @@ mod availability;
 use super::history::{Entry, Found, Outcome};
 use super::losses::{BOUND_US, Losses, REPEAT_US};
 use super::plan::Plan;
-use crate::near;
-use crate::remote::protocol::keyspace::Keyspace;
-use crate::remote::protocol::request::AHEAD_MAX_MS;
-use crate::remote::protocol::slot::Slot;
-use crate::simulation::Violation;
-use crate::simulation::servers::call::{Change, MARKER, Span, Started};
-use crate::simulation::servers::network::{EPOCH_US, Event, TIMEOUT_US};
-use crate::simulation::servers::workload::RECOVERY_US;
+use crate::Violation;
+use crate::servers::call::{Change, MARKER, Span, Started};
+use crate::servers::network::{EPOCH_US, Event, TIMEOUT_US};
+use crate::servers::workload::RECOVERY_US;
+use dcc_remote::near;
+use dcc_remote::protocol::keyspace::Keyspace;
+use dcc_remote::protocol::request::AHEAD_MAX_MS;
+use dcc_remote::protocol::slot::Slot;
 
 /// The longest quarantine of a server.
 pub(super) const QUARANTINE_US: u64 = 1_500_000;

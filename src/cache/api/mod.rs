@@ -1,0 +1,336 @@
+//! The Rust API: the same cache that Python uses, with bytes or typed values.
+//! ```text
+//!   Cache  ->  its engine (Store): put, get, remove, ..          and engine-specific methods: fail_node, ..
+//!      put_value, get_value  ->  serde-pickle: typed values that Python reads and writes too
+//! ```
+
+mod depth;
+
+use std::ops::Deref;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rayon::prelude::*;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use dcc_core::model::config::Config;
+use dcc_core::model::error::Error;
+use dcc_core::model::hybrid_clock;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Read;
+use dcc_core::model::lifetime::{Ttl, check_ttl};
+use dcc_core::model::shown::Quoted;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_core::snapshot::verify;
+use dcc_core::store::Store;
+use dcc_core::system::workers;
+use dcc_core::telemetry::stats::{RestoreReport, ValueStats};
+use dcc_core::values::ValueCodec;
+use dcc_core::values::lent::BorrowedValue;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
+#[cfg(feature = "fleet")]
+use dcc_remote::connect::Options;
+#[cfg(feature = "fleet")]
+use dcc_remote::engine::Servers;
+
+/// The result of a read: the bytes and timestamp, `None` for a miss, or an error.
+pub type Found = Result<Option<(Vec<u8>, u64)>, Error>;
+
+/// A cache of N nodes in this process that keeps every entry on R of them. The newest timestamp wins.
+///
+/// Values are bytes, or anything that serde can pickle. The cache dereferences to its [`Cluster`], which has the
+/// in-process methods such as [`fail_node`](Cluster::fail_node), [`sync`](Cluster::sync) and [`nodes`](Cluster::nodes).
+/// It can be called from any thread, and closes when it is dropped.
+///
+/// ```
+/// use distributed_consistent_cache::{Cache, Config};
+///
+/// let cache = Cache::new(Config::new(5, Some(3))?);
+/// assert!(cache.put("user:1", b"Ada", 1)?);
+/// assert_eq!(cache.get("user:1")?, Some((b"Ada".to_vec(), 1)));
+/// assert!(!cache.put("user:1", b"Bob", 0)?, "an older put changes nothing");
+/// assert!(cache.remove("user:1", 2)?);
+/// assert_eq!(cache.get("user:1")?, None);
+/// # Ok::<(), distributed_consistent_cache::Error>(())
+/// ```
+pub struct Cache<S: Store = Cluster<Embedded>> {
+    store: Arc<S>,
+    codec: Arc<ValueCodec>,
+}
+
+impl Cache {
+    /// Starts the nodes. With a gossip interval, it also starts background gossip and, if configured, dictionary
+    /// training. Without one, each call of [`gossip`](Cluster::gossip) and [`sync`](Cluster::sync) runs a training
+    /// step.
+    pub fn new(config: Config) -> Self {
+        let codec = Arc::new(ValueCodec::new(&config));
+        let cluster = Arc::new(Cluster::new(config, Embedded::default()));
+        cluster.start_gossip();
+        if codec.trains() {
+            let codec = Arc::clone(&codec);
+            cluster.start_training(move |cluster| codec.train_if_due(cluster, Instant::now()));
+        }
+        Self { store: cluster, codec }
+    }
+
+    /// Another handle to the same nodes, with this configuration's compression and signing. Its other settings are
+    /// ignored, and dictionaries are trained only by calling [`ValueCodec::train_if_due`] on [`Cache::codec`].
+    #[must_use]
+    pub fn with_codec(&self, config: &Config) -> Self {
+        Self {
+            store: Arc::clone(&self.store),
+            codec: Arc::new(ValueCodec::new(config)),
+        }
+    }
+
+    /// The codec that compresses and signs its values.
+    pub fn codec(&self) -> &ValueCodec {
+        &self.codec
+    }
+
+    /// The compression and signing statistics.
+    pub fn value_stats(&self) -> ValueStats {
+        self.codec.stats()
+    }
+
+    /// The live nodes that own a key, in read order.
+    ///
+    /// # Errors
+    /// [`Error::KeyTooLarge`] and [`Error::Closed`].
+    pub fn owners_of(&self, key: &str) -> Result<Vec<NodeId>, Error> {
+        self.store.owners(Key::new(key.as_bytes())?)
+    }
+
+    /// A timestamp from the cache's own clock: microseconds since 1970, unique within this process.
+    pub fn now() -> u64 {
+        hybrid_clock::now().get()
+    }
+
+    /// Loads a snapshot written by [`save`](Cluster::save) into a new cache with the saved configuration. For another
+    /// configuration, create the cache yourself and call [`restore`](Cluster::restore).
+    ///
+    /// ```
+    /// # use distributed_consistent_cache::{Cache, Config};
+    /// # let folder = std::env::temp_dir().join(format!("snapshot-{}", std::process::id()));
+    /// # std::fs::create_dir_all(&folder)?;
+    /// let path = folder.join("cache.snapshot");
+    /// let cache = Cache::new(Config::new(5, Some(3))?);
+    /// cache.put("user:1", b"Ada", 1)?;
+    /// cache.save(&path)?;
+    ///
+    /// let (again, report) = Cache::load(&path)?;
+    /// assert_eq!(again.get("user:1")?, Some((b"Ada".to_vec(), 1)));
+    /// assert_eq!((report.applied, report.superseded), (1, 0));
+    /// # std::fs::remove_dir_all(&folder)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::File`] and [`Error::Snapshot`].
+    pub fn load(path: impl AsRef<Path>) -> Result<(Self, RestoreReport), Error> {
+        let path = path.as_ref();
+        let cache = Self::new(verify::info(path)?.header.config);
+        let report = cache.restore(path)?;
+        Ok((cache, report))
+    }
+}
+
+#[cfg(feature = "fleet")]
+impl Cache<Servers> {
+    /// Connects to Valkey or Redis servers. All processes that use the same prefix share the cache. Only the
+    /// compression and signing settings of `config` apply, and dictionaries are only for in-process nodes.
+    ///
+    /// ```no_run
+    /// use distributed_consistent_cache::fleet::servers::Options;
+    /// use distributed_consistent_cache::{Cache, Config};
+    ///
+    /// let urls = ["valkey://10.0.0.1".to_owned(), "valkey://10.0.0.2".to_owned()];
+    /// let cache = Cache::connect(&urls, Options::default(), &Config::new(1, None)?)?;
+    /// cache.put("user:1", b"Ada", 1)?;
+    /// assert_eq!(cache.get("user:1")?, Some((b"Ada".to_vec(), 1)));
+    /// # Ok::<(), distributed_consistent_cache::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Servers::connect`].
+    pub fn connect(urls: &[String], options: Options, config: &Config) -> Result<Self, Error> {
+        Ok(Self {
+            store: Servers::connect(urls, options)?,
+            codec: Arc::new(ValueCodec::new(config)),
+        })
+    }
+}
+
+impl<S: Store> Cache<S> {
+    /// Writes bytes under a key, with the default TTL, unless a newer version is known. `timestamp` is 0 to 2^63 - 1,
+    /// and higher is newer.
+    ///
+    /// Returns true if this is now the newest known write, even if an identical one was already stored. Returns false,
+    /// and changes nothing, if a newer one is known.
+    ///
+    /// # Errors
+    /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`], [`Error::NoLiveNode`], [`Error::Invalid`] for the timestamp
+    /// and [`Error::Closed`]: nothing was written. [`Error::Quorum`]: too few replicas have it; it still spreads.
+    pub fn put(&self, key: &str, value: &[u8], timestamp: u64) -> Result<bool, Error> {
+        self.put_expiring(key, value, timestamp, Ttl::OfCache)
+    }
+
+    /// Like [`Cache::put`], with a TTL: the value is found until it expires, and never after. With `None` it never
+    /// expires, whatever the default TTL is.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use distributed_consistent_cache::{Cache, Config};
+    /// let cache = Cache::new(Config::new(3, None)?);
+    /// cache.put_with_ttl("session:1", b"Ada", 1, Some(Duration::from_secs(60)))?;
+    /// assert!(cache.ttl("session:1")?.expect("found").expect("it has a TTL") <= Duration::from_secs(60));
+    /// assert!(cache.touch("session:1", None)?, "it no longer expires");
+    /// assert_eq!(cache.ttl("session:1")?, Some(None));
+    /// # Ok::<(), distributed_consistent_cache::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Cache::put`], and [`Error::Invalid`] for a TTL of 0 or above 100 years.
+    pub fn put_with_ttl(&self, key: &str, value: &[u8], timestamp: u64, ttl: Option<Duration>) -> Result<bool, Error> {
+        self.put_expiring(key, value, timestamp, check_or_forever(ttl)?)
+    }
+
+    fn put_expiring(&self, key: &str, value: &[u8], timestamp: u64, ttl: Ttl) -> Result<bool, Error> {
+        let (key, timestamp, value) = (Key::new(key.as_bytes())?, check(timestamp)?, Value::new(value)?);
+        let packed = self
+            .codec
+            .pack(Write::put_expiring(key, timestamp, value, self.store.lifetime(ttl)))?;
+        Ok(self.store.write(packed.write(), None)?.newest)
+    }
+
+    /// Resets a key's TTL, counted from now; `None` removes it. The timestamp stays, and the entry becomes the most
+    /// recently used. True if the key was found and now has this TTL; false for a miss.
+    ///
+    /// # Errors
+    /// Those of [`Cache::put_with_ttl`] and of [`Cache::get`].
+    pub fn touch(&self, key: &str, ttl: Option<Duration>) -> Result<bool, Error> {
+        self.store.touch(Key::new(key.as_bytes())?, check_or_forever(ttl)?)
+    }
+
+    /// A key's remaining TTL: `Some(None)` if it never expires, and `None` for a miss. Does not affect LRU order.
+    ///
+    /// # Errors
+    /// Those of [`Cache::get`].
+    pub fn ttl(&self, key: &str) -> Result<Option<Option<Duration>>, Error> {
+        self.store.time_left(Key::new(key.as_bytes())?)
+    }
+
+    /// The bytes and timestamp of a key's newest known write, or `None` for a miss. The entry becomes its node's most
+    /// recently used.
+    ///
+    /// # Errors
+    /// [`Error::KeyTooLarge`], [`Error::Quorum`], [`Error::Closed`], and [`Error::Serialization`] for a value that is
+    /// corrupt or not signed as this cache requires. The cache is unchanged.
+    pub fn get(&self, key: &str) -> Found {
+        let key = Key::new(key.as_bytes())?;
+        let mut taken = None;
+        let take = &mut |read: Read, lent: BorrowedValue<'_>| taken = Some((lent.keep(), read.known.version()));
+        let answer = self.store.read(key, true, None, take);
+        let (Some(timestamp), Some((kept, Some(version)))) = (answer?, taken) else {
+            return Ok(None);
+        };
+        let (bytes, form) = self.codec.unpack(key, version, kept.value(), &*self.store)?;
+        let bytes = match Value::stored(&bytes, form).envelope() {
+            Some(envelope) => [&envelope, &bytes[..]].concat(),
+            None => bytes.into_owned(),
+        };
+        Ok(Some((bytes, timestamp.get())))
+    }
+
+    /// Removes a key unless its timestamp is newer than this one, and leaves a tombstone. True if it removed a value.
+    ///
+    /// # Errors
+    /// Those of [`Cache::put`].
+    pub fn remove(&self, key: &str, timestamp: u64) -> Result<bool, Error> {
+        let outcome = self
+            .store
+            .write(Write::remove(Key::new(key.as_bytes())?, check(timestamp)?), None)?;
+        Ok(outcome.newest && outcome.was_live)
+    }
+
+    /// Writes a typed value as a pickle, which Python reads as plain objects: structs as dicts, sequences as lists.
+    ///
+    /// ```
+    /// # use distributed_consistent_cache::{Cache, Config};
+    /// #[derive(serde::Serialize, serde::Deserialize, PartialEq, Debug)]
+    /// struct User { name: String, age: u32 }
+    ///
+    /// let cache = Cache::new(Config::new(3, None)?);
+    /// let ada = User { name: "Ada".to_owned(), age: 36 };
+    /// cache.put_value("user:1", &ada, 1)?;
+    /// assert_eq!(cache.get_value::<User>("user:1")?, Some((ada, 1)));
+    /// # Ok::<(), distributed_consistent_cache::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Serialization`] when the value cannot be pickled, and those of [`Cache::put`].
+    pub fn put_value<T: Serialize>(&self, key: &str, value: &T, timestamp: u64) -> Result<bool, Error> {
+        let pickle = serde_pickle::to_vec(value, serde_pickle::SerOptions::new());
+        let pickle = pickle
+            .map_err(|why| Error::Serialization(format!("the value of {} cannot be pickled: {why}", Quoted(key))))?;
+        self.put(key, &pickle, timestamp)
+    }
+
+    /// Reads a typed value from a pickle that Rust or Python wrote. No code runs: only plain data is accepted, nested
+    /// at most 128 deep, without shared containers or reused strings that expand to many times the pickle's size.
+    ///
+    /// # Errors
+    /// [`Error::Serialization`] for any other value, and those of [`Cache::get`].
+    pub fn get_value<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(T, u64)>, Error> {
+        let Some((pickle, timestamp)) = self.get(key)? else {
+            return Ok(None);
+        };
+        let wrong = |why: String| Error::Serialization(format!("the value of {} cannot be read: {why}", Quoted(key)));
+        depth::check(&pickle).map_err(|why| wrong(why.to_owned()))?;
+        let value = serde_pickle::from_slice(&pickle, serde_pickle::DeOptions::new());
+        value
+            .map(|value| Some((value, timestamp)))
+            .map_err(|why| wrong(why.to_string()))
+    }
+
+    /// Calls [`Cache::put`] for each item, in parallel on all cores. The results are in the order of the items.
+    pub fn put_many(&self, items: &[(&str, &[u8], u64)]) -> Vec<Result<bool, Error>> {
+        workers::divide(|| {
+            items
+                .par_iter()
+                .map(|(key, value, timestamp)| self.put(key, value, *timestamp))
+                .collect()
+        })
+    }
+
+    /// Calls [`Cache::get`] for each key, in parallel on all cores. The results are in the order of the keys.
+    pub fn get_many(&self, keys: &[&str]) -> Vec<Found> {
+        workers::divide(|| keys.par_iter().map(|key| self.get(key)).collect())
+    }
+}
+
+impl<S: Store> Deref for Cache<S> {
+    type Target = S;
+
+    fn deref(&self) -> &S {
+        &self.store
+    }
+}
+
+fn check_or_forever(ttl: Option<Duration>) -> Result<Ttl, Error> {
+    ttl.map_or(Ok(Ttl::Forever), |ttl| check_ttl("ttl", ttl).map(Ttl::For))
+}
+
+fn check(timestamp: u64) -> Result<Timestamp, Error> {
+    Timestamp::new(timestamp).ok_or_else(|| Error::Invalid {
+        argument: "timestamp",
+        value: timestamp.to_string(),
+        expected: "from 0 to 2^63 - 1".to_owned(),
+    })
+}

@@ -1,0 +1,182 @@
+//! The consistent hash ring, which assigns partitions to nodes.
+//! ```text
+//! KeyHash -- top bits --> partition 17 --> its list   4  0  7 | 2  5  1  3  6
+//!                                                     owners  | fallbacks, in this order
+//!                                                     4 is the primary
+//! while node 0 is down                     its list   4     7   2 | 5  1  3  6
+//!                                                     owners      |
+//! ```
+//! The hash space is split into equal partitions, and each has a preference list: an order of all nodes. The first
+//! `replicas` live nodes on it own the partition; the others are its fallbacks. `preference.rs` builds the lists, and
+//! `placement.rs` fits them to the members.
+//!
+//! Invariant: the same members give the same lists in every process and on every machine. No node owns much more than
+//! its share; adding or removing a node moves little more than that node's replicas; and a failure moves nothing
+//! between healthy nodes.
+//!
+//! A ring is immutable, and uses no clock or randomness; liveness is an argument. A membership change builds a new
+//! ring, which is compared with the old one.
+
+mod placement;
+mod preference;
+
+use crate::model::ids::NodeId;
+use crate::model::node_set::NodeSet;
+
+/// The number of partitions for `nodes` nodes of `node_bytes` bytes with `replicas` replicas. It is fixed when the
+/// cache is created, and does not change with the membership.
+///
+/// It is a multiple of `nodes`, so that equal nodes get equal shares, if they can afford one partition each. Many
+/// partitions keep shares even after membership changes; few keep the version vectors small. So it is the target that
+/// the constants below set, capped by the version vectors that a node has room for.
+pub fn partition_count(nodes: u8, replicas: u8, node_bytes: u64) -> u16 {
+    assert!(
+        nodes > 0 && replicas > 0,
+        "a cache has at least one node and one replica"
+    );
+    let (nodes, replicas) = (u64::from(nodes), u64::from(replicas));
+    let with_many = VECTOR_BYTES + REPLICA_BYTES * replicas.saturating_sub(3);
+    let fitting = node_bytes / VECTOR_PART_MAX / with_many;
+    let vectors_max = (node_bytes / 100 * VECTOR_PERCENT_MAX / VECTOR_BYTES).min(fitting);
+    let of_small = SMALL_NODE_VECTORS.min(fitting);
+    let affordable = (vectors_max / replicas).max((of_small / replicas).min(4));
+    let wished = PER_NODE.max(IN_ALL_MIN.div_ceil(nodes));
+    let per_node = wished.min(affordable).min(IN_ALL_MAX / nodes);
+    if per_node == 0 {
+        // Small nodes that each hold nearly everything: fewer partitions than nodes.
+        return (vectors_max.max(of_small) * nodes / replicas).clamp(1, nodes) as u16;
+    }
+    (nodes * per_node) as u16
+}
+
+/// 16 per node: one partition more or less than the mean is 6 % of a node's share.
+const PER_NODE: u64 = 16;
+
+/// At least 64 in total, so that a cache that starts with one to three nodes can grow to ten with 6 or 7 on each.
+const IN_ALL_MIN: u64 = 64;
+
+/// Partition numbers fit into 11 bits.
+const IN_ALL_MAX: u64 = 2000;
+
+/// A node's overhead for one partition with three replicas: version vectors and the head of a small table, about 150
+/// bytes.
+const VECTOR_BYTES: u64 = 150;
+
+/// The overhead for each further holder: 16 bytes for its current incarnation and 8 for the ended ones, in both the
+/// seen and the stable vector.
+const REPLICA_BYTES: u64 = 48;
+
+/// A node holds `partitions * replicas / nodes` version vectors; with three incarnations in each they take at most 3 %
+/// of its bytes.
+const VECTOR_PERCENT_MAX: u64 = 3;
+
+/// With one incarnation per replica in each, the version vectors take at most an eighth of a node.
+const VECTOR_PART_MAX: u64 = 8;
+
+/// In a node below 60 KB, 3 % is less than 12 version vectors. It keeps up to 12 anyway, for 4 partitions of 3
+/// replicas: with fewer partitions, one more or less would be a quarter of the node.
+const SMALL_NODE_VECTORS: u64 = 12;
+
+/// Which nodes hold which partition.
+///
+/// ```
+/// # use dcc_core::model::node_set::NodeSet;
+/// # use dcc_core::ring::Ring;
+/// let ring = Ring::new(80, 3, &[(0, 1), (1, 1), (2, 1), (3, 1), (4, 1)]);
+/// let mut live: NodeSet = (0..5).collect();
+/// let owners: Vec<_> = ring.owners(17, live).collect();
+///
+/// live.remove(owners[0]); // the primary fails: the others stay and one more steps in
+/// assert_eq!(ring.owners(17, live).collect::<Vec<_>>(), [owners[1], owners[2], ring.preference_list(17)[3]]);
+/// ```
+#[derive(Debug, PartialEq, Eq)]
+pub struct Ring {
+    replicas: usize,
+    members: NodeSet,
+    /// The preference lists, concatenated. Each has one element per member.
+    lists: Vec<NodeId>,
+}
+
+impl Ring {
+    /// The largest node id that a ring takes.
+    pub const ID_MAX: NodeId = 99;
+
+    /// Places `partitions` partitions, with `replicas` replicas each, on the members: pairs of a node id and a weight.
+    /// A node's share is proportional to its weight (such as its capacity), but at most one replica of each partition.
+    ///
+    /// The order of the members does not matter. Assigning the lowest free id, from 0 up, moves the fewest replicas;
+    /// other ids are correct too.
+    ///
+    /// # Panics
+    /// If there are no partitions, replicas or members, if an id is above [`Ring::ID_MAX`] or there twice, or if a
+    /// weight is 0.
+    pub fn new(partitions: u16, replicas: u8, members: &[(NodeId, u64)]) -> Ring {
+        assert!(
+            partitions > 0 && replicas > 0 && !members.is_empty(),
+            "a ring needs partitions, replicas and members"
+        );
+        let mut ids = NodeSet::new();
+        for &(node, weight) in members {
+            assert!(node <= Self::ID_MAX, "node id {node} is above {}", Self::ID_MAX);
+            assert!(weight > 0, "node {node} has no weight");
+            assert!(ids.insert(node), "node {node} is there twice");
+        }
+        let lists = placement::place(usize::from(partitions), usize::from(replicas), members);
+        let ring = Ring {
+            replicas: usize::from(replicas),
+            members: ids,
+            lists,
+        };
+        debug_assert_eq!(ring.partitions(), partitions);
+        ring
+    }
+
+    /// The number of partitions of the hash space.
+    #[inline]
+    pub fn partitions(&self) -> u16 {
+        (self.lists.len() / self.members.len()) as u16
+    }
+
+    /// The replication factor: the number of owners of a partition, if enough nodes are live.
+    #[inline]
+    pub fn replicas(&self) -> u8 {
+        self.replicas as u8
+    }
+
+    /// The nodes of this ring, live or not.
+    #[inline]
+    pub fn members(&self) -> NodeSet {
+        self.members
+    }
+
+    /// All members, in their order of preference as owners of this partition. The first is its primary.
+    #[inline]
+    pub fn preference_list(&self, partition: u16) -> &[NodeId] {
+        let start = usize::from(partition) * self.members.len();
+        &self.lists[start..start + self.members.len()]
+    }
+
+    /// The owners of a partition: the first `replicas` live nodes on its preference list, or all live ones if there are
+    /// fewer.
+    #[inline]
+    pub fn owners(&self, partition: u16, live: NodeSet) -> impl Iterator<Item = NodeId> + '_ {
+        self.preference_list(partition)
+            .iter()
+            .copied()
+            .filter(move |&node| live.contains(node))
+            .take(self.replicas)
+    }
+
+    /// Panics unless every preference list names every member exactly once.
+    pub fn check(&self) {
+        for partition in 0..self.partitions() {
+            let list = self.preference_list(partition);
+            let named: NodeSet = list.iter().copied().collect();
+            assert_eq!(
+                (named, list.len()),
+                (self.members, self.members.len()),
+                "the list of partition {partition}"
+            );
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Placement by consistent hashing with virtual nodes and bounded loads (Mirrokni, Thorup and Zadimoghaddam, 2018): a
+//! partition goes to the first nodes on its preference list that are below their bound.
+//! ```text
+//! lists of all ids 0..=5      node 3 is no member        a node at its bound is skipped
+//! 4  0 | 3  5  1  2           4  0 | 5  1  2             4  0 | 5  1  2
+//! 3  1 | 5  0  2  4           1  5 | 0  2  4             1 (5) 0 | 5  2  4       5 is at its bound
+//! ```
+//! The lists (`preference.rs`) are already balanced for nodes 0 to n, so the bound only corrects for holes in the
+//! numbering and for unequal weights. It rarely applies, so it rarely moves anything.
+//!
+//! Invariant: as far as the weights allow, a node holds at most 9/8 of its share of replicas and of primaries (or its
+//! share rounded up, if that is more), and at least 9/10, rounded down. When one of equal nodes joins or leaves, almost
+//! only its own replicas move (`src/core/tests/placement.rs` measures this for all N).
+
+use super::preference::{PreferenceLists, order_of};
+use crate::model::ids::NodeId;
+use crate::model::node_set::NodeSet;
+
+/// The preference lists of all partitions, one after the other. The first `replicas` nodes on each own the partition.
+pub(super) fn place(partitions: usize, replicas: usize, members: &[(NodeId, u64)]) -> Vec<NodeId> {
+    let copies = replicas.min(members.len());
+    let shares = Shares::new(partitions, copies, members);
+    // Include absent nodes, so that no node's position depends on which others have left.
+    let everybody = PreferenceLists::of_all(partitions, replicas, shares.ids());
+    let mut lists = bound(&everybody, copies, &shares);
+    level_copies(&mut lists, &shares);
+    level_primaries(&mut lists, &Shares::new(partitions, 1, members));
+    lists.mix_seconds();
+    lists.into_nodes()
+}
+
+/// How many replicas a node should hold.
+#[derive(Clone, Default)]
+struct Share {
+    /// The share, rounded down.
+    whole: u32,
+    /// 9/10 of it, rounded down.
+    least: u32,
+    /// 9/8 of it, rounded down, or the share rounded up. For 16 replicas that is 18: with a slack of two, a departed
+    /// node's replicas fit on their first choice, and displace no others.
+    most: u32,
+}
+
+struct Shares {
+    members: NodeSet,
+    /// By node id, up to the highest member.
+    by_node: Vec<Share>,
+}
+
+impl Shares {
+    /// Computes shares in proportion to the weights. A share is capped at one replica of each partition, and the excess
+    /// goes to the other nodes.
+    fn new(partitions: usize, copies: usize, weights: &[(NodeId, u64)]) -> Self {
+        let members: NodeSet = weights.iter().map(|&(node, _)| node).collect();
+        let mut by_node = vec![Share::default(); members.iter().last().map_or(0, usize::from) + 1];
+        let mut heaviest_first = weights.to_vec();
+        heaviest_first.sort_unstable_by_key(|&(node, weight)| (core::cmp::Reverse(weight), node));
+
+        let each = partitions as u128;
+        let mut copies_left = each * copies as u128;
+        let mut weight_left: u128 = weights.iter().map(|&(_, weight)| u128::from(weight)).sum();
+        for (node, weight) in heaviest_first {
+            let weight = u128::from(weight);
+            let part = copies_left * weight; // over weight_left
+            by_node[usize::from(node)] = if part >= each * weight_left {
+                copies_left -= each;
+                weight_left -= weight;
+                Share {
+                    whole: each as u32,
+                    least: each as u32,
+                    most: each as u32,
+                }
+            } else {
+                let most = (part * 9 / (weight_left * 8)).max(part.div_ceil(weight_left)).min(each);
+                let least = part * 9 / (weight_left * 10);
+                Share {
+                    whole: (part / weight_left) as u32,
+                    least: least as u32,
+                    most: most as u32,
+                }
+            };
+        }
+        Self { members, by_node }
+    }
+
+    fn of(&self, node: NodeId) -> &Share {
+        &self.by_node[usize::from(node)]
+    }
+
+    /// The number of ids up to the highest member's, including unused ones.
+    fn ids(&self) -> usize {
+        self.by_node.len()
+    }
+}
+
+/// The preference lists of the members alone. A node that is at its bound is skipped, and becomes a fallback.
+fn bound(everybody: &PreferenceLists, copies: usize, shares: &Shares) -> PreferenceLists {
+    let partitions = everybody.partitions();
+    let mut held = vec![0; shares.ids()];
+    let mut owners = vec![Vec::new(); partitions];
+    // Go position by position, not partition by partition, so that the node that finds no room is one far back on a
+    // list, such as after a hole. The nodes that were in front without the hole then keep their places.
+    for place in 0..shares.ids() {
+        for (partition, owners) in owners.iter_mut().enumerate() {
+            let node = everybody.list(partition)[place];
+            let held = &mut held[usize::from(node)];
+            if owners.len() < copies && shares.members.contains(node) && *held < shares.of(node).most {
+                owners.push(node);
+                *held += 1;
+            }
+        }
+    }
+    let mut nodes = Vec::with_capacity(partitions * shares.members.len());
+    for (partition, mut owners) in owners.into_iter().enumerate() {
+        let mut fallbacks = shares.members.difference(owners.iter().copied().collect());
+        while owners.len() < copies {
+            // Every node below its bound already owns it, so pick the node that is least above its share.
+            let above = |node: &NodeId| i64::from(held[usize::from(*node)]) - i64::from(shares.of(*node).whole);
+            let node = fallbacks
+                .iter()
+                .min_by_key(above)
+                .expect("there are at least as many members as replicas");
+            fallbacks.remove(node);
+            held[usize::from(node)] += 1;
+            owners.push(node);
+        }
+        nodes.extend(owners);
+        nodes.extend(
+            everybody
+                .list(partition)
+                .iter()
+                .filter(|&&node| fallbacks.contains(node)),
+        );
+    }
+    PreferenceLists::given(nodes, shares.members.len(), copies, shares.ids())
+}
+
+/// Nodes below their share relieve those above their bound; then nodes below the least take from those above it.
+/// Of equal nodes without holes, none is either.
+fn level_copies(lists: &mut PreferenceLists, shares: &Shares) {
+    let mut level = |wants: fn(&Share) -> u32, keeps: fn(&Share) -> u32| {
+        for node in shares.members {
+            let wanted = wants(shares.of(node)).saturating_sub(lists.held[usize::from(node)]);
+            let can_give = |other| lists.held[usize::from(other)] > keeps(shares.of(other));
+            if wanted > 0 && shares.members.iter().any(can_give) {
+                lists.take(node, wanted, &order_of(node, lists.partitions()), |other| {
+                    keeps(shares.of(other))
+                });
+            }
+        }
+    };
+    level(|share| share.whole, |share| share.most);
+    level(|share| share.least, |share| share.least);
+}
+
+/// Balances the primaries as `level_copies` balances replicas, by only reordering the owners.
+fn level_primaries(lists: &mut PreferenceLists, shares: &Shares) {
+    for node in shares.members {
+        let wanted = shares.of(node).least.saturating_sub(lists.primaries[usize::from(node)]);
+        if wanted > 0 {
+            lists.lead(node, wanted, &order_of(node, lists.partitions()), |other| {
+                shares.of(other).least
+            });
+        }
+    }
+    for node in shares.members {
+        let has_room = |primaries: &[u32], heir: NodeId| primaries[usize::from(heir)] < shares.of(heir).most;
+        // The weights may make this impossible. A node that is primary too often is only a little busier.
+        while lists.primaries[usize::from(node)] > shares.of(node).most && lists.leave_lead(node, has_room) {}
+    }
+}

@@ -1,0 +1,309 @@
+//! Snapshot restore: merges a snapshot into a cache of any engine, in cancellable steps.
+//! ```text
+//!   verify   every block (verify.rs)
+//!   apply    the same blocks again, in their order: each record is a write with its saved version
+//! ```
+//! Invariant: nothing is written until the whole file has been verified, and newer entries in the cache are kept.
+//!
+//! Blocks are decompressed on all cores but written by one thread, coldest record first. The write order becomes the
+//! eviction order, and keeping it across threads would cost more than the writes do.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::BufReader;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rayon::prelude::*;
+
+use super::block::{Block, Packed};
+use super::reader::Reader;
+use super::verify::{Verifying, read_some};
+use super::{Fault, Info};
+use crate::model::dictionary::Dictionary;
+use crate::model::error::Error;
+use crate::model::shown::Quoted;
+use crate::model::version::Timestamp;
+use crate::model::write::Write;
+use crate::system::workers;
+use crate::telemetry::stats::RestoreReport;
+
+const LOG_TARGET: &str = "distributed_consistent_cache::snapshot::restore";
+
+/// A timestamp further in the future than this came from a clock that is ahead, and causes a warning.
+const AHEAD_MIN: Duration = Duration::from_secs(60);
+
+/// Clock skew up to this many milliseconds causes no adjustment of TTLs.
+const AHEAD_MIN_MS: u64 = 1000;
+
+/// The records written in one step: a few milliseconds, even to servers.
+const RECORDS_A_STEP: usize = 1_000;
+
+/// The outcome of restoring a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// It is the newest known version, or was already stored.
+    Applied,
+    /// It is the newest, but has expired. It is still written, so that it hides older versions.
+    Expired,
+    /// A newer version is known.
+    Superseded,
+    /// It fits on no node.
+    TooLarge,
+}
+
+/// An engine that a snapshot can be restored into.
+pub trait Target {
+    /// Fails if the engine is closed.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    fn check_open(&self) -> Result<(), Error>;
+
+    /// The engine's time for TTLs, in milliseconds since 1970.
+    fn now_ms(&self) -> u64;
+
+    /// Advances the engine's clock past this timestamp. Returns how far ahead the timestamp is, if it is.
+    fn observe(&self, timestamp: Timestamp) -> Option<Duration>;
+
+    /// Registers a dictionary that later values may need.
+    fn learn(&mut self, dictionary: &Dictionary);
+
+    /// Applies these writes, each with its own version, and passes each outcome to `each`.
+    ///
+    /// # Errors
+    /// Those of a write, and of `writes`. A write whose outcome was not reported may or may not have been applied.
+    fn write(&mut self, writes: Writes<'_, '_>, each: &mut dyn FnMut(Fate)) -> Result<(), Error>;
+}
+
+/// An iterator over decoded records.
+pub type Writes<'i, 'b> = &'i mut dyn Iterator<Item = Result<Write<'b>, Error>>;
+
+/// A restore in progress. Dropping it leaves the records written so far in the cache.
+pub struct Restoring<T> {
+    target: T,
+    started: Instant,
+    verifying: Verifying,
+    applying: Option<Applying>,
+    /// How far in the future the file's save time is, in milliseconds.
+    ahead_ms: u64,
+    /// The record whose timestamp is furthest in the future.
+    newest: Option<Ahead>,
+    report: RestoreReport,
+}
+
+/// A record whose timestamp is ahead of this machine's clock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ahead {
+    /// The key with the newest clock timestamp.
+    pub key: String,
+    /// How far ahead it is.
+    pub by: Duration,
+}
+
+/// The second pass over the file.
+struct Applying {
+    reader: Reader<BufReader<File>>,
+    /// The number of blocks read; `is_read` is set after the last.
+    blocks: usize,
+    is_read: bool,
+    /// The blocks waiting to be written; `written` counts the finished records of the first.
+    ready: VecDeque<Block>,
+    written: usize,
+}
+
+impl<T: Target> Restoring<T> {
+    /// Begins a restore.
+    ///
+    /// # Errors
+    /// Those of [`Restoring::step`].
+    pub fn new(target: T, path: impl AsRef<Path>) -> Result<Self, Error> {
+        target.check_open()?;
+        let (started, verifying) = (Instant::now(), Verifying::begin(path)?);
+        let report = RestoreReport::default();
+        Ok(Self {
+            target,
+            started,
+            verifying,
+            applying: None,
+            ahead_ms: 0,
+            newest: None,
+            report,
+        })
+    }
+
+    /// Runs the restore to completion.
+    ///
+    /// # Errors
+    /// Those of [`Restoring::step`].
+    pub fn finish(mut self) -> Result<RestoreReport, Error> {
+        loop {
+            if let Some(report) = self.step()? {
+                return Ok(report);
+            }
+        }
+    }
+
+    /// Works for a few milliseconds. Returns the report when the restore is complete.
+    ///
+    /// # Errors
+    /// [`Error::File`], [`Error::Snapshot`] and [`Error::Closed`]: nothing was written. [`Error::BrokenOff`]: it
+    /// stopped early, and the error says how much was written. Drop the restore after an error.
+    pub fn step(&mut self) -> Result<Option<RestoreReport>, Error> {
+        if self.applying.is_none() {
+            self.target.check_open()?;
+            if let Some(info) = self.verifying.step()? {
+                self.begin_to_apply(&info)
+                    .map_err(|fault| fault.of(&self.verifying.path))?;
+            }
+            return Ok(None);
+        }
+        let stepped = self.apply();
+        stepped.map_err(|cause| match self.done() {
+            0 => cause,
+            done => Error::BrokenOff {
+                done,
+                of: self.records(),
+                cause: Box::new(cause),
+            },
+        })
+    }
+
+    /// How many records were written, or found superseded or too large, so far.
+    pub const fn done(&self) -> u64 {
+        self.report.applied + self.report.expired + self.report.superseded + self.report.too_large
+    }
+
+    /// How many records there are; 0 before they were counted.
+    pub const fn records(&self) -> u64 {
+        self.report.entries + self.report.removes
+    }
+
+    /// The record that is furthest ahead of this machine's clock, if any is more than a minute ahead.
+    pub const fn ahead(&self) -> Option<&Ahead> {
+        self.newest.as_ref()
+    }
+
+    fn begin_to_apply(&mut self, info: &Info) -> Result<(), Fault> {
+        self.report.entries = info.totals.entries;
+        self.report.removes = info.totals.removes;
+        self.report.bytes = info.file_bytes;
+        self.applying = Some(Applying {
+            reader: self.verifying.source.read()?,
+            blocks: 0,
+            is_read: false,
+            ready: VecDeque::new(),
+            written: 0,
+        });
+        // This cache's next clock timestamps must be newer than those of the saved cache.
+        if let Some(saved_at) = Timestamp::new(info.header.saved_at_us) {
+            self.target.observe(saved_at);
+        }
+        // If the save time is in the future, the elapsed time is unknown. Assume that none has passed, so that no entry
+        // has more TTL left now than it had at the save.
+        let ahead_ms = (info.header.saved_at_us / 1000).saturating_sub(self.target.now_ms());
+        self.ahead_ms = if ahead_ms > AHEAD_MIN_MS { ahead_ms } else { 0 };
+        Ok(())
+    }
+
+    fn apply(&mut self) -> Result<Option<RestoreReport>, Error> {
+        let Some(applying) = &mut self.applying else {
+            return Ok(None);
+        };
+        if let Some(block) = applying.ready.pop_front() {
+            let from = applying.written;
+            let is_last = from + RECORDS_A_STEP >= block.records();
+            applying.written = if is_last { 0 } else { from + RECORDS_A_STEP };
+            self.write(&block, from)?;
+            if let (false, Some(applying)) = (is_last, &mut self.applying) {
+                applying.ready.push_front(block);
+            }
+            return Ok(None);
+        }
+        if applying.is_read {
+            self.report.seconds = self.started.elapsed().as_secs_f64();
+            self.tell();
+            return Ok(Some(self.report));
+        }
+        self.read().map(|()| None)
+    }
+
+    /// Decompresses the next blocks, after checking that they have not changed since verification.
+    fn read(&mut self) -> Result<(), Error> {
+        let Some(applying) = &mut self.applying else {
+            return Ok(());
+        };
+        let path = &self.verifying.path;
+        let (packed, footer) = read_some(&mut applying.reader).map_err(|fault| fault.of(path))?;
+        let verified = self.verifying.checksums.get(applying.blocks..).unwrap_or_default();
+        if let Some((changed, _)) = packed.iter().zip(verified).find(|(now, then)| now.checksum() != **then) {
+            return Err(Fault::format(changed.at(), "the file was changed while it was read").of(path));
+        }
+        applying.blocks += packed.len();
+        applying.is_read = footer.is_some();
+        let unpacked: Vec<Result<Block, Fault>> =
+            workers::divide(|| packed.into_par_iter().with_max_len(1).map(Packed::unpack).collect());
+        for block in unpacked {
+            applying.ready.push_back(block.map_err(|fault| fault.of(path))?);
+        }
+        Ok(())
+    }
+
+    /// Writes one batch of a block's records, starting at index `from`.
+    fn write(&mut self, block: &Block, from: usize) -> Result<(), Error> {
+        if let Some(dictionary) = block.dictionary() {
+            self.target.learn(&dictionary);
+            return Ok(());
+        }
+        let Self {
+            target,
+            verifying,
+            ahead_ms,
+            newest,
+            report,
+            ..
+        } = self;
+        let some = || block.writes().skip(from).take(RECORDS_A_STEP);
+        // Check for future timestamps first, because the target is borrowed while it writes.
+        for write in some().flatten() {
+            if let Some(by) = target.observe(write.version.timestamp).filter(|&by| by > AHEAD_MIN)
+                && newest.as_ref().is_none_or(|newest| by > newest.by)
+            {
+                *newest = Some(Ahead {
+                    key: String::from_utf8_lossy(write.key.bytes()).into_owned(),
+                    by,
+                });
+            }
+        }
+        let mut writes = some().map(|write| {
+            let mut write = write.map_err(|fault| fault.of(&verifying.path))?;
+            write.version.lifetime = write.version.lifetime.sooner_by(*ahead_ms);
+            Ok(write)
+        });
+        target.write(&mut writes, &mut |fate| match fate {
+            Fate::Applied => report.applied += 1,
+            Fate::Expired => report.expired += 1,
+            Fate::Superseded => report.superseded += 1,
+            Fate::TooLarge => report.too_large += 1,
+        })
+    }
+
+    fn tell(&self) {
+        let RestoreReport {
+            applied,
+            expired,
+            superseded,
+            too_large,
+            ..
+        } = self.report;
+        if let Some(Ahead { key, by }) = &self.newest {
+            let key = Quoted(key);
+            log::warn!(target: LOG_TARGET,
+                "timestamps continue from that of {key}, which was written {by:.0?} from now by this machine's clock"
+            );
+        }
+        log::info!(target: LOG_TARGET,
+            "restored {applied} entries and removes; {expired} had expired, {superseded} were superseded, {too_large} too large"
+        );
+    }
+}

@@ -1,0 +1,469 @@
+//! A private memory allocator for one node. It takes pools from the operating system, and returns pools and pages to
+//! it. Free blocks are coalesced, and indexed by length in two levels (TLSF; Masmano et al., 2004).
+//! ```text
+//!   heap:   pool 0  [ block | free | block | block | free        ]      from the operating system, by mmap
+//!           pool 1  [ block | block | free                       ]
+//!
+//!   block:  [ header 8 | bytes .. ]          free:  [ header 8 | next | previous | .. | its length 8 ]
+//!           its length, its pool, its owner's id
+//! ```
+//! Invariants: any allocation can fail, and then changes nothing. A block's only overhead is its header. Free memory is
+//! counted exactly, so the owner can bound it: with `slide` if blocks may move, and otherwise by releasing pages.
+//!
+//! A heap is not thread-safe: only its owner uses it.
+
+mod lists;
+mod pages;
+mod pools;
+
+use std::ptr::NonNull;
+
+use lists::Lists;
+
+/// The granularity of block lengths and offsets.
+const UNIT: usize = 16;
+/// The size of a block's header.
+pub const HEADER_BYTES: usize = 8;
+/// A free block has room for its header, two links and its length.
+const BLOCK_BYTES_MIN: usize = 32;
+/// A pool starts with 8 bytes of padding, and ends with the header of a sentinel block that is never free.
+const POOL_EXTRA_BYTES: usize = 16;
+/// How many blocks are tried in a list whose blocks may be too short.
+const LOOKED_AT: usize = 4;
+
+const FREE: u64 = 1;
+const FREE_BEFORE: u64 = 2;
+/// The whole pages within the block were released.
+const PURGED: u64 = 4;
+const POOL_SHIFT: u32 = 3;
+const POOL_BITS: u32 = 18;
+const LENGTH_SHIFT: u32 = POOL_SHIFT + POOL_BITS;
+/// The width of a used block's length field, in heaps whose blocks carry an owner id.
+const SHORT_BITS: u32 = 11;
+const OWNER_SHIFT: u32 = LENGTH_SHIFT + SHORT_BITS;
+
+/// The longest allocation of a heap whose blocks move.
+pub const MOVING_BYTES_MAX: usize = ((1 << SHORT_BITS) - 1) * UNIT - HEADER_BYTES;
+
+const ROWS: usize = 16;
+const COLUMNS: usize = 8;
+
+/// A pointer to a block's header.
+type Block = *mut u64;
+
+struct Pool {
+    start: *mut u8,
+    bytes: usize,
+    /// The bytes in free blocks.
+    free_bytes: usize,
+    /// The bytes in free blocks whose pages were not released.
+    resident_bytes: usize,
+    /// All free memory is in one block at the end.
+    is_dense: bool,
+}
+
+/// The heap. With `MOVES`, each block carries its owner's id, and `slide` compacts the blocks.
+pub struct Heap<const MOVES: bool> {
+    pools: Vec<Option<Pool>>,
+    lists: Option<Box<Lists>>,
+    pool_bytes: usize,
+    /// The total size of all pools.
+    bytes: usize,
+    free_bytes: usize,
+    resident_bytes: usize,
+}
+
+// Safety: a heap owns its pools exclusively.
+#[expect(unsafe_code, reason = "the pools are owned")]
+unsafe impl<const MOVES: bool> Send for Heap<MOVES> {}
+
+impl<const MOVES: bool> Heap<MOVES> {
+    /// An empty heap for an owner of `bytes_max` bytes. A pool is 1/64 of that, clamped to 32 KiB..1 MiB and to at most
+    /// an eighth. Pools are larger if there would otherwise be too many, or to fill a page of 64 KiB.
+    pub fn new(bytes_max: usize) -> Self {
+        let pool_bytes = (bytes_max / 64).min(1 << 20).max(pages::mapped_from_bytes());
+        let pool_bytes = pool_bytes.min(bytes_max / 8).max(pages::PAGE_BYTES_MIN);
+        let pool_bytes = pool_bytes.max(bytes_max >> (POOL_BITS - 1)).next_power_of_two();
+        Self::in_pools_of(pool_bytes)
+    }
+
+    /// An empty heap with pools of `pool_bytes` bytes.
+    pub fn in_pools_of(pool_bytes: usize) -> Self {
+        Self {
+            pools: Vec::new(),
+            lists: None,
+            pool_bytes,
+            bytes: 0,
+            free_bytes: 0,
+            resident_bytes: 0,
+        }
+    }
+
+    /// The address of the first pool.
+    pub fn first_pool(&self) -> Option<usize> {
+        self.pools.first()?.as_ref().map(|pool| pool.start as usize)
+    }
+
+    /// The memory held from the operating system: all pools, minus released pages.
+    pub fn bytes_held(&self) -> usize {
+        self.bytes - (self.free_bytes - self.resident_bytes)
+    }
+
+    /// The limit on free memory: an eighth of the used memory, plus one pool. A sixteenth if blocks do not move,
+    /// because releasing their pages copies nothing.
+    #[inline]
+    fn free_bytes_max(&self) -> usize {
+        (self.bytes - self.free_bytes) / if MOVES { 8 } else { 16 } + self.pool_bytes
+    }
+
+    /// Whether the resident free memory exceeds the limit.
+    #[inline]
+    pub fn is_loose(&self) -> bool {
+        self.resident_bytes > self.free_bytes_max()
+    }
+
+    /// The free bytes whose pages were not released.
+    pub const fn resident_free_bytes(&self) -> usize {
+        self.resident_bytes
+    }
+
+    /// Whether the heap is so fragmented that a new pool should be the last resort.
+    pub fn is_full_of_holes(&self) -> bool {
+        self.free_bytes > self.free_bytes_max()
+    }
+
+    /// The block size for an allocation of `len` bytes.
+    #[inline]
+    const fn block_bytes(len: usize) -> usize {
+        let bytes = (len + HEADER_BYTES + UNIT - 1) & !(UNIT - 1);
+        if bytes < BLOCK_BYTES_MIN {
+            BLOCK_BYTES_MIN
+        } else {
+            bytes
+        }
+    }
+
+    /// Allocates `len` bytes, aligned to 16. Returns `None` if no free block is long enough.
+    #[inline]
+    pub fn allocate(&mut self, len: usize) -> Option<NonNull<u8>> {
+        let need = Self::block_bytes(len);
+        let block = self.find(need)?;
+        // Safety: `find` returns a free, listed block that is long enough.
+        #[expect(unsafe_code, reason = "blocks are raw memory")]
+        unsafe {
+            self.unlist(block);
+            let length = Self::length(block);
+            let left = length - need;
+            if left >= BLOCK_BYTES_MIN {
+                let pool_and_purged = *block & (PURGED | ((1 << POOL_BITS) - 1) << POOL_SHIFT);
+                let rest = Self::after(block, need);
+                *rest = FREE | pool_and_purged | ((left / UNIT) as u64) << LENGTH_SHIFT;
+                self.list(rest, left);
+                Self::set_in_use(block, need);
+            } else {
+                *Self::after(block, length) &= !FREE_BEFORE;
+                Self::set_in_use(block, length);
+            }
+            Some(NonNull::new_unchecked(block.add(1).cast()))
+        }
+    }
+
+    /// Frees an allocation.
+    ///
+    /// # Safety
+    /// It was allocated by this heap and is no longer used.
+    #[expect(unsafe_code, reason = "the caller must know that it is unused")]
+    #[inline]
+    pub unsafe fn free(&mut self, bytes: NonNull<u8>) {
+        // Safety: an allocation is preceded by its header, and block lengths lead to the neighbours' headers. A free
+        // predecessor stores its length just before this block's header.
+        unsafe {
+            let mut block: Block = bytes.as_ptr().cast::<u64>().sub(1);
+            let mut length = Self::length(block);
+            let pool = Self::pool_of(block);
+            self.pool(pool).is_dense = false;
+            let next = Self::after(block, length);
+            if *next & FREE != 0 {
+                self.unlist(next);
+                length += Self::length(next);
+            }
+            if *block & FREE_BEFORE != 0 {
+                let before = *block.sub(1) as usize;
+                block = block.byte_sub(before);
+                self.unlist(block);
+                length += before;
+            }
+            *block = FREE | (pool as u64) << POOL_SHIFT | ((length / UNIT) as u64) << LENGTH_SHIFT;
+            self.list(block, length);
+            if length + POOL_EXTRA_BYTES == self.pool(pool).bytes && self.is_loose() {
+                // No block of the pool is in use.
+                self.unlist(block);
+                self.unmap(pool);
+            }
+        }
+    }
+
+    /// Shrinks an allocation in place, and frees the rest.
+    ///
+    /// # Safety
+    /// It was allocated by this heap, and has at least `len` bytes.
+    #[expect(unsafe_code, reason = "the caller must know that the rest is unused")]
+    pub unsafe fn shorten(&mut self, bytes: NonNull<u8>, len: usize) {
+        let need = Self::block_bytes(len);
+        // Safety: as in `free`; both parts have at least the minimum block size.
+        unsafe {
+            let block: Block = bytes.as_ptr().cast::<u64>().sub(1);
+            let length = Self::length(block);
+            if length - need < BLOCK_BYTES_MIN {
+                return;
+            }
+            let pool = Self::pool_of(block);
+            Self::set_length(block, need);
+            let rest = Self::after(block, need);
+            *rest = (pool as u64) << POOL_SHIFT;
+            Self::set_length(rest, length - need);
+            self.free(NonNull::new_unchecked(rest.add(1).cast()));
+        }
+    }
+
+    /// The size to which an allocation can grow in place.
+    ///
+    /// # Safety
+    /// It was allocated by this heap.
+    #[expect(unsafe_code, reason = "the header precedes the bytes")]
+    #[inline]
+    pub unsafe fn room_of(&self, bytes: NonNull<u8>) -> usize {
+        // Safety: an allocation is preceded by its header.
+        unsafe { Self::length(bytes.as_ptr().cast::<u64>().sub(1)) - HEADER_BYTES }
+    }
+
+    /// Sets a block's owner id.
+    ///
+    /// # Safety
+    /// It was allocated by this heap.
+    #[expect(unsafe_code, reason = "the header precedes the bytes")]
+    #[inline]
+    pub unsafe fn set_owner(bytes: NonNull<u8>, owner: u32) {
+        // Safety: an allocation is preceded by its header.
+        unsafe {
+            let block: Block = bytes.as_ptr().cast::<u64>().sub(1);
+            *block = *block & ((1 << OWNER_SHIFT) - 1) | u64::from(owner) << OWNER_SHIFT;
+        }
+    }
+
+    fn pool(&mut self, number: usize) -> &mut Pool {
+        self.pools[number].as_mut().expect("a block is in a pool")
+    }
+
+    /// # Safety
+    /// `block` points to a header.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
+    #[inline]
+    unsafe fn length(block: Block) -> usize {
+        // Safety: guaranteed by the caller.
+        let header = unsafe { *block };
+        let units = header >> LENGTH_SHIFT;
+        let units = if MOVES && header & FREE == 0 {
+            units & ((1 << SHORT_BITS) - 1)
+        } else {
+            units
+        };
+        units as usize * UNIT
+    }
+
+    /// # Safety
+    /// `block` points to a header.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
+    #[inline]
+    unsafe fn pool_of(block: Block) -> usize {
+        // Safety: guaranteed by the caller.
+        unsafe { (*block >> POOL_SHIFT) as usize & ((1 << POOL_BITS) - 1) }
+    }
+
+    /// Changes the length of a used block, and keeps its owner.
+    ///
+    /// # Safety
+    /// `block` points to a header.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
+    #[inline]
+    unsafe fn set_length(block: Block, length: usize) {
+        let mask = if MOVES {
+            ((1 << SHORT_BITS) - 1) << LENGTH_SHIFT
+        } else {
+            u64::MAX << LENGTH_SHIFT
+        };
+        // Safety: guaranteed by the caller.
+        unsafe { *block = *block & !mask | ((length / UNIT) as u64) << LENGTH_SHIFT };
+    }
+
+    /// Marks a free block as used, with this length and no owner. Its predecessor is in use, as free blocks coalesce.
+    ///
+    /// # Safety
+    /// `block` points to a header.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
+    #[inline]
+    unsafe fn set_in_use(block: Block, length: usize) {
+        // Safety: guaranteed by the caller.
+        unsafe {
+            let pool = *block & (((1 << POOL_BITS) - 1) << POOL_SHIFT);
+            *block = pool | ((length / UNIT) as u64) << LENGTH_SHIFT;
+        }
+    }
+
+    /// # Safety
+    /// The block and its successor are in the same pool.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
+    #[inline]
+    const unsafe fn after(block: Block, length: usize) -> Block {
+        // Safety: guaranteed by the caller.
+        unsafe { block.byte_add(length) }
+    }
+
+    /// Panics unless headers, lists and counts agree. Calls `each` with the owner and address of each used block.
+    pub fn check(&self, mut each: impl FnMut(u32, NonNull<u8>)) {
+        let (mut free_bytes, mut listed, mut bytes) = (0, 0, 0);
+        for (number, pool) in self
+            .pools
+            .iter()
+            .enumerate()
+            .filter_map(|(number, pool)| Some((number, pool.as_ref()?)))
+        {
+            bytes += pool.bytes;
+            let mut free_of_pool = 0;
+            // Safety: headers lead from the first block to the end of the pool.
+            #[expect(unsafe_code, reason = "blocks are raw memory")]
+            unsafe {
+                let mut block: Block = pool.start.cast::<u64>().add(1);
+                let end: Block = pool.start.byte_add(pool.bytes - HEADER_BYTES).cast();
+                let mut was_free = false;
+                while block < end {
+                    let length = Self::length(block);
+                    assert!(length >= BLOCK_BYTES_MIN, "a block is too short");
+                    assert_eq!(Self::pool_of(block), number, "a block is in another pool");
+                    assert_eq!(
+                        *block & FREE_BEFORE != 0,
+                        was_free,
+                        "a block's FREE_BEFORE flag is wrong"
+                    );
+                    assert!(!(was_free && *block & FREE != 0), "two free blocks were not coalesced");
+                    was_free = *block & FREE != 0;
+                    if was_free {
+                        free_of_pool += length;
+                    } else {
+                        each(
+                            (*block >> OWNER_SHIFT) as u32,
+                            NonNull::new_unchecked(block.add(1).cast()),
+                        );
+                    }
+                    block = Self::after(block, length);
+                }
+                assert_eq!(block, end, "blocks do not fill their pool");
+            }
+            assert_eq!(
+                free_of_pool, pool.free_bytes,
+                "the count of a pool's free bytes is wrong"
+            );
+            free_bytes += free_of_pool;
+        }
+        for list in self.lists.iter().flat_map(|lists| lists.heads.iter().flatten()) {
+            let mut block = *list;
+            while !block.is_null() {
+                // Safety: every block in a list is free and has links.
+                #[expect(unsafe_code, reason = "blocks are raw memory")]
+                unsafe {
+                    listed += Self::length(block);
+                    block = *block.add(1) as Block;
+                }
+            }
+        }
+        assert_eq!(
+            (free_bytes, listed, bytes),
+            (self.free_bytes, self.free_bytes, self.bytes),
+            "the counts are wrong"
+        );
+    }
+}
+
+impl<const MOVES: bool> Drop for Heap<MOVES> {
+    fn drop(&mut self) {
+        self.pools
+            .drain(..)
+            .flatten()
+            .for_each(|pool| pages::unmap(pool.start, pool.bytes));
+    }
+}
+
+#[cfg(test)]
+#[expect(unsafe_code, reason = "the tests use raw blocks")]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::HashMap;
+
+    /// Checks that each owner's block is at its known address, and filled with that owner's byte.
+    fn check(heap: &Heap<true>, held: &HashMap<u32, (NonNull<u8>, usize)>) {
+        let mut met = 0;
+        heap.check(|owner, bytes| {
+            let (known, len) = held[&owner];
+            assert_eq!(bytes, known, "a block is not at its owner's address");
+            // Safety: the block is in use and has `len` bytes.
+            let bytes = unsafe { std::slice::from_raw_parts(bytes.as_ptr(), len) };
+            assert!(bytes.iter().all(|&byte| byte == owner as u8), "a block was overwritten");
+            met += 1;
+        });
+        assert_eq!(met, held.len(), "a block was lost");
+    }
+
+    proptest! {
+        #[test]
+        fn blocks_keep_their_contents_through_allocation_free_and_compaction(
+            bytes_max in prop_oneof![Just(1_usize << 14), Just(1 << 22), Just(1 << 26)],
+            steps in prop::collection::vec((0..8_u8, any::<u32>(), 0..14_u32), 1..400),
+        ) {
+            let mut heap = Heap::<true>::new(bytes_max);
+            let mut held: HashMap<u32, (NonNull<u8>, usize)> = HashMap::new();
+            for (number, (step, pick, bits)) in steps.into_iter().enumerate() {
+                let owner = held.keys().copied().min_by_key(|owner| owner.wrapping_mul(0x9E37_79B9) ^ pick);
+                match (step, owner) {
+                    (0..=3, _) | (_, None) => {
+                        let len = pick as usize % (1 << bits).min(MOVING_BYTES_MAX);
+                        let Some(bytes) = heap.allocate(len).or_else(|| heap.grow(len).then(|| heap.allocate(len))?) else {
+                            panic!("out of memory");
+                        };
+                        // Safety: the block is new and has `len` bytes.
+                        unsafe {
+                            Heap::<true>::set_owner(bytes, number as u32);
+                            assert!(heap.room_of(bytes) >= len);
+                            bytes.as_ptr().write_bytes(number as u8, len);
+                        }
+                        held.insert(number as u32, (bytes, len));
+                    }
+                    (4 | 5, Some(owner)) => {
+                        let (bytes, _) = held.remove(&owner).expect("known");
+                        // Safety: it was allocated here.
+                        unsafe { heap.free(bytes) };
+                    }
+                    (6, Some(owner)) => {
+                        let (bytes, len) = held[&owner];
+                        // Safety: it was allocated here, and has `len` bytes.
+                        unsafe { heap.shorten(bytes, len / 2) };
+                        held.insert(owner, (bytes, len / 2));
+                    }
+                    (_, Some(_)) => {
+                        for pool in 0..heap.pools.len() {
+                            heap.slide(pool, |owner, bytes| held.get_mut(&owner).expect("known").0 = bytes);
+                        }
+                        heap.tighten();
+                    }
+                }
+                check(&heap, &held);
+            }
+            for (bytes, _) in held.into_values() {
+                // Safety: it was allocated here.
+                unsafe { heap.free(bytes) };
+            }
+            heap.purge(0);
+            prop_assert_eq!((heap.bytes_held(), heap.pools.len()), (0, 0), "memory is left over");
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! ```text
+//!   one line here  ->  the number that is counted, its sum over nodes, dcc_NAME_total, the key in JSON and in `as_dict`,
+//!                      the row of a printed table, and Python's attribute with its docstring
+//! ```
+//! What is counted of a cache: each counter, each reason of a miss and each kind of call is declared once.
+//!
+//! A new counter takes a line here, the line that counts it, and its type in `_core.pyi`.
+
+/// Whether calls are counted.
+pub const ON: bool = cfg!(feature = "statistics");
+
+/// Hands the counters to a macro: `each_counter! { name! { what else it wants } }`.
+///
+/// The comment is what Python says of a counter, the text is what Prometheus says. A name that ends in `_bytes` counts bytes.
+/// Hits and misses are not here: what they are made of is said in [`Counters`](super::Counters).
+#[doc(hidden)]
+#[macro_export]
+macro_rules! each_counter {
+    ($to:ident! { $($more:tt)* }) => {
+        $to! {
+            { $($more)* }
+
+            // Counted by calls, with `Counters::count`.
+            by_calls {
+                /// Reads and writes that raised an error because they did not reach their
+                /// quorum.
+                unanswered: "Reads and writes that did not reach their quorum",
+                /// Puts that were accepted.
+                puts: "Puts that were accepted",
+                /// Puts rejected because a newer write exists.
+                puts_refused: "Puts rejected because a newer write exists",
+                /// Removes that were accepted, whether or not the key had a value.
+                removes: "Removes that were accepted",
+                /// Removes rejected because a newer write exists.
+                removes_refused: "Removes rejected because a newer write exists",
+                /// Values that `get_or_compute` computed.
+                computed: "Values computed after a miss",
+                /// Calls of `get_or_compute` that waited for another caller's computation.
+                compute_waits: "Calls that waited for another caller's computation",
+                /// Calls of `get_or_compute` that were served a stale value after its TTL.
+                stale_answers: "Calls that were served a stale value after its TTL",
+                /// Values refreshed before they expired.
+                refreshes: "Values refreshed before they expired",
+                /// Computed values that were not stored, because of a newer write or an
+                /// error.
+                fills_lost: "Computed values that were not kept",
+                /// Guarded sets and adds that were not stored, because their key was
+                /// deleted since the miss before them.
+                sets_lost: "Sets after a miss that lost to a delete",
+                /// Hits that `verify` has recomputed and compared.
+                verified: "Hits that were recomputed and compared",
+                /// Verified hits that differed from the recomputed value, although no
+                /// invalidation was under way.
+                mismatches: "Verified hits that differed from the recomputed value",
+            }
+
+            // Counted by a node under its lock, in its `NodeStats`.
+            by_nodes {
+                /// Entries evicted by a node, each replica by itself. For a server, all
+                /// keys that it has evicted since it started, of any program.
+                evictions: "Entries evicted; for a server, of any program since it started",
+                /// Bytes of these.
+                evicted_bytes: "Bytes of entries that fell off the end",
+                /// Expired replicas whose memory was freed. They do not count as evictions.
+                expired: "Expired entries whose memory was freed",
+                /// Entries and markers updated by gossip.
+                repairs: "Entries and markers updated by gossip",
+                /// Entries and markers updated in reply to an older version.
+                fixes: "Entries and markers updated in reply to an older version",
+            }
+
+            // Counted by what carries messages to nodes.
+            by_runtime {
+                /// Times that a call waited for a node's lock.
+                lock_waits: "Messages that waited for the node's lock",
+            }
+        }
+    };
+}
+pub use each_counter;
+
+/// An enum whose variants have names that people and programs read.
+macro_rules! named {
+    ($(#[$about:meta])* $Enum:ident { $($(#[$meaning:meta])* $Variant:ident = $name:literal,)* }) => {
+        $(#[$about])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[repr(u8)]
+        pub enum $Enum {
+            $($(#[$meaning])* $Variant,)*
+        }
+
+        impl $Enum {
+            /// All of them, in their order.
+            pub const ALL: [Self; [$($name),*].len()] = [$(Self::$Variant),*];
+
+            /// Its name.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$Variant => $name,)*
+                }
+            }
+        }
+    };
+}
+
+named! {
+    /// Why a read found nothing.
+    Miss {
+        /// No live owner knows anything of the key, nor is it among those that were forgotten lately.
+        NeverSeen = "never_seen",
+        /// It was removed.
+        Removed = "removed",
+        /// Its lifetime has ended.
+        Expired = "expired",
+        /// It fell off the end of the nodes that had it.
+        Evicted = "evicted",
+        /// Something newer is known, and only older copies are left, which are not served.
+        Superseded = "superseded",
+        /// No owner answered, or every node that the key belongs on is down.
+        OwnerDown = "owner_down",
+        /// An owner that knows nothing of it has yet to pull what it missed.
+        NotSynced = "not_synced",
+        /// No server that owns it answered.
+        ServerDown = "server_down",
+        /// The servers that answered lost their memory, and are yet to be filled.
+        Cold = "cold",
+        /// The servers that answered missed writes.
+        Behind = "behind",
+    }
+}
+
+impl Miss {
+    /// The reasons that nodes in this process have.
+    pub const OF_NODES: &[Self] = &[
+        Self::NeverSeen,
+        Self::Removed,
+        Self::Expired,
+        Self::Evicted,
+        Self::Superseded,
+        Self::OwnerDown,
+        Self::NotSynced,
+    ];
+
+    /// The reasons that servers have. What one evicted it does not know any more.
+    pub const OF_SERVERS: &[Self] = &[
+        Self::NeverSeen,
+        Self::Removed,
+        Self::Expired,
+        Self::Superseded,
+        Self::ServerDown,
+        Self::Cold,
+        Self::Behind,
+    ];
+}
+
+named! {
+    /// The kinds of calls whose time is taken.
+    Call {
+        /// A read of one key.
+        Get = "get",
+        /// A write of one key.
+        Put = "put",
+        /// A remove of one key.
+        Remove = "remove",
+    }
+}

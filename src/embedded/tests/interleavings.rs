@@ -1,0 +1,358 @@
+//! Concurrency tests with shuttle: calls from several threads, interleaved message by message in thousands of orders.
+//! Nothing deadlocks, reads return acknowledged writes, and in the end every owner holds them.
+//! ```text
+//!   one thread    fail, recover, add, remove, gossip ----+
+//!   two threads   put, remove, get  ---------------------+---> [ lock ] node 0   [ lock ] node 1   [ lock ] node 2
+//!                                                              shuttle may switch threads at each lock
+//! ```
+//! Only one thread changes the membership or gossips. The cluster's membership lock is a real lock, and shuttle runs
+//! all its threads on one OS thread, so a second thread that waited for it would block them all. For the same reason
+//! `sync` is not called: its workers are real threads.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use dcc_core::model::config::Config;
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::{Known, Read};
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::cluster::{Cluster, Progress};
+use dcc_embedded::node::{Node, Visit};
+use dcc_embedded::protocol::version_vector::Incarnation;
+use dcc_embedded::protocol::{Peer, Reply, Request};
+use dcc_embedded::runtime::{Runtime, Unreached, Unread, Wait};
+use shuttle::scheduler::RandomScheduler;
+use shuttle::sync::{Mutex, MutexGuard, TryLockError};
+
+/// No scenario has more nodes.
+const NODES_MAX: usize = 4;
+
+/// A lightly optimised build with all assertions may need more than shuttle's 32 KiB.
+const STACK_BYTES: usize = 1 << 19;
+
+/// The limit on gossip rounds until convergence.
+const ROUNDS_MAX: u32 = 32;
+
+/// Nodes behind shuttle's locks.
+struct Interleaved {
+    places: [Mutex<Option<Node>>; NODES_MAX],
+    incarnations: AtomicU64,
+}
+
+impl Interleaved {
+    fn new() -> Self {
+        Self {
+            places: std::array::from_fn(|_| Mutex::new(None)),
+            incarnations: AtomicU64::new(0),
+        }
+    }
+
+    fn hold(&self, to: Peer, wait: Wait) -> Result<MutexGuard<'_, Option<Node>>, Unread> {
+        let place = &self.places[usize::from(to.node)];
+        let held = match wait {
+            Wait::Blocking => place.lock().expect("no thread panicked"),
+            Wait::Never => match place.try_lock() {
+                Ok(held) => held,
+                Err(TryLockError::WouldBlock) => return Err(Unread::Busy),
+                Err(TryLockError::Poisoned(_)) => panic!("a thread panicked"),
+            },
+        };
+        let is_addressed = held.as_ref().is_some_and(|node| node.peer() == to);
+        if is_addressed { Ok(held) } else { Err(Unread::Down) }
+    }
+}
+
+fn node_of<'g>(held: &'g mut MutexGuard<'_, Option<Node>>) -> &'g mut Node {
+    held.as_mut().expect("the node is running")
+}
+
+impl Runtime for Interleaved {
+    fn carry(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, Unreached> {
+        let mut held = self.hold(to, wait)?;
+        let node = node_of(&mut held);
+        let reply = node.answer(request).map_err(Unreached::Refused);
+        node.check();
+        reply
+    }
+
+    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, take: Visit<'_>) -> Result<Read, Unread> {
+        Ok(node_of(&mut self.hold(to, wait)?).get(key, promote, take))
+    }
+
+    fn visit(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread> {
+        look(node_of(&mut self.hold(to, wait)?));
+        Ok(())
+    }
+
+    // No entry has a TTL here.
+    fn now_ms(&self) -> u64 {
+        1
+    }
+
+    fn tell_time(&self, _: u64) {}
+
+    fn start(&self, node: NodeId, bytes_max: u64, partitions: u16) -> Incarnation {
+        let incarnation = Incarnation::new(self.incarnations.fetch_add(1, Ordering::Relaxed) + 1, node);
+        let fresh = Node::new(Peer { node, incarnation }, bytes_max, partitions);
+        *self.places[usize::from(node)].lock().expect("no thread panicked") = Some(fresh);
+        incarnation
+    }
+
+    fn stop(&self, node: NodeId) -> Option<Node> {
+        self.places[usize::from(node)]
+            .lock()
+            .expect("no thread panicked")
+            .take()
+    }
+}
+
+type Nodes = Cluster<Interleaved>;
+
+fn put(cluster: &Nodes, key: &str, timestamp: u64, bytes: usize) -> bool {
+    write(cluster, key, timestamp, Some(&vec![timestamp as u8; bytes]))
+}
+
+fn remove(cluster: &Nodes, key: &str, timestamp: u64) -> bool {
+    write(cluster, key, timestamp, None)
+}
+
+fn write(cluster: &Nodes, key: &str, timestamp: u64, value: Option<&[u8]>) -> bool {
+    let (key, timestamp) = (
+        Key::new(key.as_bytes()).expect("valid"),
+        Timestamp::new(timestamp).expect("valid"),
+    );
+    let write = match value {
+        Some(value) => Write::put(key, timestamp, Value::new(value).expect("valid")),
+        None => Write::remove(key, timestamp),
+    };
+    cluster.write(write, None, None).expect("an owner is live").newest
+}
+
+/// The timestamp that a read returns; 0 for a miss.
+fn get(cluster: &Nodes, key: &str) -> u64 {
+    match cluster.read(
+        Key::new(key.as_bytes()).expect("valid"),
+        true,
+        None,
+        Wait::Blocking,
+        &mut |_, _| {},
+    ) {
+        Answer::Hit(timestamp) => timestamp.get(),
+        Answer::Miss => 0,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Writes a key with each timestamp, and checks that the next read is not older than an acknowledged write.
+fn writer(cluster: &Nodes, key: &str, timestamps: impl IntoIterator<Item = u64>) {
+    for timestamp in timestamps {
+        // A superseded put does not guarantee that the newer write is readable yet.
+        let is_newest = put(cluster, key, timestamp, 100);
+        let found = get(cluster, key);
+        assert!(
+            !is_newest || found >= timestamp,
+            "{key}@{timestamp} was acknowledged, and a read gave {found}"
+        );
+    }
+}
+
+/// Recovers all nodes and gossips until they converge. Then checks each key's timestamp on each owner; 0 means absent.
+fn settle_and_check(cluster: &Nodes, expected: &[(&str, u64)]) {
+    for (member, _) in cluster.nodes() {
+        cluster.recover_node(member.peer.node.into()).expect("it is a member");
+    }
+    let rounds = (1..=ROUNDS_MAX).find(|_| cluster.gossip().converged);
+    assert!(rounds.is_some(), "not converged after {ROUNDS_MAX} rounds");
+    for &(key, timestamp) in expected {
+        assert_eq!(
+            get(cluster, key),
+            timestamp,
+            "{key} is not the newest acknowledged write"
+        );
+        let key = Key::new(key.as_bytes()).expect("valid");
+        for owner in cluster.owners(key).expect("open") {
+            let mut known = Known::Nothing;
+            let view = cluster.view();
+            let looked = cluster
+                .runtime()
+                .read(view.peer(owner), key, false, Wait::Blocking, &mut |_, _| {});
+            looked.into_iter().for_each(|read| known = read.known);
+            let live = if let Known::Live(version) = known {
+                version.timestamp.get()
+            } else {
+                0
+            };
+            assert_eq!(
+                live, timestamp,
+                "owner {owner} does not hold the newest acknowledged write"
+            );
+        }
+    }
+    for (member, stats) in cluster.nodes() {
+        assert!(
+            stats.bytes_used <= stats.bytes_max,
+            "node {}: {stats:?}",
+            member.peer.node
+        );
+    }
+}
+
+/// Runs `threads` in `orders` seeded schedules, on three nodes with two replicas. `then` checks the final state.
+fn interleave(seed: u64, orders: usize, threads: &[fn(&Nodes)], then: fn(&Nodes)) {
+    let mut config = shuttle::Config::new();
+    config.stack_size = STACK_BYTES;
+    let threads = threads.to_vec();
+    let scheduler = RandomScheduler::new_from_seed(seed, orders);
+    shuttle::Runner::new(scheduler, config).run(move || {
+        let config = Config::new(3, Some(2)).and_then(|config| config.node_bytes(16 * 1024));
+        let cluster = Arc::new(Cluster::new(config.expect("valid"), Interleaved::new()));
+        put(&cluster, "old", 1, 100);
+        let run = |thread: &fn(&Nodes)| {
+            let (cluster, thread) = (Arc::clone(&cluster), *thread);
+            shuttle::thread::spawn(move || thread(&cluster))
+        };
+        let running: Vec<_> = threads.iter().map(run).collect();
+        running
+            .into_iter()
+            .for_each(|thread| thread.join().expect("no thread panicked"));
+        then(&cluster);
+    });
+}
+
+/// The final timestamps after both writers have run.
+const WRITTEN: [(&str, u64); 3] = [("old", 1), ("a", 6), ("b", 5)];
+
+fn writes_a_and_b(cluster: &Nodes) {
+    writer(cluster, "a", [1, 3, 5]);
+    writer(cluster, "b", [2]);
+}
+
+fn writes_b_and_a(cluster: &Nodes) {
+    writer(cluster, "b", [1, 5]);
+    writer(cluster, "a", [2, 6]);
+}
+
+#[test]
+fn crash_and_recovery_lose_no_acknowledged_write() {
+    let changes = |cluster: &Nodes| {
+        let node = cluster.owners(Key::new(b"a").expect("valid")).expect("open")[0];
+        cluster.fail_node(node.into(), true).expect("a member");
+        cluster.recover_node(node.into()).expect("a member");
+        cluster.gossip();
+    };
+    interleave(1, 500, &[writes_a_and_b, writes_b_and_a, changes], |cluster| {
+        settle_and_check(cluster, &WRITTEN)
+    });
+}
+
+#[test]
+fn isolated_node_catches_up_with_acknowledged_writes() {
+    let changes = |cluster: &Nodes| {
+        let node = cluster.owners(Key::new(b"a").expect("valid")).expect("open")[0];
+        cluster.fail_node(node.into(), false).expect("a member");
+        cluster.gossip();
+        cluster.recover_node(node.into()).expect("a member");
+    };
+    interleave(2, 500, &[writes_a_and_b, writes_b_and_a, changes], |cluster| {
+        settle_and_check(cluster, &WRITTEN)
+    });
+}
+
+#[test]
+fn joining_and_leaving_nodes_lose_no_acknowledged_write() {
+    let changes = |cluster: &Nodes| {
+        let node = cluster.add_node(None).expect("room for one more");
+        cluster.remove_node(usize::from(node) - 1).expect("a member");
+    };
+    interleave(3, 300, &[writes_a_and_b, writes_b_and_a, changes], |cluster| {
+        settle_and_check(cluster, &WRITTEN)
+    });
+}
+
+#[test]
+fn newer_remove_wins_in_every_interleaving() {
+    let removes = |cluster: &Nodes| {
+        put(cluster, "a", 1, 100);
+        remove(cluster, "a", 7);
+        assert_eq!(get(cluster, "a"), 0, "a removed value was read");
+    };
+    let puts = |cluster: &Nodes| {
+        put(cluster, "a", 6, 100);
+        put(cluster, "b", 2, 100);
+        put(cluster, "a", 5, 100);
+    };
+    let changes = |cluster: &Nodes| {
+        cluster.fail_node(0, true).expect("a member");
+        cluster.gossip();
+        cluster.recover_node(0).expect("a member");
+    };
+    interleave(4, 500, &[removes, puts, changes], |cluster| {
+        settle_and_check(cluster, &[("a", 0), ("b", 2)])
+    });
+}
+
+/// Writes every second one of eight large keys twice. Together they exceed the nodes' capacity.
+fn large(cluster: &Nodes, first: usize) {
+    for number in (first..8).step_by(2) {
+        put(cluster, &format!("large {number}"), 1, 4000);
+        put(cluster, &format!("large {number}"), 2, 4000);
+    }
+}
+
+#[test]
+fn eviction_during_writes_and_gossip_respects_capacity_and_revives_no_older_value() {
+    // Each key has one writer, with rising timestamps: an older write is accepted once all owners evicted a newer one.
+    let even = |cluster: &Nodes| large(cluster, 0);
+    let odd = |cluster: &Nodes| large(cluster, 1);
+    let changes = |cluster: &Nodes| {
+        cluster.gossip();
+        cluster.gossip();
+    };
+    interleave(5, 300, &[even, odd, changes], |cluster| {
+        settle_and_check(cluster, &[]);
+        for number in 0..8 {
+            let found = get(cluster, &format!("large {number}"));
+            assert!(
+                found == 0 || found == 2,
+                "large {number}@{found} is older than what was acknowledged"
+            );
+        }
+    });
+}
+
+#[test]
+fn non_blocking_write_resumes_where_it_stopped() {
+    let busy = |cluster: &Nodes| {
+        let write = Write::put(
+            Key::new(b"a").expect("valid"),
+            Timestamp::new(6).expect("valid"),
+            Value::new(b"value").expect("valid"),
+        );
+        let mut writing = cluster.begin(write, None, None).expect("it fits");
+        let done: Result<_, Error> = loop {
+            match cluster.advance(&mut writing, Wait::Never) {
+                Ok(Progress::Busy) => shuttle::thread::yield_now(),
+                Ok(Progress::Done(outcome)) => break Ok(outcome),
+                Err(error) => break Err(error),
+            }
+        };
+        assert!(done.is_ok_and(|outcome| outcome.newest));
+    };
+    let writes = |cluster: &Nodes| {
+        for timestamp in 1..5 {
+            put(cluster, "a", timestamp, 100);
+        }
+    };
+    let changes = |cluster: &Nodes| {
+        cluster.fail_node(1, true).expect("a member");
+        cluster.recover_node(1).expect("a member");
+    };
+    interleave(6, 500, &[busy, writes, changes], |cluster| {
+        settle_and_check(cluster, &[("old", 1), ("a", 6)])
+    });
+}

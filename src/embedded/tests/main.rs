@@ -1,0 +1,12 @@
+//! Integration tests of this crate, one file per subject.
+
+mod convergence;
+mod lattice;
+mod lock_waits;
+mod metadata_overflow;
+mod node_memory;
+mod node_operations;
+mod recency;
+mod replication;
+mod replication_faults;
+mod unique_dots;

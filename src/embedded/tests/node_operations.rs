@@ -1,0 +1,794 @@
+//! Randomized message sequences on two or three small nodes. Any byte string is a scenario in which messages arrive
+//! late, twice, at the wrong node or never, and partitions change their holders. Run by proptest here, and by the
+//! fuzzer in `fuzz/`.
+//! ```text
+//!   bytes  ->  write | update | commit | anti-entropy step | redeliver | hold | meet | release | restart | time
+//!                 |       |        |            |                 |                                        |
+//!                 v       v        v            v                 v                                        v
+//!              node 0   node 1   node 2      after every message: check(), and the invariants of a single node
+//! ```
+//! The same bytes always give the same scenario. Every message is one that a node could send; only its delivery is
+//! faulty. Convergence is not checked here: the simulator does that.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use dcc_core::model::error::Error;
+use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::node_set::NodeSet;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::model::write::Write;
+use dcc_core::values::lent::BorrowedValue;
+use dcc_embedded::cluster::anti_entropy::AntiEntropy;
+use dcc_embedded::node::Node;
+use dcc_embedded::protocol::anti_entropy::{Delta, Listing, Older};
+use dcc_embedded::protocol::item::{Held, Item, Items};
+use dcc_embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
+use dcc_embedded::protocol::{Peer, Reply, Request, Written};
+use dcc_embedded::runtime::Unreached;
+
+/// The partition count of a cache with three nodes of 16 to 64 KiB.
+const PARTITIONS_MAX: u16 = 12;
+
+/// The limit on saved messages, and on writes and exchanges in flight. Beyond it, the oldest are dropped.
+const KEPT_MAX: usize = 24;
+
+/// The first id of the silent nodes, which are members but send no messages.
+const SILENT_FROM: NodeId = 3;
+const SILENT: u8 = 3;
+
+/// Runs the scenario that these bytes encode, and panics if a node violates an invariant.
+pub(crate) fn run(bytes: &[u8]) {
+    let mut scenario = Scenario::new(Bytes(bytes));
+    while let Some(operation) = scenario.bytes.next() {
+        scenario.apply(operation);
+    }
+}
+
+/// The unread input.
+struct Bytes<'a>(&'a [u8]);
+
+impl Bytes<'_> {
+    fn next(&mut self) -> Option<u8> {
+        let (&byte, rest) = self.0.split_first()?;
+        self.0 = rest;
+        Some(byte)
+    }
+
+    /// The next byte; 0 at the end of the input.
+    fn byte(&mut self) -> u8 {
+        self.next().unwrap_or_default()
+    }
+
+    /// A number in `0..end`.
+    fn below(&mut self, end: usize) -> usize {
+        usize::from(self.byte()) % end.max(1)
+    }
+}
+
+/// A write that a coordinator accepted.
+struct Accepted {
+    coordinator: Peer,
+    key: Vec<u8>,
+    value: Option<Vec<u8>>,
+    version: Version,
+    dot: Dot,
+    stable_upto: u64,
+    epoch: u64,
+    seen_by: NodeSet,
+}
+
+/// A saved message that can be redelivered.
+#[derive(Clone)]
+enum Saved {
+    Pull {
+        from: Peer,
+        partition: PartitionId,
+        ticket: u64,
+        vector: VersionVector,
+        epoch: u64,
+        after: Option<u64>,
+        chunk_bytes: usize,
+    },
+    Apply {
+        partition: PartitionId,
+        delta: Box<Delta>,
+    },
+    InSync {
+        with: Peer,
+        partitions: Vec<PartitionId>,
+        prints: Vec<u64>,
+        epoch: u64,
+    },
+    Audit {
+        listing: Listing,
+    },
+    Redot {
+        partition: PartitionId,
+        older: Older,
+    },
+    Audited {
+        with: NodeId,
+        done: Vec<(PartitionId, u64)>,
+    },
+    Repair {
+        items: Items,
+    },
+    Release {
+        partition: PartitionId,
+        vector: VersionVector,
+    },
+}
+
+impl Saved {
+    /// Copies a request, if redelivering it could have an effect.
+    fn copy_of(request: &Request<'_>) -> Option<Self> {
+        Some(match request {
+            Request::Pull {
+                from,
+                partition,
+                ticket,
+                vector,
+                epoch,
+                after,
+                chunk_bytes,
+            } => Self::Pull {
+                from: *from,
+                partition: *partition,
+                ticket: *ticket,
+                vector: VersionVector::clone(vector),
+                epoch: *epoch,
+                after: *after,
+                chunk_bytes: *chunk_bytes,
+            },
+            Request::Apply { partition, delta } => Self::Apply {
+                partition: *partition,
+                delta: Box::clone(delta),
+            },
+            Request::InSync {
+                with,
+                partitions,
+                prints,
+                epoch,
+            } => Self::InSync {
+                with: *with,
+                partitions: partitions.to_vec(),
+                prints: prints.clone(),
+                epoch: *epoch,
+            },
+            Request::Audit { listing } => Self::Audit {
+                listing: Listing::clone(listing),
+            },
+            Request::Redot { partition, older } => Self::Redot {
+                partition: *partition,
+                older: Older::clone(older),
+            },
+            Request::Audited { with, done } => Self::Audited {
+                with: *with,
+                done: done.to_vec(),
+            },
+            _ => return None,
+        })
+    }
+
+    fn request(&self) -> Request<'_> {
+        use std::borrow::Cow::{Borrowed, Owned};
+        match self {
+            Self::Pull {
+                from,
+                partition,
+                ticket,
+                vector,
+                epoch,
+                after,
+                chunk_bytes,
+            } => Request::Pull {
+                from: *from,
+                partition: *partition,
+                ticket: *ticket,
+                vector: Borrowed(vector),
+                epoch: *epoch,
+                after: *after,
+                chunk_bytes: *chunk_bytes,
+            },
+            Self::Apply { partition, delta } => Request::Apply {
+                partition: *partition,
+                delta: Borrowed(delta),
+            },
+            Self::InSync {
+                with,
+                partitions,
+                prints,
+                epoch,
+            } => Request::InSync {
+                with: *with,
+                partitions: Borrowed(partitions),
+                prints: prints.clone(),
+                epoch: *epoch,
+            },
+            Self::Audit { listing } => Request::Audit {
+                listing: Borrowed(listing),
+            },
+            Self::Redot { partition, older } => Request::Redot {
+                partition: *partition,
+                older: Borrowed(older),
+            },
+            Self::Audited { with, done } => Request::Audited {
+                with: *with,
+                done: Borrowed(done),
+            },
+            Self::Repair { items } => Request::Repair { items: Borrowed(items) },
+            Self::Release { partition, vector } => Request::Release {
+                partition: *partition,
+                vector: Owned(vector.clone()),
+            },
+        }
+    }
+}
+
+/// A node's version vectors and versions before a message.
+struct Before {
+    clocks: Vec<(PartitionId, VersionVector)>,
+    versions: HashMap<(PartitionId, KeyPrint), Version>,
+}
+
+impl Before {
+    fn of(node: &Node) -> Self {
+        let clocks: Vec<_> = node
+            .partitions()
+            .filter_map(|id| Some((id, node.vector(id)?.0.clone())))
+            .collect();
+        let mut versions = HashMap::new();
+        for &(id, _) in &clocks {
+            node.each(id, |key, known, _| {
+                known.rank().0.map(|version| versions.insert((id, key), version));
+            });
+        }
+        Self { clocks, versions }
+    }
+}
+
+/// The nodes, and all messages in flight between them.
+struct Scenario<'a> {
+    bytes: Bytes<'a>,
+    nodes: Vec<Node>,
+    partitions: u16,
+    /// Counts of started incarnations, and of membership changes.
+    incarnations: u64,
+    epoch: u64,
+    /// The current time. A node's own time lags until `pass_time` picks that node.
+    now_ms: u64,
+    /// The current incarnations of the silent nodes.
+    silent: Vec<Peer>,
+    accepted: VecDeque<Accepted>,
+    exchanges: VecDeque<AntiEntropy>,
+    messages: VecDeque<(Peer, Saved)>,
+    /// The write that each dot identifies.
+    names: HashMap<(PartitionId, Dot), (KeyPrint, Version)>,
+}
+
+impl<'a> Scenario<'a> {
+    fn new(mut bytes: Bytes<'a>) -> Self {
+        let count = 2 + bytes.below(2) as NodeId;
+        let partitions = 1 + bytes.below(usize::from(PARTITIONS_MAX)) as u16;
+        let bytes_max = 1024 * (16 + bytes.below(49) as u64);
+        let peer_of = |node| Peer {
+            node,
+            incarnation: Incarnation::new(u64::from(node) + 1, node),
+        };
+        let mut scenario = Self {
+            bytes,
+            nodes: (0..count)
+                .map(|node| Node::new(peer_of(node), bytes_max, partitions))
+                .collect(),
+            partitions,
+            incarnations: u64::from(SILENT_FROM + SILENT),
+            epoch: 0,
+            now_ms: 1,
+            silent: (SILENT_FROM..SILENT_FROM + SILENT).map(peer_of).collect(),
+            accepted: VecDeque::new(),
+            exchanges: VecDeque::new(),
+            messages: VecDeque::new(),
+            names: HashMap::new(),
+        };
+        for node in 0..usize::from(count) {
+            scenario.hold_all(node, false);
+        }
+        scenario
+    }
+
+    fn apply(&mut self, operation: u8) {
+        match operation % 20 {
+            0..=5 => self.write(),
+            6..=8 => self.update(),
+            9 => self.settle(),
+            10 => self.begin_exchange(),
+            11..=13 => self.go_on_with_exchange(),
+            14 => self.read(),
+            15 | 16 => self.deliver_again(),
+            17 => self.hold(),
+            18 => self.meet(),
+            _ => match self.bytes.below(4) {
+                0 => self.release(),
+                1 => self.restart(),
+                2 => self.pass_time(),
+                _ => self.share_use(),
+            },
+        }
+    }
+
+    fn a_node(&mut self) -> usize {
+        self.bytes.below(self.nodes.len())
+    }
+
+    fn a_partition(&mut self) -> PartitionId {
+        self.bytes.below(usize::from(self.partitions)) as PartitionId
+    }
+
+    /// One of 48 keys; every fourth is long.
+    fn a_key(&mut self) -> Vec<u8> {
+        let number = self.bytes.below(48);
+        format!("key {number}")
+            .repeat(if number % 4 == 3 { 40 } else { 1 })
+            .into_bytes()
+    }
+
+    /// From 0 bytes to 32 KB; some have a pickle header.
+    fn a_value(&mut self) -> Vec<u8> {
+        let size = self.bytes.byte();
+        let bytes = match usize::from(size) {
+            small @ 0..180 => small,
+            medium @ 180..240 => (medium - 179) * 60,
+            large => (large - 239) * 2000,
+        };
+        let body = vec![size; bytes];
+        if size % 8 == 7 {
+            return [&b"\x80\x05\x95"[..], &(bytes as u64).to_le_bytes(), &body].concat();
+        }
+        body
+    }
+
+    /// Drawn from a small range, so that ties are common; rarely the maximum.
+    fn a_timestamp(&mut self) -> Timestamp {
+        match self.bytes.byte() {
+            u8::MAX => Timestamp::MAX,
+            small => Timestamp::new(u64::from(small)).expect("valid"),
+        }
+    }
+
+    /// Every second value has a TTL of up to 256 ms. Some of those shorten a longer TTL.
+    fn a_lifetime(&mut self, how: u8) -> Lifetime {
+        let ends = |ms: u8| Lifetime::new(self.now_ms, Some(Duration::from_millis(u64::from(ms) + 1)));
+        match how >> 4 {
+            0..8 => Lifetime::NONE,
+            8..15 => ends(how),
+            _ => ends(0).after(ends(255)).expect("shortened once"),
+        }
+    }
+
+    /// Advances one node's time, and lets it reclaim expired entries.
+    fn pass_time(&mut self) {
+        self.now_ms += u64::from(self.bytes.byte());
+        let at = self.a_node();
+        self.nodes[at].tell_time(self.now_ms);
+        self.ask(self.nodes[at].peer(), &Request::Reclaim);
+        let node = &self.nodes[at];
+        for id in node.partitions() {
+            node.each(id, |_, known, _| {
+                assert_eq!(known.at(self.now_ms), known, "an expired entry was not reclaimed");
+            });
+        }
+    }
+
+    fn write(&mut self) {
+        let (at, key, timestamp) = (self.a_node(), self.a_key(), self.a_timestamp());
+        let how = self.bytes.byte();
+        let value = (!how.is_multiple_of(8)).then(|| self.a_value());
+        let name = Key::new(&key).expect("valid");
+        let write = match &value {
+            Some(value) => {
+                let value = Value::new(value).expect("valid");
+                Write::put_expiring(name, timestamp, value, self.a_lifetime(how))
+            }
+            None => Write::remove(name, timestamp),
+        };
+        let (to, before) = (self.nodes[at].peer(), self.nodes[at].stats());
+        match self.ask(
+            to,
+            &Request::Write {
+                write,
+                force: how & 8 != 0,
+            },
+        ) {
+            Some(Ok(Reply::Written(Written::Accepted {
+                dot,
+                stable_upto,
+                epoch,
+                ..
+            }))) => {
+                assert_eq!(
+                    dot.incarnation, to.incarnation,
+                    "a coordinator gave a dot of another incarnation"
+                );
+                let named = (KeyPrint::of(name.bytes()), write.version);
+                let same = self.names.insert((name.hash().partition(self.partitions), dot), named);
+                // The check after the message has already recorded this dot, and catches any earlier use.
+                assert!(same.is_none_or(|same| same == named), "a dot was issued twice");
+                let mut seen_by = NodeSet::new();
+                seen_by.insert(to.node);
+                let version = write.version;
+                let accepted = Accepted {
+                    coordinator: to,
+                    key,
+                    value,
+                    version,
+                    dot,
+                    stable_upto,
+                    epoch,
+                    seen_by,
+                };
+                keep(&mut self.accepted, accepted);
+            }
+            Some(Ok(Reply::Written(Written::Contested(by)))) => {
+                assert!(
+                    write.version < by && write.version.may_supersede(by),
+                    "contested by a version that cannot win"
+                );
+            }
+            Some(Ok(Reply::Written(_))) => {}
+            Some(Err(Error::ValueTooLarge { .. })) => {
+                assert_eq!(self.nodes[at].stats(), before, "a rejected write changed something");
+            }
+            other => panic!("to a write: {other:?}"),
+        }
+    }
+
+    /// Delivers a write to one owner, possibly as a duplicate.
+    fn update(&mut self) {
+        let (number, at) = (self.bytes.below(self.accepted.len()), self.a_node());
+        let Some(accepted) = self.accepted.remove(number) else {
+            return;
+        };
+        let to = self.nodes[at].peer();
+        if to.node != accepted.coordinator.node {
+            let Accepted {
+                coordinator: from,
+                version,
+                dot,
+                stable_upto,
+                epoch,
+                ..
+            } = accepted;
+            let key = Key::new(&accepted.key).expect("valid");
+            let held = match &accepted.value {
+                Some(value) => Held::Live(Value::new(value).expect("valid")),
+                None => Held::Removed,
+            };
+            let item = Item {
+                key,
+                version,
+                dot,
+                held,
+            };
+            let reply = self.ask(
+                to,
+                &Request::Update {
+                    from,
+                    item,
+                    stable_upto,
+                    last_use: None,
+                    epoch,
+                },
+            );
+            let mut accepted = accepted;
+            match reply {
+                Some(Ok(Reply::Seen { all_stable, newer, .. })) => {
+                    if all_stable {
+                        accepted.seen_by.insert(to.node);
+                    }
+                    if let Some(items) = newer {
+                        assert!(
+                            items.iter().all(|item| item.version > version),
+                            "a newer item is not newer"
+                        );
+                        let other = self.a_node();
+                        keep(
+                            &mut self.messages,
+                            (self.nodes[other].peer(), Saved::Repair { items: *items }),
+                        );
+                    }
+                }
+                Some(Ok(Reply::Unknown)) => {}
+                other => panic!("to an update: {other:?}"),
+            }
+            return keep(&mut self.accepted, accepted);
+        }
+        keep(&mut self.accepted, accepted);
+    }
+
+    /// Sends a coordinator the commit notice for one of its writes.
+    fn settle(&mut self) {
+        let number = self.bytes.below(self.accepted.len());
+        let Some(&Accepted {
+            coordinator,
+            ref key,
+            dot,
+            seen_by,
+            ..
+        }) = self.accepted.get(number)
+        else {
+            return;
+        };
+        let partition = Key::new(key).expect("valid").hash().partition(self.partitions);
+        self.ask(
+            coordinator,
+            &Request::CommitNotice {
+                partition,
+                dot,
+                seen_by,
+            },
+        );
+    }
+
+    fn begin_exchange(&mut self) {
+        let (asker, answerer) = (self.a_node(), self.a_node());
+        if asker == answerer {
+            return;
+        }
+        let (asker, answerer) = (self.nodes[asker].peer(), self.nodes[answerer].peer());
+        let shared: Vec<PartitionId> = (0..self.partitions).collect();
+        let exchange = AntiEntropy::new(asker, answerer, &shared);
+        let audits = self.bytes.byte() % 2 == 1;
+        keep(
+            &mut self.exchanges,
+            if audits { exchange.with_audit() } else { exchange },
+        );
+    }
+
+    /// Delivers some messages of an exchange. Each arrives once or twice, or is lost, which aborts the exchange.
+    fn go_on_with_exchange(&mut self) {
+        let number = self.bytes.below(self.exchanges.len());
+        let Some(mut exchange) = self.exchanges.remove(number) else {
+            return;
+        };
+        for _ in 0..=self.bytes.below(32) {
+            let Some((to, request)) = exchange.next() else { return };
+            if let Some(saved) = Saved::copy_of(&request) {
+                keep(&mut self.messages, (to, saved));
+            }
+            let fate = self.bytes.byte();
+            let mut reply = self.ask(to, &request);
+            if fate > 240 {
+                reply = self.ask(to, &request);
+            }
+            let reply = match reply {
+                Some(reply) if !(230..=240).contains(&fate) => reply.map_err(Unreached::Refused),
+                Some(_) => Err(Unreached::Timeout),
+                None => Err(Unreached::Down),
+            };
+            exchange.reply(reply);
+        }
+        keep(&mut self.exchanges, exchange);
+    }
+
+    /// Redelivers a saved message, to its target or to another node, with its own ticket or a wrong one.
+    fn deliver_again(&mut self) {
+        let (number, how, at) = (self.bytes.below(self.messages.len()), self.bytes.byte(), self.a_node());
+        let Some((mut to, mut saved)) = self.messages.get(number).cloned() else {
+            return;
+        };
+        let is_wrong = match &mut saved {
+            Saved::Apply { delta, .. } if how < 64 => {
+                delta.ticket += 1 << 32;
+                true
+            }
+            Saved::Apply { .. } if how < 96 && self.nodes[at].peer() != to => {
+                to = self.nodes[at].peer();
+                true
+            }
+            Saved::Repair { .. } => {
+                to = self.nodes[at].peer();
+                false
+            }
+            _ => false,
+        };
+        match self.ask(to, &saved.request()) {
+            Some(Ok(Reply::Applied(is_applied))) => {
+                assert!(!(is_applied && is_wrong), "the reply to another pull was applied");
+            }
+            Some(Ok(Reply::Delta(delta))) => {
+                if let Saved::Pull { from, partition, .. } = saved {
+                    keep(&mut self.messages, (from, Saved::Apply { partition, delta }));
+                }
+            }
+            Some(Ok(_)) | None => {}
+            Some(Err(error)) => panic!("a redelivered message failed: {error}"),
+        }
+    }
+
+    fn read(&mut self) {
+        let (at, key, promote) = (self.a_node(), self.a_key(), self.bytes.byte() % 2 == 1);
+        let key = Key::new(&key).expect("valid");
+        let mut digest = None;
+        let read = self.nodes[at].get(key, promote, &mut |_, lent| {
+            digest = Some(match lent {
+                BorrowedValue::Now(value) => value.digest(),
+                BorrowedValue::Shared(share) => share.value().digest(),
+            });
+        });
+        match read.known {
+            Known::Live(version) => assert_eq!(digest, Some(version.digest), "the value does not match its version"),
+            Known::Marker(_) | Known::Nothing => assert_eq!(digest, None, "a miss returned a value"),
+        }
+        self.nodes[at].check();
+    }
+
+    /// Sends one node's touches to another, and reissues the entries which that one lacks.
+    fn share_use(&mut self) {
+        let from = self.nodes[self.bytes.below(self.nodes.len())].peer();
+        let to = self.a_node();
+        let Some(Ok(Reply::Touches { batch, .. })) = self.ask(from, &Request::TakeTouches) else {
+            return;
+        };
+
+        if let Some(Ok(Reply::Evicted(evicted))) = self.ask(self.nodes[to].peer(), &Request::Touch { touches: &batch })
+        {
+            for touch in evicted {
+                self.ask(from, &Request::Reissue { touch });
+            }
+        }
+    }
+
+    /// Changes the peers with which a node holds a partition.
+    fn hold(&mut self) {
+        let (at, partition, mask) = (self.a_node(), self.a_partition(), self.bytes.byte());
+        let me = self.nodes[at].peer();
+        let everyone = self.nodes.iter().map(Node::peer).chain(self.silent.iter().copied());
+        let is_meant = |peer: &Peer| *peer != me && mask >> peer.node & 1 == 1;
+        let peers: Vec<Peer> = everyone.filter(is_meant).collect();
+        self.ask(
+            me,
+            &Request::Hold {
+                partition,
+                peers: &peers,
+                maybe_stale: mask & 0x40 != 0,
+                serves: true,
+                is_fallback: false,
+            },
+        );
+        if mask & 0x80 != 0 {
+            self.hold_all(at, false);
+        }
+    }
+
+    fn hold_all(&mut self, at: usize, maybe_stale: bool) {
+        let me = self.nodes[at].peer();
+        let peers: Vec<Peer> = self.nodes.iter().map(Node::peer).filter(|&peer| peer != me).collect();
+        for partition in 0..self.partitions {
+            self.ask(
+                me,
+                &Request::Hold {
+                    partition,
+                    peers: &peers,
+                    maybe_stale,
+                    serves: true,
+                    is_fallback: false,
+                },
+            );
+        }
+    }
+
+    /// Announces the current incarnations to one node or to all. A silent node may have restarted.
+    fn meet(&mut self) {
+        let (at, which) = (self.a_node(), self.bytes.byte());
+        self.epoch += 1;
+        if which & 4 != 0 {
+            self.incarnations += 1;
+            let silent = &mut self.silent[usize::from(which % SILENT)];
+            silent.incarnation = Incarnation::new(self.incarnations, silent.node);
+        }
+        let known = if which & 8 != 0 { &self.silent[..] } else { &[] };
+        let incarnations: Vec<Peer> = self.nodes.iter().map(Node::peer).chain(known.iter().copied()).collect();
+        for node in 0..self.nodes.len() {
+            if node == at || which & 16 != 0 {
+                self.ask(
+                    self.nodes[node].peer(),
+                    &Request::Meet {
+                        incarnations: &incarnations,
+                        epoch: self.epoch,
+                    },
+                );
+            }
+        }
+    }
+
+    /// Releases a partition if another node has seen all of it, either now or when the message was saved.
+    fn release(&mut self) {
+        let (at, other, partition) = (self.a_node(), self.a_node(), self.a_partition());
+        let Some((vector, _)) = self.nodes[other].vector(partition) else {
+            return;
+        };
+        let (to, vector) = (self.nodes[at].peer(), vector.clone());
+        let saved = Saved::Release { partition, vector };
+        if self.bytes.byte() % 2 == 1 {
+            self.ask(to, &saved.request());
+        }
+        keep(&mut self.messages, (to, saved));
+    }
+
+    /// Restarts a node empty, with a new incarnation.
+    fn restart(&mut self) {
+        let at = self.a_node();
+        let Peer { node, .. } = self.nodes[at].peer();
+        self.incarnations += 1;
+        let peer = Peer {
+            node,
+            incarnation: Incarnation::new(self.incarnations, node),
+        };
+        self.nodes[at] = Node::new(peer, self.nodes[at].stats().bytes_max, self.partitions);
+        self.hold_all(at, true);
+    }
+
+    /// Sends a request to a node, if this incarnation is running, and checks its invariants against the state before.
+    fn ask(&mut self, to: Peer, request: &Request<'_>) -> Option<Result<Reply, Error>> {
+        let at = self.nodes.iter().position(|node| node.peer() == to)?;
+        let before = Before::of(&self.nodes[at]);
+        let reply = self.nodes[at].answer(request);
+        self.check(at, &before);
+        Some(reply)
+    }
+
+    fn check(&mut self, at: usize, before: &Before) {
+        let node = &self.nodes[at];
+        node.check();
+        let stats = node.stats();
+        assert!(stats.bytes_used <= stats.bytes_max, "over the bound: {stats:?}");
+        // A released partition is not compared with its earlier state.
+        for (id, seen) in &before.clocks {
+            if let Some((vector, _)) = node.vector(*id) {
+                assert!(vector.covers(seen), "the version vector lost a dot");
+            }
+        }
+        for id in node.partitions() {
+            let vector = node.vector(id).map(|(vector, _)| vector).expect("held");
+            node.each(id, |key, known, dot| {
+                assert!(vector.has(dot), "held and never seen: {dot:?}");
+                let version = known.rank().0.expect("held");
+                let earlier = before.versions.get(&(id, key));
+                assert!(earlier.is_none_or(|&earlier| earlier <= version), "a version went back");
+                let named = *self.names.entry((id, dot)).or_insert((key, version));
+                assert_eq!(named, (key, version), "two writes have the same dot: {dot:?}");
+            });
+        }
+    }
+}
+
+/// Appends an item, and drops the oldest if the queue is full.
+fn keep<T>(kept: &mut VecDeque<T>, one: T) {
+    if kept.len() == KEPT_MAX {
+        kept.pop_front();
+    }
+    kept.push_back(one);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::run;
+    use proptest::prelude::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn nodes_keep_their_invariants_under_any_message_delivery(
+            bytes in prop::collection::vec(any::<u8>(), 0..3000),
+        ) {
+            run(&bytes);
+        }
+    }
+}

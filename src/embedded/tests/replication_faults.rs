@@ -1,0 +1,768 @@
+//! Known failure modes of replicated caches, one test each: a message arrives late, a node has restarted, or a marker
+//! had to be dropped.
+
+use std::borrow::Cow;
+
+use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Known;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::model::write::Write;
+use dcc_embedded::node::Node;
+use dcc_embedded::protocol::anti_entropy::{Begun, Delta};
+use dcc_embedded::protocol::item::{Held, Item, Items};
+use dcc_embedded::protocol::version_vector::{Dot, Incarnation};
+use dcc_embedded::protocol::{Peer, Reply, Request, Written};
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_embedded::runtime::{Runtime, Unreached, Wait};
+
+const CHUNK_BYTES: usize = 256 * 1024;
+const SMALL: u64 = 16 * 1024;
+
+pub(crate) fn peer_of(number: u64, node: u8) -> Peer {
+    Peer {
+        node,
+        incarnation: Incarnation::new(number, node),
+    }
+}
+
+/// A synced node that holds its only partition together with `peers`.
+fn node(peer: Peer, bytes: u64, peers: &[Peer]) -> Node {
+    let mut node = Node::new(peer, bytes, 1);
+    node.answer(&Request::Hold {
+        partition: 0,
+        peers,
+        maybe_stale: false,
+        serves: true,
+        is_fallback: false,
+    })
+    .expect("held");
+    node
+}
+
+pub(crate) fn key(name: &str) -> Key<'_> {
+    Key::new(name.as_bytes()).expect("valid")
+}
+
+pub(crate) fn at(timestamp: u64) -> Timestamp {
+    Timestamp::new(timestamp).expect("valid")
+}
+
+pub(crate) fn put<'a>(name: &'a str, value: &'a [u8], timestamp: u64) -> Write<'a> {
+    Write::put(key(name), at(timestamp), Value::new(value).expect("valid"))
+}
+
+fn write(node: &mut Node, write: Write<'_>) -> Dot {
+    match node.answer(&Request::Write { write, force: false }).expect("room") {
+        Reply::Written(Written::Accepted { dot, .. }) => dot,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn update(node: &mut Node, from: Peer, item: Item<'_>) -> Reply {
+    node.answer(&Request::Update {
+        from,
+        item,
+        stable_upto: 0,
+        last_use: None,
+        epoch: 0,
+    })
+    .expect("answered")
+}
+
+fn known(node: &mut Node, name: &str) -> Known {
+    node.get(key(name), false, &mut |_, _| {}).known
+}
+
+fn is_live_at(node: &mut Node, name: &str, timestamp: u64) -> bool {
+    matches!(known(node, name), Known::Live(version) if version.timestamp == at(timestamp))
+}
+
+fn begin(node: &mut Node) -> Begun {
+    match node.answer(&Request::Begin { partition: 0 }).expect("answered") {
+        Reply::Begun(Some(begun)) => begun,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn ask(answerer: &mut Node, asker: Peer, begun: &Begun, after: Option<u64>) -> Box<Delta> {
+    let (ticket, vector, epoch) = (begun.ticket, Cow::Borrowed(&begun.vector), begun.epoch);
+    let pull = Request::Pull {
+        from: asker,
+        partition: 0,
+        ticket,
+        vector,
+        epoch,
+        after,
+        chunk_bytes: CHUNK_BYTES,
+    };
+    match answerer.answer(&pull).expect("answered") {
+        Reply::Delta(delta) => delta,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn apply(node: &mut Node, delta: &Delta) -> bool {
+    let delta = Cow::Owned(Box::new(delta.clone()));
+    let applied = node.answer(&Request::Apply { partition: 0, delta }).expect("answered");
+    node.check();
+    matches!(applied, Reply::Applied(true))
+}
+
+/// Runs a complete pull. Returns whether the reply was applied.
+fn pull(asker: &mut Node, answerer: &mut Node) -> bool {
+    let begun = begin(asker);
+    let delta = ask(answerer, asker.peer(), &begun, None);
+    apply(asker, &delta)
+}
+
+#[test]
+fn pull_reply_is_rejected_by_the_next_incarnation_of_the_puller() {
+    let (old, new, other) = (peer_of(1, 0), peer_of(3, 0), peer_of(2, 1));
+    let mut answerer = node(other, SMALL, &[old]);
+    write(&mut answerer, put("key", b"value", 1));
+    let begun = begin(&mut node(old, SMALL, &[other]));
+    let delta = ask(&mut answerer, old, &begun, None);
+
+    let mut reborn = node(new, SMALL, &[other]);
+    assert_eq!(begin(&mut reborn).ticket, begun.ticket, "its pull has the same ticket");
+    assert!(!apply(&mut reborn, &delta));
+    assert_eq!(known(&mut reborn, "key"), Known::Nothing);
+}
+
+#[test]
+fn delayed_update_does_not_reach_a_restarted_node() {
+    let runtime = Embedded::default();
+    let (first, peer) = (runtime.start(0, SMALL, 1), peer_of(9, 1));
+    let old = Peer {
+        node: 0,
+        incarnation: first,
+    };
+    runtime.stop(0);
+    let new = Peer {
+        node: 0,
+        incarnation: runtime.start(0, SMALL, 1),
+    };
+    let hold = Request::Hold {
+        partition: 0,
+        peers: &[peer],
+        maybe_stale: true,
+        serves: true,
+        is_fallback: false,
+    };
+    runtime.carry(new, &hold, Wait::Blocking).expect("held");
+    let item = Item::of_write(
+        &put("key", b"value", 1),
+        Dot {
+            incarnation: peer.incarnation,
+            counter: 1,
+        },
+    );
+    let late = Request::Update {
+        from: peer,
+        item,
+        stable_upto: 0,
+        last_use: None,
+        epoch: 0,
+    };
+    assert_eq!(runtime.carry(old, &late, Wait::Blocking).err(), Some(Unreached::Down));
+    let read = runtime
+        .read(new, key("key"), false, Wait::Blocking, &mut |_, _| {})
+        .expect("alive");
+    assert_eq!(read.known, Known::Nothing);
+}
+
+#[test]
+fn update_from_an_ended_incarnation_changes_nothing() {
+    let (dead, present) = (peer_of(1, 1), peer_of(5, 1));
+    let mut node = node(peer_of(2, 0), SMALL, &[present]);
+    let item = Item::of_write(
+        &put("key", b"value", 1),
+        Dot {
+            incarnation: dead.incarnation,
+            counter: 1,
+        },
+    );
+    assert!(matches!(update(&mut node, dead, item), Reply::Unknown));
+    assert_eq!(known(&mut node, "key"), Known::Nothing);
+    let begun = begin(&mut node);
+    assert!(begun.vector.is_empty());
+}
+
+#[test]
+fn pulled_value_that_does_not_fit_leaves_a_marker_that_rejects_older_writes() {
+    let (full, other) = (peer_of(1, 0), peer_of(2, 1));
+    let (mut full_node, mut answerer) = (node(full, SMALL, &[other]), node(other, 4 * SMALL, &[full]));
+    for number in 0..3 {
+        write(&mut full_node, put(&format!("own {number}"), &[7; 4_000], 1));
+    }
+    write(&mut answerer, put("key", &[8; 9_000], 5));
+    assert!(pull(&mut full_node, &mut answerer));
+    assert!(matches!(known(&mut full_node, "key"), Known::Marker(version) if version.timestamp == at(5)));
+    // An older write of the key, which was delayed in flight.
+    let item = Item::of_write(
+        &put("key", b"old", 4),
+        Dot {
+            incarnation: other.incarnation,
+            counter: 9,
+        },
+    );
+    update(&mut full_node, other, item);
+    assert!(matches!(known(&mut full_node, "key"), Known::Marker(version) if version.timestamp == at(5)));
+}
+
+/// The first of three owners, which dropped the tombstone of "gone" (timestamp 50) before the others saw it. Its lost
+/// watermark is 50.
+fn forgetful() -> (Node, Peer, Peer) {
+    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let mut node = node(first, SMALL, &[second, third]);
+    write(&mut node, Write::remove(key("gone"), at(50)));
+    let mut number = 0;
+    while known(&mut node, "gone") != Known::Nothing {
+        // Write tombstones with long keys until they no longer all fit.
+        write(&mut node, Write::remove(key(&format!("{number:0>600}")), at(1)));
+        number += 1;
+    }
+    assert_eq!(node.lost_watermark(0), Some(at(50)));
+    (node, second, third)
+}
+
+#[test]
+fn entry_is_dropped_if_a_peer_that_lost_markers_does_not_confirm_it() {
+    let (mut forgetful, second, third) = forgetful();
+    let mut other = node(second, SMALL, &[forgetful.peer(), third]);
+    // The second node has missed the remove, and holds another key that both have.
+    write(&mut other, put("gone", b"stale", 40));
+    let dot = write(&mut other, put("kept", b"value", 40));
+    update(&mut forgetful, second, Item::of_write(&put("kept", b"value", 40), dot));
+    assert!(pull(&mut other, &mut forgetful));
+    assert_eq!(known(&mut other, "gone"), Known::Nothing, "a miss, never a stale value");
+    assert_eq!(other.lost_watermark(0), Some(at(50)), "it adopts the lost watermark");
+}
+
+#[test]
+fn dropped_unconfirmed_entry_is_not_replaced_by_an_older_write() {
+    let (mut forgetful, second, third) = forgetful();
+    let mut other = node(second, SMALL, &[forgetful.peer(), third]);
+    write(&mut other, put("key", b"newer", 40));
+    assert!(pull(&mut other, &mut forgetful));
+    assert_eq!(known(&mut other, "key"), Known::Nothing, "it was not confirmed");
+    // The third has seen everything that the first lost, but not the entry dropped here.
+    let begun = begin(&mut forgetful);
+    ask(&mut other, third, &begun, None);
+    let older = Item::of_write(
+        &put("key", b"older", 30),
+        Dot {
+            incarnation: third.incarnation,
+            counter: 1,
+        },
+    );
+    update(&mut other, third, older);
+    assert!(!is_live_at(&mut other, "key", 30), "the dropped value was newer");
+}
+
+#[test]
+fn marker_does_not_confirm_a_live_entry() {
+    let (mut forgetful, second, third) = forgetful();
+    let mut other = node(second, SMALL, &[forgetful.peer(), third]);
+    let dot = write(&mut other, put("key", b"value", 40));
+    // The node that lost markers has seen this very write, but holds only its marker.
+    let item = Item {
+        held: Held::Evicted,
+        ..Item::of_write(&put("key", b"value", 40), dot)
+    };
+    update(&mut forgetful, second, item);
+    let begun = begin(&mut other);
+    let delta = ask(&mut forgetful, second, &begun, None);
+    let loss = delta.lost.as_ref().expect("it dropped a marker");
+    assert!(loss.confirmed.iter().all(|&(name, _)| name != KeyPrint::of(b"key")));
+    assert!(apply(&mut other, &delta));
+    assert!(!is_live_at(&mut other, "key", 40));
+}
+
+#[test]
+fn markers_dropped_while_applying_a_pull_raise_the_lost_watermark() {
+    let (asker, answerer, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let mut small = node(asker, SMALL, &[answerer, third]);
+    let mut large = node(answerer, 64 * SMALL, &[asker, third]);
+    for number in 0..8 {
+        write(
+            &mut large,
+            Write::remove(key(&format!("{number:0>600}")), at(10 + number)),
+        );
+    }
+    assert!(pull(&mut small, &mut large));
+    let lost_watermark = small
+        .lost_watermark(0)
+        .expect("there is no room for eight such markers");
+    assert!(lost_watermark >= at(10));
+    // The watermark must be at or above every dropped marker, or a peer could bring back an older value.
+    for number in 0..8 {
+        let name = format!("{number:0>600}");
+        if known(&mut small, &name) == Known::Nothing {
+            assert!(
+                at(10 + number) <= lost_watermark,
+                "a marker was dropped above the lost watermark"
+            );
+        }
+    }
+}
+
+#[test]
+fn write_below_the_lost_watermark_is_stored_as_a_marker_and_stays_one() {
+    let (mut forgetful, second, third) = forgetful();
+    let item = |counter| {
+        Item::of_write(
+            &put("gone", b"stale", 40),
+            Dot {
+                incarnation: second.incarnation,
+                counter,
+            },
+        )
+    };
+    update(&mut forgetful, second, item(1));
+    assert!(
+        !is_live_at(&mut forgetful, "gone", 40),
+        "it may be older than the marker that was dropped"
+    );
+    // Again, as a duplicate update and through a pull.
+    update(&mut forgetful, second, item(1));
+    let mut other = node(second, SMALL, &[forgetful.peer(), third]);
+    write(&mut other, put("gone", b"stale", 40));
+    pull(&mut forgetful, &mut other);
+    assert!(!is_live_at(&mut forgetful, "gone", 40));
+    // A write above the lost watermark cannot be stale.
+    let item = Item::of_write(
+        &put("gone", b"new", 60),
+        Dot {
+            incarnation: second.incarnation,
+            counter: 9,
+        },
+    );
+    update(&mut forgetful, second, item);
+    assert!(is_live_at(&mut forgetful, "gone", 60));
+}
+
+#[test]
+fn coordinator_that_evicted_a_newer_write_gets_it_back_from_a_replica() {
+    let (forgets, remembers) = (peer_of(1, 0), peer_of(2, 1));
+    let mut coordinator = node(forgets, SMALL, &[remembers]);
+    let mut owner = node(remembers, SMALL, &[forgets]);
+    // Both saw the newer write; the coordinator has evicted it, and it was stable.
+    let newer = Item::of_write(
+        &put("key", b"newer", 9),
+        Dot {
+            incarnation: forgets.incarnation,
+            counter: 1,
+        },
+    );
+    update(&mut owner, forgets, newer);
+    let dot = write(&mut coordinator, put("other", b"value", 1));
+    assert_eq!(dot.counter, 1, "its vector says that it has seen the newer write");
+    let dot = write(&mut coordinator, put("key", b"older", 3));
+
+    // On an update, the owner replies with its newer version under a new dot.
+    let reply = update(&mut owner, forgets, Item::of_write(&put("key", b"older", 3), dot));
+    let Reply::Seen { newer: Some(items), .. } = reply else {
+        panic!("{reply:?}")
+    };
+    coordinator
+        .answer(&Request::Repair {
+            items: Cow::Borrowed(&items),
+        })
+        .expect("answered");
+    assert!(is_live_at(&mut coordinator, "key", 9));
+
+    // Without the update, the owner pulls, and then the coordinator pulls the re-dotted version.
+    let mut coordinator = node(forgets, SMALL, &[remembers]);
+    write(&mut coordinator, put("other", b"value", 1));
+    write(&mut coordinator, put("key", b"older", 3));
+    let mut owner = node(remembers, SMALL, &[forgets]);
+    update(&mut owner, forgets, newer);
+    assert!(pull(&mut owner, &mut coordinator) && pull(&mut coordinator, &mut owner));
+    assert!(is_live_at(&mut coordinator, "key", 9) && is_live_at(&mut owner, "key", 9));
+}
+
+#[test]
+fn node_that_lost_a_newer_marker_coordinates_only_when_forced() {
+    let (mut forgetful, ..) = forgetful();
+    let mut ask = |timestamp, force| {
+        let write = put("key", b"value", timestamp);
+        forgetful.answer(&Request::Write { write, force }).expect("room")
+    };
+    assert!(
+        matches!(ask(50, false), Reply::Written(Written::Unsynced)),
+        "the marker that was lost may be newer"
+    );
+    assert!(matches!(ask(50, true), Reply::Written(Written::Accepted { .. })));
+    assert!(matches!(ask(51, false), Reply::Written(Written::Accepted { .. })));
+}
+
+#[test]
+fn late_repair_does_not_replace_a_marker_below_the_lost_watermark() {
+    let (mut forgetful, second, _) = forgetful();
+    // A marker of an older remove takes the place of the one that was lost.
+    let remove = Write::remove(key("gone"), at(24));
+    update(
+        &mut forgetful,
+        second,
+        Item::of_write(
+            &remove,
+            Dot {
+                incarnation: second.incarnation,
+                counter: 1,
+            },
+        ),
+    );
+    assert!(matches!(known(&mut forgetful, "gone"), Known::Marker(version) if version.timestamp == at(24)));
+    let before = (known(&mut forgetful, "gone"), forgetful.fingerprint(&[0]));
+    // The lost marker has timestamp 50. With a new dot, an older version would reach owners that have dropped it.
+    for late in [
+        put("gone", b"value", 26),
+        Write::remove(key("gone"), at(26)),
+        put("gone", b"value", 60),
+    ] {
+        repair(&mut forgetful, second, late);
+        assert_eq!((known(&mut forgetful, "gone"), forgetful.fingerprint(&[0])), before);
+    }
+}
+
+#[test]
+fn repair_below_the_lost_watermark_replaces_an_older_value_with_a_marker() {
+    let (mut forgetful, second, _) = forgetful();
+    forgetful
+        .answer(&Request::Write {
+            write: put("gone", b"value", 24),
+            force: true,
+        })
+        .expect("room");
+    repair(&mut forgetful, second, put("gone", b"value", 26));
+    assert!(matches!(known(&mut forgetful, "gone"), Known::Marker(version) if version.timestamp == at(26)));
+}
+
+fn repair(node: &mut Node, from: Peer, newer: Write<'_>) {
+    let mut items = Items::default();
+    items.push(Item::of_write(
+        &newer,
+        Dot {
+            incarnation: from.incarnation,
+            counter: 2,
+        },
+    ));
+    node.answer(&Request::Repair {
+        items: Cow::Owned(items),
+    })
+    .expect("answered");
+}
+
+/// The partitions for which `node` has an audit due with a partner.
+fn due(node: &mut Node, with: Peer) -> Vec<u16> {
+    let brief = Request::Brief {
+        with: with.node,
+        partitions: Cow::Borrowed(&[0, 1]),
+    };
+    match node.answer(&brief).expect("answered") {
+        Reply::Briefs(briefs) => briefs
+            .into_iter()
+            .flat_map(|(briefs, _)| briefs)
+            .map(|brief| brief.partition)
+            .collect(),
+        other => panic!("unexpected reply: {other:?}"),
+    }
+}
+
+#[test]
+fn new_holder_triggers_an_audit_of_that_partition_with_that_holder() {
+    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let mut lister = Node::new(first, SMALL, 2);
+    for partition in 0..2 {
+        lister
+            .answer(&Request::Hold {
+                partition,
+                peers: &[second],
+                maybe_stale: false,
+                serves: true,
+                is_fallback: false,
+            })
+            .expect("held");
+    }
+    for number in 0..50 {
+        write(&mut lister, put(&format!("key {number}"), b"value", 50 - number));
+    }
+    assert!(due(&mut lister, second).is_empty(), "writes trigger no audit");
+    lister
+        .answer(&Request::Hold {
+            partition: 1,
+            peers: &[second, third],
+            maybe_stale: false,
+            serves: true,
+            is_fallback: false,
+        })
+        .expect("held");
+    assert_eq!((due(&mut lister, second), due(&mut lister, third)), (vec![], vec![1]));
+    // An audit for an older trigger does not settle the newer one.
+    let audited = |due| Request::Audited {
+        with: third.node,
+        done: Cow::Owned(vec![(1, due)]),
+    };
+    lister.answer(&audited(0)).expect("answered");
+    assert_eq!(due(&mut lister, third), [1]);
+    lister.answer(&audited(1)).expect("answered");
+    assert!(due(&mut lister, third).is_empty());
+}
+
+#[test]
+fn pull_that_reports_more_dots_than_items_triggers_an_audit() {
+    let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
+    for (writes_of_one_key, is_due) in [(1, false), (2, true)] {
+        let (mut small, mut large) = (
+            node(asker, 64 * SMALL, &[answerer]),
+            node(answerer, 64 * SMALL, &[asker]),
+        );
+        for timestamp in 1..=writes_of_one_key {
+            write(&mut large, put("key", b"value", timestamp));
+        }
+        let begun = begin(&mut small);
+        let delta = ask(&mut large, asker, &begun, None);
+        assert!(apply(&mut small, &delta));
+        assert_eq!(
+            !due(&mut small, answerer).is_empty(),
+            is_due,
+            "{writes_of_one_key} writes"
+        );
+    }
+}
+
+#[test]
+fn audit_distinguishes_two_keys_with_the_same_hash() {
+    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let (mut one, mut other) = (node(first, 64 * SMALL, &[second]), node(second, 64 * SMALL, &[first]));
+    // Found by brute force: both have the hash 808f34b408032c94.
+    let (a, b) = ("jidahpcdfemohfdf", "blodlpchnanindel");
+    assert_eq!(key(a).hash(), key(b).hash());
+    write(&mut one, put(a, b"value", 1));
+    write(&mut other, put(b, b"value", 2));
+    let Reply::Listed(Some(listing)) = one.answer(&Request::List { partition: 0, part: 0 }).expect("answered") else {
+        panic!("no listing");
+    };
+    assert_eq!(listing.held.len(), 1);
+    let Reply::Older(older) = other
+        .answer(&Request::Audit {
+            listing: Cow::Borrowed(&listing),
+        })
+        .expect("answered")
+    else {
+        panic!("no answer");
+    };
+    assert!(
+        older.keys.is_empty() && !older.again,
+        "another key is neither older nor newer: {older:?}"
+    );
+}
+
+#[test]
+fn lost_chunk_of_a_pull_loses_no_write() {
+    let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
+    let (mut small, mut large) = (
+        node(asker, 64 * SMALL, &[answerer]),
+        node(answerer, 64 * SMALL, &[asker]),
+    );
+    let names: Vec<String> = (0..300).map(|number| format!("key {number}")).collect();
+    for name in &names {
+        write(&mut large, put(name, &[7; 2_000], 1));
+    }
+    let begun = begin(&mut small);
+    let first = ask(&mut large, asker, &begun, None);
+    let next = first.next.expect("more than one chunk");
+    assert!(apply(&mut small, &first));
+    // The second chunk is lost, which aborts the pull. The version vector must not count any of the pull as seen.
+    let _lost = ask(&mut large, asker, &begun, Some(next));
+    assert!(begin(&mut small).vector.is_empty());
+
+    let begun = begin(&mut small);
+    let mut after = None;
+    loop {
+        let delta = ask(&mut large, asker, &begun, after);
+        assert!(apply(&mut small, &delta));
+        after = delta.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    assert!(names.iter().all(|name| is_live_at(&mut small, name, 1)));
+    assert_eq!(begin(&mut small).vector, begin(&mut large).vector);
+}
+
+#[test]
+fn write_delivered_in_a_later_chunk_is_recorded_as_seen() {
+    let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
+    let (mut small, mut large) = (
+        node(asker, 64 * SMALL, &[answerer]),
+        node(answerer, 64 * SMALL, &[asker]),
+    );
+    for number in 0..200 {
+        write(&mut large, put(&format!("key {number}"), &[7; 2_000], 1));
+    }
+    let begun = begin(&mut small);
+    let first = ask(&mut large, asker, &begun, None);
+    let next = first.next.expect("more than one chunk");
+    assert!(apply(&mut small, &first));
+    // A peer asks the puller for digests, which records the items received so far as seen.
+    let look = Request::Digest {
+        partitions: Cow::Borrowed(&[0]),
+    };
+    small.answer(&look).expect("looked");
+    let late = (0..)
+        .map(|number| format!("late {number}"))
+        .find(|name| key(name).hash().0 > next);
+    let late = late.expect("one of many");
+    write(&mut large, put(&late, b"value", 2));
+    // The write arrives in the last chunk, which still carries the version vector of the first.
+    let mut second = ask(&mut large, asker, &begun, Some(next));
+    assert!(second.next.is_none());
+    second.vector = first.vector.clone();
+    assert!(apply(&mut small, &second) && is_live_at(&mut small, &late, 2));
+    small.answer(&look).expect("looked");
+    assert_eq!(begin(&mut small).vector, begin(&mut large).vector);
+}
+
+#[test]
+fn items_of_an_aborted_pull_are_visible_to_the_next_comparison() {
+    let (asker, answerer, other) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let mut large = node(answerer, 64 * SMALL, &[asker, other]);
+    for number in 0..300 {
+        write(&mut large, put(&format!("key {number}"), &[7; 2_000], 1));
+    }
+    let mut middle = node(asker, 64 * SMALL, &[answerer, other]);
+    let begun = begin(&mut middle);
+    let first = ask(&mut large, asker, &begun, None);
+    assert!(first.next.is_some() && apply(&mut middle, &first));
+    // The source is gone. An empty node compares version vectors with the node that has the first chunk.
+    let mut last = node(other, 64 * SMALL, &[asker, answerer]);
+    let fingerprint = last.fingerprint(&[0]);
+    let from = last.peer();
+    let compare = Request::Compare {
+        from,
+        partitions: Cow::Borrowed(&[0]),
+        fingerprint,
+        epoch: 0,
+    };
+    let compared = middle.answer(&compare).expect("answered");
+    assert!(
+        matches!(compared, Reply::Compared { prints: Some(_), .. }),
+        "{compared:?}"
+    );
+    assert!(pull(&mut last, &mut middle));
+    assert!(first.items.iter().all(|item| is_live_at(
+        &mut last,
+        std::str::from_utf8(item.key.bytes()).expect("ascii"),
+        1
+    )));
+}
+
+#[test]
+fn late_pull_reply_does_not_revive_a_value_that_was_overwritten_and_evicted() {
+    let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
+    let (mut small, mut large) = (node(asker, SMALL, &[answerer]), node(answerer, SMALL, &[asker]));
+    let old = write(&mut large, put("key", b"old", 1));
+    let begun = begin(&mut small);
+    let late = ask(&mut large, asker, &begun, None);
+    // Meanwhile a newer write arrives, becomes stable, and is evicted.
+    let newer = Item::of_write(
+        &put("key", b"new", 2),
+        Dot {
+            incarnation: answerer.incarnation,
+            counter: old.counter + 1,
+        },
+    );
+    let upto = old.counter + 1;
+    small
+        .answer(&Request::Update {
+            from: answerer,
+            item: newer,
+            stable_upto: upto,
+            last_use: None,
+            epoch: 0,
+        })
+        .expect("seen");
+    for number in 0..6 {
+        write(&mut small, put(&format!("own {number}"), &[7; 4_000], 1));
+    }
+    assert_eq!(
+        known(&mut small, "key"),
+        Known::Nothing,
+        "no marker: every owner has seen it"
+    );
+    assert!(!apply(&mut small, &late));
+    assert_eq!(known(&mut small, "key"), Known::Nothing);
+}
+
+#[test]
+fn equal_versions_with_different_dots_are_one_entry() {
+    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let mut node = node(first, SMALL, &[second, third]);
+    let version = Version::put(at(1), Value::new(b"value").expect("valid").digest());
+    for from in [second, third, second] {
+        update(
+            &mut node,
+            from,
+            Item::of_write(
+                &put("key", b"value", 1),
+                Dot {
+                    incarnation: from.incarnation,
+                    counter: 1,
+                },
+            ),
+        );
+        assert_eq!(known(&mut node, "key"), Known::Live(version));
+    }
+    assert_eq!(node.stats().entries, 1);
+}
+
+#[test]
+fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
+    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let mut coordinator = node(first, SMALL, &[second, third]);
+    let mut late = node(second, SMALL, &[first, third]);
+    let mut far = node(third, SMALL, &[first, second]);
+    // The second has not seen the newest write when it accepts an older one.
+    let newest = put("key", b"newest", 9);
+    let dot = write(&mut coordinator, newest);
+    update(&mut far, first, Item::of_write(&newest, dot));
+    assert!(
+        pull(&mut far, &mut coordinator),
+        "the coordinator learns that the third has seen it"
+    );
+    let older = put("key", b"older", 1);
+    let older_dot = write(&mut late, older);
+    // The older write reaches the coordinator at once, and the third late.
+    update(&mut coordinator, second, Item::of_write(&older, older_dot));
+    update(&mut late, first, Item::of_write(&newest, dot));
+    assert!(pull(&mut late, &mut coordinator), "and the second");
+    // All have seen the newest write, but not all have seen what the second wrote before receiving it.
+    let other = put("other", b"value", 10);
+    let accepted = coordinator
+        .answer(&Request::Write {
+            write: other,
+            force: false,
+        })
+        .expect("room");
+    let Reply::Written(Written::Accepted { dot, stable_upto, .. }) = accepted else {
+        panic!("{accepted:?}")
+    };
+    assert_eq!(stable_upto, 0, "the third would evict the newest without a marker");
+    far.answer(&Request::Update {
+        from: first,
+        item: Item::of_write(&other, dot),
+        stable_upto,
+        last_use: None,
+        epoch: 0,
+    })
+    .expect("answered");
+    for number in 0..1_000 {
+        write(&mut far, put(&format!("filler {number}"), &[7; 100], 11 + number));
+    }
+    update(&mut far, second, Item::of_write(&older, older_dot));
+    assert!(!is_live_at(&mut far, "key", 1), "{:?}", known(&mut far, "key"));
+}

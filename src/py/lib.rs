@@ -1,0 +1,149 @@
+//! The Python binding. It converts arguments, calls the core, and converts the result or error. It holds no cache
+//! logic.
+//!
+//! The GIL: a call hashes the key and tries the node's lock with the GIL held, because releasing it costs more than the
+//! whole call and lets a CPU-bound thread take over. The GIL is released when a node is busy, and for slow work: large
+//! values, bulk calls, sync, membership changes and close. No Python code runs while a node is locked.
+//!
+//! On free-threaded Python, "holding the GIL" means being attached to the interpreter, which excludes no other thread.
+
+mod asyncio;
+mod bulk;
+mod cache;
+mod calls;
+mod connect;
+mod convert;
+mod credentials;
+mod dependencies;
+mod engine;
+mod errors;
+mod events;
+mod fill;
+mod generations;
+mod given;
+mod green;
+mod handle;
+mod hot;
+mod key_text;
+mod keys;
+mod lookup;
+mod memo;
+mod miss;
+mod monitor;
+mod namespace;
+mod node;
+mod pickle;
+mod read_through;
+mod runtime;
+mod servers;
+mod settings;
+mod simulation;
+mod snapshot;
+mod stamp;
+mod timestamps;
+mod urls;
+mod views;
+
+use dcc_core::system::shortage::WithReserve;
+use dcc_core::system::stripes::FREE_THREADED;
+use pyo3::prelude::*;
+use pyo3::type_object::PyTypeInfo;
+use pyo3::types::PyMapping;
+
+#[global_allocator]
+static ALLOCATOR: WithReserve = WithReserve;
+
+// Code that relies on the GIL instead of a lock would race if the core were built for another Python.
+const _: () = assert!(FREE_THREADED == cfg!(Py_GIL_DISABLED));
+
+/// The native module. `distributed_consistent_cache` re-exports everything
+/// public.
+#[pymodule(gil_used = false)]
+fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    // This must come before any process-wide object is created.
+    runtime::process::claim(module.py())?;
+    dcc_core::system::shortage::prepare();
+    module.add("__version__", env!("CARGO_PKG_VERSION"))?;
+    errors::add_to(module)?;
+    module.add_class::<asyncio::answer::PendingCall>()?;
+    module.add_class::<asyncio::executor::LoopExecutor>()?;
+    module.add_class::<credentials::CredentialSlot>()?;
+    module.add_class::<fill::Fill>()?;
+    module.add_class::<handle::Cache>()?;
+    module.add_class::<keys::KeyIterator>()?;
+    module.add_class::<memo::BoundMemo>()?;
+    module.add_class::<memo::Memo>()?;
+    module.add_class::<miss::Lead>()?;
+    module.add_class::<pickle::serialized_once::SerializedOnce>()?;
+    module.add_class::<miss::StandIn>()?;
+    module.add_class::<namespace::Scope>()?;
+    module.add_class::<read_through::NoHit>()?;
+    module.add_class::<monitor::ServerHandle>()?;
+    module.add_class::<node::NodeHandle>()?;
+    module.add_class::<views::reports::Gauges>()?;
+    module.add_class::<views::reports::NodeStatus>()?;
+    module.add_class::<views::reports::ServerStatus>()?;
+    module.add_class::<views::reports::SyncReport>()?;
+    module.add_class::<views::reports::ValueStats>()?;
+    module.add_class::<simulation::report::ScenarioReport>()?;
+    module.add_class::<simulation::seeds::SimulationReport>()?;
+    module.add_class::<simulation::seeds::Violation>()?;
+    module.add_class::<snapshot::RestoreReport>()?;
+    module.add_class::<snapshot::SaveReport>()?;
+    module.add_class::<snapshot::SnapshotInfo>()?;
+    module.add_class::<views::advice::Advice>()?;
+    module.add_class::<views::advice::SizeAdvice>()?;
+    module.add_class::<events::Event>()?;
+    module.add_class::<events::Feed>()?;
+    module.add_class::<views::explanation::Explanation>()?;
+    module.add_class::<views::explanation::OwnerView>()?;
+    module.add_class::<views::near::NearStats>()?;
+    module.add_class::<views::near::Staleness>()?;
+    module.add_class::<views::statistics::Latency>()?;
+    module.add_class::<views::statistics::NodeStats>()?;
+    module.add_class::<views::statistics::Stats>()?;
+    module.add_class::<timestamps::ManualClock>()?;
+    add_functions(module)?;
+    // Look it up now: its first use may be during shutdown, when imports fail.
+    PyMapping::type_object(module.py());
+    hot::prepare(module.py())?;
+    runtime::process::watch(module.py())?;
+    runtime::logging::start(module.py());
+    Ok(())
+}
+
+fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add_function(wrap_pyfunction!(simulation::scenario::run_scenario, module)?)?;
+    module.add_function(wrap_pyfunction!(simulation::seeds::shrink, module)?)?;
+    module.add_function(wrap_pyfunction!(simulation::seeds::simulate, module)?)?;
+    module.add_function(wrap_pyfunction!(simulation::seeds::simulate_deployment, module)?)?;
+    module.add_function(wrap_pyfunction!(simulation::seeds::simulate_fleet, module)?)?;
+    module.add_function(wrap_pyfunction!(simulation::fleet::run_fleet_scenario, module)?)?;
+    module.add_function(wrap_pyfunction!(snapshot::snapshot_info, module)?)?;
+    module.add_function(wrap_pyfunction!(snapshot::verify_snapshot, module)?)?;
+    module.add_function(wrap_pyfunction!(servers::look_at_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(servers::list_caches, module)?)?;
+    module.add_function(wrap_pyfunction!(servers::survey_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(servers::check_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(servers::repair_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(urls::split_urls, module)?)?;
+    module.add_function(wrap_pyfunction!(urls::mask_urls, module)?)?;
+    module.add_function(wrap_pyfunction!(urls::urls_use_network, module)?)?;
+    module.add_function(wrap_pyfunction!(urls::urls_timeout, module)?)?;
+    module.add_function(wrap_pyfunction!(given::mask_tokens, module)?)?;
+    module.add_function(wrap_pyfunction!(runtime::process::deliver_pending, module)?)?;
+    module.add_function(wrap_pyfunction!(runtime::native::check_room_for_miss, module)?)?;
+    module.add_function(wrap_pyfunction!(runtime::native::is_stack_low, module)?)?;
+    module.add_function(wrap_pyfunction!(key_hash, module)?)?;
+    module.add_function(wrap_pyfunction!(settings::parse_setting, module)?)?;
+    module.add_function(wrap_pyfunction!(timestamps::seconds, module)?)?;
+    module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;
+    Ok(())
+}
+
+/// Returns the 64-bit hash that places a key: SipHash-1-3 of its UTF-8
+/// bytes with a fixed key. It is the same in every process.
+#[pyfunction]
+fn key_hash(key: &Bound<'_, PyAny>) -> PyResult<u64> {
+    Ok(convert::key(key)?.hash().0)
+}

@@ -1,0 +1,86 @@
+//! Measures the staleness of near-cache hits in production, so that operators can check the guarantee. One hit in 256
+//! is sampled and later compared, in the background, with what the key's owners hold.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Version;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_core::telemetry::near::{STALE_BOUNDS_MS, Staleness};
+
+/// The most samples that wait for comparison. Further ones are dropped.
+const WAITING_MAX: usize = 32;
+
+/// A sampled hit.
+#[derive(Clone, Debug)]
+pub struct Sample {
+    /// The key that was read.
+    pub key: Box<[u8]>,
+    /// The version that was returned.
+    pub version: Version,
+    /// The time of the read, by the caller's clock.
+    pub at_us: u64,
+}
+
+/// Pending samples and a histogram of the measured staleness.
+#[derive(Default)]
+pub struct Meter {
+    waiting: Mutex<Vec<Sample>>,
+    compared: AtomicU64,
+    below: [AtomicU64; STALE_BOUNDS_MS.len()],
+    sum_ms: AtomicU64,
+    max_ms: AtomicU64,
+}
+
+impl Meter {
+    /// Queues a sample, unless the queue is full or locked.
+    #[cold]
+    pub(super) fn sample(&self, key: Key<'_>, version: Version, at_us: u64) {
+        if let Some(mut waiting) = self.waiting.try_lock()
+            && waiting.len() < WAITING_MAX
+        {
+            waiting.push(Sample {
+                key: key.bytes().into(),
+                version,
+                at_us,
+            });
+        }
+    }
+
+    /// Takes the pending samples.
+    pub fn take(&self) -> Vec<Sample> {
+        std::mem::take(&mut *self.waiting.lock())
+    }
+
+    /// Records how stale a hit was: 0 if no newer write existed.
+    pub fn note(&self, stale_ms: u64) {
+        self.compared.fetch_add(1, Ordering::Relaxed);
+        self.sum_ms.fetch_add(stale_ms, Ordering::Relaxed);
+        self.max_ms.fetch_max(stale_ms, Ordering::Relaxed);
+        if let Some(bound) = STALE_BOUNDS_MS.iter().position(|&bound| stale_ms <= bound) {
+            self.below[bound].fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn report(&self) -> Staleness {
+        let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        let compared = get(&self.compared);
+        let mut sum = 0;
+        let bound = self.below.iter().position(|count| {
+            sum += get(count);
+            sum * 1000 >= compared * 995
+        });
+        Staleness {
+            p995: bound.map_or(f64::INFINITY, |bound| STALE_BOUNDS_MS[bound] as f64 / 1e3),
+            compared,
+            stale: compared.saturating_sub(get(&self.below[0])),
+            max: get(&self.max_ms) as f64 / 1e3,
+            sum: get(&self.sum_ms) as f64 / 1e3,
+            counts: std::array::from_fn(|bound| get(&self.below[bound])),
+        }
+    }
+
+    pub(super) fn lock(&self) -> &RawLock {
+        raw(&self.waiting)
+    }
+}

@@ -1,0 +1,141 @@
+//! Measures what a near cache gains and costs, for `policy.rs`: its hits, the pushes that it receives, and the hits that
+//! it loses outside its scope.
+//!
+//! Invariant: a hit never waits here, and one that is not sampled writes nothing.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
+
+use super::policy::{Cause, Pace, Policy, Verdict, Window};
+use super::sampler::{Sampler, ticket};
+use super::scope::Scope;
+use dcc_core::model::key::Key;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
+
+/// A push of many keys counts once for each this many: the message costs far more than a key in it.
+const KEYS_PER_PUSH: usize = 32;
+
+/// The size of the table of the last reads outside the scope. Keys that share a slot hide some lost hits.
+const SLOTS: usize = 4096;
+
+#[derive(Default)]
+struct State {
+    policy: Policy,
+    hit_keys: Sampler,
+    pushed_keys: Sampler,
+    /// The counts when the window began.
+    hits_before: u64,
+    pushes_before: u64,
+}
+
+/// The measurements of one near cache.
+pub(super) struct Payoff {
+    /// `None` if the scope never changes.
+    pace: Option<Pace>,
+    state: Mutex<State>,
+    /// A copy of the limit of `hit_keys`.
+    ticket_limit: AtomicU64,
+    pushes: AtomicU64,
+    /// By key hash: the last key that was read outside the scope, mixed with its version.
+    last_read: Box<[AtomicU32]>,
+    lost_hits: AtomicU64,
+}
+
+impl Payoff {
+    pub(super) fn new(pace: Option<Pace>) -> Self {
+        Self {
+            pace,
+            state: Mutex::default(),
+            ticket_limit: AtomicU64::new(if pace.is_some() { u64::MAX } else { 0 }),
+            pushes: AtomicU64::new(0),
+            last_read: (0..SLOTS).map(|_| AtomicU32::new(0)).collect(),
+            lost_hits: AtomicU64::new(0),
+        }
+    }
+
+    /// Records a read that needed no server. `number` is its place in any running count.
+    #[inline]
+    pub(super) fn note_hit(&self, number: u64, key: Key<'_>) {
+        if ticket(number) < self.ticket_limit.load(Relaxed) {
+            self.sample_hit(ticket(number), key);
+        }
+    }
+
+    #[cold]
+    fn sample_hit(&self, ticket: u64, key: Key<'_>) {
+        if let Some(mut state) = self.state.try_lock() {
+            state.hit_keys.offer(ticket, key.bytes());
+            self.ticket_limit.store(state.hit_keys.limit(), Relaxed);
+        }
+    }
+
+    /// Records a push with these keys.
+    pub(super) fn note_push<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        for key in keys.step_by(KEYS_PER_PUSH) {
+            let number = self.pushes.fetch_add(1, Relaxed);
+            if self.pace.is_some() {
+                self.state.lock().pushed_keys.offer(ticket(number), key);
+            }
+        }
+    }
+
+    /// Records that a server has returned this timestamp for a key outside the scope.
+    pub(super) fn note_read_outside(&self, key: Key<'_>, timestamp: u64) {
+        let mark = ((key.hash().0 ^ ticket(timestamp)) >> 32) as u32;
+        if self.last_read[key.hash().0 as usize % SLOTS].swap(mark, Relaxed) == mark {
+            self.lost_hits.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Returns a new scope, if one is due. `hits` counts from the start of the process.
+    pub(super) fn review(&self, scope: &Scope, hits: u64, now_us: u64, random: impl FnOnce() -> u64) -> Option<Scope> {
+        let (pace, pushes, state) = (self.pace?, self.pushes(), &mut *self.state.lock());
+        let window = Window {
+            hits: hits.saturating_sub(state.hits_before),
+            pushes: pushes.saturating_sub(state.pushes_before),
+            hit_keys: &state.hit_keys,
+            pushed_keys: &state.pushed_keys,
+        };
+        let changed = match state
+            .policy
+            .review(pace, scope, &window, self.lost_hits.load(Relaxed), now_us, random)
+        {
+            Verdict::Wait => return None,
+            Verdict::Keep => None,
+            Verdict::Change(scope) => Some(scope),
+        };
+        let policy = std::mem::take(&mut state.policy);
+        self.begin_window(state, policy, hits);
+        changed
+    }
+
+    /// Forgets all measurements and decisions.
+    pub(super) fn reset(&self, hits: u64) {
+        if self.pace.is_some() {
+            self.begin_window(&mut self.state.lock(), Policy::default(), hits);
+        }
+    }
+
+    fn begin_window(&self, state: &mut State, policy: Policy, hits: u64) {
+        *state = State {
+            policy,
+            hits_before: hits,
+            pushes_before: self.pushes(),
+            ..State::default()
+        };
+        self.ticket_limit.store(u64::MAX, Relaxed);
+    }
+
+    pub(super) fn pushes(&self) -> u64 {
+        self.pushes.load(Relaxed)
+    }
+
+    /// Why the scope is not all keys.
+    pub(super) fn cause(&self) -> Option<Cause> {
+        self.state.lock().policy.cause.clone()
+    }
+
+    pub(super) fn lock(&self) -> &RawLock {
+        raw(&self.state)
+    }
+}

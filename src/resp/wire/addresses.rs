@@ -1,0 +1,86 @@
+//! Resolves a host name, and tries its addresses until one leads to a usable server. Every new connection resolves the name again.
+//!
+//! An address counts only once its handshake has succeeded. So a name still works if its first address hangs, is a replica, or
+//! now belongs to another service. Attempts overlap as in RFC 8305 (Happy Eyeballs), so a silent address costs little time.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+use socket2::SockAddr;
+
+use super::connection_error::ConnectionError;
+use super::endpoint::Address;
+use dcc_core::system::signals::begin;
+
+/// The longest head start of an address before the next one is tried too. RFC 8305 recommends this value.
+const HEAD_START_MAX: Duration = Duration::from_millis(250);
+
+/// The socket addresses of a server, in the resolver's order. The system's resolver has no timeout, so it runs on a thread.
+pub(super) fn resolve(address: &Address, deadline: Instant) -> io::Result<Vec<SockAddr>> {
+    let (host, port) = match address {
+        Address::Unix(path) => return Ok(vec![SockAddr::unix(path)?]),
+        Address::Tcp { host, port } => (host.clone(), *port),
+    };
+    if let Ok(address) = host.parse::<IpAddr>() {
+        return Ok(vec![SocketAddr::new(address, port).into()]);
+    }
+    let (sender, resolved) = channel();
+    let ask = move || {
+        // The caller may have given up.
+        let _ = sender.send(
+            (host.as_str(), port)
+                .to_socket_addrs()
+                .map(|all| all.map(SockAddr::from).collect()),
+        );
+    };
+    begin("cache-resolve", ask)?;
+    let left = deadline.saturating_duration_since(Instant::now());
+    resolved
+        .recv_timeout(left)
+        .map_err(|_| io::Error::other("its name was not resolved in time"))?
+}
+
+/// The first success of `attempt`, which must end by `deadline`. If all fail, a server's refusal is preferred as the error,
+/// because it says more than an address at which nothing answers.
+pub(super) fn first_usable<T: Send + 'static>(
+    addresses: Vec<SockAddr>,
+    deadline: Instant,
+    attempt: impl Fn(&SockAddr) -> Result<T, ConnectionError> + Send + Sync + 'static,
+) -> Result<T, ConnectionError> {
+    let count = u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
+    let head_start = HEAD_START_MAX.min(deadline.saturating_duration_since(Instant::now()) / count);
+    let (attempt, (sender, results), mut errors) = (Arc::new(attempt), channel(), Vec::new());
+    for address in addresses {
+        let (attempt, sender) = (Arc::clone(&attempt), sender.clone());
+        // A success that comes too late is dropped, which closes its connection.
+        begin("cache-connect", move || drop(sender.send(attempt(&address)))).map_err(|error| unreachable(&error))?;
+        match results.recv_timeout(head_start) {
+            Ok(Ok(opened)) => return Ok(opened),
+            Ok(Err(why)) => errors.push(why),
+            Err(_) => {}
+        }
+    }
+    drop(sender);
+    for result in results {
+        match result {
+            Ok(opened) => return Ok(opened),
+            Err(why) => errors.push(why),
+        }
+    }
+    let best = errors
+        .into_iter()
+        .max_by_key(|why| matches!(why, ConnectionError::Refused(_)));
+    Err(best.unwrap_or_else(|| ConnectionError::Down("the host has no address".into())))
+}
+
+/// The error for a name that was not resolved, or a socket that did not connect.
+pub(super) fn unreachable(error: &io::Error) -> ConnectionError {
+    ConnectionError::Down(match error.kind() {
+        ErrorKind::TimedOut => "connecting timed out".into(),
+        ErrorKind::ConnectionRefused => "connection refused, nothing listens there".into(),
+        _ => error.to_string().into(),
+    })
+}

@@ -1,0 +1,252 @@
+//! What a URL describes: a server's address, credentials, TLS options and database. `url.rs` parses it.
+//!
+//! Invariant: neither `Display` nor `Debug` shows a username or a password.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::credentials::{CredentialProvider, Credentials, Provider};
+
+/// What one URL names.
+#[derive(Clone, Debug)]
+pub enum Target {
+    /// A single server, a managed endpoint or a node of a cluster.
+    Server(Endpoint),
+    /// The primary that Sentinels report.
+    Sentinel {
+        /// At least one, with the Sentinels' own credentials and no database.
+        sentinels: Vec<Endpoint>,
+        /// The name under which the Sentinels monitor the primary.
+        service: String,
+        /// A template for [`Endpoint::at`], with the data nodes' credentials, TLS options and database. Its address is
+        /// the first Sentinel's.
+        primary: Endpoint,
+    },
+}
+
+impl Target {
+    /// Authenticates at the data nodes with this provider instead of the URL's password. Sentinels keep their own.
+    #[must_use]
+    pub fn with_credentials(mut self, provider: Arc<dyn CredentialProvider>) -> Self {
+        let (Self::Server(endpoint) | Self::Sentinel { primary: endpoint, .. }) = &mut self;
+        endpoint.provider = Some(Provider(provider));
+        self
+    }
+
+    /// Whether it is a Unix socket.
+    pub const fn is_local(&self) -> bool {
+        self.data_node().is_local()
+    }
+
+    /// The URL's `socket_timeout`.
+    pub const fn timeout(&self) -> Option<Duration> {
+        self.data_node().timeout
+    }
+
+    /// The URL's `socket_connect_timeout`.
+    pub const fn connect_timeout(&self) -> Option<Duration> {
+        self.data_node().connect_timeout
+    }
+
+    const fn data_node(&self) -> &Endpoint {
+        let (Self::Server(endpoint) | Self::Sentinel { primary: endpoint, .. }) = self;
+        endpoint
+    }
+}
+
+/// One server and how to connect to it. `Display` gives its address and database as a URL, without credentials or options.
+///
+/// ```
+/// # use dcc_resp::wire::Endpoint;
+/// let endpoint: Endpoint = "rediss://app:secret@[::1]:6380/0?cacert=/etc/ca.pem".parse()?;
+/// assert_eq!(endpoint.to_string(), "valkeys://[::1]:6380");
+/// # Ok::<(), dcc_resp::wire::WrongUrl>(())
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+pub struct Endpoint {
+    pub(super) address: Address,
+    /// The URL's credentials.
+    pub(super) login: Option<Credentials>,
+    pub(super) provider: Option<Provider>,
+    pub(super) tls: Option<TlsOptions>,
+    pub(super) database: u32,
+    pub(super) timeout: Option<Duration>,
+    pub(super) connect_timeout: Option<Duration>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Address {
+    Tcp { host: String, port: u16 },
+    Unix(PathBuf),
+}
+
+/// Which servers to trust, and the client's certificate. Files are in PEM format.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct TlsOptions {
+    pub(super) ca_file: Option<PathBuf>,
+    pub(super) ca_folder: Option<PathBuf>,
+    /// `cacert=` replaces the system's CA certificates; redis-py's options add to them.
+    pub(super) replaces_system_cas: bool,
+    /// The client's certificate and its key.
+    pub(super) identity: Option<(PathBuf, PathBuf)>,
+    pub(super) verification: Verification,
+    /// The host and port in the user's URL. [`Endpoint::at`] keeps them.
+    pub(super) origin: Option<(String, u16)>,
+    /// All hosts that the user listed for this deployment.
+    pub(super) listed_hosts: Vec<String>,
+}
+
+/// How much of a server's certificate is checked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Verification {
+    #[default]
+    Full,
+    /// `ssl_check_hostname=false`.
+    ChainOnly,
+    /// `ssl_cert_reqs=none`.
+    Off,
+}
+
+impl Endpoint {
+    /// Whether it is a Unix socket.
+    pub const fn is_local(&self) -> bool {
+        matches!(self.address, Address::Unix(_))
+    }
+
+    /// Its host name or IP address; `None` for a Unix socket.
+    pub fn host(&self) -> Option<&str> {
+        match &self.address {
+            Address::Tcp { host, .. } => Some(host),
+            Address::Unix(_) => None,
+        }
+    }
+
+    /// Its port; `None` for a Unix socket.
+    pub const fn port(&self) -> Option<u16> {
+        match self.address {
+            Address::Tcp { port, .. } => Some(port),
+            Address::Unix(_) => None,
+        }
+    }
+
+    /// This endpoint with the credentials of `other`.
+    #[must_use]
+    pub fn with_login_of(self, other: &Self) -> Self {
+        Self {
+            login: other.login.clone(),
+            provider: other.provider.clone(),
+            ..self
+        }
+    }
+
+    /// Whether connections use TLS.
+    pub const fn has_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// The database that connections select.
+    pub const fn database(&self) -> u32 {
+        self.database
+    }
+
+    /// Whether it has credentials, from its URL or from a provider.
+    pub const fn has_login(&self) -> bool {
+        self.login.is_some() || self.provider.is_some()
+    }
+
+    /// Another node of the same deployment: same credentials, TLS options and database. If `host` is an IP address, its
+    /// certificate may match either that address or a host name in the user's URLs.
+    #[must_use]
+    pub fn at(&self, host: &str, port: u16) -> Self {
+        Self {
+            address: Address::Tcp {
+                host: host.to_owned(),
+                port,
+            },
+            ..self.clone()
+        }
+    }
+
+    /// This endpoint as a node of the deployment that the user listed as `listed`. Where it, or a node made by [`Endpoint::at`],
+    /// is reached by IP address, the certificate may match any host name in that list.
+    #[must_use]
+    pub fn among(mut self, listed: &[Self]) -> Self {
+        if let Some(tls) = &mut self.tls {
+            tls.listed_hosts = listed.iter().filter_map(Self::host).map(str::to_owned).collect();
+        }
+        self
+    }
+
+    /// This address and database with the credentials and TLS options of `other`: for a fleet member that the user did not
+    /// name. The result uses TLS if either does, unless it is a Unix socket.
+    #[must_use]
+    pub fn let_in_as(&self, other: &Self) -> Self {
+        let tls = other.tls.as_ref().or(self.tls.as_ref()).filter(|_| !self.is_local());
+        // Fleet members are independent servers, so one's certificate is not valid for another.
+        let tls = tls.map(|tls| TlsOptions {
+            origin: None,
+            listed_hosts: Vec::new(),
+            ..tls.clone()
+        });
+        Self {
+            address: self.address.clone(),
+            database: self.database,
+            tls,
+            ..other.clone()
+        }
+    }
+
+    /// The names that the server's certificate may have. The first is sent as SNI.
+    pub(super) fn certificate_names(&self) -> Vec<&str> {
+        let is_ip = |host: &str| host.parse::<IpAddr>().is_ok();
+        let tls = self.tls.iter().filter(|_| self.host().is_some_and(is_ip));
+        let listed = tls.flat_map(|tls| tls.origin.iter().map(|(host, _)| host).chain(&tls.listed_hosts));
+        listed
+            .map(String::as_str)
+            .filter(|host| !is_ip(host))
+            .chain(self.host())
+            .collect()
+    }
+
+    /// The version of [`Endpoint::credentials`]. Read it first, so that a change in between is not missed.
+    pub(super) fn credentials_version(&self) -> u64 {
+        self.provider.as_ref().map_or(0, |provider| provider.0.version())
+    }
+
+    /// The credentials to send now.
+    pub(super) fn credentials(&self) -> Option<Credentials> {
+        let Some(provider) = &self.provider else {
+            return self.login.clone();
+        };
+        let Credentials { username, password } = provider.0.credentials();
+        Some(Credentials {
+            username: username.or_else(|| self.login.as_ref()?.username.clone()),
+            password,
+        })
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = if self.has_tls() { "valkeys" } else { "valkey" };
+        match &self.address {
+            Address::Tcp { host, port } if host.contains(':') => write!(f, "{scheme}://[{host}]:{port}")?,
+            Address::Tcp { host, port } => write!(f, "{scheme}://{host}:{port}")?,
+            Address::Unix(path) => write!(f, "unix://{}", path.display())?,
+        }
+        match self.database {
+            0 => Ok(()),
+            database if self.is_local() => write!(f, "?db={database}"),
+            database => write!(f, "/{database}"),
+        }
+    }
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Endpoint({self})")
+    }
+}

@@ -1,0 +1,401 @@
+//! The first round trip of a connection. It authenticates, selects the database, loads the scripts and learns what the server
+//! is. A server that cannot hold a cache is refused here, with advice.
+//!
+//! `CLIENT`, `INFO` and `CONFIG GET` may fail: managed services and ACL rules often forbid them. So a user who logs in first
+//! checks the permission for `CONFIG GET`, which costs the first connection a second round trip if it is granted.
+
+use std::io::ErrorKind;
+use std::time::Instant;
+
+use super::certificates::explain;
+use super::connection_error::ConnectionError;
+use super::credentials::Credentials;
+use super::inbox::Inbox;
+use super::permissions::{CONFIG_CHECK, ConfigAccess, Permissions};
+use super::server_error::{ServerError, ServerErrorKind, Trouble};
+use super::settings::{Accepts, Mode, ServerInfo, Settings};
+use super::stream::Stream;
+use crate::codec::{Commands, Reply};
+use dcc_core::model::text::{file_artifact, trim};
+
+/// A fleet's hinted handoff uses `HRANDFIELD`. Everything else needs only RESP3, which came with Redis 6.0.
+const FLEET_VERSION_MIN: (u32, u32) = (6, 2);
+
+/// The settings that limit the size of a value. Redis 6 takes one name per `CONFIG GET`.
+const SIZE_LIMITS: [&[u8]; 2] = [b"proto-max-bulk-len", b"client-query-buffer-limit"];
+
+const SILENT: &str = "it accepted the connection but does not reply: it hangs, or is another service";
+
+/// A proxy also does this while its server is away.
+const CLOSED: &str = "it accepted the connection and closed it: it is restarting, or speaks TLS (valkeys://), or is a proxy \
+                      without RESP3, or is another service";
+
+/// How much of another service's reply an error shows.
+const SHOWN_CHARS_MAX: usize = 60;
+
+/// What a command of the handshake is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Hello,
+    Name,
+    Select,
+    Info,
+    ConfigCheck,
+    SizeLimit,
+    NoTouch,
+    Persistence,
+    Script,
+    Ping,
+}
+
+/// Commands, and what each is for.
+#[derive(Default)]
+struct Pipeline {
+    commands: Commands,
+    steps: Vec<Step>,
+}
+
+impl Pipeline {
+    fn add(&mut self, step: Step, name: &[u8], arguments: &[&[u8]]) {
+        self.steps.push(step);
+        self.commands.command(name, arguments.len());
+        for argument in arguments {
+            self.commands.argument(argument);
+        }
+    }
+
+    fn add_size_limits(&mut self) {
+        for name in SIZE_LIMITS {
+            self.add(Step::SizeLimit, b"CONFIG", &[b"GET", name]);
+        }
+    }
+}
+
+/// The handshake of one connection.
+pub(super) struct Handshake<'a> {
+    pub(super) login: Option<&'a Credentials>,
+    pub(super) database: u32,
+    pub(super) settings: &'a Settings,
+    pub(super) permissions: &'a Permissions,
+}
+
+impl Handshake<'_> {
+    /// Fails with [`ConnectionError::Lost`] if the connection was closed, so that a new one may work.
+    pub(super) fn run(
+        &self,
+        stream: &Stream,
+        inbox: &mut Inbox,
+        deadline: Instant,
+    ) -> Result<ServerInfo, ConnectionError> {
+        let mut info = ServerInfo::default();
+        let mut exchange = |Pipeline { commands, steps }, deadline| {
+            stream
+                .write(commands.bytes(), deadline)
+                .map_err(|cut| ConnectionError::of(&cut.error))?;
+            for step in steps {
+                let reply = next(stream, inbox, self.login, deadline)?;
+                self.note_permission(step, reply);
+                read(step, reply, self.settings.accepts, &mut info).map_err(|error| self.with_login(error))?;
+            }
+            Ok::<(), ConnectionError>(())
+        };
+        let first = self.first_pipeline();
+        let checks_config = first.steps.contains(&Step::ConfigCheck);
+        exchange(first, deadline)?;
+        if checks_config && self.permissions.config() == ConfigAccess::Allowed {
+            let mut second = Pipeline::default();
+            second.add_size_limits();
+            // A distant server may have needed nearly all the time for the first round trip.
+            exchange(second, deadline.max(Instant::now() + self.settings.connect_timeout / 2))?;
+        }
+        if self.settings.run != 0 && info.run() != 0 && info.run() != self.settings.run {
+            return Err(ServerError::other_process().into());
+        }
+        info.denies_cluster_info = self.permissions.denies_cluster_info();
+        Ok(info)
+    }
+
+    fn first_pipeline(&self) -> Pipeline {
+        let (mut pipeline, name) = (Pipeline::default(), self.settings.name.as_bytes());
+        let mut hello: Vec<&[u8]> = vec![b"3"];
+        if let Some(login) = self.login {
+            hello.extend([b"AUTH", login.username().as_bytes(), login.password.as_bytes()]);
+        }
+        if self.settings.accepts == Accepts::Sentinel {
+            // The advised rule for a Sentinel's user has neither CLIENT nor INFO.
+            hello.extend([b"SETNAME", name]);
+            pipeline.add(Step::Hello, b"HELLO", &hello);
+            if !self.is_named_user() {
+                pipeline.add(Step::Info, b"INFO", &[b"server"]);
+            }
+        } else {
+            pipeline.add(Step::Hello, b"HELLO", &hello);
+            pipeline.add(Step::Name, b"CLIENT", &[b"SETNAME", name]);
+            self.add_for_data_node(&mut pipeline);
+        }
+        // A server that is loading its dataset answers all of the above.
+        pipeline.add(Step::Ping, b"PING", &[]);
+        pipeline
+    }
+
+    fn add_for_data_node(&self, pipeline: &mut Pipeline) {
+        // The connection that loads the scripts always asks, because a fleet needs its `run_id` once INFO is allowed.
+        let asks_info = !self.settings.scripts.is_empty() || !self.permissions.was_info_denied();
+        if asks_info {
+            pipeline.add(Step::Info, b"INFO", &[b"server"]);
+        }
+        if self.database != 0 {
+            pipeline.add(Step::Select, b"SELECT", &[self.database.to_string().as_bytes()]);
+        }
+        match self.permissions.config() {
+            ConfigAccess::Denied => {}
+            ConfigAccess::Unknown if self.login.is_some() => {
+                pipeline.add(Step::ConfigCheck, b"EVAL", &[CONFIG_CHECK, b"0"])
+            }
+            ConfigAccess::Unknown | ConfigAccess::Allowed => pipeline.add_size_limits(),
+        }
+        pipeline.add(Step::NoTouch, b"CLIENT", &[b"NO-TOUCH", b"OFF"]);
+        if asks_info {
+            pipeline.add(Step::Persistence, b"INFO", &[b"persistence"]);
+        }
+        for script in &self.settings.scripts {
+            pipeline.add(Step::Script, b"SCRIPT", &[b"LOAD", script.as_bytes()]);
+        }
+    }
+
+    fn is_named_user(&self) -> bool {
+        self.login.is_some_and(|login| login.username() != "default")
+    }
+
+    fn note_permission(&self, step: Step, reply: Reply<'_>) {
+        let error = if let Reply::Error(error) = reply {
+            Some(ServerError::of(error).kind)
+        } else {
+            None
+        };
+        let is_allowed = match (step, error) {
+            (Step::Info, Some(ServerErrorKind::NoPermission)) => return self.permissions.deny_info(),
+            (Step::SizeLimit, Some(ServerErrorKind::NoPermission)) => false,
+            (Step::ConfigCheck, None) => {
+                self.permissions
+                    .set_denies_cluster_info(matches!(reply, Reply::Number(2 | 3)));
+                matches!(reply, Reply::Number(1 | 3))
+            }
+            // The server cannot check. The default user is rarely restricted.
+            (Step::ConfigCheck, Some(kind)) if kind.trouble() != Trouble::Passing => !self.is_named_user(),
+            _ => return,
+        };
+        self.permissions.set_config(if is_allowed {
+            ConfigAccess::Allowed
+        } else {
+            ConfigAccess::Denied
+        });
+    }
+
+    /// The error as it is explained to a user who gave this login.
+    fn with_login(&self, error: ServerError) -> ServerError {
+        let kind = match self.login.map(|login| login.password.is_empty()) {
+            Some(true) if error.kind.is_authentication() => ServerErrorKind::NoPassword,
+            // HELLO carried the password. A proxy that asks for it all the same does not know HELLO.
+            Some(false) if error.kind == ServerErrorKind::NoPassword => ServerErrorKind::TooOld,
+            _ => error.kind,
+        };
+
+        let mut message = without_password(&error.said, self.login);
+        if matches!(kind, ServerErrorKind::WrongPassword | ServerErrorKind::SentinelLogin)
+            && let Some(artifact) = self
+                .login
+                .and_then(|login| file_artifact(trim(&login.password).as_bytes()))
+        {
+            message = format!("{message} The password {artifact}: save it as UTF-8");
+        }
+        ServerError { kind, said: message }
+    }
+}
+
+/// The `AUTH` command for an open connection. If it fails, the connection stays authenticated as before, so credentials
+/// with two forms are sent in both.
+pub(super) fn auth(login: &Credentials) -> Commands {
+    let mut commands = Commands::default();
+    for form in login.trimmed().iter().chain([login]) {
+        commands
+            .command(b"AUTH", 2)
+            .argument(form.username().as_bytes())
+            .argument(form.password.as_bytes());
+    }
+    commands
+}
+
+/// Whether an unclassified reply to `HELLO` rejects the command itself. Each proxy has its own words for that.
+fn rejects_hello(error: &ServerError) -> bool {
+    let said = error.said.to_ascii_lowercase();
+    [
+        "hello",
+        "proto",
+        "resp3",
+        "resp2",
+        "command",
+        "support",
+        "syntax",
+        "invalid request",
+    ]
+    .iter()
+    .any(|word| said.contains(word))
+}
+
+fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
+    if let Reply::Error(error) = reply {
+        let error = ServerError::of(error);
+        let kind = match (step, error.kind) {
+            (Step::Hello, ServerErrorKind::UnknownCommand) => ServerErrorKind::TooOld,
+            (Step::Hello, ServerErrorKind::Other) if rejects_hello(&error) => ServerErrorKind::TooOld,
+            (Step::Hello, kind) if kind.is_authentication() && accepts == Accepts::Sentinel => {
+                ServerErrorKind::SentinelLogin
+            }
+            (Step::Select, ServerErrorKind::Other | ServerErrorKind::UnknownCommand) => ServerErrorKind::Database,
+            (Step::Script, ServerErrorKind::Other | ServerErrorKind::UnknownCommand) => ServerErrorKind::NoScripting,
+            (Step::Hello | Step::Select | Step::Script, kind) => kind,
+            // A server that refuses only writes, or only PING, can still be read.
+            (Step::Ping, kind) if kind.trouble() == Trouble::Passing => kind,
+            _ => return Ok(()),
+        };
+        return Err(ServerError { kind, ..error });
+    }
+    match step {
+        Step::Hello => hello(reply, accepts, info)?,
+        Step::Info => info.run_id = reply.bytes().and_then(run_id),
+        Step::SizeLimit => info.value_bytes_max = info.value_bytes_max.into_iter().chain(size_limit(reply)).min(),
+        Step::NoTouch => info.has_no_touch = true,
+        Step::Persistence => {
+            let (text, empty) = (
+                text(reply),
+                ["loading:0", "aof_enabled:0", "rdb_last_load_keys_loaded:0"],
+            );
+            info.started_empty = empty.iter().all(|field| text.lines().any(|line| line == *field));
+        }
+        Step::Script => info.scripts.push(text(reply)),
+        Step::Name | Step::ConfigCheck | Step::Select | Step::Ping => {}
+    }
+    Ok(())
+}
+
+/// Waits for the next reply, which may come from another kind of service.
+fn next<'a>(
+    stream: &Stream,
+    inbox: &'a mut Inbox,
+    login: Option<&Credentials>,
+    deadline: Instant,
+) -> Result<Reply<'a>, ConnectionError> {
+    let range = loop {
+        match inbox.next() {
+            Ok(Some(range)) => break range,
+            Ok(None) => {}
+            Err(_) => {
+                let detail = format!("it replied {:?}", shown(inbox.rest(), login));
+                return Err(ServerError::found(ServerErrorKind::Foreign, detail).into());
+            }
+        }
+        match inbox.fill(stream, deadline) {
+            Ok(0) => return Err(ConnectionError::Lost(CLOSED.into())),
+            Ok(_) => {}
+            Err(error) => {
+                return Err(match error.kind() {
+                    ErrorKind::TimedOut => ConnectionError::Down(SILENT.into()),
+                    ErrorKind::ConnectionReset => ConnectionError::Lost(CLOSED.into()),
+                    // With TLS 1.3, a server rejects the client's certificate only after the TLS handshake.
+                    ErrorKind::InvalidData => explain(&error).into(),
+                    _ => ConnectionError::of(&error),
+                });
+            }
+        }
+    };
+    Ok(Reply::of(inbox.bytes(range)))
+}
+
+fn hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
+    let fields = match reply {
+        Reply::Map(fields) => fields,
+        Reply::List(_) => {
+            return Err(ServerError::found(
+                ServerErrorKind::TooOld,
+                "it answered HELLO 3 in RESP2",
+            ));
+        }
+        _ => {
+            return Err(ServerError::found(
+                ServerErrorKind::Foreign,
+                "its reply to HELLO is not a RESP3 map",
+            ));
+        }
+    };
+    let (mut mode, mut role) = (String::new(), String::new());
+    for (key, value) in fields.pairs() {
+        match (key.bytes().unwrap_or_default(), value) {
+            (b"server", _) => info.software = text(value),
+            (b"version", _) => info.version = text(value),
+            (b"id", Reply::Number(id)) => info.connection_id = id,
+            (b"mode", _) => mode = text(value),
+            (b"role", _) => role = text(value),
+            _ => {}
+        }
+    }
+    info.mode = match mode.as_str() {
+        "cluster" => Mode::Cluster,
+        "sentinel" => Mode::Sentinel,
+        _ => Mode::Standalone,
+    };
+    let kind = match (accepts, info.mode) {
+        (Accepts::Sentinel, Mode::Sentinel) | (Accepts::Deployment, Mode::Cluster) => return Ok(()),
+        (Accepts::Sentinel, _) => ServerErrorKind::NotSentinel,
+        (_, Mode::Sentinel) => ServerErrorKind::Sentinel,
+        (_, Mode::Cluster) => ServerErrorKind::Cluster,
+        _ if matches!(role.as_str(), "replica" | "slave") => ServerErrorKind::Replica,
+        (Accepts::Standalone, _) if is_too_old_for_fleet(info) => ServerErrorKind::TooOld,
+        _ => return Ok(()),
+    };
+    Err(ServerError::found(
+        kind,
+        format!("{} {}, {mode}, {role}", info.software, info.version),
+    ))
+}
+
+/// Other software has version numbers of its own, so only Redis is checked.
+fn is_too_old_for_fleet(info: &ServerInfo) -> bool {
+    info.software == "redis" && info.release() < FLEET_VERSION_MIN
+}
+
+fn text(reply: Reply<'_>) -> String {
+    String::from_utf8_lossy(reply.bytes().unwrap_or_default()).into_owned()
+}
+
+fn run_id(info: &[u8]) -> Option<String> {
+    let info = std::str::from_utf8(info).ok()?;
+    info.lines()
+        .find_map(|line| line.strip_prefix("run_id:"))
+        .map(str::to_owned)
+}
+
+fn size_limit(reply: Reply<'_>) -> Option<u64> {
+    let (Reply::Map(setting) | Reply::List(setting)) = reply else {
+        return None;
+    };
+    text(setting.pairs().next()?.1).parse().ok().filter(|&bytes| bytes > 0)
+}
+
+/// The start of another service's reply. It may echo the request, so it is cut before `AUTH`.
+fn shown(reply: &[u8], login: Option<&Credentials>) -> String {
+    let auth = reply
+        .windows(4)
+        .position(|word| word.eq_ignore_ascii_case(b"AUTH"))
+        .filter(|_| login.is_some());
+    let reply = String::from_utf8_lossy(&reply[..auth.unwrap_or(reply.len())]);
+    without_password(&reply, login).chars().take(SHOWN_CHARS_MAX).collect()
+}
+
+/// Some servers echo the arguments of a command that they reject, with spaces in place of line ends.
+fn without_password(text: &str, login: Option<&Credentials>) -> String {
+    match login.map(|login| trim(&login.password)) {
+        Some(password) if !password.is_empty() => text.replace(password, "***"),
+        _ => text.to_owned(),
+    }
+}

@@ -1,0 +1,99 @@
+//! Disconnects the sockets that a forked child inherits. The child must not write to them, and holding them would keep
+//! the connections open after the parent exits. Each descriptor stays allocated until its owner closes it.
+//! ```text
+//!   parent:  7 -> connection to a server
+//!   child:   7 -> connection to the same server    ->    7 -> an unconnected socket
+//! ```
+//!
+//! Invariant: this sends nothing, not even a TLS `close_notify`.
+
+#[cfg(unix)]
+pub(super) use of_unix::{Entry, watch};
+
+#[cfg(not(unix))]
+pub(super) struct Entry;
+
+#[cfg(not(unix))]
+pub(super) const fn watch() {}
+
+#[cfg(not(unix))]
+impl Entry {
+    pub(super) fn new<T>(_socket: &T) -> Self {
+        Self
+    }
+}
+
+#[cfg(unix)]
+mod of_unix {
+    use std::os::fd::{AsRawFd, RawFd};
+    use std::sync::{Arc, OnceLock, Weak};
+
+    use socket2::{Domain, Socket, Type};
+
+    use dcc_core::system::fork::{Forked, register};
+    use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw};
+
+    /// The descriptors of this process's sockets.
+    struct Sockets(Mutex<Vec<RawFd>>);
+
+    impl Forked for Sockets {
+        fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
+            each(raw(&self.0));
+        }
+
+        fn in_child(&self, is_whole: bool, _: &OnlyThread) {
+            if !is_whole {
+                return;
+            }
+            let inherited = std::mem::take(&mut *self.0.lock());
+            if inherited.is_empty() {
+                return;
+            }
+            let Ok(nowhere) = Socket::new(Domain::UNIX, Type::STREAM, None) else {
+                return;
+            };
+            for socket in inherited {
+                // Safety: both descriptors are open, and no thread of this process uses the second.
+                #[expect(unsafe_code, reason = "a thread of the parent may still own it")]
+                unsafe {
+                    libc::dup2(nowhere.as_raw_fd(), socket);
+                }
+            }
+        }
+    }
+
+    fn sockets() -> &'static Arc<Sockets> {
+        static SOCKETS: OnceLock<Arc<Sockets>> = OnceLock::new();
+        SOCKETS.get_or_init(|| {
+            let sockets = Arc::new(Sockets(Mutex::new(Vec::new())));
+            let weak: Weak<Sockets> = Arc::downgrade(&sockets);
+            register(weak);
+            sockets
+        })
+    }
+
+    /// Registers the fork handler, even before there is a socket.
+    pub(in crate::wire) fn watch() {
+        sockets();
+    }
+
+    /// A socket's registration. Drop it before closing the socket, because the descriptor may be reused at once.
+    pub(in crate::wire) struct Entry(RawFd);
+
+    impl Entry {
+        pub(in crate::wire) fn new(socket: &impl AsRawFd) -> Self {
+            let number = socket.as_raw_fd();
+            sockets().0.lock().push(number);
+            Self(number)
+        }
+    }
+
+    impl Drop for Entry {
+        fn drop(&mut self) {
+            let mut all = sockets().0.lock();
+            if let Some(at) = all.iter().position(|socket| *socket == self.0) {
+                all.swap_remove(at);
+            }
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Keeps an oversized request from harming other calls.
+//!
+//! A server closes the connection when a request exceeds its limit, and many managed services do not reveal the limit. So a
+//! large request of a size that has not yet worked is a *trial*: it gets a connection of its own.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use super::connection_error::ConnectionError;
+use super::server_error::{ServerError, ServerErrorKind};
+use super::settings::ServerInfo;
+use crate::codec::{Commands, Reply};
+
+/// Every server accepts a command of this size: `proto-max-bulk-len` and `client-query-buffer-limit` are at least 1 MiB.
+const SAFE_BYTES: usize = 1_000_000;
+
+/// What this process has learned about one server's limit.
+#[derive(Default)]
+pub(super) struct SizeLimit {
+    /// The longest command that the server has accepted.
+    accepted_bytes: AtomicUsize,
+    /// The last trial lost its connection.
+    was_closed: AtomicBool,
+}
+
+/// A request that may exceed the server's limit.
+pub(super) struct Trial {
+    limit: Arc<SizeLimit>,
+    command_bytes: usize,
+    argument_bytes: usize,
+}
+
+impl SizeLimit {
+    /// Returns a trial if `commands` need a connection of their own.
+    ///
+    /// # Errors
+    /// [`ServerErrorKind::TooLarge`] if an argument exceeds the limit that the server has stated.
+    pub(super) fn check(
+        self: &Arc<Self>,
+        commands: &Commands,
+        info: impl FnOnce() -> Option<Arc<ServerInfo>>,
+    ) -> Result<Option<Trial>, ConnectionError> {
+        let (command_bytes, argument_bytes) = (commands.longest_command(), commands.longest_argument());
+        if command_bytes <= SAFE_BYTES || command_bytes <= self.accepted_bytes.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        match info().and_then(|info| info.value_bytes_max) {
+            Some(max) if argument_bytes as u64 > max => Err(over_limit(argument_bytes, max)),
+            _ => Ok(Some(Trial {
+                limit: Arc::clone(self),
+                command_bytes,
+                argument_bytes,
+            })),
+        }
+    }
+
+    /// Called when a connection is lost: the limit may have been lowered, or another server may answer next.
+    pub(super) fn reset(&self) {
+        self.accepted_bytes.store(0, Ordering::Relaxed);
+    }
+}
+
+impl Trial {
+    /// Whether `reply` rejects a request for its size.
+    pub(super) fn is_rejection(reply: Reply<'_>) -> bool {
+        matches!(reply, Reply::Error(error) if ServerError::of(error).kind == ServerErrorKind::TooLarge)
+    }
+
+    /// Records that the server accepted the request.
+    pub(super) fn accepted(&self) {
+        self.limit
+            .accepted_bytes
+            .fetch_max(self.command_bytes, Ordering::Relaxed);
+        self.limit.was_closed.store(false, Ordering::Relaxed);
+    }
+
+    /// The error to report for a failed trial. `info` is from the trial's own handshake.
+    pub(super) fn failed(&self, why: ConnectionError, info: &ServerInfo) -> ConnectionError {
+        if !matches!(why, ConnectionError::Lost(_)) {
+            return why;
+        }
+        match info.value_bytes_max {
+            Some(max) if self.argument_bytes as u64 > max => over_limit(self.argument_bytes, max),
+            // Within the stated limit, one lost connection may be chance. A second one points to a proxy's lower limit.
+            Some(_) if !self.limit.was_closed.swap(true, Ordering::Relaxed) => why,
+            _ => too_large(format!(
+                "the server closed the connection on a request of {} bytes",
+                self.command_bytes
+            )),
+        }
+    }
+}
+
+fn over_limit(bytes: usize, bytes_max: u64) -> ConnectionError {
+    too_large(format!("{bytes} bytes, and the limit is {bytes_max}"))
+}
+
+fn too_large(detail: String) -> ConnectionError {
+    ServerError::found(ServerErrorKind::TooLarge, detail).into()
+}

@@ -1,0 +1,21 @@
+//! Deterministic simulation: runs the real code under seeded fault injection. The same seed always gives the same run.
+//! ```text
+//!   seed  ->  swarm: sizes, faults, calls  ->  world: real nodes, faulty network, virtual time  ->  oracle: checks invariants
+//!                     ^                                                                             |
+//!                     +------------------- shrink: fewer faults that still fail  <------------------+
+//! ```
+
+#![forbid(unsafe_code)]
+
+pub mod full_cache;
+pub mod oracle;
+#[cfg(feature = "fleet")]
+pub mod servers;
+mod shrink;
+pub mod swarm;
+pub mod world;
+
+pub use oracle::Violation;
+pub use shrink::shrink;
+pub use swarm::{Options, Trial, run, run_until_over, run_with, trial};
+pub use world::{Counts, Fault, Operation, World};
