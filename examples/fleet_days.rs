@@ -13,10 +13,8 @@ use distributed_consistent_cache::simulation::servers::{Workload, deployment, fl
 
 fn main() {
     let numbers: Vec<u64> = std::env::args().skip(1).filter_map(|word| word.parse().ok()).collect();
-    let (first, seeds) = (
-        numbers.first().copied().unwrap_or(0),
-        numbers.get(1).copied().unwrap_or(1),
-    );
+    let first = numbers.first().copied().unwrap_or(0);
+    let seeds = numbers.get(1).copied().unwrap_or(1);
     let is_deployment = std::env::args().any(|word| word == "--deployment");
     let workload = if std::env::args().any(|word| word == "--basic") {
         Workload::Basic
@@ -33,7 +31,11 @@ fn main() {
         println!("{ended:?}");
         return;
     }
-    let (began, mut broken, mut events, mut writes, mut hits) = (Instant::now(), 0_u64, 0, 0, 0);
+    let began = Instant::now();
+    let mut broken = 0_u64;
+    let mut events = 0;
+    let mut writes = 0;
+    let mut hits = 0;
     for seed in first..first + seeds {
         match if is_deployment {
             deployment::run(seed, workload)

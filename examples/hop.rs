@@ -58,7 +58,8 @@ fn median(mut times: Vec<Duration>) -> f64 {
 fn main() {
     let url = std::env::args().nth(1).expect("the URL of a server, with its port");
     let server = Server::new(url.parse().expect("a URL"), Settings::default());
-    let (mut put, mut commands) = (Commands::default(), Commands::default());
+    let mut put = Commands::default();
+    let mut commands = Commands::default();
     put.command(b"SET", 2).argument(b"hop").argument(&[b'x'; 100]);
     commands.command(b"GET", 1).argument(b"hop");
     let deadline = Instant::now() + TIMEOUT;
@@ -66,7 +67,9 @@ fn main() {
     server.receive(sent, deadline, &mut |_, _| {}).expect("an answer");
 
     let mut socket = raw(&url);
-    let (mut alone, mut through, mut reply) = (Vec::new(), Vec::new(), [0; 4096]);
+    let mut alone = Vec::new();
+    let mut through = Vec::new();
+    let mut reply = [0; 4096];
     for _ in 0..ROUNDS {
         timed(&mut alone, || {
             socket.write_all(commands.bytes()).expect("written");
@@ -74,7 +77,8 @@ fn main() {
         });
         timed(&mut through, || get(&server, &commands));
     }
-    let (alone, through) = (median(alone), median(through));
+    let alone = median(alone);
+    let through = median(through);
     println!(
         "1 thread: raw socket {alone:.1} us, here {through:.1} us, {:.2} times as long (medians)",
         through / alone

@@ -12,7 +12,8 @@ fn main() {
     let mut arguments = std::env::args()
         .skip(1)
         .map(|argument| argument.parse::<u64>().expect("a number"));
-    let (first, seeds) = (arguments.next().unwrap_or(0), arguments.next().unwrap_or(1000));
+    let first = arguments.next().unwrap_or(0);
+    let seeds = arguments.next().unwrap_or(1000);
     let started = Instant::now();
     let of_seed = |seed, _: &_| run(seed, Options::default()).map_err(|violation| (seed, violation));
     let mut results = Vec::new();
@@ -20,7 +21,8 @@ fn main() {
         results.extend(result);
         true
     });
-    let (mut events, mut outgrown) = (0, 0);
+    let mut events = 0;
+    let mut outgrown = 0;
     let mut rounds = Vec::new();
     let mut broken = 0;
     for result in results {

@@ -112,10 +112,14 @@ fn write_in_progress_sends_no_repair_after_a_clear() {
 
 #[test]
 fn clear_completes_during_writes_and_node_failures_and_later_puts_survive() {
-    let (cache, is_over, puts) = (cache(5, 2), AtomicBool::new(false), AtomicUsize::new(0));
+    let cache = cache(5, 2);
+    let is_over = AtomicBool::new(false);
+    let puts = AtomicUsize::new(0);
     std::thread::scope(|threads| {
         for writer in 0..4 {
-            let (cache, is_over, puts) = (&cache, &is_over, &puts);
+            let cache = &cache;
+            let is_over = &is_over;
+            let puts = &puts;
             threads.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
                     let number = puts.fetch_add(1, Ordering::Relaxed);

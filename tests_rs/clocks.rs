@@ -96,7 +96,8 @@ fn remove_by_clock_takes_the_stored_timestamp_if_that_is_in_another_unit() {
         }
     }
     // For an unknown key, or one written by the clock, the tombstone has the clock's timestamp and rejects a late fill.
-    let (before, stamp) = (hybrid_clock::now(), hybrid_clock::now());
+    let before = hybrid_clock::now();
+    let stamp = hybrid_clock::now();
     cluster
         .remove_by_clock(key("never there"), stamp, None, None)
         .expect("removed");

@@ -78,7 +78,8 @@ fn writers_with_different_settings_read_each_others_values() {
         for (number, writer) in ALL.into_iter().enumerate() {
             for bytes in [0, 1, 1_023, 1_024, 20_000, 300_000] {
                 let given = text(bytes);
-                let (key, packed) = (format!("{number} {bytes}"), pack(&given, writer));
+                let key = format!("{number} {bytes}");
+                let packed = pack(&given, writer);
                 put_stored(&cache, &key, stored(&given, &packed), 1);
                 assert_eq!(cache.get(&key), Ok(Some((given, 1))));
             }
@@ -105,7 +106,8 @@ fn corrupt_value_is_an_error_that_names_the_key_until_overwritten() {
     let given = text(5_000);
     for writer in [Compression::Lz4, Compression::Zstd] {
         let cache = cache(writer);
-        let (value, mut broken) = (Value::new(&given).expect("valid"), pack(&given, writer));
+        let value = Value::new(&given).expect("valid");
+        let mut broken = pack(&given, writer);
         let last = broken.len() - 1;
         broken[last] ^= 1;
         put_stored(&cache, "some key", value.packed(&broken).expect("valid"), 1);
@@ -139,8 +141,10 @@ fn value_that_fits_only_when_compressed_is_stored() {
 
 #[test]
 fn unpack_verifies_the_digest_of_the_original_value() {
-    let (given, packing) = (text(5_000), ValueCodec::new(&config(Compression::Lz4)));
-    let (key, value) = (Key::new(b"key").expect("valid"), Value::new(&given).expect("valid"));
+    let given = text(5_000);
+    let packing = ValueCodec::new(&config(Compression::Lz4));
+    let key = Key::new(b"key").expect("valid");
+    let value = Value::new(&given).expect("valid");
     let packed = pack(&given, Compression::Lz4);
     let unpack = |digest: u64| {
         let version = Version::put(Timestamp::MAX, digest);

@@ -50,7 +50,8 @@ fn say_on(event_loop: &Arc<EventLoop>, server: &Arc<Server>, command: &str) -> S
 #[test]
 fn the_database_in_the_url_is_selected_by_threads_and_loops() {
     with_each(&[], |real| {
-        let (third, first) = (Arc::new(server(&format!("{}?db=3", real.url()))), server(&real.url()));
+        let third = Arc::new(server(&format!("{}?db=3", real.url())));
+        let first = server(&real.url());
         say(&third, "SET key three");
         assert_eq!(say(&first, "GET key"), "Null");
         assert_eq!(say_on(&EventLoop::new().expect("a loop"), &third, "GET key"), "three");
@@ -93,10 +94,8 @@ fn a_sentinel_is_accepted_only_where_one_is_expected() {
     use std::os::unix::fs::PermissionsExt;
     for program in programs() {
         // A Sentinel needs a configuration file as its first argument, and a TCP port.
-        let (wrapper, port) = (
-            std::env::temp_dir().join(format!("dcc-sentinel-{}", std::process::id())),
-            free_port(),
-        );
+        let wrapper = std::env::temp_dir().join(format!("dcc-sentinel-{}", std::process::id()));
+        let port = free_port();
         let script = format!(
             "#!/bin/sh\n: > s.conf\nexec '{}' s.conf --sentinel --unixsocket socket --logfile log --bind 127.0.0.1 --port {port}\n",
             program.display()
@@ -167,10 +166,12 @@ fn the_advised_acl_rule_allows_what_a_cache_needs_and_nothing_dangerous() {
 #[test]
 fn reconnecting_moves_threads_and_loops_to_new_connections() {
     with_each(&[], |real| {
-        let (server, event_loop) = (Arc::new(server(&real.url())), EventLoop::new().expect("a loop"));
+        let server = Arc::new(server(&real.url()));
+        let event_loop = EventLoop::new().expect("a loop");
         say_on(&event_loop, &server, "CLIENT SETNAME old");
         say(&server, "CLIENT SETNAME old");
-        let (epoch, in_flight) = (server.epoch(), echo(&event_loop, &server, b"in flight"));
+        let epoch = server.epoch();
+        let in_flight = echo(&event_loop, &server, b"in flight");
         server.reconnect();
         assert!(server.epoch() != epoch && !server.is_down());
         assert_eq!(say(&server, "CLIENT GETNAME"), "dccache");
@@ -196,7 +197,8 @@ fn a_timer_sets_the_next_turn_and_is_cancelled_by_dropping_it() {
     assert!(event_loop.write().is_some_and(|due| LONG / 2 < due && due <= LONG));
     drop(long);
     assert_eq!(event_loop.write(), None);
-    let (began, short) = (Instant::now(), Duration::from_millis(30));
+    let began = Instant::now();
+    let short = Duration::from_millis(30);
     run(&event_loop, event_loop.sleep(short));
     assert!(began.elapsed() >= short);
 }
@@ -258,10 +260,8 @@ fn connections_follow_a_credential_provider_without_failing_a_call() {
         let Target::Server(endpoint) = target else {
             panic!("one server")
         };
-        let (server, event_loop) = (
-            Arc::new(Server::new(endpoint, Settings::default())),
-            EventLoop::new().expect("a loop"),
-        );
+        let server = Arc::new(Server::new(endpoint, Settings::default()));
+        let event_loop = EventLoop::new().expect("a loop");
         let both = || [say(&server, "ACL WHOAMI"), say_on(&event_loop, &server, "ACL WHOAMI")];
         assert_eq!(both(), ["one", "one"], "rejected credentials are refreshed at once");
         users.set("two");
@@ -273,10 +273,8 @@ fn connections_follow_a_credential_provider_without_failing_a_call() {
 
 /// Whether a `SET` of `bytes` bytes is rejected as too large, from a thread or from a task.
 fn is_too_large(server: &Arc<Server>, event_loop: Option<&Arc<EventLoop>>, bytes: usize) -> bool {
-    let (set, deadline) = (
-        commands(&[&[b"SET", b"large", &vec![b'x'; bytes]]]),
-        Instant::now() + LONG,
-    );
+    let set = commands(&[&[b"SET", b"large", &vec![b'x'; bytes]]]);
+    let deadline = Instant::now() + LONG;
     let mut kind = None;
     let mut each = |_, reply: Reply<'_>| {
         if let Reply::Error(error) = reply {
@@ -305,7 +303,8 @@ fn an_oversized_request_is_too_large_and_harms_no_other_call() {
     for limit in ["--proto-max-bulk-len", "--client-query-buffer-limit"] {
         for hidden in [&[][..], &["--rename-command", "CONFIG", ""]] {
             with_each(&[&[limit, "2mb"], hidden].concat(), |real| {
-                let (server, event_loop) = (Arc::new(server(&real.url())), EventLoop::new().expect("a loop"));
+                let server = Arc::new(server(&real.url()));
+                let event_loop = EventLoop::new().expect("a loop");
                 assert_eq!(
                     connect(&server).expect("it is up").value_bytes_max,
                     hidden.is_empty().then_some(2 << 20)

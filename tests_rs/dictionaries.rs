@@ -129,7 +129,8 @@ fn snapshot_restores_its_dictionaries_and_new_values_use_them() {
 
 #[test]
 fn restoring_a_known_dictionary_does_not_duplicate_it() {
-    let (file, cache) = (File::new(), full());
+    let file = File::new();
+    let cache = full();
     cache.save(&file.0).expect("saved");
     for _ in 0..2 {
         let report = cache.restore(&file.0).expect("restored");
@@ -213,7 +214,8 @@ fn restore_skips_and_counts_values_whose_dictionary_fits_on_no_node() {
 
 #[test]
 fn dictionary_trained_during_a_save_is_in_the_snapshot() {
-    let (file, cache) = (File::new(), dictionary_cache(1 << 20));
+    let file = File::new();
+    let cache = dictionary_cache(1 << 20);
     cache.put("before", b"before", 1).expect("written");
     let mut saving = cache.begin_save(&file.0).expect("begun");
     // One key so far. Later puts may end up in the file, and then their dictionary must too.
@@ -233,7 +235,8 @@ fn dictionary_trained_during_a_save_is_in_the_snapshot() {
 
 #[test]
 fn no_dictionary_is_dropped_during_a_save() {
-    let (file, cache) = (File::new(), full());
+    let file = File::new();
+    let cache = full();
     cache.put("old", &record(1), 1).expect("written");
     register(&cache, reading);
     assert_eq!(cache.get("old"), Ok(Some((record(1), 1))));
@@ -289,7 +292,8 @@ fn reads_and_writes_succeed_while_dictionaries_are_trained_and_dropped() {
     let cache = dictionary_cache(256 * 1024);
     let over = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let (cache, over) = (&cache, &over);
+        let cache = &cache;
+        let over = &over;
         scope.spawn(move || {
             let start = Instant::now();
             for step in 0.. {
@@ -307,7 +311,8 @@ fn reads_and_writes_succeed_while_dictionaries_are_trained_and_dropped() {
             scope.spawn(move || {
                 for number in 0..60_000_usize {
                     let kind = if number / 15_000 % 2 == 0 { record } else { reading };
-                    let (name, value) = (format!("{thread} {}", number % 700), kind(number));
+                    let name = format!("{thread} {}", number % 700);
+                    let value = kind(number);
                     cache.put(&name, &value, number as u64).expect("written");
                     if let Some(found) = cache.get(&name).expect("a hit or a miss") {
                         assert_eq!(found, (value, number as u64));
@@ -358,7 +363,8 @@ fn snapshot_keeps_values_signed_and_omits_the_signing_key() {
 
 #[test]
 fn value_with_a_missing_dictionary_is_an_error_until_overwritten() {
-    let (cache, bytes) = (full(), record(1));
+    let cache = full();
+    let bytes = record(1);
     let put = Write::put(
         key("needs it"),
         Timestamp::new(5).expect("valid"),

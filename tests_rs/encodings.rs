@@ -41,7 +41,8 @@ impl Steps {
 
     fn advance(&mut self) {
         self.step += 1;
-        let (at, written_ms) = (PAST_US + self.near_now() - 2, self.near_now() - 2);
+        let at = PAST_US + self.near_now() - 2;
+        let written_ms = self.near_now() - 2;
         let clear = Header::clear(Timestamp::new(at).expect("in range"), written_ms);
         self.cleared = self.chance.permille(200).then_some(clear);
     }
@@ -193,7 +194,8 @@ impl Bench {
 #[test]
 fn adds_match_the_model_in_every_encoding() {
     with_each_release(|real| {
-        let (mut bench, mut native) = (Bench::new(real), [0, 0]);
+        let mut bench = Bench::new(real);
+        let mut native = [0, 0];
         let record = Record::without_value(Header::new(Version::put(Timestamp::MAX, 1), 1, Form::Raw));
         let other = PutRequest::copy(b"other"[..].into(), record, None, None);
         let other = Request::Put(PutRequest {
@@ -230,9 +232,11 @@ fn adds_match_the_model_in_every_encoding() {
 #[test]
 fn fills_match_the_model_in_every_encoding() {
     with_each_release(|real| {
-        let (mut bench, mut stored_with) = (Bench::new(real), [0; 5]);
+        let mut bench = Bench::new(real);
+        let mut stored_with = [0; 5];
         for _ in 0..400 {
-            let (steps, both) = (&mut bench.steps, &bench.both);
+            let steps = &mut bench.steps;
+            let both = &bench.both;
             steps.advance();
             let mut begin = vec![steps.change()];
             // Another process may have the lease, and this one computes anyway.
@@ -277,7 +281,8 @@ fn batches_match_the_model() {
         let keys: Vec<_> = (0..8).map(|key| vec![b'a' + key]).collect();
         for _ in 0..200 {
             (0..3).for_each(|_| steps.advance());
-            let (first, mut requests) = (steps.put(Condition::Always), Vec::new());
+            let first = steps.put(Condition::Always);
+            let mut requests = Vec::new();
             for _ in 0..3 + steps.chance.below(3) {
                 let mut record = if steps.chance.permille(200) {
                     steps.remove()

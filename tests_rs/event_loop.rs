@@ -27,7 +27,8 @@ pub(crate) fn run<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>)
 }
 
 fn run_with<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>, turn: impl Fn()) -> T {
-    let (mut task, began) = (pin!(task), Instant::now());
+    let mut task = pin!(task);
+    let began = Instant::now();
     loop {
         let look = || task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         if let Poll::Ready(ended) = event_loop.during(look) {
@@ -59,7 +60,8 @@ pub(crate) fn answer(event_loop: &Arc<EventLoop>, sent: &SentByLoop) -> Result<V
 #[test]
 fn replies_match_their_requests_when_other_requests_are_cancelled() {
     with_each(&[], |real| {
-        let (event_loop, server) = (EventLoop::new().expect("a loop"), server(&real.url()));
+        let event_loop = EventLoop::new().expect("a loop");
+        let server = server(&real.url());
         for round in 0..200_u32 {
             let words: Vec<_> = (0..10).map(|number| format!("{round} {number}")).collect();
             let sent: Vec<_> = words
@@ -80,10 +82,12 @@ fn replies_match_their_requests_when_other_requests_are_cancelled() {
 #[test]
 fn unresponsive_server_times_out_all_requests_and_is_reconnected() {
     with_each(&[], |real| {
-        let (event_loop, server) = (EventLoop::new().expect("a loop"), server(&real.url()));
+        let event_loop = EventLoop::new().expect("a loop");
+        let server = server(&real.url());
         answer(&event_loop, &echo(&event_loop, &server, b"there")).expect("an answer");
         real.signal(libc::SIGSTOP);
-        let (one, other) = (echo(&event_loop, &server, b"one"), echo(&event_loop, &server, b"other"));
+        let one = echo(&event_loop, &server, b"one");
+        let other = echo(&event_loop, &server, b"other");
         assert_eq!(answer(&event_loop, &one), Err(ConnectionError::Timeout));
         assert_eq!(answer(&event_loop, &other), Err(ConnectionError::Timeout));
         let later = event_loop.send(&server, &commands(&[&[b"PING"]]), TIMEOUT);
@@ -103,7 +107,8 @@ fn unresponsive_server_times_out_all_requests_and_is_reconnected() {
 #[test]
 fn request_is_known_to_be_unsent_if_the_server_closed_the_connection_first() {
     with_each(&[], |real| {
-        let (event_loop, other) = (EventLoop::new().expect("a loop"), server(&real.url()));
+        let event_loop = EventLoop::new().expect("a loop");
+        let other = server(&real.url());
         answer(&event_loop, &echo(&event_loop, &other, b"there")).expect("an answer");
         ask(
             &server(&real.url()),

@@ -97,7 +97,9 @@ pub(super) fn delta(answerer: &mut Node, asker: &mut Node) -> Box<Delta> {
     let Reply::Begun(Some(begun)) = asker.answer(&Request::Begin { partition: 0 }).expect("answered") else {
         panic!("the partition is not held")
     };
-    let (ticket, vector, epoch) = (begun.ticket, Cow::Owned(begun.vector), begun.epoch);
+    let ticket = begun.ticket;
+    let vector = Cow::Owned(begun.vector);
+    let epoch = begun.epoch;
     let from = asker.peer();
     let pull = Request::Pull {
         from,
@@ -132,7 +134,8 @@ fn entry_without_ttl_has_no_expiry_overhead_and_one_with_ttl_is_counted() {
         node.check();
         (node.stats().bytes_used - before, node)
     };
-    let ((endless, _), (ending, mut node)) = (used(0), used(10));
+    let (endless, _) = used(0);
+    let (ending, mut node) = used(10);
     assert_eq!(entry_bytes(16, 104), 48 + 128);
     let more = entry_bytes(16, 104 + LIFETIME_BYTES) - entry_bytes(16, 104);
     assert!(
@@ -212,7 +215,8 @@ fn reclaim_frees_a_bounded_number_of_entries_per_round() {
 
 #[test]
 fn write_that_arrives_expired_evicts_nothing_and_replaces_the_older_value() {
-    let (mut first, mut second) = (node(0, 16 * KIB, &[peer_of(1)]), node(1, 16 * KIB, &[peer_of(0)]));
+    let mut first = node(0, 16 * KIB, &[peer_of(1)]);
+    let mut second = node(1, 16 * KIB, &[peer_of(0)]);
     for number in 0..12 {
         write(&mut second, put(&format!("live {number}"), &[7; 1000], 1, 0));
     }
@@ -236,8 +240,10 @@ fn write_that_arrives_expired_evicts_nothing_and_replaces_the_older_value() {
 
 #[test]
 fn repair_sends_no_expired_value_and_preserves_expiry_times() {
-    let (mut first, mut second) = (node(0, 64 * KIB, &[peer_of(1)]), node(1, 64 * KIB, &[peer_of(0)]));
-    let (ends, ended) = (put("ends", b"value", 1, 100), put("ended", b"value", 1, 10));
+    let mut first = node(0, 64 * KIB, &[peer_of(1)]);
+    let mut second = node(1, 64 * KIB, &[peer_of(0)]);
+    let ends = put("ends", b"value", 1, 100);
+    let ended = put("ended", b"value", 1, 10);
     write(&mut first, ends);
     write(&mut first, ended);
     write(&mut second, put("ended", b"older", 0, 0));
@@ -330,12 +336,14 @@ proptest! {
     #[test]
     fn no_live_entry_is_evicted_while_an_expired_one_remains(steps in steps(), kib in 16..32u64) {
         let mut node = node(0, kib * KIB, &[]);
-        let (mut now_ms, mut model) = (NOW, Vec::<(String, u64)>::new());
+let mut now_ms = NOW;
+let mut model = Vec::<(String, u64)>::new();
         for (number, step) in steps.into_iter().enumerate() {
             let before = node.stats();
             match step {
                 Step::Put(key, size, ttl) => {
-                    let (name, value) = (format!("key {key}"), vec![key; size]);
+let name = format!("key {key}");
+let value = vec![key; size];
                     let lifetime = Lifetime::new(now_ms, (ttl > 0).then(|| ms(ttl)));
                     let value = Value::new(&value).expect("valid");
                     let of = Write::put_expiring(self::key(&name), at(number as u64), value, lifetime);
@@ -492,7 +500,8 @@ fn ttl_extension_counts_if_only_one_owner_received_it() {
     let cluster = cluster(Quorum::One);
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(10)), None));
     let owners = cluster.owners(key("key")).expect("open");
-    let (first, last) = (usize::from(owners[0]), owners[2]);
+    let first = usize::from(owners[0]);
+    let last = owners[2];
     cluster.cut(&[first, owners[1].into()], &[last.into()]).expect("split");
     // The same write with a later expiry, coordinated by the owner that reads ask last.
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(100)), Some(last)));
@@ -508,7 +517,8 @@ fn ttl_extension_counts_if_only_one_owner_received_it() {
 fn touch_wins_over_the_version_it_read_even_if_its_coordinator_lacks_that_version() {
     let cluster = cluster(Quorum::One);
     let owners = cluster.owners(key("key")).expect("open");
-    let (first, others) = (usize::from(owners[0]), [usize::from(owners[1]), usize::from(owners[2])]);
+    let first = usize::from(owners[0]);
+    let others = [usize::from(owners[1]), usize::from(owners[2])];
     cluster.cut(&[first], &others).expect("split");
     assert!(put_in(&cluster, b"value", 1, Ttl::Forever, Some(owners[1])));
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(100)), Some(owners[1])));

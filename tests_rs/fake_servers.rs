@@ -22,7 +22,8 @@ fn fake(talk: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> String {
     let talk = Arc::new(talk);
     std::thread::spawn(move || {
         for (number, stream) in listener.incoming().enumerate() {
-            let (talk, stream) = (Arc::clone(&talk), stream.expect("a connection"));
+            let talk = Arc::clone(&talk);
+            let stream = stream.expect("a connection");
             std::thread::spawn(move || talk(number, stream));
         }
     });
@@ -213,7 +214,8 @@ fn timing_listen_returns_at_its_deadline_during_continuous_pushes() {
     let url = fake(|_, mut stream| {
         receive(&mut stream);
         send(&mut stream, GREETING.as_bytes());
-        let (began, pushes) = (Instant::now(), b">1\r\n+news\r\n".repeat(10_000));
+        let began = Instant::now();
+        let pushes = b">1\r\n+news\r\n".repeat(10_000);
         while began.elapsed() < LONG && stream.write_all(&pushes).is_ok() {}
     });
     let server = server(&url);

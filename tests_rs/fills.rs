@@ -36,7 +36,8 @@ fn refresh(client: &TestClient) -> Fill {
 
 /// Ends a fill, and returns whether its value was stored.
 fn store(client: &TestClient, fill: Fill) -> bool {
-    let (value, timestamp) = ((b"computed".to_vec(), Form::Raw), fill.start.timestamp);
+    let value = (b"computed".to_vec(), Form::Raw);
+    let timestamp = fill.start.timestamp;
     let computed = Computed {
         value,
         timestamp,

@@ -347,7 +347,8 @@ fn older_replica_is_kept_while_the_server_with_the_newer_one_is_unreachable() {
 #[test]
 fn keys_are_rebalanced_when_servers_join_and_leave() {
     let servers = Direct::new(2);
-    let (client, other) = (connect(&servers, 1), connect(&servers, 1));
+    let client = connect(&servers, 1);
+    let other = connect(&servers, 1);
     let names: Vec<String> = (0..40).map(|number| format!("user:{number}")).collect();
     assert!(
         names
@@ -501,7 +502,8 @@ fn clear_reaches_a_server_that_was_down_and_a_client_that_missed_it() {
 #[test]
 fn clock_timestamp_from_before_a_clear_is_rejected_but_a_write_without_one_succeeds() {
     let (servers, client) = pair();
-    let (other, before) = (connect(&servers, 2), client.backend.stamp());
+    let other = connect(&servers, 2);
+    let before = client.backend.stamp();
     block_on(client.clear()).expect("written");
     for client in [&client, &other] {
         assert!(

@@ -176,7 +176,8 @@ fn membership_does_not_change_while_another_client_holds_the_lease_on_one_server
 #[test]
 fn idle_client_contacts_newly_joined_servers_before_it_reads() {
     let servers = Direct::new(1);
-    let (client, sleeper) = (connect(&servers, 1), connect(&servers, 1));
+    let client = connect(&servers, 1);
+    let sleeper = connect(&servers, 1);
     servers.add();
     block_on(client.backend.add_server("sim:1", 1)).expect("a majority");
     assert!(block_on(client.sync()).expect("open").complete);
@@ -252,7 +253,8 @@ fn older_replica_is_deleted_if_the_write_it_missed_was_evicted() {
 #[test]
 fn new_ring_takes_effect_only_after_rebalancing_and_once_all_clients_know_it() {
     let servers = Direct::new(1);
-    let (client, other) = (connect(&servers, 1), connect(&servers, 1));
+    let client = connect(&servers, 1);
+    let other = connect(&servers, 1);
     let names: Vec<String> = (0..40).map(|number| format!("user:{number}")).collect();
     assert!(names.iter().all(|name| put(&client, name, "old", 1).is_ok()));
     servers.add();
@@ -315,10 +317,8 @@ fn near_cache_is_trusted_half_as_long_while_a_server_is_lagging() {
 #[test]
 fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
     let (servers, writer) = pair();
-    let (near, topology) = (
-        Some(near::Settings::default()),
-        (*writer.backend.view().topology).clone(),
-    );
+    let near = Some(near::Settings::default());
+    let topology = (*writer.backend.view().topology).clone();
     let reader = client_of(
         servers.another(),
         Settings {

@@ -70,10 +70,8 @@ fn ask(chance: &mut Chance) -> Request<'static> {
     let names: [&[u8]; 5] = [b"a", b"b", b"", b"~c", b"\0\xFF"];
     let key = names[chance.below(5) as usize].to_vec();
     let header = Header::new(version(chance), chance.below(1 << 48), Form::of(chance.below(3) as u16));
-    let (number, clear) = (
-        chance.below(3) as u16,
-        Header::clear(header.version.timestamp, header.written_ms >> 1),
-    );
+    let number = chance.below(3) as u16;
+    let clear = Header::clear(header.version.timestamp, header.written_ms >> 1);
     match chance.below(18) {
         14 if chance.permille(500) => Request::ReadClear(number),
         14 => Request::ReadMarker(number),
@@ -226,13 +224,11 @@ fn edit(chance: &mut Chance) -> Request<'static> {
         NOW_MS + chance.below(3),
         form,
     );
-    let (mut record, key) = (
-        Record {
-            header,
-            value: value.into(),
-        },
-        b"key"[..].into(),
-    );
+    let mut record = Record {
+        header,
+        value: value.into(),
+    };
+    let key = b"key"[..].into();
     let change = match chance.below(10) {
         0 => return Request::Purge(key, Header::clear(timestamp, 2 * NOW_MS)),
         1..4 => {
@@ -251,10 +247,8 @@ fn edit(chance: &mut Chance) -> Request<'static> {
             return Request::Put(PutRequest::copy(key, record, None, None));
         }
         4..6 => {
-            let (lifetime, before_ms) = (
-                ends(chance),
-                [ends(chance).expires_at_ms(), u64::MAX][chance.below(2) as usize],
-            );
+            let lifetime = ends(chance);
+            let before_ms = [ends(chance).expires_at_ms(), u64::MAX][chance.below(2) as usize];
             // A server would delete a value at once that a touch has made expire.
             let lifetime = if lifetime.is_expired(NOW_MS) {
                 Lifetime::NONE
@@ -292,7 +286,8 @@ pub(crate) struct Compared(RespTransport, Direct);
 
 impl Compared {
     pub(crate) fn new(server: &RealServer) -> Self {
-        let (real, model) = (transport(&[server.url()]), Direct::new(1));
+        let real = transport(&[server.url()]);
+        let model = Direct::new(1);
         real.set_members(&Topology::first(&[server.url()], 1, 1).expect("valid").members);
         model.set_members(&Topology::first(&model.addresses(), 1, 1).expect("valid").members);
         Self(real, model)
@@ -310,10 +305,8 @@ impl Compared {
     pub(crate) fn send(&self, requests: &[Request<'static>]) -> Vec<Response> {
         let batches = || vec![ServerBatch::new(0, requests.to_vec())];
         let responses = |mut batches: Vec<ServerBatch<'_>>| batches.remove(0).reply.expect("it is up").responses;
-        let (said, expected) = (
-            responses(block_on(self.0.execute(batches()))),
-            responses(block_on(self.1.execute(batches()))),
-        );
+        let said = responses(block_on(self.0.execute(batches())));
+        let expected = responses(block_on(self.1.execute(batches())));
         let text = |responses: &[Response]| responses.iter().map(shown).collect::<Vec<_>>();
         assert_eq!(text(&said), text(&expected), "{requests:#?}");
         said
@@ -323,7 +316,10 @@ impl Compared {
 #[test]
 fn touch_and_increment_scripts_match_their_model() {
     with_each(&[], |server| {
-        let (both, mut chance, mut held, mut done) = (Compared::new(server), Chance::new(7), None, 0);
+        let both = Compared::new(server);
+        let mut chance = Chance::new(7);
+        let mut held = None;
+        let mut done = 0;
         for _ in 0..3_000 {
             let mut request = edit(&mut chance);
             if let Request::Edit(_, edit) = &mut request
@@ -369,11 +365,13 @@ fn shown(answer: &Response) -> String {
 #[test]
 fn scripts_match_their_model_even_with_large_numbers() {
     with_each(&[], |server| {
-        let (both, mut chance) = (Compared::new(server), Chance::new(7));
+        let both = Compared::new(server);
+        let mut chance = Chance::new(7);
         for _ in 0..3_000 {
             let mut requests: Vec<_> = (0..1 + chance.below(5)).map(|_| ask(&mut chance)).collect();
             if let Some(Request::Put(put)) = requests.last() {
-                let (key, held) = (put.key.clone(), put.record.header);
+                let key = put.key.clone();
+                let held = put.record.header;
                 let mut fill = PutRequest {
                     guard: Some(held),
                     only: Condition::Always,
@@ -402,10 +400,8 @@ fn scripts_match_their_model_even_with_large_numbers() {
 #[test]
 fn foreign_key_under_the_prefix_is_an_error_and_is_not_overwritten() {
     with_each(&[], |server| {
-        let (client, plain) = (
-            connect(&[server.url()], 1),
-            wire::Server::new(server.url().parse().expect("a URL"), wire::Settings::default()),
-        );
+        let client = connect(&[server.url()], 1);
+        let plain = wire::Server::new(server.url().parse().expect("a URL"), wire::Settings::default());
         let mut commands = distributed_consistent_cache::resp::Commands::default();
         commands
             .command(b"SET", 2)
@@ -464,7 +460,8 @@ fn killing_one_of_three_servers_loses_nothing_and_it_is_resynced_after_restart()
     };
     let mut servers: Vec<_> = (0..3).map(|_| RealServer::start(&program, &[])).collect();
     let urls: Vec<_> = servers.iter().map(RealServer::url).collect();
-    let (client, other) = (connect(&urls, 2), connect(&urls, 2));
+    let client = connect(&urls, 2);
+    let other = connect(&urls, 2);
     let names: Vec<_> = (0..500).map(|number| format!("user:{number}")).collect();
     let has_all = |client: &Client<Fleet<RespTransport>>| {
         names.iter().all(|name| {

@@ -336,7 +336,8 @@ fn every_source_file_has_a_module_header() {
 /// The lines of a source file that count towards the limits.
 fn lines_of(text: &str) -> Vec<&str> {
     let text = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-    let (mut is_for_python, mut is_table) = (false, false);
+    let mut is_for_python = false;
+    let mut is_table = false;
     let counts = |line: &&str| {
         is_for_python = (is_for_python || line.trim() == "#[pymethods]") && *line != "}";
         let begins = [
@@ -387,10 +388,8 @@ fn files_and_functions_are_within_the_size_limits() {
     let mut long = BTreeSet::new();
     for path in sources(&root()) {
         let text = fs::read_to_string(&path).expect("a source");
-        let (lines, name) = (
-            lines_of(&text),
-            path.strip_prefix(root()).expect("a source").display().to_string(),
-        );
+        let lines = lines_of(&text);
+        let name = path.strip_prefix(root()).expect("a source").display().to_string();
         if lines.len() > FILE_LINES_MAX {
             long.insert((name.clone(), format!("has {} lines", lines.len())));
         }

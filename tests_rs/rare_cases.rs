@@ -27,10 +27,8 @@ fn peer_of(number: u64, node: NodeId) -> Peer {
 }
 
 fn put<'a>(name: &'a str, value: &'a [u8], timestamp: u64) -> Write<'a> {
-    let (key, value) = (
-        Key::new(name.as_bytes()).expect("valid"),
-        Value::new(value).expect("valid"),
-    );
+    let key = Key::new(name.as_bytes()).expect("valid");
+    let value = Value::new(value).expect("valid");
     Write::put(key, Timestamp::new(timestamp).expect("valid"), value)
 }
 
@@ -73,8 +71,10 @@ fn repeating_a_write_restores_its_evicted_value() {
 
 #[test]
 fn dot_above_a_gap_is_not_counted_as_seen_by_another_vector() {
-    let (mine, other) = (Incarnation::new(1, 0), Incarnation::new(2, 1));
-    let (mut vector, mut stable) = (VersionVector::new(), VersionVector::new());
+    let mine = Incarnation::new(1, 0);
+    let other = Incarnation::new(2, 1);
+    let mut vector = VersionVector::new();
+    let mut stable = VersionVector::new();
     for counter in [1, 3] {
         vector.see(Dot {
             incarnation: other,
@@ -114,7 +114,8 @@ fn next(put: &mut Put<'_>, routes: &Routes) -> Option<(Peer, Option<Vec<NodeId>>
 
 #[test]
 fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
-    let (view, write) = (view(), put("key", b"value", 1));
+    let view = view();
+    let write = put("key", b"value", 1);
     let routes = Routes::new(&view);
     let mut put = Put::new(write, Quorum::All, &routes);
     let dot = Dot {
@@ -232,7 +233,8 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
     // Node 0 owned everything and is leaving. Node 1 is joining, and has pulled nothing yet.
     let config = Config::new(1, Some(1)).expect("valid");
     let before = View::new(&config, 1, &[Incarnation::new(1, 0)]);
-    let (old, new) = (before.peer(0), peer_of(2, 1));
+    let old = before.peer(0);
+    let new = peer_of(2, 1);
     let view = before.with_members(|members| {
         members[1] = Some(Member {
             peer: new,
@@ -312,7 +314,8 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
 
 #[test]
 fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
-    let (mine, peer) = (peer_of(1, 0), peer_of(2, 1));
+    let mine = peer_of(1, 0);
+    let peer = peer_of(2, 1);
     let mut node = Node::new(mine, 16 * 1024, 1);
     node.answer(&Request::Hold {
         partition: 0,

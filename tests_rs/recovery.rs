@@ -46,7 +46,8 @@ impl Connections {
             .address
             .parse()
             .ok()?;
-        let (mut servers, now_us) = (self.servers.servers.borrow_mut(), self.now_us());
+        let mut servers = self.servers.servers.borrow_mut();
+        let now_us = self.now_us();
         let is_cluster = servers.len() > 1;
         let server = Some(&mut servers[number]).filter(|server| server.is_up && !self.is_cut.get())?;
         let link = server.run;
@@ -117,7 +118,8 @@ pub(crate) fn connect(servers: &Direct) -> TestClient {
         is_cut: Cell::default(),
         is_cluster_down: Cell::default(),
     };
-    let (seeds, keyspace) = (Seeds::Server("0".into()), Keyspace::new("shop:"));
+    let seeds = Seeds::Server("0".into());
+    let keyspace = Keyspace::new("shop:");
     let config = Config {
         seeds,
         keyspace,
@@ -200,7 +202,8 @@ fn failed_clear_is_retried_while_one_primary_is_still_down() {
 #[test]
 fn read_after_a_heartbeat_that_got_clusterdown_sees_the_latest_clear() {
     let servers = Direct::new(2);
-    let (client, reader) = (connect(&servers), connect(&servers));
+    let client = connect(&servers);
+    let reader = connect(&servers);
     block_on(put(&client, "key")).expect("stored");
     block_on(client.clear()).expect("stored");
     reader.backend.transport().is_cluster_down.set(true);
@@ -211,7 +214,8 @@ fn read_after_a_heartbeat_that_got_clusterdown_sees_the_latest_clear() {
 #[test]
 fn put_of_a_client_that_missed_a_clear_causes_no_miss_for_others() {
     let servers = Direct::new(1);
-    let (client, unaware) = (connect(&servers), connect(&servers));
+    let client = connect(&servers);
+    let unaware = connect(&servers);
     block_on(client.clear()).expect("stored");
     block_on(put(&client, "key")).expect("stored");
     block_on(servers.sleep(10));
@@ -290,7 +294,8 @@ fn quarantine_covers_a_version_number_that_was_written_just_after_a_clear() {
 /// The verdict of a guarded set whose key was deleted since its miss. The delete fails, and is retried after a refill.
 fn set_after_a_failed_delete_and_a_refill(is_refilled_by_deleter: bool) -> Verdict {
     let servers = Direct::new(1);
-    let (deleter, reader) = (connect(&servers), connect(&servers));
+    let deleter = connect(&servers);
+    let reader = connect(&servers);
     let missed = reader.backend.stamp();
     block_on(servers.sleep(10));
     fail(&deleter, async {
@@ -321,12 +326,14 @@ fn guarded_set_loses_to_a_failed_delete_whose_key_the_deleter_refilled_before_th
 fn stored_values_are_no_misses_if_a_second_quarantine_begins_during_the_wait() {
     // The second restart is of the same shard, or of the other one.
     for second in 0..2 {
-        let (servers, names) = (Direct::new(2), ["a", "b", "c", "d"]);
+        let servers = Direct::new(2);
+        let names = ["a", "b", "c", "d"];
         let client = connect(&servers);
         assert!(names.iter().all(|name| block_on(put(&client, name)).is_ok()));
         servers.restart(0, |_| {});
         tick(&client);
-        let (keys, began_us) = (names.map(key), servers.now_us());
+        let keys = names.map(key);
+        let began_us = servers.now_us();
         let mut read = pin!(client.read_many(&keys, None));
         while servers.now_us() == began_us {
             begin(read.as_mut());
@@ -345,7 +352,8 @@ fn stored_values_are_no_misses_if_a_second_quarantine_begins_during_the_wait() {
 #[test]
 fn slow_read_that_outlasts_a_quarantine_does_not_return_the_removed_value() {
     let servers = Direct::new(1);
-    let (writer, reader) = (connect(&servers), connect(&servers));
+    let writer = connect(&servers);
+    let reader = connect(&servers);
     block_on(put(&writer, "key")).expect("stored");
     let saved = servers.servers.borrow()[0].memory.clone();
     block_on(writer.remove_by_clock(key("key"), None)).expect("removed");

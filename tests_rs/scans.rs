@@ -81,7 +81,8 @@ fn colliding_key_pairs_have_the_same_hash() {
 
 #[test]
 fn colliding_keys_are_distinct_in_every_scan() {
-    let (cache, file) = (cache(3, 2), File::new("twins"));
+    let cache = cache(3, 2);
+    let file = File::new("twins");
     let all: BTreeSet<&str> = twins().collect();
     for (number, key) in twins().enumerate() {
         assert!(cache.put(key, key.as_bytes(), number as u64 % 2).expect("written"));
@@ -103,7 +104,8 @@ fn colliding_keys_are_distinct_in_every_scan() {
 #[test]
 fn snapshot_has_the_newest_version_of_each_colliding_key() {
     let [one, other] = KEYS_OF_ONE_HASH[0].map(|key| text(key));
-    let (cache, file) = (cache(4, 3), File::new("newest"));
+    let cache = cache(4, 3);
+    let file = File::new("newest");
     // An isolated owner keeps old values of both keys, while one is overwritten and the other removed.
     cache.put(one, b"old", 1).expect("written");
     cache.put(other, b"old", 1).expect("written");
@@ -142,7 +144,9 @@ fn chunked_pull_returns_both_colliding_keys_and_terminates() {
         );
         node.answer(&Request::Write { write, force: false }).expect("room");
     }
-    let (vector, mut after, mut heard) = (VersionVector::new(), None, Vec::new());
+    let vector = VersionVector::new();
+    let mut after = None;
+    let mut heard = Vec::new();
     loop {
         let vector = std::borrow::Cow::Borrowed(&vector);
         let pull = Request::Pull {
@@ -172,7 +176,8 @@ fn chunked_pull_returns_both_colliding_keys_and_terminates() {
 
 #[test]
 fn scans_read_all_holders_and_not_only_the_owners() {
-    let (cache, file) = (cache(3, 1), File::new("holders"));
+    let cache = cache(3, 1);
+    let file = File::new("holders");
     for number in 0..1000 {
         cache.put(&format!("key {number}"), b"value", number).expect("written");
     }
@@ -300,7 +305,8 @@ fn while_nodes_fail_and_recover(cache: &Cache, run: impl FnOnce()) {
 #[test]
 fn scan_finds_every_live_key_while_nodes_fail_and_recover() {
     const KEYS: usize = 2000;
-    let (cache, file) = (cache(4, 2), File::new("failing"));
+    let cache = cache(4, 2);
+    let file = File::new("failing");
     for number in 0..KEYS {
         cache.put(&format!("key {number}"), b"value", 1).expect("written");
     }
@@ -337,7 +343,8 @@ fn no_older_entry_survives_a_clear_while_nodes_fail_and_recover() {
 #[test]
 fn scan_finds_every_live_key_while_nodes_join_and_leave_without_replicas() {
     const KEYS: usize = 2000;
-    let (cache, file) = (cache(3, 1), File::new("joining"));
+    let cache = cache(3, 1);
+    let file = File::new("joining");
     for number in 0..KEYS {
         cache.put(&format!("key {number}"), b"value", 1).expect("written");
     }
@@ -373,7 +380,9 @@ enum Action {
 }
 
 fn action() -> impl Strategy<Value = Action> {
-    let (key, time, node) = (0..2 * KEYS_OF_ONE_HASH.len(), 0..40_u64, 0..3_usize);
+    let key = 0..2 * KEYS_OF_ONE_HASH.len();
+    let time = 0..40_u64;
+    let node = 0..3_usize;
     prop_oneof![
         12 => (key.clone(), time.clone()).prop_map(|(key, time)| Action::Put(key, time)),
         4 => (key, time.clone()).prop_map(|(key, time)| Action::Remove(key, time)),
@@ -390,7 +399,8 @@ proptest! {
     /// With the feature `few-hashes`, all keys collide with others. Otherwise each collides with its twin.
     #[test]
     fn cache_with_colliding_keys_behaves_like_a_map(actions in prop::collection::vec(action(), 1..80)) {
-        let (mut cache, file) = (cache(3, 2), File::new("dictionary"));
+let mut cache = cache(3, 2);
+let file = File::new("dictionary");
         let names: Vec<&str> = twins().collect();
         let mut model: BTreeMap<&str, (u64, Option<u64>)> = BTreeMap::new();
         let newer = |model: &BTreeMap<&str, (u64, Option<u64>)>, key: &str, time| {

@@ -264,10 +264,13 @@ fn missing_duplicated_or_reordered_blocks_are_detected() {
     .encode()
     .len();
     let length = |at: usize| 24 + u32::from_le_bytes(bytes[at + 4..at + 8].try_into().expect("four")) as usize;
-    let (first, second) = (header..header + length(header), header + length(header)..);
+    let first = header..header + length(header);
+    let second = header + length(header)..;
     let second = second.start..second.start + length(second.start);
     let footer = &bytes[second.end..];
-    let (head, first, second) = (&bytes[..header], &bytes[first], &bytes[second]);
+    let head = &bytes[..header];
+    let first = &bytes[first];
+    let second = &bytes[second];
     assert_eq!(
         read(&[head, first, second, footer].concat()).expect("as it was").1,
         contents
@@ -517,7 +520,8 @@ fn lru_order_is_nearly_restored_with_fewer_replicas_than_nodes() {
     saved.save(folder.file()).expect("saved");
     let (again, _) = Cache::load(folder.file()).expect("loaded");
     for node in 0..5 {
-        let (before, after) = (order(&saved, node), order(&again, node));
+        let before = order(&saved, node);
+        let after = order(&again, node);
         let places: BTreeMap<_, _> = after.iter().zip(0..).collect();
         let moved = |(key, place): (_, i64)| place.abs_diff(places[key]);
         let farthest = before.iter().zip(0..).map(moved).max().expect("not empty");
@@ -739,7 +743,8 @@ fn file_modified_during_a_restore_is_detected() {
 #[test]
 fn file_overwritten_with_another_snapshot_during_a_restore_is_detected() {
     use std::os::unix::fs::FileExt;
-    let (one, other) = (Folder::new(), Folder::new());
+    let one = Folder::new();
+    let other = Folder::new();
     // Incompressible values, so that both files have the same length.
     let noise = |seed: u64| (0..2_000_u64).flat_map(move |n| xxh3_64(&(seed + n).to_le_bytes()).to_le_bytes());
     for (folder, seed) in [(&one, 0), (&other, 1 << 32)] {
@@ -867,7 +872,8 @@ fn save_follows_a_symlink_and_keeps_permissions() {
     use std::os::unix::fs::{PermissionsExt, symlink};
     let folder = Folder::new();
     let cache = cache(1, 1, 1 << 20);
-    let (link, target) = (folder.0.join("link"), folder.file());
+    let link = folder.0.join("link");
+    let target = folder.file();
     cache.save(&target).expect("saved");
     let mode = |path: &PathBuf| fs::metadata(path).expect("a file").permissions().mode() & 0o777;
     assert_eq!(mode(&target), 0o600, "a new file is private");
@@ -884,11 +890,9 @@ fn save_follows_a_symlink_and_keeps_permissions() {
 fn temporary_file_of_a_killed_process_is_removed_once_it_is_old() {
     let folder = Folder::new();
     let cache = cache(1, 1, 1 << 20);
-    let (old, young, other) = (
-        folder.0.join(".cache.snapshot.7-0.dccache"),
-        folder.0.join(".cache.snapshot.8-0.dccache"),
-        folder.0.join(".other.7-0.dccache"),
-    );
+    let old = folder.0.join(".cache.snapshot.7-0.dccache");
+    let young = folder.0.join(".cache.snapshot.8-0.dccache");
+    let other = folder.0.join(".other.7-0.dccache");
     for path in [&old, &young, &other] {
         fs::write(path, b"half a snapshot").expect("written");
     }
@@ -969,13 +973,15 @@ fn save_during_writes_and_node_failures_invents_nothing_and_misses_nothing() {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for writer in 0..2_u64 {
-            let (cache, is_over) = (&cache, &is_over);
+            let cache = &cache;
+            let is_over = &is_over;
             scope.spawn(move || {
                 for time in 1.. {
                     if is_over.load(Ordering::Relaxed) {
                         break;
                     }
-                    let (key, length) = (time * 7919 % 500 * 2 + writer, 1 + time as usize * 31 % 400);
+                    let key = time * 7919 % 500 * 2 + writer;
+                    let length = 1 + time as usize * 31 % 400;
                     // The value encodes its key and timestamp, so that it differs from every other.
                     let value = [key.to_le_bytes(), time.to_le_bytes()].concat().repeat(length);
                     cache.put(&format!("busy {key}"), &value, time).expect("written");
@@ -1008,7 +1014,8 @@ fn save_during_writes_and_node_failures_invents_nothing_and_misses_nothing() {
                 let (version, value) = contents
                     .get(format!("busy {number}").as_bytes())
                     .expect("it is missing");
-                let (value, time) = (value.as_ref().expect("never removed"), version.timestamp.get());
+                let value = value.as_ref().expect("never removed");
+                let time = version.timestamp.get();
                 let written = if time == 0 {
                     0_u64.to_le_bytes().to_vec()
                 } else {
@@ -1134,7 +1141,8 @@ fn save_misses_no_entry_that_is_rebalanced_meanwhile() {
         cluster.runtime().cluster.set(Arc::downgrade(&cluster)).expect("once");
         cluster.runtime().meddles_in.store(-1, Ordering::Relaxed);
         for number in 0..500 {
-            let (key, value) = (name(number), Value::new(b"value").expect("valid"));
+            let key = name(number);
+            let value = Value::new(b"value").expect("valid");
             cluster
                 .write(
                     Write::put(Key::new(key.as_bytes()).expect("valid"), at(1), value),

@@ -92,12 +92,14 @@ fn expired_value_loses_in_updates_pulls_and_repairs_in_either_order() {
     both(|expired, live| {
         for (held, comes) in [(expired, live), (live, expired)] {
             // An update of another owner's write.
-            let (mut holder, mut other) = (holding(0, held), node(1, 64 * KIB, &[peer_of(0)]));
+            let mut holder = holding(0, held);
+            let mut other = node(1, 64 * KIB, &[peer_of(0)]);
             let written = super::expiry::write(&mut other, comes);
             update(&mut holder, &other, comes, &written);
             assert_eq!(known(&mut holder, "key"), Known::Live(live.version), "update");
             // A pull in both directions.
-            let (mut one, mut other) = (holding(0, held), holding(1, comes));
+            let mut one = holding(0, held);
+            let mut other = holding(1, comes);
             let answer = delta(&mut other, &mut one);
             apply(&mut one, answer);
             let answer = delta(&mut one, &mut other);
@@ -107,7 +109,8 @@ fn expired_value_loses_in_updates_pulls_and_repairs_in_either_order() {
                 node.check();
             }
             // A repair by a caller that read both.
-            let (mut holder, other) = (holding(0, held), holding(1, comes));
+            let mut holder = holding(0, held);
+            let other = holding(1, comes);
             let items = items(&other, comes, 1);
             holder
                 .answer(&Request::Repair {

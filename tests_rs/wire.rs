@@ -62,7 +62,8 @@ fn many_threads_share_one_connection_and_each_gets_its_own_replies() {
                 let server = &server;
                 scope.spawn(move || {
                     for round in 0..200 {
-                        let (key, value) = (format!("key:{thread}"), format!("{thread}:{round}"));
+                        let key = format!("key:{thread}");
+                        let value = format!("{thread}:{round}");
                         let pair = commands(&[
                             &[b"SET", key.as_bytes(), value.as_bytes()],
                             &[b"GET", key.as_bytes()],
@@ -99,7 +100,8 @@ fn large_values_arrive_intact_during_other_calls() {
         );
         std::thread::scope(|scope| {
             for thread in 0..4_usize {
-                let (server, large) = (&server, &large);
+                let server = &server;
+                let large = &large;
                 scope.spawn(move || {
                     for _ in 0..5 {
                         let key: &[u8] = if thread == 0 { b"large" } else { b"none" };
@@ -180,10 +182,14 @@ fn killed_connection_gives_errors_and_never_another_callers_reply() {
     with_each(&[], |real| {
         let (server, other) = (server(&real.url()), server(&real.url()));
         let is_over = AtomicBool::new(false);
-        let (answered, lost) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let answered = AtomicUsize::new(0);
+        let lost = AtomicUsize::new(0);
         std::thread::scope(|scope| {
             for thread in 0..16 {
-                let (server, is_over, answered, lost) = (&server, &is_over, &answered, &lost);
+                let server = &server;
+                let is_over = &is_over;
+                let answered = &answered;
+                let lost = &lost;
                 scope.spawn(move || {
                     let mut number = 0;
                     while !is_over.load(Ordering::Relaxed) {
@@ -356,7 +362,8 @@ fn forked_child_opens_its_own_connection_and_the_parent_keeps_its_own() {
         let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for thread in 0..8 {
-                let (server, is_over) = (&server, &is_over);
+                let server = &server;
+                let is_over = &is_over;
                 scope.spawn(move || {
                     let word = format!("{thread}");
                     while !is_over.load(Ordering::Relaxed) {

@@ -44,7 +44,8 @@ class _Gevent:
 
     def __init__(self) -> None:
         gevent = importlib.import_module("gevent")
-        self.spawn, self.sleep = gevent.spawn_raw, gevent.sleep
+        self.spawn = gevent.spawn_raw
+        self.sleep = gevent.sleep
         self.semaphore = importlib.import_module("gevent.lock").Semaphore
         self._wait_read = importlib.import_module("gevent.socket").wait_read
 
@@ -64,7 +65,9 @@ class _Eventlet:
 
     def __init__(self) -> None:
         eventlet = importlib.import_module("eventlet")
-        self.spawn, self.sleep, self.semaphore = eventlet.spawn_n, eventlet.sleep, eventlet.Semaphore
+        self.spawn = eventlet.spawn_n
+        self.sleep = eventlet.sleep
+        self.semaphore = eventlet.Semaphore
         self._trampoline = eventlet.hubs.trampoline
 
     def wait_readable(self, descriptor: int, seconds: float) -> None:
@@ -76,7 +79,8 @@ class HubDriver:
     """The server requests of the greenlets of one hub, for all caches."""
 
     def __init__(self, library: _Gevent | _Eventlet) -> None:
-        self.library, self.native = library, _Conversations()
+        self.library = library
+        self.native = _Conversations()
         # The semaphores of the waiting greenlets, by call number.
         self._waiting: dict[int, Gate] = {}
         self._is_pumping = False
@@ -166,7 +170,8 @@ def unpatched(module: str, name: str) -> Any:
 
     A daemon thread must use those. A replaced function would give it a hub, which can crash when the process exits.
     """
-    monkey, patcher = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    monkey = sys.modules.get("gevent.monkey")
+    patcher = sys.modules.get("eventlet.patcher")
     if monkey is not None and monkey.is_object_patched(module, name):
         return monkey.get_original(module, name)
     if patcher is not None and patcher.is_monkey_patched(module.lstrip("_")):

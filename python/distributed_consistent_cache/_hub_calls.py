@@ -34,7 +34,8 @@ class HubCalls:
         """Use this thread's hub, if sockets are patched and no hub is in use yet."""
         if self._submit is not None or self._is_closed:
             return
-        monkey, patcher = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+        monkey = sys.modules.get("gevent.monkey")
+        patcher = sys.modules.get("eventlet.patcher")
         if monkey is not None and monkey.is_module_patched("socket"):
             gevent = importlib.import_module("gevent")
             hub = gevent.get_hub()

@@ -101,11 +101,16 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     ) -> None:
         functools.update_wrapper(self, function)
         _copy_function_attributes(self, function)
-        self._cache, self._function, self._key_builder, self._namespace = cache, function, key_builder, namespace
-        self._policy, self._results = policy, FunctionResults(cache, key_builder.prefix, policy)
+        self._cache = cache
+        self._function = function
+        self._key_builder = key_builder
+        self._namespace = namespace
+        self._policy = policy
+        self._results = FunctionResults(cache, key_builder.prefix, policy)
         cache._declare(key_builder.prefix, is_function=True)
         self._driver: Driver = SyncDriver(cache)
-        self._calls, self._misses = count(), count()
+        self._calls = count()
+        self._misses = count()
         # Computes the tags of a result from the arguments of its call.
         self._tags_of: Callable[..., Any] | None = None
         self._may_lose_class = CLASSMETHOD_SKIPS_BINDING and key_builder.takes_class
@@ -183,13 +188,15 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     async def _resolve(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Continue a call that the native base class could not answer. That passes this coroutine to `_run`."""
-        driver, names = self._driver, self._namespace
+        driver = self._driver
+        names = self._namespace
         path = await find_path(driver, names, Purpose.FILL, no_hit.markers) if names else ROOT
         key = path.prefix + text
         tags = self._results.known_tags(path)
         found, fill = (no_hit.found, no_hit.fill) if no_hit.found else await read(driver, key, self._copy, path, tags)
         next(self._calls)
-        is_hit, results = found[1] >= 0 and not has_written(self._cache), self._results
+        is_hit = found[1] >= 0 and not has_written(self._cache)
+        results = self._results
         if is_hit and not results.is_surely_valid(path, found[1]):
             is_hit = await results.is_valid(driver, path, key, found[1])
         if is_hit and (outer := inheriting(self._cache)) is not None:

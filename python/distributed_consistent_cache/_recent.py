@@ -89,7 +89,8 @@ def note_misses(cache: Cache[Any], names: Names, keys: Iterable[str], lost: Lost
         miss = _Miss(cache.now(), lost)
     except CacheError:
         return
-    owner, misses = id(cache), _own().misses
+    owner = id(cache)
+    misses = _own().misses
     for key in keys:
         misses.pop((owner, names, key), None)
         misses[owner, names, key] = miss
@@ -117,7 +118,8 @@ def note_reads(cache: Cache[Any], names: Names, keys: Collection[str], found: Co
 def _find(cache: Cache[Any], names: Names, keys: Iterable[Any]) -> dict[str, _Miss]:
     if (records := _records.get()) is None or not records.misses:
         return {}
-    owner, find = id(cache), records.misses.get
+    owner = id(cache)
+    find = records.misses.get
     return {key: miss for key in keys if isinstance(key, str) and (miss := find((owner, names, key)))}
 
 
@@ -156,7 +158,8 @@ def forget_all(cache: Cache[Any], names: Names = ()) -> None:
 
 def note_lock(cache: Cache[Any], names: Names, key: str, *, is_shared: bool) -> None:
     """Record that an `add` of the caller may have taken a lock. is_shared: any delete in this process releases it."""
-    locks, entry = _own().locks, (id(cache), names, key)
+    locks = _own().locks
+    entry = (id(cache), names, key)
     locks.pop(entry, None)
     locks[entry] = True
     if len(locks) > _LOCKS_MAX:
@@ -169,7 +172,8 @@ def note_lock(cache: Cache[Any], names: Names, key: str, *, is_shared: bool) -> 
 
 def note_delete(cache: Cache[Any], names: Names, key: str) -> bool:
     """Record that the caller deletes a key. Returns whether that releases a lock."""
-    entry, is_release = (id(cache), names, key), False
+    entry = (id(cache), names, key)
+    is_release = False
     if (records := _records.get()) is not None and (entry in records.misses or entry in records.locks):
         records = _own()
         records.misses.pop(entry, None)

@@ -303,7 +303,8 @@ class AsyncCache(Generic[_Value]):
     def _request(self, name: str, method: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> Awaitable[_Result]:
         """Run the binding of a method on the event loop, through the method's transaction hook if that applies."""
         assert self._drivers is not None, "the cache is on servers"
-        call, hook = self._drivers.current().call, HOOKS[name]
+        call = self._drivers.current().call
+        hook = HOOKS[name]
         if hook.applies(self.cache):
             return hook.run(self._driver(), functools.partial(call, method), *args, **kwargs)
         return call(method, *args, **kwargs)

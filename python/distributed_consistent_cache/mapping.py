@@ -47,7 +47,8 @@ class CacheMapping(MutableMapping[str, _Value]):
 
     def __init__(self, cache: Cache[_Value], ttl: _Seconds | None = None) -> None:
         """cache: a `Cache`. ttl: see `Cache.mapping`."""
-        self.cache, self.ttl = cache, ttl
+        self.cache = cache
+        self.ttl = ttl
 
     def __getitem__(self, key: object) -> _Value:
         if isinstance(key, str):

@@ -105,7 +105,8 @@ class _NamespaceBase(_Scope):
         return self.cache, self.name
 
     def __init__(self, cache: Any, name: str) -> None:
-        self.cache, self.name = cache, name
+        self.cache = cache
+        self.name = name
         is_nested = isinstance(cache, _NamespaceBase)
         # The names from the outermost namespace on, and the `Cache` or `AsyncCache` around them.
         self._names: tuple[str, ...] = (*cache._names, name) if is_nested else (name,)
@@ -375,7 +376,8 @@ for _own, _cache_class, _forwarding in (
     for _name in _FORWARDED:
         setattr(_own, _name, _forwarding(_name))
     for _name in (*_FORWARDED, "get_value", "get_or_compute", "get_or_compute_many"):
-        _model, _copy = getattr(_cache_class, _name), getattr(_own, _name)
+        _model = getattr(_cache_class, _name)
+        _copy = getattr(_own, _name)
         _copy.__name__, _copy.__doc__, _copy.__signature__ = _name, _model.__doc__, _signature_of(_model)
 
 

@@ -48,7 +48,8 @@ class _CachedStats:
     """Reads the statistics of a cache at most twice a second, without keeping the cache alive."""
 
     def __init__(self, cache: Cache[Any], name: str) -> None:
-        self._cache, self.name = weakref.ref(cache), name
+        self._cache = weakref.ref(cache)
+        self.name = name
         self._stats: Stats | None = None
         self._until = 0.0
 

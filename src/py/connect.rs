@@ -83,7 +83,8 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
     let near_adaptive = given
         .near_adaptive
         .map_or(Ok(true), |adapts| convert::truth("near_adaptive", adapts))?;
-    let (unsigned, credentials) = (given.unsigned, given.credentials);
+    let unsigned = given.unsigned;
+    let credentials = given.credentials;
     // `Cache.local` checks its options with an invalid URL, so a bad option is reported first.
     let targets = urls
         .iter()
@@ -113,10 +114,8 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
     let servers = connecting(py, move |go_on| {
         Servers::connect_with(targets, options, near_adaptive, go_on)
     })?;
-    let (engine, codec) = (
-        Engine::Servers(servers.map_err(raise)?),
-        Arc::new(ValueCodec::new(&config)),
-    );
+    let engine = Engine::Servers(servers.map_err(raise)?);
+    let codec = Arc::new(ValueCodec::new(&config));
     let cache = Cache::of(py, engine, format, codec, copies, guards_sets)?;
     if let Some(refresher) = refresher {
         cache.background()?.credentials.get_or_init(|| refresher);

@@ -163,7 +163,8 @@ impl CredentialSlot {
         let latest = &*self.0;
         let [least, most] = [least, most].map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default());
         py.without_gil(|| {
-            let (_signals, began) = (held_back(), Instant::now());
+            let _signals = held_back();
+            let began = Instant::now();
             latest.thread.store(Some(Arc::new(std::thread::current())));
             latest.fetches.fetch_add(1, Ordering::AcqRel);
             while !latest.is_stopped.load(Ordering::SeqCst) {

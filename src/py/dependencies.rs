@@ -118,7 +118,8 @@ impl Cache {
         ttl: &Bound<'_, PyAny>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (py, cache) = (slf.py(), slf.get());
+        let py = slf.py();
+        let cache = slf.get();
         let (keys, seen): (Vec<_>, Vec<_>) = used
             .into_iter()
             .map(|(key, of)| (key, of.and_then(Timestamp::new)))
@@ -134,7 +135,8 @@ impl Cache {
         };
         let empty = "".into_bound_py_any(py)?;
         let encoded = cache.format.encode(&empty)?;
-        let (value, codec) = (encoded.value()?, Arc::clone(&cache.codec));
+        let value = encoded.value()?;
+        let codec = Arc::clone(&cache.codec);
         let new = NewMarker {
             value: (value.bytes().to_vec(), value.form()),
             ttl: convert::ttl(Some(ttl))?,

@@ -61,7 +61,8 @@ pub(super) struct Fill {
 
 impl Fill {
     fn new(open: Open, start: FillStart) -> Self {
-        let (remaining, timestamp) = (seconds_left(start.time_left), start.timestamp.get());
+        let remaining = seconds_left(start.time_left);
+        let timestamp = start.timestamp.get();
         Self {
             is_granted: start.is_granted,
             remaining,
@@ -124,7 +125,8 @@ impl Fill {
         ttl: Option<&Bound<'_, PyAny>>,
         stamps: Vec<(PyBackedStr, u64)>,
     ) -> PyResult<()> {
-        let (timestamp, ttl) = (convert::timestamp(timestamp)?, convert::ttl(ttl)?);
+        let timestamp = convert::timestamp(timestamp)?;
+        let ttl = convert::ttl(ttl)?;
         let tags = tags::write(
             stamps
                 .iter()
@@ -142,7 +144,8 @@ impl Fill {
         least: &Bound<'py, PyAny>,
         ttl: &Bound<'py, PyAny>,
     ) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        let (least, ttl) = (convert::ttl(Some(least))?, convert::ttl(Some(ttl))?);
+        let least = convert::ttl(Some(least))?;
+        let ttl = convert::ttl(Some(ttl))?;
         let keys = markers.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
         let are_done: Vec<bool> = match &mut *self.state.lock() {
             Some((Open::Server(servers, fill), _)) => keys
@@ -225,7 +228,9 @@ impl Cache {
         fills: Vec<Bound<'_, Fill>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (py, engine, codec) = (slf.py(), slf.get().engine()?, Arc::clone(&slf.get().codec));
+        let py = slf.py();
+        let engine = slf.get().engine()?;
+        let codec = Arc::clone(&slf.get().codec);
         let states = Vec::from_iter(fills.iter().map(|fill| fill.get().state.lock().take())).into_iter();
         let Some(servers) = engine.servers().cloned() else {
             let store = |state| match state {

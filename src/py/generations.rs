@@ -116,7 +116,8 @@ impl Levels {
             // A name that is not UTF-8 gets a marker key that is too long, so that Python code reports the error.
             let name = name.to_str().map_or_else(|_| "?".repeat(KEY_BYTES_MAX), str::to_owned);
             let marker: Box<[u8]> = format!("dcc:namespace:{name}").into_bytes().into();
-            let (hash, name) = (KeyHash::of(&marker), format!("{name}:").into_bytes().into());
+            let hash = KeyHash::of(&marker);
+            let name = format!("{name}:").into_bytes().into();
             Level {
                 marker,
                 hash,
@@ -161,7 +162,8 @@ impl Levels {
 impl Level {
     #[inline(always)]
     fn read(&self, reader: &Reader<'_, '_>, marker: Key<'_>, seen: &mut Seen) -> PyResult<Option<Generation>> {
-        let (mut known, mut changed) = (None, None);
+        let mut known = None;
+        let mut changed = None;
         let visit = &mut |read: Read, lent: BorrowedValue<'_>| {
             known = read.known.version().and_then(|version| self.last.get(version));
             if known.is_none() {

@@ -280,8 +280,10 @@ impl Cache {
     #[inline(always)]
     pub(super) fn reads_natively(cache: &Bound<'_, Self>) -> bool {
         let inherits_get = || {
-            let (py, name) = (cache.py(), intern!(cache.py(), "get"));
-            let (own, native) = (cache.get_type().getattr(name), py.get_type::<Self>().getattr(name));
+            let py = cache.py();
+            let name = intern!(cache.py(), "get");
+            let own = cache.get_type().getattr(name);
+            let native = py.get_type::<Self>().getattr(name);
             own.is_ok_and(|own| native.is_ok_and(|native| own.is(native)))
         };
         !cache.get().memoizes_in_python.load(Ordering::Relaxed)

@@ -102,7 +102,8 @@ impl ServerHandle {
     }
 
     fn url_of(&self, server: &serve::Server) -> String {
-        let (address, port) = (server.address().ip(), server.address().port());
+        let address = server.address().ip();
+        let port = server.address().port();
         // What listens everywhere is reached here.
         let host = match address {
             IpAddr::V4(ip) if ip.is_unspecified() => "127.0.0.1".to_owned(),
@@ -135,10 +136,8 @@ fn ports_of(port: &Bound<'_, PyAny>) -> PyResult<RangeInclusive<u16>> {
             "a range of ports that goes up by 1, such as range(9100, 9110)",
         ));
     }
-    let (first, last) = (
-        range.start()?.into_pyobject(port.py())?,
-        (range.stop()? - 1).into_pyobject(port.py())?,
-    );
+    let first = range.start()?.into_pyobject(port.py())?;
+    let last = (range.stop()? - 1).into_pyobject(port.py())?;
     Ok(port_of(first.as_any())?..=port_of(last.as_any())?)
 }
 
@@ -175,7 +174,8 @@ fn addresses(host: &str) -> std::io::Result<Vec<SocketAddr>> {
 }
 
 fn os_error(error: &std::io::Error, host: &str, ports: &RangeInclusive<u16>) -> PyErr {
-    let (first, last) = (ports.start(), ports.end());
+    let first = ports.start();
+    let last = ports.end();
     let ports = if first == last {
         format!("port {first}")
     } else {

@@ -31,7 +31,9 @@ impl Scope {
         options: Options,
         seen: &mut Seen,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
-        let (py, mut atoms, mut prefix) = (key.py(), Atoms::new(), KeyText::new());
+        let py = key.py();
+        let mut atoms = Atoms::new();
+        let mut prefix = KeyText::new();
         let is_usual = options.quorum.is_none() && key.is_exact_instance_of::<PyString>();
         if !is_usual || atoms.add(key.as_borrowed()).is_none() || !Cache::reads_natively(self.cache.bind(py)) {
             return Ok(None);
@@ -82,7 +84,8 @@ impl Scope {
         read_quorum: Option<&Bound<'py, PyAny>>,
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (options, mut seen) = (slf.get().cache.get().read_options(read_quorum, copy)?, Seen::default());
+        let options = slf.get().cache.get().read_options(read_quorum, copy)?;
+        let mut seen = Seen::default();
         match slf.get().read(
             (key, default),
             Options {
@@ -106,7 +109,8 @@ impl Scope {
         read_quorum: Option<&Bound<'py, PyAny>>,
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (options, mut seen) = (self.cache.get().read_options(read_quorum, copy)?, Seen::default());
+        let options = self.cache.get().read_options(read_quorum, copy)?;
+        let mut seen = Seen::default();
         self.read((key, default), options, &mut seen)?
             .map_or_else(|| NoHit::object(key.py(), None, &seen), Ok)
     }
@@ -114,8 +118,10 @@ impl Scope {
     /// Returns a fresh value if this process has it, or a `_NoHit`. options:
     /// the keyword arguments of `get_or_compute`.
     fn _find_fresh<'py>(&self, key: &Bound<'py, PyAny>, options: &Bound<'py, PyDict>) -> PyResult<Bound<'py, PyAny>> {
-        let (mut ttl, mut stale, mut refresh_ahead, mut copy) =
-            (key.py().None().into_bound(key.py()), None, None, None);
+        let mut ttl = key.py().None().into_bound(key.py());
+        let mut stale = None;
+        let mut refresh_ahead = None;
+        let mut copy = None;
         for (name, value) in options.iter().filter(|(_, value)| !value.is_none()) {
             match name.cast::<PyString>()?.to_str()? {
                 "ttl" => ttl = value,

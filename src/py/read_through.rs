@@ -56,7 +56,8 @@ impl NoHit {
         found: Bound<'py, PyTuple>,
         fill: Option<Bound<'py, Fill>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (py, fill) = (found.py(), fill.map(Bound::unbind));
+        let py = found.py();
+        let fill = fill.map(Bound::unbind);
         Ok(Bound::new(
             py,
             Self {
@@ -157,7 +158,9 @@ impl ReadThrough<'_> {
         key: &[u8],
         otherwise: impl Otherwise<'py>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (reader, mut seen, mut text) = (Reader::new(cache.py(), cache.get())?, Seen::default(), None);
+        let reader = Reader::new(cache.py(), cache.get())?;
+        let mut seen = Seen::default();
+        let mut text = None;
         if !self.find_prefix(cache, &reader, &mut text, &mut seen)? {
             return otherwise(NoHit::object(cache.py(), None, &seen)?);
         }
@@ -183,7 +186,9 @@ impl ReadThrough<'_> {
         write_key: impl Fn(&mut KeyText) -> PyResult<bool>,
         otherwise: impl Otherwise<'py>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (reader, mut seen, mut text) = (Reader::new(cache.py(), cache.get())?, Seen::default(), None);
+        let reader = Reader::new(cache.py(), cache.get())?;
+        let mut seen = Seen::default();
+        let mut text = None;
         if !self.find_prefix(cache, &reader, &mut text, &mut seen)? {
             return otherwise(NoHit::object(cache.py(), None, &seen)?);
         }

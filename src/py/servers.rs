@@ -109,7 +109,8 @@ fn with_progress<T: Send>(
     if let Some(progress) = progress.filter(|progress| !progress.is_callable()) {
         return Err(convert::wrong_type("progress", "a callable or None", progress));
     }
-    let (progress, mut reported) = (progress.map(|progress| progress.clone().unbind()), 0);
+    let progress = progress.map(|progress| progress.clone().unbind());
+    let mut reported = 0;
     let mut report_progress = |py: Python<'_>, done: u32| match &progress {
         Some(progress) if done > reported => progress
             .bind(py)

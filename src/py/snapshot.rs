@@ -88,7 +88,8 @@ fn restored<T: Target + Send>(py: Python<'_>, restoring: &mut Restoring<T>) -> P
             return Ok((report.into(), told));
         }
         if let Err(error) = py.check_signals() {
-            let (done, records) = (restoring.done(), restoring.records());
+            let done = restoring.done();
+            let records = restoring.records();
             let note = match done {
                 0 => "nothing was restored".to_owned(),
                 _ => format!("{done} of {records} records were restored before that, and are in the cache"),
@@ -364,7 +365,8 @@ pub(super) struct SnapshotInfo {
 
 impl From<Info> for SnapshotInfo {
     fn from(info: Info) -> Self {
-        let (config, totals) = (&info.header.config, info.totals);
+        let config = &info.header.config;
+        let totals = info.totals;
         Self {
             format: FORMAT,
             saved_at: info.header.saved_at_us,

@@ -233,7 +233,8 @@ fn tell(
 
 /// Warns that a snapshot came from a machine whose clock was ahead.
 pub(super) fn tell_ahead(py: Python<'_>, ahead: &Ahead) -> PyResult<()> {
-    let (key, by) = (Quoted(&ahead.key), format_duration(ahead.by));
+    let key = Quoted(&ahead.key);
+    let by = format_duration(ahead.by);
     let what = format!(
         "the snapshot was saved with a clock that was ahead: {key} was written {by} from now by this machine's \
          clock, and new timestamps continue from there; everything was restored"

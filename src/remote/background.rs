@@ -69,7 +69,8 @@ impl Servers {
             *last_audit = Instant::now();
         }
         block_on(self.publish_if_due());
-        let (roster, status) = (backend.roster(), self.status());
+        let roster = backend.roster();
+        let status = self.status();
         let mut reported = reported.unwrap_or_else(|| ServerEvents::new(&roster, initial, &status));
         reported.report(&roster, status, &self.events);
         *self.reported.lock() = Some(reported);
@@ -121,10 +122,12 @@ fn wait_and_touch(weak: &Weak<Servers>, woken: &Receiver<()>, until: Instant) ->
 }
 
 fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) {
-    let (mut last_repair_us, mut last_audit) = (None, Instant::now());
+    let mut last_repair_us = None;
+    let mut last_audit = Instant::now();
     while let Some(servers) = open(weak) {
         servers.tick(initial, &mut last_repair_us, &mut last_audit);
-        let (ticked, pause) = (Instant::now(), heartbeat_pause(&servers.backend().shared().settings));
+        let ticked = Instant::now();
+        let pause = heartbeat_pause(&servers.backend().shared().settings);
         drop(servers);
         match wait_and_touch(weak, woken, ticked + pause) {
             Ok(()) => std::thread::sleep(EARLY_HEARTBEAT.min(pause).saturating_sub(ticked.elapsed())),

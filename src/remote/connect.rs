@@ -240,7 +240,8 @@ impl Servers {
             options.default_ttl,
             reporting,
         ));
-        let (read_only, began) = (options.only_looks, Instant::now());
+        let read_only = options.only_looks;
+        let began = Instant::now();
         block_on(servers.backend().heartbeat());
         block_on(servers.client.recover());
         if let Some(patience) = options.connect_timeout {
@@ -312,7 +313,8 @@ impl Servers {
     /// The servers of a new fleet count as in sync after the first repair, which is quick because they are empty. Waits for
     /// that, for at most one heartbeat interval.
     fn wait_until_in_sync(&self, should_continue: ShouldContinue<'_>) -> Result<(), Error> {
-        let (began, mut should_continue) = (Instant::now(), throttled(should_continue));
+        let began = Instant::now();
+        let mut should_continue = throttled(should_continue);
         let all_need_resync = || {
             self.backend()
                 .roster()

@@ -135,7 +135,8 @@ impl Servers {
     /// [`Error::Url`], [`Error::Unreachable`] if it does not answer or cannot be used, [`Error::Invalid`] under Sentinel or in a
     /// cluster, and [`Error::Quorum`] if too few servers stored the change. The change may then still take effect.
     pub fn add(&self, url: &str) -> Result<NodeId, Error> {
-        let (endpoint, backend) = (endpoint(url)?, self.backend());
+        let endpoint = endpoint(url)?;
+        let backend = self.backend();
         let shown = endpoint.to_string();
         block_on(backend.ready())?;
         let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&shown))?;

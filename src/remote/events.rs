@@ -65,7 +65,9 @@ impl ServerEvents {
                 now.state
             };
             for became in before.map_or(&[][..], |before| changes(before, state)) {
-                let (node, address, trouble) = (now.id, now.address.clone(), now.trouble());
+                let node = now.id;
+                let address = now.address.clone();
+                let trouble = now.trouble();
                 events.tell(|| What::Server {
                     node,
                     address,

@@ -56,7 +56,8 @@ impl LocalExecutor {
     /// If the system is out of file descriptors.
     pub fn new() -> io::Result<Self> {
         let connections = EventLoop::new()?;
-        let (woken, pending) = (Arc::default(), Mutex::default());
+        let woken = Arc::default();
+        let pending = Mutex::default();
         Ok(Self(Arc::new(Inner {
             connections,
             woken,

@@ -26,7 +26,8 @@ impl Servers {
     /// # Errors
     /// [`Error::Closed`].
     pub fn explain(&self, key: Key<'_>) -> Result<Explanation, Error> {
-        let (owners, now_ms) = (block_on(self.client.inspect(key))?, self.backend().now_ms());
+        let owners = block_on(self.client.inspect(key))?;
+        let now_ms = self.backend().now_ms();
         let partition = self.backend().partition_of(key);
         let found = block_on(self.client.peek(key));
         let has_stamps = matches!(&found, Ok(Lookup::Hit(record)) if record.header.has_tags);
@@ -99,7 +100,8 @@ impl Servers {
 
     /// `is_hit`: the servers have a valid value. `is_invalid`: they have one whose dependency was invalidated.
     fn explain_near(&self, near: &Near, key: Key<'_>, is_hit: bool, is_invalid: bool) -> String {
-        let (now_us, now_ms) = (self.backend().now_us(), || self.backend().now_ms());
+        let now_us = self.backend().now_us();
+        let now_ms = || self.backend().now_ms();
         if let Some(scope) = near.scope_report(now_us).filter(|_| !near.keeps(key)) {
             return format!("not used for this key, so a get asks the servers. {}", scope.reason());
         }

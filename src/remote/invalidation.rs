@@ -61,7 +61,9 @@ impl Trackers {
     /// Starts a listener for each server of the backend that has none, and stops those of servers that left or of another scope.
     pub(super) fn follow(&self, backend: &impl Backend<Transport = RespTransport>, on_progress: &OnProgress) {
         let Some(near) = &backend.shared().near else { return };
-        let (roster, transport, scope) = (backend.roster(), backend.transport(), near.scope());
+        let roster = backend.roster();
+        let transport = backend.transport();
+        let scope = near.scope();
         let mut trackers = self.0.lock();
         trackers.retain(|member_id, tracker| {
             // A new run behind the same address is a restart or a failover. After a failover, the old listener is still
@@ -84,8 +86,10 @@ impl Trackers {
             if scope.is_empty() || trackers.contains_key(member_id) {
                 continue;
             }
-            let (keyspace, target) = (transport.keyspace().clone(), Arc::clone(near));
-            let (echoes, finished_us) = (Arc::clone(&backend.shared().echoes), AtomicU64::new(0));
+            let keyspace = transport.keyspace().clone();
+            let target = Arc::clone(near);
+            let echoes = Arc::clone(&backend.shared().echoes);
+            let finished_us = AtomicU64::new(0);
             let on_push = move |push: List<'_>| echoes.pace(&finished_us, || apply_push(&target, &keyspace, push));
             let Some(server) = transport.listener(address, Arc::new(on_push)) else {
                 continue;
@@ -159,7 +163,8 @@ impl Listener {
                 std::thread::sleep(RETRY_PAUSE);
                 continue;
             }
-            let (server, expiry) = (self.server.endpoint(), self.near.settings().staleness / 2);
+            let server = self.server.endpoint();
+            let expiry = self.near.settings().staleness / 2;
             warn_once(&format!(
                 "{server}: CLIENT TRACKING is unavailable, so near-cache entries expire after {} s: {error}",
                 expiry.as_secs_f64()
@@ -223,7 +228,8 @@ impl Listener {
     fn request(&self, commands: &Commands) -> Result<Arc<ServerInfo>, ConnectionError> {
         let deadline = Instant::now() + self.near.settings().staleness / 2;
         let sent = self.server.send(commands, deadline)?;
-        let (connection, mut refused) = (Arc::clone(sent.facts()), None);
+        let connection = Arc::clone(sent.facts());
+        let mut refused = None;
         self.server.receive(sent, deadline, &mut |_, reply| {
             if let Reply::Error(error) = reply {
                 // A server that cannot write answers PING with that error, but still sends invalidations.

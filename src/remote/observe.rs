@@ -43,7 +43,9 @@ impl Servers {
     }
 
     fn report(&self, status: ServerStatus) -> NodeReport {
-        let (is_live, trouble, advice) = (status.is_up(), status.trouble(), status.advice());
+        let is_live = status.is_up();
+        let trouble = status.trouble();
+        let advice = status.advice();
         let ServerStatus {
             id: node,
             address,
@@ -140,7 +142,9 @@ impl Observe for Servers {
             owned: 0,
             first: 0,
         });
-        let (epoch, partitions, replicas) = (roster.epoch.into(), roster.partitions, roster.replicas);
+        let epoch = roster.epoch.into();
+        let partitions = roster.partitions;
+        let replicas = roster.replicas;
         let mut ring = RingReport {
             epoch,
             partitions,

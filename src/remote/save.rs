@@ -94,8 +94,10 @@ impl Servers {
     /// The configuration of an in-process cache that can hold everything: one node per server, with twice the memory in
     /// use.
     fn as_config(&self) -> Result<Config, Error> {
-        let (roster, settings) = (self.backend().roster(), &self.backend().shared().settings);
-        let (nodes, copies) = (roster.servers.len(), usize::from(roster.replicas));
+        let roster = self.backend().roster();
+        let settings = &self.backend().shared().settings;
+        let nodes = roster.servers.len();
+        let copies = usize::from(roster.replicas);
         let used = roster
             .servers
             .iter()

@@ -86,10 +86,8 @@ impl ServerStatus {
             .errors()
             .filter(|error| needs_operator(error.kind))
             .map(ServerError::advice);
-        let (problem, same) = (
-            self.problem.as_ref().map(Problem::to_string),
-            self.same_as.as_deref().map(same_as),
-        );
+        let problem = self.problem.as_ref().map(Problem::to_string);
+        let same = self.same_as.as_deref().map(same_as);
         let found = self
             .memory
             .as_ref()

@@ -98,7 +98,8 @@ impl Store for Servers {
     }
 
     fn count_keys(&self, go_on: ShouldContinue<'_>) -> Result<Option<usize>, Error> {
-        let (mut count, mut goes_on) = (0, true);
+        let mut count = 0;
+        let mut goes_on = true;
         let counted = block_on(self.client.keys(async |live| {
             count += live.len();
             goes_on = go_on();

@@ -82,8 +82,10 @@ impl Servers {
 
     /// Makes the summary of the period that is being counted, and keeps it in case a server evicts it.
     fn new_summary(&self) -> Option<Published> {
-        let (backend, (_, period)) = (self.backend(), self.publishing());
-        let (settings, time_ms) = (self.publisher.settings?, backend.time_us() / 1000);
+        let backend = self.backend();
+        let (_, period) = self.publishing();
+        let settings = self.publisher.settings?;
+        let time_ms = backend.time_us() / 1000;
         // Without a server for it, the counts must stay marked as new.
         self.home_of(period)?;
         let mut near_scope = self.near().and_then(|near| near.scope_report(backend.now_us()));
@@ -141,7 +143,8 @@ impl Servers {
         else {
             return;
         };
-        let ((_, period), current) = (self.publishing(), self.current_period());
+        let (_, period) = self.publishing();
+        let current = self.current_period();
         let interval_us = u64::try_from(settings.interval.as_micros()).unwrap_or(u64::MAX);
         _ = publisher.due_us.compare_exchange(0, now_us, Relaxed, Relaxed);
         let is_due = now_us.saturating_sub(publisher.due_us.load(Relaxed)) >= interval_us || current != period;
@@ -167,7 +170,8 @@ impl Servers {
 
     /// The summaries of this process that a full server has lost. The report is needed most when a server evicts fast.
     async fn evicted_summaries(&self, now_us: u64) -> Vec<Published> {
-        let ((process, _), used_us) = (self.publishing(), self.publisher.used_us.load(Relaxed));
+        let (process, _) = self.publishing();
+        let used_us = self.publisher.used_us.load(Relaxed);
         let is_recent = used_us > 0 && (now_us.saturating_sub(used_us) < GUARD_US || self.client.profile.is_dirty());
         if !is_recent || !self.may_evict() {
             return Vec::new();

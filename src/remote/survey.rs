@@ -60,7 +60,8 @@ impl Servers {
         self.backend().shared().check_open()?;
         block_on(self.backend().heartbeat());
         block_on(self.count_evictions());
-        let (current, mut bytes) = (self.current_period(), 0);
+        let current = self.current_period();
+        let mut bytes = 0;
         let mut survey = Survey {
             prefix: String::from_utf8_lossy(self.backend().transport().keyspace().prefix()).into_owned(),
             since_ms: current.saturating_sub(1) * PERIOD_MS,
@@ -103,7 +104,8 @@ impl Servers {
     /// # Errors
     /// [`Error::Unreachable`] if no server can be scanned, and [`Error::Closed`] if `should_continue` stopped it.
     pub(super) fn find_prefixes(&self, should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
-        let (mut prefixes, mut is_scanned) = (BTreeSet::new(), false);
+        let mut prefixes = BTreeSet::new();
+        let mut is_scanned = false;
         // Also servers that seem down: the user may lack permission for this client's prefix, and so for its heartbeat.
         for server in self.backend().roster().servers.iter().map(ServerState::id) {
             let mut cursor = 0;
@@ -114,7 +116,8 @@ impl Servers {
                         .filter_map(|name| prefix_of_metadata(name))
                         .map(str::to_owned),
                 );
-                (cursor, is_scanned) = (next, true);
+                cursor = next;
+                is_scanned = true;
                 if !should_continue() {
                     return Err(Error::Closed);
                 } else if cursor == 0 || prefixes.len() >= PREFIXES_MAX {
@@ -166,7 +169,8 @@ impl Servers {
         let replies = servers.into_iter().zip(self.monitor(requests, false).await);
         let mut counts: Vec<_> = replies.filter_map(|(id, words)| Some((id, count(words)?))).collect();
         // A server that does not answer keeps its count, or its metric would look like a restart.
-        let (roster, before) = (self.backend().roster(), self.evictions.load());
+        let roster = self.backend().roster();
+        let before = self.evictions.load();
         for known in before
             .iter()
             .filter(|known| roster.servers.iter().any(|server| server.id() == known.0))

@@ -139,7 +139,8 @@ def _gets(get: Callable[[str], object]) -> Side:
 
 
 def _loads(data: dict[str, bytes]) -> Side:
-    keys, loads = names(), pickle.loads
+    keys = names()
+    loads = pickle.loads
 
     def side() -> float:
         started = perf_counter_ns()
@@ -187,7 +188,9 @@ def _fastest_of_interleaved(seconds: float, *sides: Side) -> list[float]:
 def threads_rates(seconds: float) -> tuple[float, float]:
     """Return the calls per second of several threads on the cache, and on the dict."""
     cache, data = filled([record(index) for index in range(KEYS)])
-    keys, dumps, loads = names(), pickle.dumps, pickle.loads
+    keys = names()
+    dumps = pickle.dumps
+    loads = pickle.loads
     order = random.Random(1).choices(keys, k=KEYS)
 
     def on_cache() -> int:

@@ -213,7 +213,8 @@ class _Demo:
                 if timestamp >= modified:
                     hits += 1
                 else:
-                    index, timestamp = describe(module.path.read_bytes()), modified
+                    index = describe(module.path.read_bytes())
+                    timestamp = modified
                     self.cache.put(module.key, index, timestamp)
                 known[module.key] = (index, timestamp)
                 progress.step()

@@ -64,7 +64,8 @@ def _fail_over(
     entries: Mapping[str, tuple[Any, int]],
     claim: Callable[[bool, str], None],
 ) -> None:
-    primary, replica = cluster.primaries[KILLED], cluster.replicas[KILLED]
+    primary = cluster.primaries[KILLED]
+    replica = cluster.replicas[KILLED]
     shard = next(server.id for server in cache.servers() if _is_at(server.address, primary))
     others = {key: entry for key, entry in entries.items() if cache.explain(key).owners[0].node != shard}
     affected = [key for key in entries if key not in others]

@@ -111,7 +111,8 @@ def work(urls: list[str], number: int) -> None:
             misses += cache.get(keys[reads % len(keys)])[1] < 0
             cache.put(f"worker {number}: {writes}", writes, 1)
             slowest = max(slowest, time.perf_counter() - began)
-            reads, writes = reads + 1, writes + 1
+            reads = reads + 1
+            writes = writes + 1
         written = {f"worker {number}: {write}": (write, 1) for write in range(writes)}
         lost = writes - len(written.items() & cache.get_many(written).items())
     print(json.dumps([reads, misses, writes, lost, slowest]))

@@ -114,7 +114,8 @@ def ask(
         result = fetch_json(url, path, **query)
         with understood(url):
             # Format first, so that a malformed response prints nothing. JSON escapes control characters itself.
-            exit_code, plain = code(result), summary(all_shown(result))
+            exit_code = code(result)
+            plain = summary(all_shown(result))
         print(json.dumps(result) if arguments.json else plain)
     except UnreachableError as error:
         print(f"error: {error}", file=sys.stderr)
@@ -181,7 +182,8 @@ def _is_loopback(host: str) -> bool:
 def _read(answer: Any) -> bytes:
     """Read a whole response, within the limits on time and size."""
     parts: list[bytes] = []
-    room, until = ANSWER_BYTES_MAX, time.monotonic() + ANSWER_SECONDS_MAX
+    room = ANSWER_BYTES_MAX
+    until = time.monotonic() + ANSWER_SECONDS_MAX
     while part := answer.read1(min(room + 1, 65_536)):
         parts.append(part)
         room -= len(part)

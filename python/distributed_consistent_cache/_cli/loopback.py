@@ -125,7 +125,8 @@ def cluster(program: str, folder: Path, *options: str, with_replicas: bool = Fal
             stack.enter_context(server(program, folder / str(number), *options))
             for number in range(SHARDS * (2 if with_replicas else 1))
         ]
-        primaries, replicas = nodes[:SHARDS], nodes[SHARDS:]
+        primaries = nodes[:SHARDS]
+        replicas = nodes[SHARDS:]
         for number, primary in enumerate(primaries):
             slots = range(number * SLOTS // SHARDS, (number + 1) * SLOTS // SHARDS)
             primary.command(f"CLUSTER ADDSLOTS {' '.join(map(str, slots))}")

@@ -79,7 +79,8 @@ def _watch(arguments: argparse.Namespace, url: str, *, on_terminal: bool) -> int
     samples = 0
     while True:
         try:
-            stats, sampled_at = http_client.fetch_json(url, "/api/stats.json"), time.monotonic()
+            stats = http_client.fetch_json(url, "/api/stats.json")
+            sampled_at = time.monotonic()
             with http_client.understood(url):
                 plain = page(shown(url), all_shown(stats), before, sampled_at - previously_sampled_at)
             text = json.dumps(stats) if arguments.json else plain
@@ -90,7 +91,8 @@ def _watch(arguments: argparse.Namespace, url: str, *, on_terminal: bool) -> int
             # On a terminal, keep polling: the cache may come back.
             sys.stdout.write(f"{CLEAR}{error}\n\nretrying every {arguments.interval:g} s; Ctrl-C to quit\n")
         else:
-            before, previously_sampled_at = stats, sampled_at
+            before = stats
+            previously_sampled_at = sampled_at
             if on_terminal:
                 sys.stdout.write(CLEAR + _fitted(text))
             else:
@@ -114,11 +116,16 @@ def _fitted(text: str) -> str:
 
 def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds: float) -> str:
     """Format one sample: rates since the previous one, or totals since the cache was created if it is the first."""
-    now, on_servers = _counts(stats), is_on_servers(stats)
+    now = _counts(stats)
+    on_servers = is_on_servers(stats)
     if before is None:
-        title, since, per = "since it was created", dict.fromkeys(now, 0), 1.0
+        title = "since it was created"
+        since = dict.fromkeys(now, 0)
+        per = 1.0
     else:
-        title, since, per = f"per second, over the last {duration(seconds)}", _counts(before), seconds
+        title = f"per second, over the last {duration(seconds)}"
+        since = _counts(before)
+        per = seconds
 
     def rate(count: int) -> str:
         a_second = count / per

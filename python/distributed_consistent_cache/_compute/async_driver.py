@@ -90,7 +90,8 @@ class AsyncDriver(Driver):
     """Implements `Driver` with an `AsyncCache`. A coroutine that may call a factory must run in `run_async`."""
 
     def __init__(self, async_cache: AsyncOperations) -> None:
-        self.async_cache, self.cache = async_cache, async_cache.cache
+        self.async_cache = async_cache
+        self.cache = async_cache.cache
 
     def forward(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
         return getattr(self.async_cache, method)(*args, **kwargs)

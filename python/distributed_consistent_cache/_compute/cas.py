@@ -37,7 +37,9 @@ async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awa
     """Repeat `attempt` until it returns a result. It returns None if the key changed after it was read."""
     if (result := await attempt()) is not None:
         return result
-    singleflight, queue_key, waiter = singleflight_of(driver.cache), f"dcc:turn:{key}", driver.new_waiter()
+    singleflight = singleflight_of(driver.cache)
+    queue_key = f"dcc:turn:{key}"
+    waiter = driver.new_waiter()
     try:
         # Skip the queue if waiting would block the event loop of a call that is ahead.
         while not singleflight.join(queue_key, waiter) and not singleflight.would_deadlock(waiter):

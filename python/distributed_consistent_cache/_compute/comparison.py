@@ -58,7 +58,8 @@ def _has_same_items(one: dict[Any, Any], other: dict[Any, Any], seen: _Seen) -> 
     if len(one) != len(other):
         return False
     # Keys that equal only themselves, such as SQLAlchemy objects, are matched by their data afterwards.
-    others, unmatched = {item[0]: item for item in other.items()}, []
+    others = {item[0]: item for item in other.items()}
+    unmatched = []
     for item in one.items():
         if (match := others.pop(item[0], None)) is None:
             unmatched.append(item)

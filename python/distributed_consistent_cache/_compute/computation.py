@@ -64,7 +64,9 @@ class Wanted:
 
     def __init__(self, key: str, fallback: tuple[Any] | None = None, *, is_refresh: bool = False) -> None:
         """fallback: an older value that may be served instead, in a 1-tuple. is_refresh: that value is still fresh."""
-        self.key, self.fallback, self.is_refresh = key, fallback, is_refresh
+        self.key = key
+        self.fallback = fallback
+        self.is_refresh = is_refresh
         self.has_waited = self.has_polled = self.is_leader = False
         # The call computes the key although another caller does.
         self.is_alone = False
@@ -92,7 +94,10 @@ class Computation:
         *,
         may_be_absent: bool = False,
     ) -> None:
-        self._driver, self._compute, self._policy, self._may_be_absent = driver, compute, policy, may_be_absent
+        self._driver = driver
+        self._compute = compute
+        self._policy = policy
+        self._may_be_absent = may_be_absent
         self._singleflight = singleflight_of(driver.cache)
         self._frame = Frame(self._singleflight)
         # The dependencies of the computation that this call is nested in.
@@ -141,7 +146,9 @@ class Computation:
         """Return a value or `ABSENT` for each key, or the factory's exception."""
         if wanted and has_written(self._driver.cache):
             return await self._compute_privately([one.key for one in wanted])
-        frame, pause, has_slept = self._frame, _POLL_SECONDS, False
+        frame = self._frame
+        pause = _POLL_SECONDS
+        has_slept = False
         patience = Patience(self._driver, self._policy, is_nested=frame.parent is not None)
         if wanted and self._outer is not None:
             keys = [one.key for one in wanted]
@@ -336,7 +343,8 @@ class Computation:
         found = await self._get([one.key for one in present])
         for one in present:
             if one.key in found:
-                value, remaining = found[one.key][0], fills.remaining(one.key)
+                value = found[one.key][0]
+                remaining = fills.remaining(one.key)
                 is_due = one.is_refresh and self._policy.needs_refresh(value, remaining)
                 if self._policy.is_fresh(value, remaining) and not is_due:
                     self._complete(one, value, one.waiter.arrived, None, is_stored=True)
@@ -360,7 +368,8 @@ class Computation:
         await self._run_and_store(computing, fills, started)
 
     async def _run_and_store(self, computing: list[Wanted], fills: Fills, started: int) -> None:
-        began, span = time.perf_counter(), self._singleflight.span
+        began = time.perf_counter()
+        span = self._singleflight.span
         try:
             with contextlib.nullcontext() if span is None else span(computing[0].key):
                 values = await self._run_factory([one.key for one in computing], fills)
@@ -403,7 +412,8 @@ class Computation:
                 self._results[key] = value
 
     def _leader_of(self, lead: _Lead) -> Wanted:
-        one, waiter = Wanted(lead.key), self._singleflight.leader_of(lead.key, lead.miss)
+        one = Wanted(lead.key)
+        waiter = self._singleflight.leader_of(lead.key, lead.miss)
         assert waiter is not None, "the miss has not ended"
         one.waiter, one.is_leader = waiter, True
         return one
@@ -427,7 +437,8 @@ class Computation:
 
     async def after_store(self, lead: _Lead, result: bool | Exception) -> Any:
         """Continue a usual miss whose fill has ended with this result. `compute` must repeat its value."""
-        one, key = self._leader_of(lead), lead.key
+        one = self._leader_of(lead)
+        key = lead.key
         if isinstance(result, Exception):
             log_unstorable(self._driver.cache, key, result)
         stamps = None if result is False else {marker: timestamp for marker, _, timestamp in lead.stamps}

@@ -96,7 +96,8 @@ class Dependencies:
 
     def __init__(self, *, inherits: bool, function: str | None = None) -> None:
         """function: the key prefix of the memoized function that is computed."""
-        self.inherits, self._function = inherits, function
+        self.inherits = inherits
+        self._function = function
         self.stamps: Stamps = {}
         # The stored names of the tags from `add_tags`.
         self.tags: dict[str, None] = {}
@@ -108,7 +109,8 @@ class Dependencies:
         self._cache: Cache[Any] | None = None
         self._uncounted: list[Cache[Any]] = []
         self._outer: Dependencies | None = None
-        self._depth, self._limit = 0, STAMPS_MAX
+        self._depth = 0
+        self._limit = STAMPS_MAX
 
     def recording(self, cache: Cache[Any], results: int = 1) -> Dependencies:
         """Return the context manager in which to run the factory of this many results."""

@@ -48,7 +48,9 @@ class Fills:
 
     def __init__(self, driver: Driver, policy: Policy, *, since: int | None = None) -> None:
         """since: the timestamp at which the computation began, if that was before its fills."""
-        self._driver, self._policy, self._since = driver, policy, since
+        self._driver = driver
+        self._policy = policy
+        self._since = since
         self._open: dict[str, _Fill] = {}
         # By key. A key is left out if one of its markers cannot be stored, or if its value may be invalid already.
         self._stamps: dict[str, Stamps] = {}
@@ -146,7 +148,8 @@ class Fills:
 
     def _is_outdated(self, key: str, as_of: int) -> bool:
         """Return whether a tag, the function or the namespace of a value was invalidated since its snapshot."""
-        began, policy = self._open[key].timestamp, self._policy
+        began = self._open[key].timestamp
+        policy = self._policy
         if as_of == began:
             return False
         cleared = [
@@ -196,7 +199,8 @@ class Fills:
 
     async def _late_stamps(self, response_tags: list[str]) -> Stamps | None:
         """Return the stamps of the tags that the factory has added, or None if one may have been cleared meanwhile."""
-        cache, own = self._driver.cache, self._stamps.values()
+        cache = self._driver.cache
+        own = self._stamps.values()
         added = {tag for tag in list(self.dependencies.tags) if not all(markers.tag_key(tag) in of for of in own)}
         tags = sorted({*added, *map(markers.stored_tag, response_tags)})
         known = await markers.tag_stamps(self._driver, tags)
@@ -285,7 +289,8 @@ class Fills:
 
         Returns the keys that were stored, and those that should have been but were not.
         """
-        policy, ttls = self._policy, self._ttls
+        policy = self._policy
+        ttls = self._ttls
         self._withheld -= self._staged
         outdated = [
             (key, fill.timestamp) for key, fill in self._open.items() if key not in ttls and self.has_value(key)

@@ -31,7 +31,8 @@ class FunctionResults:
     """The results whose keys start with `prefix`, after the path of their namespace."""
 
     def __init__(self, cache: Cache[Any], prefix: str, policy: Policy) -> None:
-        self._prefix, self._policy = prefix, policy
+        self._prefix = prefix
+        self._policy = policy
         self.has_marker = _Conversations.are_for(cache)
         # Results that this process has added since its last `invalidate_all`, less those that it has invalidated.
         self._count = 0

@@ -86,8 +86,12 @@ def marker_key(outer_prefix: str, name: str) -> str:
 
 async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, seen: Markers = ()) -> Path:
     """Return the path of the namespace with these names, outermost first. seen: the markers that the call has read."""
-    prefix, keys, timestamps, remembered = "", [], [], singleflight_of(driver.cache).generations
-    cleared, is_tracked = -1, purpose is Purpose.INVALIDATE and bool(open_for(driver.cache))
+    prefix = ""
+    keys = []
+    timestamps = []
+    remembered = singleflight_of(driver.cache).generations
+    cleared = -1
+    is_tracked = purpose is Purpose.INVALIDATE and bool(open_for(driver.cache))
     for depth, name in enumerate(names):
         key = marker_key(prefix, name)
         try:
@@ -139,7 +143,9 @@ class Guess(NamedTuple):
         """Return a guess, or None if a generation is unknown or the markers are cheap to read."""
         if not (cache._always_asks_servers and isinstance(key, str)) or len(names) > _GUESSED_LEVELS_MAX:
             return None
-        prefix, expected, remembered = "", {}, singleflight_of(cache).generations
+        prefix = ""
+        expected = {}
+        remembered = singleflight_of(cache).generations
         for name in names:
             marker = marker_key(prefix, name)
             if (known := remembered.get(marker)) is None:
@@ -201,7 +207,8 @@ async def clear(driver: Driver, names: tuple[str, ...]) -> None:
     """Give a namespace a new generation."""
     outer = await find_path(driver, names[:-1], Purpose.INVALIDATE)
     key = marker_key(outer.prefix, names[-1])
-    start, generation = f"{outer.prefix}{names[-1]}:", new_generation()
+    start = f"{outer.prefix}{names[-1]}:"
+    generation = new_generation()
     prefix = f"{start}{generation}:"
     note_clear(driver.cache, start)
     _recent.forget_all(driver.cache, names)

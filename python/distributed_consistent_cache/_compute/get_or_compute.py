@@ -72,7 +72,8 @@ async def resume(
     takeover: see `Policy`.
     """
     check_keys(driver.cache, "get_or_compute", [key])
-    copy, tags = options.pop("copy", None), options.get("tags")
+    copy = options.pop("copy", None)
+    tags = options.get("tags")
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
     found, fill = (no_hit.found, no_hit.fill) if no_hit.found else await read(driver, key, copy, path, known_tags)
     is_hit = found[1] != _MISS and not has_written(driver.cache)
@@ -150,7 +151,8 @@ def _refresh_later(driver: Driver, wanted: Wanted, factory: Callable[[], Any], p
 
     Returns False if the caller must refresh.
     """
-    key, singleflight = wanted.key, singleflight_of(driver.cache)
+    key = wanted.key
+    singleflight = singleflight_of(driver.cache)
     if not singleflight.begin_refresh(key):
         return True
 

@@ -40,7 +40,9 @@ class GuardedCalls:
     """The guarded writes of a cache, or of the namespace with these names. See `Cache` for the public methods."""
 
     def __init__(self, driver: Driver, names: _recent.Names = ()) -> None:
-        self._driver, self._cache, self._names = driver, driver.cache, names
+        self._driver = driver
+        self._cache = driver.cache
+        self._names = names
 
     async def set(self, key: Any, value: Any, ttl: Any = None) -> bool:
         value = serialized_once(self._driver, value)
@@ -70,7 +72,8 @@ class GuardedCalls:
 
     async def add(self, key: Any, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
         value = serialized_once(self._driver, value)
-        path, items = await self._path_for_values(Purpose.WRITE, ttl), {key: value} if isinstance(key, str) else {}
+        path = await self._path_for_values(Purpose.WRITE, ttl)
+        items = {key: value} if isinstance(key, str) else {}
         # The native call has no argument for a quorum.
         verdicts = await self.decide(items, ttl, path, is_add=True, may_store=write_quorum is None)
         verdict = next(iter(verdicts.values()), "unguarded")
@@ -107,7 +110,8 @@ class GuardedCalls:
         self, items: Mapping[str, Any], ttl: Any, path: Path = ROOT, *, is_add: bool = False, may_store: bool = True
     ) -> dict[str, Verdict]:
         """Set or add those items that the caller has missed, and return their verdicts. Raises the errors of `put`."""
-        driver, cache = self._driver, self._cache
+        driver = self._driver
+        cache = self._cache
         if not (missed := _recent.misses_among(cache, self._names, items)):
             return {}
         verdicts: dict[str, Verdict] = {key: "lost" for key, at in missed.items() if path.cleared > at}
@@ -142,7 +146,9 @@ def _full(path: Path, key: Any) -> Any:
 
 async def _find_lost(driver: Driver, missed: Mapping[str, int], *, is_add: bool) -> set[str]:
     """Return the keys that have lost, for a caller that stores the others by itself, as a transaction does."""
-    cache, keys, lost = driver.cache, list(missed), list[str]()
+    cache = driver.cache
+    keys = list(missed)
+    lost = list[str]()
     is_deferred = not is_add and has_written(cache)
     if open_for(cache) and not (is_add or is_deferred):
         # The put itself loses to every delete since the transaction began.

@@ -48,7 +48,8 @@ class Frame:
 
     def ancestors(self) -> tuple[Frame, ...]:
         """Return the calls that this one is nested in, innermost first."""
-        found, frame = [], self.parent
+        found = []
+        frame = self.parent
         while frame is not None:
             found.append(frame)
             frame = frame.parent

@@ -36,9 +36,12 @@ class Patience:
     __slots__ = ("_began", "_driver", "_holds", "_is_nested", "_slept", "_takeover", "_timeout")
 
     def __init__(self, driver: Driver, policy: Policy, *, is_nested: bool) -> None:
-        self._driver, self._timeout, self._is_nested = driver, policy.timeout, is_nested
+        self._driver = driver
+        self._timeout = policy.timeout
+        self._is_nested = is_nested
         self._takeover = policy.takeover or _TAKEOVER_SECONDS
-        self._began, self._slept = time.monotonic(), 0.0
+        self._began = time.monotonic()
+        self._slept = 0.0
         # Whether the call holds something. None until that matters, because a task must ask another thread.
         self._holds: bool | None = None
 

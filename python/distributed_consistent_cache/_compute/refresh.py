@@ -64,7 +64,8 @@ def may_hold(objects: Iterable[Any], matches: Callable[[Any], bool]) -> bool:
 
 def is_resource(held: object) -> bool:
     """Return whether an object belongs to one request, or can be closed."""
-    kind, own = type(held), getattr(held, "__dict__", {})
+    kind = type(held)
+    own = getattr(held, "__dict__", {})
     # An event loop has `close`, and every asyncio primitive refers to its loop.
     is_ours = kind.__module__.startswith(("asyncio", "distributed_consistent_cache"))
     return not is_ours and any(hasattr(kind, name) or name in own for name in _RESOURCE_ATTRIBUTES)

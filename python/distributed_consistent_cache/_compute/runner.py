@@ -118,5 +118,6 @@ def run_async(coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
             coroutine.close()
             raise
         except BaseException as error:  # noqa: BLE001 - raised again in the coroutine
-            step, arguments = coroutine.throw, [error]
+            step = coroutine.throw
+            arguments = [error]
     return _unwrap(results.pop())

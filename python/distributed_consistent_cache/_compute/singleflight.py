@@ -161,7 +161,8 @@ class SingleFlight:
     def leader_of(self, key: str, miss: _Miss) -> Waiter | None:
         """Replace a usual miss by a queue that it leads, and return its waiter. Returns None if it has ended."""
         with _lock:
-            scope, leader = miss.scope(), miss.follow(_BlockingLeader())
+            scope = miss.scope()
+            leader = miss.follow(_BlockingLeader())
             if leader is not None and self._queues.get(key) is miss:
                 leader.frame = None if scope is None else scope[0]
                 leader.queue[leader] = None
@@ -175,7 +176,8 @@ class SingleFlight:
         directly or not, for a computation that the follower is nested in.
         """
         with _lock:
-            leader, ancestors = waiter._leader(), waiter._ancestors()
+            leader = waiter._leader()
+            ancestors = waiter._ancestors()
             if leader is not None and leader.is_on_running_loop() and not waiter.is_on_running_loop():
                 return True
             visited: set[Frame] = set()
@@ -262,7 +264,8 @@ class SingleFlight:
         with _lock:
             for ancestor in waiter._ancestors() if waiter.has_followed else ():
                 ancestor.needs.pop(waiter, None)
-            queue, was_leader = waiter.queue, waiter._leader() is waiter
+            queue = waiter.queue
+            was_leader = waiter._leader() is waiter
             queue.pop(waiter, None)
             if not queue and self._queues.get(key) is queue:
                 del self._queues[key]

@@ -43,7 +43,8 @@ class _Replay:
 
     def __init__(self, value: Any, error: BaseException | None) -> None:
         # In a list, so that no frame in the exception's traceback keeps the exception.
-        self._value, self._errors = value, [] if error is None else [error]
+        self._value = value
+        self._errors = [] if error is None else [error]
 
     def __call__(self) -> Any:
         if self._errors:
@@ -65,8 +66,11 @@ class Recipe:
 
     def __init__(self, cache: Cache[Any], policy: Policy, copy: bool | None = None) -> None:
         assert not callable(policy.ttl), "a ttl function needs a Computation"
-        self.policy, self.copy, self.singleflight = policy, copy, singleflight_of(cache)
-        self.inherit, self.on_new = policy.inherit, policy.on_new
+        self.policy = policy
+        self.copy = copy
+        self.singleflight = singleflight_of(cache)
+        self.inherit = policy.inherit
+        self.on_new = policy.on_new
         # A memoized result from a server needs another check.
         self.serves_any_hit = policy.function is None and policy.serves_any_hit and not policy.verify
         longest = None if policy.ttl is None else policy.ttl + policy.stale
@@ -92,7 +96,8 @@ class Recipe:
         self, cache: Cache[Any], lead: _Lead, value: Any, error: BaseException | None
     ) -> Coroutine[Any, Any, Any]:
         """Continue a blocking call whose factory has returned or raised."""
-        driver, replay = SyncDriver(cache), _Replay(value, error)
+        driver = SyncDriver(cache)
+        replay = _Replay(value, error)
 
         async def compute(keys: list[str]) -> Mapping[str, Any]:
             return {keys[0]: await driver.call(replay)}

@@ -114,7 +114,8 @@ def _count(cache: Cache[Any], key: str, what: str) -> None:
 async def _is_invalidated(driver: Driver, key: str, policy: Policy, timestamp: int, seconds: float) -> bool:
     """Return whether the value with this timestamp is invalidated within this time, or whether that is unknown."""
     # The pauses are added up, because a test may have frozen the clock.
-    left, pause = seconds, 0.002
+    left = seconds
+    pause = 0.002
     try:
         while True:
             # A read with a quorum bypasses the near cache.
@@ -126,7 +127,8 @@ async def _is_invalidated(driver: Driver, key: str, policy: Policy, timestamp: i
             if left <= 0:
                 return False
             await driver.pause(min(pause, left))
-            left, pause = left - pause, 4 * pause
+            left = left - pause
+            pause = 4 * pause
     except CacheError:
         return True
 

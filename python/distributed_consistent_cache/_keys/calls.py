@@ -114,7 +114,10 @@ class KeyBuilder:
         ignore: frozenset[str],
     ) -> None:
         """version, key, ignore: as in `Cache.memoize`."""
-        self._cache, self._function, self._key, self._ignore = cache, function, key, ignore
+        self._cache = cache
+        self._function = function
+        self._key = key
+        self._ignore = ignore
         self._signature = signature_of(function)
         self._wrapper_signature = None
         if hasattr(function, "__wrapped__"):

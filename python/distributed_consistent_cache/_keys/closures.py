@@ -41,7 +41,8 @@ class Captured:
         # Whether `text` may be different at the first call.
         self.may_change = False
         parts: list[str] = []
-        functions, seen = [function], {id(function): 0}
+        functions = [function]
+        seen = {id(function): 0}
         innermost = inspect.unwrap(function)
         for one in functions:
             for name, value in _variables(one, is_memoized=one is innermost):
@@ -204,7 +205,10 @@ def distinct_name(cache: Any, name: str, function: Any, captured: Captured) -> s
 
 def _caller_level() -> int:
     """Return the `stacklevel` of the first frame outside this package."""
-    package, frame, level = __name__.partition(".")[0], sys._getframe(1), 1
+    package = __name__.partition(".")[0]
+    frame = sys._getframe(1)
+    level = 1
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).partition(".")[0] == package:
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     return level

@@ -22,12 +22,15 @@ def _pydantic_model(model: Any) -> object:
     kind = type(model)
     parts: tuple[Any, ...]
     if hasattr(kind, "model_fields"):
-        fields, given = kind.model_fields, model.model_fields_set
+        fields = kind.model_fields
+        given = model.model_fields_set
         values = {name: getattr(model, name, ...) for name in fields}
         parts = values, model.__pydantic_extra__ or None, model.__pydantic_private__ or None
     else:
         # pydantic 1
-        fields, given, values = kind.__fields__, model.__fields_set__, vars(model)
+        fields = kind.__fields__
+        given = model.__fields_set__
+        values = vars(model)
         parts = values, {name: getattr(model, name, ...) for name in kind.__private_attributes__}
     # `exclude_unset` tells a field that was given from one that was not. Usually the value shows which it is, so only
     # the exceptions are listed, and other models keep the keys that earlier releases gave them.
@@ -41,7 +44,8 @@ def _pydantic_model(model: Any) -> object:
 
 def _is_default(value: Any, field: Any) -> bool:
     """Return whether a value equals the default of a pydantic field. Values with one key text get one answer."""
-    default, factory = field.default, field.default_factory
+    default = field.default
+    factory = field.default_factory
     if factory is not None:
         # Another factory may have side effects, or give a new value each time.
         return factory in (list, dict, set, tuple, frozenset) and type(value) is factory and not value

@@ -30,7 +30,8 @@ def module_name(module: str) -> str:
     if module not in _MAIN:
         return module
     main = sys.modules.get(module)
-    spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+    spec = getattr(main, "__spec__", None)
+    path = getattr(main, "__file__", None)
     return spec.name if spec is not None else Path(path).stem if path else "__main__"
 
 
@@ -41,7 +42,8 @@ def class_name(kind: type) -> str:
 
 def name_of(function: Any) -> str:
     """Return a function's module and qualified name, and what else it takes to tell it from other functions."""
-    module, inner = module_name(getattr(function, "__module__", "builtins")), inspect.unwrap(function)
+    module = module_name(getattr(function, "__module__", "builtins"))
+    inner = inspect.unwrap(function)
     code = getattr(inner, "__code__", None)
     if code is None:
         return f"{module}.{function.__qualname__}"
@@ -75,7 +77,8 @@ def other_names_of(function: Any) -> list[str]:
     path, which differs between hosts and releases.
     """
     inner = inspect.unwrap(function)
-    code, path = getattr(inner, "__code__", None), getattr(inner, "__globals__", {}).get("__file__")
+    code = getattr(inner, "__code__", None)
+    path = getattr(inner, "__globals__", {}).get("__file__")
     if code is None or not path or not has_main_guard(code.co_filename):
         return []
     name = _name_in_file(function, code)
@@ -147,7 +150,8 @@ def _is_run_as_module(namespace: dict[str, Any]) -> bool:
 
 def _origin(function: Any) -> object:
     """Return what identifies the program that defined a function, or None if the name of its module does."""
-    namespace, source = getattr(function, "__globals__", {}), function.__code__.co_filename
+    namespace = getattr(function, "__globals__", {})
+    source = function.__code__.co_filename
     if "get_ipython" in namespace and namespace.get("__name__") in _MAIN:
         path = namespace.get("__vsc_ipynb_file__") or namespace.get("__session__") or os.getenv("JPY_SESSION_NAME")
         return str(path or namespace.get("__file__") or Path.cwd()), _globals_read(function)
@@ -168,7 +172,8 @@ def _globals_read(function: Any) -> list[tuple[str, object]]:
     namespace = function.__globals__
     found: dict[str, object] = {}
     # The function's own name still refers to its previous definition.
-    seen, pending = {function.__name__}, [function.__code__]
+    seen = {function.__name__}
+    pending = [function.__code__]
     while pending:
         for name in {name for code in nested_code(pending.pop()) for name in code.co_names} - seen:
             seen.add(name)
@@ -207,7 +212,8 @@ _functions_by_name: dict[str, weakref.WeakValueDictionary[int, Any]] = {}
 
 def unique_name_of(function: Any) -> str:
     """Return `name_of(function)`, plus the line number if another live function has that name, as two `def _()` do."""
-    name, code = name_of(function), getattr(inspect.unwrap(function), "__code__", None)
+    name = name_of(function)
+    code = getattr(inspect.unwrap(function), "__code__", None)
     if "~" in name:
         # The name has a digest of the code.
         return name

@@ -22,7 +22,8 @@ def primary_of(row: Any) -> str | None:
     """Return the alias of the database that a saved model instance belongs to."""
     database = sys.modules["django.db"]
     alias: str | None = row._state.db
-    aliases, routers = database.connections.settings, database.router.routers
+    aliases = database.connections.settings
+    routers = database.router.routers
     if alias is None or len(aliases) == 1:
         return alias
     if mirrored := aliases.get(alias, {}).get("TEST", {}).get("MIRROR"):

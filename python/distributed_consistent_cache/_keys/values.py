@@ -103,7 +103,9 @@ class _Writer:
     __slots__ = ("_depth", "_is_hashing", "_seen", "_written")
 
     def __init__(self, *, is_hashing: bool) -> None:
-        self._is_hashing, self._depth, self._written = is_hashing, 0, 0
+        self._is_hashing = is_hashing
+        self._depth = 0
+        self._written = 0
         # By id: the object, which keeps that id taken; its text, or None while it is being written; and its cost.
         self._seen: dict[int, tuple[object, str | None, int]] = {}
 
@@ -205,7 +207,8 @@ class _Writer:
         raise UnkeyableError(class_name(kind))
 
     def _describe_routine(self, value: Any) -> str:
-        name, bound = value.__qualname__, getattr(value, "__self__", None)
+        name = value.__qualname__
+        bound = getattr(value, "__self__", None)
         if isinstance(value, type):
             return _text_of_class(value)
         if "<" in name:

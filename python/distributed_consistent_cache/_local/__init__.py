@@ -351,7 +351,9 @@ def _run(command: list[str]) -> bool:
     devnull = [(os.POSIX_SPAWN_OPEN, descriptor, os.devnull, os.O_RDWR, 0) for descriptor in range(3)]
     spawn = unpatched("os", "posix_spawn")
     pid = spawn(command[0], command, os.environ, file_actions=devnull, setsigmask=[signal.SIGINT])
-    wait, until, ended = unpatched("os", "waitpid"), time.monotonic() + TIMEOUT_SECONDS, (0, 0)
+    wait = unpatched("os", "waitpid")
+    until = time.monotonic() + TIMEOUT_SECONDS
+    ended = (0, 0)
     try:
         while (ended := wait(pid, os.WNOHANG))[0] == 0:
             if time.monotonic() > until:

@@ -374,7 +374,8 @@ class Supervisor:
 
     def _was_used_recently(self) -> bool:
         """Return whether the server is in use, or was within the last IDLE_SECONDS."""
-        now, users_mtime = time.monotonic(), os.fstat(self.users).st_mtime_ns
+        now = time.monotonic()
+        users_mtime = os.fstat(self.users).st_mtime_ns
         if self._is_used() or users_mtime != self.last_users_mtime:
             self.last_users_mtime, self.last_used = users_mtime, now
         if now - self.last_used > IDLE_SECONDS:

@@ -48,7 +48,8 @@ def read_report(cache: Cache[Any]) -> Report:
         for _ in range(_REREADS_WHEN_FULL):
             time.sleep(_REREAD_SECONDS)
             surveys.append(_core.survey_servers(cache))
-    survey, info = surveys[-1], dict(surveys[-1]["info"])
+    survey = surveys[-1]
+    info = dict(surveys[-1]["info"])
     servers = [_server(server, info.get(server.id, "")) for server in cache.servers()]
     summaries, malformed = _newest({stored for one in surveys for stored in one["summaries"]})
     has_evicted = any(server["evictions"] != 0 for server in servers)
@@ -72,7 +73,8 @@ def _newest(stored: Iterable[tuple[int, bytes, bytes]]) -> tuple[list[Summary], 
     newest: dict[tuple[int, bytes], Summary] = {}
     malformed = set()
     for period, process, data in stored:
-        summary, known = parse(process, data), newest.get((period, process))
+        summary = parse(process, data)
+        known = newest.get((period, process))
         if summary is None:
             malformed.add((period, process))
         elif known is None or known.time_ms < summary.time_ms:
@@ -207,7 +209,9 @@ def _misses(counts: Counter[str], causes: Causes) -> dict[str, int]:
     misses: Counter[str] = Counter()
     for reason, cause in (_CAUSES if causes.shares else _CAUSES | _UNTRACED).items():
         misses[cause] += counts[reason]
-    traced, given, share_so_far = sum(counts[reason] for reason in _UNTRACED), 0, 0.0
+    traced = sum(counts[reason] for reason in _UNTRACED)
+    given = 0
+    share_so_far = 0.0
     for cause, share in causes.shares.items():
         # Rounding the running sum keeps the total exact.
         share_so_far += share
@@ -229,7 +233,8 @@ def _sum(parts: list[dict[str, Any]]) -> dict[str, Any]:
     causes: Counter[str] = Counter()
     for part in parts:
         causes.update(part["misses_by_cause"])
-    hits, misses = total["near_hits"] + total["server_hits"], causes.total()
+    hits = total["near_hits"] + total["server_hits"]
+    misses = causes.total()
     return {
         "calls": hits + misses,
         "hits": hits,

@@ -91,7 +91,8 @@ def _misses(traced: list[TracedKey], clears_ms: list[int]) -> Iterator[_Miss]:
 
 
 def _after(write: Event, miss: Event, clears_ms: list[int]) -> _Miss:
-    age_ms, ttl_ms = miss.time_ms - write.time_ms, write.code if write.code > 0 else None
+    age_ms = miss.time_ms - write.time_ms
+    ttl_ms = write.code if write.code > 0 else None
     is_cleared = any(write.time_ms <= cleared <= miss.time_ms for cleared in clears_ms)
     if write.code == REMOVE or write.generation != miss.generation or is_cleared:
         return _Miss("invalidated", age_ms)

@@ -52,7 +52,8 @@ def is_full(server: Mapping[str, Any]) -> bool:
 
 
 def _of_group(group: Mapping[str, Any], now: float) -> Iterator[_Finding]:
-    name, calls = group["name"], group["calls"]
+    name = group["name"]
+    calls = group["calls"]
     if group["mismatches"]:
         yield _Finding(
             _WRONG_DATA,
@@ -76,7 +77,8 @@ def _of_group(group: Mapping[str, Any], now: float) -> Iterator[_Finding]:
 
 def _describe(cause: str, group: Mapping[str, Any], keys: list[str]) -> tuple[str, str, str]:
     """Return the kind of finding for a cause, the end of its sentence, and the action."""
-    example, timing = f", as in {keys[0]}" if keys else "", group["timings"].get("expired")
+    example = f", as in {keys[0]}" if keys else ""
+    timing = group["timings"].get("expired")
     match cause:
         case "time_in_key":
             text = f"because the key contains the current time{example}"
@@ -93,7 +95,8 @@ def _describe(cause: str, group: Mapping[str, Any], keys: list[str]) -> tuple[st
         case "expired":
             text = "because the value has expired"
             if timing and timing["ttl"]:
-                ttl, gap = duration(timing["ttl"]), duration(timing["typical"])
+                ttl = duration(timing["ttl"])
+                gap = duration(timing["typical"])
                 text += f": its TTL is {ttl}, and a key is read again about {gap} after it is written"
             return "ttl_too_short", text, "Raise the TTL well above the time between calls, and invalidate on changes."
         case "never_stored" if 2 * group["fills_lost"] > group["misses_by_cause"][cause]:
@@ -124,7 +127,8 @@ def _contains_time(key: str, now: float) -> bool:
 
 def _of_lost_entries(report: Mapping[str, Any], groups: list[Mapping[str, Any]]) -> Iterator[_Finding]:
     """Report the causes that lie with the servers, for all groups together."""
-    calls, servers = report["calls"], report["servers"]
+    calls = report["calls"]
+    servers = report["servers"]
     misses = {
         cause: count
         for cause, count in report["misses_by_cause"].items()

@@ -47,7 +47,8 @@ class ReportServer(socketserver.ThreadingTCPServer):
         super().__init__((host, port), _Handler)
         self.is_local = is_local(host)
         self.url = f"http://{f'[{host}]' if ':' in host else host}:{self.server_address[1]}/"
-        self._cache, self._lock = cache, threading.Lock()
+        self._cache = cache
+        self._lock = threading.Lock()
         self._recent: tuple[Report, float] | None = None
 
     def report(self) -> Report:
@@ -72,7 +73,9 @@ class _Handler(BaseHTTPRequestHandler):
         try:
             status, kind, text = self._answer(nonce)
         except CacheError as error:
-            status, kind, text = HTTPStatus.SERVICE_UNAVAILABLE, _TEXT, str(error)
+            status = HTTPStatus.SERVICE_UNAVAILABLE
+            kind = _TEXT
+            text = str(error)
         body = text.encode(errors="backslashreplace")
         self.send_response(status)
         for name, value in {

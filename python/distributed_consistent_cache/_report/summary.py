@@ -109,7 +109,9 @@ def parse(process: bytes, data: bytes) -> Summary | None:
         found = json.loads(data)
         if found["format"] != _FORMAT:
             return None
-        time_ms, staleness, keys = _whole(found["time_ms"]), found["staleness"], found["keys"]
+        time_ms = _whole(found["time_ms"])
+        staleness = found["staleness"]
+        keys = found["keys"]
         return Summary(
             process,
             _version(found.get("version", _UNVERSIONED)),

@@ -50,7 +50,8 @@ def headline(report: Mapping[str, Any]) -> str:
 
 def facts(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
     """Return the name, the value and a note for each total."""
-    calls, staleness = report["calls"], report["staleness"]
+    calls = report["calls"]
+    staleness = report["staleness"]
     where = f"{percent(report['near_hits'], calls)} near, {percent(report['server_hits'], calls)} server"
     stale = f"{staleness['stale']:,} of {staleness['compared']:,} sampled near hits were stale"
     verified = f"of {report['verified']:,} verified hits" if report["verified"] else "no hit was checked with verify="

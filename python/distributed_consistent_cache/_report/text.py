@@ -11,7 +11,8 @@ from .tables import Table, facts, headline, tables
 
 def as_text(report: Mapping[str, Any]) -> str:
     """Return the findings, the totals and the tables."""
-    report, width = all_shown(report), max(WIDTH, shutil.get_terminal_size((120, 0)).columns)
+    report = all_shown(report)
+    width = max(WIDTH, shutil.get_terminal_size((120, 0)).columns)
     lines = [_wrapped("", headline(report)), "", "Findings" if report["findings"] else "No findings."]
     for number, finding in enumerate(report["findings"], 1):
         lines += [_wrapped(f"{number:>2}. ", finding["text"]), _wrapped("    -> ", finding["action"])]

@@ -37,7 +37,8 @@ class Ending:
     """The work that one ended transaction leaves for one cache."""
 
     def __init__(self, transaction: Transaction, cache: Cache[Any], changes: Changes, outcome: Outcome) -> None:
-        self.cache, self._dated = cache, transaction.committing.get(cache)
+        self.cache = cache
+        self._dated = transaction.committing.get(cache)
         has_changed = transaction.has_written and outcome is not Outcome.ROLLED_BACK
         self._repeats = [step for step, if_changed in changes.repeats.values() if has_changed or not if_changed]
         self._clears = changes.clears if has_changed else {}
@@ -114,7 +115,8 @@ class Ending:
 
     async def _publish(self, put: Put, was_deleted: bool, driver: Driver) -> None:
         """Store a deferred value."""
-        key, left = put.key, (put.expires_ms - self.cache._ttl_clock_ms()) / 1000
+        key = put.key
+        left = (put.expires_ms - self.cache._ttl_clock_ms()) / 1000
         ttl = max(left, _TTL_MIN_SECONDS)
         try:
             value = put.load()
@@ -135,7 +137,8 @@ class Ending:
     async def _store(self, driver: Driver, put: Put, value: Any, ttl: float, *, was_deleted: bool) -> None:
         """Store a value over any other, even one filled during the commit. Only a later delete or commit beats it."""
         # A hook of the commit may have made the put after the transaction was dated.
-        key, dated = put.key, max(self._dated or self.cache.now(), put.timestamp)
+        key = put.key
+        dated = max(self._dated or self.cache.now(), put.timestamp)
         if was_deleted:
             await single_trip.record_deletes(driver, [key], [False])
         with contextlib.suppress(CacheError):

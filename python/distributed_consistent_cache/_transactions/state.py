@@ -47,7 +47,10 @@ class Transaction:
 
     def __init__(self, lags: Lags, owner: object) -> None:
         """owner: its connection or session. If that is garbage collected, the transaction counts as ended."""
-        self.lags, self.is_open, self.is_committed, self.has_written = lags, True, False, False
+        self.lags = lags
+        self.is_open = True
+        self.is_committed = False
+        self.has_written = False
         # A failed statement can turn the commit into a rollback.
         self.has_failed = False
         # Returns whether an ORM holds changes that it has not sent to the database yet.
@@ -179,7 +182,8 @@ def repeat_at_end(cache: Cache[Any], name: object, step: Step, *, only_if_writte
 @contextlib.contextmanager
 def suspended() -> Iterator[None]:
     """Make cache calls as if no cache were tracked."""
-    token, flag_token = _transactions.set(()), _is_suspended.set(True)
+    token = _transactions.set(())
+    flag_token = _is_suspended.set(True)
     try:
         yield
     finally:
@@ -201,7 +205,8 @@ class Reads:
     __slots__ = ("_token", "cache", "lag_us", "transactions")
 
     def __init__(self, cache: Cache[Any]) -> None:
-        self.cache, self.lag_us = cache, 0
+        self.cache = cache
+        self.lag_us = 0
         self.transactions: set[Transaction] = set()
 
     def __enter__(self) -> None:

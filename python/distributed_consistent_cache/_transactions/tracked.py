@@ -35,7 +35,8 @@ _LAG_SECONDS_MAX: Final = 600
 
 def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
     """Make a cache follow the transactions of the database with these `lags`. Raises TypeError or ValueError."""
-    lag_us, cache = parse_lag(lag), cache.cache if isinstance(cache, AsyncCache) else cache
+    lag_us = parse_lag(lag)
+    cache = cache.cache if isinstance(cache, AsyncCache) else cache
     if not isinstance(cache, Cache):
         kind = type(cache)
         raise TypeError(

@@ -128,7 +128,8 @@ def note_deleted(cache: Cache[Any], names: Collection[str], *, are_prefixes: boo
         return
     # The cache may be closed.
     with contextlib.suppress(CacheError):
-        now, transactions = cache.now(), open_for(cache)
+        now = cache.now()
+        transactions = open_for(cache)
         for one in transactions:
             one.changes_of(cache).deletes.add(names, now, are_prefixes=are_prefixes)
         if lag_us := tracked[cache]:

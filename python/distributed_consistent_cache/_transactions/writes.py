@@ -52,7 +52,8 @@ async def put(
     write_quorum: Any = None,
 ) -> Any:
     """Put a value while a transaction is open."""
-    cache, plain = driver.cache, functools.partial(native, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
+    cache = driver.cache
+    plain = functools.partial(native, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
     if not (view.is_key(key) and is_timestamp(timestamp)):
         with suspended():
             return await plain()
@@ -118,8 +119,10 @@ async def remove(
     driver: Driver, given: Iterable[Any], timestamp: Any, native: Callable[[], Awaitable[_Result]]
 ) -> tuple[_Result, int]:
     """Remove keys. Returns the result of `native`, and how many of the keys had a deferred put."""
-    cache, keys = driver.cache, [key for key in given if view.is_key(key) and is_timestamp(timestamp)]
-    is_open, locks = bool(open_for(cache)), set()
+    cache = driver.cache
+    keys = [key for key in given if view.is_key(key) and is_timestamp(timestamp)]
+    is_open = bool(open_for(cache))
+    locks = set()
     had_puts = sum(view.own_put(cache, key) is not None for key in set(keys)) if is_open else 0
     try:
         with suspended():

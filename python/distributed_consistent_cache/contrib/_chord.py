@@ -54,8 +54,12 @@ class Chord:
         counter_ttl: float | None,
         marker_ttl: float | None,
     ) -> None:
-        self._call, self._read, self.key, self._claim_key = call, read, key, f"{key}.claim"
-        self._counter_ttl, self._marker_ttl = as_ttl(counter_ttl or None), as_ttl(marker_ttl or None)
+        self._call = call
+        self._read = read
+        self.key = key
+        self._claim_key = f"{key}.claim"
+        self._counter_ttl = as_ttl(counter_ttl or None)
+        self._marker_ttl = as_ttl(marker_ttl or None)
         self.has_claim = False
 
     def start(self, results: int) -> None:

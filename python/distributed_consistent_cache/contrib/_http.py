@@ -66,7 +66,8 @@ def by_name(headers: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
     """Return headers by lower-case name, with repeated headers joined by commas."""
     found: dict[str, str] = {}
     for raw_name, raw_value in headers:
-        name, value = raw_name.decode("latin-1").lower(), raw_value.decode("latin-1").strip()
+        name = raw_name.decode("latin-1").lower()
+        value = raw_value.decode("latin-1").strip()
         found[name] = f"{found[name]}, {value}" if name in found else value
     return found
 
@@ -153,7 +154,9 @@ class Request:
 
     def __init__(self, scope: Mapping[str, Any], credential_headers: tuple[str, ...] = ()) -> None:
         """scope: the ASGI connection scope. credential_headers: more than the usual ones."""
-        self.path, self.method, self.headers = scope["path"], scope["method"], by_name(scope["headers"])
+        self.path = scope["path"]
+        self.method = scope["method"]
+        self.headers = by_name(scope["headers"])
         self.cache_control = directives(self.headers)
         self.credentials = credentials_of(scope, self.headers, credential_headers)
         self.headers[_CREDENTIALS] = ",".join(self.credentials)
@@ -212,7 +215,8 @@ class Request:
         requested_at: when the app was called. received_at: when it sent the headers.
         """
         headers = by_name(raw_headers)
-        cache_control, varies = directives(headers), {name.lower() for name in _names(headers.get("vary", ""))}
+        cache_control = directives(headers)
+        varies = {name.lower() for name in _names(headers.get("vary", ""))}
         if status not in _STATUSES or "set-cookie" in headers or "*" in varies or not _has_plain_framing(headers):
             return None
         if cache_control.keys() & {"no-store", "private", "no-cache"}:

@@ -33,7 +33,8 @@ def parse_date(text: str, now: float) -> float | None:
     found = next(filter(None, (pattern.fullmatch(text) for pattern in _FORMATS)), None) if text else None
     if found is None:
         return None
-    year, month = int(found["year"]), _MONTHS.index(found["month"].lower()) + 1
+    year = int(found["year"])
+    month = _MONTHS.index(found["month"].lower()) + 1
     if len(found["year"]) == 2:
         # The latest year with these digits that is at most 50 years ahead.
         latest = time.gmtime(now).tm_year + 50

@@ -98,12 +98,14 @@ class Shared:
             return cls._all[-1]
 
     def __init__(self, location: str | list[str], options: dict[str, Any]) -> None:
-        self._location, self._options = location, options
+        self._location = location
+        self._options = options
         self._creation_lock = threading.Lock()
         # None until `cache` and `open_async_cache` have created them.
         self.open_cache: Cache[Any] | None = None
         self.async_cache: AsyncCache[Any] | None = None
-        self._error, self._retry_at = CacheError(""), 0.0
+        self._error = CacheError("")
+        self._retry_at = 0.0
         self._next_log_at: dict[str, float] = {}
         # The number of failed calls, by error type.
         self.failures: Counter[str] = Counter()
@@ -141,7 +143,8 @@ class Shared:
             return self.open_cache
 
     def _create(self) -> Cache[Any]:
-        location, options = self._location, dict(self._options)
+        location = self._location
+        options = dict(self._options)
         if isinstance(options.get("default_ttl"), int | float | timedelta):
             options["default_ttl"] = as_ttl(options["default_ttl"])
         if not isinstance(location, str) or kind_of(location) == "servers":
@@ -190,7 +193,8 @@ class Shared:
 
     def record_failure(self, error: CacheError) -> None:
         """Count a failed call, and log it at a limited rate."""
-        kind, now = type(error).__name__, time.monotonic()
+        kind = type(error).__name__
+        now = time.monotonic()
         with counting():
             failures = self.failures[kind] = self.failures[kind] + 1
             if now < self._next_log_at.get(kind, 0.0):

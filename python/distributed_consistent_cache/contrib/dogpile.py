@@ -112,7 +112,9 @@ class _Mutex(CacheMutex):
 
     def __init__(self, shared: Shared, key: str, seconds: float) -> None:
         # A lease must have an expiry.
-        self._shared, self._key, self._ms = shared, key, int(min(as_ttl(seconds), TTL_MAX_SECONDS) * 1000)
+        self._shared = shared
+        self._key = key
+        self._ms = int(min(as_ttl(seconds), TTL_MAX_SECONDS) * 1000)
         # All threads of a region share one mutex. The first to acquire it is normally the first to release it.
         self._holders: deque[int] = deque()
 
@@ -125,7 +127,8 @@ class _Mutex(CacheMutex):
             return True
 
     def acquire(self, wait: bool = True) -> bool:
-        holder, pause = system_random.getrandbits(63) + 1, _POLL_SECONDS
+        holder = system_random.getrandbits(63) + 1
+        pause = _POLL_SECONDS
         while not self._lease(holder, self._ms):
             if not wait:
                 return False

@@ -49,7 +49,8 @@ class Storage(BaseStorage[str, Any]):
 
     def __init__(self, shared: Shared, name: str) -> None:
         super().__init__(serializer=dict_serializer)
-        self._shared, self._name = shared, name
+        self._shared = shared
+        self._name = name
 
     def _call(self, operation: str, *args: Any, fallback: Any = None) -> Any:
         return self._shared.call(operation, *args, namespace=self._name, fallback=fallback)

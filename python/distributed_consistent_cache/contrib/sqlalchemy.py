@@ -160,7 +160,8 @@ def _session_of(connection: Connection) -> Session | None:
 
 def _transactions_of(connection: Connection) -> list[Transaction]:
     """Return the transactions that a statement on this connection is part of. In autocommit mode there are none."""
-    own, session = _OPEN.get(connection), _session_of(connection)
+    own = _OPEN.get(connection)
+    session = _session_of(connection)
     of_session = _OPEN.get(session) if session is not None and (own or connection in _JOINED) else None
     return [one for one in (own, of_session) if one is not None]
 
@@ -196,7 +197,8 @@ def _on_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> No
 def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
     if connection.dialect not in _LAGS or (kind := kind_of(sql)) is Kind.READ:
         return
-    session, is_open = _session_of(connection), bool(_transactions_of(connection))
+    session = _session_of(connection)
+    is_open = bool(_transactions_of(connection))
     if is_open and kind in (Kind.COMMIT, Kind.ROLLBACK):
         outcome = Outcome.COMMITTED if kind is Kind.COMMIT else Outcome.ROLLED_BACK
         _JOINED.discard(connection)
@@ -236,7 +238,8 @@ def _wrap_commits(dialect: Any) -> None:
     def wrap(commit: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(commit)
         def wrapped(target: Any, *args: Any, **kwargs: Any) -> None:
-            connection, outcome = _committing(target), Outcome.UNKNOWN
+            connection = _committing(target)
+            outcome = Outcome.UNKNOWN
             try:
                 commit(target, *args, **kwargs)
                 outcome = Outcome.COMMITTED
@@ -272,7 +275,8 @@ def _has_rows(session: Session) -> bool:
 def _begin_session(session: Session, lags: Lags) -> Transaction:
     # A connection that the session was given may have a transaction already, which outlives the session's.
     outer = _OPEN.get(session.bind) if isinstance(session.bind, Connection) else None
-    transaction, reference = outer or Transaction(lags, session), weakref.ref(session)
+    transaction = outer or Transaction(lags, session)
+    reference = weakref.ref(session)
 
     def ask(question: Callable[[Session], bool]) -> bool:
         session = reference()

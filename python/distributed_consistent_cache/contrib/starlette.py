@@ -69,7 +69,8 @@ class CacheMiddleware:
         inherit: bool = True,
         credential_headers: str | Iterable[str] = (),
     ) -> None:
-        self.app, self.cache = app, cache if isinstance(cache, AsyncCache) else AsyncCache(cache)
+        self.app = app
+        self.cache = cache if isinstance(cache, AsyncCache) else AsyncCache(cache)
         self._driver = AsyncDriver(self.cache)
         self._body_max = _parse_setting("body_max", body_max, default=_BODY_BYTES_MAX)
         self._inherit = _parse_setting("inherit", inherit, default=True)
@@ -221,10 +222,14 @@ class _Call:
     dependencies: Dependencies
 
     def __init__(self, app: App, scope: Message, receive: Receive, send: Send, request: Request, body_max: int) -> None:
-        self._app, self._scope, self._receive, self._send = app, scope, receive, send
+        self._app = app
+        self._scope = scope
+        self._receive = receive
+        self._send = send
         self.request = request
         self._body_max = body_max
-        self._requested_at, self._is_disconnected = 0.0, False
+        self._requested_at = 0.0
+        self._is_disconnected = False
         # The headers as the app sent them.
         self.headers: list[tuple[bytes, bytes]] = []
         self._draft: Page | None = None
@@ -233,7 +238,8 @@ class _Call:
         self._held: list[Message] = []
         self._holds = True
         self.decided: asyncio.Future[Page | None] = asyncio.get_running_loop().create_future()
-        self.key, self.as_of = "", 0
+        self.key = ""
+        self.as_of = 0
         self.page: Page | None = None
         self.task: asyncio.Task[None] | None = None
 
@@ -299,7 +305,8 @@ class _Call:
     def _take(self, draft: Page, message: Message) -> None:
         """Add a part of the body to the draft. The last part makes it a page, if the body is complete."""
         self._body += message.get("body", b"")
-        length, is_last = draft.length, not message.get("more_body", False)
+        length = draft.length
+        is_last = not message.get("more_body", False)
         # Without a length, a body that the app cut short when its client left looks complete.
         is_complete = not self._is_disconnected if length is None else len(self._body) == length
         if len(self._body) > self._body_max or (is_last and not is_complete):

@@ -202,7 +202,9 @@ impl<S: Store> Cache<S> {
     }
 
     fn put_expiring(&self, key: &str, value: &[u8], timestamp: u64, ttl: Ttl) -> Result<bool, Error> {
-        let (key, timestamp, value) = (Key::new(key.as_bytes())?, check(timestamp)?, Value::new(value)?);
+        let key = Key::new(key.as_bytes())?;
+        let timestamp = check(timestamp)?;
+        let value = Value::new(value)?;
         let packed = self
             .codec
             .pack(Write::put_expiring(key, timestamp, value, self.store.lifetime(ttl)))?;

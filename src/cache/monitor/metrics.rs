@@ -157,7 +157,8 @@ impl Moment {
             self.count(to, name, help, *read)?;
         }
         self.misses(to)?;
-        let (values, bytes) = (&self.values, Some(Unit::Bytes));
+        let values = &self.values;
+        let bytes = Some(Unit::Bytes);
         let of_values: [(&str, &str, Option<Unit>, u64); 6] = [
             (
                 "dcc_values_tried",
@@ -244,7 +245,8 @@ impl Moment {
         let name = format!("dcc_{name}");
         let mut family = to.encode_descriptor(&name, help, unit, MetricType::Counter)?;
         for node in &self.report.nodes {
-            let (labels, count) = ([("node", label(node))], read(&node.activity));
+            let labels = [("node", label(node))];
+            let count = read(&node.activity);
             family
                 .encode_family(&labels)?
                 .encode_counter::<NoLabelSet, u64, u64>(&count, None)?;
@@ -286,7 +288,8 @@ impl Moment {
                 |holds| holds.lost_partitions,
             ),
         ];
-        let (nodes, bytes) = (&self.report.nodes, Some(&Unit::Bytes));
+        let nodes = &self.report.nodes;
+        let bytes = Some(&Unit::Bytes);
         let live = nodes.iter().map(|node| (node, u64::from(node.is_live)));
         each_node(
             to,

@@ -120,7 +120,8 @@ fn bounds() -> Vec<u64> {
 
 /// The cache's counters and contents.
 pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &ValueStats) -> impl Serialize + use<> {
-    let (report, bounds) = (engine.statistics(), bounds());
+    let report = engine.statistics();
+    let bounds = bounds();
     let node = |node: &NodeReport| Node {
         id: node.node,
         live: node.is_live,
@@ -128,7 +129,8 @@ pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &
         figures: Figures(figures(&node.activity, &node.holds, node.reasons())),
         server: node.server.clone(),
     };
-    let (counted, ago) = (gauges.map(|(gauges, _)| gauges), gauges.map(|(_, ago)| ago));
+    let counted = gauges.map(|(gauges, _)| gauges);
+    let ago = gauges.map(|(_, ago)| ago);
     Stats {
         nodes: report.nodes.iter().map(node).collect(),
         figures: Figures(figures(&report.total, &report.holds, report.reasons())),

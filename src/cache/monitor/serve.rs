@@ -168,7 +168,8 @@ async fn accept(listening: inherited::Listening, site: Rc<Site>, ended: watch::R
             match listener.accept().await {
                 Ok((stream, _)) => {
                     let entry = inherited::Entry::new(&stream);
-                    let (place, places) = (places.enter(), Rc::clone(&places));
+                    let place = places.enter();
+                    let places = Rc::clone(&places);
                     let talk = talk(stream, Rc::clone(&site), Rc::clone(&place), ended.clone());
                     talks.spawn_local(async move {
                         talk.await;
@@ -205,7 +206,8 @@ async fn accept(listening: inherited::Listening, site: Rc<Site>, ended: watch::R
 async fn talk(stream: TcpStream, site: Rc<Site>, place: Rc<ConnectionSlot>, mut ended: watch::Receiver<()>) {
     let of_request = Rc::clone(&place);
     let service = service_fn(move |request| {
-        let (site, place) = (Rc::clone(&site), Rc::clone(&of_request));
+        let site = Rc::clone(&site);
+        let place = Rc::clone(&of_request);
         async move {
             place.asks();
             let answer = site.answer(&request).await;
@@ -260,7 +262,8 @@ pub fn say(
         listening_at,
         counting: Arc::new(Semaphore::new(1)),
     };
-    let (mut said, site) = (Vec::new(), &site);
+    let mut said = Vec::new();
+    let site = &site;
     let service = service_fn(|request| async move { Ok::<_, Infallible>(site.answer(&request).await) });
     // A client's protocol error is ignored.
     let _ = runtime.block_on(

@@ -115,7 +115,8 @@ pub const SIGNING_KEYS_MAX: usize = 2;
 /// Rejects more than [`SIGNING_KEYS_MAX`] keys.
 pub fn check_signing_key_count(count: usize) -> Result<(), Error> {
     if count > SIGNING_KEYS_MAX {
-        let (value, expected) = (format!("{count} keys"), "one key or two".to_owned());
+        let value = format!("{count} keys");
+        let expected = "one key or two".to_owned();
         return Err(Error::Invalid {
             argument: "signing_key",
             value,
@@ -195,7 +196,8 @@ impl Config {
     /// # Errors
     /// [`Error::Invalid`] below a millisecond or above an hour.
     pub fn gossip_interval(mut self, interval: Option<Duration>) -> Result<Self, Error> {
-        let (least, most) = (Duration::from_millis(1), Duration::from_secs(3600));
+        let least = Duration::from_millis(1);
+        let most = Duration::from_secs(3600);
         if let Some(interval) = interval.filter(|interval| !(least..=most).contains(interval)) {
             let value = format!("{} s", interval.as_secs_f64());
             let expected = "from 0.001 s to 3600 s, or None".to_owned();

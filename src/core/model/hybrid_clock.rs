@@ -62,7 +62,8 @@ pub const fn was_of_clock(timestamp: Timestamp) -> bool {
 /// The age of a write, if its timestamp can come from this clock: microseconds from the year 2000 until now.
 pub fn age(timestamp: Timestamp) -> Option<Duration> {
     const CENTURY_US: u64 = 946_684_800_000_000;
-    let (then, now) = (timestamp.get(), reading_us());
+    let then = timestamp.get();
+    let now = reading_us();
     (CENTURY_US..=now)
         .contains(&then)
         .then(|| Duration::from_micros(now - then))
@@ -193,7 +194,8 @@ mod tests {
     fn cheap_bound_is_never_behind_the_exact_clock() {
         let began = now_ms();
         while now_ms() < began + 1100 {
-            let (before, bound) = (now_ms(), now_ms_at_most());
+            let before = now_ms();
+            let bound = now_ms_at_most();
             assert!((before..=now_ms() + 1000).contains(&bound), "{bound} at {before}");
             std::thread::sleep(Duration::from_micros(300));
         }
@@ -233,7 +235,8 @@ mod tests {
     #[test]
     fn manual_clock_advances_on_request() {
         let clock = ManualClock::default();
-        let (began, same) = (clock.now_ms(), clock.clone());
+        let began = clock.now_ms();
+        let same = clock.clone();
         clock.advance(Duration::from_micros(1_500_000));
         assert_eq!(same.now_ms(), began + 1500);
         clock.advance(Duration::MAX);

@@ -175,7 +175,8 @@ mod tests {
 
     #[test]
     fn union_and_difference_are_those_of_sets() {
-        let (a, b) = (set(&[1, 2, 3]), set(&[3, 4]));
+        let a = set(&[1, 2, 3]);
+        let b = set(&[3, 4]);
         assert_eq!(a.union(b), set(&[1, 2, 3, 4]));
         assert_eq!(a.difference(b), set(&[1, 2]));
         assert_eq!(b.difference(a), set(&[4]));

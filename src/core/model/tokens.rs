@@ -40,7 +40,8 @@ const SESSION_ID_BYTES: usize = 32;
 
 /// Replaces each token with `<token#1a2b3c>`. The digits are 24 bits of its hash, which tell keys apart.
 pub fn mask(text: &str) -> Cow<'_, str> {
-    let (mut masked, mut end) = (String::new(), 0);
+    let mut masked = String::new();
+    let mut end = 0;
     for token in find(text.as_bytes()) {
         let hash = digest(text[token.clone()].as_bytes()) & 0xff_ffff;
         masked.extend([&text[end..token.start], &format!("<token#{hash:06x}>")]);

@@ -157,7 +157,8 @@ mod tests {
     #[test]
     fn identical_stored_version_satisfies_a_condition_only_on_retry() {
         let at = |time| Timestamp::new(time).expect("small");
-        let (mine, seen) = (Version::put(at(8), 1), Condition::IfNothingSince(at(7)));
+        let mine = Version::put(at(8), 1);
+        let seen = Condition::IfNothingSince(at(7));
         assert!(seen.holds(mine, Known::Live(Version::put(at(7), 5))));
         assert!(!seen.holds(mine, Known::Live(mine)) && seen.again().holds(mine, Known::Live(mine)));
         assert!(

@@ -34,7 +34,8 @@ pub fn partition_count(nodes: u8, replicas: u8, node_bytes: u64) -> u16 {
         nodes > 0 && replicas > 0,
         "a cache has at least one node and one replica"
     );
-    let (nodes, replicas) = (u64::from(nodes), u64::from(replicas));
+    let nodes = u64::from(nodes);
+    let replicas = u64::from(replicas);
     let with_many = VECTOR_BYTES + REPLICA_BYTES * replicas.saturating_sub(3);
     let fitting = node_bytes / VECTOR_PART_MAX / with_many;
     let vectors_max = (node_bytes / 100 * VECTOR_PERCENT_MAX / VECTOR_BYTES).min(fitting);

@@ -85,7 +85,9 @@ impl PreferenceLists {
     fn enter(&mut self, node: NodeId, partitions: usize, replicas: usize) {
         self.length += 1;
         self.copies = self.length.min(replicas);
-        let (length, copies, id) = (self.length, self.copies, usize::from(node));
+        let length = self.length;
+        let copies = self.copies;
+        let id = usize::from(node);
         let points = virtual_nodes(node, partitions);
         let order = shuffled(&points);
         for partition in 0..partitions {

@@ -138,7 +138,8 @@ impl Sealed {
                 .map_err(|_| Fault::NoMemory(body.len() as u64))?;
             bytes.extend_from_slice(body);
         }
-        (bytes[0], bytes[1]) = (kind, compression);
+        bytes[0] = kind;
+        bytes[1] = compression;
         // A record's lengths fit 32 bits together, and a longer body has one record.
         let stored = (bytes.len() - HEAD_BYTES) as u32;
         for (at, number) in [(4, stored), (8, body.len() as u32), (12, records)] {
@@ -323,7 +324,8 @@ impl Block {
         } else {
             &self.body[..]
         };
-        let (mut rest, mut number) = (body, 0_u32);
+        let mut rest = body;
+        let mut number = 0_u32;
         std::iter::from_fn(move || {
             if rest.is_empty() && number == self.records {
                 return None;
@@ -332,7 +334,8 @@ impl Block {
             let write = record::decode(&mut rest);
             if write.is_err() {
                 // Stop after the first unreadable record.
-                (rest, number) = (&[], self.records);
+                rest = &[];
+                number = self.records;
             }
             let wrong = |why| Fault::format(self.at, format!("record {number} of this block cannot be read: {why}"));
             Some(write.map_err(wrong))

@@ -136,7 +136,8 @@ fn followed(path: &Path) -> io::Result<PathBuf> {
 #[cfg(unix)]
 fn take_after(new: &File, old: &fs::Metadata) -> io::Result<()> {
     use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
-    let (is, mut mode) = (new.metadata()?, old.mode() & 0o777);
+    let is = new.metadata()?;
+    let mut mode = old.mode() & 0o777;
     if (is.uid(), is.gid()) != (old.uid(), old.gid())
         && fchown(new, Some(old.uid()), Some(old.gid())).is_err()
         && is.gid() != old.gid()

@@ -170,7 +170,8 @@ impl Header {
             return Err(Fault::format(0, "the checksum of the header is wrong"));
         }
         let body = &before[PREFIX_BYTES..];
-        let (nodes, replicas) = (usize::from(body[24]), usize::from(body[25]));
+        let nodes = usize::from(body[24]);
+        let replicas = usize::from(body[25]);
         let interval = word(body, 16);
         let config = Config::new(nodes, Some(replicas))
             .and_then(|config| config.node_bytes(word(body, 8)))

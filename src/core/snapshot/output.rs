@@ -80,7 +80,9 @@ impl Output {
         if let Some(error) = file.finish().map_err(|error| Fault::from(error).of(&path))? {
             say_not_synced(&path, &error)?;
         }
-        let (entries, removes, seconds) = (totals.entries, totals.removes, started.elapsed().as_secs_f64());
+        let entries = totals.entries;
+        let removes = totals.removes;
+        let seconds = started.elapsed().as_secs_f64();
         log::info!(target: LOG_TARGET, "saved {entries} entries and {removes} removes, {bytes} bytes");
         Ok(SaveReport {
             entries,

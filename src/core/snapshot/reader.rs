@@ -133,7 +133,8 @@ pub(super) const FOOTER_BYTES_ALL: usize = HEAD_BYTES + FOOTER_BYTES;
 
 /// Reads a footer at this offset, and validates it as far as that is possible without the preceding blocks.
 pub(super) fn read_footer(from: &mut impl Read, at: u64) -> Result<Totals, Fault> {
-    let (mut head, mut stored) = ([0; HEAD_BYTES], vec![0; FOOTER_BYTES]);
+    let mut head = [0; HEAD_BYTES];
+    let mut stored = vec![0; FOOTER_BYTES];
     fill(from, &mut head, at)?;
     fill(from, &mut stored, at + HEAD_BYTES as u64)?;
     let head = Head::new(head);

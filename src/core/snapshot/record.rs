@@ -66,7 +66,8 @@ pub fn decode<'a>(from: &mut &'a [u8]) -> Result<Write<'a>, &'static str> {
     if ![0, REMOVED, UNFRAMED, PACKED].contains(&tag) || (tag == REMOVED && has_lifetime) {
         return Err("its tag is not known");
     }
-    let (key_bytes, value_bytes) = (take_length(from)?, take_length(from)?);
+    let key_bytes = take_length(from)?;
+    let value_bytes = take_length(from)?;
     if key_bytes > KEY_BYTES_MAX || value_bytes > VALUE_BYTES_MAX || (tag == REMOVED && value_bytes > 0) {
         return Err("its length is out of range");
     }

@@ -119,7 +119,8 @@ impl<T: Target> Restoring<T> {
     /// Those of [`Restoring::step`].
     pub fn new(target: T, path: impl AsRef<Path>) -> Result<Self, Error> {
         target.check_open()?;
-        let (started, verifying) = (Instant::now(), Verifying::begin(path)?);
+        let started = Instant::now();
+        let verifying = Verifying::begin(path)?;
         let report = RestoreReport::default();
         Ok(Self {
             target,

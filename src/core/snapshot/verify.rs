@@ -98,7 +98,8 @@ pub fn info(path: impl AsRef<Path>) -> Result<Info, Error> {
 
 /// Reads a batch of blocks, and the footer if it is reached.
 pub(super) fn read_some(reader: &mut Reader<BufReader<File>>) -> Result<(Vec<Packed>, Option<Totals>), Fault> {
-    let (mut packed, mut bytes) = (Vec::new(), 0);
+    let mut packed = Vec::new();
+    let mut bytes = 0;
     while packed.len() < BLOCKS_A_STEP && bytes < (BLOCKS_A_STEP * BLOCK_BYTES) as u64 {
         match reader.go_on()? {
             Next::Block(block) => {

@@ -47,10 +47,8 @@ pub enum Deletion {
 
 /// The name of a key's delete record, before an engine adds what keeps the two together.
 pub fn record_name(key: Key<'_>, deletion: Deletion) -> Vec<u8> {
-    let (KeyPrint(print), kind) = (
-        KeyPrint::of(key.bytes()),
-        if deletion == Deletion::Release { 'r' } else { 'i' },
-    );
+    let KeyPrint(print) = KeyPrint::of(key.bytes());
+    let kind = if deletion == Deletion::Release { 'r' } else { 'i' };
     format!("{RECORD_PREFIX}{kind}{:024x}", print >> 32).into_bytes()
 }
 
@@ -166,7 +164,8 @@ pub fn is_recent(missed: Timestamp, now: Timestamp) -> bool {
 
 /// The next write of a put that has this history, or its verdict.
 fn after_check<'a>(put: Write<'a>, history: History, now: Timestamp) -> Result<Write<'a>, Verdict> {
-    let (missed, is_add) = (put.version.timestamp, put.only == Condition::IfAbsent);
+    let missed = put.version.timestamp;
+    let is_add = put.only == Condition::IfAbsent;
     if history.beats(missed, is_add) {
         return Err(Verdict::Lost);
     }
@@ -213,7 +212,8 @@ pub async fn put_after_misses(
     puts: &[Write<'_>],
 ) -> Result<Vec<Verdict>, Error> {
     let (now, mut verdicts) = (engine.clock(), vec![Verdict::Unguarded; puts.len()]);
-    let (mut to_write, mut to_check) = (Vec::with_capacity(puts.len()), Vec::new());
+    let mut to_write = Vec::with_capacity(puts.len());
+    let mut to_check = Vec::new();
     for (index, put) in puts.iter().enumerate() {
         match put.version.timestamp {
             missed if !is_recent(missed, now) => {}

@@ -57,7 +57,8 @@ where
         if !attempt.by_clock || !matches!(reason, RejectReason::ByClockAhead(_)) || retries == TRIES_MAX {
             return Ok((attempt, Some(reason)));
         }
-        (attempt, retries) = (write_again().await?, retries + 1);
+        attempt = write_again().await?;
+        retries = retries + 1;
     }
     Ok((attempt, None))
 }

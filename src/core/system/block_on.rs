@@ -47,7 +47,8 @@ pub fn has_scheduler() -> bool {
 /// Polls `future` until it is ready. It is inlined so that a future of several kilobytes is not copied.
 #[inline(always)]
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let (mut future, scheduler) = (pin!(future), current());
+    let mut future = pin!(future);
+    let scheduler = current();
     loop {
         if let Poll::Ready(output) = step(future.as_mut(), scheduler.as_deref()) {
             return output;
@@ -59,7 +60,8 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 ///
 /// A cancelled protocol step leaves the servers as a crash of this process would, and other clients recover from that.
 pub fn block_on_while<T>(future: impl Future<Output = T>, mut should_continue: impl FnMut() -> bool) -> Option<T> {
-    let (mut future, scheduler) = (pin!(future), current());
+    let mut future = pin!(future);
+    let scheduler = current();
     loop {
         match step(future.as_mut(), scheduler.as_deref()) {
             Poll::Ready(output) => return Some(output),

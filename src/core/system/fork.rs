@@ -241,7 +241,8 @@ mod tests {
         register(weak);
         let is_over = Arc::new(AtomicBool::new(false));
         let work = |_| {
-            let (pair, is_over) = (Arc::clone(&pair), Arc::clone(&is_over));
+            let pair = Arc::clone(&pair);
+            let is_over = Arc::clone(&is_over);
             std::thread::spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
                     for half in [&pair.left, &pair.right] {

@@ -137,10 +137,8 @@ mod mapping {
     /// A fresh mapping, which is zeroed.
     #[cold]
     pub(super) fn map(bytes: usize) -> *mut u8 {
-        let (protection, flags) = (
-            libc::PROT_READ | libc::PROT_WRITE,
-            libc::MAP_PRIVATE | libc::MAP_ANONYMOUS,
-        );
+        let protection = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         // Safety: it requests fresh memory at any address.
         #[expect(unsafe_code, reason = "raw memory management")]
         let start = given(unsafe { libc::mmap(null_mut(), mapped(bytes), protection, flags, -1, 0) });
@@ -177,7 +175,8 @@ mod mapping {
     #[expect(unsafe_code, reason = "the caller must know that it may move")]
     #[cold]
     pub(super) unsafe fn resize(piece: *mut u8, bytes: usize, wanted: usize) -> *mut u8 {
-        let (from, to) = (mapped(bytes), mapped(wanted));
+        let from = mapped(bytes);
+        let to = mapped(wanted);
         if from == to {
             return piece;
         }
@@ -291,7 +290,8 @@ mod tests {
             let start = unsafe { System.realloc(self.start, self.layout, size) };
             assert!(!start.is_null());
             let both = self.layout.size().min(size);
-            (self.start, self.layout) = (start, Layout::from_size_align(size, 16).expect("a layout"));
+            self.start = start;
+            self.layout = Layout::from_size_align(size, 16).expect("a layout");
             assert!(self.bytes()[..both].iter().enumerate().all(|(at, is)| *is == byte(at)));
         }
     }

@@ -154,7 +154,9 @@ impl<T: Replay + Sync> ReadMostly<T> {
 
     #[cold]
     fn end_shared_mode(&self, guard: &mut MutexGuard<'_, T>) {
-        let (readers, mut hits, mut count) = (self.state.swap(0, Ordering::AcqRel), Vec::new(), 0);
+        let readers = self.state.swap(0, Ordering::AcqRel);
+        let mut hits = Vec::new();
+        let mut count = 0;
         let logs = self.logs.get().into_iter().flat_map(|logs| logs.all().enumerate());
         for (_, log) in logs.filter(|(stripe, _)| readers >> stripe & 1 == 1) {
             let mut log = log.lock();
@@ -169,7 +171,8 @@ impl<T: Replay + Sync> ReadMostly<T> {
     #[inline(always)]
     pub fn end_read(&self, guard: MutexGuard<'_, T>) {
         if FREE_THREADED {
-            let (reader, relaxed) = (stripes::stripe(), Ordering::Relaxed);
+            let reader = stripes::stripe();
+            let relaxed = Ordering::Relaxed;
             let before = if self.locked.load(relaxed) == 1 {
                 self.handoffs.load(relaxed)
             } else {

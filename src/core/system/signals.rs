@@ -61,7 +61,8 @@ mod of_unix {
     pub fn held_back() -> HeldBack {
         // Safety: signal sets are plain data, and are initialized before they are read.
         let before = unsafe {
-            let (mut all, mut before) = (std::mem::zeroed(), std::mem::zeroed());
+            let mut all = std::mem::zeroed();
+            let mut before = std::mem::zeroed();
             libc::sigfillset(&raw mut all);
             for signal in OF_THE_THREAD {
                 libc::sigdelset(&raw mut all, signal);

@@ -96,7 +96,8 @@ pub fn each_alone<T: Send>(
     run: impl Fn(u64, &Arc<AtomicBool>) -> T + Sync,
     mut on_result: impl FnMut(Option<T>) -> bool,
 ) {
-    let (next, is_over) = (AtomicU64::new(numbers.start), Arc::new(AtomicBool::new(false)));
+    let next = AtomicU64::new(numbers.start);
+    let is_over = Arc::new(AtomicBool::new(false));
     let take = || {
         let is_next = |number| (number < numbers.end && !is_over.load(Ordering::Relaxed)).then(|| number + 1);
         next.update_if(Ordering::Relaxed, Ordering::Relaxed, is_next).ok()
@@ -105,7 +106,10 @@ pub fn each_alone<T: Send>(
     let (tell, told) = channel();
     std::thread::scope(|scope| {
         for _ in 0..cores {
-            let (tell, take, run, is_over) = (tell.clone(), &take, &run, &is_over);
+            let tell = tell.clone();
+            let take = &take;
+            let run = &run;
+            let is_over = &is_over;
             let apart = move || {
                 IS_ALONE.set(true);
                 while let Some(number) = take() {

@@ -134,7 +134,8 @@ impl Sample {
 
     fn mark(&self, key: KeyHash, is_watched: bool) {
         let bit = bit_of(key);
-        let (word, mask) = (&self.bits[bit / 64], 1 << (bit % 64));
+        let word = &self.bits[bit / 64];
+        let mask = 1 << (bit % 64);
         if is_watched {
             word.fetch_or(mask, Ordering::Relaxed)
         } else {
@@ -286,9 +287,13 @@ impl Watch {
         } else {
             0.0
         };
-        let (mut points, mut still, mut bytes, mut found) = (Vec::new(), 1.0, 0.0, 0.0);
+        let mut points = Vec::new();
+        let mut still = 1.0;
+        let mut bytes = 0.0;
+        let mut found = 0.0;
         for (step, (moved, waiting)) in self.moved.iter().zip(&waits).enumerate() {
-            let (from, to) = (start_of(step), start_of(step + 1));
+            let from = start_of(step);
+            let to = start_of(step + 1);
             let stays = if at_risk > 0.0 {
                 (1.0 - moved / at_risk).max(0.0)
             } else {
@@ -320,7 +325,8 @@ fn step_of(time: u64) -> usize {
 
 /// When a step begins.
 fn start_of(step: usize) -> f64 {
-    let (power, within) = (step / STEPS, step % STEPS);
+    let power = step / STEPS;
+    let within = step % STEPS;
     2_f64.powi(power as i32) * (1.0 + within as f64 / STEPS as f64)
 }
 
@@ -358,7 +364,8 @@ mod tests {
 
     /// Reads these keys from an unbounded cache. Each entry has 100 bytes.
     fn run(sample: &Sample, keys: impl Iterator<Item = u64>) -> Curve {
-        let (mut gets, mut seen) = (0, std::collections::HashSet::new());
+        let mut gets = 0;
+        let mut seen = std::collections::HashSet::new();
         for key in keys {
             let hash = KeyHash::of(&key.to_le_bytes());
             gets += 1;
@@ -428,7 +435,9 @@ mod tests {
         let sample = Sample::default();
         let curve = run(&sample, asked.iter().copied());
         for room in [100, 500, 2_000, 8_000] {
-            let (mut used, mut by_use, mut hits) = (HashMap::new(), std::collections::BTreeMap::new(), 0);
+            let mut used = HashMap::new();
+            let mut by_use = std::collections::BTreeMap::new();
+            let mut hits = 0;
             for (now, key) in asked.iter().enumerate() {
                 if let Some(before) = used.insert(*key, now) {
                     by_use.remove(&before);
@@ -441,7 +450,8 @@ mod tests {
                     used.remove(&oldest);
                 }
             }
-            let (real, said) = (f64::from(hits) / asked.len() as f64, curve.hit_rate(100 * room as u64));
+            let real = f64::from(hits) / asked.len() as f64;
+            let said = curve.hit_rate(100 * room as u64);
             assert!((real - said).abs() < 0.02, "{room}: {real:.3} and not {said:.3}");
         }
     }

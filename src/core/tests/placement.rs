@@ -51,7 +51,8 @@ fn weighted(partitions: u16, replicas: u8, members: &[(u8, u64)]) -> Ring {
 
 /// How many partitions each node owns, and of how many it is the primary.
 fn loads(ring: &Ring, live: NodeSet) -> ([u32; 100], [u32; 100]) {
-    let (mut copies, mut primaries) = ([0; 100], [0; 100]);
+    let mut copies = [0; 100];
+    let mut primaries = [0; 100];
     for partition in 0..ring.partitions() {
         for (rank, node) in ring.owners(partition, live).enumerate() {
             copies[usize::from(node)] += 1;
@@ -248,7 +249,8 @@ fn gaps_in_node_ids_add_some_movement_but_keep_the_balance() {
         let partitions = partition_count(nodes, replicas, MIB);
         let mut members = ids(nodes);
         let mut before = ring(partitions, replicas, members);
-        let (mut draw, mut sum) = (1u64, 0.0);
+        let mut draw = 1u64;
+        let mut sum = 0.0;
         let mut pick = |from: NodeSet| {
             draw = draw
                 .wrapping_mul(6_364_136_223_846_793_005)

@@ -172,7 +172,8 @@ impl Samples {
 
     /// Splits the samples into a training set and a validation set.
     fn split(&self) -> (Self, Self) {
-        let (mut pupils, mut judges) = (Self::default(), Self::default());
+        let mut pupils = Self::default();
+        let mut judges = Self::default();
         for (at, sample) in self.each().enumerate() {
             if at % JUDGES == 0 {
                 judges.push(sample)

@@ -128,12 +128,14 @@ impl<'a> Parts<'a> {
         let mut signature = None;
         if flag & SIGNED != 0 {
             let (first, others) = rest.split_first_chunk().ok_or(BROKEN)?;
-            (signature, rest) = (Some(first), others);
+            signature = Some(first);
+            rest = others;
         } else if codec == Codec::None && flag & TAGGED == 0 {
             // A value that is not compressed, signed or tagged has no flag byte.
             return Err(BROKEN);
         }
-        let (body, mut tags) = (rest, &[][..]);
+        let body = rest;
+        let mut tags = &[][..];
         if flag & TAGGED != 0 {
             let (bytes, others) = read_length(rest).ok_or(BROKEN)?;
             (tags, rest) = others.split_at_checked(bytes).ok_or(BROKEN)?;
@@ -154,7 +156,8 @@ impl<'a> Parts<'a> {
         let mut dictionary = None;
         if codec == Codec::ZstdDictionary {
             let (id, others) = rest.split_first_chunk().ok_or(BROKEN)?;
-            (dictionary, rest) = (Some(DictionaryId::from_le_bytes(*id)), others);
+            dictionary = Some(DictionaryId::from_le_bytes(*id));
+            rest = others;
         }
         // Reject a size that the codec cannot produce, before memory is allocated for it.
         if bytes > VALUE_BYTES_MAX || bytes as u64 > codec.unpacked_bytes_max(rest.len()) {
@@ -203,7 +206,8 @@ pub fn dictionary_of(stored: Value<'_>) -> Option<DictionaryId> {
 
 /// Writes a length as a varint, 7 bits per byte with the lowest first. Returns the number of bytes written.
 pub fn write_length(to: &mut [u8], length: usize) -> usize {
-    let (mut rest, mut at) = (length, 0);
+    let mut rest = length;
+    let mut at = 0;
     while rest >= 0x80 {
         to[at] = rest as u8 | 0x80;
         rest >>= 7;

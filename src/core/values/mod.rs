@@ -115,7 +115,8 @@ impl ValueCodec {
 
     /// A codec for this configuration.
     pub fn new(config: &Config) -> Self {
-        let (dictionaries, signer) = (Dictionaries::new(config), Signer::new(config.keys()));
+        let dictionaries = Dictionaries::new(config);
+        let signer = Signer::new(config.keys());
         let compression = match config.compression_wanted() {
             // Fall back to plain Zstandard if the nodes are too small for a dictionary.
             Compression::ZstdDict if dictionaries.bytes_max() == 0 => Compression::Zstd,
@@ -225,7 +226,8 @@ impl ValueCodec {
             flag |= SIGNED;
             head_len += SIGNATURE_BYTES;
         }
-        let (body_start, mut tagged) = (head_len, Vec::new());
+        let body_start = head_len;
+        let mut tagged = Vec::new();
         if !tags.is_empty() {
             flag |= TAGGED;
             tagged.resize(LENGTH_BYTES_MAX, 0);

@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn namespace_marker_is_stored_with_its_whole_key() {
-        let (marker, stamp) = (b"dcc:namespace:a", Timestamp::new(7).expect("small"));
+        let marker = b"dcc:namespace:a";
+        let stamp = Timestamp::new(7).expect("small");
         let bytes = write([(&marker[..], stamp)]);
         assert_eq!(bytes, b"\x10\xFFdcc:namespace:a\x07\0\0\0\0\0\0\0");
         assert_eq!(read(&bytes), Some(vec![(marker.to_vec(), stamp)]));

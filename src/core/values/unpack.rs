@@ -67,7 +67,8 @@ impl ValueCodec {
         stored: Value<'a>,
         library: &dyn Library,
     ) -> Result<Opened<'a>, Error> {
-        let (form, packed) = (stored.form(), stored.bytes());
+        let form = stored.form();
+        let packed = stored.bytes();
         let mut opened = Opened {
             key,
             version,
@@ -84,8 +85,10 @@ impl ValueCodec {
             return Err(self.refuse(key, NOT_SIGNED));
         }
         let parts = Parts::read(packed).map_err(|why| self.failed(key, why))?;
-        (opened.form, opened.codec) = (parts.form(), parts.codec);
-        (opened.packed, opened.bytes) = (parts.packed, parts.bytes);
+        opened.form = parts.form();
+        opened.codec = parts.codec;
+        opened.packed = parts.packed;
+        opened.bytes = parts.bytes;
         self.check_signed(key, &parts)?;
         if let Some(id) = parts.dictionary {
             let missing = || self.failed(key, format!("it needs the dictionary {id:08x}, which no node has"));

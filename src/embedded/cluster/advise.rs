@@ -63,7 +63,8 @@ impl<R: Runtime> Cluster<R> {
             return Ok(None);
         };
         let report = self.statistics();
-        let (done, holds) = (report.total, report.holds);
+        let done = report.total;
+        let holds = report.holds;
         let gets = done.hits + done.misses_in_all();
         let curve = self.sample.curve(done.hits + done.puts, gets);
         // Estimate the bytes of distinct entries, without their replicas, that the nodes hold when they are full.
@@ -102,7 +103,8 @@ impl<R: Runtime> Cluster<R> {
     /// Records in the sample a write that was not superseded.
     #[inline]
     pub(super) fn sample_write(&self, write: &Write<'_>) {
-        let (key, sample) = (write.key.hash(), &self.sample);
+        let key = write.key.hash();
+        let sample = &self.sample;
         let bytes = || entry_bytes(write.key.bytes().len(), write.value_bytes());
         match write.value {
             Some(_) if sample.uses(key) => sample.tell(key, Use::Put, bytes),

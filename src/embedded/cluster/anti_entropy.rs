@@ -156,7 +156,8 @@ impl AntiEntropy {
             ),
             Stage::Compare => {
                 self.moved.bytes += 32;
-                let (from, epoch) = (self.asker, self.epochs.0);
+                let from = self.asker;
+                let epoch = self.epochs.0;
                 let fingerprint = self.topics.fingerprint();
                 let partitions = Cow::Borrowed(&self.topics.compare[..]);
                 (
@@ -170,7 +171,8 @@ impl AntiEntropy {
                 )
             }
             Stage::InSync => {
-                let (with, epoch) = (self.answerer, self.epochs.1);
+                let with = self.answerer;
+                let epoch = self.epochs.1;
                 let prints = self.topics.prints(&self.topics.agreed);
                 let partitions = Cow::Borrowed(&self.topics.agreed[..]);
                 (
@@ -193,7 +195,11 @@ impl AntiEntropy {
                 } = self.pull.as_ref()?;
                 self.moved.bytes += vector.message_bytes() as u64;
                 let vector = Cow::Borrowed(vector);
-                let (from, partition, ticket, epoch, after) = (self.puller, *partition, *ticket, *epoch, *after);
+                let from = self.puller;
+                let partition = *partition;
+                let ticket = *ticket;
+                let epoch = *epoch;
+                let after = *after;
                 let chunk_bytes = self.chunk_bytes;
                 (
                     other,
@@ -397,7 +403,8 @@ impl AntiEntropy {
 
     /// Continues with the next partition to list. When none is left, the asker records the progress.
     fn next_listing(&mut self) -> Stage {
-        (self.audit.part, self.audit.redotted) = (0, true);
+        self.audit.part = 0;
+        self.audit.redotted = true;
         if self.audit.differ.is_empty() {
             Stage::Audited
         } else {

@@ -37,7 +37,8 @@ impl<R: Runtime> Cluster<R> {
         self.check_open()?;
         // Nodes that start from now on receive this timestamp.
         self.cleared_us.store(hybrid_clock::now().get(), Ordering::Relaxed);
-        let (before, mut old) = (self.view(), Vec::new());
+        let before = self.view();
+        let mut old = Vec::new();
         // Messages in flight address ended incarnations, and the new ones are not published until all have started. So
         // no old write reaches a new node.
         let next = before.with_members(|members| {
@@ -60,12 +61,14 @@ impl<R: Runtime> Cluster<R> {
         self.routes.publish(&next);
         self.view.store(Arc::new(next));
         drop(changes);
-        let (now_ms, mut counts) = (self.runtime.now_ms(), vec![0; usize::from(before.partitions())]);
+        let now_ms = self.runtime.now_ms();
+        let mut counts = vec![0; usize::from(before.partitions())];
         for node in old {
             for (partition, count) in node.live_counts(now_ms) {
                 counts[usize::from(partition)] = count.max(counts[usize::from(partition)]);
             }
-            let (bytes, waiting) = (node.bytes_held() as u64, Arc::clone(&self.bytes_to_free));
+            let bytes = node.bytes_held() as u64;
+            let waiting = Arc::clone(&self.bytes_to_free);
             waiting.fetch_add(bytes, Ordering::Relaxed);
             workers::beside(move || {
                 drop(node);

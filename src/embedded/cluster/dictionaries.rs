@@ -42,7 +42,8 @@ impl<R: Runtime> Cluster<R> {
 
     /// Sends the list to every live node. True if at least one of them stores `dictionary`.
     fn tell_all(&self, dictionary: &Dictionary) -> bool {
-        let (view, dictionaries) = (self.view(), self.dictionaries());
+        let view = self.view();
+        let dictionaries = self.dictionaries();
         let request = Request::Learn {
             dictionaries: &dictionaries,
         };

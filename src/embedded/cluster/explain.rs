@@ -43,7 +43,8 @@ impl<R: Runtime> Cluster<R> {
         let now_ms = self.runtime.now_ms();
         let report = |node: NodeId| {
             let member = view.member(node);
-            let (state, mut says) = (member.map_or(State::Failed, |member| member.state), None);
+            let state = member.map_or(State::Failed, |member| member.state);
+            let mut says = None;
             if state == State::Live {
                 // A node that has just failed reports nothing.
                 let _ = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {

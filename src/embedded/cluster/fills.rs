@@ -87,7 +87,8 @@ impl<R: Runtime> NodeFill<R> {
     /// # Errors
     /// Those of [`Cluster::write`].
     pub fn store(&self, put: Write<'_>) -> Result<bool, Error> {
-        let (cluster, fills) = (&self.cluster, &self.cluster.fills);
+        let cluster = &self.cluster;
+        let fills = &self.cluster.fills;
         cluster.check_open()?;
         if fills.writes(&self.key) != Some(self.writes) {
             return Ok(false);

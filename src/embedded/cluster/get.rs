@@ -137,7 +137,9 @@ impl Get {
         }
         // The owners may have pulled since they were queried, and the former owners may have released the partition.
         if self.served > 0 && !self.again && usize::from(self.required(routes)) > self.authorities.len() {
-            (self.at, self.served, self.again) = (0, 0, true);
+            self.at = 0;
+            self.served = 0;
+            self.again = true;
             return self.next(routes);
         }
         None
@@ -249,7 +251,8 @@ impl Get {
     /// The result of the read. On a hit, the value has been lent to the caller.
     #[inline]
     pub(super) fn outcome(&self, routes: &Routes) -> Answer {
-        let (required, reached) = (self.wanted_of_synced(routes), self.authorities.len() as u8);
+        let required = self.wanted_of_synced(routes);
+        let reached = self.authorities.len() as u8;
         if reached < required && required > 1 {
             return Answer::TooFew { required, reached };
         }
@@ -284,8 +287,10 @@ mod tests {
     }
 
     fn hear(required: u8, answers: &[(Known, bool)]) -> (bool, Answer) {
-        let (mut get, routes) = (Get::new(0, Quorum::Count(required), 0), routes());
-        let (mut heard, mut number) = (answers.iter(), 0);
+        let mut get = Get::new(0, Quorum::Count(required), 0);
+        let routes = routes();
+        let mut heard = answers.iter();
+        let mut number = 0;
         while get.next(&routes).is_some()
             && let Some(&(known, synced)) = heard.next()
         {
@@ -328,7 +333,8 @@ mod tests {
     #[test]
     fn kept_value_matches_the_returned_timestamp() {
         let answers = [(9, false), (3, true), (5, false), (2, true), (4, true)];
-        let (mut get, mut kept) = (Get::new(0, Quorum::One, 0), None);
+        let mut get = Get::new(0, Quorum::One, 0);
+        let mut kept = None;
         for (number, (timestamp, synced)) in (0..).zip(answers) {
             let read = Read {
                 known: Known::Live(at(timestamp)),

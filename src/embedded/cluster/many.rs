@@ -41,7 +41,8 @@ impl<R: Runtime> Cluster<R> {
             return vec![Answer::Closed; keys.len()];
         }
         self.tell_time_without_tick();
-        let (epoch, quorum) = (self.routes().epoch(), quorum.unwrap_or(self.config().reads()));
+        let epoch = self.routes().epoch();
+        let quorum = quorum.unwrap_or(self.config().reads());
         let mut answers = vec![Answer::Miss; keys.len()];
         // The keys that need more than the first owner's reply, with that reply.
         let mut unsettled = Vec::new();
@@ -85,7 +86,9 @@ impl<R: Runtime> Cluster<R> {
     /// Groups the keys by first owner, keeping their order. A key with no owner, or whose owner has just been replaced,
     /// goes to `unsettled`.
     fn chains(&self, keys: &[Key<'_>], unsettled: &mut Vec<(usize, Option<(NodeId, Read)>)>) -> (Vec<Chain>, Vec<u32>) {
-        let (routes, mut chains, mut next) = (self.routes(), Vec::<Chain>::new(), vec![END; keys.len()]);
+        let routes = self.routes();
+        let mut chains = Vec::<Chain>::new();
+        let mut next = vec![END; keys.len()];
         let mut chain_of = [u8::MAX; NODES_MAX as usize];
         for (at, key) in keys.iter().enumerate().rev() {
             let Some(owner) = routes.owner(key.hash().partition(routes.partitions()), 0) else {

@@ -170,7 +170,8 @@ impl<R: Runtime> Cluster<R> {
         self.check_open()?;
         let view = self.view();
         let Some(id) = (0..NODES_MAX).find(|&node| view.member(node).is_none()) else {
-            let (value, expected) = ((NODES_MAX + 1).to_string(), format!("at most {NODES_MAX}"));
+            let value = (NODES_MAX + 1).to_string();
+            let expected = format!("at most {NODES_MAX}");
             return Err(Error::Invalid {
                 argument: "the number of nodes",
                 value,
@@ -285,7 +286,8 @@ impl<R: Runtime> Cluster<R> {
                 .map(|&node| Ok(self.view().find(node)?.peer.node))
                 .collect::<Result<NodeSet, _>>()
         };
-        let (a, b) = (side(side_a)?, side(side_b)?);
+        let a = side(side_a)?;
+        let b = side(side_b)?;
         if let Some(both) = a.iter().find(|&node| b.contains(node)) {
             let expected = "on one side only".to_owned();
             return Err(Error::Invalid {
@@ -377,7 +379,8 @@ impl<R: Runtime> Cluster<R> {
 
     /// Whether a node's metadata would take at most three quarters of its capacity if it were live.
     fn can_know_all(&self, member: Member) -> bool {
-        let (view, node) = (self.view(), member.peer.node);
+        let view = self.view();
+        let node = member.peer.node;
         let next = view.with_members(|members| members[usize::from(node)] = Some(member));
         let vector_bytes = |id: PartitionId| {
             let mut most = 0;

@@ -32,7 +32,9 @@ impl<R: Runtime> Observe for Cluster<R> {
             owned: 0,
             first: 0,
         };
-        let (epoch, partitions, replicas) = (view.epoch(), view.partitions(), view.replicas());
+        let epoch = view.epoch();
+        let partitions = view.partitions();
+        let replicas = view.replicas();
         let mut ring = RingReport {
             epoch,
             partitions,

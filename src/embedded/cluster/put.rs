@@ -346,7 +346,9 @@ impl<'a> Put<'a> {
     }
 
     fn spread(&mut self, coordinator: Peer, dot: Dot, stable_upto: u64) {
-        (self.coordinator, self.dot, self.stable_upto) = (coordinator, dot, stable_upto);
+        self.coordinator = coordinator;
+        self.dot = dot;
+        self.stable_upto = stable_upto;
         self.outcome.newest = true;
         self.outcome.reached = u8::from(!self.serves_on);
         self.seen_by.insert(coordinator.node);
@@ -437,7 +439,9 @@ impl<'a> Put<'a> {
                         Stage::Done
                     };
                     self.next = 0;
-                    let (partition, dot, seen_by) = (self.partition, self.dot, self.seen_by);
+                    let partition = self.partition;
+                    let dot = self.dot;
+                    let seen_by = self.seen_by;
                     if self.outcome.reached > 1 || self.told > 0 {
                         return Step::Send(
                             self.coordinator,

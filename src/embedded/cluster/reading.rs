@@ -45,7 +45,8 @@ impl<R: Runtime> Cluster<R> {
             return Answer::Closed;
         }
         self.tell_time_without_tick();
-        let (epoch, quorum) = (self.routes.epoch(), quorum.unwrap_or(self.config.reads()));
+        let epoch = self.routes.epoch();
+        let quorum = quorum.unwrap_or(self.config.reads());
         let partition = key.hash().partition(self.routes.partitions());
         // Fast path: nearly always the first owner is synced and has the value, so no other node is queried.
         let first = match self.routes.owner(partition, 0) {
@@ -231,7 +232,8 @@ impl<R: Runtime> Cluster<R> {
     /// Restarts a read after a membership change, until it completes.
     #[cold]
     pub(super) fn read_again(&self, get: &mut Get, key: Key<'_>, promote: bool, visit: Visit<'_>) -> Answer {
-        let (mut restarts, mut no_changes) = (0, None);
+        let mut restarts = 0;
+        let mut no_changes = None;
         loop {
             self.be_patient(restarts, &mut no_changes);
             restarts += 1;

@@ -124,7 +124,8 @@ impl<R: Runtime> Cluster<R> {
         let started = Instant::now();
         self.flush_touches(UseTime::MAX, &mut paced(go_on));
 
-        let (mut report, mut idle_rounds) = (SyncReport::default(), 0);
+        let mut report = SyncReport::default();
+        let mut idle_rounds = 0;
         loop {
             let moved = self.sync_round(go_on);
             report.rounds += 1;
@@ -221,7 +222,8 @@ impl<R: Runtime> Cluster<R> {
         }
         let _changes = self.changes.lock();
         let view = self.view();
-        let (mut released, mut pulled) = (Vec::new(), Vec::new());
+        let mut released = Vec::new();
+        let mut pulled = Vec::new();
         for id in (0..view.partitions()).filter(|&id| holds_more(&view, id)) {
             for holder in view.holders(id).iter().filter(|&holder| view.live().contains(holder)) {
                 if self.is_handed_over(&view, id, view.peer(holder)).unwrap_or(false) {

@@ -104,7 +104,9 @@ impl<R: Runtime> Cluster<R> {
         };
         let output = Some(Output::new(path.as_ref(), &header)?);
         let walks = self.view().live().iter().map(|node| (node, Walk::default())).collect();
-        let (dictionaries, rows, stage) = (Vec::new(), Vec::new(), Stage::Walk);
+        let dictionaries = Vec::new();
+        let rows = Vec::new();
+        let stage = Stage::Walk;
         Ok(Saving {
             cluster: self,
             output,
@@ -134,7 +136,8 @@ impl<R: Runtime> Saving<'_, R> {
     }
 
     fn walk(&mut self) {
-        let (cluster, view) = (self.cluster, self.cluster.view());
+        let cluster = self.cluster;
+        let view = self.cluster.view();
         let view: &View = &view;
         let go_on = |(node, walk): &mut (NodeId, Walk)| {
             for _ in 0..WALK_LOOKS {
@@ -178,9 +181,13 @@ impl<R: Runtime> Saving<'_, R> {
     }
 
     fn write(&mut self, from: usize) -> Result<(), Error> {
-        let (mut parts, mut start, mut at, mut bytes) = (Vec::new(), from, from, 0);
+        let mut parts = Vec::new();
+        let mut start = from;
+        let mut at = from;
+        let mut bytes = 0;
         while at < self.rows.len() && bytes < STEP_BYTES {
-            let (mut of_part, first) = (0, at);
+            let mut of_part = 0;
+            let first = at;
             while at < self.rows.len() && (at == first || of_part + self.rows[at].bytes() <= BLOCK_BYTES) {
                 of_part += self.rows[at].bytes();
                 at += 1;
@@ -245,7 +252,8 @@ impl Gathered {
     /// Keeps a node's entry or marker if it is newer than the one found so far. `at` is the index of the key's hash in
     /// the batch.
     fn keep_newest(&mut self, mut at: usize, stored: &Stored<'_>) {
-        let (known, key) = (stored.known(), stored.key());
+        let known = stored.known();
+        let key = stored.key();
         if known.rank().0.is_none() {
             return;
         }
@@ -257,7 +265,8 @@ impl Gathered {
             }
             at = next;
         }
-        let (found, spool) = (&mut self.found[at], &mut self.spool);
+        let found = &mut self.found[at];
+        let spool = &mut self.spool;
         if known.rank() <= found.rank {
             return;
         }
@@ -265,7 +274,8 @@ impl Gathered {
             found.key = spool.len()..spool.len() + key.len();
             spool.extend_from_slice(key);
         }
-        (found.rank, found.large) = (known.rank(), None);
+        found.rank = known.rank();
+        found.large = None;
         let start = spool.len();
         if let Some(version) = found.rank.0 {
             match stored.value() {
@@ -317,7 +327,8 @@ impl<R: Runtime> Cluster<R> {
         let mut gathered = Gathered::of(rows);
         // Repeat after a view change: a rebalanced key may have been missed on both its old and its new owner.
         self.under_view(|view| ((), self.find(view, rows, &mut gathered)));
-        let (mut blocks, mut builder) = (Vec::new(), Builder::default());
+        let mut blocks = Vec::new();
+        let mut builder = Builder::default();
         for found in gathered.iter(rows.len()) {
             let Some(version) = found.rank.0 else { continue };
             if self.is_expired(version.lifetime) {

@@ -146,7 +146,10 @@ impl<R: Runtime> Cluster<R> {
         from: PartitionId,
         keys: impl Fn(PartitionId) -> Keys,
     ) -> Option<(Vec<Keys>, PartitionId)> {
-        let (mut some, mut count, mut next, partitions) = (Vec::new(), 0, from, self.view().partitions());
+        let mut some = Vec::new();
+        let mut count = 0;
+        let mut next = from;
+        let partitions = self.view().partitions();
         while next < partitions && count < KEYS_MANY {
             some.push(keys(next));
             count += some.last().map_or(0, Keys::len);
@@ -162,7 +165,8 @@ impl<R: Runtime> Cluster<R> {
 
     /// The number of live keys; `None` when `go_on` returns false, or the cache is closed.
     pub fn len_while(&self, go_on: ShouldContinue<'_>) -> Option<usize> {
-        let (mut len, now_ms) = (0, self.runtime.now_ms());
+        let mut len = 0;
+        let now_ms = self.runtime.now_ms();
         self.in_steps(
             go_on,
             |id| self.live_len(id, now_ms),
@@ -185,8 +189,11 @@ impl<R: Runtime> Cluster<R> {
         of_partition: impl Fn(PartitionId) -> T + Sync + Send,
         mut take: impl FnMut(T),
     ) -> bool {
-        let (mut from, mut count, partitions) = (0, 1, self.view().partitions());
-        let (mut for_one, mut asked) = (Duration::ZERO, None::<Instant>);
+        let mut from = 0;
+        let mut count = 1;
+        let partitions = self.view().partitions();
+        let mut for_one = Duration::ZERO;
+        let mut asked = None::<Instant>;
         while from < partitions {
             if asked.is_none_or(|asked| asked.elapsed() >= STEP / 2) {
                 if !go_on() {
@@ -197,7 +204,8 @@ impl<R: Runtime> Cluster<R> {
             if self.is_closed() {
                 return false;
             }
-            let (to, began) = (from.saturating_add(count).min(partitions), Instant::now());
+            let to = from.saturating_add(count).min(partitions);
+            let began = Instant::now();
             if for_one * u32::from(to - from) < DIVIDED_FROM {
                 (from..to).for_each(|id| take(of_partition(id)));
             } else {
@@ -250,7 +258,8 @@ impl<R: Runtime> Cluster<R> {
         look: impl Fn(&mut T, &mut Node, bool),
     ) -> T {
         self.under_view(|view| {
-            let (mut found, mut is_whole) = (begin(), true);
+            let mut found = begin();
+            let mut is_whole = true;
             let asked: NodeSet = match whom {
                 Whom::AsReadsDo => view.asked(id).collect(),
                 Whom::All => view
@@ -260,7 +269,8 @@ impl<R: Runtime> Cluster<R> {
                     .collect(),
             };
             for node in asked.iter() {
-                let (mut holds, owns) = (false, view.owners(id).contains(&node));
+                let mut holds = false;
+                let owns = view.owners(id).contains(&node);
                 let looked = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
                     holds = node.vector(id).is_some();
                     look(&mut found, node, owns);
@@ -297,7 +307,8 @@ impl<R: Runtime> Cluster<R> {
 
 /// Rate-limits calls of `go_on`, which may need the GIL.
 pub(super) fn paced<'a>(go_on: ShouldContinue<'a>) -> impl FnMut() -> bool + Send + 'a {
-    let (mut asked, mut goes_on) = (Instant::now(), true);
+    let mut asked = Instant::now();
+    let mut goes_on = true;
     move || {
         if goes_on && asked.elapsed() >= STEP {
             goes_on = go_on();

@@ -94,7 +94,8 @@ impl<R: Runtime> Cluster<R> {
     /// The newest known version of a key, even if it was removed, evicted or has expired. During rebalancing this
     /// includes former owners, which have writes that the owners have yet to pull.
     pub fn newest_known(&self, key: Key<'_>) -> Option<Version> {
-        let (mut restarts, mut no_changes) = (0, None);
+        let mut restarts = 0;
+        let mut no_changes = None;
         loop {
             let epoch = self.routes.epoch();
             let newest = self.newest_of_asked(key);

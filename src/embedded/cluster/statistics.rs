@@ -35,7 +35,8 @@ impl<R: Runtime> Cluster<R> {
                     holds.bytes_max = 0;
                 }
                 report.holds.hold(&holds);
-                let (state, is_live) = (member.state.name(), member.state == State::Live);
+                let state = member.state.name();
+                let is_live = member.state == State::Live;
                 report.nodes.push(NodeReport {
                     node,
                     state,

@@ -46,11 +46,9 @@ pub fn partners(round: u64, needs: &[Need]) -> Vec<usize> {
             .collect::<Vec<_>>()
     };
     let with = |need: Need| (0..needs.len()).filter(|&at| needs[at] == need).collect::<Vec<_>>();
-    let (all, unsynced, unseen) = (
-        (0..needs.len()).collect::<Vec<_>>(),
-        with(Need::Unsynced),
-        with(Need::Unseen),
-    );
+    let all = (0..needs.len()).collect::<Vec<_>>();
+    let unsynced = with(Need::Unsynced);
+    let unseen = with(Need::Unseen);
     let audits = with(Need::Audit);
     // Always include the round-robin partner, so that a need that cannot be met does not starve the others.
     if !unsynced.is_empty() {

@@ -43,7 +43,8 @@ impl Node {
         with: NodeId,
         partitions: &[PartitionId],
     ) -> Option<(Vec<Brief>, Option<PartitionId>)> {
-        let (mut briefs, mut keys) = (Vec::new(), 0);
+        let mut briefs = Vec::new();
+        let mut keys = 0;
         for &id in partitions {
             let Some(place) = self.place(id) else { continue };
             let Some(due) = self.held[place].1.audit_due(with) else {
@@ -110,7 +111,8 @@ impl Node {
         let Some(place) = self.place(listing.partition) else {
             return Older::default();
         };
-        let (mut keys, mut again) = (Vec::new(), false);
+        let mut keys = Vec::new();
+        let mut again = false;
         for &(key, version) in &listing.held {
             let Some(at) = self.find_name(place, key) else { continue };
             if self.memory.version(at) < version {

@@ -167,7 +167,8 @@ impl Memory {
     pub(super) fn shrink_to_marker(&mut self, at: At) -> bool {
         let slot = self.slot_mut(at);
         let has_lifetime = slot.has_lifetime();
-        let (partition, payload) = (slot.partition(), slot.payload_mut());
+        let partition = slot.partition();
+        let payload = slot.payload_mut();
         let Some((bytes, is_large)) = payload.memory() else {
             return true;
         };

@@ -127,7 +127,8 @@ impl Node {
     ) -> bool {
         let (partition_id, partition) = &mut self.held[place];
         let partition_id = *partition_id;
-        let (name, dot) = (dot, partition.shorten(dot));
+        let name = dot;
+        let dot = partition.shorten(dot);
         let lifetime_bytes = if version.lifetime.is_none() { 0 } else { LIFETIME_BYTES };
         let value_bytes = if let Held::Live(value) = held {
             value.bytes().len()
@@ -245,7 +246,8 @@ impl Node {
         let place = usize::from(self.places[usize::from(self.memory.partition(at))]);
         self.tally_gone(place, at);
         self.memory.remove(&mut self.held[place].1.table, at);
-        let (places, held) = (&self.places, &mut self.held);
+        let places = &self.places;
+        let held = &mut self.held;
         self.memory.close_gap(at, |partition| {
             &mut held[usize::from(places[usize::from(partition)])].1.table
         });

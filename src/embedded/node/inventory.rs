@@ -231,7 +231,8 @@ impl Node {
                 ..unknown
             };
         };
-        let (slot, is_live) = (self.memory.slot(at), self.memory.state(at) == State::Live);
+        let slot = self.memory.slot(at);
+        let is_live = self.memory.state(at) == State::Live;
         let newer = std::iter::successors(self.memory.next_newer(at), |&at| self.memory.next_newer(at));
         let used_since = newer.take(USED_SINCE_MAX as usize + 1).count() as u32;
         Described {
@@ -316,7 +317,8 @@ impl Node {
             }
             for &(at, first) in &some[..count] {
                 std::hint::black_box(first);
-                let (key, is_live) = (self.memory.key(at), self.memory.state(at) == State::Live);
+                let key = self.memory.key(at);
+                let is_live = self.memory.state(at) == State::Live;
                 let value_bytes = self.memory.slot(at).kept_bytes();
                 each(Surveyed {
                     hash: KeyHash::of(key),

@@ -234,7 +234,8 @@ impl Memory {
         self.refill(at, &parts, label);
         let slot = self.slot_mut(at);
         slot.rewrite(&entry);
-        let (after, state) = (slot.payload_bytes(), slot.state());
+        let after = slot.payload_bytes();
+        let state = slot.state();
         self.account_payload(before, after);
         self.note_write(at, &entry);
         self.link(at, state, false);
@@ -256,8 +257,11 @@ impl Memory {
         if at != last {
             let moved = std::mem::replace(self.slot_mut(last), Slot::VACANT);
             let hash = KeyHash::of(moved.key());
-            let (partition, state, expires_at_ms) = (moved.partition(), moved.state(), moved.expires_at_ms());
-            let (newer, older) = (moved.newer, moved.older);
+            let partition = moved.partition();
+            let state = moved.state();
+            let expires_at_ms = moved.expires_at_ms();
+            let newer = moved.newer;
+            let older = moved.older;
             if let Some((bytes, false)) = moved.payload().memory() {
                 self.set_owner(bytes, at);
             }
@@ -334,10 +338,15 @@ impl Memory {
     /// `beside` is the accounted size of everything but entries.
     pub(super) fn check<'t>(&self, tables: impl Iterator<Item = (PartitionId, &'t Table)>, beside: usize) {
         let mut bytes = beside + self.pages.len() * PAGE_BYTES + self.expiry.bytes();
-        let (mut marker_bytes, mut linked, mut ending, mut live_bytes) = (0, 0, 0, [0; 2]);
+        let mut marker_bytes = 0;
+        let mut linked = 0;
+        let mut ending = 0;
+        let mut live_bytes = [0; 2];
         for state in [State::Live, State::Removed, State::Evicted] {
             let list = self.lists[state as usize];
-            let (mut at, mut newer, mut len) = (list.newest, NONE, 0);
+            let mut at = list.newest;
+            let mut newer = NONE;
+            let mut len = 0;
             while at != NONE {
                 let slot = self.slot(at);
                 assert_eq!(
@@ -365,7 +374,9 @@ impl Memory {
                     );
                     ending += 1;
                 }
-                (newer, at, len) = (at, slot.older, len + 1);
+                newer = at;
+                at = slot.older;
+                len = len + 1;
             }
             assert_eq!((list.oldest, list.len), (newer, len), "a list's end or length is wrong");
             linked += len;

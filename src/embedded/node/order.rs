@@ -34,8 +34,10 @@ impl Memory {
         }
 
         let slot = self.slot_mut(at);
-        let (newer, older) = (slot.newer, slot.older);
-        (slot.newer, slot.older) = (NONE, front);
+        let newer = slot.newer;
+        let older = slot.older;
+        slot.newer = NONE;
+        slot.older = front;
         // It is not at the front, so there is a newer one.
         self.slot_mut(newer).older = older;
         match older {
@@ -181,7 +183,8 @@ impl Memory {
         self.attach(at, state, newer, older);
 
         let slot = self.slot(at);
-        let (is_plain, [key_bytes, kept_bytes]) = (slot.is_plain(), slot.bytes_apart());
+        let is_plain = slot.is_plain();
+        let [key_bytes, kept_bytes] = slot.bytes_apart();
         if state == State::Live {
             self.live_bytes = [self.live_bytes[0] + key_bytes, self.live_bytes[1] + kept_bytes];
         }

@@ -95,9 +95,12 @@ impl Node {
             incarnation: Incarnation(u64::MAX),
         };
         let partitions = self.partitions_in_all();
-        let (stats, forgotten) = (self.stats, self.forgotten.take());
+        let stats = self.stats;
+        let forgotten = self.forgotten.take();
         *self = Self::new(absent, self.bytes_max as u64, partitions);
-        (self.stats, self.forgotten, self.is_outgrown) = (stats, forgotten, true);
+        self.stats = stats;
+        self.forgotten = forgotten;
+        self.is_outgrown = true;
     }
 
     /// Whether the node's metadata exceeded its capacity. Such a node is empty, and receives no messages until it is
@@ -225,7 +228,8 @@ impl Node {
 
     /// Drops an entry or marker that not every replica has seen, and records the loss.
     fn lose(&mut self, at: At) {
-        let (short, timestamp) = (self.memory.dot(at), self.memory.version(at).timestamp);
+        let short = self.memory.dot(at);
+        let timestamp = self.memory.version(at).timestamp;
         let place = usize::from(self.places[usize::from(self.memory.partition(at))]);
         let partition = &mut self.held[place].1;
         partition.lose(partition.lengthen(short), timestamp);

@@ -113,7 +113,8 @@ impl Slot {
     /// Overwrites the version and dot. The payload has already been written.
     #[inline]
     pub(super) const fn rewrite(&mut self, entry: &Entry<'_>) {
-        (self.timestamp, self.dot) = (entry.version.timestamp.get(), entry.dot);
+        self.timestamp = entry.version.timestamp.get();
+        self.dot = entry.dot;
         self.digest_high = (entry.version.digest >> u32::BITS) as u16;
         self.digest_low = entry.version.digest as u32;
     }
@@ -338,7 +339,8 @@ pub(super) fn parts<'a>(partition: PartitionId, entry: &Entry<'a>) -> (Parts<'a>
     };
     let lifetime = entry.version.lifetime;
     let label = label(partition, state, value, !lifetime.is_none());
-    let (key, value) = (entry.key.bytes(), value.map_or(&[][..], Value::bytes));
+    let key = entry.key.bytes();
+    let value = value.map_or(&[][..], Value::bytes);
     let lifetime = if lifetime.is_none() {
         None
     } else {

@@ -277,7 +277,8 @@ impl Partition {
         let peers = self.peers;
         let unsettled = self.unsettled();
         if peers.difference(unsettled.lost_known).is_empty() {
-            (unsettled.lost, unsettled.lost_is_all) = (None, false);
+            unsettled.lost = None;
+            unsettled.lost_is_all = false;
         }
         self.shed_unsettled();
     }

@@ -459,7 +459,8 @@ mod tests {
 
     #[test]
     fn equality_and_fingerprint_do_not_depend_on_the_order_of_seeing() {
-        let (mut a, mut b) = (VersionVector::new(), VersionVector::new());
+        let mut a = VersionVector::new();
+        let mut b = VersionVector::new();
         let dots = [dot(1, 1), dot(2, 1), dot(2, 2), dot(1, 3), dot(3, 2)];
         dots.iter().for_each(|&d| a.see(d));
         dots.iter().rev().for_each(|&d| b.see(d));

@@ -172,10 +172,8 @@ fn quorum_one_writes_converge_when_other_owners_have_no_room_for_markers() {
     let keys: Vec<String> = (0..60).map(|number| format!("{number:600}")).collect();
     for time in 1..50 {
         for key in &keys {
-            let (key, value) = (
-                Key::new(key.as_bytes()).expect("valid"),
-                Value::new(b"value").expect("valid"),
-            );
+            let key = Key::new(key.as_bytes()).expect("valid");
+            let value = Value::new(b"value").expect("valid");
             let write = Write::put(key, Timestamp::new(time).expect("valid"), value);
             cluster.write(write, Some(Quorum::One), None).expect("written");
         }
@@ -226,7 +224,8 @@ fn acknowledged_writes_reach_every_owner_when_membership_changes_during_writes()
     std::thread::scope(|scope| {
         let writers: Vec<_> = (0..3_u64)
             .map(|thread| {
-                let (cluster, ended) = (&cluster, &ended);
+                let cluster = &cluster;
+                let ended = &ended;
                 scope.spawn(move || {
                     let mut number = 0;
                     while !ended.load(Ordering::Relaxed) {
@@ -296,7 +295,8 @@ fn memory_stays_flat_over_a_thousand_crashes_and_recoveries() {
         assert!(cluster.sync().converged);
         used()
     };
-    let (few, many) = (crash_and_recover(30), crash_and_recover(1000));
+    let few = crash_and_recover(30);
+    let many = crash_and_recover(1000);
     assert!(
         many <= few + few / 10,
         "{few} bytes after 30 incarnations, {many} after 1,000 more"

@@ -122,10 +122,8 @@ fn remove(cluster: &Nodes, key: &str, timestamp: u64) -> bool {
 }
 
 fn write(cluster: &Nodes, key: &str, timestamp: u64, value: Option<&[u8]>) -> bool {
-    let (key, timestamp) = (
-        Key::new(key.as_bytes()).expect("valid"),
-        Timestamp::new(timestamp).expect("valid"),
-    );
+    let key = Key::new(key.as_bytes()).expect("valid");
+    let timestamp = Timestamp::new(timestamp).expect("valid");
     let write = match value {
         Some(value) => Write::put(key, timestamp, Value::new(value).expect("valid")),
         None => Write::remove(key, timestamp),
@@ -213,7 +211,8 @@ fn interleave(seed: u64, orders: usize, threads: &[fn(&Nodes)], then: fn(&Nodes)
         let cluster = Arc::new(Cluster::new(config.expect("valid"), Interleaved::new()));
         put(&cluster, "old", 1, 100);
         let run = |thread: &fn(&Nodes)| {
-            let (cluster, thread) = (Arc::clone(&cluster), *thread);
+            let cluster = Arc::clone(&cluster);
+            let thread = *thread;
             shuttle::thread::spawn(move || thread(&cluster))
         };
         let running: Vec<_> = threads.iter().map(run).collect();

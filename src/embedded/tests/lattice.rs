@@ -48,7 +48,8 @@ proptest! {
     #[test]
     fn version_vector_behaves_as_the_set_of_its_dots(a in dots(), b in dots()) {
         let (set_a, set_b): (BTreeSet<_>, BTreeSet<_>) = (a.iter().collect(), b.iter().collect());
-        let (clock_a, clock_b) = (vector(&a), vector(&b));
+let clock_a = vector(&a);
+let clock_b = vector(&b);
         prop_assert!(a.iter().chain(&b).all(|dot| clock_a.has(*dot) == set_a.contains(dot)));
         prop_assert_eq!(clock_a.covers(&clock_b), set_a.is_superset(&set_b));
         prop_assert_eq!(clock_a == clock_b, set_a == set_b);
@@ -59,7 +60,9 @@ proptest! {
 
     #[test]
     fn joining_is_commutative_associative_and_idempotent(a in dots(), b in dots(), c in dots(), closed in 0..3u8) {
-        let (mut a, b, c) = (vector(&a), vector(&b), vector(&c));
+let mut a = vector(&a);
+let b = vector(&b);
+let c = vector(&c);
         a.close(peer_of(closed).incarnation);
         prop_assert_eq!(join(&a, &b).fingerprint(), join(&b, &a).fingerprint());
         prop_assert_eq!(join(&join(&a, &b), &c).fingerprint(), join(&a, &join(&b, &c)).fingerprint());
@@ -105,7 +108,8 @@ fn dot_of(number: usize, &(peer, ..): &Update) -> Dot {
 
 fn deliver(node: &mut Node, number: usize, &(peer, key, timestamp, value): &Update) {
     let from = peer_of(1 + peer);
-    let (name, bytes) = ([key], [value.map_or(0, |(byte, _)| byte)]);
+    let name = [key];
+    let bytes = [value.map_or(0, |(byte, _)| byte)];
     let lifetime = value.map_or(Lifetime::NONE, |(_, lifetime)| lifetime);
     let value = value.map(|_| Value::new(&bytes).expect("valid"));
     let timestamp = Timestamp::new(timestamp).expect("valid");
@@ -145,7 +149,8 @@ proptest! {
         updates in prop::collection::vec((0..2u8, 0..4u8, 0..4u64, prop::option::of((0..2u8, lifetimes()))), 1..30),
         order in prop::collection::vec(any::<prop::sample::Index>(), 0..60),
     ) {
-        let (mut straight, mut shuffled) = (node(), node());
+let mut straight = node();
+let mut shuffled = node();
         for (number, update) in updates.iter().enumerate() {
             deliver(&mut straight, number, update);
         }

@@ -17,7 +17,8 @@ fn waits_of(call: fn(&Cluster<Embedded>), hold_max: Duration) -> u64 {
         .gossip_interval(None)
         .expect("valid");
     let cluster = Cluster::new(config, Embedded::default());
-    let (runtime, peer) = (cluster.runtime(), cluster.view().peer(0));
+    let runtime = cluster.runtime();
+    let peer = cluster.view().peer(0);
     thread::scope(|scope| {
         let held = runtime.visit(peer, Wait::Blocking, &mut |_| {
             scope.spawn(|| call(&cluster));

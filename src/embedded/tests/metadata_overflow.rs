@@ -37,7 +37,8 @@ fn put(cluster: &Nodes, key: &str, value: &[u8], timestamp: u64, via: Option<Nod
 }
 
 fn get(cluster: &Nodes, key: &str) -> Option<u64> {
-    let (key, mut found) = (Key::new(key.as_bytes()).expect("valid"), None);
+    let key = Key::new(key.as_bytes()).expect("valid");
+    let mut found = None;
     let owners = cluster.owners(key).expect("open");
     for owner in owners {
         found = found.max(cluster.read_at(owner, key, &mut |_, _| {}).expect("live"));
@@ -73,7 +74,8 @@ fn mix(number: u64) -> u64 {
 /// The length of the longest value that is accepted for a key.
 fn longest(cluster: &Nodes, key: &str, timestamp: u64) -> usize {
     let fits = |bytes: usize| put(cluster, key, &vec![7; bytes], timestamp + bytes as u64, None).is_ok();
-    let (mut fitting, mut too_long) = (0, 16 * KIB as usize);
+    let mut fitting = 0;
+    let mut too_long = 16 * KIB as usize;
     while too_long - fitting > 1 {
         let middle = fitting.midpoint(too_long);
         if fits(middle) {
@@ -91,10 +93,8 @@ fn largest_value_still_fits_after_many_writes_with_many_replicas_and_few_timesta
         let fresh = longest(&cluster(100, replicas, 16 * KIB), "large", 1 << 40);
         let cluster = cluster(100, replicas, 16 * KIB);
         for number in 0..2_000 {
-            let (key, bytes) = (
-                format!("k{}", mix(number) % 400),
-                [0, 30, 60][(mix(number) >> 9) as usize % 3],
-            );
+            let key = format!("k{}", mix(number) % 400);
+            let bytes = [0, 30, 60][(mix(number) >> 9) as usize % 3];
             put(&cluster, &key, &vec![7; bytes], mix(number) >> 12 & 7, None).expect("small values are never refused");
             if number % 100 == 0 {
                 cluster.gossip();
@@ -167,7 +167,8 @@ fn crash_again_and_again(nodes: usize, crashes: u64, keys: u64, away: impl Fn(&N
     let fresh = longest(&of_two_sizes(nodes), "large", 1 << 40);
     let cluster = of_two_sizes(nodes);
     away(&cluster);
-    let (mut timestamp, mut incarnations) = (0_u64, BTreeSet::new());
+    let mut timestamp = 0_u64;
+    let mut incarnations = BTreeSet::new();
     for crash in 0..crashes {
         // A value that fits in a fresh node is not rejected by a node with much metadata.
         for number in 0..if crash % 10 == 0 { 6 } else { 0 } {

@@ -131,7 +131,8 @@ proptest! {
     #[test]
     fn contents_and_lru_order_match_a_list_model(steps in steps(), kib in 16..64u64) {
         let bytes_max = kib * 1024;
-        let (mut node, mut model) = (node(bytes_max), Model { entries: Vec::new(), now: 0 });
+let mut node = node(bytes_max);
+let mut model = Model { entries: Vec::new(), now: 0 };
         for (number, step) in steps.into_iter().enumerate() {
             let timestamp = number as u64 + 1;
             let before = node.stats();
@@ -164,7 +165,8 @@ proptest! {
                 }
             }
             node.check();
-            let (keys, stats) = (node.keys_by_use(), node.stats());
+let keys = node.keys_by_use();
+let stats = node.stats();
             let gone = model.evict_down_to(keys.len());
             prop_assert_eq!(stats.evictions - before.evictions, gone.len() as u64);
             if let Some((key, value, ..)) = gone.last() {

@@ -386,7 +386,9 @@ impl<'a> Scenario<'a> {
     }
 
     fn write(&mut self) {
-        let (at, key, timestamp) = (self.a_node(), self.a_key(), self.a_timestamp());
+        let at = self.a_node();
+        let key = self.a_key();
+        let timestamp = self.a_timestamp();
         let how = self.bytes.byte();
         let value = (!how.is_multiple_of(8)).then(|| self.a_value());
         let name = Key::new(&key).expect("valid");
@@ -397,7 +399,8 @@ impl<'a> Scenario<'a> {
             }
             None => Write::remove(name, timestamp),
         };
-        let (to, before) = (self.nodes[at].peer(), self.nodes[at].stats());
+        let to = self.nodes[at].peer();
+        let before = self.nodes[at].stats();
         match self.ask(
             to,
             &Request::Write {
@@ -450,7 +453,8 @@ impl<'a> Scenario<'a> {
 
     /// Delivers a write to one owner, possibly as a duplicate.
     fn update(&mut self) {
-        let (number, at) = (self.bytes.below(self.accepted.len()), self.a_node());
+        let number = self.bytes.below(self.accepted.len());
+        let at = self.a_node();
         let Some(accepted) = self.accepted.remove(number) else {
             return;
         };
@@ -536,11 +540,13 @@ impl<'a> Scenario<'a> {
     }
 
     fn begin_exchange(&mut self) {
-        let (asker, answerer) = (self.a_node(), self.a_node());
+        let asker = self.a_node();
+        let answerer = self.a_node();
         if asker == answerer {
             return;
         }
-        let (asker, answerer) = (self.nodes[asker].peer(), self.nodes[answerer].peer());
+        let asker = self.nodes[asker].peer();
+        let answerer = self.nodes[answerer].peer();
         let shared: Vec<PartitionId> = (0..self.partitions).collect();
         let exchange = AntiEntropy::new(asker, answerer, &shared);
         let audits = self.bytes.byte() % 2 == 1;
@@ -578,7 +584,9 @@ impl<'a> Scenario<'a> {
 
     /// Redelivers a saved message, to its target or to another node, with its own ticket or a wrong one.
     fn deliver_again(&mut self) {
-        let (number, how, at) = (self.bytes.below(self.messages.len()), self.bytes.byte(), self.a_node());
+        let number = self.bytes.below(self.messages.len());
+        let how = self.bytes.byte();
+        let at = self.a_node();
         let Some((mut to, mut saved)) = self.messages.get(number).cloned() else {
             return;
         };
@@ -612,7 +620,9 @@ impl<'a> Scenario<'a> {
     }
 
     fn read(&mut self) {
-        let (at, key, promote) = (self.a_node(), self.a_key(), self.bytes.byte() % 2 == 1);
+        let at = self.a_node();
+        let key = self.a_key();
+        let promote = self.bytes.byte() % 2 == 1;
         let key = Key::new(&key).expect("valid");
         let mut digest = None;
         let read = self.nodes[at].get(key, promote, &mut |_, lent| {
@@ -646,7 +656,9 @@ impl<'a> Scenario<'a> {
 
     /// Changes the peers with which a node holds a partition.
     fn hold(&mut self) {
-        let (at, partition, mask) = (self.a_node(), self.a_partition(), self.bytes.byte());
+        let at = self.a_node();
+        let partition = self.a_partition();
+        let mask = self.bytes.byte();
         let me = self.nodes[at].peer();
         let everyone = self.nodes.iter().map(Node::peer).chain(self.silent.iter().copied());
         let is_meant = |peer: &Peer| *peer != me && mask >> peer.node & 1 == 1;
@@ -685,7 +697,8 @@ impl<'a> Scenario<'a> {
 
     /// Announces the current incarnations to one node or to all. A silent node may have restarted.
     fn meet(&mut self) {
-        let (at, which) = (self.a_node(), self.bytes.byte());
+        let at = self.a_node();
+        let which = self.bytes.byte();
         self.epoch += 1;
         if which & 4 != 0 {
             self.incarnations += 1;
@@ -709,11 +722,14 @@ impl<'a> Scenario<'a> {
 
     /// Releases a partition if another node has seen all of it, either now or when the message was saved.
     fn release(&mut self) {
-        let (at, other, partition) = (self.a_node(), self.a_node(), self.a_partition());
+        let at = self.a_node();
+        let other = self.a_node();
+        let partition = self.a_partition();
         let Some((vector, _)) = self.nodes[other].vector(partition) else {
             return;
         };
-        let (to, vector) = (self.nodes[at].peer(), vector.clone());
+        let to = self.nodes[at].peer();
+        let vector = vector.clone();
         let saved = Saved::Release { partition, vector };
         if self.bytes.byte() % 2 == 1 {
             self.ask(to, &saved.request());

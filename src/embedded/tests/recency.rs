@@ -78,7 +78,8 @@ fn around_a_failure(nodes: usize, replicas: usize, failed: NodeId) -> (usize, us
 /// Hits per thousand reads of a hot set, during a stream of entries that are written once and never read.
 fn hot_hits(cluster: &Cluster<Embedded>, chance: &mut Chance, calls: usize) -> usize {
     const HOT: u64 = 2_000;
-    let (mut hits, mut reads) = (0, 0);
+    let mut hits = 0;
+    let mut reads = 0;
     for _ in 0..calls {
         let is_read = chance.permille(750);
         let name = if is_read {

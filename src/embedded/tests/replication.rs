@@ -81,7 +81,9 @@ fn begin(node: &mut Node) -> Begun {
 
 /// The reply of `answerer` to a pull with the version vector in `begun`.
 fn ask(answerer: &mut Node, from: Peer, begun: &Begun) -> Box<Delta> {
-    let (ticket, vector, epoch) = (begun.ticket, Cow::Borrowed(&begun.vector), begun.epoch);
+    let ticket = begun.ticket;
+    let vector = Cow::Borrowed(&begun.vector);
+    let epoch = begun.epoch;
     let pull = Request::Pull {
         from,
         partition: 0,
@@ -118,7 +120,8 @@ fn meet(node: &mut Node, incarnations: &[Peer], epoch: u64) {
 
 #[test]
 fn update_is_rejected_if_its_epoch_predates_holding_the_partition() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
     let mut node = Node::new(first, SMALL, 1);
     meet(&mut node, &[first, second], 5);
     hold(&mut node, &[second], true);
@@ -131,7 +134,8 @@ fn update_is_rejected_if_its_epoch_predates_holding_the_partition() {
 #[test]
 fn replies_from_before_regaining_a_partition_do_not_make_a_node_synced() {
     let all @ [first, second, third] = [peer_of(1, 0), peer_of(2, 1), peer_of(3, 2)];
-    let (mut asker, mut synced) = (node(first, &[second, third]), node(second, &[first, third]));
+    let mut asker = node(first, &[second, third]);
+    let mut synced = node(second, &[first, third]);
     let [mut second_unsynced, mut third_unsynced] = [second, third].map(|peer| {
         let mut node = node(peer, &[first]);
         hold(&mut node, &[first], true);
@@ -149,7 +153,8 @@ fn replies_from_before_regaining_a_partition_do_not_make_a_node_synced() {
         "the second may have newer writes"
     );
     for (epoch, is_trusted) in [(1, false), (2, true)] {
-        let (partitions, prints) = (Cow::Owned(vec![0]), asker.fingerprints(&[0]));
+        let partitions = Cow::Owned(vec![0]);
+        let prints = asker.fingerprints(&[0]);
         asker
             .answer(&Request::InSync {
                 with: second,
@@ -164,7 +169,9 @@ fn replies_from_before_regaining_a_partition_do_not_make_a_node_synced() {
 
 #[test]
 fn update_is_rejected_if_its_sender_no_longer_holds_the_partition() {
-    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
     let mut node = node(first, &[second]);
     meet(&mut node, &[first, second, third], 0);
     let item = Item::of_write(&put("key", b"value", 1), dot(third, 1));
@@ -174,8 +181,10 @@ fn update_is_rejected_if_its_sender_no_longer_holds_the_partition() {
 
 #[test]
 fn reply_to_an_earlier_pull_is_rejected_once_a_new_pull_has_begun() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
-    let (mut asker, mut answerer) = (node(first, &[second]), node(second, &[first]));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let mut asker = node(first, &[second]);
+    let mut answerer = node(second, &[first]);
     write(&mut answerer, put("key", b"value", 1));
     let begun = begin(&mut asker);
     let late = ask(&mut answerer, first, &begun);
@@ -186,7 +195,8 @@ fn reply_to_an_earlier_pull_is_rejected_once_a_new_pull_has_begun() {
 
 #[test]
 fn audit_is_postponed_until_the_version_vectors_match() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
     let mut node = node(first, &[second]);
     write(&mut node, put("key", b"value", 1));
     let mut compared = |seen| {
@@ -326,18 +336,22 @@ fn write_above_the_lost_watermark_triggers_no_audit() {
 
 #[test]
 fn owners_converge_when_each_counts_the_others_write_as_seen_without_receiving_it() {
-    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
     let holder = |this: Peer, other: Peer, timestamp| {
         let mut holder = node(this, &[other, third]);
         write(&mut holder, put("key", b"value", timestamp));
         // The third has seen the other's write, but no longer holds anything for it.
         let begun = begin(&mut holder);
         let mut delta = ask(&mut node(third, &[first, second]), this, &begun);
-        (delta.ticket, delta.vector) = (begun.ticket, seen(other, &[1]).vector);
+        delta.ticket = begun.ticket;
+        delta.vector = seen(other, &[1]).vector;
         assert!(apply(&mut holder, &delta));
         holder
     };
-    let (mut older, mut newer) = (holder(first, second, 1), holder(second, first, 2));
+    let mut older = holder(first, second, 1);
+    let mut newer = holder(second, first, 2);
     assert_eq!(
         older.fingerprint(&[0]),
         newer.fingerprint(&[0]),
@@ -351,7 +365,9 @@ fn owners_converge_when_each_counts_the_others_write_as_seen_without_receiving_i
 
 #[test]
 fn audit_distinguishes_values_with_different_expiry_times() {
-    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
     // Both have seen the same write of the third, and hold it with these TTLs in seconds.
     let compared = |one: u64, other: u64| {
         let of = |this: Peer, peer: Peer, seconds| {
@@ -364,7 +380,8 @@ fn audit_distinguishes_values_with_different_expiry_times() {
             hold(&mut of, &[peer, third], false);
             of
         };
-        let (mut asker, mut answerer) = (of(first, second, one), of(second, first, other));
+        let mut asker = of(first, second, one);
+        let mut answerer = of(second, first, other);
         let partitions = Cow::Borrowed(&[0 as PartitionId][..]);
         let briefs = match asker.answer(&Request::Brief {
             with: second.node,
@@ -387,7 +404,8 @@ fn audit_distinguishes_values_with_different_expiry_times() {
 
 #[test]
 fn peer_vector_counts_for_stability_only_in_the_same_membership_epoch() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
     for (epoch, counts) in [(4, false), (5, true), (6, false)] {
         let mut node = node(first, &[second]);
         meet(&mut node, &[first, second], 5);
@@ -408,7 +426,8 @@ fn peer_vector_counts_for_stability_only_in_the_same_membership_epoch() {
 
 #[test]
 fn returning_owner_is_not_synced_until_it_pulls() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
     let mut node = node(first, &[second]);
     assert!(is_synced(&node));
     hold(&mut node, &[second], true);
@@ -417,7 +436,10 @@ fn returning_owner_is_not_synced_until_it_pulls() {
 
 #[test]
 fn unsynced_peers_make_a_node_synced_only_once_all_current_incarnations_replied() {
-    let (first, second, third, reborn) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2), peer_of(4, 1));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
+    let reborn = peer_of(4, 1);
     let peer = |peer: Peer, others: &[Peer]| {
         let mut peer = Node::new(peer, SMALL, 1);
         hold(&mut peer, others, true);
@@ -436,7 +458,8 @@ fn unsynced_peers_make_a_node_synced_only_once_all_current_incarnations_replied(
 
 #[test]
 fn partition_is_not_released_while_it_has_writes_that_others_have_not_seen() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
     let mut node = node(first, &[second]);
     write(&mut node, put("key", b"value", 1));
     let covered = node.vector(0).expect("held").0.clone();
@@ -456,7 +479,9 @@ fn partition_is_not_released_while_it_has_writes_that_others_have_not_seen() {
 
 #[test]
 fn second_dot_of_a_write_is_sent_to_a_peer_that_has_seen_the_first() {
-    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
     let mut node = node(first, &[second, third]);
     for from in [second, third] {
         update(
@@ -482,8 +507,11 @@ fn second_dot_of_a_write_is_sent_to_a_peer_that_has_seen_the_first() {
 
 #[test]
 fn repair_does_not_restore_an_evicted_value() {
-    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
-    let (mut small, mut other) = (node(first, &[second, third]), node(second, &[first, third]));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
+    let mut small = node(first, &[second, third]);
+    let mut other = node(second, &[first, third]);
     write(&mut small, put("key", &[1; 3_000], 5));
     for number in 0..4 {
         write(&mut small, put(&format!("own {number}"), &[2; 3_000], 5));
@@ -521,7 +549,9 @@ fn seen(of: Peer, counters: &[u64]) -> Begun {
 
 #[test]
 fn unseen_dot_is_not_stable_even_if_a_later_dot_is() {
-    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
     let mut node = node(first, &[second, third]);
     update(&mut node, third, removed(third, 1), 0);
     update(&mut node, third, removed(third, 3), 0);
@@ -534,7 +564,10 @@ fn unseen_dot_is_not_stable_even_if_a_later_dot_is() {
 
 #[test]
 fn ended_incarnation_is_not_closed_until_all_owners_have_seen_all_its_writes() {
-    let (first, second, third, later) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2), peer_of(9, 2));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
+    let later = peer_of(9, 2);
     let mut node = node(first, &[second, third]);
     update(&mut node, third, removed(third, 1), 0);
     meet(&mut node, &[first, second, later], 0);
@@ -556,7 +589,8 @@ fn ended_incarnation_is_not_closed_until_all_owners_have_seen_all_its_writes() {
 
 #[test]
 fn duplicate_update_does_not_revive_a_stable_marker() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
     let mut node = node(first, &[second]);
     write(&mut node, put("own", &[1; 3_000], 5));
     let item = Item::of_write(&put("key", &[2; 3_000], 5), dot(second, 1));
@@ -581,7 +615,8 @@ fn duplicate_update_does_not_revive_a_stable_marker() {
 
 #[test]
 fn duplicate_update_does_not_revive_a_marker_after_markers_were_lost() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
     let mut node = node(first, &[second]);
     for number in 0..400 {
         write(&mut node, put(&format!("own {number}"), &[0; 100], 10));
@@ -599,7 +634,8 @@ fn duplicate_update_does_not_revive_a_marker_after_markers_were_lost() {
 
 #[test]
 fn write_between_two_chunks_of_a_pull_is_not_seen_until_it_arrives() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
     let [mut asker, mut answerer] = [(first, second), (second, first)].map(|(this, other)| {
         let mut node = Node::new(this, 16 << 20, 1);
         hold(&mut node, &[other], false);
@@ -610,7 +646,8 @@ fn write_between_two_chunks_of_a_pull_is_not_seen_until_it_arrives() {
     names
         .iter()
         .for_each(|name| _ = write(&mut answerer, put(name, &large, 1)));
-    let (mut exchange, mut is_overwritten) = (AntiEntropy::new(first, second, &[0]), false);
+    let mut exchange = AntiEntropy::new(first, second, &[0]);
+    let mut is_overwritten = false;
     while let Some((to, request)) = exchange.next() {
         if matches!(request, Request::Pull { after: Some(_), .. }) && !std::mem::replace(&mut is_overwritten, true) {
             names
@@ -632,8 +669,10 @@ fn write_between_two_chunks_of_a_pull_is_not_seen_until_it_arrives() {
 
 #[test]
 fn tombstone_that_does_not_fit_raises_the_lost_watermark() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
-    let (mut node, name) = (node(first, &[second]), "k".repeat(SMALL as usize));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let mut node = node(first, &[second]);
+    let name = "k".repeat(SMALL as usize);
     update(
         &mut node,
         second,

@@ -87,7 +87,9 @@ fn begin(node: &mut Node) -> Begun {
 }
 
 fn ask(answerer: &mut Node, asker: Peer, begun: &Begun, after: Option<u64>) -> Box<Delta> {
-    let (ticket, vector, epoch) = (begun.ticket, Cow::Borrowed(&begun.vector), begun.epoch);
+    let ticket = begun.ticket;
+    let vector = Cow::Borrowed(&begun.vector);
+    let epoch = begun.epoch;
     let pull = Request::Pull {
         from: asker,
         partition: 0,
@@ -119,7 +121,9 @@ fn pull(asker: &mut Node, answerer: &mut Node) -> bool {
 
 #[test]
 fn pull_reply_is_rejected_by_the_next_incarnation_of_the_puller() {
-    let (old, new, other) = (peer_of(1, 0), peer_of(3, 0), peer_of(2, 1));
+    let old = peer_of(1, 0);
+    let new = peer_of(3, 0);
+    let other = peer_of(2, 1);
     let mut answerer = node(other, SMALL, &[old]);
     write(&mut answerer, put("key", b"value", 1));
     let begun = begin(&mut node(old, SMALL, &[other]));
@@ -134,7 +138,8 @@ fn pull_reply_is_rejected_by_the_next_incarnation_of_the_puller() {
 #[test]
 fn delayed_update_does_not_reach_a_restarted_node() {
     let runtime = Embedded::default();
-    let (first, peer) = (runtime.start(0, SMALL, 1), peer_of(9, 1));
+    let first = runtime.start(0, SMALL, 1);
+    let peer = peer_of(9, 1);
     let old = Peer {
         node: 0,
         incarnation: first,
@@ -175,7 +180,8 @@ fn delayed_update_does_not_reach_a_restarted_node() {
 
 #[test]
 fn update_from_an_ended_incarnation_changes_nothing() {
-    let (dead, present) = (peer_of(1, 1), peer_of(5, 1));
+    let dead = peer_of(1, 1);
+    let present = peer_of(5, 1);
     let mut node = node(peer_of(2, 0), SMALL, &[present]);
     let item = Item::of_write(
         &put("key", b"value", 1),
@@ -192,8 +198,10 @@ fn update_from_an_ended_incarnation_changes_nothing() {
 
 #[test]
 fn pulled_value_that_does_not_fit_leaves_a_marker_that_rejects_older_writes() {
-    let (full, other) = (peer_of(1, 0), peer_of(2, 1));
-    let (mut full_node, mut answerer) = (node(full, SMALL, &[other]), node(other, 4 * SMALL, &[full]));
+    let full = peer_of(1, 0);
+    let other = peer_of(2, 1);
+    let mut full_node = node(full, SMALL, &[other]);
+    let mut answerer = node(other, 4 * SMALL, &[full]);
     for number in 0..3 {
         write(&mut full_node, put(&format!("own {number}"), &[7; 4_000], 1));
     }
@@ -215,7 +223,9 @@ fn pulled_value_that_does_not_fit_leaves_a_marker_that_rejects_older_writes() {
 /// The first of three owners, which dropped the tombstone of "gone" (timestamp 50) before the others saw it. Its lost
 /// watermark is 50.
 fn forgetful() -> (Node, Peer, Peer) {
-    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
     let mut node = node(first, SMALL, &[second, third]);
     write(&mut node, Write::remove(key("gone"), at(50)));
     let mut number = 0;
@@ -283,7 +293,9 @@ fn marker_does_not_confirm_a_live_entry() {
 
 #[test]
 fn markers_dropped_while_applying_a_pull_raise_the_lost_watermark() {
-    let (asker, answerer, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let asker = peer_of(1, 0);
+    let answerer = peer_of(2, 1);
+    let third = peer_of(3, 2);
     let mut small = node(asker, SMALL, &[answerer, third]);
     let mut large = node(answerer, 64 * SMALL, &[asker, third]);
     for number in 0..8 {
@@ -346,7 +358,8 @@ fn write_below_the_lost_watermark_is_stored_as_a_marker_and_stays_one() {
 
 #[test]
 fn coordinator_that_evicted_a_newer_write_gets_it_back_from_a_replica() {
-    let (forgets, remembers) = (peer_of(1, 0), peer_of(2, 1));
+    let forgets = peer_of(1, 0);
+    let remembers = peer_of(2, 1);
     let mut coordinator = node(forgets, SMALL, &[remembers]);
     let mut owner = node(remembers, SMALL, &[forgets]);
     // Both saw the newer write; the coordinator has evicted it, and it was stable.
@@ -474,7 +487,9 @@ fn due(node: &mut Node, with: Peer) -> Vec<u16> {
 
 #[test]
 fn new_holder_triggers_an_audit_of_that_partition_with_that_holder() {
-    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
     let mut lister = Node::new(first, SMALL, 2);
     for partition in 0..2 {
         lister
@@ -514,12 +529,11 @@ fn new_holder_triggers_an_audit_of_that_partition_with_that_holder() {
 
 #[test]
 fn pull_that_reports_more_dots_than_items_triggers_an_audit() {
-    let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
+    let asker = peer_of(1, 0);
+    let answerer = peer_of(2, 1);
     for (writes_of_one_key, is_due) in [(1, false), (2, true)] {
-        let (mut small, mut large) = (
-            node(asker, 64 * SMALL, &[answerer]),
-            node(answerer, 64 * SMALL, &[asker]),
-        );
+        let mut small = node(asker, 64 * SMALL, &[answerer]);
+        let mut large = node(answerer, 64 * SMALL, &[asker]);
         for timestamp in 1..=writes_of_one_key {
             write(&mut large, put("key", b"value", timestamp));
         }
@@ -536,10 +550,13 @@ fn pull_that_reports_more_dots_than_items_triggers_an_audit() {
 
 #[test]
 fn audit_distinguishes_two_keys_with_the_same_hash() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
-    let (mut one, mut other) = (node(first, 64 * SMALL, &[second]), node(second, 64 * SMALL, &[first]));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let mut one = node(first, 64 * SMALL, &[second]);
+    let mut other = node(second, 64 * SMALL, &[first]);
     // Found by brute force: both have the hash 808f34b408032c94.
-    let (a, b) = ("jidahpcdfemohfdf", "blodlpchnanindel");
+    let a = "jidahpcdfemohfdf";
+    let b = "blodlpchnanindel";
     assert_eq!(key(a).hash(), key(b).hash());
     write(&mut one, put(a, b"value", 1));
     write(&mut other, put(b, b"value", 2));
@@ -563,11 +580,10 @@ fn audit_distinguishes_two_keys_with_the_same_hash() {
 
 #[test]
 fn lost_chunk_of_a_pull_loses_no_write() {
-    let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
-    let (mut small, mut large) = (
-        node(asker, 64 * SMALL, &[answerer]),
-        node(answerer, 64 * SMALL, &[asker]),
-    );
+    let asker = peer_of(1, 0);
+    let answerer = peer_of(2, 1);
+    let mut small = node(asker, 64 * SMALL, &[answerer]);
+    let mut large = node(answerer, 64 * SMALL, &[asker]);
     let names: Vec<String> = (0..300).map(|number| format!("key {number}")).collect();
     for name in &names {
         write(&mut large, put(name, &[7; 2_000], 1));
@@ -596,11 +612,10 @@ fn lost_chunk_of_a_pull_loses_no_write() {
 
 #[test]
 fn write_delivered_in_a_later_chunk_is_recorded_as_seen() {
-    let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
-    let (mut small, mut large) = (
-        node(asker, 64 * SMALL, &[answerer]),
-        node(answerer, 64 * SMALL, &[asker]),
-    );
+    let asker = peer_of(1, 0);
+    let answerer = peer_of(2, 1);
+    let mut small = node(asker, 64 * SMALL, &[answerer]);
+    let mut large = node(answerer, 64 * SMALL, &[asker]);
     for number in 0..200 {
         write(&mut large, put(&format!("key {number}"), &[7; 2_000], 1));
     }
@@ -629,7 +644,9 @@ fn write_delivered_in_a_later_chunk_is_recorded_as_seen() {
 
 #[test]
 fn items_of_an_aborted_pull_are_visible_to_the_next_comparison() {
-    let (asker, answerer, other) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let asker = peer_of(1, 0);
+    let answerer = peer_of(2, 1);
+    let other = peer_of(3, 2);
     let mut large = node(answerer, 64 * SMALL, &[asker, other]);
     for number in 0..300 {
         write(&mut large, put(&format!("key {number}"), &[7; 2_000], 1));
@@ -663,8 +680,10 @@ fn items_of_an_aborted_pull_are_visible_to_the_next_comparison() {
 
 #[test]
 fn late_pull_reply_does_not_revive_a_value_that_was_overwritten_and_evicted() {
-    let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
-    let (mut small, mut large) = (node(asker, SMALL, &[answerer]), node(answerer, SMALL, &[asker]));
+    let asker = peer_of(1, 0);
+    let answerer = peer_of(2, 1);
+    let mut small = node(asker, SMALL, &[answerer]);
+    let mut large = node(answerer, SMALL, &[asker]);
     let old = write(&mut large, put("key", b"old", 1));
     let begun = begin(&mut small);
     let late = ask(&mut large, asker, &begun, None);
@@ -700,7 +719,9 @@ fn late_pull_reply_does_not_revive_a_value_that_was_overwritten_and_evicted() {
 
 #[test]
 fn equal_versions_with_different_dots_are_one_entry() {
-    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
     let mut node = node(first, SMALL, &[second, third]);
     let version = Version::put(at(1), Value::new(b"value").expect("valid").digest());
     for from in [second, third, second] {
@@ -722,7 +743,9 @@ fn equal_versions_with_different_dots_are_one_entry() {
 
 #[test]
 fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
-    let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
+    let first = peer_of(1, 0);
+    let second = peer_of(2, 1);
+    let third = peer_of(3, 2);
     let mut coordinator = node(first, SMALL, &[second, third]);
     let mut late = node(second, SMALL, &[first, third]);
     let mut far = node(third, SMALL, &[first, second]);

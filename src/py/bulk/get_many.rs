@@ -105,7 +105,8 @@ impl Reads {
         (answers, mut fetched): (Vec<Found>, Vec<FetchedValue>),
         ending: Ending,
     ) -> PyResult<Ended> {
-        let (unpacker, mut unpacked) = (cache.unpacker(), 0);
+        let unpacker = cache.unpacker();
+        let mut unpacked = 0;
         for (at, ((key, hash), answer)) in batch.iter().zip(hashed).zip(answers).enumerate() {
             if at == unpacked {
                 unpacked += unpack_some(py, unpacker, &hashed[at..], &mut fetched[at..]);
@@ -193,7 +194,8 @@ fn read_nodes(
 
 /// Unpacks the leading values in parallel if they are large enough. Returns how many values it considered.
 fn unpack_some(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], fetched: &mut [FetchedValue]) -> usize {
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     while count < fetched.len() && bytes < UNPACKED_BYTES_MAX {
         bytes += fetched[count].unpacked_bytes(unpacker.codec);
         count += 1;

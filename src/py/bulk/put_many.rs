@@ -60,12 +60,11 @@ impl Writes {
         cache.store().check_open().map_err(raise)?;
         // Reject an invalid timestamp before anything is written.
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
-        let (call, unreached) = (
-            Call::begin(&PUT_MANY),
-            Unreached::new(cache.engine, items, timestamp, true),
-        );
+        let call = Call::begin(&PUT_MANY);
+        let unreached = Unreached::new(cache.engine, items, timestamp, true);
         let rows = rows_of(items)?;
-        let (rows, refused) = (rows.iterate()?.0.unbind(), PyList::empty(items.py()).unbind());
+        let rows = rows.iterate()?.0.unbind();
+        let refused = PyList::empty(items.py()).unbind();
         Ok(Self {
             rows,
             timestamp,
@@ -97,7 +96,8 @@ impl Writes {
     ) -> PyResult<Ended> {
         self.unreached
             .record(keys.iter().map(Bound::as_any), &outcomes, self.rows.bind(py));
-        let (call, refused) = (&self.call, self.refused.bind(py));
+        let call = &self.call;
+        let refused = self.refused.bind(py);
         let done = |at: usize, outcome: Outcome| {
             if outcome.newest {
                 return Ok(());
@@ -128,10 +128,8 @@ fn rows_of<'py>(items: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     {
         return Ok(items.clone());
     }
-    let (len, rows) = (
-        items.run_method("__len__", ())?.extract::<usize>()?,
-        items.run_method("items", ())?,
-    );
+    let len = items.run_method("__len__", ())?.extract::<usize>()?;
+    let rows = items.run_method("items", ())?;
     if len <= LISTED_MAX {
         py.get_type::<PyList>().run((rows,))
     } else {
@@ -175,7 +173,8 @@ fn write_to_nodes(
     puts: &[BorrowedItem<'_>],
     quorum: Option<Quorum>,
 ) -> PyResult<(Vec<Tried>, PyResult<()>)> {
-    let (codec, store) = (cache.codec, cache.store());
+    let codec = cache.codec;
+    let store = cache.store();
     let write = |put: &BorrowedItem<'_>, timestamp: Timestamp, buffer: &mut Vec<u8>| {
         let write = Stamp { timestamp, ..put.stamp }.put(put.key, put.value(buffer)?);
         if codec.passes_through(&write) {
@@ -219,7 +218,8 @@ fn write_to_servers(
     quorum: Option<Quorum>,
 ) -> Vec<Result<Written, Error>> {
     // Each value needs its own buffer until all are written.
-    let (mut buffers, mut writes) = (vec![Vec::new(); puts.len()], Vec::with_capacity(puts.len()));
+    let mut buffers = vec![Vec::new(); puts.len()];
+    let mut writes = Vec::with_capacity(puts.len());
     let mut each = puts.iter().zip(&mut buffers);
     let assembled = each.try_for_each(|(put, buffer)| {
         put.value(buffer)
@@ -338,7 +338,9 @@ fn collect<'py>(
     rows: &mut Bound<'py, PyIterator>,
     timestamp: Option<Timestamp>,
 ) -> (Vec<Item<'py>>, Ending) {
-    let (mut batch, mut bytes, turn) = (Vec::with_capacity(BATCH), 0, Instant::now());
+    let mut batch = Vec::with_capacity(BATCH);
+    let mut bytes = 0;
+    let turn = Instant::now();
     while batch.len() < WRITES && bytes < BATCH_BYTES {
         // Reading the clock costs a noticeable part of an item, so do it rarely.
         if batch.len() % PARALLEL_FROM == PARALLEL_FROM - 1 && turn.elapsed() > TURN {

@@ -37,10 +37,8 @@ impl Removes {
     ) -> PyResult<Self> {
         engine.store().check_open().map_err(raise)?;
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
-        let (call, unreached) = (
-            Call::begin(&REMOVE_MANY),
-            Unreached::new(engine, keys, timestamp, false),
-        );
+        let call = Call::begin(&REMOVE_MANY);
+        let unreached = Unreached::new(engine, keys, timestamp, false);
         Ok(Self {
             keys: convert::keys(keys)?.unbind(),
             timestamp,
@@ -91,7 +89,8 @@ pub(crate) fn remove_many(
     mut removes: Removes,
     quorum: Option<Quorum>,
 ) -> PyResult<usize> {
-    let (store, timestamp) = (engine.store(), removes.timestamp);
+    let store = engine.store();
+    let timestamp = removes.timestamp;
     loop {
         let (batch, ending) = removes.batch(py);
         let hashed = removes.hashed(py, &batch)?;

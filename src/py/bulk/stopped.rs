@@ -97,7 +97,8 @@ impl Call {
 
     /// The error for an invalid entry at index `at`. Neither it nor any later entry was processed.
     pub(crate) fn at(&self, py: Python<'_>, error: PyErr, at: usize, key: &Bound<'_, PyAny>) -> PyErr {
-        let (place, rest) = (self.place(at, key), "it and those after it are not");
+        let place = self.place(at, key);
+        let rest = "it and those after it are not";
         let note = format!("{place}: the {}s before it are {}, {rest}", self.verb.one, self.done());
         let text = format!("{} {place}: {}, {rest}", self.verb.name, self.count(at));
         // At index 0, what the single-key error says about the cache holds for the whole call.
@@ -127,7 +128,8 @@ impl Call {
             Since { done, .. } => format!("so are {done} of those after it, and the others may be"),
         };
         let text = format!("{} {place}: {} before it, {rest}", self.verb.name, self.count(at));
-        let (one, done) = (self.verb.one, self.done());
+        let one = self.verb.one;
+        let done = self.done();
         let note = format!("{place}: the {one}s before it are {done}, and some of those after it may be");
         self.add(py, error, &text, Suffix::Drop, &note)
     }

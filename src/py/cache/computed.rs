@@ -176,10 +176,8 @@ impl Cache {
         refresh_ahead: Option<&Bound<'py, PyAny>>,
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (freshness, options) = (
-            Freshness::of(ttl, stale, refresh_ahead),
-            slf.get().read_options(None, copy)?,
-        );
+        let freshness = Freshness::of(ttl, stale, refresh_ahead);
+        let options = slf.get().read_options(None, copy)?;
         ReadThrough {
             levels: None,
             freshness,

@@ -93,10 +93,8 @@ impl Cache {
             (false, false) => ", not used since the fork",
         };
         let counted = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
-        let (nodes, replicas) = (
-            counted(members, what),
-            counted(usize::from(engine.store().replicas()), "replica"),
-        );
+        let nodes = counted(members, what);
+        let replicas = counted(usize::from(engine.store().replicas()), "replica");
         format!("<Cache: {nodes}, {replicas}{down}{closed}>")
     }
 

@@ -108,8 +108,10 @@ impl Cache {
     /// Raises as `remove` does.
     #[pyo3(signature = (timestamp=None))]
     fn clear(slf: &Bound<'_, Self>, timestamp: Option<&Bound<'_, PyAny>>) -> PyResult<Option<u64>> {
-        let (py, cache) = (slf.py(), slf.get());
-        let (timestamp, engine) = (timestamp.map(convert::timestamp_of_clear).transpose()?, cache.engine()?);
+        let py = slf.py();
+        let cache = slf.get();
+        let timestamp = timestamp.map(convert::timestamp_of_clear).transpose()?;
+        let engine = cache.engine()?;
         slf.as_any().run_method("_note_clear", ())?;
         cache.drop_hot();
         match (timestamp, engine) {

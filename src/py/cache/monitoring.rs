@@ -219,7 +219,8 @@ impl Cache {
 
     /// Increments the counter with this name.
     fn _count(&self, key: &Bound<'_, PyAny>, name: &str) -> PyResult<()> {
-        let (store, key) = (self.engine()?.store(), convert::key(key)?);
+        let store = self.engine()?.store();
+        let key = convert::key(key)?;
         store.counters().count(store.first_owner(key), |of| match name {
             "computed" => &of.computed,
             "compute_waits" => &of.compute_waits,
@@ -256,7 +257,8 @@ impl Cache {
     fn _declare(&self, name: &Bound<'_, PyString>, is_function: bool) {
         let is_usable = self.background.as_ref().is_some_and(|background| !background.is_lost());
         if let (Some(Engine::Servers(servers)), true) = (&self.engine, is_usable) {
-            let (profile, name) = (servers.profile(), name.to_string_lossy());
+            let profile = servers.profile();
+            let name = name.to_string_lossy();
             if is_function {
                 profile.add_function(name.as_bytes())
             } else {

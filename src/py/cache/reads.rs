@@ -46,7 +46,8 @@ impl Cache {
     ) -> PyResult<Bound<'py, PyTuple>> {
         let cache = slf.get();
         cache.foreign_calls.note(slf.as_any());
-        let (options, reader) = (cache.read_options(read_quorum, copy)?, Reader::new(slf.py(), cache)?);
+        let options = cache.read_options(read_quorum, copy)?;
+        let reader = Reader::new(slf.py(), cache)?;
         let options = Options {
             asks_servers: true,
             ..options
@@ -70,7 +71,8 @@ impl Cache {
         read_quorum: Option<&Bound<'py, PyAny>>,
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Option<Bound<'py, PyTuple>>> {
-        let (options, reader) = (self.read_options(read_quorum, copy)?, Reader::new(py, self)?);
+        let options = self.read_options(read_quorum, copy)?;
+        let reader = Reader::new(py, self)?;
         reader.get(
             convert::key(key)?,
             options,
@@ -97,7 +99,8 @@ impl Cache {
 
     /// True if `get` would find the key. Does not affect LRU order.
     fn __contains__(slf: &Bound<'_, Self>, given: &Bound<'_, PyAny>) -> PyResult<bool> {
-        let (engine, key) = (slf.get().engine()?, convert::key(given)?);
+        let engine = slf.get().engine()?;
+        let key = convert::key(given)?;
         let mut tagged = None;
         let look = &mut |_: Read, lent: BorrowedValue<'_>| tagged = lent.tagged();
         let known = match engine {

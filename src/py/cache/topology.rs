@@ -152,7 +152,8 @@ impl Cache {
                 .map(|node| convert::node(self.cluster()?, &node?))
                 .collect::<PyResult<Vec<_>>>()
         };
-        let (a, b) = (side("side_a", side_a)?, side("side_b", side_b)?);
+        let a = side("side_a", side_a)?;
+        let b = side("side_b", side_b)?;
         self.detached(py, |cluster| cluster.cut(&a, &b))?.map_err(raise)
     }
 

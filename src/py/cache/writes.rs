@@ -188,7 +188,8 @@ impl Cache {
         holder: u64,
         ms: u64,
     ) -> PyResult<(bool, Option<f64>)> {
-        let (engine, key) = (self.engine()?, convert::key(key)?);
+        let engine = self.engine()?;
+        let key = convert::key(key)?;
         let lease = || match engine {
             Engine::Nodes(cluster) => cluster.time_left(key).map(|left| (true, left)),
             Engine::Servers(servers) => block_on(servers.client.lease_fill(key, holder, ms)),

@@ -37,7 +37,9 @@ pub(super) fn read_next(
     mut reads: Reads,
     quorum: Option<Quorum>,
 ) -> Reply {
-    let (py, servers, next) = (cache.py(), servers_of(cache)?, executor.clone());
+    let py = cache.py();
+    let servers = servers_of(cache)?;
+    let next = executor.clone();
     let (batch, ending) = reads.batch(py);
     let keys: Vec<_> = reads
         .hashed(py, &batch)?
@@ -47,7 +49,8 @@ pub(super) fn read_next(
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
     let read = move || async move { Ok(split(servers.client.get_many(&as_keys(&keys)?, quorum).await)) };
     Caller::reading(cache, Some(executor)).run(read, move |cache, found| {
-        let (py, batch) = (cache.py(), bound(cache.py(), batch));
+        let py = cache.py();
+        let batch = bound(cache.py(), batch);
         let hashed = reads.hashed(py, &batch)?;
         if reads.read(py, cache.get().handle()?, &batch, &hashed, found, ending)? == Ended::All {
             return Ok(reads.found.into_any());
@@ -64,9 +67,12 @@ pub(super) fn write_next(
     ttl: Ttl,
     quorum: Option<Quorum>,
 ) -> Reply {
-    let (py, servers, next) = (cache.py(), servers_of(cache)?, executor.clone());
+    let py = cache.py();
+    let servers = servers_of(cache)?;
+    let next = executor.clone();
     let (batch, ending) = writes.batch(py, cache.get().handle()?);
-    let (lifetime, codec) = (servers.lifetime(ttl), Arc::clone(&cache.get().codec));
+    let lifetime = servers.lifetime(ttl);
+    let codec = Arc::clone(&cache.get().codec);
     let puts = batch
         .iter()
         .map(|item| item.own(lifetime))
@@ -82,7 +88,8 @@ pub(super) fn write_next(
         ..Caller::writing(cache, Some(executor))
     }
     .run(write, move |cache, results| {
-        let (py, batch) = (cache.py(), bound(cache.py(), batch));
+        let py = cache.py();
+        let batch = bound(cache.py(), batch);
         let (outcomes, warned) = outcomes_of(py, cache.get().engine()?.store(), &batch, results);
         if writes.wrote(py, &batch, outcomes, warned, ending)? == Ended::All {
             return Ok(writes.refused.into_any());
@@ -98,8 +105,11 @@ pub(super) fn remove_next(
     mut removes: Removes,
     quorum: Option<Quorum>,
 ) -> Reply {
-    let (py, servers, next) = (cache.py(), servers_of(cache)?, executor.clone());
-    let ((batch, ending), timestamp) = (removes.batch(py), removes.timestamp);
+    let py = cache.py();
+    let servers = servers_of(cache)?;
+    let next = executor.clone();
+    let (batch, ending) = removes.batch(py);
+    let timestamp = removes.timestamp;
     let keys: Vec<_> = removes
         .hashed(py, &batch)?
         .iter()
@@ -108,7 +118,8 @@ pub(super) fn remove_next(
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
     let remove = move || async move { Ok(servers.client.remove_many(&as_keys(&keys)?, timestamp, quorum).await) };
     Caller::writing(cache, Some(executor)).run(remove, move |cache, results| {
-        let (py, batch) = (cache.py(), bound(cache.py(), batch));
+        let py = cache.py();
+        let batch = bound(cache.py(), batch);
         let (outcomes, warned) = outcomes_of(
             py,
             cache.get().engine()?.store(),

@@ -82,7 +82,8 @@ impl Cache {
         ttl: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (key, ttl) = (convert::key(key)?, convert::ttl(ttl)?);
+        let key = convert::key(key)?;
+        let ttl = convert::ttl(ttl)?;
         let (servers, key) = match slf.get().engine()? {
             Engine::Nodes(cluster) => return on_nodes(slf.py(), || Store::touch(&**cluster, key, ttl)),
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
@@ -102,15 +103,18 @@ impl Cache {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (cache, caller) = (slf.get(), Caller::writing(slf, executor));
+        let cache = slf.get();
+        let caller = Caller::writing(slf, executor);
         let quorum = cache.quorum("write_quorum", write_quorum)?;
-        let (key, ttl) = (convert::key(key)?.bytes().to_vec(), convert::ttl(ttl)?);
+        let key = convert::key(key)?.bytes().to_vec();
+        let ttl = convert::ttl(ttl)?;
         // Another serializer could not read a counter.
         let servers = cache.engine()?.servers().filter(|_| !cache.format.is_own()).cloned();
         let (Some(servers), Ok(by)) = (servers, by.extract::<i64>()) else {
             return not_applicable(caller);
         };
-        let (codec, creates) = (Arc::clone(&cache.codec), creates.then_some(ttl));
+        let codec = Arc::clone(&cache.codec);
+        let creates = creates.then_some(ttl);
         Caller {
             timed: Timed::begin(&servers, Call::Put),
             ..caller
@@ -143,7 +147,9 @@ impl Cache {
         let Some(servers) = deployment(slf)? else {
             return not_applicable(caller);
         };
-        let (cache, keys, ttl) = (slf.get(), keys_of(&keys)?, convert::ttl(ttl)?);
+        let cache = slf.get();
+        let keys = keys_of(&keys)?;
+        let ttl = convert::ttl(ttl)?;
         let (verb, timed) = match verb {
             "add" => {
                 let encoded = cache.format.encode(value)?;
@@ -181,7 +187,8 @@ impl Cache {
         };
         Caller { timed, ..caller }.run(all, move |cache, (all, keys)| {
             let Some(all) = all else { return Ok(cache.py().None()) };
-            let (py, mut results) = (cache.py(), Vec::with_capacity(all.len()));
+            let py = cache.py();
+            let mut results = Vec::with_capacity(all.len());
             for (key, Met { is_done, added, before }) in keys.iter().zip(all) {
                 let record = before.filter(|_| added.is_none());
                 let timestamp = added.or(record.as_ref().map(|record| record.header.version.timestamp));
@@ -232,7 +239,8 @@ impl Cache {
         let Some(servers) = deployment(slf)? else {
             return not_applicable(caller);
         };
-        let (key, markers) = (convert::key(key)?.bytes().to_vec(), keys_of(&markers)?);
+        let key = convert::key(key)?.bytes().to_vec();
+        let markers = keys_of(&markers)?;
         let caller = Caller {
             timed: Timed::begin(&servers, Call::Get),
             ..caller

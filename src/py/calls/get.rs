@@ -30,10 +30,8 @@ impl Cache {
         read_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (quorum, servers) = (
-            slf.get().quorum("read_quorum", read_quorum)?,
-            Arc::clone(slf.get().on_servers()?),
-        );
+        let quorum = slf.get().quorum("read_quorum", read_quorum)?;
+        let servers = Arc::clone(slf.get().on_servers()?);
         let caller = Caller {
             timed: Timed::begin(&servers, Call::Get),
             ..Caller::reading(slf, executor)
@@ -45,13 +43,13 @@ impl Cache {
                 .get::<FetchedValue>(Key::new(&bytes)?, true, quorum)
                 .await
         };
-        let (key, default) = (key.clone().unbind(), default.map(|default| default.clone().unbind()));
+        let key = key.clone().unbind();
+        let default = default.map(|default| default.clone().unbind());
         caller.run(get, move |cache, found| {
-            let (py, cache) = (cache.py(), cache.get());
-            let (key, default) = (
-                convert::key(key.bind(py))?,
-                default.as_ref().map(|default| default.bind(py)),
-            );
+            let py = cache.py();
+            let cache = cache.get();
+            let key = convert::key(key.bind(py))?;
+            let default = default.as_ref().map(|default| default.bind(py));
             cache.answer(py, key, found, default)?.into_py_any(py)
         })
     }
@@ -65,8 +63,10 @@ impl Cache {
         read_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (quorum, on_error) = (slf.get().quorum("read_quorum", read_quorum)?, OnError::new(on_error)?);
-        let (py, cache) = (slf.py(), slf.get().handle()?);
+        let quorum = slf.get().quorum("read_quorum", read_quorum)?;
+        let on_error = OnError::new(on_error)?;
+        let py = slf.py();
+        let cache = slf.get().handle()?;
         let reads = Reads::begin(cache, keys, on_error)?;
         match executor {
             Some(executor) => batches::read_next(slf, executor, reads, quorum),

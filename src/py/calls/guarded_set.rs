@@ -76,16 +76,21 @@ impl Cache {
         is_add: bool,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (cache, ttl) = (slf.get().handle()?, convert::ttl(ttl)?);
+        let cache = slf.get().handle()?;
+        let ttl = convert::ttl(ttl)?;
         let timed = cache
             .engine
             .servers()
             .and_then(|servers| Timed::begin(servers, Call::Put));
         let only = if is_add { Condition::IfAbsent } else { Condition::Always };
-        let (mut puts, mut bytes, mut is_long) = (Vec::with_capacity(items.len()), 0, false);
+        let mut puts = Vec::with_capacity(items.len());
+        let mut bytes = 0;
+        let mut is_long = false;
         for (key, value, missed) in &items {
-            let (key, encoded) = (convert::key(key)?, cache.format.encode(value)?);
-            let (value, timestamp) = (encoded.value()?, Timestamp::new(*missed).unwrap_or_default());
+            let key = convert::key(key)?;
+            let encoded = cache.format.encode(value)?;
+            let value = encoded.value()?;
+            let timestamp = Timestamp::new(*missed).unwrap_or_default();
             bytes += value.bytes().len();
             is_long |= bytes >= LARGE_BYTES || cache.codec.packs_long(value);
             let stamp = Stamp {
@@ -138,7 +143,8 @@ impl Cache {
         releases: Vec<bool>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (keys, deletions) = (keys_of(&keys)?, deletions_of(&releases));
+        let keys = keys_of(&keys)?;
+        let deletions = deletions_of(&releases);
         let servers = match slf.get().engine()? {
             Engine::Nodes(cluster) => {
                 return on_nodes(slf.py(), || {

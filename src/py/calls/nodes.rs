@@ -48,7 +48,8 @@ pub(crate) fn put(
     ttl: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<bool> {
     let key = convert::key(key)?;
-    let (by_clock, timestamp) = (timestamp.is_none(), cache.timestamp(timestamp)?);
+    let by_clock = timestamp.is_none();
+    let timestamp = cache.timestamp(timestamp)?;
     let ttl = convert::ttl(ttl)?;
     let encoded = cache.format.encode(value)?;
     let value = encoded.value()?;
@@ -131,7 +132,8 @@ pub(crate) fn remove(
     key: &Bound<'_, PyAny>,
     timestamp: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<bool> {
-    let (key, stamp) = (convert::key(key)?, cache.timestamp(timestamp)?);
+    let key = convert::key(key)?;
+    let stamp = cache.timestamp(timestamp)?;
     let outcome = if timestamp.is_none() {
         let remove = || by.cluster.remove_by_clock(key, stamp, by.quorum, by.via);
         wait_for(py, remove)?.map_err(raise)?

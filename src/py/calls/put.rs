@@ -52,12 +52,11 @@ impl<'a, 'py> Put<'a, 'py> {
         ttl: Option<&Bound<'_, PyAny>>,
         quorum: Option<Quorum>,
     ) -> PyResult<Self> {
-        let (key, by_clock, timestamp) = (
-            convert::key(key)?,
-            timestamp.is_none(),
-            cache.handle()?.timestamp(timestamp)?,
-        );
-        let (only, ttl) = (Condition::Always, convert::ttl(ttl)?);
+        let key = convert::key(key)?;
+        let by_clock = timestamp.is_none();
+        let timestamp = cache.handle()?.timestamp(timestamp)?;
+        let only = Condition::Always;
+        let ttl = convert::ttl(ttl)?;
         Ok(Self {
             key,
             value,
@@ -81,7 +80,8 @@ impl<'a, 'py> Put<'a, 'py> {
             quorum,
             warns,
         } = self;
-        let (py, cache) = (slf.py(), slf.get().handle()?);
+        let py = slf.py();
+        let cache = slf.get().handle()?;
         let timed = cache
             .engine
             .servers()
@@ -115,11 +115,9 @@ impl<'a, 'py> Put<'a, 'py> {
             return finish(py, cache.store(), key, written?.map_err(raise)?);
         };
         let is_long = value.bytes().len() >= LARGE_BYTES || cache.codec.packs_long(value);
-        let (servers, codec, put) = (
-            Arc::clone(servers),
-            Arc::clone(&slf.get().codec),
-            OwnedPut::new(key, value, stamp),
-        );
+        let servers = Arc::clone(servers);
+        let codec = Arc::clone(&slf.get().codec);
+        let put = OwnedPut::new(key, value, stamp);
         let put = move || async move { Ok((servers.client.put(&codec, put.write()?, &[], quorum).await?, put.key)) };
         Caller {
             timed,
@@ -151,7 +149,8 @@ impl Cache {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (py, quorum) = (slf.py(), slf.get().quorum("write_quorum", write_quorum)?);
+        let py = slf.py();
+        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
         let cache = slf.get().handle()?;
         let Engine::Nodes(cluster) = cache.engine else {
             return Put::new(slf.get(), key, value, timestamp, ttl, quorum)?.run(slf, executor);
@@ -179,11 +178,11 @@ impl Cache {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (quorum, store) = (
-            slf.get().quorum("write_quorum", write_quorum)?,
-            slf.get().engine()?.store(),
-        );
-        let (key, only, ttl) = (convert::key(key)?, convert::expected(expected)?, convert::ttl(ttl)?);
+        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
+        let store = slf.get().engine()?.store();
+        let key = convert::key(key)?;
+        let only = convert::expected(expected)?;
+        let ttl = convert::ttl(ttl)?;
         let (by_clock, timestamp) = compare::of_put(only, || store.now());
         Put {
             key,
@@ -208,9 +207,11 @@ impl Cache {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (quorum, ttl) = (slf.get().quorum("write_quorum", write_quorum)?, convert::ttl(ttl)?);
+        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
+        let ttl = convert::ttl(ttl)?;
         convert::check_iterable("items", "a mapping or an iterable of (key, value)", items)?;
-        let (py, cache) = (slf.py(), slf.get().handle()?);
+        let py = slf.py();
+        let cache = slf.get().handle()?;
         let writes = Writes::begin(cache, items, timestamp)?;
         match executor {
             Some(executor) => batches::write_next(slf, executor, writes, ttl, quorum),

@@ -34,7 +34,8 @@ impl Cache {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (py, quorum) = (slf.py(), slf.get().quorum("write_quorum", write_quorum)?);
+        let py = slf.py();
+        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
         let cache = slf.get().handle()?;
         let servers = match cache.engine {
             Engine::Nodes(cluster) => {
@@ -65,13 +66,12 @@ impl Cache {
             timed: Timed::begin(&servers, Call::Remove),
             ..Caller::writing(slf, executor)
         };
-        let (key, timestamp) = (
-            convert::key(key)?.bytes().to_vec(),
-            timestamp.map(convert::timestamp).transpose()?,
-        );
+        let key = convert::key(key)?.bytes().to_vec();
+        let timestamp = timestamp.map(convert::timestamp).transpose()?;
         let remove = move || async move { Ok((servers.client.remove(Key::new(&key)?, timestamp, quorum).await?, key)) };
         caller.run(remove, |cache, (written, key)| {
-            let (py, store) = (cache.py(), cache.get().engine()?.store());
+            let py = cache.py();
+            let store = cache.get().engine()?.store();
             timestamps::tell_written(py, store, Key::new(&key).map_err(raise)?, &written)?;
             has_removed(written.0.outcome).into_py_any(py)
         })
@@ -87,7 +87,8 @@ impl Cache {
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let quorum = slf.get().quorum("write_quorum", write_quorum)?;
-        let (key, only) = (convert::key(key)?, convert::expected(expected)?);
+        let key = convert::key(key)?;
+        let only = convert::expected(expected)?;
         let (servers, key) = match slf.get().engine()? {
             Engine::Nodes(cluster) => {
                 let store: &dyn Store = &**cluster;
@@ -119,7 +120,8 @@ impl Cache {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let (quorum, engine) = (slf.get().quorum("write_quorum", write_quorum)?, slf.get().engine()?);
+        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
+        let engine = slf.get().engine()?;
         let removes = Removes::begin(engine, keys, timestamp)?;
         match executor {
             Some(executor) => batches::remove_next(slf, executor, removes, quorum),

@@ -276,7 +276,8 @@ impl HotValues {
         let Some((stored, version)) = fetched.stored() else {
             return format.decode(py, unpacker, fetched, key);
         };
-        let (identity, markers) = (Identity::of(key, call, version, stored), markers_of(stored));
+        let identity = Identity::of(key, call, version, stored);
+        let markers = markers_of(stored);
         let (table, limit) = self.table_for(stored.bytes().len());
         if FREE_THREADED && stored.bytes().len() >= COMMON_FROM_BYTES {
             self.has_large.store(true, Ordering::Relaxed);
@@ -323,7 +324,8 @@ impl HotValues {
         encoded: FetchedValue,
         (shares, limit): (bool, usize),
     ) -> PyResult<Option<(Content, usize)>> {
-        let (py, encoded_bytes) = (value.py(), encoded.encoded_bytes(value.py()));
+        let py = value.py();
+        let encoded_bytes = encoded.encoded_bytes(value.py());
         let Some(weight) = weigh::weigh(value, value_bytes_max(limit), shares)? else {
             return Ok(match encoded {
                 FetchedValue::Bytes(bytes) if !shares => Some((Content::Unpacked(bytes), encoded_bytes)),

@@ -114,7 +114,8 @@ impl Identity {
 
     #[inline(always)]
     pub(super) fn has_value(&self, version: Version, stored: Value<'_>) -> bool {
-        let (bytes, is_packed) = (stored.bytes(), stored.form() == Form::Packed);
+        let bytes = stored.bytes();
+        let is_packed = stored.form() == Form::Packed;
         self.version.is_same_value(version)
             && self.stored_bytes == bytes.len()
             && if self.head.is_empty() {
@@ -178,7 +179,8 @@ impl Table {
         }
         // A linear congruential generator (Numerical Recipes). Its high bits are the good ones.
         self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        let (random, is_full) = (self.random >> 16, self.is_full);
+        let random = self.random >> 16;
+        let is_full = self.is_full;
         let Some((slot, fingerprint)) = self.slot(place, version, is_eager) else {
             return false;
         };
@@ -230,7 +232,8 @@ impl Table {
 
     /// Adds an entry if room can be made. Returns the entries that were replaced or evicted, and a rejected `entry`.
     pub(super) fn insert(&mut self, entry: Entry) -> Vec<Entry> {
-        let (place, mut removed) = (entry.identity.place, Vec::from_iter(self.remove(&entry.identity)));
+        let place = entry.identity.place;
+        let mut removed = Vec::from_iter(self.remove(&entry.identity));
         self.is_full = self.bytes_with(&entry) > self.granted;
         let mut second_chances = 0;
         while self.bytes_with(&entry) > self.granted {

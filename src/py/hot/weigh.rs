@@ -34,7 +34,8 @@ static TOOLS: PyOnceLock<Tools> = PyOnceLock::new();
 /// Imports what [`weigh`] needs. An import during a later call could fail at exit, or hang after a fork.
 pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
     let find = |module, name| py.import(module)?.getattr(name).map(Bound::unbind);
-    let (size_of, referents_of) = (find("sys", "getsizeof")?, find("gc", "get_referents")?);
+    let size_of = find("sys", "getsizeof")?;
+    let referents_of = find("gc", "get_referents")?;
     let function = find("types", "FunctionType")?;
     TOOLS.get_or_init(py, || Tools {
         size_of,
@@ -68,7 +69,9 @@ fn walk(tools: &Tools, value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutabl
         bytes: 0,
         is_immutable: true,
     };
-    let (mut pending, mut seen, mut next) = (Vec::new(), HashSet::new(), Some(value.clone()));
+    let mut pending = Vec::new();
+    let mut seen = HashSet::new();
+    let mut next = Some(value.clone());
     while let Some(object) = next.take().or_else(|| pending.pop()) {
         weight.is_immutable &= is_immutable(&object);
         if !weight.is_immutable && !allows_mutable {

@@ -42,7 +42,8 @@ impl<'py> Reader<'_, 'py> {
         let Some(mut entry) = self.cache.hot.find_call(self.py, call) else {
             return then(self.get_by_key(call, write_key, options));
         };
-        let (mut lifetime, mut other) = (Lifetime::NONE, None);
+        let mut lifetime = Lifetime::NONE;
+        let mut other = None;
         let compare = &mut |read: Read, lent: BorrowedValue<'_>| {
             let Some(version) = read.known.version() else { return };
             lifetime = version.lifetime;

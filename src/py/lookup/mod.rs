@@ -224,7 +224,8 @@ impl<'c, 'py> Reader<'c, 'py> {
             && value.bytes().len() < HOT_FROM_BYTES
             && let Some(object) = format.take_atom(self.py, codec, *value)
         {
-            (taken.fetched, taken.source) = (FetchedValue::Object(object), Source::Atom);
+            taken.fetched = FetchedValue::Object(object);
+            taken.source = Source::Atom;
             return;
         }
         // A hot object stays in `taken.hot` until the lock is released, because dropping it could run Python code.

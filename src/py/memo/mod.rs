@@ -73,14 +73,14 @@ impl Memo {
 
     #[inline(always)]
     fn call<'py>(slf: &Bound<'py, Self>, arguments: Arguments<'_, 'py>) -> PyResult<Bound<'py, PyAny>> {
-        let (memo, mut atoms) = (slf.get(), Atoms::new());
+        let memo = slf.get();
+        let mut atoms = Atoms::new();
         memo.foreign_calls.note(slf.as_any());
         if let (Some(plan), None, None) = (memo.plan.get(), &memo.awaiting, arguments.instance)
             && atoms.add_all(arguments.args, arguments.kwargs).is_some()
         {
-            let (cache, write_key) = (memo.cache.bind(slf.py()), |text: &mut KeyText| {
-                plan.write(arguments, memo.has_slots(), text)
-            });
+            let cache = memo.cache.bind(slf.py());
+            let write_key = |text: &mut KeyText| plan.write(arguments, memo.has_slots(), text);
             let resume = |no_hit| Self::call_by_key(slf, arguments, Some(no_hit));
             return memo
                 .read_through()
@@ -96,7 +96,9 @@ impl Memo {
         arguments: Arguments<'_, 'py>,
         no_hit: Option<Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (py, memo, mut text) = (slf.py(), slf.get(), KeyText::new());
+        let py = slf.py();
+        let memo = slf.get();
+        let mut text = KeyText::new();
         let is_written = memo
             .plan
             .get()
@@ -116,7 +118,9 @@ impl Memo {
         key: Option<&[u8]>,
         no_hit: Option<Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (py, memo, (args, kwargs)) = (slf.py(), slf.get(), arguments.objects()?);
+        let py = slf.py();
+        let memo = slf.get();
+        let (args, kwargs) = arguments.objects()?;
         let key = match key {
             Some(key) => PyString::from_bytes(py, key)?.into_any(),
             None => slf.getattr(intern!(py, "_text"))?.run((&args, &kwargs))?,
@@ -200,14 +204,12 @@ impl Memo {
 
     /// Returns the key of a call if it can be built natively, or None.
     fn _native_text(&self, args: &Bound<'_, PyTuple>, kwargs: &Bound<'_, PyDict>) -> PyResult<Option<String>> {
-        let (arguments, mut text) = (
-            Arguments {
-                instance: None,
-                args,
-                kwargs: Some(kwargs),
-            },
-            KeyText::new(),
-        );
+        let arguments = Arguments {
+            instance: None,
+            args,
+            kwargs: Some(kwargs),
+        };
+        let mut text = KeyText::new();
         let is_written = self
             .plan
             .get()

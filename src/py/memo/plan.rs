@@ -107,7 +107,8 @@ impl Plan {
     #[inline]
     fn write_arguments(&self, arguments: Arguments<'_, '_>, text: &mut KeyText) -> Result<(), Stop> {
         let Arguments { instance, args, kwargs } = arguments;
-        let (bound, start) = (usize::from(instance.is_some()), text.len());
+        let bound = usize::from(instance.is_some());
+        let start = text.len();
         let given = bound + args.len();
         if given > self.positional && self.args_name.is_none() {
             return Err(Stop::Unusual);

@@ -86,7 +86,8 @@ fn write_int(number: i64, text: &mut KeyText) {
         return text.push(&[b'0' + digit]);
     }
     // The buffer starts as minus signs, so a negative number only has to include one more byte.
-    let (mut digits, mut rest) = ([b'-'; 20], number.unsigned_abs());
+    let mut digits = [b'-'; 20];
+    let mut rest = number.unsigned_abs();
     let mut start = digits.len();
     while rest > 0 {
         start -= 1;

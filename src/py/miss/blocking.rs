@@ -71,7 +71,9 @@ impl<'py> Missed<'_, 'py> {
 
     /// `read` in `_compute/get_or_compute.py`.
     fn read(&self, markers: &[Object<'py>]) -> PyResult<Found<'py>> {
-        let (py, cache, key) = (self.cache.py(), self.cache, self.key.as_any());
+        let py = self.cache.py();
+        let cache = self.cache;
+        let key = self.key.as_any();
         let copy = self.recipe.getattr(intern!(py, "copy"))?;
         let copy = Some(&copy).filter(|copy| !copy.is_none());
         if let Some(found) = cache.get()._get_here(py, key, None, None, copy)? {
@@ -127,7 +129,8 @@ impl<'py> Missed<'_, 'py> {
         fill: &Bound<'py, Fill>,
         factory: impl FnOnce() -> PyResult<Object<'py>>,
     ) -> PyResult<Object<'py>> {
-        let (py, outcome) = (self.cache.py(), factory());
+        let py = self.cache.py();
+        let outcome = factory();
         let steps = match &outcome {
             Ok(value) => self.store(&mut lead, fill, value),
             Err(_) => lead.exit(py).map(|()| Step::Unstaged),

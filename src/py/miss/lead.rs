@@ -135,14 +135,13 @@ impl Lead {
             return Ok(true);
         }
         let (markers, least, ttl): (Vec<_>, Bound<'_, PyAny>, Bound<'_, PyAny>) = extension.extract()?;
-        let (left, engine) = (fill.extend_markers(markers, &least, &ttl)?, self.cache.get().engine()?);
+        let left = fill.extend_markers(markers, &least, &ttl)?;
+        let engine = self.cache.get().engine()?;
         if left.is_empty() || engine.servers().is_some() {
             return Ok(left.is_empty());
         }
-        let (least, keys) = (
-            convert::ttl(Some(&least))?,
-            left.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?,
-        );
+        let least = convert::ttl(Some(&least))?;
+        let keys = left.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
         let lasts = |&key| match (engine.store().time_left(key), least) {
             (Ok(Some(Some(left))), Ttl::For(least)) => left >= least,
             (left, _) => matches!(left, Ok(Some(None))),
@@ -174,7 +173,8 @@ impl Lead {
         waiter: Option<Py<PyAny>>,
     ) -> PyResult<Self> {
         let source = || (recipe.clone().unbind(), cache.clone().unbind(), key.clone().unbind());
-        let (miss, (recipe, cache, key)) = (Py::new(cache.py(), StandIn::new(source(), waiter))?, source());
+        let miss = Py::new(cache.py(), StandIn::new(source(), waiter))?;
+        let (recipe, cache, key) = source();
         Ok(Self {
             cache,
             recipe,
@@ -200,10 +200,14 @@ impl Lead {
     /// key of a tag's marker, whether a clear has written it, and its timestamp.
     pub(super) fn enter(&mut self, fill: &Bound<'_, Fill>, stamps: Vec<TagStamp>) -> PyResult<()> {
         let py = fill.py();
-        let (cache, recipe, key) = (self.cache.get(), self.recipe.bind(py), convert::key(self.key.bind(py))?);
-        (self.fill, self.stamps) = (Some(fill.clone().unbind()), stamps);
+        let cache = self.cache.get();
+        let recipe = self.recipe.bind(py);
+        let key = convert::key(self.key.bind(py))?;
+        self.fill = Some(fill.clone().unbind());
+        self.stamps = stamps;
         self.started = call(&recipe.getattr(intern!(py, "next_sequence"))?, &[])?.extract()?;
-        let (engine, variables) = (cache.engine()?, variables(recipe)?);
+        let engine = cache.engine()?;
+        let variables = variables(recipe)?;
         engine
             .counters()
             .count(engine.store().first_owner(key), |of| &of.computed);

@@ -400,7 +400,8 @@ fn join_view(pickle: &[u8], memory: Memory) -> PyResult<Vec<u8>> {
 /// The format, shape and contents of a view, always in C order.
 fn pickle_view<'py>(view: &Bound<'py, PyMemoryView>) -> PyResult<Pickled<'py>> {
     let py = view.py();
-    let (format, shape) = (view.getattr("format")?, view.getattr("shape")?);
+    let format = view.getattr("format")?;
+    let shape = view.getattr("shape")?;
     let buffer = PyUntypedBuffer::get(view)?;
     // A format that `cast` refuses cannot be restored: one with several fields, or with another byte order.
     let sample = PyMemoryView::from(&PyBytes::new(py, &vec![0; buffer.item_size()]))?;

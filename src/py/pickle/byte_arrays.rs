@@ -32,7 +32,8 @@ impl ByteArrayCopies {
         if !object.is_exact_instance_of::<PyByteArray>() {
             return Ok(None);
         }
-        let (py, address) = (object.py(), object.as_ptr() as usize);
+        let py = object.py();
+        let address = object.as_ptr() as usize;
         if let Some([_, copy]) = self.0.lock().get(&address) {
             return Ok(Some(copy.clone_ref(py)));
         }
@@ -52,7 +53,8 @@ impl ByteArrayCopies {
             return Ok(None);
         }
         drop(copies);
-        let (mut kept, mut rest) = (shortage::vector(Need::Value, pickle.len()).map_err(raise)?, pickle);
+        let mut kept = shortage::vector(Need::Value, pickle.len()).map_err(raise)?;
+        let mut rest = pickle;
         while let Some(len) = opcode_len(rest) {
             let (opcode, others) = rest.split_at(len);
             // Frames are optional, and their lengths would now be wrong.

@@ -161,7 +161,8 @@ impl FetchedValue {
         } else {
             closed.iter().map(open).collect()
         };
-        let (mut rooms, mut broken) = (Vec::new(), Vec::new());
+        let mut rooms = Vec::new();
+        let mut broken = Vec::new();
         for (at, opened) in opened {
             match opened {
                 // If there is no memory for it, the later read reports that.

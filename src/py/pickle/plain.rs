@@ -319,7 +319,8 @@ impl<'py, 'b> Reader<'py, 'b> {
             // STACK_GLOBAL, GLOBAL
             0x93 => self.named_class()?,
             b'c' => {
-                let (module, name) = (self.line()?, self.line()?);
+                let module = self.line()?;
+                let name = self.line()?;
                 self.class(module, name)?;
             }
             // REDUCE

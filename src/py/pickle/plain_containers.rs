@@ -111,7 +111,8 @@ impl<'py> Reader<'py, '_> {
     pub(super) fn named_class(&mut self) -> Result<(), Stop> {
         let start = self.above(2)?;
         let text = |at: usize| self.stack[at].cast_exact::<PyString>().map_err(|_| Stop::NotPlain);
-        let (module, name) = (text(start)?.clone(), text(start + 1)?.clone());
+        let module = text(start)?.clone();
+        let name = text(start + 1)?.clone();
         self.stack.truncate(start);
         self.class(&module.to_string_lossy(), &name.to_string_lossy())
     }

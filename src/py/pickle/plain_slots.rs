@@ -121,7 +121,8 @@ impl Slots {
     /// False when the slot is taken already.
     #[inline]
     fn take(&mut self, slot: usize) -> bool {
-        let (word, bit) = (&mut self.taken[slot / 64], 1 << (slot % 64));
+        let word = &mut self.taken[slot / 64];
+        let bit = 1 << (slot % 64);
         let is_free = *word & bit == 0;
         *word |= bit;
         is_free

@@ -276,7 +276,8 @@ impl<'py> Work<'py> {
 
     /// Pays for the keys of a frozenset: what looking for them again costs. `None` when it is too much.
     pub(crate) fn frozen_keys(&mut self, keys: &[Bound<'py, PyAny>]) -> Option<usize> {
-        let (numbers, compared) = (self.numbers, self.compared);
+        let numbers = self.numbers;
+        let compared = self.compared;
         self.frozensets += 1;
         // No object is there.
         let container = usize::MAX - self.frozensets;

@@ -64,7 +64,9 @@ struct Pairs<'a, 'py> {
 impl<'py> Pairs<'_, 'py> {
     #[inline]
     fn next(&mut self) -> Option<(Bound<'py, PyAny>, Bound<'py, PyAny>)> {
-        let (py, mut key, mut value) = (self.dict.py(), std::ptr::null_mut(), std::ptr::null_mut());
+        let py = self.dict.py();
+        let mut key = std::ptr::null_mut();
+        let mut value = std::ptr::null_mut();
         // Safety: a place that is not one of the dict's ends the walk. The references that it lends are made our own before
         // anything can change the dict: the GIL is held, or where there is none, the dict's lock.
         #[expect(unsafe_code, reason = "pyo3's iterator panics when the dict is changed")]

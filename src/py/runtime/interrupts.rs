@@ -62,7 +62,9 @@ pub(crate) fn connecting<T: Send + 'static>(
         return raised.map_or(Ok(done), Err);
     };
     // After an exception in the greenlet, `waiting` is gone. The thread then stops, and drops its result.
-    let (waiting, (sender, receiver), generation) = (Arc::new(()), mpsc::channel(), fork::generation());
+    let waiting = Arc::new(());
+    let (sender, receiver) = mpsc::channel();
+    let generation = fork::generation();
     let waiter = Arc::downgrade(&waiting);
     signals::begin("cache-connect", move || {
         drop(sender.send(run(&mut || waiter.strong_count() > 0)))

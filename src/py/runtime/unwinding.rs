@@ -75,10 +75,8 @@ impl<'py> Run<'py> for Bound<'py, PyAny> {
         args: impl IntoPyObject<'py, Target = PyTuple>,
         kwargs: Option<&Bound<'py, PyDict>>,
     ) -> CallResult<'py> {
-        let (args, kwargs) = (
-            args.into_bound_py_any(self.py())?,
-            kwargs.map_or(null_mut(), Bound::as_ptr),
-        );
+        let args = args.into_bound_py_any(self.py())?;
+        let kwargs = kwargs.map_or(null_mut(), Bound::as_ptr);
         let call = black_box(PyObject_Call as Fn3<_, _, _, _>);
         // Safety: a tuple, and a dict or null, all alive. The result is a new reference, or null with an exception set.
         unsafe { Bound::from_owned_ptr_or_err(self.py(), guarded(|| call(self.as_ptr(), args.as_ptr(), kwargs))) }
@@ -114,7 +112,8 @@ impl<'py> Iterator for Items<'py> {
 /// The next item of an iterator, which may be the caller's generator.
 #[inline]
 pub(crate) fn next<'py>(iterator: &Bound<'py, PyIterator>) -> Option<CallResult<'py>> {
-    let (py, next) = (iterator.py(), black_box(PyIter_Next as Fn1<_, _>));
+    let py = iterator.py();
+    let next = black_box(PyIter_Next as Fn1<_, _>);
     // Safety: the iterator is alive. The result is a new reference, or null with an exception set unless it is
     // exhausted.
     let item = unsafe { Bound::from_owned_ptr_or_opt(py, guarded(|| next(iterator.as_ptr()))) };

@@ -98,7 +98,8 @@ pub(crate) fn run_fleet_scenario(
             microseconds(convert::real("until", given, least..=SECONDS_MAX, &expected)?)
         }
     };
-    let (servers, clients) = (servers as usize, clients as usize);
+    let servers = servers as usize;
+    let clients = clients as usize;
     let scenario = Scenario {
         seed,
         servers,
@@ -125,7 +126,8 @@ impl Scenario {
                 Step::Fault(fault) => world.fault(BEGIN_US + at_us, *fault),
             }
         }
-        let (mut heard, mut now_us) = (Instant::now(), 0);
+        let mut heard = Instant::now();
+        let mut now_us = 0;
         while now_us < self.until_us {
             now_us = self.until_us.min(now_us + SLICE_US);
             world.run_until(BEGIN_US + now_us);
@@ -227,8 +229,10 @@ impl Numbers {
                     return Err(convert::wrong_type("value", "bytes", value));
                 };
                 Value::new(value.as_bytes()).map_err(raise)?;
-                let (key, value) = (key(name)?, Some(value.as_bytes().to_vec()));
-                let (timestamp, ttl_ms) = (timestamp(time)?, ttl(left)?);
+                let key = key(name)?;
+                let value = Some(value.as_bytes().to_vec());
+                let timestamp = timestamp(time)?;
+                let ttl_ms = ttl(left)?;
                 (
                     client,
                     Call::Put {

@@ -254,7 +254,8 @@ fn parse(steps: &Bound<'_, PyAny>, nodes: usize) -> PyResult<(Vec<(u64, Step)>, 
         joins: rows.iter().filter(is_join).count(),
     };
     if numbers.all() > usize::from(ids::NODES_MAX) {
-        let (joins, most) = (numbers.joins, usize::from(ids::NODES_MAX) - nodes);
+        let joins = numbers.joins;
+        let most = usize::from(ids::NODES_MAX) - nodes;
         let message = format!("steps have {joins} nodes join, but at most {most} may; nothing was done");
         return Err(PyValueError::new_err(message));
     }

@@ -136,7 +136,9 @@ fn run_seeds(
     if let Some(progress) = progress.filter(|progress| !progress.is_callable()) {
         return Err(convert::wrong_type("progress", "a callable or None", progress));
     }
-    let (mut report, mut more, mut raised) = (SimulationReport::default(), 0, None);
+    let mut report = SimulationReport::default();
+    let mut more = 0;
+    let mut raised = None;
     let progress = progress.map(|progress| progress.clone().unbind());
     let tell = |py: Python<'_>, more: &mut u64| {
         py.check_signals()?;
@@ -147,7 +149,8 @@ fn run_seeds(
         Ok::<(), PyErr>(())
     };
     // Results come in no order; the report is of the seeds in theirs.
-    let (mut waiting, mut next) = (BTreeMap::new(), seeds.start);
+    let mut waiting = BTreeMap::new();
+    let mut next = seeds.start;
     // This thread only waits and calls Python code, so it stays on its own stack.
     py.detach(|| {
         let run = |seed, is_over: &_| (seed, quietly(|| run(seed, is_over)));
@@ -185,8 +188,10 @@ pub(crate) fn shrink(
     nodes: Option<&Bound<'_, PyAny>>,
     replicas: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<Option<Vec<String>>> {
-    let (seed, options) = (self::seed("seed", seed)?, options(nodes, replicas)?);
-    let (mut shrunken, mut raised) = (None, None);
+    let seed = self::seed("seed", seed)?;
+    let options = options(nodes, replicas)?;
+    let mut shrunken = None;
+    let mut raised = None;
     // This thread only waits and calls Python code, so it stays on its own stack.
     py.detach(|| {
         let run = |seed, is_over: &_| quietly(|| dcc_simulation::shrink(seed, options, is_over));

@@ -88,7 +88,8 @@ fn spaced(name: &str) -> String {
 }
 
 fn held(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
-    let (holds, done) = (&report.holds, &report.total);
+    let holds = &report.holds;
+    let done = &report.total;
     let mut rows = vec![
         row("contents", String::new()),
         row("keys", number(gauges.keys)),
@@ -165,7 +166,8 @@ fn nodes(report: &Statistics) -> Vec<Vec<String>> {
     let names = ["node", "state", "hits", "misses", "entries", "evictions", "used", "of"];
     let mut rows = vec![names.map(str::to_owned).to_vec()];
     for node in &report.nodes {
-        let (done, holds) = (&node.activity, &node.holds);
+        let done = &node.activity;
+        let holds = &node.holds;
         let mut row = vec![
             node.node.to_string(),
             if node.is_live { "live" } else { "down" }.to_owned(),
@@ -197,7 +199,8 @@ fn servers(report: &Statistics) -> Vec<Vec<String>> {
         .iter()
         .filter_map(|node| Some((node, node.server.as_ref()?)))
     {
-        let (done, holds) = (&node.activity, &node.holds);
+        let done = &node.activity;
+        let holds = &node.holds;
         let mut row = vec![node.node.to_string(), node.state.to_owned()];
         row.extend([done.hits, done.misses_in_all(), holds.entries, done.evictions].map(number));
         row.extend([
@@ -214,9 +217,11 @@ fn servers(report: &Statistics) -> Vec<Vec<String>> {
 fn beside(left: &str, right: &str) -> String {
     let width = left.lines().map(|line| line.chars().count()).max().unwrap_or(0);
     let rows = left.lines().count().max(right.lines().count());
-    let (mut left, mut right) = (left.lines(), right.lines());
+    let mut left = left.lines();
+    let mut right = right.lines();
     let line = |_| {
-        let (left, right) = (left.next().unwrap_or(""), right.next().unwrap_or(""));
+        let left = left.next().unwrap_or("");
+        let right = right.next().unwrap_or("");
         format!("{left:<width$}    {right}").trim_end().to_owned()
     };
     (0..rows).map(line).collect::<Vec<_>>().join("\n")

@@ -118,7 +118,8 @@ pub(crate) struct ServerStatus {
 
 impl From<engine::ServerStatus> for ServerStatus {
     fn from(status: engine::ServerStatus) -> Self {
-        let (trouble, advice) = (status.trouble(), status.advice());
+        let trouble = status.trouble();
+        let advice = status.advice();
         let engine::ServerStatus {
             id,
             address,

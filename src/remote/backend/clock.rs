@@ -197,7 +197,8 @@ mod tests {
 
     #[test]
     fn timestamp_is_followed_right_after_the_clock_was_corrected() {
-        let (clock, ahead) = (Clock::default(), Timestamp::new(NOW + 1_000_000).expect("in range"));
+        let clock = Clock::default();
+        let ahead = Timestamp::new(NOW + 1_000_000).expect("in range");
         clock.stamp(NOW + 3_600_000_000);
         clock.set(-3_600_000_000);
         assert!(clock.follows(ahead, NOW + 3_600_000_000) && clock.stamp(NOW + 3_600_000_000) > ahead);

@@ -220,7 +220,8 @@ impl History {
     /// What a heartbeat says about the server's invalidations. Call it before [`History::observe`].
     pub fn verdict(&self, now: &Observation) -> Verdict {
         let servers = self.servers.lock();
-        let (known, has_changed) = (servers.known.get(&now.name), servers.has_changed(now));
+        let known = servers.known.get(&now.name);
+        let has_changed = servers.has_changed(now);
         let is_in_sync = now.promoted_from().and_then(|from| servers.was_in_sync(from));
         let is_unknown = known.is_none_or(|known| !known.has_shown_epoch && !has_changed);
         match known {
@@ -242,7 +243,8 @@ impl History {
             if known.is_some_and(|known| known.last.sent_us > now.sent_us) {
                 return None;
             }
-            let (is_new, has_changed) = (known.is_none(), servers.has_changed(now));
+            let is_new = known.is_none();
+            let has_changed = servers.has_changed(now);
             let is_empty = now.is_empty();
             let is_harmless = now.is_covered || is_empty && (has_changed || is_new);
             let inherited = now.promoted_from().and_then(|from| servers.inherited_until_us(from));
@@ -287,7 +289,8 @@ impl History {
             };
             servers.update_quarantines(now, now_us, quarantine);
             if verifies && (is_new || has_changed) {
-                let (server, history_id) = (now.server, now.history_id());
+                let server = now.server;
+                let history_id = now.history_id();
                 let has_lost =
                     has_changed && !is_harmless || servers.unverified.get(&server).is_some_and(|of| of.has_lost);
                 servers.unverified.insert(
@@ -409,7 +412,8 @@ fn remember(servers: &mut Servers, now: &Observation, ahead_us: u64, has_changed
     known.alone_since_us = is_alone.then(|| known.alone_since_us.unwrap_or(now.sent_us));
     known.is_watermark_idle = known.last.watermark() == now.watermark();
     known.has_shown_epoch |= now.epoch.is_some();
-    (known.last, known.has_failed) = (now.clone(), false);
+    known.last = now.clone();
+    known.has_failed = false;
     known.saved_us = match now.persistence {
         Some(Persistence::Snapshot(at_s)) => at_s.saturating_mul(1_000_000).wrapping_sub(ahead_us).min(now.sent_us),
         Some(Persistence::AppendOnly) => now.sent_us.saturating_sub(APPEND_DELAY_US),
@@ -419,7 +423,8 @@ fn remember(servers: &mut Servers, now: &Observation, ahead_us: u64, has_changed
     if known.positions.len() == POSITIONS_MAX {
         known.positions.pop_front();
     }
-    let (sent_us, watermark) = (now.sent_us, now.watermark());
+    let sent_us = now.sent_us;
+    let watermark = now.watermark();
     known.positions.extend(now.replication.map(|of| Position {
         sent_us,
         id: of.id,

@@ -200,16 +200,14 @@ mod tests {
 
     #[test]
     fn retry_removes_a_record_from_a_faster_clock() {
-        let (put, remove) = (
-            Invalidation::PutCurrent {
-                timestamp: at(CLOCK),
-                digest: 1,
-            },
-            Invalidation::RemoveCurrent {
-                timestamp: at(CLOCK),
-                written_ms: 100,
-            },
-        );
+        let put = Invalidation::PutCurrent {
+            timestamp: at(CLOCK),
+            digest: 1,
+        };
+        let remove = Invalidation::RemoveCurrent {
+            timestamp: at(CLOCK),
+            written_ms: 100,
+        };
         for failed in [put, remove] {
             assert_eq!(
                 failed.tombstone(result(CLOCK + 2_000, 102), 2_000),

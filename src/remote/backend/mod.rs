@@ -288,7 +288,8 @@ pub trait Backend {
 
     /// The request that reads a key's header for a lease. With `guards`, it stores a placeholder if the key has no record.
     fn header_request<'a>(&self, key: Key<'a>, guards: bool, token: u64) -> Request<'a> {
-        let (key, cleared) = (key.bytes().into(), self.last_clear());
+        let key = key.bytes().into();
+        let cleared = self.last_clear();
         if guards {
             Request::Guard(key, self.placeholder(token, cleared), cleared)
         } else {

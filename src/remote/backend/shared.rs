@@ -117,7 +117,8 @@ impl Shared {
     pub fn observe(&self, observation: &Observation, now_us: u64) -> bool {
         let verifies = self.settings.on_data_loss == OnDataLoss::Clear && !self.settings.read_only;
         let latest_us = self.clock.time_us(now_us) + self.clock.spread_us();
-        let (stored, verdict) = (observation.stored_epoch(), self.history.verdict(observation));
+        let stored = observation.stored_epoch();
+        let verdict = self.history.verdict(observation);
         self.advance_epoch(stored.map_or(0, |stored| stored.began_us));
         if verdict == Verdict::Swapped {
             // The server sends no invalidations for a swap.

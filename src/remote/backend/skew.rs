@@ -95,7 +95,8 @@ pub(super) struct Spread {
 impl Spread {
     /// Adds the servers' offsets. Those far from the common one are ignored, as clients ignore those clocks.
     pub(super) fn update(&self, offsets: impl Iterator<Item = ClockOffset>, common_us: i64, now_us: u64) {
-        let ([current, before], until_us) = (&self.periods, self.until_us.load(Relaxed));
+        let [current, before] = &self.periods;
+        let until_us = self.until_us.load(Relaxed);
         if now_us >= until_us {
             for (current, before) in current.iter().zip(before) {
                 let last_us = current.swap(common_us, Relaxed);

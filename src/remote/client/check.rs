@@ -93,14 +93,18 @@ impl<B: Backend> Client<B> {
     /// [`Error::Closed`].
     pub async fn check(&self) -> Result<Checked, Error> {
         self.backend.ready().await?;
-        let (roster, counts) = (self.backend.roster(), &self.backend.shared().counts);
-        let (mut scan, mut seen, mut checked) = (Scan::new(&roster), HashSet::new(), Checked::default());
+        let roster = self.backend.roster();
+        let counts = &self.backend.shared().counts;
+        let mut scan = Scan::new(&roster);
+        let mut seen = HashSet::new();
+        let mut checked = Checked::default();
         counts.set_progress(0.0);
         while let Some((_, mut names)) = scan.scan_next(&self.backend).await {
             names.retain(|name| seen.insert(KeyPrint::of(name)));
             let mut keys: Vec<_> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
             for is_final in [false, true] {
-                let (now_ms, all) = (self.backend.now_ms(), self.backend.inspect(&keys).await);
+                let now_ms = self.backend.now_ms();
+                let all = self.backend.inspect(&keys).await;
                 for (key, replicas) in std::mem::take(&mut keys).into_iter().zip(all) {
                     match compare(&replicas, now_ms, roster.tombstone_ms) {
                         Some((copies, _)) if copies != Copies::Agree && !is_final => keys.push(key),

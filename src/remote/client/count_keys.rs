@@ -137,10 +137,8 @@ impl<B: Backend> Client<B> {
     /// A cluster node of Valkey 8 or Redis 7.4 has a table for each slot, and scans them in turn. The low bits of its cursor are
     /// the slot, and the others the position in that slot's table. Other servers have one table, whose keys are in no order.
     fn scanned_part(&self, server: NodeId, cursor: u64, slots: &[Slot]) -> f64 {
-        let (slot, within_slot) = (
-            (cursor % u64::from(SLOTS)) as Slot,
-            cursor_progress(cursor / u64::from(SLOTS)),
-        );
+        let slot = (cursor % u64::from(SLOTS)) as Slot;
+        let within_slot = cursor_progress(cursor / u64::from(SLOTS));
         let [first, .., last] = *slots else {
             return cursor_progress(cursor);
         };

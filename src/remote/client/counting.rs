@@ -55,14 +55,16 @@ impl<B: Backend> Client<B> {
         read: Result<Lookup, Error>,
         visit: Visit<'_>,
     ) -> Found {
-        let (first, is_counted) = (self.backend.first_owner(key), usage(key, promote) == Usage::Counted);
+        let first = self.backend.first_owner(key);
+        let is_counted = usage(key, promote) == Usage::Counted;
         match read.inspect_err(|_| self.counters.unanswered(first))? {
             Lookup::Hit(record) => {
                 if is_counted {
                     self.counters.hit(first);
                     self.profile.read(key, Sampled::ServerHit(record.value.len()));
                 }
-                let (version, value) = (record.header.version, Value::stored(&record.value, record.header.form));
+                let version = record.header.version;
+                let value = Value::stored(&record.value, record.header.form);
                 visit(
                     Read {
                         known: Known::Live(version),
@@ -96,7 +98,8 @@ impl<B: Backend> Client<B> {
             self.counters.wrote(first, write.value.is_some(), outcome.newest);
         }
         if outcome.newest {
-            let (backend, lifetime) = (&self.backend, write.version.lifetime);
+            let backend = &self.backend;
+            let lifetime = write.version.lifetime;
             let value = write
                 .value
                 .map(|value| (value.bytes().len(), lifetime.left(backend.now_ms())));

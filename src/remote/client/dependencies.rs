@@ -49,7 +49,8 @@ impl<B: Backend> Client<B> {
     /// cache lacks are read with one message per server.
     pub(crate) async fn keep_if_current(&self, values: &[Tagged<'_>]) -> Vec<bool> {
         let all: Vec<_> = values.iter().map(|&(.., stored)| tags::read(tags_of(stored))).collect();
-        let (mut changed, mut unknown) = (vec![None; values.len()], Vec::new());
+        let mut changed = vec![None; values.len()];
+        let mut unknown = Vec::new();
         for (index, stamps) in all.iter().enumerate() {
             let before = unknown.len();
             for (at, (marker, expected)) in stamps.iter().flatten().enumerate() {
@@ -79,7 +80,8 @@ impl<B: Backend> Client<B> {
         {
             changed[index].get_or_insert(at);
         }
-        let (mut removes, mut are_current) = (Vec::new(), Vec::with_capacity(values.len()));
+        let mut removes = Vec::new();
+        let mut are_current = Vec::with_capacity(values.len());
         for ((&(key, seen, _), stamps), changed) in values.iter().zip(&all).zip(changed) {
             let is_current = stamps.is_some() && changed.is_none();
             if !is_current {
@@ -146,7 +148,8 @@ impl<B: Backend> Client<B> {
         let mut marked = self.read_or_create(codec, &keys_of(&names), new).await?;
         // A marker from before the value's computation has seen every invalidation of that value. This spares a round trip, and
         // accepts a value that has expired or was refreshed since it was used.
-        let (spread_us, now_us) = (self.backend.shared().clock.uncertainty_us(), self.backend.time_us());
+        let spread_us = self.backend.shared().clock.uncertainty_us();
+        let now_us = self.backend.time_us();
         let is_covered = |seen: Timestamp, marker: Timestamp| {
             is_of_clock(seen) && marker.get().saturating_add(spread_us) < seen.get() && seen.get() <= now_us
         };
@@ -224,7 +227,8 @@ impl<B: Backend> Client<B> {
             if is_last || keys.is_empty() {
                 break;
             }
-            let (stamp, lifetime) = (self.stamp_for_add(&keys), self.lifetime_from_now(*ttl));
+            let stamp = self.stamp_for_add(&keys);
+            let lifetime = self.lifetime_from_now(*ttl);
             let add = |key| Write::put_expiring(key, stamp, Value::stored(bytes, *form), lifetime);
             let pack = |&key| codec.pack(add(key).only(Condition::IfAbsent).by_clock(true));
             let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
@@ -240,7 +244,8 @@ impl<B: Backend> Client<B> {
     /// The timestamp for adding these keys. A key marker's must differ from the one before, which a deployment deletes without a
     /// tombstone. Clients that have followed the same faster clock count up from the same timestamp, so they add a random number.
     pub(super) fn stamp_for_add(&self, keys: &[Key<'_>]) -> Timestamp {
-        let (backend, stamp) = (&self.backend, self.backend.stamp());
+        let backend = &self.backend;
+        let stamp = self.backend.stamp();
         let are_markers = keys.first().is_some_and(|key| marker::key_of(key.bytes()).is_some());
         if are_markers && backend.decides_on_server() && stamp.get() > backend.time_us() {
             return Timestamp::new(stamp.get() + backend.transport().ticket() % MARKER_JITTER_US).unwrap_or(stamp);

@@ -54,7 +54,8 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         read: impl Future<Output = Vec<Result<ReadOutcome, Error>>>,
     ) -> Vec<Result<ReadOutcome, Error>> {
-        let (pending, read_us) = (self.pending_of(keys), self.backend.now_us());
+        let pending = self.pending_of(keys);
+        let read_us = self.backend.now_us();
         let mut outcomes = read.await;
         self.apply_pending(&pending, &mut outcomes);
         if self.has_doubts_since(read_us) {
@@ -243,7 +244,8 @@ impl<B: Backend> Client<B> {
     }
 
     fn has_suspect_owner(&self, key: Key<'_>, header: Option<Header>, read_us: u64) -> bool {
-        let (backend, history) = (&self.backend, &self.backend.shared().history);
+        let backend = &self.backend;
+        let history = &self.backend.shared().history;
         let partition = backend.partition_of(key);
         let is_suspect = |&server: &_| history.is_suspect(server, Some(partition), header, read_us);
         backend.owners_of(partition).iter().any(is_suspect)

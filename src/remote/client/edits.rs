@@ -145,7 +145,9 @@ impl<B: Backend> Client<B> {
             }
             _ => codec.pack(Write::remove(key, stamp).by_clock(true)),
         };
-        let (mut reads, mut done, read_us) = (Vec::new(), Vec::with_capacity(keys.len()), self.backend.now_us());
+        let mut reads = Vec::new();
+        let mut done = Vec::with_capacity(keys.len());
+        let read_us = self.backend.now_us();
         if let Verb::Touch(ttl) = *verb {
             let [key] = keys[..] else { return Ok(None) };
             let touched = self
@@ -156,7 +158,8 @@ impl<B: Backend> Client<B> {
             let (read, Some(is_touched)) = touched else {
                 return Ok(None);
             };
-            (reads, done) = (read, vec![is_touched]);
+            reads = read;
+            done = vec![is_touched];
         } else {
             let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
             let (records, to_read) = match verb {
@@ -225,7 +228,8 @@ impl<B: Backend> Client<B> {
             }
             let lifetime = self.lifetime_from_now(creates.unwrap_or_default());
             let put = Write::put_expiring(key, backend.stamp(), Value::stored(&bytes, form), lifetime);
-            let (put, mut edited) = (put.only(Condition::IfAbsent), None);
+            let put = put.only(Condition::IfAbsent);
+            let mut edited = None;
             let send = async {
                 let result = backend.increment(&put, creates.is_some(), verified, quorum).await;
                 let outcome = result.map(|result| {

@@ -16,7 +16,8 @@ const LOST: &str = "invalidations may have been lost, so all computed results ar
 impl<B: Backend> Client<B> {
     /// Makes the decisions that are due by `due_us`, and brings the stored epochs up to date, for the chosen servers.
     pub(super) async fn update_epoch(&self, due_us: u64, is_chosen: impl Fn(NodeId) -> bool) {
-        let (backend, shared) = (&self.backend, self.backend.shared());
+        let backend = &self.backend;
+        let shared = self.backend.shared();
         let mut due = shared.epoch.outdated();
         due.retain(|&server, of| is_chosen(server) && of.decide_at_us.is_none_or(|at_us| at_us <= due_us));
         let mut is_lost = self.is_epoch_due();
@@ -35,7 +36,8 @@ impl<B: Backend> Client<B> {
         if due.is_empty() {
             return;
         }
-        let (roster, began_us) = (backend.roster(), shared.epoch.began_us());
+        let roster = backend.roster();
+        let began_us = shared.epoch.began_us();
         let batches = roster
             .confirmed()
             .filter(|_| !shared.settings.read_only)
@@ -108,7 +110,8 @@ impl<B: Backend> Client<B> {
 
     /// Keeps the watermark moving on servers that report nothing else about their history.
     pub(super) fn advance_watermarks(&self) {
-        let (shared, roster) = (self.backend.shared(), self.backend.roster());
+        let shared = self.backend.shared();
+        let roster = self.backend.roster();
         let idle = roster
             .confirmed()
             .filter(|of| !shared.settings.read_only && shared.history.take_idle_watermark(of.id()));

@@ -42,7 +42,8 @@ impl<B: Backend> Client<B> {
     }
 
     async fn retry_until(&self, until_us: u64) -> bool {
-        let (backend, journal) = (&self.backend, &self.backend.shared().journal);
+        let backend = &self.backend;
+        let journal = &self.backend.shared().journal;
         while journal.has_work() {
             if backend.now_us() >= until_us {
                 journal.give_up();
@@ -68,7 +69,8 @@ impl<B: Backend> Client<B> {
 
     /// Waits for the replicas. A failover meanwhile is followed, and what it has lost is replayed.
     async fn confirm_until(&self, until_us: u64) -> bool {
-        let (backend, shared) = (&self.backend, self.backend.shared());
+        let backend = &self.backend;
+        let shared = self.backend.shared();
         // A replica that has just left may have been promoted. The Sentinels say so within the time of this wait.
         let may_be_replaced = |server: &ServerState| {
             let alone_us = shared

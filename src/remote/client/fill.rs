@@ -75,8 +75,10 @@ impl<B: Backend> Client<B> {
         if !self.trusts_scripts(&[key]).await? {
             return Ok(None);
         }
-        let (backend, ticket) = (&self.backend, self.ticket());
-        let (holder, leases) = (ticket.holder, &backend.shared().leases);
+        let backend = &self.backend;
+        let ticket = self.ticket();
+        let holder = ticket.holder;
+        let leases = &backend.shared().leases;
         let is_unknown = |&marker: &Key<'_>| {
             self.near().is_some_and(|near| near.keeps(marker))
                 && self.get_near(marker, false, true, &mut |_, _| {}).is_none()
@@ -84,7 +86,9 @@ impl<B: Backend> Client<B> {
         let keys: Vec<_> = std::iter::once(key)
             .chain(markers.iter().copied().filter(is_unknown))
             .collect();
-        let (time_us, cleared, mut leased) = (backend.time_us(), backend.last_clear(), None);
+        let time_us = backend.time_us();
+        let cleared = backend.last_clear();
+        let mut leased = None;
         let read = async {
             let lease = LeaseRequest {
                 key,
@@ -128,7 +132,8 @@ impl<B: Backend> Client<B> {
     pub async fn begin_fills(&self, keys: &[Key<'_>]) -> Result<Vec<Fill>, Error> {
         let backend = &self.backend;
         backend.ready().await?;
-        let (mut tickets, mut requests) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
+        let mut tickets = Vec::with_capacity(keys.len());
+        let mut requests = Vec::with_capacity(keys.len());
         for &key in keys {
             let ticket = self.ticket();
             backend
@@ -144,7 +149,8 @@ impl<B: Backend> Client<B> {
             tickets.push(ticket);
         }
         // Not `stamp`, which may have followed a clock that is ahead: a later remove must have the higher timestamp.
-        let (time_us, cleared) = (backend.time_us(), backend.last_clear());
+        let time_us = backend.time_us();
+        let cleared = backend.last_clear();
         let mut all = backend.lease(&requests).await;
         if backend.last_clear() != cleared {
             // The guards are from before a clear that the client has only now learned of. A fill that gets a placeholder
@@ -198,7 +204,8 @@ impl<B: Backend> Client<B> {
 
     /// When the fill's value is stored, gives a marker the TTL `ttl` if it has less than `least`. Returns false if the caller must do that.
     pub fn extend_marker(&self, fill: &mut Fill, key: Key<'_>, least: Ttl, ttl: Ttl) -> bool {
-        let (before_ms, mut known) = (self.lifetime_from_now(least).expires_at_ms(), Known::Nothing);
+        let before_ms = self.lifetime_from_now(least).expires_at_ms();
+        let mut known = Known::Nothing;
         self.get_near(key, false, false, &mut |read, _| known = read.known);
         if known
             .version()
@@ -227,8 +234,10 @@ impl<B: Backend> Client<B> {
         for computed in fills.iter_mut().filter_map(|(_, computed)| computed.as_mut()) {
             computed.lifetime = computed.lifetime.of_result();
         }
-        let (mut results, mut packed, mut guards, mut indexes) =
-            (vec![Ok(false); fills.len()], Vec::new(), Vec::new(), Vec::new());
+        let mut results = vec![Ok(false); fills.len()];
+        let mut packed = Vec::new();
+        let mut guards = Vec::new();
+        let mut indexes = Vec::new();
         for (index, (fill, computed)) in fills.iter().enumerate() {
             let (key, Some(computed)) = (Key::new(&fill.key)?, computed) else {
                 continue;

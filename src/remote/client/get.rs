@@ -149,7 +149,8 @@ impl<B: Backend> Client<B> {
     /// # Errors
     /// Those of [`Client::get`].
     pub async fn ttl(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
-        let (mut known, mut has_tags) = (Known::Nothing, false);
+        let mut known = Known::Nothing;
+        let mut has_tags = false;
         // With `near_ttl`, the near cache holds a shorter TTL than the servers.
         let has_true_ttl = self.near().is_some_and(|near| near.settings().ttl.is_none());
         let found = match has_true_ttl {
@@ -186,10 +187,8 @@ impl<B: Backend> Client<B> {
 
     /// A record, unless one of its tags was invalidated. It is removed then.
     pub(super) async fn unless_invalidated(&self, key: Key<'_>, record: Record<'static>) -> Option<Record<'static>> {
-        let (seen, value) = (
-            record.header.version.timestamp,
-            Value::stored(&record.value, record.header.form),
-        );
+        let seen = record.header.version.timestamp;
+        let value = Value::stored(&record.value, record.header.form);
         (!record.header.has_tags || self.keep_if_current(&[(key, seen, value)]).await == [true]).then_some(record)
     }
 

@@ -28,7 +28,8 @@ impl<B: Backend> Guarding for Client<B> {
             return name;
         }
         let slot_of = |name: &[u8]| Key::new(name).map_or(0, |name| self.backend.partition_of(name));
-        let (slot, end) = (self.backend.partition_of(key), name.len());
+        let slot = self.backend.partition_of(key);
+        let end = name.len();
         // A CRC is linear, so the last two bytes can select any slot. The two before them vary until all four are plain text.
         for pair in (b'a'..=b'z').flat_map(|first| (b'a'..=b'z').map(move |second| [first, second])) {
             name.truncate(end);

@@ -55,7 +55,8 @@ pub struct Client<B> {
 impl<B: Backend> Client<B> {
     /// A client without a default TTL, which collects no summary.
     pub fn new(backend: B) -> Self {
-        let (counters, profile) = (Counters::new(0), Profile::new(false));
+        let counters = Counters::new(0);
+        let profile = Profile::new(false);
         Self {
             backend,
             default_ttl: None,

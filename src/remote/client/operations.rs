@@ -98,7 +98,8 @@ impl<B: Backend> Client<B> {
         mut each: impl AsyncFnMut(&[(Key<'_>, Header)]) -> Result<(), Error>,
     ) -> Result<(), Error> {
         self.backend.ready().await?;
-        let (mut scan, mut seen) = (Scan::new(&self.backend.roster()), HashSet::new());
+        let mut scan = Scan::new(&self.backend.roster());
+        let mut seen = HashSet::new();
         while let Some((_, names)) = scan.scan_next(&self.backend).await {
             let is_new = |name: &&Vec<u8>| !marker::is_hidden(name) && seen.insert(KeyPrint::of(name));
             let keys: Vec<_> = names
@@ -129,7 +130,8 @@ impl<B: Backend> Client<B> {
     /// [`Error::Closed`], and those of [`Backend::clear`].
     pub async fn clear(&self) -> Result<(), Error> {
         self.backend.ready().await?;
-        let (journal, began_us) = (&self.backend.shared().journal, self.backend.now_us());
+        let journal = &self.backend.shared().journal;
+        let began_us = self.backend.now_us();
         let result = self.backend.clear().await;
         // A marker that one server has stored is spread to the others.
         if let Ok(()) | Err(Error::Quorum { reached: 1.., .. }) = result {

@@ -132,10 +132,8 @@ impl<B: Backend> Client<B> {
         if bytes <= ALWAYS_FITS_BYTES {
             return Ok(bytes);
         }
-        let (roster, owners) = (
-            self.backend.roster(),
-            self.backend.owners_of(self.backend.partition_of(key)),
-        );
+        let roster = self.backend.roster();
+        let owners = self.backend.owners_of(self.backend.partition_of(key));
         let memories = roster
             .servers
             .iter()

@@ -213,7 +213,8 @@ impl<B: Backend> Client<B> {
 
     /// Applies pending invalidations on the servers.
     pub(super) async fn repeat(&self, pending: Vec<(Box<[u8]>, Pending)>) {
-        let (backend, mut failing) = (&self.backend, NodeSet::new());
+        let backend = &self.backend;
+        let mut failing = NodeSet::new();
         let until_us = backend.now_us() + ROUND_US;
         let mut left = pending
             .iter()
@@ -231,9 +232,14 @@ impl<B: Backend> Client<B> {
 
     /// Applies each key's invalidation, and adds the servers that did not take theirs to `failing`.
     async fn repeat_batch(&self, keys: &[Key<'_>], batch: &[&Pending], failing: &mut NodeSet) {
-        let (backend, journal) = (&self.backend, &self.backend.shared().journal);
-        let (losses, mut removes, mut puts, mut since_ms) = (journal.losses(), Vec::new(), Vec::new(), u64::MAX);
-        let (mut done, mut rejected) = (Vec::new(), Vec::new());
+        let backend = &self.backend;
+        let journal = &self.backend.shared().journal;
+        let losses = journal.losses();
+        let mut removes = Vec::new();
+        let mut puts = Vec::new();
+        let mut since_ms = u64::MAX;
+        let mut done = Vec::new();
+        let mut rejected = Vec::new();
         for ((&key, &pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(keys).await) {
             let newest = Replica::newest(&replicas);
             let tombstone = tombstone_for(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
@@ -326,7 +332,8 @@ impl<B: Backend> Client<B> {
 
     /// A put that lost to a newer write is done in the next round. One that the servers do not take removes the older value.
     async fn judge_rejected_puts(&self, rejected: Vec<(Key<'_>, &Pending)>) {
-        let (backend, journal) = (&self.backend, &self.backend.shared().journal);
+        let backend = &self.backend;
+        let journal = &self.backend.shared().journal;
         let (keys, batch): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
         for ((key, pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(&keys).await) {
             if Replica::newest(&replicas).is_none_or(|held| pending.overwrite_of(held, backend.last_clear()).is_some())
@@ -354,7 +361,8 @@ impl<B: Backend> Client<B> {
     /// For `on_data_loss="clear"`: each server stores the id of the history in which a client last checked it. Another id means
     /// a restart or a failover since then, so the cache is cleared, once, by whichever client comes first.
     async fn verify_histories(&self) {
-        let (history, mut is_cleared) = (&self.backend.shared().history, false);
+        let history = &self.backend.shared().history;
+        let mut is_cleared = false;
         for unverified in history.unverified() {
             let Unverified {
                 server,

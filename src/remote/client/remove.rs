@@ -31,7 +31,8 @@ impl<B: Backend> Client<B> {
         timestamp: Option<Timestamp>,
         quorum: Option<Quorum>,
     ) -> Vec<Result<Written, Error>> {
-        let (by_clock, timestamp) = (timestamp.is_none(), timestamp.unwrap_or_else(|| self.backend.stamp()));
+        let by_clock = timestamp.is_none();
+        let timestamp = timestamp.unwrap_or_else(|| self.backend.stamp());
         let removes: Vec<_> = keys.iter().map(|&key| Write::remove(key, timestamp)).collect();
         let results = match by_clock {
             true => self.count_writes(&removes, self.remove_many_by_clock(keys, quorum).await),
@@ -88,7 +89,8 @@ impl<B: Backend> Client<B> {
         quorum: Option<Quorum>,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
-        let (removes_current, mut own) = (self.backend.decides_on_server(), vec![None; keys.len()]);
+        let removes_current = self.backend.decides_on_server();
+        let mut own = vec![None; keys.len()];
         if !removes_current {
             for (own, replicas) in own.iter_mut().zip(self.backend.inspect(keys).await) {
                 let newest = replicas

@@ -12,7 +12,8 @@ impl<B: Backend> Client<B> {
     ///
     /// `listen` follows the servers' invalidations once their states are known. `report` runs before the repair changes those states.
     pub async fn tick(&self, last_repair_us: &mut Option<u64>, listen: impl FnOnce(), report: impl FnOnce()) {
-        let (backend, shared) = (&self.backend, self.backend.shared());
+        let backend = &self.backend;
+        let shared = self.backend.shared();
         shared.take_heartbeat_request();
         backend.heartbeat().await;
         self.recover().await;
@@ -20,7 +21,8 @@ impl<B: Backend> Client<B> {
         listen();
         self.renew_fills().await;
         self.send_touches().await;
-        let (is_fleet, now_us) = (!backend.decides_on_server(), backend.now_us());
+        let is_fleet = !backend.decides_on_server();
+        let now_us = backend.now_us();
         let is_in_sync =
             |of: &ServerState| of.state == State::Live && !shared.history.is_suspect(of.id(), None, None, now_us);
         let were_all_in_sync = backend.roster().servers.iter().all(is_in_sync);

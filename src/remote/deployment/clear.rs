@@ -44,7 +44,8 @@ impl<T: Transport> Deployment<T> {
                     Mode::Plain,
                 )
                 .await;
-            let (mut markers, mut error) = (Vec::new(), Error::NoLiveNode);
+            let mut markers = Vec::new();
+            let mut error = Error::NoLiveNode;
             for Reply { server, response, .. } in replies {
                 match response {
                     Ok(Response::Cleared(marker)) => markers.push(marker),
@@ -90,7 +91,9 @@ impl<T: Transport> Deployment<T> {
 
     /// One tick of background work: spreads the clear marker, sweeps, and finds out whether the primaries accept writes.
     pub(super) async fn maintain(&self) {
-        let (layout, mut requests, mut sweeps) = (self.layout.load_full(), Vec::new(), Vec::new());
+        let layout = self.layout.load_full();
+        let mut requests = Vec::new();
+        let mut sweeps = Vec::new();
         let is_probing = self.ticks.fetch_add(1, Ordering::Relaxed) % 2 == 1;
         for primary in layout
             .primaries

@@ -127,7 +127,9 @@ impl<T: Transport> Deployment<T> {
             match answer.filter(|answer| answer.link != 0 && (report.link == 0 || answer.link == report.link)) {
                 Some(answer) => {
                     (report.link, report.hello) = (answer.link, report.hello.or(answer.hello));
-                    (report.name, report.info, report.slots) = (answer.name, answer.info, answer.slots);
+                    report.name = answer.name;
+                    report.info = answer.info;
+                    report.slots = answer.slots;
                     report.unavailable = answer.unavailable.or(report.unavailable.take());
                     report.is_restricted |= answer.is_restricted;
                 }
@@ -138,7 +140,8 @@ impl<T: Transport> Deployment<T> {
 
     /// Updates the layout from the reports of a heartbeat that was sent at `sent_us`.
     pub(super) fn update_cluster(&self, layout: &mut Layout, reports: &[Report], survey: Survey, sent_us: u64) {
-        let (now_us, seeds) = (self.now_us(), &self.config.seeds);
+        let now_us = self.now_us();
+        let seeds = &self.config.seeds;
         if layout.is_replaced(survey.verdict, survey.is_complete, seeds, (sent_us, now_us)) {
             return seeds.reset(layout);
         }
@@ -175,7 +178,8 @@ impl<T: Transport> Deployment<T> {
             let Some(primary) = layout.primary_mut(id) else {
                 continue;
             };
-            (primary.state, primary.problem) = (State::Down, Some(Problem::Isolated));
+            primary.state = State::Down;
+            primary.problem = Some(Problem::Isolated);
         }
 
         layout
@@ -233,7 +237,8 @@ impl<T: Transport> Deployment<T> {
 
     /// Merges slot maps into the layout, and adds and removes primaries to match. The most trusted map comes first.
     fn merge_views(&self, layout: &mut Layout, views: &[(&Report, &SlotReport)]) {
-        let (now_us, is_first) = (self.now_us(), layout.cluster.known.is_empty());
+        let now_us = self.now_us();
+        let is_first = layout.cluster.known.is_empty();
         // A seed's address may be a load balancer's.
         let address = |node: &ClusterNode| {
             let has_answered = |of: &&Primary| !is_first && of.state == State::Live && of.name == Some(node.name);
@@ -253,7 +258,8 @@ impl<T: Transport> Deployment<T> {
         let current = layout
             .slots
             .convert(|&id| layout.primary(id).map(|primary| Arc::clone(&primary.address)));
-        let (mut merged, mut disputed) = (current.clone(), Vec::new());
+        let mut merged = current.clone();
+        let mut disputed = Vec::new();
         for (report, slots) in views {
             let view = NodeView {
                 node: Arc::clone(&report.address),
@@ -353,7 +359,8 @@ impl<T: Transport> Deployment<T> {
             let metadata = assigned[usize::from(primary.id())];
             if std::mem::replace(&mut primary.metadata, metadata) != metadata && metadata.is_some() {
                 // It must be asked for its clear marker before it is read.
-                (primary.clear_state, primary.asked_us) = (None, 0);
+                primary.clear_state = None;
+                primary.asked_us = 0;
             }
         }
     }

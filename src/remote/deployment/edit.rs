@@ -50,17 +50,16 @@ impl<T: Transport> Deployment<T> {
     }
 
     pub(super) fn claim<'a>(&self, lease: LeaseRequest<'a>, is_only_for_miss: bool) -> Request<'a> {
-        let (
-            LeaseRequest {
-                key,
-                holder,
-                ms,
-                guards,
-            },
-            cleared,
-        ) = (lease, self.last_clear());
+        let LeaseRequest {
+            key,
+            holder,
+            ms,
+            guards,
+        } = lease;
+        let cleared = self.last_clear();
         let placeholder = guards.then(|| self.placeholder(self.transport.ticket(), cleared));
-        let (print, slot) = (KeyPrint::of(key.bytes()), Some(self.partition_of(key)));
+        let print = KeyPrint::of(key.bytes());
+        let slot = Some(self.partition_of(key));
         self.edit(
             key,
             cleared,

@@ -43,7 +43,8 @@ impl<T: Transport> Deployment<T> {
     /// The background thread's heartbeat. It comes several times a second while a primary is down, which the other primaries of
     /// a cluster need not pay for.
     pub(super) async fn background_heartbeat(&self) {
-        let (layout, now_us) = (self.layout.load_full(), self.now_us());
+        let layout = self.layout.load_full();
+        let now_us = self.now_us();
         let pause_us = self
             .shared
             .settings
@@ -110,7 +111,8 @@ impl<T: Transport> Deployment<T> {
 
     /// With `asks_replicas`, the replicas of a cluster's doubtful primaries are asked whether they have taken over.
     async fn heartbeat_round(&self, ids: &[NodeId], asks_replicas: bool) {
-        let (before, sent_us) = (self.layout.load_full(), self.now_us());
+        let before = self.layout.load_full();
+        let sent_us = self.now_us();
         let asked: Vec<&Primary> = before
             .primaries
             .iter()
@@ -259,7 +261,8 @@ impl<T: Transport> Deployment<T> {
                     epoch,
                     ..
                 } = *report;
-                let (server, may_be_successor) = (primary.id(), is_cluster);
+                let server = primary.id();
+                let may_be_successor = is_cluster;
                 let seen = Observation {
                     name,
                     server,
@@ -283,7 +286,8 @@ impl<T: Transport> Deployment<T> {
     /// Extends the near cache's validity as far as heartbeats and listeners justify it.
     pub(super) fn update_near_trust(&self, tracked_us: impl Fn(MemberId) -> Option<u64>) {
         let Some(near) = &self.shared.near else { return };
-        let (layout, now_us) = (self.layout.load_full(), self.now_us());
+        let layout = self.layout.load_full();
+        let now_us = self.now_us();
         let live = || layout.primaries.iter().filter(|primary| primary.state == State::Live);
         let confirmed_us = live().map(|primary| primary.confirmed_us).min();
         let valid_us = confirmed_us.and_then(|confirmed_us| {
@@ -314,7 +318,8 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
         layout.note_clear(cleared);
     }
     layout.listed_members = layout.listed_members.max(report.listed_members);
-    let (generation, is_cluster) = (layout.next_generation(), layout.is_cluster);
+    let generation = layout.next_generation();
+    let is_cluster = layout.is_cluster;
     // The primary may have been replaced meanwhile.
     let Some(primary) = layout.primary_at_mut(&report.address) else {
         return;
@@ -331,7 +336,8 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
     let Some(hello) = report.hello else {
         primary.state = State::Down;
         if report.is_foreign {
-            (primary.wants_map, primary.wanted_until_us) = (false, 0);
+            primary.wants_map = false;
+            primary.wanted_until_us = 0;
         }
         primary.problem.take_if(|problem| *problem == Problem::ForeignNode);
         primary.problem = report
@@ -342,12 +348,17 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
     };
     if hello.is_cluster && !is_cluster {
         // Ask again, this time for its slots.
-        (primary.asked_us, primary.state, primary.metadata, layout.is_cluster) = (0, State::Unheard, None, true);
+        primary.asked_us = 0;
+        primary.state = State::Unheard;
+        primary.metadata = None;
+        layout.is_cluster = true;
         return;
     }
     let is_new_link = report.link != primary.link;
     if is_new_link {
-        (primary.link, primary.run, primary.member_id.since) = (report.link, hello.run, generation);
+        primary.link = report.link;
+        primary.run = hello.run;
+        primary.member_id.since = generation;
     }
     primary.memory = report.memory.clone().or(primary.memory.take());
     primary.clear_state = report.clear_state;
@@ -356,7 +367,8 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
         .clone()
         .or_else(|| report.time_us.is_none().then_some(Problem::NoTime));
     if report.is_healthy() {
-        (primary.state, primary.confirmed_us) = (State::Live, sent_us);
+        primary.state = State::Live;
+        primary.confirmed_us = sent_us;
     } else if !hello.is_primary || is_new_link || primary.state != State::Live {
         // A live primary stays so through a short `CLUSTERDOWN`, and calls wait for it.
         primary.state = State::Down;

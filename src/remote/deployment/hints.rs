@@ -140,16 +140,15 @@ impl Layout {
     }
 
     fn hints_of(&self, at: usize, report: &Report, now_us: u64) -> [Option<Hint>; 4] {
-        let (primary, text) = (self.primary_at(&report.address), |text: &str| digest(text.as_bytes()));
+        let primary = self.primary_at(&report.address);
+        let text = |text: &str| digest(text.as_bytes());
         let hint = |is_own, words: &[u64]| Hint {
             report: at,
             digest: point(words),
             is_own,
         };
-        let (info, is_serving) = (
-            report.info.map_or(0, |info| info.digest()),
-            u64::from(report.is_serving()),
-        );
+        let info = report.info.map_or(0, |info| info.digest());
+        let is_serving = u64::from(report.is_serving());
         if report.hello.is_some() && !report.is_cluster_node() || self.is_stranger(report) {
             return [None; 4];
         }
@@ -162,10 +161,8 @@ impl Layout {
                 || primary.name.zip(report.name).is_some_and(|(before, now)| before != now)
         });
         let own = (is_unknown || has_changed).then(|| {
-            let (name, moved_to) = (
-                if is_unknown { name } else { 0 },
-                report.moved_to.as_deref().map_or(0, text),
-            );
+            let name = if is_unknown { name } else { 0 };
+            let moved_to = report.moved_to.as_deref().map_or(0, text);
             hint(true, &[text(&report.address), name, info, is_serving, moved_to])
         });
         if is_unknown {

@@ -223,7 +223,9 @@ impl Layout {
     pub(super) fn begin_with(&mut self, seeds: &[Arc<str>], is_cluster: bool) {
         self.retain(|_| false);
         self.set_slots(SlotMap::default());
-        (self.is_cluster, self.cluster, self.contacts) = (is_cluster, Cluster::default(), Vec::new());
+        self.is_cluster = is_cluster;
+        self.cluster = Cluster::default();
+        self.contacts = Vec::new();
         seeds.iter().for_each(|seed| _ = self.add(seed));
         self.primaries.iter_mut().for_each(|primary| primary.is_seed = true);
     }

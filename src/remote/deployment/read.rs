@@ -70,15 +70,15 @@ impl<T: Transport> Deployment<T> {
     }
 
     pub(super) fn read_outcomes(&self, keys: &[Key<'_>], replies: Vec<Reply>) -> Vec<Result<ReadOutcome, Error>> {
-        let (now_ms, layout) = (self.now_ms(), self.layout.load());
+        let now_ms = self.now_ms();
+        let layout = self.layout.load();
         // A slot can migrate unnoticed to a primary that is unreachable. Only the keys that exist are invalidated then.
-        let (cleared, hears_all) = (
-            layout.cleared,
-            layout.primaries.iter().all(|of| of.state == State::Live),
-        );
+        let cleared = layout.cleared;
+        let hears_all = layout.primaries.iter().all(|of| of.state == State::Live);
         let outcome = |(key, reply): (&Key<'_>, Reply)| {
             // No listener may be connected yet to a node that is still importing the slot.
-            let (server, is_cacheable) = (reply.server, !reply.is_migrating);
+            let server = reply.server;
+            let is_cacheable = !reply.is_migrating;
             let lookup = match Held::of(reply, cleared) {
                 Held::Foreign => return Err(foreign_key(server, *key)),
                 Held::Unknown => {
@@ -115,14 +115,12 @@ impl<T: Transport> Deployment<T> {
         let replies = self.fetch(keys, Fetch::Header, false).await;
         let cleared = self.last_clear();
         let replica = |reply: Reply| {
-            let (server, state) = (
-                reply.server,
-                if reply.response.is_ok() {
-                    State::Live
-                } else {
-                    State::Down
-                },
-            );
+            let server = reply.server;
+            let state = if reply.response.is_ok() {
+                State::Live
+            } else {
+                State::Down
+            };
             vec![Replica::new(server, state, reply.response.as_ref().ok(), cleared)]
         };
         replies.into_iter().map(replica).collect()

@@ -113,7 +113,9 @@ impl<T: Transport> Deployment<T> {
     /// Executes requests that each name one key.
     pub(super) async fn route<'a>(&'a self, requests: Vec<Request<'a>>, mode: Mode) -> Vec<Reply> {
         let mut routing = Routing::new(requests);
-        let (mut deadline_us, mut backoff_ms, mut busy_before) = (None, BACKOFF_MS, Vec::new());
+        let mut deadline_us = None;
+        let mut backoff_ms = BACKOFF_MS;
+        let mut busy_before = Vec::new();
         for round in 1.. {
             let mut layout = self.layout.load_full();
             if !self.overdue_targets(&layout, &routing.pending).is_empty() {
@@ -227,9 +229,11 @@ impl<T: Transport> Deployment<T> {
     /// Moves the pending requests into batches, and returns each batch's request indexes. Requests for a primary that is down
     /// fail at once.
     fn group<'a>(&self, layout: &Layout, routing: &mut Routing<'a>, mode: Mode) -> (Vec<ServerBatch<'a>>, Indexes) {
-        let (mut batches, mut indexes) = (Vec::<ServerBatch<'a>>::new(), Indexes::new());
+        let mut batches = Vec::<ServerBatch<'a>>::new();
+        let mut indexes = Indexes::new();
         for pending in routing.pending.drain(..) {
-            let (target, is_asking) = (self.target(layout, &pending), pending.asking.is_some());
+            let target = self.target(layout, &pending);
+            let is_asking = pending.asking.is_some();
             routing.replies[pending.index].server = target.unwrap_or_default();
             let serves = |of: &Primary| of.state == State::Live && !(of.refuses_writes && pending.request.is_write());
             let Some(server) = target.filter(|&id| layout.primary(id).is_some_and(serves)) else {

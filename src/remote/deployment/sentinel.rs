@@ -108,7 +108,8 @@ fn current(layout: &Layout) -> Option<Current<'_>> {
 impl<T: Transport> Deployment<T> {
     /// Asks the Sentinels for the primary, and switches to it if it is new.
     pub(super) async fn ask_sentinels(&self, service: &Arc<str>, sentinels: &[Arc<str>]) {
-        let (before, sent_us) = (self.layout.load_full(), self.now_us());
+        let before = self.layout.load_full();
+        let sent_us = self.now_us();
         let (Some(known), mut redial) = (current(&before), before.votes.redial.clone()) else {
             return;
         };
@@ -134,7 +135,8 @@ impl<T: Transport> Deployment<T> {
             let Some(current) = current(layout).filter(|_| layout.votes.asked_us <= sent_us) else {
                 return false;
             };
-            let (address, is_live) = (Arc::clone(current.address), current.is_live);
+            let address = Arc::clone(current.address);
+            let is_live = current.is_live;
             let chosen = Arc::clone(
                 layout
                     .votes
@@ -142,7 +144,8 @@ impl<T: Transport> Deployment<T> {
                     .map_or(&address, |of| &of.address),
             );
             layout.votes.record(&ballot, &address, &chosen, now_us);
-            (layout.votes.asked_us, layout.votes.redial) = (sent_us, redial);
+            layout.votes.asked_us = sent_us;
+            layout.votes.redial = redial;
             if chosen != address {
                 layout.retain(|_| false);
                 layout.add(&chosen);
@@ -181,7 +184,8 @@ impl<T: Transport> Deployment<T> {
             .iter()
             .map(|&id| ServerBatch::new(id, requests.clone()))
             .collect();
-        let (batches, layout) = (self.transport.execute(batches).await, self.layout.load());
+        let batches = self.transport.execute(batches).await;
+        let layout = self.layout.load();
         let address = |id| {
             layout
                 .numbered_contacts()

@@ -99,7 +99,8 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
         edges.dedup();
         let mut disputed = Vec::new();
         let mut decide = |slot: Slot| {
-            let (current, named) = (self.owner(slot), view.map.owner(slot));
+            let current = self.owner(slot);
+            let named = view.map.owner(slot);
             let Some(owner) = current.filter(|_| current != named) else {
                 return named;
             };
@@ -187,7 +188,8 @@ mod tests {
 
     #[test]
     fn stale_node_does_not_undo_a_redirect() {
-        let (stale, redirected) = (halves('a', 'b'), halves('a', 'b').with(7, 'b'));
+        let stale = halves('a', 'b');
+        let redirected = halves('a', 'b').with(7, 'b');
         let merged = |owner| redirected.merged(&view('c', true, 1, &stale), |_| owner);
         assert_eq!(merged(Standing::Serving(1)), (redirected.clone(), vec!['b']));
         assert_eq!(
@@ -199,7 +201,8 @@ mod tests {
 
     #[test]
     fn other_nodes_decide_when_the_owner_is_dead_or_isolated() {
-        let (old, new) = (halves('a', 'b'), halves('x', 'b'));
+        let old = halves('a', 'b');
+        let new = halves('x', 'b');
         for owner in [Standing::Down(1), Standing::Failing(1)] {
             assert_eq!(old.merged(&view('b', true, 2, &new), |_| owner).0, new);
             assert_eq!(
@@ -212,7 +215,8 @@ mod tests {
 
     #[test]
     fn isolated_primary_does_not_get_its_slots_back() {
-        let (old, new) = (halves('a', 'b'), halves('x', 'b'));
+        let old = halves('a', 'b');
+        let new = halves('x', 'b');
         for owner in [Standing::Serving(2), Standing::Failing(2), Standing::Down(2)] {
             assert_eq!(new.merged(&view('a', false, 1, &old), |_| owner), (new.clone(), vec![]));
         }
@@ -220,7 +224,8 @@ mod tests {
 
     #[test]
     fn owner_gives_its_own_slots_away() {
-        let (old, new) = (halves('a', 'b'), halves('x', 'y'));
+        let old = halves('a', 'b');
+        let new = halves('x', 'y');
         assert_eq!(
             old.merged(&view('a', true, 1, &new), |_| Standing::Serving(1)),
             (halves('x', 'b'), vec!['b'])

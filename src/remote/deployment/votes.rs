@@ -54,7 +54,8 @@ pub(super) struct Ballot {
 impl Ballot {
     /// Counts one answer for each Sentinel: its claim, or `None` if it named no primary.
     pub(super) fn count<'a>(answers: impl Iterator<Item = Option<&'a Claim>>, current: Current<'_>) -> Self {
-        let (mut claims, mut voters) = (Vec::<Claim>::new(), 0);
+        let mut claims = Vec::<Claim>::new();
+        let mut voters = 0;
         for answer in answers.inspect(|_| voters += 1).flatten() {
             match claims.iter_mut().find(|claim| claim.address == answer.address) {
                 Some(claim) => {
@@ -171,7 +172,8 @@ mod tests {
 
     /// The primary after each ballot. An answer is a server's letter and an epoch, or `-`. The server `x` is dead, and `r` is a replica.
     fn primaries(ballots: &[&str]) -> String {
-        let (mut votes, mut primary) = (Votes::default(), Arc::<str>::from("?"));
+        let mut votes = Votes::default();
+        let mut primary = Arc::<str>::from("?");
         let mut after = |text: &&str| {
             let claim = |word: &str| {
                 let (address, epoch) = word.split_at(1);

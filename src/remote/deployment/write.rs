@@ -65,7 +65,8 @@ impl Writing<'_> {
         now_ms: u64,
         options: &WriteOptions,
     ) -> Option<Result<WriteOutcome, Error>> {
-        let (server, key) = (reply.server, self.write.key);
+        let server = reply.server;
+        let key = self.write.key;
         // A clear that reached the primary after the write is no reason to repeat it. Otherwise frequent clears starve writers.
         let cleared = reply.marker.unwrap_or(layout.cleared);
         let result = match reply.response {
@@ -142,7 +143,9 @@ impl<T: Transport> Deployment<T> {
             }
             all.push(writing);
         }
-        let (mut unread, mut reads, mut ending) = (keys, Vec::new(), self.end_of_fills(writes, options));
+        let mut unread = keys;
+        let mut reads = Vec::new();
+        let mut ending = self.end_of_fills(writes, options);
         let mut late = Vec::new();
         while all.iter().any(|writing| writing.result.is_none()) || !unread.is_empty() || !ending.is_empty() {
             let mut requests = Vec::with_capacity(unread.len() + all.len() + ending.len());
@@ -248,7 +251,8 @@ impl<T: Transport> Deployment<T> {
             owner.is_some_and(|owner| skew::is_slow(owner.clock.skew_us(self.shared.clock.ahead_us())))
         };
         for writing in all.iter_mut().filter(|writing| writing.result.is_none()) {
-            let (write, header) = (writing.write, writes::header_of(&writing.write, written_ms));
+            let write = writing.write;
+            let header = writes::header_of(&writing.write, written_ms);
             writing.header = header;
             let tombstone_ms = writes::tombstone_ms(write.key, self.config.tombstone_ms);
             let is_copy = !write.only.is_condition() && (options.as_copy || options.since_ms.is_some());

@@ -158,7 +158,8 @@ impl<T: Transport> Fleet<T> {
         if let [only] = &mut stored.members[..]
             && only.address != given.address
         {
-            (only.address, stored.number) = (given.address, stored.number.saturating_add(1));
+            only.address = given.address;
+            stored.number = stored.number.saturating_add(1);
             let store = ServerBatch::new(given.member_id.id, vec![Request::StoreTopology(stored.to_text())]);
             self.transport.execute(vec![store]).await;
         }

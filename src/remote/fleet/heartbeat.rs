@@ -47,7 +47,8 @@ impl<T: Transport> Fleet<T> {
 
     /// Sends a heartbeat to every member and updates the view.
     pub(super) async fn heartbeat_members(&self) {
-        let (view, sent_us) = (self.view(), self.transport.now_us());
+        let view = self.view();
+        let sent_us = self.transport.now_us();
         let member_ids: Arc<[MemberId]> = view.members().iter().map(|member| member.member_id).collect();
         let mut requests = vec![
             Request::Heartbeat(Arc::clone(&member_ids)),
@@ -212,7 +213,8 @@ impl<T: Transport> Fleet<T> {
     /// Sends a new membership record to all servers, including those that it removes, and adopts the newest that they
     /// hold. Returns how many stored this one.
     pub(super) async fn publish(&self, topology: Topology) -> usize {
-        let (text, mut members) = (topology.to_text(), topology.members.clone());
+        let text = topology.to_text();
+        let mut members = topology.members.clone();
         let is_out = |member: &&Member| topology.member_id(member.member_id.id).is_none();
         members.extend(self.view().topology.members.iter().filter(is_out).cloned());
         // The transport does not know the joining servers yet.

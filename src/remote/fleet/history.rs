@@ -73,7 +73,8 @@ impl<T: Transport> Fleet<T> {
         {
             return;
         }
-        let (subject, ticket) = (Subject::Own(now.run, before.member_id), self.transport.ticket());
+        let subject = Subject::Own(now.run, before.member_id);
+        let ticket = self.transport.ticket();
         let requests = vec![Request::Begin(subject, ticket), Request::End(subject, ticket)];
         self.transport
             .send_no_reply(vec![ServerBatch::new(before.member_id.id, requests)]);

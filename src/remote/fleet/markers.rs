@@ -78,7 +78,8 @@ impl<T: Transport> Fleet<T> {
             for server in view.owners(hash).filter(|&server| view.state(server) > State::Down) {
                 fan_out.add(server, writes.len() + all.len(), Request::Head(marker.clone().into()));
             }
-            let (is_remove, silent) = (write.value.is_none(), view.owners(hash).count());
+            let is_remove = write.value.is_none();
+            let silent = view.owners(hash).count();
             all.push(Sought {
                 write: index,
                 marker,

@@ -113,14 +113,13 @@ impl<T: Transport> Fleet<T> {
             .iter()
             .filter(|member| member.part == Part::Stays)
             .map(|member| member.member_id.id);
-        let (required, reached) = (
-            staying.clone().count() / 2 + 1,
-            staying.filter(|id| granted.contains(*id)).count(),
-        );
+        let required = staying.clone().count() / 2 + 1;
+        let reached = staying.filter(|id| granted.contains(*id)).count();
         if reached < required {
             return Err(Error::Quorum { required, reached });
         }
-        let (rank, reached) = (next.rank(), self.publish(next).await);
+        let rank = next.rank();
+        let reached = self.publish(next).await;
         if reached >= required && self.view().topology.rank() == rank {
             Ok(())
         } else {
@@ -131,7 +130,8 @@ impl<T: Transport> Fleet<T> {
     /// Takes the change lease on every server that is up, or releases it if `ms` is 0. Returns the servers that granted
     /// it, or `None` if any refused or none responded.
     async fn take_change_lease(&self, ms: u64) -> Option<NodeSet> {
-        let (view, mut fan_out) = (self.view(), FanOut::default());
+        let view = self.view();
+        let mut fan_out = FanOut::default();
         for member in view.members().iter().filter(|member| member.state > State::Down) {
             fan_out.add(
                 member.member_id.id,

@@ -24,7 +24,8 @@ use dcc_core::model::write::Write;
 impl<T: Transport> Fleet<T> {
     /// Asks every owner that is up for the header of each key.
     pub(super) async fn inspect_replicas(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
-        let (view, mut fan_out) = (self.view(), FanOut::new(keys.len() > 1));
+        let view = self.view();
+        let mut fan_out = FanOut::new(keys.len() > 1);
         let mut all: Vec<Vec<Replica>> = Vec::with_capacity(keys.len());
         for (index, key) in keys.iter().enumerate() {
             let owners = view
@@ -46,7 +47,8 @@ impl<T: Transport> Fleet<T> {
 
     /// Replaces a header on all owners, if all of them are in sync.
     pub(super) async fn touch_replicas(&self, key: Key<'_>, held: Header, header: Header) -> bool {
-        let (view, mut fan_out) = (self.view(), FanOut::default());
+        let view = self.view();
+        let mut fan_out = FanOut::default();
         let keep_ms = header.keep_ms(self.now_ms(), view.topology.remember_ms);
         if view.owners(key.hash()).any(|server| view.state(server) != State::Live) || keep_ms == Some(0) {
             return false;
@@ -77,7 +79,9 @@ impl<T: Transport> Fleet<T> {
         verified: Option<(Header, i64)>,
         quorum: Option<Quorum>,
     ) -> Result<Option<Edited>, Error> {
-        let (view, key, mut fan_out) = (self.view(), counter.key, FanOut::default());
+        let view = self.view();
+        let key = counter.key;
+        let mut fan_out = FanOut::default();
         let Some(decider) = view
             .decider(view.owners(key.hash()))
             .filter(|&id| view.state(id) == State::Live)
@@ -147,7 +151,9 @@ impl<T: Transport> Fleet<T> {
     /// Takes or releases each key's lease on its first owner that is up. A guard covers every owner that is up, because a remove
     /// may reach only one of them.
     pub(super) async fn lease_keys(&self, leases: &[LeaseRequest<'_>]) -> Vec<Leased> {
-        let (view, mut fan_out, mut guarded) = (self.view(), FanOut::default(), NodeSet::new());
+        let view = self.view();
+        let mut fan_out = FanOut::default();
+        let mut guarded = NodeSet::new();
         for (
             index,
             &LeaseRequest {
@@ -158,10 +164,8 @@ impl<T: Transport> Fleet<T> {
             },
         ) in leases.iter().enumerate()
         {
-            let (up, token) = (
-                view.owners(key.hash()).filter(|&id| view.state(id) > State::Down),
-                self.transport.ticket(),
-            );
+            let up = view.owners(key.hash()).filter(|&id| view.state(id) > State::Down);
+            let token = self.transport.ticket();
             for (place, server) in up.enumerate().take(if guards { usize::MAX } else { 1 }) {
                 // In this order: the previous holder stores its value before it releases the lease.
                 if place == 0 {
@@ -221,7 +225,9 @@ impl<T: Transport> Fleet<T> {
     /// Stores a clear marker on every server that is up. A server that is down gets it later from any client's heartbeat.
     pub(super) async fn clear_members(&self) -> Result<(), Error> {
         for _ in 0..writes::CLEAR_TRIES {
-            let (view, mut fan_out, clear) = (self.view(), FanOut::default(), self.next_clear());
+            let view = self.view();
+            let mut fan_out = FanOut::default();
+            let clear = self.next_clear();
             for member in view.members().iter().filter(|member| member.state > State::Down) {
                 fan_out.add(member.member_id.id, 0, Request::Clear(0, clear));
             }

@@ -189,7 +189,8 @@ impl<T: Transport> Fleet<T> {
         fetch: Fetch,
         quorum: Option<Quorum>,
     ) -> Vec<Result<ReadOutcome, Error>> {
-        let (view, is_head) = (self.view(), fetch == Fetch::Header);
+        let view = self.view();
+        let is_head = fetch == Fetch::Header;
         // `None` stands for all owners that can be reached.
         let quorum = quorum
             .unwrap_or(self.shared.settings.read_quorum)
@@ -272,7 +273,8 @@ impl<T: Transport> Fleet<T> {
 
     /// Sends the newest record to in-sync owners that responded with an older one or with none.
     fn read_repair(&self, reads: &[PendingRead<'_>], view: &View) {
-        let (now_ms, mut fan_out) = (self.now_ms(), FanOut::default());
+        let now_ms = self.now_ms();
+        let mut fan_out = FanOut::default();
         for read in reads.iter().filter(|read| !read.live_with_record.is_empty()) {
             let Some(newest) = &read.newest else { continue };
             let keep_ms = newest.header.keep_ms(now_ms, view.topology.remember_ms);

@@ -200,7 +200,8 @@ impl Reconciliation {
             return;
         };
         let keep_ms = newest.keep_ms(now_ms, view.topology.remember_ms);
-        let (is_deleted, is_settled) = (self.is_deleted(view, now_ms), self.is_settled());
+        let is_deleted = self.is_deleted(view, now_ms);
+        let is_settled = self.is_settled();
         let record = self.record.take().filter(|_| keep_ms != Some(0) && !is_deleted);
         for &(id, held) in &self.headers {
             let is_older = held.is_some_and(|held| held.version < newest.version);
@@ -260,7 +261,8 @@ impl<T: Transport> Fleet<T> {
         admission: Admission,
     ) -> Vec<Reconciled> {
         let view = self.view();
-        let (mut items, mut fan_out) = (Vec::with_capacity(candidates.len()), FanOut::new(true));
+        let mut items = Vec::with_capacity(candidates.len());
+        let mut fan_out = FanOut::new(true);
         for (index, (key, known)) in candidates.into_iter().enumerate() {
             let owners: NodeSet = view.owners(KeyHash::of(&key)).collect();
             let mut done = Reconciled::default();
@@ -271,7 +273,8 @@ impl<T: Transport> Fleet<T> {
                     fan_out.add(id, index, Request::Head(Cow::Owned(key.clone())));
                 }
             }
-            let (headers, was_missed) = (Vec::new(), known.is_some());
+            let headers = Vec::new();
+            let was_missed = known.is_some();
             let known = known.filter(|known| !view.is_cleared(known));
             items.push(Reconciliation {
                 key,

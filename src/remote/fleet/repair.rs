@@ -98,9 +98,12 @@ impl<T: Transport> Fleet<T> {
         if self.shared.is_closed() || !self.take_repair_lease().await {
             return;
         }
-        let (before, began_us) = (situation(&self.view()), self.transport.now_us());
+        let before = situation(&self.view());
+        let began_us = self.transport.now_us();
         if before != 0 && !self.repair.is_stuck(before, began_us) {
-            let (repaired, view, now_us) = (self.repair(false).await, self.view(), self.transport.now_us());
+            let repaired = self.repair(false).await;
+            let view = self.view();
+            let now_us = self.transport.now_us();
             let is_blocked = |id| {
                 !view
                     .member(id)
@@ -136,7 +139,8 @@ impl<T: Transport> Fleet<T> {
     /// Anti-entropy: reconciles the next page of keys. A thousand keys a second cost the servers almost nothing, and
     /// this finds the differences left by a client that died between two messages.
     async fn scrub(&self) {
-        let (view, (index, from)) = (self.view(), self.repair.scrubbed());
+        let view = self.view();
+        let (index, from) = self.repair.scrubbed();
         // Before Redis 7.2 every read counts as use, so the scrub would make a full server evict the wrong keys.
         if view
             .members()
@@ -170,7 +174,8 @@ impl<T: Transport> Fleet<T> {
     /// Delivers hints to all servers that are up. Also compares all affected keys if a server lost data or a rebalance
     /// is pending, and all keys if `full` is set.
     pub async fn repair(&self, full: bool) -> Repaired {
-        let (view, mut repaired) = (self.view(), Repaired::default());
+        let view = self.view();
+        let mut repaired = Repaired::default();
         let resyncs = self.begin_resyncs(&view).await;
         self.deliver_hints(&mut repaired).await;
         if !full && resyncs.is_empty() && !view.topology.is_moving() {
@@ -428,7 +433,8 @@ impl<T: Transport> Fleet<T> {
             }
             for member_id in self.hinted_members(&view, by) {
                 // A server that lost count of its hints deletes none of them, and reports that in its next heartbeat.
-                let (mut left, mut before) = (HINTS_MAX as usize, Vec::new());
+                let mut left = HINTS_MAX as usize;
+                let mut before = Vec::new();
                 while left > 0
                     && let Some(Response::Hints(hints)) = self.request(by, Request::Hints(member_id)).await
                     && hints != before

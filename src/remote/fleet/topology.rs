@@ -367,7 +367,8 @@ mod tests {
 
     #[test]
     fn concurrent_changes_have_distinct_and_stable_ranks() {
-        let (one, other) = (fleet(3).without(0).expect("valid"), fleet(3).without(1).expect("valid"));
+        let one = fleet(3).without(0).expect("valid");
+        let other = fleet(3).without(1).expect("valid");
         assert_ne!(one.rank(), other.rank());
         assert_eq!(one.rank(), one.clone().rank());
     }

@@ -92,7 +92,8 @@ impl View {
     #[must_use]
     pub fn with(&self, topology: Topology, now_us: u64) -> Self {
         let mut view = Self::new(topology, now_us);
-        (view.refreshed_us, view.cleared) = (self.refreshed_us, self.cleared);
+        view.refreshed_us = self.refreshed_us;
+        view.cleared = self.cleared;
         // The client's initial server list may have given the same id to a different address.
         let address = |topology: &Topology, member_id| {
             topology
@@ -278,7 +279,8 @@ impl View {
     pub fn with_lost_link(&self, id: NodeId, responded: bool) -> Self {
         let mut view = self.clone();
         if let Some(member) = view.members.iter_mut().find(|member| member.member_id.id == id) {
-            (member.is_up, member.link) = (responded, 0);
+            member.is_up = responded;
+            member.link = 0;
         }
         view.update_states();
         view
@@ -302,7 +304,9 @@ impl View {
             return;
         }
         member.clock.update(heartbeat.time_us, sent_us, received_us);
-        (member.heartbeat_sent_us, member.link, member.is_up) = (sent_us, link, true);
+        member.heartbeat_sent_us = sent_us;
+        member.link = link;
+        member.is_up = true;
         let cleared = heartbeat.cleared;
         member.heartbeat = Arc::new(heartbeat);
         cleared.inspect(|&cleared| self.was_cleared(cleared));

@@ -252,7 +252,8 @@ impl<'a> PendingWrite<'a> {
         if std::mem::take(&mut self.missed_clear) {
             // A write that depends on a read from before the clear is cancelled by the clear.
             if !writes::follows_read(&self.write, options) && self.tries < RETRIES_MAX {
-                (self.tries, self.accepted) = (self.tries + 1, NodeSet::new());
+                self.tries = self.tries + 1;
+                self.accepted = NodeSet::new();
                 return;
             }
             self.is_cancelled = true;
@@ -260,7 +261,9 @@ impl<'a> PendingWrite<'a> {
         }
         if let Some(newer) = self.newer.take() {
             if self.tries < RETRIES_MAX && self.outrank(newer, options) {
-                (self.tries, self.accepted, self.is_cancelled) = (self.tries + 1, NodeSet::new(), false);
+                self.tries = self.tries + 1;
+                self.accepted = NodeSet::new();
+                self.is_cancelled = false;
                 self.stage = if self.stage == Stage::Decide {
                     Stage::Decide
                 } else {
@@ -356,7 +359,8 @@ impl<T: Transport> Fleet<T> {
             .for_each(|pending| pending.refuse(false));
         let mut search = MarkerSearch::default();
         for round in 0_u32.. {
-            let (view, mut fan_out) = (self.view(), FanOut::default());
+            let view = self.view();
+            let mut fan_out = FanOut::default();
             batch
                 .iter_mut()
                 .enumerate()

@@ -43,10 +43,8 @@ impl Near {
 
     /// Why some or all keys are not cached. `None` while the scope is all keys.
     pub fn scope_report(&self, now_us: u64) -> Option<ScopeReport> {
-        let (cause, scope) = (
-            self.payoff.cause()?,
-            Some(self.scope()).filter(|scope| !scope.is_all())?,
-        );
+        let cause = self.payoff.cause()?;
+        let scope = Some(self.scope()).filter(|scope| !scope.is_all())?;
         let text = |prefix: &[u8]| tokens::mask(&String::from_utf8_lossy(prefix)).into_owned();
         Some(ScopeReport {
             prefixes: scope.prefixes().map(text).collect(),

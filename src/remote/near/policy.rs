@@ -104,7 +104,8 @@ impl Policy {
             .take_if(|of| now_us >= of.retry_at_us || lost_hits >= of.retry_at_lost)
             .is_some()
         {
-            (self.window_began_us, self.windows) = (Some(now_us), 0);
+            self.window_began_us = Some(now_us);
+            self.windows = 0;
             return Verdict::Change(Scope::all());
         }
         let window_us = now_us.saturating_sub(*self.window_began_us.get_or_insert(now_us));
@@ -192,15 +193,13 @@ mod tests {
                 sampler
             });
             self.now_us += seconds * SECOND;
-            let (window, random) = (
-                Window {
-                    hits: hits.1,
-                    pushes: pushes.1,
-                    hit_keys,
-                    pushed_keys,
-                },
-                self.random,
-            );
+            let window = Window {
+                hits: hits.1,
+                pushes: pushes.1,
+                hit_keys,
+                pushed_keys,
+            };
+            let random = self.random;
             let verdict = self.policy.review(
                 Pace::default(),
                 &self.scope,

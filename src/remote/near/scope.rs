@@ -106,7 +106,8 @@ impl Scope {
 /// The longest family that has more than half of the pushes. It is empty if there is none.
 pub(super) fn most_pushed<'k>(samples: &[Sample<'k>]) -> &'k [u8] {
     let mut pushes: Vec<_> = samples.iter().copied().filter(|(_, worth)| *worth < 0.0).collect();
-    let (half, mut family) = (sum(&pushes) / 2.0, &[][..]);
+    let half = sum(&pushes) / 2.0;
+    let mut family = &[][..];
     while let Some(child) = children(&pushes, family.len())
         .into_iter()
         .find(|(_, of)| sum(of) < half)

@@ -48,7 +48,9 @@ impl<'a> PutRequest<'a> {
             marker,
             ..
         } = self;
-        let (key, record, missed) = (Cow::Owned(self.key.into_owned()), self.record.into_owned(), self.missed);
+        let key = Cow::Owned(self.key.into_owned());
+        let record = self.record.into_owned();
+        let missed = self.missed;
         PutRequest {
             key,
             record,

@@ -9,9 +9,11 @@ pub const SLOTS: u16 = 16_384;
 const POLYNOMIAL: u16 = 0x1021;
 
 const TABLE: [u16; 256] = {
-    let (mut table, mut byte) = ([0; 256], 0);
+    let mut table = [0; 256];
+    let mut byte = 0;
     while byte < 256 {
-        let (mut crc, mut bit) = ((byte as u16) << 8, 0);
+        let mut crc = (byte as u16) << 8;
+        let mut bit = 0;
         while bit < 8 {
             crc = if crc & 0x8000 == 0 {
                 crc << 1

@@ -84,7 +84,8 @@ impl Decoder<'_> {
         if text.starts_with(b"WRONGTYPE") {
             return Ok(Response::NotOurs);
         }
-        let (error, is_deployment) = (ServerError::of(text), self.transport.peers.deployment.is_some());
+        let error = ServerError::of(text);
+        let is_deployment = self.transport.peers.deployment.is_some();
         let mut words = error.said.split(' ');
         let is_denied = error.kind == ServerErrorKind::NoPermission;
         let is_about_entries = request.is_write() || matches!(request, Request::Read(_) | Request::Head(_));
@@ -219,7 +220,8 @@ impl Decoder<'_> {
         let mut report = SlotReport::default();
         for range in ranges {
             let Reply::List(mut range) = range else { return None };
-            let (first, last) = (number(&range.next()?)?, number(&range.next()?)?);
+            let first = number(&range.next()?)?;
+            let last = number(&range.next()?)?;
             // A failed primary may be listed without an address.
             let primary = self.node(range.next()?);
             let name = primary.as_ref().map_or(0, |primary| primary.name);
@@ -234,7 +236,8 @@ impl Decoder<'_> {
     /// The node in a list that starts with a host, a port and perhaps an id.
     fn node(&self, reply: Reply<'_>) -> Option<ClusterNode> {
         let Reply::List(mut node) = reply else { return None };
-        let (host, port) = (node.next()?, number(&node.next()?).filter(|&port| port > 0)?);
+        let host = node.next()?;
+        let port = number(&node.next()?).filter(|&port| port > 0)?;
         let address = self.address(text(&host).unwrap_or_default(), port);
         let name = digest(node.next().and_then(|id| id.bytes()).unwrap_or(address.as_bytes()));
         Some(ClusterNode { name, address })
@@ -400,7 +403,8 @@ fn heartbeat<'a>(
     info: &ServerInfo,
 ) -> Option<Heartbeat> {
     let time_us = time_us(&mut fields)?;
-    let (topology, filled) = (fields.next()?, fields.next()?);
+    let topology = fields.next()?;
+    let filled = fields.next()?;
     let mut filled = from_utf8(filled.bytes()?).ok()?.split(' ');
     let synced = filled
         .next()
@@ -419,7 +423,8 @@ fn heartbeat<'a>(
                 policy,
             }
         });
-    let (mut missed, mut caught_up) = (Vec::new(), Vec::new());
+    let mut missed = Vec::new();
+    let mut caught_up = Vec::new();
     for &member_id in member_ids {
         missed.extend(
             Some(Missed {

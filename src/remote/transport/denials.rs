@@ -84,7 +84,8 @@ impl Denials {
 
     /// The error that stands in for the reply to `request`, if it must not be sent yet.
     pub(super) fn standing(&self, request: &Request<'_>) -> Option<Arc<[u8]>> {
-        let (command, all) = (Command::of(request)?, self.0.load());
+        let command = Command::of(request)?;
+        let all = self.0.load();
         let denial = all.as_deref()?.iter().find(|denial| denial.command == command)?;
         (denial.at.elapsed() < denial.pause).then(|| Arc::clone(&denial.error))
     }

@@ -9,9 +9,9 @@ const SUMMARIES_PER_PAGE: i64 = 32;
 
 impl Encoder<'_> {
     pub(super) fn for_monitoring(&mut self, request: &Monitoring) {
-        let (keyspace, into, text) = (self.keyspace, &mut *self.into, |number: &u64| {
-            number.to_string().into_bytes()
-        });
+        let keyspace = self.keyspace;
+        let into = &mut *self.into;
+        let text = |number: &u64| number.to_string().into_bytes();
         match request {
             Monitoring::Publish(period, process, summary) => into
                 .command(b"HSET", 3)

@@ -30,7 +30,8 @@ enum Values<'a> {
 impl Encoder<'_> {
     /// One script call for `first` and for as many of the requests at the indexes `next` as can share it. Returns their number.
     pub(super) fn similar_puts(&mut self, first: &PutRequest<'_>, requests: &[Request<'_>], next: &[usize]) -> usize {
-        let (mut bytes, mut puts) = (first.record.value.len(), SmallVec::<[_; 2]>::new());
+        let mut bytes = first.record.value.len();
+        let mut puts = SmallVec::<[_; 2]>::new();
         puts.push(first);
         for &index in next {
             let Request::Put(other) = &requests[index] else { break };
@@ -91,7 +92,8 @@ impl Encoder<'_> {
 
     /// One script call for puts that share their arguments.
     fn puts(&mut self, puts: &[&PutRequest<'_>], values: Values<'_>) {
-        let (first, member_ids) = (puts[0], &puts[0].missed[..]);
+        let first = puts[0];
+        let member_ids = &puts[0].missed[..];
         let options = |put: &PutRequest<'_>| (put.keep_ms, put.only, put.guard, put.removes_current);
         let with_options = if puts[1..].iter().all(|put| options(put) == options(first)) {
             &puts[..1]

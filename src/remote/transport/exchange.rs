@@ -260,7 +260,9 @@ impl Exchange {
     ) -> Result<BatchReply, TransportError> {
         let mut link = 0;
         loop {
-            let (missing_before, mut loads_scripts, mut is_replanned) = (self.missing(), false, false);
+            let missing_before = self.missing();
+            let mut loads_scripts = false;
+            let mut is_replanned = false;
             match self.receive(transport, batch, deadline).await {
                 Ok((info, findings)) => {
                     // A server process has one identity, whichever connection carried the requests.
@@ -276,7 +278,8 @@ impl Exchange {
                         batch.requests.iter().any(Request::is_write) && batch.requests.iter().any(Request::reads_value);
                     let info = is_mixed.then(main).flatten().unwrap_or(info);
                     link = (run_of(&info) ^ (info.connection_id.cast_unsigned() << 1)) | 1;
-                    (loads_scripts, is_replanned) = (findings.lacks_script, findings.is_replanned);
+                    loads_scripts = findings.lacks_script;
+                    is_replanned = findings.is_replanned;
                     if self.missing() > 0 {
                         self.keep_order(&batch.requests);
                     }
@@ -354,8 +357,11 @@ impl Exchange {
             commands,
             checks_slots,
         } = pipeline.map_err(Failure::Final)?;
-        let (until, mut findings) = (in_flight.until(deadline), Findings::default());
-        let (sent, responses, omits_leases) = (&self.sent, &mut self.responses, &mut self.omits_leases);
+        let until = in_flight.until(deadline);
+        let mut findings = Findings::default();
+        let sent = &self.sent;
+        let responses = &mut self.responses;
+        let omits_leases = &mut self.omits_leases;
         let plan = &mut self.plan;
         let read = |index: usize, reply: Reply<'_>, info: &ServerInfo| {
             if checks_slots && index == 0 {

@@ -54,10 +54,8 @@ impl Peer {
         let Some(settings) = settings else {
             return Arc::clone(&self.main);
         };
-        let (epoch, known) = (
-            (self.main.epoch(), self.write_run.load(Ordering::Acquire)),
-            self.writes.load(),
-        );
+        let epoch = (self.main.epoch(), self.write_run.load(Ordering::Acquire));
+        let known = self.writes.load();
         if let Some((_, server)) = known.as_deref().filter(|(of, _)| *of == epoch) {
             return Arc::clone(server);
         }
@@ -103,7 +101,8 @@ impl Peers {
             .into_iter()
             .map(|endpoint| (endpoint.to_string(), endpoint))
             .collect();
-        let (given, peers) = (ArcSwap::from_pointee(given), ArcSwap::default());
+        let given = ArcSwap::from_pointee(given);
+        let peers = ArcSwap::default();
         Self {
             settings,
             given,
@@ -123,7 +122,8 @@ impl Peers {
             let Some((_, why @ ConnectionError::Down(_))) = failed.main.health().down else {
                 continue;
             };
-            let (address, peers) = (failed.main.endpoint().to_string(), self.peers.load());
+            let address = failed.main.endpoint().to_string();
+            let peers = self.peers.load();
             let same = peers
                 .values()
                 .filter(|peer| peer.main.endpoint().to_string() == address);

@@ -229,15 +229,13 @@ impl Plan {
     }
 
     fn read_native(&mut self, step: &Step<'_>, learned: &Learned, responses: &mut [Option<Response>]) -> bool {
-        let (
-            Step {
-                put,
-                index,
-                reply,
-                is_last,
-            },
-            encoding,
-        ) = (*step, self.encodings[step.index]);
+        let Step {
+            put,
+            index,
+            reply,
+            is_last,
+        } = *step;
+        let encoding = self.encodings[step.index];
         if responses[index].is_some() || self.is_undecided(index) {
             return true;
         }
@@ -319,13 +317,15 @@ impl Plan {
             if matches!(self.encodings[index], Encoding::SetIfAbsent { .. }) {
                 learned.scripted_adds.store(SCRIPTED_ADDS, Ordering::Relaxed);
             }
-            (self.encodings[index], is_changed) = (next.unwrap_or_else(|| learned.scripted(put, &ticket)), true);
+            self.encodings[index] = next.unwrap_or_else(|| learned.scripted(put, &ticket));
+            is_changed = true;
         }
         for (index, encoding) in self.encodings.iter_mut().enumerate() {
             match (*encoding, &requests[index], &responses[index]) {
                 (Encoding::Deferred { fill }, ..) => {
                     responses[index] = released_by(&requests[fill], responses[fill].as_ref());
-                    (*encoding, is_changed) = (Encoding::Usual, is_changed || responses[index].is_none());
+                    *encoding = Encoding::Usual;
+                    is_changed = is_changed || responses[index].is_none();
                 }
                 (_, Request::Put(put), Some(Response::Put(result))) if put.only == Condition::IfAbsent => {
                     let left = |left: u32| match result {

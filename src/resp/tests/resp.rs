@@ -94,7 +94,10 @@ fn reply() -> impl Strategy<Value = Vec<u8>> {
 
 /// The end offsets of the replies in `bytes`, when they arrive in pieces of these lengths.
 fn ends(bytes: &[u8], pieces: &[usize]) -> Result<Vec<usize>, Malformed> {
-    let (mut scanner, mut from, mut arrived, mut found) = (Scanner::default(), 0, 0, Vec::new());
+    let mut scanner = Scanner::default();
+    let mut from = 0;
+    let mut arrived = 0;
+    let mut found = Vec::new();
     let mut pieces = pieces.iter().cycle();
     while arrived < bytes.len() {
         arrived = (arrived + pieces.next().copied().unwrap_or(1)).min(bytes.len());
@@ -142,7 +145,8 @@ proptest! {
 
     #[test]
     fn commands_encode_as_in_the_redis_crate(arguments in vec(vec(any::<u8>(), 0..300), 0..5), number: i64) {
-        let (mut ours, mut theirs) = (Commands::default(), redis::cmd("SET"));
+let mut ours = Commands::default();
+let mut theirs = redis::cmd("SET");
         ours.command(b"SET", arguments.len() + 1);
         for argument in &arguments {
             let (head, tail) = argument.split_at(argument.len() / 2);

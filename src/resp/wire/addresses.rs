@@ -52,9 +52,12 @@ pub(super) fn first_usable<T: Send + 'static>(
 ) -> Result<T, ConnectionError> {
     let count = u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
     let head_start = HEAD_START_MAX.min(deadline.saturating_duration_since(Instant::now()) / count);
-    let (attempt, (sender, results), mut errors) = (Arc::new(attempt), channel(), Vec::new());
+    let attempt = Arc::new(attempt);
+    let (sender, results) = channel();
+    let mut errors = Vec::new();
     for address in addresses {
-        let (attempt, sender) = (Arc::clone(&attempt), sender.clone());
+        let attempt = Arc::clone(&attempt);
+        let sender = sender.clone();
         // A success that comes too late is dropped, which closes its connection.
         begin("cache-connect", move || drop(sender.send(attempt(&address)))).map_err(|error| unreachable(&error))?;
         match results.recv_timeout(head_start) {

@@ -96,10 +96,14 @@ impl Connection {
             given_before: 0,
             ended: None,
         };
-        let (may_write, opened) = (Condvar::default(), Instant::now());
-        let (info, traffic) = (Arc::new(info), Mutex::new(traffic));
-        let (used, renewed) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (credentials_version, last_resume) = (AtomicU64::new(credentials_version), suspension::last_resume());
+        let may_write = Condvar::default();
+        let opened = Instant::now();
+        let info = Arc::new(info);
+        let traffic = Mutex::new(traffic);
+        let used = AtomicU64::new(0);
+        let renewed = AtomicU64::new(0);
+        let credentials_version = AtomicU64::new(credentials_version);
+        let last_resume = suspension::last_resume();
         Self {
             stream,
             info,
@@ -288,7 +292,8 @@ impl Connection {
 
     /// Writes what other threads have queued, and gives up the writer's turn.
     fn write_for_others(&self, deadline: Instant) {
-        let (mut batch, mut is_second) = (Vec::new(), false);
+        let mut batch = Vec::new();
+        let mut is_second = false;
         loop {
             let mut traffic = self.traffic.lock();
             if traffic.outbox.is_empty() || traffic.ended.is_some() {
@@ -366,7 +371,8 @@ impl Connection {
             drop(pending.sleeper());
             if !was_late && slept.elapsed() > left + LATE {
                 // The reader may have been delayed too, and may be about to deliver the reply.
-                (was_late, deadline) = (true, Instant::now() + deadline.saturating_duration_since(sent));
+                was_late = true;
+                deadline = Instant::now() + deadline.saturating_duration_since(sent);
             }
         }
         pending.lend(each);
@@ -392,7 +398,8 @@ impl Connection {
         // An earlier reader may have stored some of them.
         let lent = message.lend(each);
         let mut own = Own { message, lent, each };
-        let (patience, mut arrived) = (deadline.saturating_duration_since(sent), 0);
+        let patience = deadline.saturating_duration_since(sent);
+        let mut arrived = 0;
         let mut read = || -> Result<(), ConnectionError> {
             loop {
                 self.hand_out(reading, &mut own)?;
@@ -401,7 +408,8 @@ impl Connection {
                 }
                 arrived += self.fill(reading, self.until(deadline))?;
                 if arrived >= STEP_BYTES {
-                    (deadline, arrived) = (self.renew(deadline, patience), 0);
+                    deadline = self.renew(deadline, patience);
+                    arrived = 0;
                 }
             }
         };

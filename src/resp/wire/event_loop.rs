@@ -190,7 +190,8 @@ impl EventLoop {
         commands: &Commands,
         patience: Duration,
     ) -> Result<SentByLoop, ConnectionError> {
-        let (link, last_resume) = (server.link(), suspension::last_resume());
+        let link = server.link();
+        let last_resume = suspension::last_resume();
         if link.is_down()
             && let Some((_, why)) = link.known().down
         {
@@ -233,7 +234,8 @@ impl EventLoop {
         is_trial: bool,
     ) -> Result<Arc<LoopConnection>, ConnectionError> {
         let connection = Arc::new(LoopConnection::new(Arc::clone(server), patience, is_trial));
-        let (opening, opened) = (Arc::clone(&connection), Arc::clone(&self.own.opened));
+        let opening = Arc::clone(&connection);
+        let opened = Arc::clone(&self.own.opened);
         let open = move || {
             opening.open();
             // If the wake-up fails, the loop notices in its next turn.
@@ -251,7 +253,8 @@ impl EventLoop {
 
     /// Delivers the replies that have arrived.
     pub fn read(&self) {
-        let (now, news) = (Instant::now(), self.own.news());
+        let now = Instant::now();
+        let news = self.own.news();
         self.own.watch_opened(now);
         for News {
             of,
@@ -283,7 +286,8 @@ impl EventLoop {
             .iter()
             .map(|(token, one)| (*token, one.clone()))
             .collect();
-        let (mut first, last_resume) = (self.own.timers.fire(now), suspension::last_resume());
+        let mut first = self.own.timers.fire(now);
+        let last_resume = suspension::last_resume();
         for (token, Connected { connection, is_watched }) in all {
             connection.write(now, false);
             let until = connection.look_after(now);

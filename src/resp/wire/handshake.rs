@@ -116,7 +116,8 @@ impl Handshake<'_> {
     }
 
     fn first_pipeline(&self) -> Pipeline {
-        let (mut pipeline, name) = (Pipeline::default(), self.settings.name.as_bytes());
+        let mut pipeline = Pipeline::default();
+        let name = self.settings.name.as_bytes();
         let mut hello: Vec<&[u8]> = vec![b"3"];
         if let Some(login) = self.login {
             hello.extend([b"AUTH", login.username().as_bytes(), login.password.as_bytes()]);
@@ -267,10 +268,8 @@ fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -
         Step::SizeLimit => info.value_bytes_max = info.value_bytes_max.into_iter().chain(size_limit(reply)).min(),
         Step::NoTouch => info.has_no_touch = true,
         Step::Persistence => {
-            let (text, empty) = (
-                text(reply),
-                ["loading:0", "aof_enabled:0", "rdb_last_load_keys_loaded:0"],
-            );
+            let text = text(reply);
+            let empty = ["loading:0", "aof_enabled:0", "rdb_last_load_keys_loaded:0"];
             info.started_empty = empty.iter().all(|field| text.lines().any(|line| line == *field));
         }
         Step::Script => info.scripts.push(text(reply)),
@@ -328,7 +327,8 @@ fn hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<()
             ));
         }
     };
-    let (mut mode, mut role) = (String::new(), String::new());
+    let mut mode = String::new();
+    let mut role = String::new();
     for (key, value) in fields.pairs() {
         match (key.bytes().unwrap_or_default(), value) {
             (b"server", _) => info.software = text(value),

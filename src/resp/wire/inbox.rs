@@ -65,7 +65,8 @@ impl Inbox {
 
     fn make_room(&mut self) {
         if self.from == self.to {
-            (self.from, self.to) = (0, 0);
+            self.from = 0;
+            self.to = 0;
             if self.buffer.len() > KEPT_BYTES_MAX {
                 self.buffer = vec![0; BYTES];
             }
@@ -74,7 +75,8 @@ impl Inbox {
         let missing = self.scanner.missing(arrived);
         if self.from > 0 && self.buffer.len() - self.to < missing {
             self.buffer.copy_within(self.from..self.to, 0);
-            (self.from, self.to) = (0, arrived);
+            self.from = 0;
+            self.to = arrived;
         }
         if self.buffer.len() - self.to < missing {
             let len = (arrived + missing).min(self.buffer.len() * 2);

@@ -92,7 +92,8 @@ impl Link {
             info: None,
             connections: 0,
         });
-        let (changed, is_down) = (Condvar::default(), AtomicBool::new(false));
+        let changed = Condvar::default();
+        let is_down = AtomicBool::new(false);
         Arc::new(Self {
             about,
             state,

@@ -78,7 +78,8 @@ impl LoopConnection {
             credentials_version: 0,
             ended: None,
         };
-        let (epoch, last_resume) = (server.epoch(), suspension::last_resume());
+        let epoch = server.epoch();
+        let last_resume = suspension::last_resume();
         Self {
             server,
             patience,
@@ -96,7 +97,8 @@ impl LoopConnection {
     /// Connects. It blocks, so it runs on a thread of its own.
     pub(super) fn open(&self) {
         let about = self.server.about();
-        let (began, timeout) = (Instant::now(), about.settings.connect_timeout);
+        let began = Instant::now();
+        let timeout = about.settings.connect_timeout;
         // The shared connection loads the scripts.
         let settings = Settings {
             scripts: Vec::new(),
@@ -233,7 +235,8 @@ impl LoopConnection {
                 state.quiet_since.get_or_insert(now);
             }
             drop(state);
-            let (len, is_new) = (leaving.bytes.len().max(outbox.len()), !outbox.is_empty());
+            let len = leaving.bytes.len().max(outbox.len());
+            let is_new = !outbox.is_empty();
             if let Err(why) = leaving.go_on(&stream, outbox, now) {
                 return self.lose(why);
             }
@@ -242,7 +245,8 @@ impl LoopConnection {
             if len > STEP_BYTES && leaving.bytes.is_empty() {
                 state.quiet_since = Some(Instant::now() + self.patience.saturating_mul(extra_timeouts(len)));
             } else if len > STEP_BYTES && is_new || leaving.taken - leaving.noted >= STEP_BYTES {
-                (state.quiet_since, leaving.noted) = (Some(Instant::now()), leaving.taken);
+                state.quiet_since = Some(Instant::now());
+                leaving.noted = leaving.taken;
             }
             state.leaving = leaving;
         }
@@ -257,7 +261,8 @@ impl LoopConnection {
         let stream = Arc::clone(stream);
         drop(state);
         let no_request = Arc::new(Pending::new(0, 0));
-        let (mut replies, mut arrived) = (0, 0);
+        let mut replies = 0;
+        let mut arrived = 0;
         let mut read = || loop {
             let mut own = Own {
                 message: &no_request,
@@ -328,7 +333,8 @@ impl LoopConnection {
         let waiting = state.reading.iter().flat_map(Reading::sent).chain(&state.sent);
         let waiting: Vec<Waker> = waiting.filter_map(|pending| pending.sleeper()).collect();
         state.sent.clear();
-        (state.outbox, state.leaving) = (Vec::new(), Leaving::default());
+        state.outbox = Vec::new();
+        state.leaving = Leaving::default();
         let ended = (
             state.reading.take(),
             state.open.as_ref().map(|(stream, _)| Arc::clone(stream)),

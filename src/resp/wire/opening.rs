@@ -43,7 +43,8 @@ pub(super) fn open(
     permissions: &Arc<Permissions>,
     timeout: Duration,
 ) -> Result<Opened, ConnectionError> {
-    let (deadline, version) = (Instant::now() + timeout, endpoint.credentials_version());
+    let deadline = Instant::now() + timeout;
+    let version = endpoint.credentials_version();
     let attempt = |deadline| open_any_address(endpoint, settings, permissions, deadline);
     let opened = match (attempt(deadline), &endpoint.provider) {
         (Err(ConnectionError::Refused(why)), Some(provider)) if why.kind.is_authentication() => {
@@ -81,7 +82,9 @@ fn open_any_address(
     if let [only] = &addresses[..] {
         return open_at(only, endpoint, settings, permissions, deadline);
     }
-    let (endpoint, settings, permissions) = (endpoint.clone(), settings.clone(), Arc::clone(permissions));
+    let endpoint = endpoint.clone();
+    let settings = settings.clone();
+    let permissions = Arc::clone(permissions);
     first_usable(addresses, deadline, move |address| {
         open_at(address, &endpoint, &settings, &permissions, deadline)
     })

@@ -78,10 +78,13 @@ impl Pending {
         if bytes.is_empty() {
             return 0;
         }
-        let (mut from, mut count, mut scanner) = (0, 0, Scanner::new(usize::MAX));
+        let mut from = 0;
+        let mut count = 0;
+        let mut scanner = Scanner::new(usize::MAX);
         while let Ok(Some(len)) = scanner.scan(&bytes[from..]) {
             each(count, Reply::of(&bytes[from..from + len]));
-            (from, count) = (from + len, count + 1);
+            from = from + len;
+            count = count + 1;
         }
         count
     }

@@ -80,7 +80,8 @@ impl Sent {
 impl Here {
     fn new(about: &Arc<About>) -> Arc<Self> {
         inherited::watch();
-        let (link, refused) = (Link::new(Arc::clone(about)), ArcSwapOption::empty());
+        let link = Link::new(Arc::clone(about));
+        let refused = ArcSwapOption::empty();
         Arc::new(Self {
             generation: generation(),
             link,
@@ -151,9 +152,12 @@ impl Server {
     /// # Errors
     /// [`ConnectionError::Down`] and [`ConnectionError::Refused`]: nothing was sent.
     pub fn send(&self, commands: &Commands, deadline: Instant) -> Result<Sent, ConnectionError> {
-        let (here, began) = (self.here(), Instant::now());
+        let here = self.here();
+        let began = Instant::now();
         let connect_timeout = self.about.settings.connect_timeout;
-        let (mut at, mut postponed, mut is_retry) = (began, None, false);
+        let mut at = began;
+        let mut postponed = None;
+        let mut is_retry = false;
         loop {
             let (mut connection, mut has_waited) = here.link.connection()?;
             let mut trial = None;
@@ -165,7 +169,8 @@ impl Server {
                 && let Ok(own) = here.link.open(connect_timeout)
             {
                 trial = Some(Box::new((unproven, self.shared_info_or(own.info()))));
-                (connection, has_waited) = (own, true);
+                connection = own;
+                has_waited = true;
             }
             if has_waited {
                 at = Instant::now();
@@ -255,7 +260,8 @@ impl Server {
     /// # Errors
     /// If the connection has ended.
     pub fn listen(&self, until: Instant) -> Result<(), ConnectionError> {
-        let (here, connect_timeout) = (self.here(), self.about.settings.connect_timeout);
+        let here = self.here();
+        let connect_timeout = self.about.settings.connect_timeout;
         let (connection, _) = here.link.connection()?;
         connection.reauthenticate(&self.about.endpoint, until.max(Instant::now() + connect_timeout));
         let listened = connection.listen(until);

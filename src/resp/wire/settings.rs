@@ -84,7 +84,8 @@ impl Default for Settings {
 
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, scripts) = (&self.name, self.scripts.len());
+        let name = &self.name;
+        let scripts = self.scripts.len();
         f.debug_struct("Settings")
             .field("name", name)
             .field("scripts", &scripts)

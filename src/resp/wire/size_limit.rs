@@ -40,7 +40,8 @@ impl SizeLimit {
         commands: &Commands,
         info: impl FnOnce() -> Option<Arc<ServerInfo>>,
     ) -> Result<Option<Trial>, ConnectionError> {
-        let (command_bytes, argument_bytes) = (commands.longest_command(), commands.longest_argument());
+        let command_bytes = commands.longest_command();
+        let argument_bytes = commands.longest_argument();
         if command_bytes <= SAFE_BYTES || command_bytes <= self.accepted_bytes.load(Ordering::Relaxed) {
             return Ok(None);
         }

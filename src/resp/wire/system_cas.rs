@@ -47,7 +47,8 @@ pub(super) fn system_cas(age_max: Duration) -> Arc<Trusted> {
     };
     let known = LATEST.load_full();
     let loading = known.clone().filter(|known| is_usable(known)).unwrap_or_else(|| {
-        let (environment, trusted) = (environment.clone(), OnceLock::new());
+        let environment = environment.clone();
+        let trusted = OnceLock::new();
         let new = Arc::new(Loading {
             environment,
             began: Instant::now(),

@@ -82,7 +82,8 @@ impl Session {
             if len == 0 {
                 return Ok(0);
             }
-            (inner.from, inner.to) = (0, len);
+            inner.from = 0;
+            inner.to = len;
         }
     }
 
@@ -104,7 +105,8 @@ impl Session {
 
     /// Encrypts `plaintext` for the caller to send.
     pub(super) fn seal(&self, plaintext: &[u8]) -> io::Result<Vec<u8>> {
-        let (mut sealed, mut all) = (0, Vec::with_capacity(plaintext.len()));
+        let mut sealed = 0;
+        let mut all = Vec::with_capacity(plaintext.len());
         while sealed < plaintext.len() {
             let (len, records) = self.seal_some(&plaintext[sealed..])?;
             all.extend(records);

@@ -147,7 +147,8 @@ fn scheme_of(text: &str) -> Option<(Scheme, &str)> {
 
 /// Cuts `text` before each known scheme that follows a separator. No character is dropped.
 fn segments(text: &str) -> Vec<&str> {
-    let (mut segments, mut start) = (Vec::new(), 0);
+    let mut segments = Vec::new();
+    let mut start = 0;
     for (at, separator) in text.match_indices(is_separator) {
         let next = at + separator.len();
         if scheme_of(&text[next..]).is_some() {
@@ -203,7 +204,8 @@ fn parse(url: &str) -> Result<(Target, Option<usize>), WrongUrl> {
         .match_indices('@')
         .map(|(at, _)| at)
         .filter(|&at| at > authority_end && is_login(&rest[..at]));
-    let (mut parsed, mut errors) = (Vec::new(), Vec::new());
+    let mut parsed = Vec::new();
+    let mut errors = Vec::new();
     for at in later {
         match read(Some(at)) {
             Ok(one) => parsed.push(one),

@@ -55,8 +55,11 @@ impl Oracle {
         }
         life.repaired = repaired;
         // Evictions for version vectors count with the others here.
-        let (has_evicted, given_back) = (stats.evictions > life.all_evictions, stats.expired - life.expired);
-        (life.evictions, life.all_evictions, life.expired) = (evictions, stats.evictions, stats.expired);
+        let has_evicted = stats.evictions > life.all_evictions;
+        let given_back = stats.expired - life.expired;
+        life.evictions = evictions;
+        life.all_evictions = stats.evictions;
+        life.expired = stats.expired;
         // A write that did not fit on one node counts as seen by every node that pulls from it.
         let fallen = stats.evictions + stats.refused + stats.markers_lost;
         self.something_fell_out |= fallen > 0;
@@ -113,8 +116,10 @@ impl Oracle {
                 if life.known[key].take().is_some() {
                     life.ever.get_mut(key).into_iter().for_each(Vec::clear);
                 }
-                (life.was_live[key], life.live[key]) = (life.live[key], None);
-                (life.was_marked[key], life.marked[key]) = (life.marked[key], None);
+                life.was_live[key] = life.live[key];
+                life.live[key] = None;
+                life.was_marked[key] = life.marked[key];
+                life.marked[key] = None;
                 ended += u64::from(self.is_gone(life, key));
             }
         }
@@ -125,8 +130,10 @@ impl Oracle {
     fn look_at(&mut self, life: &mut Life, node: &Node, partition: PartitionId) -> u64 {
         let of_partition = usize::from(partition);
         for &key in &self.keys_of[of_partition] {
-            (life.was_live[key], life.live[key]) = (life.live[key], None);
-            (life.was_marked[key], life.marked[key]) = (life.marked[key], None);
+            life.was_live[key] = life.live[key];
+            life.live[key] = None;
+            life.was_marked[key] = life.marked[key];
+            life.marked[key] = None;
         }
         let lost_watermark = &mut life.lost_watermarks[of_partition];
         *lost_watermark = (*lost_watermark).max(node.lost_watermark(partition));
@@ -169,7 +176,8 @@ impl Oracle {
         let is_lost = is_old
             || !is_live && life.known[key].map(|known| known.timestamp) <= life.lost_watermarks[usize::from(partition)];
         if life.known[key] > Some(version) && !self.late[key] && !is_lost {
-            let (kind, newer) = (if is_live { "I5" } else { "I4" }, life.known[key]);
+            let kind = if is_live { "I5" } else { "I4" };
+            let newer = life.known[key];
             self.fail(kind, || {
                 let what = if is_live { "installs" } else { "remembers" };
                 format!("{peer:?} {what} {version:?} of key {key} after it knew {newer:?}")

@@ -105,11 +105,14 @@ impl Workload {
     ) -> Vec<(u64, usize, Call)> {
         let chance = &mut Chance::new(seed ^ 0xCA115);
         let kinds = if self == Self::Full { chance.bits() } else { 0 };
-        let (has, mut calls) = (|kind: u64| kinds >> kind & 1 == 1, Vec::new());
-        let (pause_us, mut at_us) = (pick(chance, &[100_000, 400_000]), during_us.start);
+        let has = |kind: u64| kinds >> kind & 1 == 1;
+        let mut calls = Vec::new();
+        let pause_us = pick(chance, &[100_000, 400_000]);
+        let mut at_us = during_us.start;
         while at_us < during_us.end {
             let key = keys[index(chance, keys.len())].clone();
-            let (longest_ms, longest_us) = (pick(chance, &[300, 3_000]), pick(chance, &[10_000, 600_000]));
+            let longest_ms = pick(chance, &[300, 3_000]);
+            let longest_us = pick(chance, &[10_000, 600_000]);
             let ttl_ms = (has(0) && chance.permille(700)).then(|| 1 + chance.below(longest_ms));
             let kind = chance.below(7);
             let call = match kind {
@@ -144,11 +147,14 @@ impl Workload {
 
 /// Computations at three levels above two rows, and puts and removes of those rows. One row has a TTL.
 fn nested_calls(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
-    let (pause_us, writes_permille) = (pick(chance, &[40_000, 200_000]), pick(chance, &[30, 150]));
-    let (mut at_us, mut calls) = (during_us.start, Vec::new());
+    let pause_us = pick(chance, &[40_000, 200_000]);
+    let writes_permille = pick(chance, &[30, 150]);
+    let mut at_us = during_us.start;
+    let mut calls = Vec::new();
     while at_us < during_us.end {
         let (row, ttl_ms) = pick(chance, &[(b"row 0", None), (b"row 1", Some(700))]);
-        let (row, longest_us) = (row.to_vec(), pick(chance, &[1_000, 200_000]));
+        let row = row.to_vec();
+        let longest_us = pick(chance, &[1_000, 200_000]);
         let call = match chance.permille(writes_permille) {
             true if chance.permille(500) => Call::Remove {
                 key: row,
@@ -156,7 +162,8 @@ fn nested_calls(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> V
             },
             true => Call::put(&row, ttl_ms, false),
             false => {
-                let (level, compute_us) = (chance.below(3) as u8, chance.below(longest_us));
+                let level = chance.below(3) as u8;
+                let compute_us = chance.below(longest_us);
                 Call::Nested(Nested {
                     row,
                     level,
@@ -173,13 +180,12 @@ fn nested_calls(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> V
 
 /// Readers and deleters of two keys. Quick readers overtake slow ones, and some of those take more than a second.
 fn guarded_sets(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
-    let (mut calls, mut at_us) = (Vec::new(), during_us.start);
+    let mut calls = Vec::new();
+    let mut at_us = during_us.start;
     // A read, a computation and a set must all fit before the end of the run.
     while at_us + 2_000_000 < during_us.end {
-        let (key, longest_us) = (
-            format!("role {}", chance.below(2)).into_bytes(),
-            pick(chance, &[5_000, 1_300_000]),
-        );
+        let key = format!("role {}", chance.below(2)).into_bytes();
+        let longest_us = pick(chance, &[5_000, 1_300_000]);
         let call = match chance.below(8) {
             0 | 1 => Call::Delete {
                 key,

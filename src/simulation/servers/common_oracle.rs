@@ -136,13 +136,11 @@ impl CommonOracle {
     }
 
     pub(super) fn check_sum(&mut self, call: Span, key: &[u8], increment: Increment, sum: i64, is_undisturbed: bool) {
-        let (
-            counter,
-            Increment {
-                amount,
-                acknowledged_before,
-            },
-        ) = (self.counters.entry(key.to_vec()).or_default(), increment);
+        let counter = self.counters.entry(key.to_vec()).or_default();
+        let Increment {
+            amount,
+            acknowledged_before,
+        } = increment;
         counter.acknowledged |= amount;
         let invariant = if sum & amount == 0 || sum & !counter.begun != 0 {
             "S2"

@@ -67,7 +67,8 @@ impl Direct {
     pub fn restart(&self, server: usize, with: impl FnOnce(&mut Server)) {
         let run = self.ticket();
         let server = &mut self.servers.borrow_mut()[server];
-        (server.run, server.is_up) = (run, true);
+        server.run = run;
+        server.is_up = true;
         with(server);
     }
 

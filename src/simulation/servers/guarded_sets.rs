@@ -26,12 +26,14 @@ impl<S: Checked> Process<S> {
         }
         let missed = self.backend().stamp();
         self.spend(compute_us).await;
-        let (began_us, value) = (self.now_us(), missed.get().to_be_bytes());
+        let began_us = self.now_us();
+        let value = missed.get().to_be_bytes();
         let only = if is_add { Condition::IfAbsent } else { Condition::Always };
         let put = Write::put(key, missed, Value::new(&value)?).only(only).by_clock(true);
         let verdict = put_after_misses(&self.client, &self.codec, &[put]).await?[0];
 
-        let (span, network) = (self.span_since(began_us), &mut *self.network.borrow_mut());
+        let span = self.span_since(began_us);
+        let network = &mut *self.network.borrow_mut();
         let what = format!(
             "{span:?} {only:?} of {} after a miss at {missed}: {verdict:?}",
             key.bytes().escape_ascii()
@@ -58,7 +60,8 @@ impl<S: Checked> Process<S> {
     }
 
     pub(super) async fn delete(&self, key: Key<'_>, deletion: Deletion) -> Result<(), Error> {
-        let (began_us, began) = (self.now_us(), self.backend().stamp());
+        let began_us = self.now_us();
+        let began = self.backend().stamp();
         let number = {
             let deletes = &mut self.network.borrow_mut().common_oracle.deletes;
             deletes.push(Delete {
@@ -77,7 +80,8 @@ impl<S: Checked> Process<S> {
             self.client.record_deletes(&[key], &[deletion]).await?;
             self.client.remove(key, None, None).await?;
         }
-        let (span, ended) = (self.span_since(began_us), self.backend().stamp());
+        let span = self.span_since(began_us);
+        let ended = self.backend().stamp();
         let mut network = self.network.borrow_mut();
         network.note(|| {
             format!(

@@ -40,12 +40,15 @@ impl<S: Site> Network<S> {
 
     /// Sends a message to a listener. `None` if it will not arrive.
     fn push(&mut self, number: u64, mut message: Push) -> Option<()> {
-        let (now_us, listener) = (self.events.now_us(), self.listeners.0.get(&number)?);
+        let now_us = self.events.now_us();
+        let listener = self.listeners.0.get(&number)?;
         if let Push::Invalidate(keys) = &mut message {
             keys.retain(|key| listener.scope.contains(key));
             keys.first()?;
         }
-        let (client, node, run) = (listener.client, listener.stream.as_ref()?.node, listener.run);
+        let client = listener.client;
+        let node = listener.stream.as_ref()?.node;
+        let run = listener.run;
         let delay_us = self
             .delay_us(client, node)
             .filter(|_| self.nodes.server(node).run == run);
@@ -63,7 +66,8 @@ impl<S: Site> Network<S> {
 
     /// One step of a listener: gives up a silent connection, connects, or sends a `PING`. Returns whether it has failed.
     fn step_listener(&mut self, number: u64, client_us: u64, staleness_us: u64) -> bool {
-        let (now_us, new_number) = (self.events.now_us(), self.next_number());
+        let now_us = self.events.now_us();
+        let new_number = self.next_number();
         let Some(listener) = self.listeners.0.get_mut(&number) else {
             return false;
         };
@@ -100,7 +104,8 @@ pub(super) fn follow(network: &RefCell<Network<impl Site>>, number: usize, backe
     let Some(scope) = backend.shared().near.as_ref().map(|near| near.scope()) else {
         return;
     };
-    let (roster, network) = (backend.roster(), &mut *network.borrow_mut());
+    let roster = backend.roster();
+    let network = &mut *network.borrow_mut();
     if network
         .listeners
         .0
@@ -122,7 +127,9 @@ pub(super) fn follow(network: &RefCell<Network<impl Site>>, number: usize, backe
     });
     for ServerState { member, run, .. } in roster.up() {
         if !scope.is_empty() && network.listeners.find(number, member.member_id).is_none() {
-            let (member_id, address, id) = (member.member_id, member.address.clone(), network.next_number());
+            let member_id = member.member_id;
+            let address = member.address.clone();
+            let id = network.next_number();
             let listener = Listener {
                 client: number,
                 member_id,
@@ -146,7 +153,8 @@ pub(super) fn trust_near(network: &RefCell<Network<impl Site>>, number: usize, b
 /// Handles [`Event::Ping`].
 pub(super) fn ping(network: &RefCell<Network<impl Site>>, number: usize, backend: &impl Backend, listener: u64) {
     let Some(near) = &backend.shared().near else { return };
-    let (client_us, staleness_us) = (backend.now_us(), near.settings().staleness.as_micros() as u64);
+    let client_us = backend.now_us();
+    let staleness_us = near.settings().staleness.as_micros() as u64;
     if network.borrow_mut().step_listener(listener, client_us, staleness_us) {
         trust_near(network, number, backend);
     }

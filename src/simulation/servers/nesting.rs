@@ -26,7 +26,8 @@ impl<S: Checked> Process<S> {
         } else {
             [&call.row[..], &[b'/', b'0' + level]].concat()
         };
-        let (key, began_us) = (Key::new(&name)?, self.now_us());
+        let key = Key::new(&name)?;
+        let began_us = self.now_us();
         let found = self.client.get::<OwnedValue>(key, true, None).await?;
         let hit = found
             .as_ref()

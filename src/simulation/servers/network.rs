@@ -208,8 +208,11 @@ impl<S: Site> Network<S> {
 
     /// How long a message between a client and a node takes. `None` if it is lost.
     pub(super) fn delay_us(&mut self, client: usize, node: usize) -> Option<u64> {
-        let (is_partitioned, slow_us, loss) = (self.is_partitioned(client, node), self.slow_us(node), self.loss);
-        let (now_us, chance) = (self.events.now_us(), &mut self.events.chance);
+        let is_partitioned = self.is_partitioned(client, node);
+        let slow_us = self.slow_us(node);
+        let loss = self.loss;
+        let now_us = self.events.now_us();
+        let chance = &mut self.events.chance;
         if is_partitioned && !loss.crosses_partitions {
             return None;
         }
@@ -264,7 +267,8 @@ impl<S: Site> Network<S> {
 
     /// A batch reaches its node, which answers unless it is down or frozen.
     pub(super) fn arrive(&mut self, message: Box<Message>) {
-        let (now_us, Connection { link, node, run }) = (self.events.now_us(), message.connection);
+        let now_us = self.events.now_us();
+        let Connection { link, node, run } = message.connection;
         if !self.is_in_run(node, run) {
             return;
         }
@@ -358,8 +362,11 @@ impl<S: Site> SimulatedTransport<S> {
 
     /// Sends the batches, and returns the number of their round trip.
     fn send(&self, batches: &[ServerBatch<'_>]) -> u64 {
-        let (network, client) = (&mut *self.network.borrow_mut(), self.client);
-        let (number, sent_us, addresses) = (network.next_number(), network.events.now_us(), self.addresses.borrow());
+        let network = &mut *self.network.borrow_mut();
+        let client = self.client;
+        let number = network.next_number();
+        let sent_us = network.events.now_us();
+        let addresses = self.addresses.borrow();
         let send = |(index, batch): (usize, &ServerBatch<'_>)| {
             let address = addresses.get(&batch.server).ok_or(TransportError::Down);
             let connection = match address.and_then(|address| network.connect(client, address)) {
@@ -378,7 +385,8 @@ impl<S: Site> SimulatedTransport<S> {
             }
             if let Some(delay_us) = network.delay_us(client, connection.node) {
                 let requests = batch.requests.iter().cloned().map(Request::into_owned).collect();
-                let (reply_to, is_asking) = ((number, index), batch.is_asking);
+                let reply_to = (number, index);
+                let is_asking = batch.is_asking;
                 let message = Message {
                     client,
                     connection,

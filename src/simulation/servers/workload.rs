@@ -143,7 +143,8 @@ impl<S: Checked> Process<S> {
 
     /// Stands in for the background thread.
     pub(super) async fn run_background(&self) {
-        let (backend, mut last_repair_us) = (self.backend(), None);
+        let backend = self.backend();
+        let mut last_repair_us = None;
         let pause_us = heartbeat_pause(&backend.shared().settings).as_micros() as u64;
         let early_us = pause_us.min(EARLY_HEARTBEAT.as_micros() as u64);
         let listen = || {
@@ -236,12 +237,11 @@ impl<S: Checked> Process<S> {
 
     /// The next change, whose value is its number.
     fn started(&self, change: Change, key: Option<&[u8]>, ttl_ms: Option<u64>) -> Started {
-        let (number, began_us, client_ms) = (
-            self.network.borrow().counts.writes,
-            self.now_us(),
-            self.backend().now_ms(),
-        );
-        let (key, value) = (key.map(<[u8]>::to_vec), number.to_be_bytes().to_vec());
+        let number = self.network.borrow().counts.writes;
+        let began_us = self.now_us();
+        let client_ms = self.backend().now_ms();
+        let key = key.map(<[u8]>::to_vec);
+        let value = number.to_be_bytes().to_vec();
         Started {
             number,
             change,
@@ -264,13 +264,12 @@ impl<S: Checked> Process<S> {
 
     fn end(&self, started: &Started, ended: Ended) {
         S::end_change(self, started, &ended);
-        let (span, client_ms) = (self.span_since(started.began_us), self.backend().now_ms());
-        let (
-            Started {
-                change, number, ttl_ms, ..
-            },
-            mut network,
-        ) = (started, self.network.borrow_mut());
+        let span = self.span_since(started.began_us);
+        let client_ms = self.backend().now_ms();
+        let Started {
+            change, number, ttl_ms, ..
+        } = started;
+        let mut network = self.network.borrow_mut();
         network.counts.refused += u64::from(ended.result.is_err());
         network.common_oracle.end_change(started, client_ms);
         let name = started.key.as_deref().unwrap_or(b"all").escape_ascii();
@@ -280,7 +279,8 @@ impl<S: Checked> Process<S> {
     /// Runs a read, and also returns the earliest time that the client's clock showed meanwhile. That clock steps back when it
     /// follows another server.
     async fn watch_clock<T>(&self, read: impl Future<Output = T>) -> (T, u64) {
-        let (mut read, mut client_ms) = (pin!(read), self.backend().now_ms());
+        let mut read = pin!(read);
+        let mut client_ms = self.backend().now_ms();
         poll_fn(|context| {
             let polled = read.as_mut().poll(context);
             client_ms = client_ms.min(self.backend().now_ms());
@@ -325,7 +325,8 @@ impl<S: Checked> Process<S> {
     }
 
     async fn get_many(&self, keys: &[Key<'_>]) {
-        let (began_us, mut misses) = (self.now_us(), vec![None; keys.len()]);
+        let began_us = self.now_us();
+        let mut misses = vec![None; keys.len()];
         // A tagged value in the near cache may still need its marker from a server.
         let is_remote = |key: &&Key<'_>| {
             let mut is_tagged = false;
@@ -371,10 +372,8 @@ impl<S: Checked> Process<S> {
     }
 
     async fn put(&self, key: Key<'_>, started: &Started, timestamp: Option<Timestamp>) -> Result<Ended, Error> {
-        let (stamp, lifetime) = (
-            timestamp.unwrap_or_else(|| self.backend().stamp()),
-            self.client.lifetime_from_now(ttl(started.ttl_ms)),
-        );
+        let stamp = timestamp.unwrap_or_else(|| self.backend().stamp());
+        let lifetime = self.client.lifetime_from_now(ttl(started.ttl_ms));
         let only = if started.change == Change::Add {
             Condition::IfAbsent
         } else {
@@ -433,7 +432,8 @@ impl<S: Checked> Process<S> {
             .await;
         self.end(&started, sum.clone().map(|sum| sum.is_some()).into());
         if let Some(sum) = sum?.flatten() {
-            let (span, network) = (self.span_since(started.began_us), &mut *self.network.borrow_mut());
+            let span = self.span_since(started.began_us);
+            let network = &mut *self.network.borrow_mut();
             let is_undisturbed = S::is_undisturbed(network);
             network.note(|| format!("  added {:#x}, and got {sum:#x}", increment.amount));
             network

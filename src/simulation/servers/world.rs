@@ -64,7 +64,8 @@ pub(super) struct World<S: Simulator> {
 
 impl<S: Simulator> World<S> {
     pub(super) fn new(network: Network<S>, plans: Vec<ClientPlan>) -> Self {
-        let (network, tasks) = (Rc::new(RefCell::new(network)), Tasks::default());
+        let network = Rc::new(RefCell::new(network));
+        let tasks = Tasks::default();
         let mut world = Self {
             network,
             plans,
@@ -209,7 +210,8 @@ impl<S: Simulator> World<S> {
     /// Pushes every acknowledged write out of a client's journal, as its writes of other keys would.
     pub(super) fn age_client(&self, client: usize) {
         let Some(process) = self.process(client) else { return };
-        let (backend, journal) = (process.backend(), &process.backend().shared().journal);
+        let backend = process.backend();
+        let journal = &process.backend().shared().journal;
         let large = Record {
             header: Header::placeholder(0, 0),
             value: vec![0; JOURNAL_BYTES_MAX].into(),
@@ -226,7 +228,9 @@ impl<S: Simulator> World<S> {
     }
 
     fn start_client(&mut self, client: usize) {
-        let (plan, network, processes) = (self.plans[client], Rc::clone(&self.network), Rc::clone(&self.processes));
+        let plan = self.plans[client];
+        let network = Rc::clone(&self.network);
+        let processes = Rc::clone(&self.processes);
         let task = self.tasks.insert(client, async move {
             let shared = Shared::new(Settings {
                 near: plan.near,

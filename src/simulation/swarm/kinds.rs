@@ -47,8 +47,10 @@ pub(super) fn make_large(trial: &mut Trial, options: Options) -> Result<(), Erro
     let node_bytes = 32 << 20;
     trial.config = Config::new(usize::from(nodes), Some(usize::from(replicas)))?.node_bytes(node_bytes)?;
     trial.ends_us = 3_000_000;
-    (trial.filled, trial.value_bytes_max) = (LARGE_KEYS * u64::from(nodes) / u64::from(replicas), 60);
-    (trial.keys, trial.keys_share_hashes) = (trial.filled + 100, false);
+    trial.filled = LARGE_KEYS * u64::from(nodes) / u64::from(replicas);
+    trial.value_bytes_max = 60;
+    trial.keys = trial.filled + 100;
+    trial.keys_share_hashes = false;
     (trial.is_planned, trial.chunk_bytes) = (false, trial.chunk_bytes.map(|bytes| bytes + 1_000));
     trial.faults = faults(&mut chance, nodes, replicas, node_bytes, trial.ends_us);
     trial
@@ -78,7 +80,8 @@ pub(super) fn make_crowded(trial: &mut Trial, chance: &mut Chance) -> Result<(),
         if at >= trial.ends_us {
             return Ok(());
         }
-        let (node, back_us) = (chance.below(nodes) as NodeId, chance.below(300_000));
+        let node = chance.below(nodes) as NodeId;
+        let back_us = chance.below(300_000);
         let fault = match chance.below(4) {
             0 => Fault::Suspect { node },
             1 => Fault::Cut {
@@ -109,8 +112,10 @@ pub(super) fn make_haunted(trial: &mut Trial, chance: &mut Chance) -> Result<(),
     };
     make_small(trial, chance, nodes, replicas)?;
     // Each incarnation should issue a dot in each partition.
-    (trial.ends_us, trial.gossip_us) = (8_000_000 + chance.below(4_000_000), 4_000 + chance.below(8_000));
-    (trial.call_us_max, trial.reads_permille) = (1_000 + chance.below(2_000), 100);
+    trial.ends_us = 8_000_000 + chance.below(4_000_000);
+    trial.gossip_us = 4_000 + chance.below(8_000);
+    trial.call_us_max = 1_000 + chance.below(2_000);
+    trial.reads_permille = 100;
     trial.weather.delay_us_max = 100 + chance.below(3_000);
     let away = chance.below(nodes) as NodeId;
     let (gone, back) = match chance.below(3) {
@@ -156,15 +161,21 @@ pub(super) fn make_small(trial: &mut Trial, chance: &mut Chance, nodes: u64, rep
         lost_permille,
         ..Weather::FINE
     };
-    (trial.keys, trial.key_bytes, trial.value_bytes_max) = (20 + chance.below(44), 1, 60);
+    trial.keys = 20 + chance.below(44);
+    trial.key_bytes = 1;
+    trial.value_bytes_max = 60;
     trial.times = if chance.permille(700) {
         Times::Few
     } else {
         Times::Nearly
     };
     trial.call_us_max = 2_000 + chance.below(10_000);
-    (trial.is_planned, trial.keys_share_hashes, trial.broken, trial.ttls) = (false, false, 0, None);
-    (trial.jumps, trial.faults) = (Vec::new(), Vec::new());
+    trial.is_planned = false;
+    trial.keys_share_hashes = false;
+    trial.broken = 0;
+    trial.ttls = None;
+    trial.jumps = Vec::new();
+    trial.faults = Vec::new();
     Ok(())
 }
 
@@ -173,7 +184,8 @@ pub(super) fn jumps(chance: &mut Chance, nodes: u8, ends_us: u64) -> Vec<Jump> {
     let mut at_us = 0;
     let next = || {
         at_us += 1 + chance.below(2_000_000);
-        let (node, ahead_permille) = (chance.below(u64::from(nodes)) as NodeId, chance.below(1001));
+        let node = chance.below(u64::from(nodes)) as NodeId;
+        let ahead_permille = chance.below(1001);
         (at_us < ends_us).then_some(Jump {
             at_us,
             node,
@@ -199,10 +211,14 @@ pub(super) fn make_planned(trial: &mut Trial, chance: &mut Chance, options: Opti
         delay_us_max: 100 + chance.below(60_000),
         ..Weather::FINE
     };
-    (trial.keys, trial.key_bytes, trial.value_bytes_max) = (2 + chance.below(14), 1, 60);
-    (trial.is_planned, trial.broken) = (true, 0);
+    trial.keys = 2 + chance.below(14);
+    trial.key_bytes = 1;
+    trial.value_bytes_max = 60;
+    trial.is_planned = true;
+    trial.broken = 0;
     let pause_us = 20_000 + chance.below(400_000);
-    let (mut at, mut joined) = (0, nodes);
+    let mut at = 0;
+    let mut joined = nodes;
     trial.faults.clear();
     loop {
         at += chance.below(2 * pause_us);
@@ -224,7 +240,9 @@ pub(super) fn make_planned(trial: &mut Trial, chance: &mut Chance, options: Opti
 pub(super) fn faults(chance: &mut Chance, nodes: u8, replicas: u8, node_bytes: u64, ends_us: u64) -> Vec<(u64, Fault)> {
     let kinds = chance.bits() | chance.bits();
     let pause_us = 100_000 + chance.below(2_000_000);
-    let (mut at, mut all, mut joined) = (0, Vec::new(), nodes);
+    let mut at = 0;
+    let mut all = Vec::new();
+    let mut joined = nodes;
     loop {
         at += chance.below(2 * pause_us);
         if at >= ends_us {

@@ -125,7 +125,8 @@ fn play(trial: &Trial) -> Result<Counts, Violation> {
     let mut chance = Chance::new(trial.seed ^ 0xCA11);
     let nodes = u64::from(trial.config.nodes());
     let mut skew: Vec<u64> = (0..nodes).map(|_| chance.below(SKEW_MAX)).collect();
-    let (mut at_us, mut number) = (0, 0);
+    let mut at_us = 0;
+    let mut number = 0;
     loop {
         at_us += 1 + chance.below(trial.call_us_max);
         if at_us >= trial.ends_us {

@@ -93,7 +93,8 @@ pub struct Ttls {
 
 impl Ttls {
     pub(super) fn new(chance: &mut Chance) -> Self {
-        let (puts_permille, touches_permille) = (100 + chance.below(900), chance.below(600));
+        let puts_permille = 100 + chance.below(900);
+        let touches_permille = chance.below(600);
         let ms_max = [20, 300, 3_000][chance.below(3) as usize];
         let skew_ms = [1, 50, 2_000][chance.below(3) as usize];
         let skews_ms = (0..NODES_MAX).map(|_| chance.below(skew_ms)).collect();

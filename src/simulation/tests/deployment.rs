@@ -23,11 +23,13 @@ use dcc_simulation::servers::deployment;
 
 #[test]
 fn seeds_violate_no_invariant_and_exercise_hits_and_failures() {
-    let (mut hits, mut refused) = (0, 0);
+    let mut hits = 0;
+    let mut refused = 0;
     for seed in 0..500 {
         let replay = format!("dccache simulate --deployment --seeds 1 --first-seed {seed}");
         let counts = deployment::run(seed, Full).unwrap_or_else(|violation| panic!("{violation}\nreplay: {replay}"));
-        (hits, refused) = (hits + counts.hits, refused + counts.refused);
+        hits = hits + counts.hits;
+        refused = refused + counts.refused;
     }
     assert!(hits > 5_000 && refused > 500, "{hits} hits and {refused} failed calls");
 }

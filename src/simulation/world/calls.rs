@@ -207,7 +207,8 @@ impl<'w> World<'w> {
             return;
         };
         call.turn += 1;
-        let (home, turn) = (call.home, call.turn);
+        let home = call.home;
+        let turn = call.turn;
         // The home of an exchange between nodes is the node that asks.
         self.use_clock_of(home);
         let (to, source, request) = match &mut call.kind {
@@ -305,7 +306,8 @@ impl<'w> World<'w> {
         self.oracle
             .acknowledge(key, version, view.live().iter().map(|node| view.peer(node)));
         let owners = view.owners(self.oracle.partition(key, view.partitions()));
-        let (mut seen, mut all_there) = (0, true);
+        let mut seen = 0;
+        let mut all_there = true;
         for &owner in owners {
             let oracle = &self.oracle;
             let look = &mut |node: &mut Node| seen += u8::from(oracle.has_seen(key, version, node));

@@ -262,7 +262,8 @@ impl World<'_> {
         let mut with_expiry = Vec::new();
         for member in view.members().filter(|member| member.state == State::Live) {
             with_expiry.push(member.peer.incarnation);
-            let (oracle, counts) = (&mut self.oracle, &mut self.counts);
+            let oracle = &mut self.oracle;
+            let counts = &mut self.counts;
             // The node is live, so the visit succeeds.
             let _ = self.cluster.runtime().visit(member.peer, Wait::Blocking, &mut |node| {
                 node.check();

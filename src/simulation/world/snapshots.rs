@@ -102,7 +102,9 @@ impl World<'_> {
         let cluster = Arc::clone(&self.cluster);
         let folder = Folder::new().map_err(|error| Fault::from(error).of(&std::env::temp_dir()))?;
         self.use_slowest_clock();
-        let (before, began_us, failures) = (self.newest(), self.network.now_us(), self.failures);
+        let before = self.newest();
+        let began_us = self.network.now_us();
+        let failures = self.failures;
         let mut saving = cluster.begin_save(folder.file())?;
         while saving.step()?.is_none() {
             self.let_happen(events);
@@ -119,7 +121,8 @@ impl World<'_> {
 
     /// The newest version of each key on any live node.
     fn newest(&mut self) -> Vec<Known> {
-        let (cluster, mut newest) = (Arc::clone(&self.cluster), Vec::new());
+        let cluster = Arc::clone(&self.cluster);
+        let mut newest = Vec::new();
         let view = cluster.view();
         for node in view.live().iter() {
             // A node that is down but undetected is skipped.
@@ -145,13 +148,15 @@ impl World<'_> {
         let (length, file) = opened.map_err(|error| Fault::from(error).of(&path))?;
         let of = |fault: Fault| fault.of(&path);
         let mut reader = Reader::new(file, length).map_err(of)?;
-        let (mut records, mut is_known) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut is_known = Vec::new();
         while let Next::Block(block) = reader.go_on().map_err(of)? {
             let block = block.unpack().map_err(of)?;
             block.check().map_err(of)?;
             for write in block.writes() {
                 let write = write.map_err(of)?;
-                let (key, version) = (self.oracle.number(write.key.bytes()), write.version);
+                let key = self.oracle.number(write.key.bytes());
+                let version = write.version;
                 self.oracle
                     .saved(key, version, write.value.map(|value| value.digest()), began_us);
                 is_known.resize(is_known.len().max(key + 1), false);
@@ -234,7 +239,8 @@ impl World<'_> {
         self.use_slowest_clock();
         let mut restoring = cluster.begin_restore(folder.file())?;
         loop {
-            let (before, fallen) = (self.held(&records), self.fallen());
+            let before = self.held(&records);
+            let fallen = self.fallen();
             let stepped = restoring.step();
             let after = self.held(&records);
             let has_room = self.fallen() == fallen;

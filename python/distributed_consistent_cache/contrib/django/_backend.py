@@ -167,7 +167,8 @@ class Cache(BaseCache):
 
     def _write(self, write: direct.Write, key: object, *args: Any) -> Any:
         """Make a write directly, and run what is left of it. key: see `_run`. args: those of its operation."""
-        result, first = direct.UNTRIED, None
+        result = direct.UNTRIED
+        first = None
         # Tracking changes the class of a cache.
         if type(cache := self._shared.open_cache) is _core.Cache:
             began = time.monotonic()
@@ -183,7 +184,9 @@ class Cache(BaseCache):
         return self._run(result, key, first) if type(result) is Call else result
 
     async def _write_async(self, write: direct.Write, key: object, *args: Any) -> Any:
-        result, first, tasks = direct.UNTRIED, None, self._shared.async_cache
+        result = direct.UNTRIED
+        first = None
+        tasks = self._shared.async_cache
         if tasks is not None and tasks._drivers is not None and type(tasks.cache) is _core.Cache:
             began = time.monotonic()
             try:
@@ -369,7 +372,8 @@ class Cache(BaseCache):
 
     def _names(self, keys: Iterable[str], version: int | None) -> dict[str, str]:
         """Return the keys by their full keys."""
-        keys, start = list(keys), self._key_start(version)
+        keys = list(keys)
+        start = self._key_start(version)
         if start is not None and {*map(type, keys)} == {str}:
             is_short = len(start) + max(map(len, keys)) <= MEMCACHE_MAX_KEY_LENGTH
             if is_short and _has_plain_characters(start + "".join(keys)):
@@ -413,7 +417,8 @@ class Cache(BaseCache):
 
     def get_or_set(self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         """Like Django's. A callable `default` has stampede protection: concurrent misses of one key call it once."""
-        full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
+        full_key = self.make_and_validate_key(key, version=version)
+        ttl = self._ttl(timeout)
         self._forget_miss(full_key)
         if not callable(default) and _is_constant(default):
             return self._run(Call(operations.get_or_add, (full_key, default, ttl), default), key)
@@ -437,7 +442,8 @@ class Cache(BaseCache):
         self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
         """See `get_or_set`. `default` may also be a coroutine function."""
-        full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
+        full_key = self.make_and_validate_key(key, version=version)
+        ttl = self._ttl(timeout)
         self._forget_miss(full_key)
         if not callable(default) and _is_constant(default):
             return await self._run_async(Call(operations.get_or_add, (full_key, default, ttl), default), key)

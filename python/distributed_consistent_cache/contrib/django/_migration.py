@@ -103,7 +103,8 @@ class Migration(BaseCache):
 
     def _copy(self, key: str, *, is_switched: bool) -> None:
         try:
-            old, new = self._old_store, NewStore(self._new._shared.cache())
+            old = self._old_store
+            new = NewStore(self._new._shared.cache())
             copy_key(new if is_switched else old, old if is_switched else new, key)
         except self._errors as error:
             _LOG.warning(

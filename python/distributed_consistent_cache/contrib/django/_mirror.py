@@ -39,10 +39,12 @@ class OldStore:
         self._backend = backend
         if hasattr(backend, "client"):
             client = backend.client
-            self._encode, self._decode = client.encode, client.decode
+            self._encode = client.encode
+            self._decode = client.decode
         else:
             client = backend._cache
-            self._encode, self._decode = client._serializer.dumps, client._serializer.loads
+            self._encode = client._serializer.dumps
+            self._decode = client._serializer.loads
         self._redis = client.get_client(write=True)
 
     def read(self, key: str) -> Entry | None:
@@ -114,7 +116,8 @@ def copy_key(source: OldStore | NewStore, target: OldStore | NewStore, key: str)
     entry = source.read(key)
     for _ in range(_COPIES_MAX):
         target.write(key, entry)
-        copied, entry = entry, source.read(key)
+        copied = entry
+        entry = source.read(key)
         if (copied and copied.version) == (entry and entry.version):
             break
     return entry is not None

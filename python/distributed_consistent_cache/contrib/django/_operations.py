@@ -37,7 +37,8 @@ class Blocking:
     """A `Cache` with the interface of an `AsyncCache`. Its coroutines block instead of suspending."""
 
     def __init__(self, cache: Cache[Any]) -> None:
-        self.cache, self.driver = cache, SyncDriver(cache)
+        self.cache = cache
+        self.driver = SyncDriver(cache)
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         cache = self.cache
@@ -182,9 +183,11 @@ async def incr_by_swap(cache: AnyCache, key: str, delta: int, creates: bool) -> 
     async def attempt() -> tuple[int | None] | None:
         entry = await read(cache, key)
         if entry.is_present:
-            total, ttl = entry.value + delta, await cache.ttl(key)
+            total = entry.value + delta
+            ttl = await cache.ttl(key)
         elif creates:
-            total, ttl = delta, None
+            total = delta
+            ttl = None
         else:
             return (None,)
         if ttl == MISS:
@@ -211,7 +214,8 @@ async def persist(cache: AnyCache, key: str) -> bool:
 
 async def rename(cache: AnyCache, key: str, new_key: str) -> bool:
     """Move a value and its TTL to another key, not atomically. Returns whether it was present."""
-    entry, ttl = await read(cache, key), await cache.ttl(key)
+    entry = await read(cache, key)
+    ttl = await cache.ttl(key)
     if entry.is_present and new_key != key:
         # The remove acts at once. So must the put, or a rollback would lose the value.
         with contextlib.nullcontext() if (is_deferred := view.is_hidden(cache.cache, key)) else suspended():

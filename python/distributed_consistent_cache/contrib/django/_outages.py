@@ -73,7 +73,8 @@ class Confirming:
     """A cache whose `get_many`, with which the operations read, raises for a key that it cannot reach."""
 
     def __init__(self, cache: operations.AnyCache) -> None:
-        self._cache, self.driver = cache, operations.driver_of(cache)
+        self._cache = cache
+        self.driver = operations.driver_of(cache)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cache, name)
@@ -104,7 +105,8 @@ async def run_strictly(cache: operations.AnyCache, call: operations.Call, key: o
     # After a QuorumError, the server may have applied the write.
     retry_on = NoLiveNodeError if operation in _NOT_REPEATABLE else UNREACHABLE
     seconds = 0.0 if operation in _CREATES_SESSION and _is_session(key) else _WAIT_SECONDS
-    began, slept = time.monotonic() if first is None else first.began, 0.0
+    began = time.monotonic() if first is None else first.began
+    slept = 0.0
     while True:
         try:
             if first is not None:
@@ -116,4 +118,5 @@ async def run_strictly(cache: operations.AnyCache, call: operations.Call, key: o
                 note_unreachable(error)
                 raise
         await confirming.driver.pause(_PAUSE_SECONDS)
-        first, slept = None, slept + _PAUSE_SECONDS
+        first = None
+        slept = slept + _PAUSE_SECONDS

@@ -71,7 +71,8 @@ class Translation:
         self.options: dict[str, Any] = {}
         self.warnings: list[str] = []
         remaining = _flattened(options)
-        sentinels, of_sentinels = remaining.pop("sentinels", None), remaining.pop("sentinel_kwargs", None)
+        sentinels = remaining.pop("sentinels", None)
+        of_sentinels = remaining.pop("sentinel_kwargs", None)
         # The backend reads this one itself.
         remaining.pop("ignore_exceptions", None)
         provider = remaining.pop("credential_provider", None)
@@ -156,7 +157,8 @@ class RedisStyleSerializer:
     """Adapts a serializer of another backend, whose `dumps` may return an int for Redis to store as digits."""
 
     def __init__(self, serializer: Any) -> None:
-        self._dumps, self._loads = serializer.dumps, serializer.loads
+        self._dumps = serializer.dumps
+        self._loads = serializer.loads
 
     def dumps(self, value: Any) -> Any:
         data = self._dumps(value)

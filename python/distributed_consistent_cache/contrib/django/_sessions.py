@@ -30,7 +30,8 @@ def note_unreachable(error: Exception) -> None:
 @contextlib.contextmanager
 def _raising_failures(store: Any) -> Iterator[None]:
     failures: list[Exception] = []
-    key, token = store._session_key, _failures.set(failures)
+    key = store._session_key
+    token = _failures.set(failures)
     try:
         yield
     finally:
@@ -47,7 +48,8 @@ def wrap_session_engine() -> None:
         return
     store._dcc_is_wrapped = True
     # Django has `aload` from 5.1 on.
-    plain_load, plain_aload = store.load, getattr(store, "aload", None)
+    plain_load = store.load
+    plain_aload = getattr(store, "aload", None)
 
     @functools.wraps(plain_load)
     def load(self: Any) -> Any:

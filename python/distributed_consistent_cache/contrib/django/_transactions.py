@@ -159,7 +159,8 @@ def _unseen_write(cursor: Any, call: Callable[[], Any]) -> Any:
 
 
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    connection, kind = context["connection"], kind_of(sql)
+    connection = context["connection"]
+    kind = kind_of(sql)
     transaction = _OPEN.get(connection)
     if transaction is None and connection.autocommit and kind is not Kind.BEGIN:
         note_autocommit(_LAGS, kind)

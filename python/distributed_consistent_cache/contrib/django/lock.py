@@ -61,8 +61,12 @@ class Lock:
         blocking_timeout: float | None,
         thread_local: bool,
     ) -> None:
-        self._open_cache, self.name = open_cache, name
-        self.timeout, self.sleep, self.blocking, self.blocking_timeout = timeout, sleep, blocking, blocking_timeout
+        self._open_cache = open_cache
+        self.name = name
+        self.timeout = timeout
+        self.sleep = sleep
+        self.blocking = blocking
+        self.blocking_timeout = blocking_timeout
         self.local = threading.local() if thread_local else SimpleNamespace()
         self.local.token = None
 
@@ -126,7 +130,8 @@ class Lock:
         token = self._token("extend")
         if not self.timeout:
             raise LockError(f"cannot extend the lock {quoted(self.name)}: it has no timeout")
-        cache, timestamp = self._open_cache(), self._timestamp_if_held(token)
+        cache = self._open_cache()
+        timestamp = self._timestamp_if_held(token)
         remaining = cache.ttl(self.name)
         if timestamp is None or remaining == MISS:
             raise self._not_owned("extend")

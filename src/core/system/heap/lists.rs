@@ -112,7 +112,8 @@ impl<const MOVES: bool> Heap<MOVES> {
             pool.resident_bytes -= resident;
             self.free_bytes -= length;
             self.resident_bytes -= resident;
-            let (next, before) = (*block.add(1) as Block, *block.add(2) as Block);
+            let next = *block.add(1) as Block;
+            let before = *block.add(2) as Block;
             if !next.is_null() {
                 *next.add(2) = before as u64;
             }

@@ -321,7 +321,9 @@ impl<const MOVES: bool> Heap<MOVES> {
 
     /// Panics unless headers, lists and counts agree. Calls `each` with the owner and address of each used block.
     pub fn check(&self, mut each: impl FnMut(u32, NonNull<u8>)) {
-        let (mut free_bytes, mut listed, mut bytes) = (0, 0, 0);
+        let mut free_bytes = 0;
+        let mut listed = 0;
+        let mut bytes = 0;
         for (number, pool) in self
             .pools
             .iter()

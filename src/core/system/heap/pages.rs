@@ -35,7 +35,8 @@ pub(super) fn mapped_from_bytes() -> usize {
 pub(super) fn map(bytes: usize) -> Option<*mut u8> {
     #[cfg(unix)]
     if bytes >= mapped_from_bytes() {
-        let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANON);
+        let protection = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANON;
         // Safety: it requests fresh memory at any address.
         #[expect(unsafe_code, reason = "raw memory management")]
         let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, flags, -1, 0) };

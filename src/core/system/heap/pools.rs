@@ -103,7 +103,8 @@ impl<const MOVES: bool> Heap<MOVES> {
         let Some(pool) = self.pools.get(number).and_then(Option::as_ref) else {
             return;
         };
-        let (start, bytes) = (pool.start, pool.bytes);
+        let start = pool.start;
+        let bytes = pool.bytes;
         // Safety: headers lead from the first block to the end of the pool. Each block moves towards the start, over
         // free or already moved memory, and its owner gets the new address before any other access.
         #[expect(unsafe_code, reason = "blocks are raw memory")]
@@ -152,7 +153,8 @@ impl<const MOVES: bool> Heap<MOVES> {
         let Some(pool) = self.pools[number].as_ref() else {
             return;
         };
-        let (start, bytes) = (pool.start, pool.bytes);
+        let start = pool.start;
+        let bytes = pool.bytes;
         if bytes < pages::mapped_from_bytes() && pool.free_bytes + POOL_EXTRA_BYTES < bytes {
             return;
         }

@@ -36,7 +36,8 @@ impl RemovalLog {
         } else {
             MARKS_A_WORD
         };
-        let (mut words, mut room) = ((marks / MARKS_A_WORD) as usize, Vec::new());
+        let mut words = (marks / MARKS_A_WORD) as usize;
+        let mut room = Vec::new();
         // If memory is short, use a smaller table: fewer misses then have a reason.
         while room.try_reserve_exact(words).is_err() && words > 1 {
             words /= 2;

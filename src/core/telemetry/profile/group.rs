@@ -85,13 +85,11 @@ impl Names {
 
     /// `None` for the cache's own keys, such as the markers of tags and namespaces.
     pub(super) fn group_of<'k>(&self, key: &'k [u8], key_hash: u64) -> Option<Group<'k>> {
-        let (mut group, mut rest) = (
-            Group {
-                key_id: key_hash,
-                ..Group::default()
-            },
-            key,
-        );
+        let mut group = Group {
+            key_id: key_hash,
+            ..Group::default()
+        };
+        let mut rest = key;
         let mut path = 0;
         while let Some((name, generation, inner)) = self.split_namespace(rest) {
             if !group.namespace.is_empty() {
@@ -99,7 +97,8 @@ impl Names {
             }
             group.namespace.extend_from_slice(&without_ids(name));
             path = point(&[path, digest(name)]);
-            (group.generation, rest) = (group.generation ^ digest(generation) as u16, inner);
+            group.generation = group.generation ^ digest(generation) as u16;
+            rest = inner;
         }
         if rest
             .strip_prefix(b"dcc:")
@@ -184,7 +183,9 @@ fn without_ids(name: &[u8]) -> Text {
 
 /// The first segment of a key, and each later one that follows an id. Segments end with a colon.
 fn prefix_of(key: &[u8]) -> Text {
-    let (mut prefix, mut end, mut follows_id) = (Text::new(), 0, true);
+    let mut prefix = Text::new();
+    let mut end = 0;
+    let mut follows_id = true;
     for segment in head(key)
         .split_inclusive(|&byte| byte == b':')
         .filter(|segment| segment.ends_with(b":"))

@@ -88,7 +88,8 @@ impl Profile {
     #[inline]
     pub fn near_hit(&self, key: Key<'_>, hits: impl Fn(usize) -> u64) {
         let stripe = stripe();
-        let (sampler, hits) = (self.near_hits.at(stripe), hits(stripe));
+        let sampler = self.near_hits.at(stripe);
+        let hits = hits(stripe);
         if sampler.is_due(hits) {
             self.sample(key, (sampler, hits), "near_hits", 0);
         }
@@ -97,7 +98,8 @@ impl Profile {
     /// Records another read that is sampled.
     #[inline]
     pub fn read(&self, key: Key<'_>, result: Sampled) {
-        let (sampler, reads) = (self.other_reads.own(), self.other_read_count.increment() + 1);
+        let sampler = self.other_reads.own();
+        let reads = self.other_read_count.increment() + 1;
         if sampler.is_due(reads) {
             match result {
                 Sampled::ServerHit(bytes) => self.sample(key, (sampler, reads), "server_hits", bytes),

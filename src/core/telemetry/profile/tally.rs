@@ -117,14 +117,12 @@ pub struct KeysSummary {
 
 impl Tally {
     pub(super) fn group(&mut self, group: &Group<'_>) -> &mut GroupTally {
-        let (id, limit) = (
-            group.id(),
-            if group.prefix.is_empty() {
-                GROUPS_MAX
-            } else {
-                PREFIX_GROUPS_MAX
-            },
-        );
+        let id = group.id();
+        let limit = if group.prefix.is_empty() {
+            GROUPS_MAX
+        } else {
+            PREFIX_GROUPS_MAX
+        };
         if self.groups.len() >= limit && !self.groups.contains_key(&id) {
             return self.groups.entry(Group::default().id()).or_default();
         }

@@ -65,7 +65,8 @@ impl Trace {
         if hash > self.threshold {
             return;
         }
-        let (history, event) = (self.keys.entry(hash).or_default(), event());
+        let history = self.keys.entry(hash).or_default();
+        let event = event();
         history.misses += u64::from(event.1 == MISS);
         if history.events.len() == EVENTS_MAX {
             history.events.remove(0);

@@ -51,7 +51,8 @@ impl Assembler {
 
     /// The text to send to a server.
     pub(super) fn assemble(&self, source: &str) -> String {
-        let (mut script, mut defined) = (String::new(), Vec::new());
+        let mut script = String::new();
+        let mut defined = Vec::new();
         for (_, statement) in statements(source) {
             self.append(&statement, &mut script, &mut defined);
         }

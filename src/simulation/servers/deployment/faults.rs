@@ -23,7 +23,8 @@ impl Network<Nodes> {
                 self.schedule(outage.for_us, Fault::RestartNode(node));
             }
             Fault::Freeze(outage) => {
-                let (node, until_us) = (self.begin_outage(outage), self.end_of(outage.for_us));
+                let node = self.begin_outage(outage);
+                let until_us = self.end_of(outage.for_us);
                 self.nodes.all[node].frozen_until_us = until_us.max(self.nodes.all[node].frozen_until_us);
             }
             Fault::ReuseAddress(outage) => self.reuse_address(outage),
@@ -138,15 +139,13 @@ impl Network<Nodes> {
     }
 
     fn restart(&mut self, node: usize) {
-        let (
-            run,
-            Node {
-                server,
-                snapshot,
-                lagging,
-                ..
-            },
-        ) = (self.events.chance.bits() | 1, &mut self.nodes.all[node]);
+        let run = self.events.chance.bits() | 1;
+        let Node {
+            server,
+            snapshot,
+            lagging,
+            ..
+        } = &mut self.nodes.all[node];
         // Its replica copies it anew.
         *lagging = None;
         let Some((backup, saved_us)) = snapshot.clone() else {
@@ -173,8 +172,10 @@ impl Network<Nodes> {
     }
 
     fn fail_over(&mut self, shard: usize) {
-        let (nodes, now_us) = (&mut self.nodes, self.events.now_us());
-        let (old, new) = (nodes.truth.primaries[shard], nodes.truth.primaries[shard] ^ 1);
+        let nodes = &mut self.nodes;
+        let now_us = self.events.now_us();
+        let old = nodes.truth.primaries[shard];
+        let new = nodes.truth.primaries[shard] ^ 1;
         let is_planned = nodes.is_running(old, now_us);
         let (true, Ok([from, to])) = (nodes.is_running(new, now_us), nodes.all.get_disjoint_mut([old, new])) else {
             return;
@@ -194,7 +195,8 @@ impl Network<Nodes> {
             // The Sentinel that led the failover knows at once. The old primary is reconfigured only later.
             Kind::Sentinel => {
                 let chance = &mut self.events.chance;
-                let (sentinel, after_us) = (chance.below(SENTINELS as u64) as usize, chance.below(1_500_000));
+                let sentinel = chance.below(SENTINELS as u64) as usize;
+                let after_us = chance.below(1_500_000);
                 nodes.update_view(2 + sentinel);
                 if chance.permille(400) {
                     self.schedule(
@@ -268,7 +270,8 @@ impl Network<Nodes> {
             return self.schedule(300_000, Fault::EndMigration { range });
         };
         while self.move_key(range) == Some(true) {}
-        (self.nodes.truth.owners[range], self.nodes.importers[range]) = (target, None);
+        self.nodes.truth.owners[range] = target;
+        self.nodes.importers[range] = None;
         if self.nodes.truth.latest_shard != target {
             self.nodes.truth.raise_cluster_epoch(target);
         }

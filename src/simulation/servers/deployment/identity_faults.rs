@@ -58,16 +58,15 @@ impl Plan {
             let mut server = Server::default();
             server.start(u64::MAX);
             server.ahead_us = self.nodes.all[0].server.ahead_us;
-            let (address, view) = ("foreign".into(), self.nodes.truth.clone());
+            let address = "foreign".into();
+            let view = self.nodes.truth.clone();
             self.nodes.identities.foreign = Some(self.nodes.all.len());
             self.nodes.all.push(Node::new(server, address, view));
         }
         let sentinel = index(chance, SENTINELS);
         for _ in 0..=chance.below(2) {
-            let (at_us, longest_us) = (
-                chance.below(self.faults_end_us - START_US),
-                pick(chance, &[300_000, 4_000_000]),
-            );
+            let at_us = chance.below(self.faults_end_us - START_US);
+            let longest_us = pick(chance, &[300_000, 4_000_000]);
             let for_us = 1 + chance.below(longest_us);
             let fault = if self.nodes.kind == Kind::Cluster {
                 let failover_us = chance.permille(500).then(|| chance.below(for_us.min(1_500_000)));
@@ -126,7 +125,8 @@ impl Network<Nodes> {
             self.oracle
                 .violate("D8", self.events.now_us(), format!("another cluster got {write:?}"));
         }
-        let (clock_us, Node { server, address, .. }) = (self.clock_us(), &mut self.nodes.all[node]);
+        let clock_us = self.clock_us();
+        let Node { server, address, .. } = &mut self.nodes.all[node];
         let answer = |request| match request {
             Request::Hello => Response::Hello(Hello {
                 is_cluster: true,

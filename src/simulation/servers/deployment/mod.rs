@@ -53,12 +53,11 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
         lost_permille: permille,
         ..
     } = plan;
-    let (kind, clocks) = (
-        nodes.kind,
-        nodes.all.iter().map(|node| node.server.ahead_us).collect::<Vec<_>>(),
-    );
+    let kind = nodes.kind;
+    let clocks = nodes.all.iter().map(|node| node.server.ahead_us).collect::<Vec<_>>();
     let mut network = Network::new(seed, nodes, oracle);
-    (network.faults_end_us, network.log) = (faults_end_us, log);
+    network.faults_end_us = faults_end_us;
+    network.log = log;
     network.loss = MessageLoss {
         permille,
         late_permille: 300,
@@ -75,10 +74,8 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
     network.note(|| format!("{kind:?}, {clients:?}, loss {permille} in 1000, faults until {faults_end_us} us"));
     network.note(|| format!("the nodes' clocks are ahead by {clocks:?} us"));
 
-    let (mut world, end_us) = (
-        World::new(network, clients),
-        faults_end_us + RECOVERY_US + 2 * TIMEOUT_US,
-    );
+    let mut world = World::new(network, clients);
+    let end_us = faults_end_us + RECOVERY_US + 2 * TIMEOUT_US;
     world.run_until(end_us);
     if world.tasks.unfinished() > world.plans.len() {
         // A read may be waiting for the end of a quarantine.

@@ -51,7 +51,8 @@ pub(super) struct View {
 
 impl View {
     pub(super) const fn raise_cluster_epoch(&mut self, shard: usize) {
-        (self.cluster_epoch, self.latest_shard) = (self.cluster_epoch + 1, shard);
+        self.cluster_epoch = self.cluster_epoch + 1;
+        self.latest_shard = shard;
     }
 }
 
@@ -173,7 +174,8 @@ impl Nodes {
 
     /// Deletes the keys of slots that a node's shard neither owns nor imports, as a cluster node does that has older data.
     pub(super) fn drop_foreign_keys(&mut self, node: usize) {
-        let (shard, mut server) = (node / 2, std::mem::take(&mut self.all[node].server));
+        let shard = node / 2;
+        let mut server = std::mem::take(&mut self.all[node].server);
         let is_foreign = |slot| {
             let range = self.range_of(slot);
             self.truth.owners[range] != shard && self.importers[range] != Some(shard)
@@ -193,7 +195,8 @@ impl Nodes {
         (now_us, clock_us): (u64, u64),
         chance: &mut Chance,
     ) -> Result<Response, TransportError> {
-        let (is_cluster, Node { view, server, .. }) = (self.kind == Kind::Cluster, &self.all[node]);
+        let is_cluster = self.kind == Kind::Cluster;
+        let Node { view, server, .. } = &self.all[node];
         let is_down = now_us < self.cluster_down_until_us || self.is_superseded(node);
         if is_cluster && let Some(slot) = self.keyspace.slot_of_request(&request) {
             if is_down {
@@ -252,8 +255,10 @@ impl Nodes {
 
     /// `MOVED` or `ASK`, unless the node serves this request.
     fn redirect(&self, node: usize, slot: Slot, request: &Request<'_>, is_asking: bool) -> Option<Response> {
-        let (range, Node { view, server, .. }) = (self.range_of(slot), &self.all[node]);
-        let (owner, importer) = (view.owners[range], self.importers[range]);
+        let range = self.range_of(slot);
+        let Node { view, server, .. } = &self.all[node];
+        let owner = view.owners[range];
+        let importer = self.importers[range];
         if view.primaries[owner] != node {
             let is_importing = importer.is_some_and(|shard| view.primaries[shard] == node);
             return (!is_asking || !is_importing).then(|| Response::Moved(slot, self.address_of(view, owner)));

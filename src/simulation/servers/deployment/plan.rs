@@ -51,7 +51,8 @@ impl Plan {
             has_seed_list: chance.permille(500),
         };
         let clients = (0..2 + seed % 2).map(client).collect();
-        let (nodes, faults_end_us) = (nodes(chance, kind, &keys[0]), 2_000_000 + chance.below(4_000_000));
+        let nodes = nodes(chance, kind, &keys[0]);
+        let faults_end_us = 2_000_000 + chance.below(4_000_000);
         let mut plan = Self {
             nodes,
             clients,
@@ -102,12 +103,15 @@ impl Plan {
     }
 
     fn add_calls(&mut self, chance: &mut Chance) {
-        let (clients, keys) = (self.clients.len(), self.keys.len());
-        let (pause_us, clears_permille) = (30_000 + chance.below(150_000), pick(chance, &[0, 0, 0, 30]));
+        let clients = self.clients.len();
+        let keys = self.keys.len();
+        let pause_us = 30_000 + chance.below(150_000);
+        let clears_permille = pick(chance, &[0, 0, 0, 30]);
         // A stale entry survives long enough to be noticed only if writes are rare.
         let writes_permille = pick(chance, &[80, 200, 500]);
         let fills_permille = pick(chance, &[0, 30, 150]);
-        let (mut at_us, recovered_us) = (START_US, self.faults_end_us + RECOVERY_US);
+        let mut at_us = START_US;
+        let recovered_us = self.faults_end_us + RECOVERY_US;
         while at_us < recovered_us {
             let at = index(chance, keys);
             let key = self.keys[at].clone();
@@ -148,10 +152,8 @@ impl Plan {
     /// In half of the runs, clients end normally or fill their journals.
     fn add_lives(&mut self, chance: &mut Chance) {
         for _ in 0..pick(chance, &[0, 0, 2, 6]) {
-            let (at_us, client) = (
-                START_US + chance.below(self.faults_end_us - START_US),
-                index(chance, self.clients.len()),
-            );
+            let at_us = START_US + chance.below(self.faults_end_us - START_US);
+            let client = index(chance, self.clients.len());
             self.events.push((
                 at_us,
                 Event::Fault(pick(chance, &[Fault::ExitClient(client), Fault::AgeClient(client)])),
@@ -164,7 +166,8 @@ impl Plan {
         let nodes = &self.nodes;
         for _ in 0..=chance.below(most) {
             let at_us = START_US + chance.below(self.faults_end_us - START_US);
-            let (shard, client) = (index(chance, nodes.shards()), index(chance, self.clients.len()));
+            let shard = index(chance, nodes.shards());
+            let client = index(chance, self.clients.len());
             let longest_us = pick(chance, &[300_000, 4_000_000]);
             let for_us = 1 + chance.below(longest_us);
             let failover_us = chance.permille(700).then(|| chance.below(for_us.min(1_500_000)));

@@ -53,7 +53,8 @@ impl Site for Nodes {
     }
 
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
-        let (node, time) = (message.connection.node, (network.events.now_us(), network.clock_us()));
+        let node = message.connection.node;
+        let time = (network.events.now_us(), network.clock_us());
         if network.nodes.identities.is_foreign(node) {
             return Ok(network.answer_as_foreign_node(node, message.requests));
         }
@@ -112,7 +113,8 @@ impl Checked for Nodes {
     }
 
     fn end_change(process: &Process<Self>, started: &Started, ended: &Ended) {
-        let (span, client_ms) = (process.span_since(started.began_us), process.backend().now_ms());
+        let span = process.span_since(started.began_us);
+        let client_ms = process.backend().now_ms();
         let has_suspects = process
             .backend()
             .shared()
@@ -172,7 +174,8 @@ impl Simulator for Nodes {
     }
 
     fn apply(world: &mut World<Self>, fault: Fault) {
-        let (now_us, mut network) = (world.now_us(), world.network.borrow_mut());
+        let now_us = world.now_us();
+        let mut network = world.network.borrow_mut();
         network.note(|| format!("{fault:?}"));
         match fault {
             Fault::FreezeClient { client, for_us } => {

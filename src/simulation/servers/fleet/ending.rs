@@ -44,12 +44,14 @@ impl World<Nodes> {
             .collect();
         let newest = Oracle::newest(&self.network.borrow(), &before);
         let repaired = Rc::new(RefCell::new(None));
-        let (repairing, result) = (Rc::clone(&process), Rc::clone(&repaired));
+        let repairing = Rc::clone(&process);
+        let result = Rc::clone(&repaired);
         self.spawn(usize::MAX, async move {
             *result.borrow_mut() = Some(repairing.client.sync().await)
         });
         // Allow for the slowest repair: a rebalance, which starts only once all clients know of it.
-        let (mut until_us, last_us) = (self.now_us(), self.now_us() + 60_000_000);
+        let mut until_us = self.now_us();
+        let last_us = self.now_us() + 60_000_000;
         while repaired.borrow().is_none() && until_us < last_us {
             until_us += 1_000_000;
             self.run_until(until_us);
@@ -90,7 +92,8 @@ impl World<Nodes> {
         network.partitions.clear();
         network.slow.clear();
         for server in &mut network.nodes.all {
-            (server.is_full, server.is_evicting) = (false, false);
+            server.is_full = false;
+            server.is_evicting = false;
             if !server.is_up {
                 server.start(network.events.chance.bits() | 1);
             }

@@ -55,7 +55,9 @@ impl Simulator for Nodes {
 
 impl Network<Nodes> {
     fn apply(&mut self, fault: Fault, node: usize, clients: usize) {
-        let (now_us, server, oracle) = (self.events.now_us(), &mut self.nodes.all[node], self.oracle.get_mut());
+        let now_us = self.events.now_us();
+        let server = &mut self.nodes.all[node];
+        let oracle = self.oracle.get_mut();
         if matches!(fault, Fault::Start(..) | Fault::Flush(_) | Fault::Slow(..)) {
             (0..clients).for_each(|client| oracle.disturb(client, node, now_us));
         }
@@ -78,7 +80,9 @@ impl Network<Nodes> {
                 self.counts.evictions += u64::from(times);
             }
             Fault::Flush(_) => {
-                (server.memory, server.changed.0, oracle.emptied_us) = (Memory::default(), true, Some(now_us));
+                server.memory = Memory::default();
+                server.changed.0 = true;
+                oracle.emptied_us = Some(now_us);
                 oracle.lose(node, now_us);
             }
             Fault::Full(_, is_full) => server.is_full = is_full,

@@ -132,7 +132,8 @@ impl Oracle {
         version: Version,
         began_us: Option<u64>,
     ) {
-        let (now_us, at_us) = (network.clock_us(), network.events.now_us());
+        let now_us = network.clock_us();
+        let at_us = network.events.now_us();
         if let Some(value) = value {
             self.ended_us.insert(value.to_vec(), at_us);
         }
@@ -300,7 +301,8 @@ impl Oracle {
 
     /// Checks a key after the final repair. `newest` is the newest version that any server held before it.
     pub(super) fn end(&mut self, network: &Network, key: &[u8], owners: &[usize], newest: Option<Version>) {
-        let (now_us, at_us) = (network.clock_us(), network.events.now_us());
+        let now_us = network.clock_us();
+        let at_us = network.events.now_us();
         let held = |server: &usize| held(network, *server, key).map(|held| held.header.version);
         let newest_held = owners.iter().map(held).max().flatten();
         // An expired value counts as absent, and servers may delete it at different times.

@@ -70,7 +70,8 @@ fn begin(seed: u64, workload: Workload) -> Result<(Scenario, u64), Violation> {
     } else {
         (1 + chance.below(12), 1)
     };
-    let (by_clock, ends) = (chance.below(3) * 500, chance.permille(300));
+    let by_clock = chance.below(3) * 500;
+    let ends = chance.permille(300);
     let pause_us = (5_000 + chance.below(100_000)) * quiet;
     let mut at_us = 100_000;
     while at_us < ends_us {
@@ -130,7 +131,8 @@ fn plan_fills(world: &Scenario, chance: &mut Chance, (clients, keys): (usize, u6
         0
     };
     for _ in 0..chance.below(2) * chance.below(16) {
-        let (key, at_us) = (key_of(chance.below(keys)), chance.below(ends_us));
+        let key = key_of(chance.below(keys));
+        let at_us = chance.below(ends_us);
         let longest_ms = [10, 600, 3_000][chance.below(3) as usize];
         let compute_ms = 1 + chance.below(longest_ms);
         let [filler, remover] = [(); 2].map(|()| chance.below(clients as u64) as usize);

@@ -38,7 +38,8 @@ impl Site for Nodes {
     }
 
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
-        let (clock_us, server) = (network.clock_us(), &mut network.nodes.all[message.connection.node]);
+        let clock_us = network.clock_us();
+        let server = &mut network.nodes.all[message.connection.node];
         Ok(message
             .requests
             .into_iter()

@@ -130,14 +130,15 @@ fn sum(
     verified: Option<(Header, i64)>,
     now_ms: u64,
 ) -> Result<Record<'static>, Record<'static>> {
-    let (mut header, mut number) = (counter.header, number_of(&counter.value).unwrap_or(0));
-    let (prefix, mut timestamp) = (
-        &counter.value[..counter.value.len() - COUNTER_TAIL_BYTES],
-        header.version.timestamp,
-    );
+    let mut header = counter.header;
+    let mut number = number_of(&counter.value).unwrap_or(0);
+    let prefix = &counter.value[..counter.value.len() - COUNTER_TAIL_BYTES];
+    let mut timestamp = header.version.timestamp;
     if let Some(held) = held {
-        let (old, has_value) = (held.header, !held.header.is_over(now_ms));
-        let (old_us, in_the_way) = (old.version.timestamp.get(), || Record::without_value(old));
+        let old = held.header;
+        let has_value = !held.header.is_over(now_ms);
+        let old_us = old.version.timestamp.get();
+        let in_the_way = || Record::without_value(old);
         // Stamps count halves of a microsecond, and a tombstone's is odd.
         let is_far_ahead = !has_value && old_us + u64::from(old.is_remove()) > timestamp.get() + AHEAD_MAX_MS * 1000;
         let is_later = old.version.timestamp >= timestamp;

@@ -34,7 +34,8 @@ impl Server {
 
     /// Moves one key of the migrating slots to `target`. Both servers invalidate it. Returns false if none is left.
     pub fn migrate_key(&mut self, target: &mut Self, keyspace: &Keyspace, is_migrating: impl Fn(Slot) -> bool) -> bool {
-        let (from, to) = (&mut self.memory, &mut target.memory);
+        let from = &mut self.memory;
+        let to = &mut target.memory;
         let has_name = |name: Vec<u8>| is_migrating(slot_of(&[&name]));
         if from.metadata.is_some() && has_name(keyspace.metadata(0).into()) {
             to.metadata = from.metadata.take();

@@ -146,7 +146,8 @@ impl Server {
 
     /// Evicts its metadata key and all hints.
     pub fn forget_others(&mut self) {
-        (self.memory.metadata, self.memory.hints) = (None, BTreeMap::new());
+        self.memory.metadata = None;
+        self.memory.hints = BTreeMap::new();
     }
 
     /// Evicts its metadata key, but keeps the hints.
@@ -295,7 +296,8 @@ impl Server {
             }
             Request::SetEpoch(number, epoch, quarantined_us) => {
                 let fields = &mut self.memory.metadata_mut(number).epoch;
-                (fields.stored, fields.quarantined_us) = (Some(epoch), quarantined_us);
+                fields.stored = Some(epoch);
+                fields.quarantined_us = quarantined_us;
             }
             Request::Mark(number) => self.memory.metadata_mut(number).epoch.watermark += 1,
             Request::Evictions => return Response::Number(Some(self.evictions)),
@@ -351,7 +353,9 @@ impl Server {
         let promoted_from = self.replication.and_then(|replication| replication.promoted_from);
         if promoted_from.is_some() && self.memory.metadata(0).and_then(|of| of.promoted_from) != promoted_from {
             let metadata = self.memory.metadata_mut(0);
-            (metadata.filled, metadata.life, metadata.promoted_from) = (None, None, promoted_from);
+            metadata.filled = None;
+            metadata.life = None;
+            metadata.promoted_from = promoted_from;
         }
         let metadata = self.memory.metadata.clone().unwrap_or_default();
         let missed = |&member_id: &MemberId| {
@@ -437,7 +441,8 @@ impl Server {
         };
         match subject {
             Subject::Own(run, member_id) if metadata.life == Some(ticket) => {
-                (metadata.filled, metadata.whole_since_s) = (Some((run, member_id)), now_ms / 1000);
+                metadata.filled = Some((run, member_id));
+                metadata.whole_since_s = now_ms / 1000;
             }
             Subject::Other(member_id) => {
                 if let Some((_, all)) = metadata

@@ -28,7 +28,8 @@ impl Server {
 
     /// Continues from a backup under the replication id `id`, and invalidates the keys that change.
     pub fn promote(&mut self, Backup { memory, replication }: Backup, id: u64) {
-        let (old, new) = (&self.memory.records, &memory.records);
+        let old = &self.memory.records;
+        let new = &memory.records;
         self.changed.1.extend(
             old.keys()
                 .chain(new.keys())
@@ -49,7 +50,8 @@ impl Server {
     pub fn start(&mut self, run: u64) {
         let started_empty =
             self.memory.records.is_empty() && self.memory.metadata.is_none() && self.memory.numbered.is_empty();
-        (self.run, self.is_up) = (run, true);
+        self.run = run;
+        self.is_up = true;
         self.replication = Some(Replication {
             id: run,
             started_empty,

@@ -48,14 +48,12 @@ impl Server {
         if put.by_clock && is_ahead(version) {
             return PutResult::Ahead;
         }
-        let (new, cleared) = (
-            put.record.header,
-            if put.uses_metadata {
-                self.cleared_here()
-            } else {
-                put.cleared
-            },
-        );
+        let new = put.record.header;
+        let cleared = if put.uses_metadata {
+            self.cleared_here()
+        } else {
+            put.cleared
+        };
         if let Some(cleared) = cleared {
             let is_late = put.only != Condition::Copy
                 && version <= cleared.version

@@ -21,7 +21,8 @@ impl Oracle {
 
     /// Whether nothing has gone wrong that a call for this key depends on.
     fn is_healthy(&self, call: Span, key: &[u8]) -> bool {
-        let (client, range) = (self.clients[call.client], self.range(key));
+        let client = self.clients[call.client];
+        let range = self.range(key);
         // A client that starts during a fault may find none of its seeds.
         let needed = if client.started_us > 0 { u64::MAX } else { range.shards };
         // After a migration and a failover, a stale node can redirect to a replica, and the call fails at once.

@@ -236,7 +236,9 @@ impl Oracle {
 
     pub(super) fn end_change(&mut self, number: u64, span: Span, outcome: Outcome, client_ms: u64, has_suspects: bool) {
         let entry = &mut self.history[number as usize];
-        (entry.span, entry.outcome, entry.returned_us) = (span, outcome, span.ended_us);
+        entry.span = span;
+        entry.outcome = outcome;
+        entry.returned_us = span.ended_us;
         if outcome == Outcome::Failed {
             entry.unseen_us = self.clients[span.client]
                 .fastest_us
@@ -246,14 +248,10 @@ impl Oracle {
                 .is_none_or(|at_us| span.began_us <= at_us + TIMEOUT_US);
         }
         entry.client_ms = entry.client_ms.min(client_ms);
-        let (change, keys) = (
-            entry.change,
-            entry.key.clone().map_or_else(|| self.keys.clone(), |key| vec![key]),
-        );
-        let (is_clear, keys) = (
-            change == Change::Clear,
-            keys.iter().map(Vec::as_slice).collect::<Vec<_>>(),
-        );
+        let change = entry.change;
+        let keys = entry.key.clone().map_or_else(|| self.keys.clone(), |key| vec![key]);
+        let is_clear = change == Change::Clear;
+        let keys = keys.iter().map(Vec::as_slice).collect::<Vec<_>>();
         // These results say that the key had no value. A touch also says so if no server answers.
         let is_added = (change, outcome) == (Change::Add, Outcome::Acknowledged);
         if is_added || (change, outcome) == (Change::Touch, Outcome::Rejected) && self.is_undisturbed() {
@@ -363,7 +361,9 @@ impl Oracle {
 
     /// Whether a read must reflect a change that had to be repeated from `from_us` on.
     fn is_repeated(&self, entry: &Entry, from_us: u64, read: Span, shards: u64, is_result: bool) -> bool {
-        let (change, reader, writer) = (entry.span, self.clients[read.client], self.clients[entry.span.client]);
+        let change = entry.span;
+        let reader = self.clients[read.client];
+        let writer = self.clients[entry.span.client];
         // A hit in the near cache may have been read this early.
         let fetched_us = read.began_us.saturating_sub(reader.staleness_us);
         // A failed change waits for its retry, and a client that connects or resumes meanwhile does not know of the outage.
