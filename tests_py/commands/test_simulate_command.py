@@ -24,6 +24,7 @@ ROWS = [
     "gets",
     "calls rejected",
     "evictions",
+    "recently used keys lost when full",
     "simulated time of nodes",
     "wall time",
     "seeds per second",
