@@ -9,8 +9,7 @@
 
 // `cluster` and `runtime` stay in the docs because `Cache` dereferences to `Cluster<Embedded>`.
 pub mod cluster;
-#[doc(hidden)]
-pub mod gossip;
+mod gossip;
 #[doc(hidden)]
 pub mod node;
 #[doc(hidden)]

@@ -41,8 +41,8 @@ pub struct Advice {
 }
 
 /// The odds of a probability: infinite for 1.
-fn odds(chance: f64) -> f64 {
-    chance / (1.0 - chance)
+fn odds(probability: f64) -> f64 {
+    probability / (1.0 - probability)
 }
 
 impl<R: Runtime> Cluster<R> {
@@ -54,47 +54,54 @@ impl<R: Runtime> Cluster<R> {
         self.advise_while(&mut || true)?.ok_or(Error::Closed)
     }
 
-    /// A cancellable [`Cluster::advise`]. Returns `None` when `go_on` returns false.
+    /// A cancellable [`Cluster::advise`]. Returns `None` when `should_continue` returns false.
     ///
     /// # Errors
     /// [`Error::Closed`].
-    pub fn advise_while(&self, go_on: ShouldContinue<'_>) -> Result<Option<Advice>, Error> {
-        let Some(gauges) = self.gauges_while(go_on)? else {
+    pub fn advise_while(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Advice>, Error> {
+        let Some(gauges) = self.gauges_while(should_continue)? else {
             return Ok(None);
         };
+
         let report = self.statistics();
-        let done = report.total;
-        let holds = report.holds;
-        let gets = done.hits + done.misses_in_all();
-        let curve = self.sample.curve(done.hits + done.puts, gets);
+        let activity = report.total;
+        let stored = report.holds;
+        let gets = activity.hits + activity.misses_in_all();
+        let curve = self.sample.curve(activity.hits + activity.puts, gets);
+
         // Estimate the bytes of distinct entries, without their replicas, that the nodes hold when they are full.
-        let of_one = if holds.entries == 0 {
+        let bytes_per_entry = if stored.entries == 0 {
             0.0
         } else {
-            let kept = (holds.key_bytes + holds.value_bytes) as f64 / holds.entries as f64;
-            entry_bytes(0, kept.round() as usize) as f64
+            let payload_bytes = (stored.key_bytes + stored.value_bytes) as f64 / stored.entries as f64;
+            entry_bytes(0, payload_bytes.round() as usize) as f64
         };
-        let room = gauges.keys as f64 * of_one * holds.bytes_max as f64 / (holds.bytes_used.max(1)) as f64;
+        let distinct_bytes =
+            gauges.keys as f64 * bytes_per_entry * stored.bytes_max as f64 / (stored.bytes_used.max(1)) as f64;
+
         // Smaller nodes have fewer partitions, but their vectors take a larger part of them.
         let partitions = |times: f64| {
             let node_bytes = (self.config.bytes_of_a_node() as f64 * times) as u64;
             f64::from(partition_count(self.config.nodes(), self.config.replicas(), node_bytes))
         };
-        let clocks = |times: f64| holds.vector_bytes as f64 * partitions(times) / partitions(1.0);
-        let for_entries = |times: f64| (holds.bytes_max as f64 * times - clocks(times)).max(0.0);
-        let said = |times: f64| curve.hit_rate((room * for_entries(times) / for_entries(1.0).max(1.0)) as u64);
+        let vector_bytes = |times: f64| stored.vector_bytes as f64 * partitions(times) / partitions(1.0);
+        let entry_capacity = |times: f64| (stored.bytes_max as f64 * times - vector_bytes(times)).max(0.0);
+        let predicted =
+            |times: f64| curve.hit_rate((distinct_bytes * entry_capacity(times) / entry_capacity(1.0).max(1.0)) as u64);
+
         // Calibrate at the current size: a sample with too many popular keys is biased at all sizes.
-        let off = odds(said(1.0)) / odds(done.hit_rate());
-        let off = if off.is_finite() && off > 0.0 { off } else { 1.0 };
+        let bias = odds(predicted(1.0)) / odds(activity.hit_rate());
+        let bias = if bias.is_finite() && bias > 0.0 { bias } else { 1.0 };
+
         let size = |times: f64| Size {
             times,
-            bytes: (holds.bytes_max as f64 * times) as u64,
-            hit_rate: 1.0 - 1.0 / (1.0 + odds(said(times)) / off),
+            bytes: (stored.bytes_max as f64 * times) as u64,
+            hit_rate: 1.0 - 1.0 / (1.0 + odds(predicted(times)) / bias),
         };
         let sizes = SIZES.map(size).to_vec();
         Ok(Some(Advice {
             sizes,
-            hit_rate: done.hit_rate(),
+            hit_rate: activity.hit_rate(),
             gets,
             watched: curve.watched(),
         }))

@@ -1,27 +1,33 @@
 //! The anti-entropy exchange between two nodes, as a state machine without I/O. `rounds.rs` and the simulator drive it:
 //! it yields the next request and consumes the reply.
 //! ```text
-//!   start --Digest-----> asker        its version vector fingerprint of each partition
-//!         --Compare--> answerer     16 bytes each way when the vectors are equal   --InSync--> asker, done
-//!         for each partition that differs, first one way, then the other:
-//!         --Begin----> puller       the pull's id and the version vector
-//!         --Pull-----> other        a chunk of the writes that the puller lacks
-//!         --Apply----> puller       applies it; then the next chunk
-//!         at the end, if an audit is included:
-//!         --Brief----> asker        fingerprints of the partitions that are due
-//!         --CompareBriefs--> answerer   equal?  if not, page by page:
-//!         --List-----> asker        key hashes and versions
-//!         --Audit----> answerer     any newer or older version?   --Redot-> asker
-//!         --Audited--> asker        records the progress
+//!   Digest            -> initiator   its version vector fingerprint of each partition
+//!   Compare           -> partner     16 bytes each way when the vectors are equal
+//!   InSync            -> initiator   for the partitions that are equal
+//!
+//!   for each partition that differs, first one way, then the other:
+//!   BeginPull         -> puller      the pull's id and the version vector
+//!   Pull              -> the other   a chunk of the writes that the puller lacks
+//!   Apply             -> puller      applies it; then the next chunk
+//!
+//!   at the end, if an audit is included:
+//!   Summarize         -> initiator   fingerprints of the partitions that are due
+//!   CompareSummaries  -> partner     equal? If not, page by page:
+//!     List            -> initiator   key hashes and versions
+//!     Audit           -> partner     any newer or older version?
+//!     Redot           -> initiator   repairs the keys that are older on the partner
+//!   Audited           -> initiator   records the progress
 //! ```
 //! Invariant: each step is self-contained. If a message is lost or a node fails, the exchange ends with nothing half
 //! done, and the next round starts over.
 
-use crate::gossip::Topics;
-use crate::protocol::anti_entropy::{Begun, Brief, Compared, Delta, Listing, Older};
+use crate::gossip::Comparison;
+use crate::protocol::anti_entropy::{
+    AuditResult, Delta, Listing, OutdatedKeys, PartitionSummary, PullStart, VectorDigest,
+};
 use crate::protocol::version_vector::VersionVector;
 use crate::protocol::{Peer, Reply, Request};
-use crate::runtime::Unreached;
+use crate::runtime::SendError;
 use dcc_core::model::ids::PartitionId;
 use dcc_core::telemetry::stats::SyncReport;
 use std::borrow::Cow;
@@ -34,23 +40,25 @@ const LISTED_MAX: usize = 256 * 1024;
 
 /// Anti-entropy between one node and another.
 pub struct AntiEntropy {
-    asker: Peer,
-    answerer: Peer,
-    /// The partitions that the answerer pulls once the asker has finished its pulls.
-    back: Vec<PartitionId>,
+    initiator: Peer,
+    partner: Peer,
+    /// The partitions that the partner pulls once the initiator has finished its pulls.
+    reverse_pulls: Vec<PartitionId>,
     /// The node that is pulling now.
     puller: Peer,
     shared: Vec<PartitionId>,
-    topics: Topics,
+    comparison: Comparison,
     stage: Stage,
-    /// The membership epochs of the asker at its digest, and of the answerer at the comparison.
-    epochs: (u64, u64),
+    /// The initiator's membership epoch at its digest.
+    initiator_epoch: u64,
+    /// The partner's membership epoch at the comparison.
+    partner_epoch: u64,
     /// Whether the exchange ends with an audit.
-    audits: bool,
+    includes_audit: bool,
     chunk_bytes: usize,
     pull: Option<Pull>,
-    audit: Audits,
-    moved: SyncReport,
+    audit: AuditProgress,
+    transferred: SyncReport,
 }
 
 #[derive(Debug)]
@@ -58,25 +66,25 @@ enum Stage {
     Digest,
     Compare,
     InSync,
-    Begin(PartitionId),
+    BeginPull(PartitionId),
     Pull,
     Apply(Box<Delta>),
-    Brief(PartitionId),
-    CompareBriefs(Vec<Brief>),
+    Summarize(PartitionId),
+    CompareSummaries(Vec<PartitionSummary>),
     List,
     Audit(Box<Listing>),
-    Redot(Older),
+    Redot(OutdatedKeys),
     Audited,
     Done,
 }
 
 /// The progress of an audit.
 #[derive(Debug, Default)]
-struct Audits {
-    /// The partitions whose contents differ. The last one is listed first, from page `part` on.
-    differ: Vec<Brief>,
-    part: u32,
-    is_last_part: bool,
+struct AuditProgress {
+    /// The partitions whose contents differ. The last one is listed first, from `page` on.
+    differing: Vec<PartitionSummary>,
+    page: u32,
+    is_last_page: bool,
     /// Every page of that partition so far could be repaired.
     redotted: bool,
     /// The finished partitions, each with its audit trigger.
@@ -84,299 +92,281 @@ struct Audits {
     /// The partition to resume at.
     next: Option<PartitionId>,
     /// How many keys were listed.
-    listed: usize,
+    listed_keys: usize,
 }
 
 /// A pull of one partition in progress.
 struct Pull {
     id: PartitionId,
-    begun: Begun,
+    pull_start: PullStart,
     after: Option<u64>,
-    /// The responder's vectors, epoch and sync state at the first chunk. A write that reaches it between two chunks may
-    /// sort before the cursor, so only this state is known to be complete at the last chunk.
-    seen_at_first: Option<(VersionVector, VersionVector, u64, bool)>,
+    /// The responder's state at the first chunk. A write that reaches it between two chunks may sort before the cursor,
+    /// so only this state is known to be complete at the last chunk.
+    first_chunk_state: Option<ResponderState>,
+}
+
+/// The replication state that comes with each chunk of a pull.
+#[derive(Clone)]
+struct ResponderState {
+    vector: VersionVector,
+    stable: VersionVector,
+    epoch: u64,
+    synced: bool,
 }
 
 impl AntiEntropy {
     /// Starts an exchange for the partitions that both nodes hold.
-    pub fn new(asker: Peer, answerer: Peer, shared: &[PartitionId]) -> Self {
+    pub fn new(initiator: Peer, partner: Peer, shared: &[PartitionId]) -> Self {
         Self {
-            asker,
-            answerer,
-            back: Vec::new(),
-            puller: asker,
+            initiator,
+            partner,
+            reverse_pulls: Vec::new(),
+            puller: initiator,
             shared: shared.to_vec(),
-            topics: Topics::default(),
+            comparison: Comparison::default(),
             stage: Stage::Digest,
-            epochs: (0, 0),
-            audits: false,
+            initiator_epoch: 0,
+            partner_epoch: 0,
+            includes_audit: false,
             chunk_bytes: CHUNK_BYTES,
             pull: None,
-            audit: Audits::default(),
-            moved: SyncReport::default(),
+            audit: AuditProgress::default(),
+            transferred: SyncReport::default(),
         }
     }
 
     /// Adds an audit at the end, which runs if the pulls succeed.
     pub const fn with_audit(mut self) -> Self {
-        self.audits = true;
+        self.includes_audit = true;
         self
     }
 
     /// Sets the chunk size in bytes. The default is 256 KiB.
-    pub const fn in_chunks_of(mut self, bytes: usize) -> Self {
+    pub const fn with_chunk_bytes(mut self, bytes: usize) -> Self {
         self.chunk_bytes = bytes;
         self
     }
 
     /// The node that started the exchange.
-    pub const fn asker(&self) -> Peer {
-        self.asker
+    pub const fn initiator(&self) -> Peer {
+        self.initiator
     }
 
     /// The items and bytes transferred so far.
-    pub const fn moved(&self) -> SyncReport {
-        self.moved
+    pub const fn transferred(&self) -> SyncReport {
+        self.transferred
     }
 
     /// The next request to send; `None` when the exchange has ended.
     #[expect(clippy::should_implement_trait, reason = "the request borrows from the exchange")]
     pub fn next(&mut self) -> Option<(Peer, Request<'_>)> {
-        let other = if self.puller == self.asker {
-            self.answerer
-        } else {
-            self.asker
-        };
+        self.transferred.bytes += self.request_bytes() as u64;
+        Some((self.recipient(), self.request()?))
+    }
+
+    /// The node that receives the current stage's request.
+    fn recipient(&self) -> Peer {
+        match self.stage {
+            Stage::BeginPull(_) | Stage::Apply(_) => self.puller,
+            Stage::Pull if self.puller == self.initiator => self.partner,
+            Stage::Compare | Stage::CompareSummaries(_) | Stage::Audit(_) => self.partner,
+            _ => self.initiator,
+        }
+    }
+
+    /// The bytes that pass between the two nodes for the current stage's request.
+    fn request_bytes(&self) -> usize {
+        match &self.stage {
+            Stage::Compare => 32,
+            Stage::Pull => self
+                .pull
+                .as_ref()
+                .map_or(0, |pull| pull.pull_start.vector.message_bytes()),
+            Stage::CompareSummaries(summaries) => PartitionSummary::MESSAGE_BYTES * summaries.len(),
+            Stage::Audit(listing) => listing.message_bytes(),
+            Stage::Redot(older) => older.vector.message_bytes() + 16 * older.keys.len(),
+            _ => 0,
+        }
+    }
+
+    fn request(&self) -> Option<Request<'_>> {
         Some(match &self.stage {
-            Stage::Digest => (
-                self.asker,
-                Request::Digest {
-                    partitions: Cow::Borrowed(&self.shared),
-                },
-            ),
-            Stage::Compare => {
-                self.moved.bytes += 32;
-                let from = self.asker;
-                let epoch = self.epochs.0;
-                let fingerprint = self.topics.fingerprint();
-                let partitions = Cow::Borrowed(&self.topics.compare[..]);
-                (
-                    self.answerer,
-                    Request::Compare {
-                        from,
-                        partitions,
-                        fingerprint,
-                        epoch,
-                    },
-                )
-            }
-            Stage::InSync => {
-                let with = self.answerer;
-                let epoch = self.epochs.1;
-                let prints = self.topics.prints(&self.topics.agreed);
-                let partitions = Cow::Borrowed(&self.topics.agreed[..]);
-                (
-                    self.asker,
-                    Request::InSync {
-                        with,
-                        partitions,
-                        prints,
-                        epoch,
-                    },
-                )
-            }
-            Stage::Begin(partition) => (self.puller, Request::Begin { partition: *partition }),
+            Stage::Digest => Request::Digest {
+                partitions: Cow::Borrowed(&self.shared),
+            },
+            Stage::Compare => Request::Compare {
+                from: self.initiator,
+                partitions: Cow::Borrowed(&self.comparison.partitions),
+                fingerprint: self.comparison.fingerprint(),
+                epoch: self.initiator_epoch,
+            },
+            Stage::InSync => Request::InSync {
+                with: self.partner,
+                partitions: Cow::Borrowed(&self.comparison.matching),
+                fingerprints: self.comparison.fingerprints(&self.comparison.matching),
+                epoch: self.partner_epoch,
+            },
+
+            Stage::BeginPull(partition) => Request::BeginPull { partition: *partition },
             Stage::Pull => {
-                let Pull {
-                    id: partition,
-                    begun: Begun { ticket, vector, epoch },
-                    after,
-                    ..
-                } = self.pull.as_ref()?;
-                self.moved.bytes += vector.message_bytes() as u64;
-                let vector = Cow::Borrowed(vector);
-                let from = self.puller;
-                let partition = *partition;
-                let ticket = *ticket;
-                let epoch = *epoch;
-                let after = *after;
-                let chunk_bytes = self.chunk_bytes;
-                (
-                    other,
-                    Request::Pull {
-                        from,
-                        partition,
-                        ticket,
-                        vector,
-                        epoch,
-                        after,
-                        chunk_bytes,
-                    },
-                )
+                let pull = self.pull.as_ref()?;
+                Request::Pull {
+                    from: self.puller,
+                    partition: pull.id,
+                    pull_id: pull.pull_start.pull_id,
+                    vector: Cow::Borrowed(&pull.pull_start.vector),
+                    epoch: pull.pull_start.epoch,
+                    after: pull.after,
+                    chunk_bytes: self.chunk_bytes,
+                }
             }
-            Stage::Apply(delta) => (
-                self.puller,
-                Request::Apply {
-                    partition: self.pull.as_ref()?.id,
-                    delta: Cow::Borrowed(delta),
-                },
-            ),
-            Stage::Brief(from) => {
+            Stage::Apply(delta) => Request::Apply {
+                partition: self.pull.as_ref()?.id,
+                delta: Cow::Borrowed(delta),
+            },
+
+            Stage::Summarize(from) => {
                 let first = self.shared.iter().position(|id| id == from).unwrap_or_default();
-                let partitions = Cow::Borrowed(&self.shared[first..]);
-                (
-                    self.asker,
-                    Request::Brief {
-                        with: self.answerer.node,
-                        partitions,
-                    },
-                )
+                Request::Summarize {
+                    with: self.partner.node,
+                    partitions: Cow::Borrowed(&self.shared[first..]),
+                }
             }
-            Stage::CompareBriefs(briefs) => {
-                self.moved.bytes += (Brief::MESSAGE_BYTES * briefs.len()) as u64;
-                (
-                    self.answerer,
-                    Request::CompareBriefs {
-                        from: self.asker.node,
-                        briefs: Cow::Borrowed(briefs),
-                    },
-                )
-            }
-            Stage::List => {
-                let partition = self.audit.differ.last()?.partition;
-                (
-                    self.asker,
-                    Request::List {
-                        partition,
-                        part: self.audit.part,
-                    },
-                )
-            }
-            Stage::Audit(listing) => {
-                self.moved.bytes += listing.message_bytes() as u64;
-                (
-                    self.answerer,
-                    Request::Audit {
-                        listing: Cow::Borrowed(listing),
-                    },
-                )
-            }
-            Stage::Redot(older) => {
-                self.moved.bytes += (older.vector.message_bytes() + 16 * older.keys.len()) as u64;
-                let partition = self.audit.differ.last()?.partition;
-                (
-                    self.asker,
-                    Request::Redot {
-                        partition,
-                        older: Cow::Borrowed(older),
-                    },
-                )
-            }
-            Stage::Audited => (
-                self.asker,
-                Request::Audited {
-                    with: self.answerer.node,
-                    done: Cow::Borrowed(&self.audit.done),
-                },
-            ),
+            Stage::CompareSummaries(summaries) => Request::CompareSummaries {
+                from: self.initiator.node,
+                summaries: Cow::Borrowed(summaries),
+            },
+            Stage::List => Request::List {
+                partition: self.audit.differing.last()?.partition,
+                page: self.audit.page,
+            },
+            Stage::Audit(listing) => Request::Audit {
+                listing: Cow::Borrowed(listing),
+            },
+            Stage::Redot(older) => Request::Redot {
+                partition: self.audit.differing.last()?.partition,
+                older: Cow::Borrowed(older),
+            },
+            Stage::Audited => Request::Audited {
+                with: self.partner.node,
+                done: Cow::Borrowed(&self.audit.done),
+            },
+
             Stage::Done => return None,
         })
     }
 
     /// Consumes the reply to the last request, or its failure.
-    pub fn reply(&mut self, reply: Result<Reply, Unreached>) {
+    pub fn reply(&mut self, reply: Result<Reply, SendError>) {
         let stage = std::mem::replace(&mut self.stage, Stage::Done);
         self.stage = match (stage, reply) {
             (Stage::Digest, Ok(Reply::Digests { vectors, epoch })) => {
-                self.epochs.0 = epoch;
-                self.topics = Topics::new(&self.shared, vectors);
+                self.initiator_epoch = epoch;
+                self.comparison = Comparison::new(&self.shared, vectors);
                 Stage::Compare
             }
-            (Stage::Compare, Ok(Reply::Compared { prints, epoch })) => {
-                self.epochs.1 = epoch;
-                match prints {
-                    None => self.topics.agree(),
-                    Some(theirs) => {
-                        self.moved.bytes += 8 * theirs.len() as u64;
-                        self.topics.differ(&theirs);
-                        self.back = self.topics.pull.clone();
-                    }
-                }
-                if self.topics.agreed.is_empty() {
-                    self.next_pull()
-                } else {
-                    Stage::InSync
-                }
+            (Stage::Compare, Ok(Reply::Compared { fingerprints, epoch })) => {
+                self.partner_epoch = epoch;
+                self.on_compared(fingerprints)
             }
             (Stage::InSync, Ok(_)) => self.next_pull(),
-            (Stage::Begin(id), Ok(Reply::Begun(Some(begun)))) => {
+
+            (Stage::BeginPull(id), Ok(Reply::PullStart(Some(pull_start)))) => {
                 self.pull = Some(Pull {
                     id,
-                    begun,
+                    pull_start,
                     after: None,
-                    seen_at_first: None,
+                    first_chunk_state: None,
                 });
                 Stage::Pull
             }
-            (Stage::Begin(_), Ok(Reply::Begun(None))) => self.next_pull(),
-            (Stage::Pull, Ok(Reply::Delta(delta))) => self.answered(delta),
-            (Stage::Apply(delta), Ok(Reply::Applied(true))) => self.go_on(&delta),
+            (Stage::BeginPull(_), Ok(Reply::PullStart(None))) => self.next_pull(),
+            (Stage::Pull, Ok(Reply::Delta(delta))) => self.on_delta(delta),
+            (Stage::Apply(delta), Ok(Reply::Applied(true))) => self.next_chunk(&delta),
             // An outdated delta is requested again in the next round.
             (Stage::Apply(_), Ok(Reply::Applied(false))) => self.next_pull(),
-            (Stage::Brief(_), Ok(Reply::Briefs(Some((briefs, next))))) => {
+
+            (Stage::Summarize(_), Ok(Reply::Summaries(Some((summaries, next))))) => {
                 self.audit.next = next;
-                Stage::CompareBriefs(briefs)
+                Stage::CompareSummaries(summaries)
             }
-            (Stage::CompareBriefs(briefs), Ok(Reply::BriefsCompared(answers))) => {
-                for (brief, answer) in briefs.into_iter().zip(answers) {
-                    match answer {
-                        Compared::Same => self.audit.done.push((brief.partition, brief.due)),
-                        Compared::Differ => self.audit.differ.push(brief),
-                        Compared::NotNow => {}
+            (Stage::CompareSummaries(summaries), Ok(Reply::SummariesCompared(results))) => {
+                for (summary, result) in summaries.into_iter().zip(results) {
+                    match result {
+                        AuditResult::Same => self.audit.done.push((summary.partition, summary.trigger)),
+                        AuditResult::Differ => self.audit.differing.push(summary),
+                        AuditResult::Postponed => {}
                     }
                 }
                 self.next_listing()
             }
             (Stage::List, Ok(Reply::Listed(Some(listing)))) => {
-                self.audit.listed += listing.held.len();
-                self.audit.is_last_part = listing.is_last;
+                self.audit.listed_keys += listing.versions.len();
+                self.audit.is_last_page = listing.is_last;
                 Stage::Audit(listing)
             }
-            (Stage::Audit(_), Ok(Reply::Older(older))) if older.keys.is_empty() => self.listed(!older.again),
-            (Stage::Audit(_), Ok(Reply::Older(older))) => Stage::Redot(older),
-            (Stage::Redot(_), Ok(Reply::Redotted(redotted))) => self.listed(redotted),
+            (Stage::Audit(_), Ok(Reply::OutdatedKeys(older))) if older.keys.is_empty() => {
+                self.next_page(!older.must_repeat)
+            }
+            (Stage::Audit(_), Ok(Reply::OutdatedKeys(older))) => Stage::Redot(older),
+            (Stage::Redot(_), Ok(Reply::Redotted(redotted))) => self.next_page(redotted),
             (Stage::Audited, Ok(_)) => {
                 self.audit.done.clear();
-                match self.audit.next.take().filter(|_| self.audit.listed < LISTED_MAX) {
-                    Some(next) => Stage::Brief(next),
+                match self.audit.next.take().filter(|_| self.audit.listed_keys < LISTED_MAX) {
+                    Some(next) => Stage::Summarize(next),
                     None => Stage::Done,
                 }
             }
+
             _ => Stage::Done,
         };
     }
 
-    fn answered(&mut self, mut delta: Box<Delta>) -> Stage {
-        self.moved.items += delta.items.len() as u64;
-        self.moved.bytes +=
-            (delta.items.message_bytes() + delta.vector.message_bytes() + delta.stable.message_bytes()) as u64;
-        let Some(pull) = &mut self.pull else { return Stage::Done };
-        // A responder that has seen all of the puller's writes need not pull back.
-        if self.puller == self.asker && delta.next.is_none() && delta.vector.covers(&pull.begun.vector) {
-            self.back.retain(|&id| id != pull.id);
+    /// Continues after the comparison. `digests` are the partner's, unless they all matched.
+    fn on_compared(&mut self, digests: Option<Vec<VectorDigest>>) -> Stage {
+        match digests {
+            None => self.comparison.all_matched(),
+            Some(theirs) => {
+                self.transferred.bytes += 8 * theirs.len() as u64;
+                self.comparison.compare_with(&theirs);
+                self.reverse_pulls = self.comparison.pull.clone();
+            }
         }
-        let seen = (
-            std::mem::take(&mut delta.vector),
-            std::mem::take(&mut delta.stable),
-            delta.epoch,
-            delta.synced,
-        );
-        (delta.vector, delta.stable, delta.epoch, delta.synced) = pull.seen_at_first.get_or_insert(seen).clone();
+
+        if self.comparison.matching.is_empty() {
+            self.next_pull()
+        } else {
+            Stage::InSync
+        }
+    }
+
+    fn on_delta(&mut self, mut delta: Box<Delta>) -> Stage {
+        self.transferred.items += delta.items.len() as u64;
+        let bytes = delta.items.message_bytes() + delta.vector.message_bytes() + delta.stable.message_bytes();
+        self.transferred.bytes += bytes as u64;
+        let Some(pull) = &mut self.pull else { return Stage::Done };
+
+        // A responder that has seen all of the puller's writes need not pull back.
+        if self.puller == self.initiator && delta.next.is_none() && delta.vector.covers(&pull.pull_start.vector) {
+            self.reverse_pulls.retain(|&id| id != pull.id);
+        }
+
+        let state = ResponderState {
+            vector: std::mem::take(&mut delta.vector),
+            stable: std::mem::take(&mut delta.stable),
+            epoch: delta.epoch,
+            synced: delta.synced,
+        };
+        let first = pull.first_chunk_state.get_or_insert(state).clone();
+        delta.vector = first.vector;
+        delta.stable = first.stable;
+        delta.epoch = first.epoch;
+        delta.synced = first.synced;
         Stage::Apply(delta)
     }
 
     /// Continues with the next chunk, or the next partition.
-    fn go_on(&mut self, delta: &Delta) -> Stage {
+    fn next_chunk(&mut self, delta: &Delta) -> Stage {
         match (delta.next, &mut self.pull) {
             (Some(next), Some(pull)) => {
                 pull.after = Some(next);
@@ -388,24 +378,26 @@ impl AntiEntropy {
 
     fn next_pull(&mut self) -> Stage {
         self.pull = None;
-        if self.topics.pull.is_empty() && self.puller == self.asker && !self.back.is_empty() {
-            self.puller = self.answerer;
-            self.topics.pull = std::mem::take(&mut self.back);
+        if self.comparison.pull.is_empty() && self.puller == self.initiator && !self.reverse_pulls.is_empty() {
+            self.puller = self.partner;
+            self.comparison.pull = std::mem::take(&mut self.reverse_pulls);
         }
-        match self.topics.pull.pop() {
-            Some(id) => Stage::Begin(id),
-            None if std::mem::take(&mut self.audits) => {
-                self.shared.first().map_or(Stage::Done, |&first| Stage::Brief(first))
-            }
+
+        match self.comparison.pull.pop() {
+            Some(id) => Stage::BeginPull(id),
+            None if std::mem::take(&mut self.includes_audit) => self
+                .shared
+                .first()
+                .map_or(Stage::Done, |&first| Stage::Summarize(first)),
             None => Stage::Done,
         }
     }
 
-    /// Continues with the next partition to list. When none is left, the asker records the progress.
+    /// Continues with the next partition to list. When none is left, the initiator records the progress.
     fn next_listing(&mut self) -> Stage {
-        self.audit.part = 0;
+        self.audit.page = 0;
         self.audit.redotted = true;
-        if self.audit.differ.is_empty() {
+        if self.audit.differing.is_empty() {
             Stage::Audited
         } else {
             Stage::List
@@ -413,14 +405,17 @@ impl AntiEntropy {
     }
 
     /// Continues after an audited page, with the next page or the next partition.
-    fn listed(&mut self, redotted: bool) -> Stage {
+    fn next_page(&mut self, redotted: bool) -> Stage {
         self.audit.redotted &= redotted;
-        if !self.audit.is_last_part {
-            self.audit.part += 1;
+        if !self.audit.is_last_page {
+            self.audit.page += 1;
             return Stage::List;
         }
-        if let Some(brief) = self.audit.differ.pop().filter(|_| self.audit.redotted) {
-            self.audit.done.push((brief.partition, brief.due));
+
+        if let Some(summary) = self.audit.differing.pop()
+            && self.audit.redotted
+        {
+            self.audit.done.push((summary.partition, summary.trigger));
         }
         self.next_listing()
     }

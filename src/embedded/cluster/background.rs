@@ -26,9 +26,9 @@ const TRAINING_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) type Training<R> = Box<dyn Fn(&Cluster<R>) + Send + Sync>;
 
 /// A background thread and its shutdown signal.
-pub(super) struct Background {
+pub(super) struct BackgroundThread {
     /// Dropping it ends the thread's wait.
-    end: Sender<()>,
+    shutdown: Sender<()>,
     thread: JoinHandle<()>,
 }
 
@@ -39,7 +39,7 @@ impl<R: Runtime + 'static> Cluster<R> {
         let Some(interval) = self.config().interval() else {
             return;
         };
-        self.repeat("gossip", interval, |cluster| {
+        self.spawn_periodic("gossip", interval, |cluster| {
             if cluster.pulling.load(Ordering::Relaxed) == 0 {
                 cluster.round();
             }
@@ -51,7 +51,7 @@ impl<R: Runtime + 'static> Cluster<R> {
     /// it once.
     pub fn start_training(self: &Arc<Self>, train_if_due: impl Fn(&Self) + Send + Sync + 'static) {
         match self.config().interval() {
-            Some(_) => self.repeat("studies", TRAINING_INTERVAL, train_if_due),
+            Some(_) => self.spawn_periodic("studies", TRAINING_INTERVAL, train_if_due),
             // If a callback is already set, it serves as well as this one.
             None => drop(self.train_if_due.set(Box::new(train_if_due))),
         }
@@ -59,18 +59,23 @@ impl<R: Runtime + 'static> Cluster<R> {
 
     /// Runs `work` repeatedly on a new thread, with `pause` between runs, until the cache is closed or dropped. Closing
     /// waits for the current run. If the thread cannot be started, a warning is logged and `work` never runs.
-    fn repeat(self: &Arc<Self>, name: &str, pause: Duration, work: impl Fn(&Self) + Send + 'static) {
-        let (end, ended) = channel();
+    fn spawn_periodic(self: &Arc<Self>, name: &str, pause: Duration, work: impl Fn(&Self) + Send + 'static) {
+        let (shutdown, shutdown_signal) = channel();
         let cluster = Arc::downgrade(self);
         let run = move || {
-            while matches!(ended.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) && tick(&cluster, &work) {}
+            while shutdown_signal.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+                if !tick(&cluster, &work) {
+                    break;
+                }
+            }
         };
+
         match begin(format!("cache-{name}"), run) {
             Ok(thread) => {
-                self.background.lock().push(Background { end, thread });
+                self.background.lock().push(BackgroundThread { shutdown, thread });
                 // A thread that ticks this often keeps the time current for all nodes.
                 if pause <= TRAINING_INTERVAL {
-                    self.has_no_tick.store(false, Ordering::Relaxed);
+                    self.has_no_ticker.store(false, Ordering::Relaxed);
                 }
             }
             Err(error) => log::warn!(target: LOG_TARGET, "cannot start the background thread for {name}: {error}"),
@@ -89,29 +94,36 @@ impl<R: Runtime> Cluster<R> {
     /// Closes the cache, and waits for its services and for background work in progress. Gossip stops, and every later
     /// call fails with [`Error::Closed`](dcc_core::model::error::Error::Closed).
     pub fn close(&self) {
-        for thread in self.tell_to_end() {
+        for thread in self.signal_shutdown() {
             join(thread);
         }
         self.services.end();
+
         // Free the memory now, even if references to the cache remain.
         let nodes: Vec<NodeId> = self.view().members().map(|member| member.peer.node).collect();
-        nodes.into_iter().for_each(|node| drop(self.stop(node)));
+        for node in nodes {
+            self.stop(node);
+        }
         shortage::give_back();
     }
 
     /// Like [`Cluster::close`], but does not wait for the background threads.
     pub fn close_soon(&self) {
-        drop(self.tell_to_end());
+        drop(self.signal_shutdown());
         self.services.end();
     }
 
     /// Signals all threads to stop, before any is joined.
-    fn tell_to_end(&self) -> Vec<JoinHandle<()>> {
+    fn signal_shutdown(&self) -> Vec<JoinHandle<()>> {
         self.closed.store(true, Ordering::SeqCst);
         self.events.close();
+
         let background = std::mem::take(&mut *self.background.lock());
-        let (ends, threads): (Vec<_>, Vec<_>) = background.into_iter().map(|one| (one.end, one.thread)).unzip();
-        drop(ends);
+        let mut threads = Vec::new();
+        for BackgroundThread { shutdown, thread } in background {
+            drop(shutdown);
+            threads.push(thread);
+        }
         threads
     }
 }
@@ -119,7 +131,7 @@ impl<R: Runtime> Cluster<R> {
 /// Runs `work` once; false when the cluster is dropped or closed.
 fn tick<R: Runtime>(cluster: &Weak<Cluster<R>>, work: &impl Fn(&Cluster<R>)) -> bool {
     let Some(cluster) = cluster.upgrade() else { return false };
-    cluster.tell_time();
+    cluster.update_time();
     work(&cluster);
     !cluster.is_closed()
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Cluster;
-use super::view::{Member, State};
-use crate::protocol::Peer;
+use super::view::State;
+use crate::node::Node;
 use crate::runtime::Runtime;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock;
@@ -33,49 +33,52 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::Closed`]; nothing was done.
     pub fn clear_and_count(&self) -> Result<u64, Error> {
-        let changes = self.changes.lock();
+        let membership_guard = self.membership_lock.lock();
         self.check_open()?;
+
         // Nodes that start from now on receive this timestamp.
         self.cleared_us.store(hybrid_clock::now().get(), Ordering::Relaxed);
         let before = self.view();
-        let mut old = Vec::new();
+        let mut old_nodes = Vec::new();
+
         // Messages in flight address ended incarnations, and the new ones are not published until all have started. So
         // no old write reaches a new node.
         let next = before.with_members(|members| {
-            for member in members
-                .iter_mut()
-                .flatten()
-                .filter(|member| member.state != State::Failed)
-            {
-                let Member {
-                    peer: Peer { node, .. },
-                    bytes_max,
-                    ..
-                } = *member;
-                old.extend(self.stop(node));
-                member.peer.incarnation = self.start(node, bytes_max, before.partitions());
+            for member in members.iter_mut().flatten() {
+                if member.state != State::Failed {
+                    let node = member.peer.node;
+                    old_nodes.extend(self.stop(node));
+                    member.peer.incarnation = self.start(node, member.bytes_max, before.partitions());
+                }
             }
         });
+
         // Every node is new, so none has missed a write.
-        self.introduce(None, &next);
+        self.announce_view(None, &next);
         self.routes.publish(&next);
         self.view.store(Arc::new(next));
-        drop(changes);
+        drop(membership_guard);
+
         let now_ms = self.runtime.now_ms();
         let mut counts = vec![0; usize::from(before.partitions())];
-        for node in old {
+        for node in old_nodes {
             for (partition, count) in node.live_counts(now_ms) {
                 counts[usize::from(partition)] = count.max(counts[usize::from(partition)]);
             }
-            let bytes = node.bytes_held() as u64;
-            let waiting = Arc::clone(&self.bytes_to_free);
-            waiting.fetch_add(bytes, Ordering::Relaxed);
-            workers::beside(move || {
-                drop(node);
-                shortage::give_back();
-                waiting.fetch_sub(bytes, Ordering::Relaxed);
-            });
+            self.free_in_background(node);
         }
         Ok(counts.iter().sum())
+    }
+
+    fn free_in_background(&self, node: Node) {
+        let bytes = node.bytes_held() as u64;
+        let bytes_to_free = Arc::clone(&self.bytes_to_free);
+        bytes_to_free.fetch_add(bytes, Ordering::Relaxed);
+
+        workers::beside(move || {
+            drop(node);
+            shortage::give_back();
+            bytes_to_free.fetch_sub(bytes, Ordering::Relaxed);
+        });
     }
 }

@@ -19,26 +19,27 @@ use dcc_core::system::shortage;
 use dcc_core::system::workers;
 
 /// Removes per step: a few milliseconds of work.
-const REMOVES_A_STEP: usize = 8192;
+const REMOVES_PER_STEP: usize = 8192;
 /// The smallest batch of removes that one core takes.
-const REMOVES_AT_A_TIME: usize = 256;
+const REMOVES_PER_TASK_MIN: usize = 256;
 
 impl<R: Runtime> Cluster<R> {
     /// Removes every key whose timestamp is not newer than this one, and leaves a tombstone, as a remove of each would.
-    pub fn clear_older(&self, timestamp: Timestamp, go_on: ShouldContinue<'_>) -> Cleared {
+    pub fn clear_older(&self, timestamp: Timestamp, should_continue: ShouldContinue<'_>) -> Cleared {
         let mut cleared = Cleared {
             error: self.check_open().err(),
             ..Cleared::NOTHING
         };
         let mut from = 0;
-        while let Some((keys, next)) = self
-            .some(from, |id| self.kept_keys(id))
-            .filter(|_| cleared.error.is_none())
+
+        while let Some((keys, next)) = self.key_batch(from, |id| self.stored_keys(id))
+            && cleared.error.is_none()
         {
             let keys: Vec<&[u8]> = keys.iter().flat_map(Keys::iter).collect();
             // An empty batch still counts as a step, so that the caller can cancel.
-            for step in keys.chunks(REMOVES_A_STEP).chain(keys.is_empty().then_some(&[][..])) {
-                if !go_on() {
+            let empty_step = keys.is_empty().then_some(&[][..]);
+            for step in keys.chunks(REMOVES_PER_STEP).chain(empty_step) {
+                if !should_continue() {
                     return Cleared {
                         is_over: false,
                         ..cleared
@@ -56,29 +57,34 @@ impl<R: Runtime> Cluster<R> {
     }
 
     fn remove_all(&self, keys: &[&[u8]], timestamp: Timestamp) -> Cleared {
-        let remove =
-            |key: &&[u8]| match Key::new(key).and_then(|key| self.write(Write::remove(key, timestamp), None, None)) {
-                Ok(outcome) => Cleared {
-                    removed: usize::from(outcome.newest && outcome.was_live),
-                    of_other_unit: (!outcome.newest && self.is_of_other_unit(key, timestamp)).then(|| (*key).into()),
-                    ..Cleared::NOTHING
-                },
-                Err(error) => Cleared {
-                    error: Some(error),
-                    ..Cleared::NOTHING
-                },
-            };
-        if keys.len() < REMOVES_AT_A_TIME {
+        let remove = |key: &&[u8]| self.remove_one(key, timestamp);
+
+        if keys.len() < REMOVES_PER_TASK_MIN {
             return keys.iter().map(remove).fold(Cleared::NOTHING, Cleared::and);
         }
-        let removes = keys.par_iter().with_min_len(REMOVES_AT_A_TIME).map(remove);
+        let removes = keys.par_iter().with_min_len(REMOVES_PER_TASK_MIN).map(remove);
         workers::divide(|| removes.reduce(|| Cleared::NOTHING, Cleared::and))
+    }
+
+    fn remove_one(&self, key: &[u8], timestamp: Timestamp) -> Cleared {
+        let result = Key::new(key).and_then(|key| self.write(Write::remove(key, timestamp), None, None));
+        match result {
+            Ok(outcome) => Cleared {
+                removed: usize::from(outcome.newest && outcome.was_live),
+                of_other_unit: (!outcome.newest && self.is_of_other_unit(key, timestamp)).then(|| key.into()),
+                ..Cleared::NOTHING
+            },
+            Err(error) => Cleared {
+                error: Some(error),
+                ..Cleared::NOTHING
+            },
+        }
     }
 
     /// Whether a remove lost to a timestamp in another unit, and that warning has not been logged yet.
     fn is_of_other_unit(&self, key: &[u8], timestamp: Timestamp) -> bool {
         let Ok(key) = Key::new(key) else { return false };
-        let refused = self.why_refused(key, timestamp, false);
-        matches!(refused, RejectReason::ByClock(_) | RejectReason::ByOtherUnit(_)) && !self.told().was(refused)
+        let reason = self.why_refused(key, timestamp, false);
+        matches!(reason, RejectReason::ByClock(_) | RejectReason::ByOtherUnit(_)) && !self.told().was(reason)
     }
 }

@@ -27,77 +27,83 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// Sends the list of dictionaries to a node, unless none was ever registered.
-    pub(super) fn tell_dictionaries(&self, view: &View, node: NodeId) {
+    pub(super) fn send_dictionaries(&self, view: &View, node: NodeId) {
         let dictionaries = self.dictionaries();
-        if !dictionaries.is_empty() || self.has_taught.load(Ordering::Relaxed) {
+        if !dictionaries.is_empty() || self.has_dictionaries.load(Ordering::Relaxed) {
+            let request = Request::SetDictionaries {
+                dictionaries: &dictionaries,
+            };
             // A node that has just failed receives the list when it recovers.
-            let _ = self.ask(
-                view.peer(node),
-                &Request::Learn {
-                    dictionaries: &dictionaries,
-                },
-            );
+            let _ = self.send(view.peer(node), &request);
         }
     }
 
     /// Sends the list to every live node. True if at least one of them stores `dictionary`.
-    fn tell_all(&self, dictionary: &Dictionary) -> bool {
+    fn broadcast_and_confirm(&self, dictionary: &Dictionary) -> bool {
         let view = self.view();
         let dictionaries = self.dictionaries();
-        let request = Request::Learn {
+        let request = Request::SetDictionaries {
             dictionaries: &dictionaries,
         };
-        let keeps = |node: &NodeId| match self.ask(view.peer(*node), &request) {
-            Ok(Reply::Learned { kept }) => kept.contains(&dictionary.id()),
+
+        let mut is_stored = false;
+        for node in view.live().iter() {
             // A node that has just failed receives the list when it recovers.
-            _ => false,
-        };
-        view.live().iter().filter(keeps).count() > 0
+            if let Ok(Reply::DictionariesSet { kept }) = self.send(view.peer(node), &request) {
+                is_stored |= kept.contains(&dictionary.id());
+            }
+        }
+        is_stored
     }
 
-    fn tell_all_what_is_left(&self) {
+    fn broadcast_dictionaries(&self) {
         let view = self.view();
-        view.live().iter().for_each(|node| self.tell_dictionaries(&view, node));
+        view.live().iter().for_each(|node| self.send_dictionaries(&view, node));
     }
 }
 
 /// A guard that prevents dictionaries from being dropped.
-pub(super) struct Keeping<'c> {
+pub(super) struct DictionaryPin<'c> {
     count: &'c AtomicUsize,
 }
 
-impl Drop for Keeping<'_> {
+impl Drop for DictionaryPin<'_> {
     fn drop(&mut self) {
         // A forked child resets the count to 0.
         let _ = self
             .count
-            .update_if(Ordering::Release, Ordering::Relaxed, |keeping| keeping.checked_sub(1));
+            .update_if(Ordering::Release, Ordering::Relaxed, |dictionary_pins| {
+                dictionary_pins.checked_sub(1)
+            });
     }
 }
 
 impl<R: Runtime> Cluster<R> {
     /// Pins all current and future dictionaries until the guard is dropped.
-    pub(super) fn keep_dictionaries(&self) -> Keeping<'_> {
+    pub(super) fn pin_dictionaries(&self) -> DictionaryPin<'_> {
         // Wait for a `forget` in progress, so that its dictionaries are gone when this returns.
-        let _changes = self.changes.lock();
-        self.keeping.fetch_add(1, Ordering::Relaxed);
-        Keeping { count: &self.keeping }
+        let _membership_guard = self.membership_lock.lock();
+        self.dictionary_pins.fetch_add(1, Ordering::Relaxed);
+        DictionaryPin {
+            count: &self.dictionary_pins,
+        }
     }
 
     /// Registers a dictionary of a snapshot with every node, unless it is known. False when no node has room for it.
     pub(super) fn restore_dictionary(&self, dictionary: &Dictionary) -> bool {
-        let _changes = self.changes.lock();
+        let _membership_guard = self.membership_lock.lock();
         if self.dictionaries().contains(dictionary) {
             return true;
         }
-        let is_taught = self.register_one(dictionary);
-        if is_taught {
+
+        let is_registered = self.register_one(dictionary);
+        if is_registered {
             self.unclaimed.lock().push(dictionary.id());
         }
-        is_taught
+        is_registered
     }
 
-    /// Registers a dictionary. The caller must hold the `changes` lock.
+    /// Registers a dictionary. The caller must hold `membership_lock`.
     fn register_one(&self, dictionary: &Dictionary) -> bool {
         let before = self.dictionaries();
         // Two dictionaries with one id would be indistinguishable. And if two callers registered the same one, neither
@@ -105,15 +111,17 @@ impl<R: Runtime> Cluster<R> {
         if self.is_closed() || before.iter().any(|known| known.id() == dictionary.id()) {
             return false;
         }
-        self.has_taught.store(true, Ordering::Relaxed);
-        self.dictionaries
-            .store(Arc::new(before.iter().chain([dictionary]).cloned().collect()));
-        if self.tell_all(dictionary) {
+
+        self.has_dictionaries.store(true, Ordering::Relaxed);
+        let extended = before.iter().chain([dictionary]).cloned().collect();
+        self.dictionaries.store(Arc::new(extended));
+        if self.broadcast_and_confirm(dictionary) {
             return true;
         }
+
         // No node has room for it.
         self.dictionaries.store(before);
-        self.tell_all(dictionary);
+        self.broadcast_and_confirm(dictionary);
         false
     }
 }
@@ -124,7 +132,7 @@ impl<R: Runtime> Library for Cluster<R> {
     }
 
     fn register(&self, dictionary: &Dictionary) -> bool {
-        let _changes = self.changes.lock();
+        let _membership_guard = self.membership_lock.lock();
         self.register_one(dictionary)
     }
 
@@ -143,20 +151,25 @@ impl<R: Runtime> Library for Cluster<R> {
         layout::unpacked_bytes_max_of(self.view().node_bytes_max())
     }
 
-    fn needed(&self, of: &[DictionaryId]) -> Vec<DictionaryId> {
+    fn needed(&self, candidates: &[DictionaryId]) -> Vec<DictionaryId> {
         let view = self.view();
         let mut needed = Vec::new();
+
         for member in view.members().filter(|member| member.state != State::Failed) {
             // One partition at a time, so that no node is locked for long.
             for partition in 0..view.partitions() {
                 // A node that has just failed holds nothing.
                 let _ = self.runtime.visit(member.peer, Wait::Blocking, &mut |node| {
-                    node.each_value(partition, |value| {
-                        let id = layout::dictionary_of(value).filter(|id| of.contains(id) && !needed.contains(id));
-                        needed.extend(id);
+                    node.for_each_value(partition, |value| {
+                        if let Some(id) = layout::dictionary_of(value)
+                            && candidates.contains(&id)
+                            && !needed.contains(&id)
+                        {
+                            needed.push(id);
+                        }
                     });
                 });
-                if needed.len() == of.len() {
+                if needed.len() == candidates.len() {
                     return needed;
                 }
             }
@@ -164,22 +177,24 @@ impl<R: Runtime> Library for Cluster<R> {
         needed
     }
 
-    fn forget(&self, of: &[DictionaryId]) -> Vec<DictionaryId> {
-        let _changes = self.changes.lock();
-        if self.keeping.load(Ordering::Acquire) > 0 {
+    fn forget(&self, candidates: &[DictionaryId]) -> Vec<DictionaryId> {
+        let _membership_guard = self.membership_lock.lock();
+        if self.dictionary_pins.load(Ordering::Acquire) > 0 {
             return Vec::new();
         }
-        let needed = self.needed(of);
-        let forgotten: Vec<_> = of.iter().copied().filter(|id| !needed.contains(id)).collect();
-        let left = self
+
+        let needed = self.needed(candidates);
+        let unused: Vec<_> = candidates.iter().copied().filter(|id| !needed.contains(id)).collect();
+        let remaining = self
             .dictionaries()
             .iter()
-            .filter(|known| !forgotten.contains(&known.id()))
+            .filter(|known| !unused.contains(&known.id()))
             .cloned()
             .collect();
-        self.unclaimed.lock().retain(|orphan| !forgotten.contains(orphan));
-        self.dictionaries.store(Arc::new(left));
-        self.tell_all_what_is_left();
-        forgotten
+        self.unclaimed.lock().retain(|id| !unused.contains(id));
+
+        self.dictionaries.store(Arc::new(remaining));
+        self.broadcast_dictionaries();
+        unused
     }
 }

@@ -22,7 +22,7 @@ use dcc_core::model::write::{Condition, Write};
 use dcc_core::values::lent::BorrowedValue;
 
 /// How often `touch` retries when it keeps losing to newer writes.
-const TOUCHES_MAX: u32 = 40;
+const TOUCH_ATTEMPTS_MAX: u32 = 40;
 
 impl<R: Runtime> Cluster<R> {
     /// The [`Lifetime`] of a write made now with this TTL.
@@ -43,38 +43,38 @@ impl<R: Runtime> Cluster<R> {
 
     /// Updates the nodes' time before a write. Every write does so once the first one with a TTL has been made.
     #[inline]
-    pub(super) fn tell_time_of(&self, write: &Write<'_>) {
-        let ends = write.version.lifetime.expires();
-        if ends || self.has_ends.load(Ordering::Relaxed) {
+    pub(super) fn update_time_for(&self, write: &Write<'_>) {
+        let expires = write.version.lifetime.expires();
+        if expires || self.has_ttls.load(Ordering::Relaxed) {
             // Store only once, because many threads read the flag all the time.
-            if !self.has_ends.load(Ordering::Relaxed) {
-                self.has_ends.store(true, Ordering::Relaxed);
+            if !self.has_ttls.load(Ordering::Relaxed) {
+                self.has_ttls.store(true, Ordering::Relaxed);
             }
-            self.tell_time();
+            self.update_time();
         } else {
-            self.tell_time_without_tick();
+            self.update_time_if_no_ticker();
         }
     }
 
     /// Updates the nodes' time before a call, if no background thread does.
     #[inline]
-    pub(super) fn tell_time_without_tick(&self) {
-        if self.has_no_tick.load(Ordering::Relaxed) {
-            self.tell_time();
+    pub(super) fn update_time_if_no_ticker(&self) {
+        if self.has_no_ticker.load(Ordering::Relaxed) {
+            self.update_time();
         }
     }
 
     #[cold]
-    pub(super) fn tell_time(&self) {
-        self.runtime.tell_time(self.runtime.now_ms());
+    pub(super) fn update_time(&self) {
+        self.runtime.set_time(self.runtime.now_ms());
     }
 
     /// Asks a node to free expired entries, if any write had a TTL.
     pub(super) fn reclaim(&self, node: Peer) {
-        if self.has_ends.load(Ordering::Relaxed) {
-            self.tell_time();
+        if self.has_ttls.load(Ordering::Relaxed) {
+            self.update_time();
             // A node that has just failed has nothing to free.
-            let _ = self.ask(node, &Request::Reclaim);
+            let _ = self.send(node, &Request::Reclaim);
         }
     }
 
@@ -83,7 +83,7 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::Quorum`] and [`Error::Closed`].
     pub fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
-        let version = self.newest(key, &mut |_| ())?;
+        let version = self.read_newest(key, &mut |_| ())?;
         let left = |version: Version| version.lifetime.left(self.runtime.now_ms());
         // If it has expired since the read, the remaining time is zero.
         Ok(version.map(left))
@@ -95,41 +95,37 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of a read and of a write.
     pub fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
-        for _ in 0..TOUCHES_MAX {
+        for _ in 0..TOUCH_ATTEMPTS_MAX {
             let cleared = self.last_clear();
             let mut kept = None;
             let keep = &mut |borrowed: BorrowedValue<'_>| {
                 kept = Some(borrowed.keep());
             };
-            let (Some(version), Some(kept)) = (self.newest(key, keep)?, kept) else {
+            let (Some(version), Some(kept)) = (self.read_newest(key, keep)?, kept) else {
                 return Ok(false);
             };
+
             let Some(lifetime) = self.lifetime(ttl).after(version.lifetime) else {
                 return Ok(false);
             };
             let version = version.with_expiry(lifetime);
-            if self
-                .write(
-                    Write::new(key, version, Some(kept.value())).only(Condition::Copy),
-                    None,
-                    None,
-                )?
-                .newest
-            {
-                if self.last_clear() == cleared {
-                    return Ok(true);
-                }
-                // A concurrent `clear` ran, and this write brought the entry back: remove it.
-                return self
-                    .write(Write::remove(key, version.timestamp), None, None)
-                    .map(|_| false);
+            let write = Write::new(key, version, Some(kept.value())).only(Condition::Copy);
+            if !self.write(write, None, None)?.newest {
+                continue;
             }
+            if self.last_clear() == cleared {
+                return Ok(true);
+            }
+
+            // A concurrent `clear` ran, and this write brought the entry back: remove it.
+            self.write(Write::remove(key, version.timestamp), None, None)?;
+            return Ok(false);
         }
         Ok(false)
     }
 
     /// The newest live version of a key. The last call of `visit` received its value.
-    fn newest(&self, key: Key<'_>, visit: &mut dyn FnMut(BorrowedValue<'_>)) -> Result<Option<Version>, Error> {
+    fn read_newest(&self, key: Key<'_>, visit: &mut dyn FnMut(BorrowedValue<'_>)) -> Result<Option<Version>, Error> {
         let mut newest = None;
         let answer = self.read(key, false, None, Wait::Blocking, &mut |read, borrowed| {
             if let Known::Live(version) = read.known {

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::Cluster;
 use super::view::State;
-use crate::cluster::get::Answer;
-use crate::node::inventory::Described;
+use crate::cluster::get::ReadResult;
+use crate::node::inventory::KeyDescription;
 use crate::runtime::{Runtime, Wait};
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::age;
@@ -27,7 +27,7 @@ use dcc_core::values::lent::BorrowedValue;
 use dcc_core::values::tags;
 
 /// Nodes receive the time at least this often, in milliseconds, which limits the precision of last-use times.
-const TOLD_MS: u64 = 100;
+const TIME_RESOLUTION_MS: u64 = 100;
 
 impl<R: Runtime> Cluster<R> {
     /// Each owner's state for a key, the result that a read would have, and the reason. Does not affect LRU order.
@@ -38,32 +38,38 @@ impl<R: Runtime> Cluster<R> {
         self.check_open()?;
         let view = self.view();
         let partition = key.hash().partition(view.partitions());
-        let mut nodes: Vec<NodeId> = view.asked(partition).collect();
+        let mut nodes: Vec<NodeId> = view.read_targets(partition).collect();
         nodes.extend(view.homes(partition).filter(|home| !view.live().contains(*home)));
+
         let now_ms = self.runtime.now_ms();
         let report = |node: NodeId| {
             let member = view.member(node);
             let state = member.map_or(State::Failed, |member| member.state);
-            let mut says = None;
-            if state == State::Live {
-                // A node that has just failed reports nothing.
-                let _ = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
-                    says = Some(node.describe(key))
-                });
-            }
-            let used_ms = says.and_then(|says| self.runtime.time_ms_of(says.last_use?));
-            of_owner(node, state, says, used_ms, now_ms)
+            // A node that has just failed reports nothing.
+            let description = match state {
+                State::Live => self.with_node(view.peer(node), |node| node.describe(key)).ok(),
+                State::CutOff | State::Failed => None,
+            };
+            let used_ms = description.and_then(|description| self.runtime.time_ms_of(description.last_use?));
+            owner_report(node, state, description, used_ms, now_ms)
         };
+
         let owners = nodes.into_iter().map(report).collect();
+
         let mut get = self.begin_read(key, None);
         let mut stamps = Vec::new();
         let mut keep = |_, lent: BorrowedValue<'_>| stamps = tags::read(tags_of(lent.value())).unwrap_or_default();
-        let answer = match self.ask_owners(&mut get, key, false, Wait::Blocking, &mut keep) {
+        let answer = match self.query_owners(&mut get, key, false, Wait::Blocking, &mut keep) {
             Some(answer) => answer,
-            None => self.read_again(&mut get, key, false, &mut keep),
+            None => self.retry_read(&mut get, key, false, &mut keep),
         };
-        let found = stamps.iter().map(|(marker, _)| self.marker_timestamp(marker, false));
-        if let (Answer::Hit(_), Some(sentence)) = (&answer, why_invalid(&stamps, found)) {
+
+        let found = stamps
+            .iter()
+            .map(|(generation_key, _)| self.marker_timestamp(generation_key, false));
+        if let Some(sentence) = why_invalid(&stamps, found)
+            && matches!(answer, ReadResult::Hit(_))
+        {
             return Ok(Explanation {
                 partition,
                 owners,
@@ -73,7 +79,8 @@ impl<R: Runtime> Cluster<R> {
                 near: None,
             });
         }
-        let miss = (answer == Answer::Miss).then(|| self.why_missed(&get, key, partition));
+
+        let miss = (answer == ReadResult::Miss).then(|| self.why_missed(&get, key, partition));
         let answer = answer.found();
         let reason = if answer.is_err() {
             Some("quorum")
@@ -81,6 +88,7 @@ impl<R: Runtime> Cluster<R> {
             miss.map(Miss::name)
         };
         let sentence = sentence(&answer, miss);
+
         Ok(Explanation {
             partition,
             owners,
@@ -92,34 +100,48 @@ impl<R: Runtime> Cluster<R> {
     }
 }
 
-/// One node's report on a key; `says` is `None` if it did not reply. An expired entry is reported as a ghost.
-fn of_owner(node: NodeId, state: State, says: Option<Described>, used_ms: Option<u64>, now_ms: u64) -> OwnerReport {
-    let known = says.map_or(Known::Nothing, |says| says.known.at(now_ms));
-    let version = known.rank().0;
-    let live = says.filter(|_| known.is_live());
-    let left = version
+/// One node's report on a key; `description` is `None` if it did not reply. An expired entry is reported as a ghost.
+fn owner_report(
+    node: NodeId,
+    state: State,
+    description: Option<KeyDescription>,
+    used_ms: Option<u64>,
+    now_ms: u64,
+) -> OwnerReport {
+    let known = description.map_or(Known::Nothing, |description| description.known.at(now_ms));
+    let version = known.version();
+    let live = description.filter(|_| known.is_live());
+    let remaining = version
         .filter(|_| known.is_live())
         .and_then(|version| version.lifetime.left(now_ms));
-    let idle = |used_ms| Duration::from_millis(now_ms.saturating_sub(used_ms) / TOLD_MS * TOLD_MS);
+    let idle =
+        |used_ms| Duration::from_millis(now_ms.saturating_sub(used_ms) / TIME_RESOLUTION_MS * TIME_RESOLUTION_MS);
+
     OwnerReport {
         node,
         state: state.name(),
-        synced: says.map(|says| says.synced),
-        knows: if says.is_some() { in_words(known) } else { "no answer" },
+        synced: description.map(|description| description.synced),
+        knows: if description.is_some() {
+            state_name(known)
+        } else {
+            "no answer"
+        },
         timestamp: version.map(|version| version.timestamp.get()),
-        value_bytes: live.map(|says| says.value_bytes),
-        bytes: says.filter(|_| version.is_some()).map(|says| says.bytes),
+        value_bytes: live.map(|description| description.value_bytes),
+        bytes: description
+            .filter(|_| version.is_some())
+            .map(|description| description.bytes),
         age: version
             .and_then(|version| age(version.timestamp))
             .map(|age| age.as_secs_f64()),
-        ttl: left.map(|left| left.as_secs_f64()),
+        ttl: remaining.map(|remaining| remaining.as_secs_f64()),
         idle: live.and(used_ms).map(|used_ms| idle(used_ms).as_secs_f64()),
-        used_since: says.and_then(|says| says.used_since),
+        used_since: description.and_then(|description| description.used_since),
     }
 }
 
-fn in_words(known: Known) -> &'static str {
-    match (known, known.rank().0) {
+fn state_name(known: Known) -> &'static str {
+    match (known, known.version()) {
         (Known::Live(_), _) => "live",
         (Known::Marker(_), Some(version)) if version.kind() == Kind::Remove => "removed",
         (Known::Marker(_), Some(version)) if version.lifetime.expires() => "expired",
@@ -130,7 +152,7 @@ fn in_words(known: Known) -> &'static str {
 
 /// The result of a read and its reason, as a sentence.
 fn sentence(answer: &Found, miss: Option<Miss>) -> String {
-    let why = match (answer, miss) {
+    let cause = match (answer, miss) {
         (Ok(Some(timestamp)), _) => return format!("a get finds the value of timestamp {}", timestamp.get()),
         (Err(_), _) => return "a get raises QuorumError: too few replicas respond".to_owned(),
         (Ok(None), Some(Miss::Removed)) => "the key was removed",
@@ -147,5 +169,5 @@ fn sentence(answer: &Found, miss: Option<Miss>) -> String {
             "no live node has it: it was never written, or was evicted long ago"
         }
     };
-    format!("a get misses: {why}")
+    format!("a get misses: {cause}")
 }

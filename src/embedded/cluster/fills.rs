@@ -20,7 +20,7 @@ use dcc_core::system::lock::{Mutex, RawLock, raw};
 const COUNTERS: usize = 256;
 
 #[derive(Default)]
-struct Running {
+struct FillCounts {
     fills: u32,
     writes: u64,
 }
@@ -28,7 +28,7 @@ struct Running {
 /// The keys that are being computed.
 pub(super) struct Fills {
     by_hash: [AtomicU32; COUNTERS],
-    running: Mutex<HashMap<Box<[u8]>, Running>>,
+    running: Mutex<HashMap<Box<[u8]>, FillCounts>>,
 }
 
 impl Fills {
@@ -46,7 +46,7 @@ impl Fills {
 
     /// Cancels the running fills of a write's key. A `Condition::Copy` write replays an earlier one, and cancels none.
     #[inline]
-    pub(super) fn note(&self, write: &Write<'_>) {
+    pub(super) fn record_write(&self, write: &Write<'_>) {
         if self.counter(write.key).load(Ordering::SeqCst) != 0 && write.only != Condition::Copy {
             self.count_write(write.key);
         }
@@ -90,17 +90,16 @@ impl<R: Runtime> NodeFill<R> {
         let cluster = &self.cluster;
         let fills = &self.cluster.fills;
         cluster.check_open()?;
+
         if fills.writes(&self.key) != Some(self.writes) {
             return Ok(false);
         }
+
         let outcome = cluster.write_fill(put)?;
         if outcome.newest && fills.writes(&self.key) != Some(self.writes + 1) {
             // Another write came between the check and this one, and may not have had the newer timestamp.
-            cluster.write(
-                Write::remove(put.key, put.version.timestamp).only(Condition::Copy),
-                None,
-                None,
-            )?;
+            let undo = Write::remove(put.key, put.version.timestamp).only(Condition::Copy);
+            cluster.write(undo, None, None)?;
             return Ok(false);
         }
         Ok(outcome.newest)
@@ -110,13 +109,13 @@ impl<R: Runtime> NodeFill<R> {
 impl<R: Runtime> Drop for NodeFill<R> {
     fn drop(&mut self) {
         let mut running = self.cluster.fills.running.lock();
-        let left = running.get_mut(&self.key[..]).map(|of| {
-            of.fills -= 1;
-            of.fills
-        });
-        if left == Some(0) {
-            running.remove(&self.key[..]);
+        if let Some(counts) = running.get_mut(&self.key[..]) {
+            counts.fills -= 1;
+            if counts.fills == 0 {
+                running.remove(&self.key[..]);
+            }
         }
+
         if let Ok(key) = Key::new(&self.key) {
             self.cluster.fills.counter(key).fetch_sub(1, Ordering::SeqCst);
         }
@@ -130,33 +129,32 @@ impl<R: Runtime> Cluster<R> {
     /// Those of a read.
     pub fn begin_fill(self: &Arc<Self>, key: Key<'_>) -> Result<(NodeFill<R>, FillStart), Error> {
         let mut running = self.fills.running.lock();
-        let of_key = running.entry(key.bytes().into()).or_default();
-        of_key.fills += 1;
+        let counts = running.entry(key.bytes().into()).or_default();
+        counts.fills += 1;
         self.fills.counter(key).fetch_add(1, Ordering::SeqCst);
-        let writes = of_key.writes;
+        let writes = counts.writes;
         drop(running);
+
         let fill = NodeFill {
             cluster: Arc::clone(self),
             key: key.bytes().to_vec(),
             writes,
         };
-        Ok((
-            fill,
-            FillStart {
-                is_granted: true,
-                time_left: self.time_left(key)?,
-                timestamp: self.now(),
-            },
-        ))
+        let start = FillStart {
+            is_granted: true,
+            time_left: self.time_left(key)?,
+            timestamp: self.now(),
+        };
+        Ok((fill, start))
     }
 
     /// Cancels the running fills of all keys that start with `prefix`.
     pub fn cancel_fills(&self, prefix: &[u8]) {
-        self.fills
-            .running
-            .lock()
-            .iter_mut()
-            .filter(|(key, _)| key.starts_with(prefix))
-            .for_each(|(_, of)| of.writes += 1);
+        let mut running = self.fills.running.lock();
+        for (key, counts) in running.iter_mut() {
+            if key.starts_with(prefix) {
+                counts.writes += 1;
+            }
+        }
     }
 }

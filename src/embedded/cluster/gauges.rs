@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use super::Cluster;
-use super::scan::{Alike, Whom};
+use super::scan::{ScanTargets, TallyComparison};
 use super::view::View;
 use crate::node::Node;
 use crate::protocol::version_vector::{Dot, VersionVector};
@@ -26,12 +26,12 @@ use dcc_core::telemetry::gauges::{Gauges, ReplicaSample};
 const SAMPLED_KEYS_MAX: usize = 2048;
 
 /// One node's contents and version vector of a partition.
-struct Asked {
+struct ReplicaState {
     owns: bool,
     /// The node has pulled the writes that it missed.
     is_synced: bool,
     vector: VersionVector,
-    held: Vec<(KeyPrint, Known, Dot)>,
+    entries: Vec<(KeyPrint, Known, Dot)>,
 }
 
 impl<R: Runtime> Cluster<R> {
@@ -44,28 +44,31 @@ impl<R: Runtime> Cluster<R> {
         self.gauges_while(&mut || true)?.ok_or(Error::Closed)
     }
 
-    /// A cancellable [`Cluster::gauges`]. Returns `None` when `go_on` returns false.
+    /// A cancellable [`Cluster::gauges`]. Returns `None` when `should_continue` returns false.
     ///
     /// # Errors
     /// [`Error::Closed`].
-    pub fn gauges_while(&self, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
+    pub fn gauges_while(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
         self.check_open()?;
+
         let now_ms = self.runtime.now_ms();
         let mut gauges = Gauges::default();
-        let add = |of_partition: Gauges| gauges = gauges.and(of_partition);
-        let is_over = self.in_steps(go_on, |id| self.gauges_of(id, now_ms), add);
+        let add = |partial: Gauges| gauges = gauges.and(partial);
+        let is_finished = self.scan_in_steps(should_continue, |id| self.gauges_of(id, now_ms), add);
         self.check_open()?;
-        gauges.unstable_markers = self.under_view(|view| {
+
+        gauges.unstable_markers = self.with_stable_view(|view| {
             let mut markers = 0;
             let mut count = |node: &mut Node| markers += node.unstable_markers();
-            let is_whole = view
+            let is_complete = view
                 .live()
                 .iter()
                 .all(|node| self.runtime.visit(view.peer(node), Wait::Blocking, &mut count).is_ok());
-            (markers, is_whole)
+            (markers, is_complete)
         });
+
         gauges.in_use = self.sample_in_use(now_ms);
-        Ok(is_over.then_some(gauges))
+        Ok(is_finished.then_some(gauges))
     }
 
     /// Counts the replicas of a sample of each node's most recently used keys.
@@ -75,13 +78,10 @@ impl<R: Runtime> Cluster<R> {
         let mut sample = ReplicaSample::default();
 
         for id in view.live().iter() {
-            let mut keys = Vec::new();
             // A node that has just failed adds no keys.
-            let _ = self.runtime.visit(view.peer(id), Wait::Blocking, &mut |node| {
-                keys = node.sample_in_use(keys_per_node)
-            });
+            let keys = self.with_node(view.peer(id), |node| node.sample_in_use(keys_per_node));
 
-            for key in keys {
+            for key in keys.unwrap_or_default() {
                 if let Some(copies) = self.copies_if_read_from(id, Key::stored(&key), &view, now_ms) {
                     sample.add_key(copies);
                 }
@@ -90,10 +90,10 @@ impl<R: Runtime> Cluster<R> {
         sample
     }
 
-    /// The replicas of a key's newest value, if `node` is the first owner with a value. Counting a key on every node that
-    /// has it would favour the keys with many replicas.
+    /// The replicas of a key's newest value, if `node` is the first owner with a value. Counting a key on every node
+    /// that has it would favour the keys with many replicas.
     fn copies_if_read_from(&self, node: NodeId, key: Key<'_>, view: &View, now_ms: u64) -> Option<usize> {
-        let mut held: Vec<Known> = Vec::new();
+        let mut entries: Vec<Known> = Vec::new();
 
         for &owner in view.owners(key.hash().partition(view.partitions())) {
             let mut known = Known::Nothing;
@@ -104,88 +104,92 @@ impl<R: Runtime> Cluster<R> {
                 }
             });
 
-            let is_first_value = known.is_live() && !held.iter().any(|earlier| earlier.is_live());
+            let is_first_value = known.is_live() && !entries.iter().any(|earlier| earlier.is_live());
             if is_first_value && owner != node {
                 return None;
             }
-            held.push(known);
+            entries.push(known);
         }
 
-        let newest = held.iter().max_by_key(|known| known.rank())?;
+        let newest = entries.iter().max_by_key(|known| known.rank())?;
         newest
             .is_live()
-            .then(|| held.iter().filter(|&known| known == newest).count())
+            .then(|| entries.iter().filter(|&known| known == newest).count())
     }
 
     fn gauges_of(&self, id: PartitionId, now_ms: u64) -> Gauges {
-        self.gauges_if_alike(id, now_ms)
+        self.gauges_from_tallies(id, now_ms)
             .unwrap_or_else(|| self.gauges_by_key(id, now_ms))
     }
 
     /// The gauges of a partition without scanning its keys. `None` unless all queried nodes have the same live entries
     /// and the same version vector.
-    fn gauges_if_alike(&self, id: PartitionId, now_ms: u64) -> Option<Gauges> {
+    fn gauges_from_tallies(&self, id: PartitionId, now_ms: u64) -> Option<Gauges> {
         #[derive(Default)]
-        struct Seen {
-            live: Alike,
+        struct Summary {
+            live: TallyComparison,
             vector: Option<VersionVector>,
             differs: bool,
             owners: u64,
         }
-        let seen = self.look_over(id, Whom::AsReadsDo, Seen::default, |seen, node, owns| {
+
+        let summary = self.scan_holders(id, ScanTargets::ReadTargets, Summary::default, |summary, node, owns| {
             let Some((vector, _)) = node.vector(id) else { return };
-            seen.live.hear(node.tally(id, now_ms));
-            let first = seen.vector.get_or_insert_with(|| vector.clone());
-            seen.differs |= !node.is_all_noted(id) || !first.covers(vector) || !vector.covers(first);
-            seen.owners += u64::from(owns);
+            summary.live.add(node.tally(id, now_ms));
+            let first = summary.vector.get_or_insert_with(|| vector.clone());
+            summary.differs |= !node.vector_covers_stored(id) || !first.covers(vector) || !vector.covers(first);
+            summary.owners += u64::from(owns);
         });
-        let keys = seen.live.all().filter(|_| !seen.differs)?.live();
+
+        let keys = summary.live.common().filter(|_| !summary.differs)?.live();
         Some(Gauges {
             keys,
-            copies: keys * seen.owners,
+            copies: keys * summary.owners,
             ..Gauges::default()
         })
     }
 
     fn gauges_by_key(&self, id: PartitionId, now_ms: u64) -> Gauges {
-        let asked = self.look_over(id, Whom::AsReadsDo, Vec::new, |asked, node, owns| {
+        let replicas = self.scan_holders(id, ScanTargets::ReadTargets, Vec::new, |replicas, node, owns| {
             if let Some((vector, is_synced)) = node.vector(id) {
-                let mut one = Asked {
+                let mut replica = ReplicaState {
                     owns,
                     is_synced,
                     vector: vector.clone(),
-                    held: Vec::new(),
+                    entries: Vec::new(),
                 };
-                node.each(id, |key, known, dot| one.held.push((key, known.at(now_ms), dot)));
-                asked.push(one);
+                node.for_each_fingerprint(id, |key, known, dot| replica.entries.push((key, known.at(now_ms), dot)));
+                replicas.push(replica);
             }
         });
-        let has_authority = asked.iter().any(|one: &Asked| one.is_synced);
+
+        let has_authority = replicas.iter().any(|replica: &ReplicaState| replica.is_synced);
+        let owners = || replicas.iter().filter(|replica| replica.owns);
         let mut newest: HashMap<KeyPrint, (Known, u64)> = HashMap::new();
         let mut unseen: HashMap<(KeyPrint, Version), Timestamp> = HashMap::new();
-        for one in &asked {
-            for &(key, known, dot) in &one.held {
-                if one.is_synced || !has_authority || !known.is_live() {
-                    let entry = newest.entry(key).or_insert((Known::Nothing, 0));
-                    if known.rank() > entry.0.rank() {
-                        *entry = (known, 0);
+
+        for replica in &replicas {
+            for &(key, known, dot) in &replica.entries {
+                if replica.is_synced || !has_authority || !known.is_live() {
+                    let (newest, _) = newest.entry(key).or_insert((Known::Nothing, 0));
+                    if known.rank() > newest.rank() {
+                        *newest = known;
                     }
                 }
-                if let Some(version) = known.rank().0
-                    && !asked
-                        .iter()
-                        .filter(|other| other.owns)
-                        .all(|other| other.vector.has(dot))
+                if let Some(version) = known.version()
+                    && !owners().all(|owner| owner.vector.contains(dot))
                 {
                     unseen.insert((key, version), version.timestamp);
                 }
             }
         }
-        for (key, known, _) in asked.iter().filter(|one| one.owns).flat_map(|one| &one.held) {
+
+        for (key, known, _) in owners().flat_map(|owner| &owner.entries) {
             if let Some((newest, copies)) = newest.get_mut(key) {
                 *copies += u64::from(known.is_live() && known == newest);
             }
         }
+
         let live = newest.values().filter(|(known, _)| known.is_live());
         Gauges {
             keys: live.clone().count() as u64,

@@ -1,5 +1,5 @@
 //! The quorum read, as a state machine without I/O: it consumes the owners' replies in order and decides when it has
-//! enough. An expired entry arrives here as a marker (`Read::at`), so it hides older versions.
+//! enough. An expired entry arrives here as a marker (`Read::next_owner`), so it hides older versions.
 //! ```text
 //!   start --Get--> owner 1: live?  done          (when one answer is enough)
 //!            | marker, unknown, not synced, down
@@ -27,7 +27,7 @@ use dcc_core::telemetry::counters::Miss;
 
 /// The result of a read. Kept small so that it is returned in registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ReadResult {
     /// The value was lent to the visitor, and has this timestamp.
     Hit(Timestamp),
     /// No live value is known.
@@ -45,11 +45,12 @@ pub enum Answer {
     Closed,
 }
 
-impl Answer {
+impl ReadResult {
     /// The timestamp of a hit, or `None` for a miss.
     ///
     /// # Errors
     /// [`Error::Quorum`] and [`Error::Closed`].
+    #[inline]
     pub const fn found(self) -> Result<Option<Timestamp>, Error> {
         match self {
             Self::Hit(timestamp) => Ok(Some(timestamp)),
@@ -71,17 +72,17 @@ pub struct Get {
     /// The epoch of the view in which it started.
     epoch: u64,
     /// The index of the next owner to query.
-    at: usize,
+    next_owner: usize,
     /// How many former owners were queried.
-    served: usize,
+    former_owners_queried: usize,
     /// All nodes were queried, and this is the second pass.
-    again: bool,
+    is_second_pass: bool,
     /// The nodes that replied: synced ones, and unsynced ones.
     authorities: NodeSet,
     unsynced: NodeSet,
     /// The newest live version on a synced node, and the newest on an unsynced one.
     live: Option<Version>,
-    doubtful: Option<Version>,
+    unsynced_live: Option<Version>,
     marker: Option<Version>,
     /// The node with the best value so far.
     holder: NodeId,
@@ -95,22 +96,22 @@ impl Get {
             partition,
             quorum,
             epoch,
-            at: 0,
-            served: 0,
-            again: false,
+            next_owner: 0,
+            former_owners_queried: 0,
+            is_second_pass: false,
             authorities: NodeSet::new(),
             unsynced: NodeSet::new(),
             live: None,
-            doubtful: None,
+            unsynced_live: None,
             marker: None,
             holder: 0,
         }
     }
 
-    /// Skips the first `at` owners, which the caller has already queried.
+    /// Skips the first `count` owners, which the caller has already queried.
     #[inline]
-    pub(super) const fn went_on_to(&mut self, at: usize) {
-        self.at = at;
+    pub(super) const fn skip_owners(&mut self, count: usize) {
+        self.next_owner = count;
     }
 
     /// The next node to query; `None` when the replies suffice or all nodes were queried.
@@ -119,9 +120,9 @@ impl Get {
         if self.has_enough(routes) {
             return None;
         }
-        match routes.owner(self.partition, self.at) {
+        match routes.owner(self.partition, self.next_owner) {
             Some(owner) => {
-                self.at += 1;
+                self.next_owner += 1;
                 Some(owner)
             }
             None => self.next_serving(routes),
@@ -131,15 +132,19 @@ impl Get {
     /// The next former owner to query when the owners' replies did not suffice. All are queried, because it is not
     /// known which of them owned the partition last.
     fn next_serving(&mut self, routes: &Routes) -> Option<Peer> {
-        if let Some(serving) = routes.serving(self.partition, self.served) {
-            self.served += 1;
+        if let Some(serving) = routes.serving(self.partition, self.former_owners_queried) {
+            self.former_owners_queried += 1;
             return Some(serving);
         }
+
         // The owners may have pulled since they were queried, and the former owners may have released the partition.
-        if self.served > 0 && !self.again && usize::from(self.required(routes)) > self.authorities.len() {
-            self.at = 0;
-            self.served = 0;
-            self.again = true;
+        if self.former_owners_queried > 0
+            && !self.is_second_pass
+            && usize::from(self.required(routes)) > self.authorities.len()
+        {
+            self.next_owner = 0;
+            self.former_owners_queried = 0;
+            self.is_second_pass = true;
             return self.next(routes);
         }
         None
@@ -148,14 +153,15 @@ impl Get {
     /// The result, once no node is left to query. If the membership changed meanwhile and the replies do not suffice,
     /// this restarts the read and returns `None`.
     #[inline]
-    pub fn answer(&mut self, routes: &Routes) -> Option<Answer> {
-        if self.has_enough(routes) || routes.is_still(self.epoch) {
+    pub fn answer(&mut self, routes: &Routes) -> Option<ReadResult> {
+        if self.has_enough(routes) || routes.is_current(self.epoch) {
             return Some(self.outcome(routes));
         }
         *self = Self::new(self.partition, self.quorum, routes.epoch());
         None
     }
 
+    #[inline]
     fn required(&self, routes: &Routes) -> u8 {
         let all = || routes.owners(self.partition).count() as u8;
         self.quorum.required(routes.replicas()).unwrap_or_else(all)
@@ -163,55 +169,59 @@ impl Get {
 
     /// The number of synced replies required after all reachable nodes were queried. With `Quorum::All`, owners that
     /// have yet to pull are not counted, because they have nothing to add to the other replies.
-    fn wanted_of_synced(&self, routes: &Routes) -> u8 {
+    #[inline]
+    fn required_synced(&self, routes: &Routes) -> u8 {
         let required = self.required(routes);
         if self.quorum != Quorum::All || self.authorities.is_empty() {
             return required;
         }
+
         let pulling = self.unsynced.difference(self.authorities);
-        required
-            - routes
-                .owners(self.partition)
-                .filter(|owner| pulling.contains(owner.node))
-                .count()
-                .min(required.into()) as u8
+        let owners = routes.owners(self.partition);
+        let pulling_owners = owners.filter(|owner| pulling.contains(owner.node)).count();
+        required - pulling_owners.min(required.into()) as u8
     }
 
     /// Whether the owners' replies suffice.
+    #[inline]
     fn has_enough(&self, routes: &Routes) -> bool {
         self.live.is_some()
             && self.live >= self.marker
-            && self.served == 0
-            && !self.again
+            && self.former_owners_queried == 0
+            && !self.is_second_pass
             && self.authorities.len() >= usize::from(self.required(routes))
     }
 
     /// Consumes one node's reply.
     #[inline]
-    pub fn hear(&mut self, from: NodeId, read: Read) {
+    pub fn record_reply(&mut self, from: NodeId, read: Read) {
         if read.known.is_live() && self.improves(read) {
             self.holder = from;
         }
+
         if read.synced {
             self.authorities.insert(from);
         } else {
             self.unsynced.insert(from);
         }
+
         match read.known {
             Known::Live(version) if read.synced => self.live = self.live.max(Some(version)),
-            Known::Live(version) => self.doubtful = self.doubtful.max(Some(version)),
+            Known::Live(version) => self.unsynced_live = self.unsynced_live.max(Some(version)),
             Known::Marker(version) => self.marker = self.marker.max(Some(version)),
             Known::Nothing => {}
         }
     }
 
     /// The partition of its key.
+    #[inline]
     pub(super) const fn partition(&self) -> PartitionId {
         self.partition
     }
 
     /// Whether one authoritative reply is enough.
-    pub(super) fn wants_one(&self) -> bool {
+    #[inline]
+    pub(super) fn is_quorum_one(&self) -> bool {
         self.quorum == Quorum::One
     }
 
@@ -221,7 +231,7 @@ impl Get {
     }
 
     /// The reason for a miss, judging by the replies; `None` when synced owners know nothing of the key.
-    pub fn why_missed(&self, now_ms: impl FnOnce() -> u64) -> Option<Miss> {
+    pub(crate) fn why_missed(&self, now_ms: impl FnOnce() -> u64) -> Option<Miss> {
         let Some(marker) = self.marker else {
             return match (self.authorities.is_empty(), self.unsynced.is_empty()) {
                 (true, true) => Some(Miss::OwnerDown),
@@ -229,10 +239,11 @@ impl Get {
                 (false, true) => None,
             };
         };
+
         Some(match marker.kind() {
             Kind::Remove => Miss::Removed,
             Kind::Put if marker.lifetime.expires() && marker.lifetime.is_expired(now_ms()) => Miss::Expired,
-            Kind::Put if self.live.is_some() || self.doubtful.is_some() => Miss::Superseded,
+            Kind::Put if self.live.is_some() || self.unsynced_live.is_some() => Miss::Superseded,
             Kind::Put => Miss::Evicted,
         })
     }
@@ -243,23 +254,24 @@ impl Get {
     pub fn improves(&self, read: Read) -> bool {
         match read.known {
             Known::Live(version) if read.synced => Some(version) > self.live,
-            Known::Live(version) => self.authorities.is_empty() && Some(version) > self.doubtful,
+            Known::Live(version) => self.authorities.is_empty() && Some(version) > self.unsynced_live,
             Known::Marker(_) | Known::Nothing => false,
         }
     }
 
     /// The result of the read. On a hit, the value has been lent to the caller.
     #[inline]
-    pub(super) fn outcome(&self, routes: &Routes) -> Answer {
-        let required = self.wanted_of_synced(routes);
+    pub(super) fn outcome(&self, routes: &Routes) -> ReadResult {
+        let required = self.required_synced(routes);
         let reached = self.authorities.len() as u8;
         if reached < required && required > 1 {
-            return Answer::TooFew { required, reached };
+            return ReadResult::TooFew { required, reached };
         }
-        let newest = if reached > 0 { self.live } else { self.doubtful };
+
+        let newest = if reached > 0 { self.live } else { self.unsynced_live };
         match newest {
-            Some(version) if newest >= self.marker => Answer::Hit(version.timestamp),
-            _ => Answer::Miss,
+            Some(version) if newest >= self.marker => ReadResult::Hit(version.timestamp),
+            _ => ReadResult::Miss,
         }
     }
 }
@@ -271,12 +283,12 @@ mod tests {
     use crate::protocol::version_vector::Incarnation;
     use dcc_core::model::config::Config;
 
-    fn at(timestamp: u64) -> Version {
+    fn version_at(timestamp: u64) -> Version {
         Version::put(Timestamp::new(timestamp).expect("small"), 0)
     }
 
-    fn hit(timestamp: u64) -> Answer {
-        Answer::Hit(at(timestamp).timestamp)
+    fn hit(timestamp: u64) -> ReadResult {
+        ReadResult::Hit(version_at(timestamp).timestamp)
     }
 
     /// Routes in which three nodes own every partition.
@@ -286,15 +298,16 @@ mod tests {
         Routes::new(&View::new(&config, 1, &incarnations))
     }
 
-    fn hear(required: u8, answers: &[(Known, bool)]) -> (bool, Answer) {
+    fn run_read(required: u8, answers: &[(Known, bool)]) -> (bool, ReadResult) {
         let mut get = Get::new(0, Quorum::Count(required), 0);
         let routes = routes();
-        let mut heard = answers.iter();
+        let mut replies = answers.iter();
         let mut number = 0;
+
         while get.next(&routes).is_some()
-            && let Some(&(known, synced)) = heard.next()
+            && let Some(&(known, synced)) = replies.next()
         {
-            get.hear(number, Read { known, synced });
+            get.record_reply(number, Read { known, synced });
             number += 1;
         }
         (get.has_enough(&routes), get.outcome(&routes))
@@ -302,9 +315,9 @@ mod tests {
 
     #[test]
     fn read_stops_at_the_first_synced_owner_with_the_value() {
-        assert_eq!(hear(1, &[(Known::Live(at(3)), true)]), (true, hit(3)));
+        assert_eq!(run_read(1, &[(Known::Live(version_at(3)), true)]), (true, hit(3)));
         assert_eq!(
-            hear(1, &[(Known::Nothing, true), (Known::Live(at(3)), true)]),
+            run_read(1, &[(Known::Nothing, true), (Known::Live(version_at(3)), true)]),
             (true, hit(3))
         );
     }
@@ -312,11 +325,17 @@ mod tests {
     #[test]
     fn value_older_than_an_earlier_marker_is_a_miss() {
         assert_eq!(
-            hear(1, &[(Known::Marker(at(4)), true), (Known::Live(at(3)), true)]),
-            (false, Answer::Miss)
+            run_read(
+                1,
+                &[(Known::Marker(version_at(4)), true), (Known::Live(version_at(3)), true)]
+            ),
+            (false, ReadResult::Miss)
         );
         assert_eq!(
-            hear(1, &[(Known::Marker(at(3)), true), (Known::Live(at(3)), true)]),
+            run_read(
+                1,
+                &[(Known::Marker(version_at(3)), true), (Known::Live(version_at(3)), true)]
+            ),
             (true, hit(3))
         );
     }
@@ -324,10 +343,10 @@ mod tests {
     #[test]
     fn unsynced_owner_is_used_only_when_no_synced_owner_replies() {
         assert_eq!(
-            hear(1, &[(Known::Live(at(9)), false), (Known::Nothing, true)]),
-            (false, Answer::Miss)
+            run_read(1, &[(Known::Live(version_at(9)), false), (Known::Nothing, true)]),
+            (false, ReadResult::Miss)
         );
-        assert_eq!(hear(1, &[(Known::Live(at(9)), false)]), (false, hit(9)));
+        assert_eq!(run_read(1, &[(Known::Live(version_at(9)), false)]), (false, hit(9)));
     }
 
     #[test]
@@ -337,11 +356,11 @@ mod tests {
         let mut kept = None;
         for (number, (timestamp, synced)) in (0..).zip(answers) {
             let read = Read {
-                known: Known::Live(at(timestamp)),
+                known: Known::Live(version_at(timestamp)),
                 synced,
             };
             kept = if get.improves(read) { Some(timestamp) } else { kept };
-            get.hear(number, read);
+            get.record_reply(number, read);
         }
         assert_eq!((kept.map(hit), get.outcome(&routes())), (Some(hit(4)), hit(4)));
     }
@@ -349,12 +368,17 @@ mod tests {
     #[test]
     fn a_quorum_takes_the_newest_and_fails_when_too_few_answer() {
         assert_eq!(
-            hear(2, &[(Known::Live(at(3)), true), (Known::Live(at(4)), true)]),
+            run_read(
+                2,
+                &[(Known::Live(version_at(3)), true), (Known::Live(version_at(4)), true)]
+            ),
             (true, hit(4))
         );
+
+        let (_, answer) = run_read(2, &[(Known::Live(version_at(3)), true)]);
         assert_eq!(
-            hear(2, &[(Known::Live(at(3)), true)]).1,
-            Answer::TooFew {
+            answer,
+            ReadResult::TooFew {
                 required: 2,
                 reached: 1
             }

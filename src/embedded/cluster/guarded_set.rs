@@ -20,10 +20,8 @@ impl<R: Runtime> Guarding for Cluster<R> {
 
     async fn versions(&self, keys: &[Key<'_>], records: &[Key<'_>]) -> Result<Versions, Error> {
         self.check_open()?;
-        Ok((
-            keys.iter().chain(records).map(|&key| self.newest_known(key)).collect(),
-            self.last_clear(),
-        ))
+        let versions = keys.iter().chain(records).map(|&key| self.newest_known(key)).collect();
+        Ok((versions, self.last_clear()))
     }
 }
 

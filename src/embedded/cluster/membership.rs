@@ -13,13 +13,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::scan::paced;
+use super::scan::rate_limited;
 use super::view::{Member, State, View};
-use super::{Cluster, Now};
-use crate::node::partition_bytes;
+use super::{Cluster, ViewGuard};
 use crate::protocol::recency::UseTime;
 use crate::protocol::{Peer, Request};
-use crate::runtime::{Runtime, Wait};
+use crate::runtime::Runtime;
 use dcc_core::model::atomic::UpdateIf;
 use dcc_core::model::config::check_node_bytes;
 use dcc_core::model::error::{Error, Need};
@@ -46,8 +45,8 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::NoSuchNode`] and [`Error::Closed`]; nothing was done.
     pub fn fail_node(&self, node: usize, lose_memory: bool) -> Result<(), Error> {
-        let changes = self.changes.lock();
-        let member = self.find_open(node)?;
+        let membership_guard = self.membership_lock.lock();
+        let member = self.find_member(node)?;
         let state = if lose_memory || member.state == State::Failed {
             State::Failed
         } else {
@@ -56,6 +55,7 @@ impl<R: Runtime> Cluster<R> {
         if state == member.state && !member.is_outgrown {
             return Ok(());
         }
+
         let id = member.peer.node;
         // The caller's reads count, whichever node answered them.
         self.flush_touches_of(member.peer, UseTime::MAX, &mut || true);
@@ -67,7 +67,8 @@ impl<R: Runtime> Cluster<R> {
             is_outgrown: false,
             ..member
         });
-        drop(changes);
+        drop(membership_guard);
+
         log::info!(target: LOG_TARGET,
             "node {id} {}",
             if state == State::Failed { "failed" } else { "is cut off" }
@@ -89,24 +90,25 @@ impl<R: Runtime> Cluster<R> {
         self.recover_node_while(node, &mut || true)
     }
 
-    /// A cancellable [`Cluster::recover_node`]. If `go_on` returns false, the node is still recovered, and later gossip
-    /// rounds pull the rest.
+    /// A cancellable [`Cluster::recover_node`]. If `should_continue` returns false, the node is still recovered, and
+    /// later gossip rounds pull the rest.
     ///
     /// # Errors
     /// Those of [`Cluster::recover_node`].
-    pub fn recover_node_while(&self, node: usize, go_on: ShouldContinue<'_>) -> Result<SyncReport, Error> {
-        let _pulling = Pulling::begin(&self.pulling);
-        let mut moved = SyncReport::default();
+    pub fn recover_node_while(&self, node: usize, should_continue: ShouldContinue<'_>) -> Result<SyncReport, Error> {
+        let _pulling = PullGuard::begin(&self.pulling);
+        let mut transferred = SyncReport::default();
         let missed_since = self.missed_touches_since(node);
+
         if self.readmit_node(node)? {
-            moved = self.pull_missing(missed_since, &mut paced(go_on));
-            log::info!(target: LOG_TARGET, "node {node} recovered and pulled {} items", moved.items);
+            transferred = self.pull_missing(missed_since, &mut rate_limited(should_continue));
+            log::info!(target: LOG_TARGET, "node {node} recovered and pulled {} items", transferred.items);
             self.events().tell(|| What::NodeRecovered {
                 node: node as NodeId,
-                items: moved.items,
+                items: transferred.items,
             });
         }
-        Ok(moved)
+        Ok(transferred)
     }
 
     /// The first half of [`Cluster::recover_node`]: marks the node live, without pulling. False if it was already live.
@@ -114,11 +116,12 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of [`Cluster::recover_node`].
     pub fn readmit_node(&self, node: usize) -> Result<bool, Error> {
-        let _changes = self.changes.lock();
-        let mut member = self.find_open(node)?;
+        let _membership_guard = self.membership_lock.lock();
+        let mut member = self.find_member(node)?;
         if member.state == State::Live {
             return Ok(false);
         }
+
         let id = member.peer.node;
         if member.state == State::Failed {
             let incarnation = self.start(id, member.bytes_max, self.view().partitions());
@@ -142,19 +145,20 @@ impl<R: Runtime> Cluster<R> {
         self.add_node_while(bytes_max, &mut || true)
     }
 
-    /// A cancellable [`Cluster::add_node`]. If `go_on` returns false, the node is still added, and later gossip rounds
-    /// pull the rest.
+    /// A cancellable [`Cluster::add_node`]. If `should_continue` returns false, the node is still added, and later
+    /// gossip rounds pull the rest.
     ///
     /// # Errors
     /// Those of [`Cluster::add_node`].
-    pub fn add_node_while(&self, bytes_max: Option<u64>, go_on: ShouldContinue<'_>) -> Result<NodeId, Error> {
-        let _pulling = Pulling::begin(&self.pulling);
+    pub fn add_node_while(&self, bytes_max: Option<u64>, should_continue: ShouldContinue<'_>) -> Result<NodeId, Error> {
+        let _pulling = PullGuard::begin(&self.pulling);
         let id = self.admit_node(bytes_max)?;
-        let moved = self.pull_missing(UseTime::MAX, &mut paced(go_on));
-        log::info!(target: LOG_TARGET, "node {id} joined and pulled {} items", moved.items);
+        let transferred = self.pull_missing(UseTime::MAX, &mut rate_limited(should_continue));
+
+        log::info!(target: LOG_TARGET, "node {id} joined and pulled {} items", transferred.items);
         self.events().tell(|| What::NodeJoined {
             node: id,
-            items: moved.items,
+            items: transferred.items,
         });
         Ok(id)
     }
@@ -166,7 +170,8 @@ impl<R: Runtime> Cluster<R> {
     pub fn admit_node(&self, bytes_max: Option<u64>) -> Result<NodeId, Error> {
         let bytes_max = check_node_bytes("capacity", bytes_max.unwrap_or(self.config().bytes_of_a_node()))?;
         shortage::check(Need::Node)?;
-        let _changes = self.changes.lock();
+
+        let _membership_guard = self.membership_lock.lock();
         self.check_open()?;
         let view = self.view();
         let Some(id) = (0..NODES_MAX).find(|&node| view.member(node).is_none()) else {
@@ -178,6 +183,7 @@ impl<R: Runtime> Cluster<R> {
                 expected,
             });
         };
+
         let incarnation = self.start(id, bytes_max, view.partitions());
         let peer = Peer { node: id, incarnation };
         let member = Member {
@@ -205,19 +211,21 @@ impl<R: Runtime> Cluster<R> {
     ///
     /// # Errors
     /// Those of [`Cluster::remove_node`].
-    pub fn remove_node_while(&self, node: usize, go_on: ShouldContinue<'_>) -> Result<bool, Error> {
-        let _pulling = Pulling::begin(&self.pulling);
+    pub fn remove_node_while(&self, node: usize, should_continue: ShouldContinue<'_>) -> Result<bool, Error> {
+        let _pulling = PullGuard::begin(&self.pulling);
         self.retire_node(node)?;
-        let mut go_on = paced(go_on);
+
+        let mut should_continue = rate_limited(should_continue);
         for _ in 0..HANDOVER_ROUNDS_MAX {
-            self.pull_missing(UseTime::MAX, &mut go_on);
+            self.pull_missing(UseTime::MAX, &mut should_continue);
             if self.has_handed_over(node) {
                 break;
             }
-            if !go_on() {
+            if !should_continue() {
                 return Ok(false);
             }
         }
+
         self.dismiss_node(node).map(|()| true)
     }
 
@@ -226,16 +234,11 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of [`Cluster::remove_node`].
     pub fn retire_node(&self, node: usize) -> Result<(), Error> {
-        let _changes = self.changes.lock();
-        let member = self.find_open(node)?;
+        let _membership_guard = self.membership_lock.lock();
+        let member = self.find_member(node)?;
         let id = member.peer.node;
-        if self
-            .view()
-            .members()
-            .filter(|other| !other.leaving || other.peer.node == id)
-            .count()
-            == 1
-        {
+        let is_counted = |other: &Member| !other.leaving || other.peer.node == id;
+        if self.view().members().filter(is_counted).count() == 1 {
             let expected = "at least 1 after one is removed".to_owned();
             return Err(Error::Invalid {
                 argument: "the number of nodes",
@@ -243,6 +246,7 @@ impl<R: Runtime> Cluster<R> {
                 expected,
             });
         }
+
         self.change_member(Member {
             leaving: true,
             ..member
@@ -263,11 +267,12 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::NoSuchNode`] and [`Error::Closed`]; nothing was done.
     pub fn dismiss_node(&self, node: usize) -> Result<(), Error> {
-        let changes = self.changes.lock();
-        let id = self.find_open(node)?.peer.node;
+        let membership_guard = self.membership_lock.lock();
+        let id = self.find_member(node)?.peer.node;
         self.publish(self.view().with_members(|members| members[usize::from(id)] = None));
         self.stop(id);
-        drop(changes);
+        drop(membership_guard);
+
         log::info!(target: LOG_TARGET, "node {id} left");
         self.events().tell(|| What::NodeLeft { node: id });
         Ok(())
@@ -278,8 +283,9 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::NoSuchNode`], [`Error::Invalid`] for a node on both sides, and [`Error::Closed`]; nothing was done.
     pub fn cut(&self, side_a: &[usize], side_b: &[usize]) -> Result<(), Error> {
-        let _changes = self.changes.lock();
+        let _membership_guard = self.membership_lock.lock();
         self.check_open()?;
+
         let side = |nodes: &[usize]| {
             nodes
                 .iter()
@@ -288,6 +294,7 @@ impl<R: Runtime> Cluster<R> {
         };
         let a = side(side_a)?;
         let b = side(side_b)?;
+
         if let Some(both) = a.iter().find(|&node| b.contains(node)) {
             let expected = "on one side only".to_owned();
             return Err(Error::Invalid {
@@ -296,10 +303,13 @@ impl<R: Runtime> Cluster<R> {
                 expected,
             });
         }
+
         self.publish(self.view().with_cuts(|cuts| {
-            for (node, other) in a.iter().flat_map(|node| b.iter().map(move |other| (node, other))) {
-                cuts[usize::from(node)].insert(other);
-                cuts[usize::from(other)].insert(node);
+            for node in a.iter() {
+                for other in b.iter() {
+                    cuts[usize::from(node)].insert(other);
+                    cuts[usize::from(other)].insert(node);
+                }
             }
         }));
         Ok(())
@@ -310,228 +320,139 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::Closed`]; nothing was done.
     pub fn heal(&self) -> Result<(), Error> {
-        let _changes = self.changes.lock();
+        let _membership_guard = self.membership_lock.lock();
         self.check_open()?;
         self.publish(self.view().with_cuts(|cuts| cuts.fill(NodeSet::new())));
         self.repeat_touches();
         Ok(())
     }
 
-    /// Fails each node whose metadata exceeded its capacity. It restarts, as a new incarnation, once the metadata would
-    /// fit, which happens when peers close ended incarnations or leave. True if a node failed or restarted.
-    pub fn mind_outgrown(&self) -> bool {
-        if !self.view().members().any(|member| self.is_outgrown(&member)) {
-            return false;
-        }
-        let _changes = self.changes.lock();
-        self.replace_outgrown()
-    }
-
-    /// [`Cluster::mind_outgrown`] for a caller that holds the `changes` lock.
-    pub(super) fn replace_outgrown(&self) -> bool {
-        let outgrown: Vec<Member> = self
-            .view()
-            .members()
-            .filter(|member| self.is_outgrown(member))
-            .collect();
-        let mut is_changed = false;
-        for member in outgrown.into_iter().filter(|_| !self.is_closed()) {
-            let id = member.peer.node;
-            if member.state == State::Live {
-                self.stop(id);
-                log::warn!(target: LOG_TARGET, "node {id} dropped all its entries: its version vectors no longer fit in its capacity");
-                self.events().tell(|| What::NodeFailed {
-                    node: id,
-                    memory_lost: true,
-                });
-            }
-            let back = Member {
-                state: State::Live,
-                is_outgrown: false,
-                ..member
-            };
-            if self.can_know_all(back) {
-                let incarnation = self.start(id, member.bytes_max, self.view().partitions());
-                self.change_member(Member {
-                    peer: Peer { node: id, incarnation },
-                    ..back
-                });
-            } else if member.state == State::Live {
-                self.change_member(Member {
-                    state: State::Failed,
-                    is_outgrown: true,
-                    ..member
-                });
-            } else {
-                continue;
-            }
-            is_changed = true;
-        }
-        is_changed
-    }
-
-    fn is_outgrown(&self, member: &Member) -> bool {
-        match member.state {
-            State::Live => self.runtime.has_outgrown(member.peer.node),
-            State::CutOff | State::Failed => member.is_outgrown,
-        }
-    }
-
-    /// Whether a node's metadata would take at most three quarters of its capacity if it were live.
-    fn can_know_all(&self, member: Member) -> bool {
-        let view = self.view();
-        let node = member.peer.node;
-        let next = view.with_members(|members| members[usize::from(node)] = Some(member));
-        let vector_bytes = |id: PartitionId| {
-            let mut most = 0;
-            for holder in view
-                .all_holders(id)
-                .iter()
-                .filter(|&holder| holder != node && view.live().contains(holder))
-            {
-                // A node that has just failed reports nothing.
-                let _ = self.runtime.visit(view.peer(holder), Wait::Blocking, &mut |holder| {
-                    most = most.max(holder.vector(id).map_or(0, |(vector, _)| vector.heap_bytes()));
-                });
-            }
-            most
-        };
-        let owned = (0..next.partitions()).filter(|&id| owned(&next, id, node));
-        let bytes = owned.map(|id| partition_bytes(vector_bytes(id)) as u64).sum::<u64>();
-        bytes <= member.bytes_max / 4 * 3
-    }
-
-    fn find_open(&self, node: usize) -> Result<Member, Error> {
+    fn find_member(&self, node: usize) -> Result<Member, Error> {
         self.check_open()?;
         self.view().find(node)
     }
 
-    fn change_member(&self, member: Member) {
-        let at = usize::from(member.peer.node);
-        self.publish(self.view().with_members(|members| members[at] = Some(member)));
+    pub(super) fn change_member(&self, member: Member) {
+        let index = usize::from(member.peer.node);
+        self.publish(self.view().with_members(|members| members[index] = Some(member)));
     }
 
     /// Sends the next view to every node, then makes it current. A concurrent call is rejected by a node that no longer
     /// recognizes it, and restarts.
     pub(super) fn publish(&self, next: View) {
-        let before: Now = self.view();
-        self.introduce(Some(&before), &next);
+        let before: ViewGuard = self.view();
+        self.announce_view(Some(&before), &next);
         self.routes.publish(&next);
         self.view.store(Arc::new(next));
     }
 
     /// Sends each live node the current incarnations, the compression dictionaries, and the partitions that it holds
     /// with their peers.
-    pub(super) fn introduce(&self, before: Option<&View>, next: &View) {
+    pub(super) fn announce_view(&self, before: Option<&View>, next: &View) {
+        let membership = Request::SetMembership {
+            incarnations: next.incarnations(),
+            epoch: next.epoch(),
+        };
         for node in next.live().iter() {
             // A node that has just failed receives this when it recovers.
-            let _ = self.ask(
-                next.peer(node),
-                &Request::Meet {
-                    incarnations: next.incarnations(),
-                    epoch: next.epoch(),
-                },
-            );
-            self.tell_dictionaries(next, node);
+            let _ = self.send(next.peer(node), &membership);
+            self.send_dictionaries(next, node);
         }
+
         for id in 0..next.partitions() {
-            let holders = next.all_holders(id);
-            let homes: NodeSet = next.homes(id).collect();
-            // A former owner that kept serving has missed no write, and may be the only node with the newest version.
-            let was_asked = |before: &View, node| before.asked(id).any(|asked| before.peer(asked) == next.peer(node));
-            let unchanged = before.is_some_and(|before| {
-                before.all_holders(id) == holders
-                    && before.owners(id) == next.owners(id)
-                    && before.homes(id).eq(next.homes(id))
-                    && before.serving(id) == next.serving(id)
-                    && holders.iter().all(|node| {
-                        // A node that was down did not receive the changes made meanwhile.
-                        let was_told = before.live().contains(node) || !next.live().contains(node);
-                        was_told && before.peer(node) == next.peer(node)
-                    })
-            });
-            if unchanged {
-                continue;
+            if !before.is_some_and(|before| is_placement_unchanged(before, next, id)) {
+                self.assign_partition(before, next, id);
             }
-            for node in holders.iter().filter(|&node| next.live().contains(node)) {
-                let peers: Vec<Peer> = holders
-                    .iter()
-                    .filter(|&peer| peer != node)
-                    .map(|peer| next.peer(peer))
-                    .collect();
-                // In the first view, no node has missed a write.
-                let maybe_stale = owned(next, id, node) && before.is_some_and(|before| !was_asked(before, node));
-                let serves = owned(next, id, node) || next.serving(id).contains(node);
-                // A node that has just failed receives this when it recovers.
-                let hold = Request::Hold {
-                    partition: id,
-                    peers: &peers,
-                    maybe_stale,
-                    serves,
-                    is_fallback: !homes.contains(node),
-                };
-                let _ = self.ask(next.peer(node), &hold);
-            }
+        }
+    }
+
+    /// Sends each live holder of a partition its role and its peers.
+    fn assign_partition(&self, before: Option<&View>, next: &View, id: PartitionId) {
+        let holders = next.all_holders(id);
+        let homes: NodeSet = next.homes(id).collect();
+        // A former owner that kept serving has missed no write, and may be the only node with the newest version.
+        let was_read_target = |before: &View, node| {
+            before
+                .read_targets(id)
+                .any(|asked| before.peer(asked) == next.peer(node))
+        };
+
+        for node in holders.iter().filter(|&node| next.live().contains(node)) {
+            let peers: Vec<Peer> = holders
+                .iter()
+                .filter(|&peer| peer != node)
+                .map(|peer| next.peer(peer))
+                .collect();
+            // In the first view, no node has missed a write.
+            let maybe_stale = next.is_owner(id, node) && before.is_some_and(|before| !was_read_target(before, node));
+            let serves = next.is_owner(id, node) || next.serving(id).contains(node);
+
+            let hold = Request::Hold {
+                partition: id,
+                peers: &peers,
+                maybe_stale,
+                serves,
+                is_fallback: !homes.contains(node),
+            };
+            // A node that has just failed receives this when it recovers.
+            let _ = self.send(next.peer(node), &hold);
         }
     }
 
     /// Runs anti-entropy with all partners for each node that has an unsynced partition, or shares one with a former
     /// owner. A change of one node can reassign the partitions of others too.
     /// Pulls evict by last use, so it first sends the reads that are unreported or later than `reads_since`.
-    fn pull_missing(&self, reads_since: UseTime, go_on: ShouldContinue<'_>) -> SyncReport {
-        self.mind_outgrown();
-        self.flush_touches(reads_since, go_on);
+    fn pull_missing(&self, reads_since: UseTime, should_continue: ShouldContinue<'_>) -> SyncReport {
+        self.handle_metadata_overflow();
+        self.flush_touches(reads_since, should_continue);
 
         let view = self.view();
-        let mut moved = SyncReport::default();
+        let mut transferred = SyncReport::default();
         let missing = |view: &View| {
             view.live()
                 .iter()
-                .filter(|&node| self.has_missing(view, node))
+                .filter(|&node| self.needs_pull(view, node))
                 .collect::<Vec<_>>()
         };
+
         // A concurrent write can invalidate a pull, which must then be repeated.
         for _ in 0..PULLS_MAX {
             for node in missing(&view) {
-                moved.add(&self.pull_all(&view, node, false, go_on));
+                transferred.add(&self.pull_all(&view, node, false, should_continue));
             }
-            if !go_on() || !view.live().iter().any(|node| self.is_unsynced(&view, node)) {
+            if !should_continue() || !view.live().iter().any(|node| self.is_unsynced(&view, node)) {
                 break;
             }
         }
-        self.release_handed_over();
-        moved
-    }
-}
 
-impl<R: Runtime> Cluster<R> {
+        self.release_handed_over();
+        transferred
+    }
+
     /// Whether a node owns a partition that it has not pulled yet, or that a former owner still holds.
-    fn has_missing(&self, view: &View, node: NodeId) -> bool {
-        let is_handed = |id: PartitionId| !view.holders(id).is_empty() && owned(view, id, node);
-        self.is_unsynced(view, node) || (0..view.partitions()).any(is_handed)
+    fn needs_pull(&self, view: &View, node: NodeId) -> bool {
+        let is_rebalancing = |id: PartitionId| !view.holders(id).is_empty() && view.is_owner(id, node);
+        self.is_unsynced(view, node) || (0..view.partitions()).any(is_rebalancing)
     }
 
     fn is_unsynced(&self, view: &View, node: NodeId) -> bool {
-        let mut is_unsynced = false;
         // A node that has just failed needs no pull.
-        let _ = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
-            is_unsynced = node.unsynced().next().is_some()
-        });
-        is_unsynced
+        self.with_node(view.peer(node), |node| node.unsynced().next().is_some())
+            .unwrap_or(false)
     }
 }
 
 /// A guard that pauses background gossip, which would repeat the same pulls.
-struct Pulling<'a>(&'a AtomicU64);
+struct PullGuard<'a>(&'a AtomicU64);
 
-impl<'a> Pulling<'a> {
+impl<'a> PullGuard<'a> {
     fn begin(pulling: &'a AtomicU64) -> Self {
         pulling.fetch_add(1, Ordering::Relaxed);
         Self(pulling)
     }
 }
 
-impl Drop for Pulling<'_> {
+impl Drop for PullGuard<'_> {
     fn drop(&mut self) {
         // A forked child resets the count to 0.
         let _ = self
@@ -540,6 +461,18 @@ impl Drop for Pulling<'_> {
     }
 }
 
-fn owned(view: &View, id: PartitionId, node: NodeId) -> bool {
-    view.owners(id).contains(&node)
+/// Whether a partition has the same holders in the same roles in both views, and all live ones know that.
+fn is_placement_unchanged(before: &View, next: &View, id: PartitionId) -> bool {
+    let holders = next.all_holders(id);
+    let is_up_to_date = |node| {
+        // A node that was down did not receive the changes made meanwhile.
+        let was_notified = before.live().contains(node) || !next.live().contains(node);
+        was_notified && before.peer(node) == next.peer(node)
+    };
+
+    before.all_holders(id) == holders
+        && before.owners(id) == next.owners(id)
+        && before.homes(id).eq(next.homes(id))
+        && before.serving(id) == next.serving(id)
+        && holders.iter().all(is_up_to_date)
 }

@@ -7,27 +7,30 @@
 //!        |                                        |
 //!        +----> routes.rs, view.rs: ownership      <----  membership.rs: fail, recover, add, remove, cut
 //!        |                                        |
-//!        +-------------> Runtime: carry <---------+
+//!        +-------------> Runtime: send <----------+
 //! ```
 //! Invariant: every method can be called from any thread; no lock is held while a message is in flight; and a call ends
 //! after a bounded number of messages.
 
 pub mod advise;
+mod aliases;
 pub mod anti_entropy;
 mod background;
-pub mod clear;
+mod bulk_read;
+mod clear;
 mod clear_older;
+mod clock_writes;
 mod dictionaries;
 mod expiry;
-pub mod explain;
+mod explain;
 pub mod fills;
-mod forked;
+mod fork;
 mod gauges;
+pub mod generation_keys;
 pub mod get;
 mod guarded_set;
-pub mod key_markers;
-mod many;
 mod membership;
+mod metadata_overflow;
 mod observe;
 pub mod put;
 mod reading;
@@ -35,9 +38,8 @@ pub mod restore;
 mod rounds;
 pub mod routes;
 pub mod save;
-pub mod scan;
-pub mod stamps;
-pub mod statistics;
+mod scan;
+mod statistics;
 mod store;
 mod touches;
 pub mod view;
@@ -54,8 +56,8 @@ use dcc_core::system::lock::{Mutex, MutexGuard};
 use crate::node::Node;
 use crate::protocol::Peer;
 use crate::protocol::version_vector::Incarnation;
-use crate::runtime::{Runtime, Wait};
-use background::{Background, Training};
+use crate::runtime::{ReadError, Runtime, Wait};
+use background::{BackgroundThread, Training};
 use dcc_core::model::config::Config;
 use dcc_core::model::dictionary::{Dictionary, DictionaryId};
 use dcc_core::model::error::Error;
@@ -72,19 +74,19 @@ use dcc_core::telemetry::stats::NodeStats;
 use routes::Routes;
 use view::{Member, State, View};
 
-pub use writing::{Progress, Turn, Writing};
+pub use writing::{PendingWrite, Progress, WriteAction};
 
 /// How often a call restarts because of membership changes. After that it blocks further changes until it is done, so
 /// that no call starves.
-const PATIENCE: u32 = 40;
+const OPTIMISTIC_RESTARTS_MAX: u32 = 40;
 
 /// The backoff before a restart, after the first few.
-const PAUSE: Duration = Duration::from_micros(100);
+const RESTART_PAUSE: Duration = Duration::from_micros(100);
 
 /// A snapshot of the view. It does not change while it is held.
-pub struct Now(arc_swap::Guard<Arc<View>>);
+pub struct ViewGuard(arc_swap::Guard<Arc<View>>);
 
-impl Deref for Now {
+impl Deref for ViewGuard {
     type Target = View;
 
     #[inline]
@@ -100,37 +102,37 @@ pub struct Cluster<R: Runtime> {
     view: ArcSwap<View>,
     routes: Routes,
     /// Serializes membership changes.
-    changes: Mutex<()>,
+    membership_lock: Mutex<()>,
     rounds: AtomicU64,
     /// The number of calls that are pulling missed writes now.
     pulling: AtomicU64,
     closed: AtomicBool,
-    background: Mutex<Vec<Background>>,
+    background: Mutex<Vec<BackgroundThread>>,
     train_if_due: OnceLock<Training<R>>,
     dictionaries: ArcSwap<Vec<Dictionary>>,
     /// A dictionary has been registered, so nodes may hold some.
-    has_taught: AtomicBool,
+    has_dictionaries: AtomicBool,
     /// Dictionaries that came from snapshots and that no codec compresses with yet.
     unclaimed: Mutex<Vec<DictionaryId>>,
     /// How many snapshots are being written or read.
-    keeping: AtomicUsize,
+    dictionary_pins: AtomicUsize,
     /// A write with a TTL has been made, so every write must update the time.
-    has_ends: AtomicBool,
+    has_ttls: AtomicBool,
     /// The clock timestamp of the last `clear`; 0 if there was none.
     cleared_us: AtomicU64,
     /// Bytes of cleared nodes that have not been freed yet.
     bytes_to_free: Arc<AtomicU64>,
     /// No background thread updates the time, so each call must.
-    has_no_tick: AtomicBool,
+    has_no_ticker: AtomicBool,
     counters: Counters,
     recent: Recent,
     services: Services,
     /// The requests for a sample of the keys, for sizing advice.
     sample: Sample,
     events: Arc<Events>,
-    told: dcc_core::store::WarnOnce,
+    warned: dcc_core::store::WarnOnce,
     fills: fills::Fills,
-    key_markers: key_markers::KeyMarkers,
+    generation_keys: generation_keys::GenerationKeys,
 }
 
 impl<R: Runtime> Cluster<R> {
@@ -140,41 +142,44 @@ impl<R: Runtime> Cluster<R> {
         let counters = Counters::new(config.bytes_of_a_node().saturating_mul(config.nodes().into()));
         let start = |node| {
             let incarnation = runtime.start(node, config.bytes_of_a_node(), partitions);
-            mark_forgotten(&runtime, Peer { node, incarnation }, &counters);
+            set_removal_log(&runtime, Peer { node, incarnation }, &counters);
             incarnation
         };
-        runtime.tell_time(runtime.now_ms());
+
+        runtime.set_time(runtime.now_ms());
         let incarnations: Vec<_> = (0..config.nodes()).map(start).collect();
         let view = View::new(&config, partitions, &incarnations);
+
         let cluster = Self {
             runtime,
             config,
             routes: Routes::new(&view),
             view: ArcSwap::from_pointee(view),
-            changes: Mutex::new(()),
+            membership_lock: Mutex::new(()),
             rounds: AtomicU64::new(0),
             pulling: AtomicU64::new(0),
             closed: AtomicBool::new(false),
             background: Mutex::default(),
             train_if_due: OnceLock::new(),
             dictionaries: ArcSwap::default(),
-            has_taught: AtomicBool::new(false),
+            has_dictionaries: AtomicBool::new(false),
             unclaimed: Mutex::default(),
-            keeping: AtomicUsize::new(0),
-            has_ends: AtomicBool::new(false),
+            dictionary_pins: AtomicUsize::new(0),
+            has_ttls: AtomicBool::new(false),
             cleared_us: AtomicU64::new(0),
             bytes_to_free: Arc::default(),
-            has_no_tick: AtomicBool::new(true),
+            has_no_ticker: AtomicBool::new(true),
             counters,
             recent: Recent::default(),
             services: Services::default(),
             sample: Sample::default(),
             events: Arc::default(),
-            told: dcc_core::store::WarnOnce::default(),
+            warned: dcc_core::store::WarnOnce::default(),
             fills: fills::Fills::new(),
-            key_markers: key_markers::KeyMarkers::default(),
+            generation_keys: generation_keys::GenerationKeys::default(),
         };
-        cluster.introduce(None, &cluster.view());
+
+        cluster.announce_view(None, &cluster.view());
         cluster
     }
 
@@ -188,12 +193,11 @@ impl<R: Runtime> Cluster<R> {
     fn start(&self, node: NodeId, bytes_max: u64, partitions: u16) -> Incarnation {
         let incarnation = self.runtime.start(node, bytes_max, partitions);
         let peer = Peer { node, incarnation };
-        mark_forgotten(&self.runtime, peer, &self.counters);
+        set_removal_log(&self.runtime, peer, &self.counters);
+
         if let Some(cleared) = self.last_clear() {
             // The new incarnation is not published yet, so it gets no write before this.
-            let _ = self
-                .runtime
-                .visit(peer, Wait::Blocking, &mut |node| node.was_cleared(cleared));
+            let _ = self.with_node(peer, |node| node.set_last_clear(cleared));
         }
         incarnation
     }
@@ -205,9 +209,17 @@ impl<R: Runtime> Cluster<R> {
         Some(old)
     }
 
+    /// Runs `call` on a node, waiting for it if it is busy. The node is locked meanwhile, so `call` must be short.
+    fn with_node<T>(&self, peer: Peer, mut call: impl FnMut(&mut Node) -> T) -> Result<T, ReadError> {
+        let mut result = None;
+        self.runtime
+            .visit(peer, Wait::Blocking, &mut |node| result = Some(call(node)))?;
+        result.ok_or(ReadError::Down)
+    }
+
     /// The timestamp of the last `clear`.
     pub fn last_clear(&self) -> Option<Timestamp> {
-        Timestamp::new(self.cleared_us.load(Ordering::Relaxed)).filter(|at| at.get() > 0)
+        Timestamp::new(self.cleared_us.load(Ordering::Relaxed)).filter(|timestamp| timestamp.get() > 0)
     }
 
     /// The event stream for subscribers.
@@ -228,8 +240,8 @@ impl<R: Runtime> Cluster<R> {
 
     /// The current membership and partition ownership.
     #[inline]
-    pub fn view(&self) -> Now {
-        Now(self.view.load())
+    pub fn view(&self) -> ViewGuard {
+        ViewGuard(self.view.load())
     }
 
     /// Whether it was closed.
@@ -278,9 +290,7 @@ impl<R: Runtime> Cluster<R> {
             };
             if member.state != State::Failed {
                 // A node that has just failed reports zeros.
-                let _ = self
-                    .runtime
-                    .visit(member.peer, Wait::Blocking, &mut |node| stats = node.stats());
+                stats = self.with_node(member.peer, |node| node.stats()).unwrap_or(stats);
             }
             (member, stats)
         };
@@ -291,26 +301,26 @@ impl<R: Runtime> Cluster<R> {
         self.rounds.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Backs off before a call restarts because of a membership change. After `PATIENCE` restarts, it blocks further
-    /// changes until the caller drops `no_changes`.
+    /// Backs off before a call restarts because of a membership change. After `OPTIMISTIC_RESTARTS_MAX` restarts, it
+    /// blocks further changes until the caller drops `membership_guard`.
     #[cold]
-    fn be_patient<'c>(&'c self, restarts: u32, no_changes: &mut Option<MutexGuard<'c, ()>>) {
-        if restarts < PATIENCE {
-            self.mind_outgrown();
+    fn back_off<'c>(&'c self, restarts: u32, membership_guard: &mut Option<MutexGuard<'c, ()>>) {
+        if restarts < OPTIMISTIC_RESTARTS_MAX {
+            self.handle_metadata_overflow();
             pause(restarts);
-        } else if no_changes.is_none() {
-            *no_changes = Some(self.changes.lock());
+        } else if membership_guard.is_none() {
+            *membership_guard = Some(self.membership_lock.lock());
         } else {
-            self.replace_outgrown();
+            self.replace_overflowed_nodes();
         }
     }
 }
 
-fn mark_forgotten(runtime: &impl Runtime, node: Peer, counters: &Counters) {
+fn set_removal_log(runtime: &impl Runtime, node: Peer, counters: &Counters) {
     if counters::ON {
         // A node that has just failed needs no log.
         let _ = runtime.visit(node, Wait::Blocking, &mut |node| {
-            node.mark_forgotten(counters.forgotten())
+            node.set_removal_log(counters.forgotten())
         });
     }
 }
@@ -320,6 +330,6 @@ fn pause(restarts: u32) {
     if restarts < 4 {
         std::thread::yield_now();
     } else {
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(RESTART_PAUSE);
     }
 }

@@ -32,16 +32,18 @@ impl<R: Runtime> Observe for Cluster<R> {
             owned: 0,
             first: 0,
         };
-        let epoch = view.epoch();
+
         let partitions = view.partitions();
-        let replicas = view.replicas();
         let mut ring = RingReport {
-            epoch,
+            epoch: view.epoch(),
             partitions,
-            replicas,
+            replicas: view.replicas(),
             nodes: view.members().map(on_ring).collect(),
         };
-        (0..partitions).for_each(|partition| ring.count(view.homes(partition), view.owners(partition)));
+
+        for partition in 0..partitions {
+            ring.count(view.homes(partition), view.owners(partition));
+        }
         ring
     }
 
@@ -49,8 +51,8 @@ impl<R: Runtime> Observe for Cluster<R> {
         self.explain(key)
     }
 
-    fn gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
-        self.gauges_while(go_on)
+    fn gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
+        self.gauges_while(should_continue)
     }
 
     fn recent(&self) -> &Recent {

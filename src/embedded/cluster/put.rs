@@ -14,11 +14,11 @@
 //! Invariant: on success, as many owners as the quorum requires have the write or a newer version.
 
 use super::routes::Routes;
-use crate::protocol::item::{Held, Item, Items, Reissued};
+use crate::protocol::item::{Content, Item, Items, Reissued};
 use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::{Dot, Incarnation};
-use crate::protocol::{Peer, Reply, Request, Written};
-use crate::runtime::Unreached;
+use crate::protocol::{Peer, Reply, Request, WriteReply};
+use crate::runtime::SendError;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::was_of_clock;
@@ -53,9 +53,9 @@ pub struct Put<'a> {
     /// The index of the next candidate for coordinator, and later of the next owner to update.
     next: usize,
     /// The coordinator is a former owner that still serves, because no owner is authoritative.
-    serves_on: bool,
+    coordinator_is_former_owner: bool,
     /// How many former owners were updated.
-    told: usize,
+    former_owners_updated: usize,
     coordinator: Peer,
     dot: Dot,
     stable_upto: u64,
@@ -64,12 +64,12 @@ pub struct Put<'a> {
     /// The coordinator, if it asked for its touches to be sent.
     pub(super) touches_due: Option<NodeId>,
     /// The coordinator's membership epoch.
-    accepted_in: u64,
+    coordinator_epoch: u64,
     seen_by: NodeSet,
     newer: Option<Box<Items>>,
     before: Known,
     /// An owner timed out, and may have accepted the write as coordinator.
-    silent: bool,
+    has_timed_out: bool,
     outcome: Outcome,
 }
 
@@ -80,14 +80,14 @@ enum Stage {
         force: bool,
     },
     /// Replicating to the other owners.
-    Spread,
+    Replicate,
     /// Reporting to the coordinator which nodes have seen the write.
     CommitNotice,
     /// Sending the owners a newer version that one of them returned.
     Repair,
     Done,
     /// The write must restart, for example because an owner failed or no longer owns the partition.
-    Stranded,
+    MustRestart,
 }
 
 impl<'a> Put<'a> {
@@ -95,10 +95,11 @@ impl<'a> Put<'a> {
     #[inline]
     pub fn new(write: Write<'a>, quorum: Quorum, routes: &Routes) -> Self {
         let partition = write.key.hash().partition(routes.partitions());
-        let nowhere = Peer {
+        let placeholder = Peer {
             node: 0,
             incarnation: Incarnation(0),
         };
+
         Self {
             write,
             quorum,
@@ -108,9 +109,9 @@ impl<'a> Put<'a> {
             via: None,
             is_copy: false,
             next: 0,
-            serves_on: false,
-            told: 0,
-            coordinator: nowhere,
+            coordinator_is_former_owner: false,
+            former_owners_updated: 0,
+            coordinator: placeholder,
             dot: Dot {
                 incarnation: Incarnation(0),
                 counter: 0,
@@ -118,11 +119,11 @@ impl<'a> Put<'a> {
             stable_upto: 0,
             last_use: None,
             touches_due: None,
-            accepted_in: 0,
+            coordinator_epoch: 0,
             seen_by: NodeSet::new(),
             newer: None,
             before: Known::Nothing,
-            silent: false,
+            has_timed_out: false,
             outcome: Outcome {
                 newest: false,
                 was_live: false,
@@ -135,24 +136,26 @@ impl<'a> Put<'a> {
     /// Starts the replication of an entry that `holder` has reissued.
     pub(super) fn of_reissued(holder: Peer, reissued: &'a Reissued, routes: &Routes) -> Option<Self> {
         let (item, last_use) = reissued.entry.with_last_uses().next()?;
-        let Held::Live(value) = item.held else { return None };
+        let Content::Live(value) = item.content else {
+            return None;
+        };
 
-        let mut put = Self::new(Write::new(item.key, item.version, Some(value)), Quorum::All, routes).as_copy();
+        let mut put = Self::new(Write::new(item.key, item.version, Some(value)), Quorum::All, routes).into_copy();
         put.last_use = Some(last_use);
-        put.accepted_in = reissued.epoch;
-        put.spread(holder, item.dot, reissued.stable_upto);
+        put.coordinator_epoch = reissued.epoch;
+        put.start_replication(holder, item.dot, reissued.stable_upto);
         Some(put)
     }
 
     /// Routes the write through a node. That node coordinates if it is an authoritative owner. Otherwise only the nodes
     /// on its side of a network partition are tried.
-    pub fn through(mut self, node: NodeId) -> Self {
+    pub(crate) fn through(mut self, node: NodeId) -> Self {
         self.via = Some(node);
         self
     }
 
     /// Marks the write as a replay of an existing version, which wins or loses as it is.
-    pub const fn as_copy(mut self) -> Self {
+    pub(crate) const fn into_copy(mut self) -> Self {
         self.is_copy = true;
         self
     }
@@ -162,10 +165,11 @@ impl<'a> Put<'a> {
         if !self.seen_by.is_empty() {
             self.write.only = self.write.only.again();
         }
+
         self.epoch = routes.epoch();
         self.stage = Stage::Accept { force: false };
         self.next = 0;
-        self.told = 0;
+        self.former_owners_updated = 0;
         self.seen_by = NodeSet::new();
         self.outcome.reached = 0;
         // The cache may have been cleared since. An owner that still has the newer version returns it again.
@@ -173,16 +177,19 @@ impl<'a> Put<'a> {
     }
 
     /// The write itself.
+    #[inline]
     pub const fn write(&self) -> &Write<'a> {
         &self.write
     }
 
     /// The partition of its key.
+    #[inline]
     pub const fn partition(&self) -> PartitionId {
         self.partition
     }
 
     /// The version being written, which a restart may have adjusted.
+    #[inline]
     pub const fn version(&self) -> Version {
         self.write.version
     }
@@ -200,7 +207,7 @@ impl<'a> Put<'a> {
         match self.write.version.lifetime.after(known.lifetime) {
             Some(lifetime) if self.may_supersede(known) => {
                 self.write.version.lifetime = lifetime;
-                self.stage = Stage::Stranded;
+                self.stage = Stage::MustRestart;
             }
             _ => {
                 self.outcome.newest = false;
@@ -212,7 +219,7 @@ impl<'a> Put<'a> {
     /// Whether it must restart: an owner that it relied on is gone, or the owners changed while it was being accepted.
     #[inline]
     pub fn is_outdated(&self, routes: &Routes) -> bool {
-        self.stage == Stage::Stranded || (self.outcome.newest && !routes.is_still(self.epoch))
+        self.stage == Stage::MustRestart || (self.outcome.newest && !routes.is_current(self.epoch))
     }
 
     /// The result of the write. `now_ms` is called only if the previous value had a TTL.
@@ -222,7 +229,7 @@ impl<'a> Put<'a> {
     #[inline(always)]
     pub fn outcome(&self, routes: &Routes, now_ms: impl FnOnce() -> u64) -> Result<Outcome, Error> {
         let reached = usize::from(self.outcome.reached);
-        if self.outcome.newest && reached == 0 && (self.silent || self.serves_on) {
+        if self.outcome.newest && reached == 0 && (self.has_timed_out || self.coordinator_is_former_owner) {
             // It may have been accepted, but no owner confirmed it.
             return Err(Error::Quorum {
                 required: usize::from(self.quorum.required(routes.replicas()).unwrap_or(1)),
@@ -232,6 +239,7 @@ impl<'a> Put<'a> {
         if self.outcome.newest && reached == 0 {
             return Err(Error::NoLiveNode);
         }
+
         match self.quorum.required(routes.replicas()) {
             Some(required) if self.outcome.newest && reached < usize::from(required) => Err(Error::Quorum {
                 required: usize::from(required),
@@ -248,46 +256,48 @@ impl<'a> Put<'a> {
 
     /// The next candidate for coordinator; with `force`, only owners are candidates.
     #[inline]
-    fn next_to_ask(&mut self, routes: &Routes, force: bool) -> Option<Peer> {
-        self.serves_on = false;
+    fn next_candidate(&mut self, routes: &Routes, force: bool) -> Option<Peer> {
+        self.coordinator_is_former_owner = false;
         match routes.owner(self.partition, self.next) {
             Some(owner) if self.via.is_none() => Some(owner),
-            _ => self.next_of_all(routes, force),
+            _ => self.next_candidate_slow(routes, force),
         }
     }
 
-    /// The slow path of `next_to_ask`. The caller's node comes first if it is an owner, and only nodes that it can
+    /// The slow path of `next_candidate`. The caller's node comes first if it is an owner, and only nodes that it can
     /// reach are tried. After the owners come the former owners that still serve and can reach an owner.
     #[cold]
-    fn next_of_all(&mut self, routes: &Routes, force: bool) -> Option<Peer> {
-        let is_reached = |other: &Peer| self.via.is_none_or(|via| !routes.is_cut(via, other.node));
+    fn next_candidate_slow(&mut self, routes: &Routes, force: bool) -> Option<Peer> {
+        let is_reachable = |other: &Peer| self.via.is_none_or(|via| !routes.is_cut(via, other.node));
         let is_via = |owner: &Peer| self.via == Some(owner.node);
         let own = routes.owners(self.partition).find(is_via);
         if force && own.is_some() {
             return own.filter(|_| self.next == 0);
         }
+
         let others = routes
             .owners(self.partition)
-            .filter(|owner| !is_via(owner) && is_reached(owner));
+            .filter(|owner| !is_via(owner) && is_reachable(owner));
         let owners: Vec<Peer> = own.into_iter().chain(others).collect();
         if self.next < owners.len() || force {
             return owners.get(self.next).copied();
         }
+
         let reaches_owner = |from: &Peer| owners.iter().any(|owner| !routes.is_cut(from.node, owner.node));
-        let serving = (0..).map_while(|at| routes.serving(self.partition, at));
+        let serving = (0..).map_while(|index| routes.serving(self.partition, index));
         let next = serving
-            .filter(|node| is_reached(node) && reaches_owner(node))
+            .filter(|node| is_reachable(node) && reaches_owner(node))
             .nth(self.next - owners.len());
-        self.serves_on = next.is_some();
+        self.coordinator_is_former_owner = next.is_some();
         next
     }
 
     /// The next node to replicate to: owners until the quorum is met, then all former owners that still serve, because
     /// reads query those until the owners have pulled.
     #[inline(always)]
-    fn next_to_tell(&mut self, routes: &Routes) -> Option<Peer> {
-        let enough = self.quorum.required(routes.replicas()).unwrap_or(u8::MAX);
-        while self.outcome.reached < enough
+    fn next_replica(&mut self, routes: &Routes) -> Option<Peer> {
+        let required = self.quorum.required(routes.replicas()).unwrap_or(u8::MAX);
+        while self.outcome.reached < required
             && let Some(owner) = routes.owner(self.partition, self.next)
         {
             self.next += 1;
@@ -295,8 +305,9 @@ impl<'a> Put<'a> {
                 return Some(owner);
             }
         }
-        while let Some(other) = routes.serving(self.partition, self.told) {
-            self.told += 1;
+
+        while let Some(other) = routes.serving(self.partition, self.former_owners_updated) {
+            self.former_owners_updated += 1;
             if other != self.coordinator && !routes.is_cut(self.coordinator.node, other.node) {
                 return Some(other);
             }
@@ -310,7 +321,7 @@ impl<'a> Put<'a> {
         loop {
             let owner = routes
                 .owner(self.partition, self.next)
-                .filter(|_| routes.is_still(self.epoch))?;
+                .filter(|_| routes.is_current(self.epoch))?;
             self.next += 1;
             if !routes.is_cut(self.coordinator.node, owner.node) {
                 return Some(owner);
@@ -320,7 +331,7 @@ impl<'a> Put<'a> {
 
     /// Records an owner's previous state of the key. The newest of these is the one that the write replaced.
     #[inline]
-    fn learn(&mut self, before: Known) {
+    fn record_previous(&mut self, before: Known) {
         if before.rank() > self.before.rank() {
             self.before = before;
         }
@@ -330,12 +341,12 @@ impl<'a> Put<'a> {
 
     /// Handles a newer version that an owner returned, and that the other owners need.
     #[cold]
-    fn heard_of_newer(&mut self, newer: Box<Items>) {
-        let outlived = newer
+    fn on_newer_version(&mut self, newer: Box<Items>) {
+        let contested = newer
             .iter()
             .map(|item| item.version)
             .find(|&known| self.may_supersede(known));
-        match outlived {
+        match contested {
             Some(known) => self.supersede(known),
             None => {
                 // The coordinator decided that the condition held, so the newer version was written afterwards.
@@ -345,48 +356,52 @@ impl<'a> Put<'a> {
         }
     }
 
-    fn spread(&mut self, coordinator: Peer, dot: Dot, stable_upto: u64) {
+    /// Starts to replicate a write that has its dot.
+    #[inline]
+    fn start_replication(&mut self, coordinator: Peer, dot: Dot, stable_upto: u64) {
         self.coordinator = coordinator;
         self.dot = dot;
         self.stable_upto = stable_upto;
+
         self.outcome.newest = true;
-        self.outcome.reached = u8::from(!self.serves_on);
+        self.outcome.reached = u8::from(!self.coordinator_is_former_owner);
         self.seen_by.insert(coordinator.node);
+
         self.next = 0;
-        self.stage = Stage::Spread;
+        self.stage = Stage::Replicate;
     }
 
     #[inline(always)]
-    fn written(&mut self, from: Peer, written: Written) {
+    fn on_write_reply(&mut self, from: Peer, written: WriteReply) {
         match written {
-            Written::Accepted {
+            WriteReply::Accepted {
                 dot,
                 stable_upto,
                 before,
                 touches_due,
                 epoch,
             } => {
-                self.accepted_in = epoch;
-                self.learn(before);
+                self.coordinator_epoch = epoch;
+                self.record_previous(before);
                 self.touches_due = touches_due.then_some(from.node);
-                self.spread(from, dot, stable_upto);
+                self.start_replication(from, dot, stable_upto);
             }
             // It may not have reached the other owners yet, so replicate it again under the same dot.
-            Written::Same {
+            WriteReply::Same {
                 dot,
                 stable_upto,
                 epoch,
             } => {
-                self.accepted_in = epoch;
-                self.spread(from, dot, stable_upto);
+                self.coordinator_epoch = epoch;
+                self.start_replication(from, dot, stable_upto);
             }
-            Written::Superseded => {
+            WriteReply::Superseded => {
                 self.outcome.newest = false;
                 self.stage = Stage::Done;
             }
-            Written::Contested(by) => self.supersede(by),
-            Written::Unsynced => self.next += 1,
-            Written::NotHeld => self.stage = Stage::Stranded,
+            WriteReply::Contested(known) => self.supersede(known),
+            WriteReply::Unsynced => self.next += 1,
+            WriteReply::NotHeld => self.stage = Stage::MustRestart,
         }
     }
 
@@ -395,15 +410,10 @@ impl<'a> Put<'a> {
     pub fn next(&mut self, routes: &Routes) -> Step<'a> {
         loop {
             match self.stage {
-                Stage::Accept { force } => match self.next_to_ask(routes, force) {
+                Stage::Accept { force } => match self.next_candidate(routes, force) {
                     Some(owner) => {
-                        return Step::Send(
-                            owner,
-                            Request::Write {
-                                write: self.write,
-                                force,
-                            },
-                        );
+                        let write = self.write;
+                        return Step::Send(owner, Request::Write { write, force });
                     }
                     // No owner is synced, so force the write on the first one that is live.
                     None if !force && self.next > 0 => {
@@ -412,26 +422,20 @@ impl<'a> Put<'a> {
                     }
                     None => {
                         self.outcome.newest = true;
-                        let nobody_answers = self.next == 0 || self.silent;
-                        self.stage = if nobody_answers { Stage::Done } else { Stage::Stranded };
+                        let is_unreachable = self.next == 0 || self.has_timed_out;
+                        self.stage = if is_unreachable {
+                            Stage::Done
+                        } else {
+                            Stage::MustRestart
+                        };
                     }
                 },
-                Stage::Spread => match self.next_to_tell(routes) {
-                    Some(owner) => {
-                        let item = Item::of_write(&self.write, self.dot);
-                        return Step::Send(
-                            owner,
-                            Request::Update {
-                                from: self.coordinator,
-                                item,
-                                stable_upto: self.stable_upto,
-                                last_use: self.last_use,
-                                epoch: self.accepted_in,
-                            },
-                        );
-                    }
+
+                Stage::Replicate => match self.next_replica(routes) {
+                    Some(owner) => return Step::Send(owner, self.update_request()),
                     None => self.stage = Stage::CommitNotice,
                 },
+
                 Stage::CommitNotice => {
                     self.stage = if self.newer.is_some() {
                         Stage::Repair
@@ -439,37 +443,38 @@ impl<'a> Put<'a> {
                         Stage::Done
                     };
                     self.next = 0;
-                    let partition = self.partition;
-                    let dot = self.dot;
-                    let seen_by = self.seen_by;
-                    if self.outcome.reached > 1 || self.told > 0 {
-                        return Step::Send(
-                            self.coordinator,
-                            Request::CommitNotice {
-                                partition,
-                                dot,
-                                seen_by,
-                            },
-                        );
+                    if self.outcome.reached > 1 || self.former_owners_updated > 0 {
+                        let notice = Request::CommitNotice {
+                            partition: self.partition,
+                            dot: self.dot,
+                            seen_by: self.seen_by,
+                        };
+                        return Step::Send(self.coordinator, notice);
                     }
                 }
+
                 Stage::Repair => match (self.next_to_repair(routes), &self.newer) {
-                    (Some(owner), Some(items)) => match items.try_clone() {
-                        Ok(items) => {
-                            return Step::Send(
-                                owner,
-                                Request::Repair {
-                                    items: Cow::Owned(items),
-                                },
-                            );
-                        }
+                    (Some(owner), Some(items)) => match items.try_clone().map(Cow::Owned) {
+                        Ok(items) => return Step::Send(owner, Request::Repair { items }),
                         // Gossip will do the repair.
                         Err(_) => self.stage = Stage::Done,
                     },
                     _ => self.stage = Stage::Done,
                 },
-                Stage::Done | Stage::Stranded => return Step::Done,
+
+                Stage::Done | Stage::MustRestart => return Step::Done,
             }
+        }
+    }
+
+    #[inline(always)]
+    fn update_request(&self) -> Request<'a> {
+        Request::Update {
+            from: self.coordinator,
+            item: Item::of_write(&self.write, self.dot),
+            stable_upto: self.stable_upto,
+            last_use: self.last_use,
+            epoch: self.coordinator_epoch,
         }
     }
 
@@ -478,12 +483,12 @@ impl<'a> Put<'a> {
     /// # Errors
     /// The error with which a node rejected the write. That node changed nothing.
     #[inline(always)]
-    pub fn reply(&mut self, from: Peer, reply: Result<Reply, Unreached>) -> Result<(), Error> {
+    pub fn reply(&mut self, from: Peer, reply: Result<Reply, SendError>) -> Result<(), Error> {
         match (self.stage, reply) {
-            (_, Err(Unreached::Refused(error))) => return Err(error),
-            (Stage::Accept { .. }, Ok(Reply::Written(written))) => self.written(from, written),
+            (_, Err(SendError::Refused(error))) => return Err(error),
+            (Stage::Accept { .. }, Ok(Reply::Written(written))) => self.on_write_reply(from, written),
             (
-                Stage::Spread,
+                Stage::Replicate,
                 Ok(Reply::Seen {
                     before,
                     all_stable,
@@ -491,27 +496,29 @@ impl<'a> Put<'a> {
                 }),
             ) => {
                 // Former owners are updated after the owners, and do not count towards the quorum.
-                self.outcome.reached += u8::from(self.told == 0);
-                self.learn(before);
+                self.outcome.reached += u8::from(self.former_owners_updated == 0);
+                self.record_previous(before);
+
                 // An owner with unstable writes of other coordinators does not count towards stability here. Gossip
                 // will establish it.
                 if all_stable {
                     self.seen_by.insert(from.node);
                 }
                 if let Some(newer) = newer {
-                    self.heard_of_newer(newer);
+                    self.on_newer_version(newer);
                 }
             }
+
             // Try the next owner. The write is idempotent, so it does not matter whether this one applied it.
-            (Stage::Accept { .. }, Err(Unreached::Timeout)) => {
-                self.silent = true;
+            (Stage::Accept { .. }, Err(SendError::Timeout)) => {
+                self.has_timed_out = true;
                 self.write.only = self.write.only.again();
                 self.next += 1;
             }
             // The owner does not count towards the quorum. If it has the write, gossip will find out.
-            (Stage::Spread, Err(Unreached::Timeout)) => {}
+            (Stage::Replicate, Err(SendError::Timeout)) => {}
             // The view is outdated: the owner has a new incarnation, or does not know this coordinator as a peer.
-            (Stage::Accept { .. } | Stage::Spread, _) => self.stage = Stage::Stranded,
+            (Stage::Accept { .. } | Stage::Replicate, _) => self.stage = Stage::MustRestart,
             _ => {}
         }
         Ok(())

@@ -9,9 +9,9 @@
 
 use super::Cluster;
 use super::get::Get;
-use crate::cluster::get::Answer;
+use crate::cluster::get::ReadResult;
 use crate::node::{Visit, entry_bytes};
-use crate::runtime::{Runtime, Unread, Wait};
+use crate::runtime::{ReadError, Runtime, Wait};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::{NodeId, PartitionId};
@@ -25,12 +25,19 @@ use dcc_core::values::lent::BorrowedValue;
 impl<R: Runtime> Cluster<R> {
     /// Reads a key. On a hit, the last call of `visit` received the value. `promote` updates the LRU order.
     #[inline]
-    pub fn read(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>, wait: Wait, visit: Visit<'_>) -> Answer {
+    pub fn read(
+        &self,
+        key: Key<'_>,
+        promote: bool,
+        quorum: Option<Quorum>,
+        wait: Wait,
+        visit: Visit<'_>,
+    ) -> ReadResult {
         self.read_as_of(key, promote, quorum, wait, || self.runtime.now_ms(), visit)
     }
 
-    /// [`Cluster::read`] for a caller that may have read the clock already. `now_ms` is called for an entry with a TTL. It may
-    /// be ahead: an entry that has expired by it is checked again.
+    /// [`Cluster::read`] for a caller that may have read the clock already. `now_ms` is called for an entry with a TTL.
+    /// It may be ahead: an entry that has expired by it is checked again.
     #[inline(always)]
     pub fn read_as_of(
         &self,
@@ -40,14 +47,16 @@ impl<R: Runtime> Cluster<R> {
         wait: Wait,
         now_ms: impl Fn() -> u64,
         visit: Visit<'_>,
-    ) -> Answer {
+    ) -> ReadResult {
         if self.is_closed() {
-            return Answer::Closed;
+            return ReadResult::Closed;
         }
-        self.tell_time_without_tick();
+
+        self.update_time_if_no_ticker();
         let epoch = self.routes.epoch();
         let quorum = quorum.unwrap_or(self.config.reads());
         let partition = key.hash().partition(self.routes.partitions());
+
         // Fast path: nearly always the first owner is synced and has the value, so no other node is queried.
         let first = match self.routes.owner(partition, 0) {
             Some(owner) => match self.runtime.read(owner, key, promote, wait, visit) {
@@ -60,19 +69,20 @@ impl<R: Runtime> Cluster<R> {
                     if promote && self.sample.uses(key.hash()) {
                         self.sample_hit(key);
                     }
-                    return Answer::Hit(version.timestamp);
+                    return ReadResult::Hit(version.timestamp);
                 }
-                Err(Unread::Busy) => return Answer::Busy,
+                Err(ReadError::Busy) => return ReadResult::Busy,
                 first => first.ok().map(|read| (owner.node, read)),
             },
             None => None,
         };
-        self.read_more(Get::new(partition, quorum, epoch), first, key, promote, wait, visit)
+
+        self.finish_read(Get::new(partition, quorum, epoch), first, key, promote, wait, visit)
     }
 
     /// Completes and counts a read that the first owner's reply did not settle.
     #[inline]
-    pub(super) fn read_more(
+    pub(super) fn finish_read(
         &self,
         mut get: Get,
         first: Option<(NodeId, Read)>,
@@ -80,24 +90,24 @@ impl<R: Runtime> Cluster<R> {
         promote: bool,
         wait: Wait,
         visit: Visit<'_>,
-    ) -> Answer {
+    ) -> ReadResult {
         if let Some((owner, read)) = first {
-            if let Read {
-                known: Known::Live(version),
-                synced: true,
-            } = read
-                && get.wants_one()
+            if let Known::Live(version) = read.known
+                && read.synced
+                && get.is_quorum_one()
                 && !self.is_expired(version.lifetime)
             {
                 if promote && self.sample.uses(key.hash()) {
                     self.sample_hit(key);
                 }
-                return Answer::Hit(version.timestamp);
+                return ReadResult::Hit(version.timestamp);
             }
-            get.went_on_to(1);
-            self.hear(&mut get, owner, read, promote);
+
+            get.skip_owners(1);
+            self.record_reply(&mut get, owner, read, promote);
         }
-        let answer = self.read_on(&mut get, key, promote, wait, visit);
+
+        let answer = self.continue_read(&mut get, key, promote, wait, visit);
         if promote {
             self.count_read(&get, key, answer);
         }
@@ -106,25 +116,25 @@ impl<R: Runtime> Cluster<R> {
 
     /// Counts a read that queried more than one owner, or missed.
     #[inline]
-    fn count_read(&self, get: &Get, key: Key<'_>, answer: Answer) {
+    fn count_read(&self, get: &Get, key: Key<'_>, answer: ReadResult) {
         let partition = get.partition();
-        let asked_first = || self.routes.owner(partition, 0).map_or(0, |owner| owner.node);
+        let first_owner = || self.routes.owner(partition, 0).map_or(0, |owner| owner.node);
         match answer {
-            Answer::Hit(_) => {
+            ReadResult::Hit(_) => {
                 self.counters.hit(get.holder());
                 self.sample_if_hit(key);
             }
-            Answer::Miss if counters::ON => {
-                let why = self.why_missed(get, key, partition);
-                self.counters.miss(asked_first(), why);
+            ReadResult::Miss if counters::ON => {
+                let reason = self.why_missed(get, key, partition);
+                self.counters.miss(first_owner(), reason);
                 if self.sample.watches(key.hash()) {
-                    let of_size = matches!(why, Miss::NeverSeen | Miss::Evicted | Miss::Superseded);
-                    self.sample
-                        .tell(key.hash(), if of_size { Use::Miss } else { Use::RemovalReason }, || 0);
+                    let depends_on_size = matches!(reason, Miss::NeverSeen | Miss::Evicted | Miss::Superseded);
+                    let usage = if depends_on_size { Use::Miss } else { Use::RemovalReason };
+                    self.sample.tell(key.hash(), usage, || 0);
                 }
             }
-            Answer::TooFew { .. } => self.counters.unanswered(asked_first()),
-            Answer::Miss | Answer::Busy | Answer::Closed => {}
+            ReadResult::TooFew { .. } => self.counters.unanswered(first_owner()),
+            ReadResult::Miss | ReadResult::Busy | ReadResult::Closed => {}
         }
     }
 
@@ -141,11 +151,11 @@ impl<R: Runtime> Cluster<R> {
         let bytes = || {
             let mut bytes = 0;
             let partition = key.hash().partition(self.routes.partitions());
-            let serving = (0..).map_while(|at| self.routes.serving(partition, at));
+            let serving = (0..).map_while(|index| self.routes.serving(partition, index));
             for owner in self.routes.owners(partition).chain(serving) {
                 let visit = &mut |_: Read, borrowed: BorrowedValue<'_>| bytes = borrowed.bytes();
-                if matches!(self.runtime.read(owner, key, false, Wait::Never, visit), Ok(read) if read.known.is_live())
-                {
+                let read = self.runtime.read(owner, key, false, Wait::Never, visit);
+                if read.is_ok_and(|read| read.known.is_live()) {
                     break;
                 }
             }
@@ -172,26 +182,26 @@ impl<R: Runtime> Cluster<R> {
 
     /// Continues a read after the first owner's reply.
     #[inline]
-    fn read_on(&self, get: &mut Get, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Answer {
-        match self.ask_owners(get, key, promote, wait, visit) {
+    fn continue_read(&self, get: &mut Get, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> ReadResult {
+        match self.query_owners(get, key, promote, wait, visit) {
             Some(answer) => answer,
-            None if wait == Wait::Never => Answer::Busy,
-            None => self.read_again(get, key, promote, visit),
+            None if wait == Wait::Never => ReadResult::Busy,
+            None => self.retry_read(get, key, promote, visit),
         }
     }
 
     /// Queries owners until the replies suffice; `None` when the membership changed meanwhile.
     #[inline]
-    pub(super) fn ask_owners(
+    pub(super) fn query_owners(
         &self,
         get: &mut Get,
         key: Key<'_>,
         promote: bool,
         wait: Wait,
         visit: Visit<'_>,
-    ) -> Option<Answer> {
+    ) -> Option<ReadResult> {
         while let Some(owner) = get.next(&self.routes) {
-            let better = &mut |read: Read, borrowed: BorrowedValue<'_>| {
+            let visit_if_newer = &mut |read: Read, borrowed: BorrowedValue<'_>| {
                 let improves = if read.known.expires() {
                     get.improves(self.as_of_now(read))
                 } else {
@@ -201,10 +211,11 @@ impl<R: Runtime> Cluster<R> {
                     visit(read, borrowed);
                 }
             };
-            match self.runtime.read(owner, key, promote, wait, better) {
-                Ok(read) => self.hear(get, owner.node, read, promote),
-                Err(Unread::Busy) => return Some(Answer::Busy),
-                Err(Unread::Down) => {}
+
+            match self.runtime.read(owner, key, promote, wait, visit_if_newer) {
+                Ok(read) => self.record_reply(get, owner.node, read, promote),
+                Err(ReadError::Busy) => return Some(ReadResult::Busy),
+                Err(ReadError::Down) => {}
             }
         }
         get.answer(&self.routes)
@@ -212,14 +223,14 @@ impl<R: Runtime> Cluster<R> {
 
     /// Passes an owner's reply to the read, with an expired entry turned into a marker.
     #[inline]
-    fn hear(&self, get: &mut Get, from: NodeId, read: Read, promote: bool) {
+    fn record_reply(&self, get: &mut Get, from: NodeId, read: Read, promote: bool) {
         if promote && read.known.is_live() {
             self.counters.not_yet_a_hit(from);
         }
         if read.known.expires() {
-            get.hear(from, self.as_of_now(read))
+            get.record_reply(from, self.as_of_now(read))
         } else {
-            get.hear(from, read)
+            get.record_reply(from, read)
         }
     }
 
@@ -231,16 +242,17 @@ impl<R: Runtime> Cluster<R> {
 
     /// Restarts a read after a membership change, until it completes.
     #[cold]
-    pub(super) fn read_again(&self, get: &mut Get, key: Key<'_>, promote: bool, visit: Visit<'_>) -> Answer {
+    pub(super) fn retry_read(&self, get: &mut Get, key: Key<'_>, promote: bool, visit: Visit<'_>) -> ReadResult {
         let mut restarts = 0;
-        let mut no_changes = None;
+        let mut membership_guard = None;
+
         loop {
-            self.be_patient(restarts, &mut no_changes);
+            self.back_off(restarts, &mut membership_guard);
             restarts += 1;
             if self.is_closed() {
-                return Answer::Closed;
+                return ReadResult::Closed;
             }
-            if let Some(answer) = self.ask_owners(get, key, promote, Wait::Blocking, visit) {
+            if let Some(answer) = self.query_owners(get, key, promote, Wait::Blocking, visit) {
                 return answer;
             }
         }
@@ -260,6 +272,7 @@ impl<R: Runtime> Cluster<R> {
         self.check_open()?;
         let view = self.view();
         self.check_live(&view, node)?;
+
         match self.runtime.read(view.peer(node), key, false, Wait::Blocking, visit) {
             Ok(read) => Ok(match read.at(self.runtime.now_ms()).known {
                 Known::Live(version) => Some(version.timestamp),

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::Cluster;
-use super::dictionaries::Keeping;
+use super::dictionaries::DictionaryPin;
 use crate::runtime::Runtime;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::dictionary::{Dictionary, DictionaryId};
@@ -19,11 +19,11 @@ use dcc_core::telemetry::stats::RestoreReport;
 use dcc_core::values::layout;
 
 /// A cluster that a snapshot is being restored into.
-pub struct IntoNodes<'c, R: Runtime> {
+pub struct ClusterTarget<'c, R: Runtime> {
     cluster: &'c Cluster<R>,
-    _keeping: Keeping<'c>,
+    _pin: DictionaryPin<'c>,
     /// Dictionaries that fit in no node. Values that need them cannot be read here.
-    homeless: Vec<DictionaryId>,
+    rejected_dictionaries: Vec<DictionaryId>,
 }
 
 impl<R: Runtime> Cluster<R> {
@@ -41,17 +41,17 @@ impl<R: Runtime> Cluster<R> {
     ///
     /// # Errors
     /// Those of [`Cluster::restore`].
-    pub fn begin_restore(&self, path: impl AsRef<Path>) -> Result<Restoring<IntoNodes<'_, R>>, Error> {
-        let target = IntoNodes {
+    pub fn begin_restore(&self, path: impl AsRef<Path>) -> Result<Restoring<ClusterTarget<'_, R>>, Error> {
+        let target = ClusterTarget {
             cluster: self,
-            _keeping: self.keep_dictionaries(),
-            homeless: Vec::new(),
+            _pin: self.pin_dictionaries(),
+            rejected_dictionaries: Vec::new(),
         };
         Restoring::new(target, path)
     }
 }
 
-impl<R: Runtime> Target for IntoNodes<'_, R> {
+impl<R: Runtime> Target for ClusterTarget<'_, R> {
     fn check_open(&self) -> Result<(), Error> {
         self.cluster.check_open()
     }
@@ -66,18 +66,21 @@ impl<R: Runtime> Target for IntoNodes<'_, R> {
 
     fn learn(&mut self, dictionary: &Dictionary) {
         if !self.cluster.restore_dictionary(dictionary) {
-            self.homeless.push(dictionary.id());
+            self.rejected_dictionaries.push(dictionary.id());
         }
     }
 
     fn write(&mut self, writes: Writes<'_, '_>, each: &mut dyn FnMut(Fate)) -> Result<(), Error> {
         for write in writes {
             let write = write?;
-            let needs = || write.value.and_then(layout::dictionary_of);
-            if !self.homeless.is_empty() && needs().is_some_and(|id| self.homeless.contains(&id)) {
+            let needed_dictionary = || write.value.and_then(layout::dictionary_of);
+            if !self.rejected_dictionaries.is_empty()
+                && needed_dictionary().is_some_and(|id| self.rejected_dictionaries.contains(&id))
+            {
                 each(Fate::TooLarge);
                 continue;
             }
+
             // Write to all reachable replicas, whatever the write quorum.
             let lifetime = write.version.lifetime;
             each(match self.cluster.write_copy(write, Quorum::All) {

@@ -14,12 +14,13 @@ use rayon::prelude::*;
 
 use super::Cluster;
 use super::anti_entropy::AntiEntropy;
-use super::scan::paced;
+use super::scan::rate_limited;
 use super::view::View;
 use crate::gossip::{self, Need};
+use crate::node::Node;
 use crate::protocol::recency::UseTime;
 use crate::protocol::{Peer, Reply, Request};
-use crate::runtime::{Runtime, Unreached, Wait};
+use crate::runtime::{Runtime, SendError, Wait};
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::store::ShouldContinue;
 use dcc_core::system::workers;
@@ -41,6 +42,7 @@ impl<R: Runtime> Cluster<R> {
         self.train_if_due();
         let started = Instant::now();
         self.flush_touches(UseTime::MAX, &mut || true);
+
         let mut report = self.round();
         report.converged = self.is_converged();
         report.seconds = started.elapsed().as_secs_f64();
@@ -49,7 +51,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// One gossip round, as the background thread runs it.
     pub(super) fn round(&self) -> SyncReport {
-        self.mind_outgrown();
+        self.handle_metadata_overflow();
         let view = self.view();
         let round = self.next_round();
         let mut report = SyncReport {
@@ -61,12 +63,14 @@ impl<R: Runtime> Cluster<R> {
         if let Some(node) = view.live().iter().nth(round as usize % view.live().len().max(1)) {
             self.send_touch_batch(node);
         }
+
         for node in view.live().iter() {
             self.reclaim(view.peer(node));
             for (partner, shared) in self.partners_of(&view, node, round) {
                 report.add(&self.exchange(&view, node, partner, shared, true, &mut || true));
             }
         }
+
         self.release_handed_over();
         self.counters().gossiped(1, 0, 0);
         report
@@ -76,40 +80,32 @@ impl<R: Runtime> Cluster<R> {
     pub fn exchanges_of(&self, node: NodeId, round: u64) -> Vec<AntiEntropy> {
         let view = self.view();
         self.reclaim(view.peer(node));
-        let exchange = |(partner, shared): (NodeId, &[PartitionId])| {
-            AntiEntropy::new(view.peer(node), view.peer(partner), shared).with_audit()
-        };
-        self.partners_of(&view, node, round).into_iter().map(exchange).collect()
+
+        let partners = self.partners_of(&view, node, round).into_iter();
+        partners
+            .map(|(partner, shared)| AntiEntropy::new(view.peer(node), view.peer(partner), shared).with_audit())
+            .collect()
     }
 
     /// The partners of a live node in a round, and the partitions that it shares with each.
     fn partners_of<'v>(&self, view: &'v View, node: NodeId, round: u64) -> Vec<(NodeId, &'v [PartitionId])> {
-        let reached = |(partner, _): &&(NodeId, Vec<PartitionId>)| !view.is_cut(node, *partner);
-        let partners: Vec<_> = view.partners(node).iter().filter(reached).collect();
-        let mut needs = Vec::new();
-        // A node that has just failed gets no partners.
-        let _ = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
-            let need = |partner: NodeId, shared: &[PartitionId]| {
-                let unsynced = |&id: &PartitionId| node.vector(id).is_some_and(|(_, synced)| !synced);
-                if shared.iter().any(unsynced) {
-                    Need::Unsynced
-                } else if shared.iter().any(|&id| node.has_audit_due(partner, id)) {
-                    Need::Audit
-                } else if shared.iter().any(|&id| node.has_unseen(id)) {
-                    Need::Unseen
-                } else {
-                    Need::Nothing
-                }
-            };
-            needs = partners
+        let partners: Vec<_> = view
+            .partners(node)
+            .iter()
+            .filter(|(partner, _)| !view.is_cut(node, *partner))
+            .map(|(partner, shared)| (*partner, shared.as_slice()))
+            .collect();
+
+        let needs = self.with_node(view.peer(node), |node| {
+            partners
                 .iter()
-                .map(|(partner, shared)| need(*partner, shared))
-                .collect();
+                .map(|&(partner, shared)| gossip_need(node, partner, shared))
+                .collect::<Vec<_>>()
         });
-        gossip::partners(round, &needs)
-            .into_iter()
-            .map(|at| (partners[at].0, &partners[at].1[..]))
-            .collect()
+
+        // A node that has just failed gets no partners.
+        let chosen = gossip::partners(round, &needs.unwrap_or_default());
+        chosen.into_iter().map(|index| partners[index]).collect()
     }
 
     /// Runs gossip rounds, each node with all its partners, until all live owners have converged.
@@ -117,25 +113,27 @@ impl<R: Runtime> Cluster<R> {
         self.sync_while(&mut || true)
     }
 
-    /// A cancellable [`Cluster::sync`]. If `go_on` returns false, the writes pulled so far are kept, and the next round
-    /// continues from there.
-    pub fn sync_while(&self, go_on: ShouldContinue<'_>) -> SyncReport {
+    /// A cancellable [`Cluster::sync`]. If `should_continue` returns false, the writes pulled so far are kept, and the
+    /// next round continues from there.
+    pub fn sync_while(&self, should_continue: ShouldContinue<'_>) -> SyncReport {
         self.train_if_due();
         let started = Instant::now();
-        self.flush_touches(UseTime::MAX, &mut paced(go_on));
+        self.flush_touches(UseTime::MAX, &mut rate_limited(should_continue));
 
         let mut report = SyncReport::default();
         let mut idle_rounds = 0;
         loop {
-            let moved = self.sync_round(go_on);
+            let transferred = self.sync_round(should_continue);
             report.rounds += 1;
-            report.add(&moved);
-            if !go_on() {
+            report.add(&transferred);
+
+            if !should_continue() {
                 report.seconds = started.elapsed().as_secs_f64();
                 return report;
             }
-            report.converged = self.is_converged() && !self.mind_outgrown();
-            idle_rounds = if moved.items == 0 { idle_rounds + 1 } else { 0 };
+
+            report.converged = self.is_converged() && !self.handle_metadata_overflow();
+            idle_rounds = if transferred.items == 0 { idle_rounds + 1 } else { 0 };
             if report.converged || idle_rounds == IDLE_ROUNDS_MAX || report.rounds == ROUNDS_MAX {
                 report.seconds = started.elapsed().as_secs_f64();
                 log::info!(target: LOG_TARGET,
@@ -152,34 +150,43 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    fn sync_round(&self, go_on: ShouldContinue<'_>) -> SyncReport {
-        self.mind_outgrown();
+    fn sync_round(&self, should_continue: ShouldContinue<'_>) -> SyncReport {
+        self.handle_metadata_overflow();
         let view = self.view();
         let live: Vec<NodeId> = view.live().iter().collect();
-        let sum = |mut sum: SyncReport, one: SyncReport| {
-            sum.add(&one);
+        let sum = |mut sum: SyncReport, report: SyncReport| {
+            sum.add(&report);
             sum
         };
-        let mut moved = workers::divide_while(go_on, |is_over| {
-            let of_node = |&node: &NodeId| self.pull_all(&view, node, true, &mut || !is_over.load(Ordering::Relaxed));
-            live.par_iter().map(of_node).reduce(SyncReport::default, sum)
+
+        let mut transferred = workers::divide_while(should_continue, |is_cancelled| {
+            let sync_node =
+                |&node: &NodeId| self.pull_all(&view, node, true, &mut || !is_cancelled.load(Ordering::Relaxed));
+            live.par_iter().map(sync_node).reduce(SyncReport::default, sum)
         });
+
         self.release_handed_over();
         self.counters().gossiped(1, 0, 0);
-        moved.rounds = 1;
-        moved
+        transferred.rounds = 1;
+        transferred
     }
 
-    /// Runs anti-entropy between a node and each of its partners, until `go_on` returns false.
-    pub(super) fn pull_all(&self, view: &View, node: NodeId, audits: bool, go_on: ShouldContinue<'_>) -> SyncReport {
-        let mut moved = SyncReport::default();
+    /// Runs anti-entropy between a node and each of its partners, until `should_continue` returns false.
+    pub(super) fn pull_all(
+        &self,
+        view: &View,
+        node: NodeId,
+        audits: bool,
+        should_continue: ShouldContinue<'_>,
+    ) -> SyncReport {
+        let mut transferred = SyncReport::default();
         for (partner, shared) in view.partners(node) {
-            if !go_on() {
+            if !should_continue() {
                 break;
             }
-            moved.add(&self.exchange(view, node, *partner, shared, audits, go_on));
+            transferred.add(&self.exchange(view, node, *partner, shared, audits, should_continue));
         }
-        moved
+        transferred
     }
 
     /// Runs anti-entropy between a node and one partner.
@@ -190,43 +197,49 @@ impl<R: Runtime> Cluster<R> {
         partner: NodeId,
         shared: &[PartitionId],
         audits: bool,
-        go_on: ShouldContinue<'_>,
+        should_continue: ShouldContinue<'_>,
     ) -> SyncReport {
         if view.is_cut(node, partner) {
             return SyncReport::default();
         }
+
         let mut exchange = AntiEntropy::new(view.peer(node), view.peer(partner), shared);
         if audits {
             exchange = exchange.with_audit();
         }
+
         while let Some((to, request)) = exchange.next() {
-            let reply = self.ask(to, &request);
+            let reply = self.send(to, &request);
             exchange.reply(reply);
             // Stopping is like losing the remaining messages: applied chunks stay, and are not pulled again.
-            if !go_on() {
+            if !should_continue() {
                 break;
             }
         }
-        let moved = exchange.moved();
-        self.counters().gossiped(0, moved.items, moved.bytes);
-        moved
+
+        let transferred = exchange.transferred();
+        self.counters().gossiped(0, transferred.items, transferred.bytes);
+        transferred
     }
 
     /// Finishes rebalancing. A former owner releases a partition once every owner has seen all its writes, and stops
     /// serving it once every owner has pulled. Ownership cannot change meanwhile.
     pub fn release_handed_over(&self) {
-        let holds_more = |view: &View, id| view.holders(id).iter().any(|holder| view.live().contains(holder));
+        let has_live_former_owner =
+            |view: &View, id| view.holders(id).iter().any(|holder| view.live().contains(holder));
         let view = self.view();
-        if !(0..view.partitions()).any(|id| holds_more(&view, id)) {
+        if !(0..view.partitions()).any(|id| has_live_former_owner(&view, id)) {
             return;
         }
-        let _changes = self.changes.lock();
+
+        let _membership_guard = self.membership_lock.lock();
         let view = self.view();
         let mut released = Vec::new();
         let mut pulled = Vec::new();
-        for id in (0..view.partitions()).filter(|&id| holds_more(&view, id)) {
+
+        for id in (0..view.partitions()).filter(|&id| has_live_former_owner(&view, id)) {
             for holder in view.holders(id).iter().filter(|&holder| view.live().contains(holder)) {
-                if self.is_handed_over(&view, id, view.peer(holder)).unwrap_or(false) {
+                if self.try_release(&view, id, view.peer(holder)).unwrap_or(false) {
                     released.push((holder, id));
                 }
             }
@@ -234,6 +247,7 @@ impl<R: Runtime> Cluster<R> {
                 pulled.push(id);
             }
         }
+
         if !released.is_empty() || !pulled.is_empty() {
             self.publish(view.handed_over(&released, &pulled));
         }
@@ -241,76 +255,81 @@ impl<R: Runtime> Cluster<R> {
 
     /// Whether every owner of a partition is synced.
     fn has_pulled(&self, view: &View, id: PartitionId) -> bool {
-        let is_synced = |&owner: &NodeId| {
-            let mut is_synced = false;
-            let looked = self.runtime.visit(view.peer(owner), Wait::Blocking, &mut |node| {
-                is_synced = node.vector(id).is_some_and(|(_, synced)| synced);
-            });
-            looked.is_ok() && is_synced
-        };
+        let is_synced = |&owner: &NodeId| self.with_node(view.peer(owner), |node| node.is_synced(id)) == Ok(true);
         !view.owners(id).is_empty() && view.owners(id).iter().all(is_synced)
     }
 
-    fn is_handed_over(&self, view: &View, id: PartitionId, holder: Peer) -> Result<bool, Unreached> {
+    /// Makes a former owner release a partition, if every owner has seen its writes. True if it no longer holds it.
+    fn try_release(&self, view: &View, id: PartitionId, holder: Peer) -> Result<bool, SendError> {
         if view.owners(id).is_empty() {
             return Ok(false);
         }
-        let mut held = None;
-        self.runtime.visit(holder, Wait::Blocking, &mut |node| {
-            node.note_held(id);
-            held = node.vector(id).map(|(vector, _)| vector.clone());
+
+        let holder_vector = self.with_node(holder, |node| {
+            node.record_stored_dots(id);
+            node.vector(id).map(|(vector, _)| vector.clone())
         })?;
-        let Some(held) = held else { return Ok(true) };
+        let Some(holder_vector) = holder_vector else {
+            return Ok(true);
+        };
+
         for &owner in view.owners(id) {
-            let mut covers = false;
-            self.runtime.visit(view.peer(owner), Wait::Blocking, &mut |node| {
-                node.note_held(id);
-                covers = node
-                    .vector(id)
-                    .is_some_and(|(vector, synced)| synced && vector.covers(&held));
+            let covers = self.with_node(view.peer(owner), |node| {
+                node.record_stored_dots(id);
+                node.vector(id)
+                    .is_some_and(|(vector, synced)| synced && vector.covers(&holder_vector))
             })?;
             if !covers || view.is_cut(owner, holder.node) {
                 return Ok(false);
             }
         }
-        match self.ask(
-            holder,
-            &Request::Release {
-                partition: id,
-                vector: Cow::Owned(held),
-            },
-        )? {
-            Reply::Released(released) => Ok(released),
-            _ => Ok(false),
-        }
+
+        let release = Request::Release {
+            partition: id,
+            vector: Cow::Owned(holder_vector),
+        };
+        let reply = self.send(holder, &release)?;
+        Ok(matches!(reply, Reply::Released(true)))
     }
 
     /// Whether all live owners are synced and have equal version vectors, and no rebalancing is pending.
     pub fn is_converged(&self) -> bool {
         let view = self.view();
-        let seen = |owner: NodeId, id: PartitionId| {
-            let mut seen = None;
-            let looked = self.runtime.visit(view.peer(owner), Wait::Blocking, &mut |node| {
-                node.note_held(id);
-                seen = node
-                    .vector(id)
-                    .filter(|&(_, synced)| synced)
-                    .map(|(vector, _)| vector.fingerprint());
+        let synced_fingerprint = |owner: NodeId, id: PartitionId| {
+            let fingerprint = self.with_node(view.peer(owner), |node| {
+                node.record_stored_dots(id);
+                let (vector, synced) = node.vector(id)?;
+                synced.then(|| vector.fingerprint())
             });
-            looked.ok().and(seen)
+            fingerprint.ok().flatten()
         };
+
         (0..view.partitions()).all(|id| {
-            let mut prints = view.owners(id).iter().map(|&owner| seen(owner, id));
-            let first = prints.next().flatten();
+            let mut fingerprints = view.owners(id).iter().map(|&owner| synced_fingerprint(owner, id));
+            let first = fingerprints.next().flatten();
             let handed_over = view.holders(id).iter().all(|holder| !view.live().contains(holder));
             handed_over
                 && (view.owners(id).is_empty() || first.is_some())
-                && prints.all(|print| print.is_some() && print == first)
+                && fingerprints.all(|fingerprint| fingerprint.is_some() && fingerprint == first)
         })
     }
 
     /// Sends a background request, waiting for the node if it is busy.
-    pub(super) fn ask(&self, to: Peer, request: &Request<'_>) -> Result<Reply, Unreached> {
-        self.runtime.carry(to, request, Wait::Blocking)
+    pub(super) fn send(&self, to: Peer, request: &Request<'_>) -> Result<Reply, SendError> {
+        self.runtime.send(to, request, Wait::Blocking)
+    }
+}
+
+/// A node's most urgent reason to contact a partner with which it shares these partitions.
+fn gossip_need(node: &Node, partner: NodeId, shared: &[PartitionId]) -> Need {
+    let unsynced = |&id: &PartitionId| node.vector(id).is_some_and(|(_, synced)| !synced);
+    if shared.iter().any(unsynced) {
+        Need::Unsynced
+    } else if shared.iter().any(|&id| node.has_audit_due(partner, id)) {
+        Need::Audit
+    } else if shared.iter().any(|&id| node.has_unseen(id)) {
+        Need::Unseen
+    } else {
+        Need::Nothing
     }
 }

@@ -43,24 +43,24 @@ pub struct Routes {
 impl Routes {
     /// Builds the table for the first view.
     pub fn new(view: &View) -> Self {
-        let words = usize::from(view.partitions()) * usize::from(view.replicas());
+        let words = |count: usize, value: u64| (0..count).map(|_| AtomicU64::new(value)).collect();
+        let partitions = usize::from(view.partitions());
+        let nodes = usize::from(NODES_MAX);
+
         let routes = Self {
             epoch: AtomicU64::new(0),
             replicas: view.replicas(),
             partitions: view.partitions(),
-            owners: (0..words).map(|_| AtomicU64::new(NO_OWNER)).collect(),
+            owners: words(partitions * usize::from(view.replicas()), NO_OWNER),
             entry_bytes_max: AtomicU64::new(0),
             any_cut: AtomicBool::new(false),
             any_serving: AtomicBool::new(false),
-            serving: (0..2 * usize::from(view.partitions()))
-                .map(|_| AtomicU64::new(0))
-                .collect(),
-            incarnations: (0..NODES_MAX).map(|_| AtomicU64::new(NO_OWNER)).collect(),
-            orphaned: (0..usize::from(view.partitions()).div_ceil(64))
-                .map(|_| AtomicU64::new(0))
-                .collect(),
-            cuts: (0..2 * usize::from(NODES_MAX)).map(|_| AtomicU64::new(0)).collect(),
+            serving: words(2 * partitions, 0),
+            incarnations: words(nodes, NO_OWNER),
+            orphaned: words(partitions.div_ceil(64), 0),
+            cuts: words(2 * nodes, 0),
         };
+
         routes.publish(view);
         routes
     }
@@ -68,14 +68,16 @@ impl Routes {
     /// Overwrites the table with another view. The caller must serialize these calls.
     pub fn publish(&self, view: &View) {
         self.epoch.fetch_add(1, Ordering::SeqCst);
+
         for id in 0..self.partitions {
             let owners = view.owners(id);
-            for at in 0..usize::from(self.replicas) {
-                let word = owners.get(at).map_or(NO_OWNER, |&node| word_of(view.peer(node)));
-                self.owners[usize::from(id) * usize::from(self.replicas) + at].store(word, Ordering::SeqCst);
+            for index in 0..usize::from(self.replicas) {
+                let word = owners.get(index).map_or(NO_OWNER, |&node| encode_peer(view.peer(node)));
+                self.owners[usize::from(id) * usize::from(self.replicas) + index].store(word, Ordering::SeqCst);
             }
         }
         self.entry_bytes_max.store(view.entry_bytes_max(), Ordering::SeqCst);
+
         let mut any_cut = false;
         for node in 0..NODES_MAX {
             let cut = view.cut_from(node);
@@ -85,9 +87,11 @@ impl Routes {
             }
         }
         self.any_cut.store(any_cut, Ordering::SeqCst);
+
         for (node, word) in (0..NODES_MAX).zip(&self.incarnations) {
-            word.store(word_of(view.peer(node)), Ordering::SeqCst);
+            word.store(encode_peer(view.peer(node)), Ordering::SeqCst);
         }
+
         let mut any_serving = false;
         for id in 0..self.partitions {
             let serving = view.serving(id);
@@ -97,10 +101,12 @@ impl Routes {
             }
         }
         self.any_serving.store(any_serving, Ordering::SeqCst);
-        for (at, word) in self.orphaned.iter().enumerate() {
-            let bit = |bit: u16| u64::from(view.is_orphaned(64 * at as u16 + bit)) << bit;
+
+        for (index, word) in self.orphaned.iter().enumerate() {
+            let bit = |bit: u16| u64::from(view.is_orphaned(64 * index as u16 + bit)) << bit;
             word.store((0..64).map(bit).sum(), Ordering::SeqCst);
         }
+
         self.epoch.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -112,7 +118,7 @@ impl Routes {
 
     /// Whether a call that started at this epoch saw a single view, which is still current.
     #[inline]
-    pub fn is_still(&self, epoch: u64) -> bool {
+    pub fn is_current(&self, epoch: u64) -> bool {
         epoch.is_multiple_of(2) && self.epoch() == epoch
     }
 
@@ -128,39 +134,42 @@ impl Routes {
         self.partitions
     }
 
-    /// The live owner of a partition at index `at` in read order.
+    /// The live owner of a partition at this index in read order.
     #[inline(always)]
-    pub fn owner(&self, partition: PartitionId, at: usize) -> Option<Peer> {
-        if at >= usize::from(self.replicas) {
+    pub fn owner(&self, partition: PartitionId, index: usize) -> Option<Peer> {
+        if index >= usize::from(self.replicas) {
             return None;
         }
-        let word = self.owners[usize::from(partition) * usize::from(self.replicas) + at].load(Ordering::Acquire);
-        (word != NO_OWNER).then_some(address_of(word))
+        let word = self.owners[usize::from(partition) * usize::from(self.replicas) + index].load(Ordering::Acquire);
+        (word != NO_OWNER).then_some(decode_peer(word))
     }
 
     /// All live owners of a partition, in read order.
+    #[inline]
     pub fn owners(&self, partition: PartitionId) -> impl Iterator<Item = Peer> + '_ {
-        (0..usize::from(self.replicas)).map_while(move |at| self.owner(partition, at))
+        (0..usize::from(self.replicas)).map_while(move |index| self.owner(partition, index))
     }
 
-    /// The former owner at index `at` among those that serve the partition until all owners have pulled. They are
+    /// The former owner at this index among those that serve the partition until all owners have pulled. They are
     /// queried after the owners.
     #[inline]
-    pub fn serving(&self, partition: PartitionId, at: usize) -> Option<Peer> {
+    pub fn serving(&self, partition: PartitionId, index: usize) -> Option<Peer> {
         if !self.any_serving.load(Ordering::Acquire) {
             None
         } else {
-            self.find_serving(partition, at)
+            self.find_serving(partition, index)
         }
     }
 
     #[cold]
-    fn find_serving(&self, partition: PartitionId, at: usize) -> Option<Peer> {
+    fn find_serving(&self, partition: PartitionId, index: usize) -> Option<Peer> {
         let words = [0, 1].map(|half| self.serving[2 * usize::from(partition) + half].load(Ordering::Acquire));
         let node = (0..NODES_MAX)
             .filter(|node| words[usize::from(node / 64)] >> (node % 64) & 1 == 1)
-            .nth(at)?;
-        Some(address_of(self.incarnations[usize::from(node)].load(Ordering::Acquire)))
+            .nth(index)?;
+        Some(decode_peer(
+            self.incarnations[usize::from(node)].load(Ordering::Acquire),
+        ))
     }
 
     /// Whether a network partition separates two nodes.
@@ -174,8 +183,10 @@ impl Routes {
     }
 
     /// Whether all home nodes of a partition are down.
-    pub fn is_orphaned(&self, partition: PartitionId) -> bool {
-        self.orphaned[usize::from(partition) / 64].load(Ordering::Relaxed) >> (partition % 64) & 1 == 1
+    #[inline]
+    pub(crate) fn is_orphaned(&self, partition: PartitionId) -> bool {
+        let word = self.orphaned[usize::from(partition) / 64].load(Ordering::Relaxed);
+        word >> (partition % 64) & 1 == 1
     }
 
     /// The size limit of one entry, in bytes.
@@ -186,13 +197,13 @@ impl Routes {
 }
 
 #[inline]
-const fn address_of(word: u64) -> Peer {
+const fn decode_peer(word: u64) -> Peer {
     Peer {
         node: (word & ((1 << NODE_BITS) - 1)) as NodeId,
         incarnation: Incarnation(word >> NODE_BITS),
     }
 }
 
-fn word_of(peer: Peer) -> u64 {
+fn encode_peer(peer: Peer) -> u64 {
     peer.incarnation.0 << NODE_BITS | u64::from(peer.node)
 }

@@ -19,8 +19,8 @@ use std::path::Path;
 use rayon::prelude::*;
 
 use super::Cluster;
-use super::dictionaries::Keeping;
-use super::scan::Whom;
+use super::dictionaries::DictionaryPin;
+use super::scan::ScanTargets;
 use super::view::View;
 use crate::node::inventory::{Stored, Walk};
 use crate::runtime::{Runtime, Wait};
@@ -28,8 +28,9 @@ use dcc_core::model::dictionary::DictionaryId;
 use dcc_core::model::error::{Error, Need};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::model::known::Known;
 use dcc_core::model::node_set::NodeSet;
-use dcc_core::model::version::{Kind, Version};
+use dcc_core::model::version::Kind;
 use dcc_core::snapshot::block::{BLOCK_BYTES, Builder, Sealed, seal_dictionary};
 use dcc_core::snapshot::output::Output;
 use dcc_core::snapshot::{Fault, Header, record};
@@ -41,9 +42,9 @@ use dcc_core::values::lent::{BorrowedValue, SharedValue};
 /// The steps of a walk per lock of a node. Each follows one link: some tens of microseconds in all.
 const WALK_STEPS: usize = 1024;
 /// How often each node is locked for its walk in one step of a save.
-const WALK_LOOKS: usize = 64;
+const WALK_LOCKS_PER_STEP: usize = 64;
 /// The keys copied per lock of a node: some tens of microseconds.
-const KEYS_A_LOOK: usize = 256;
+const KEYS_PER_LOCK: usize = 256;
 /// Bytes that are gathered in one step, for all cores together: some milliseconds.
 const STEP_BYTES: usize = 16 * BLOCK_BYTES;
 /// The approximate bytes of a record, excluding its value.
@@ -53,7 +54,7 @@ const RECORD_BYTES: usize = 48;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Row {
     /// The recency rank.
-    stand: u32,
+    rank: u32,
     value_bytes: u32,
     hash: KeyHash,
 }
@@ -65,13 +66,13 @@ enum Stage {
 }
 
 /// A save in progress. Dropping it leaves no new file, and the old one unchanged.
-pub struct Saving<'c, R: Runtime> {
+pub struct PendingSave<'c, R: Runtime> {
     cluster: &'c Cluster<R>,
     /// `None` once it is finished.
     output: Option<Output>,
     /// The dictionaries already in the file. None is dropped during the save.
     dictionaries: Vec<DictionaryId>,
-    _keeping: Keeping<'c>,
+    _pin: DictionaryPin<'c>,
     walks: Vec<(NodeId, Walk)>,
     rows: Vec<Row>,
     stage: Stage,
@@ -92,34 +93,32 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// Begins a save, to be driven by [`Saving::step`].
+    /// Begins a save, to be driven by [`PendingSave::step`].
     ///
     /// # Errors
     /// Those of [`Cluster::save`].
-    pub fn begin_save(&self, path: impl AsRef<Path>) -> Result<Saving<'_, R>, Error> {
+    pub fn begin_save(&self, path: impl AsRef<Path>) -> Result<PendingSave<'_, R>, Error> {
         self.check_open()?;
         let header = Header {
             config: self.config().clone(),
             saved_at_us: self.runtime.now_ms().saturating_mul(1000),
         };
         let output = Some(Output::new(path.as_ref(), &header)?);
+
         let walks = self.view().live().iter().map(|node| (node, Walk::default())).collect();
-        let dictionaries = Vec::new();
-        let rows = Vec::new();
-        let stage = Stage::Walk;
-        Ok(Saving {
+        Ok(PendingSave {
             cluster: self,
             output,
-            dictionaries,
-            _keeping: self.keep_dictionaries(),
+            dictionaries: Vec::new(),
+            _pin: self.pin_dictionaries(),
             walks,
-            rows,
-            stage,
+            rows: Vec::new(),
+            stage: Stage::Walk,
         })
     }
 }
 
-impl<R: Runtime> Saving<'_, R> {
+impl<R: Runtime> PendingSave<'_, R> {
     /// Works for a few milliseconds. Returns the report when the save is complete.
     ///
     /// # Errors
@@ -139,25 +138,25 @@ impl<R: Runtime> Saving<'_, R> {
         let cluster = self.cluster;
         let view = self.cluster.view();
         let view: &View = &view;
-        let go_on = |(node, walk): &mut (NodeId, Walk)| {
-            for _ in 0..WALK_LOOKS {
+
+        let advance_walk = |(node, walk): &mut (NodeId, Walk)| {
+            for _ in 0..WALK_LOCKS_PER_STEP {
                 // The walk of a node that has just failed ends here.
-                let looked = cluster.runtime.visit(view.peer(*node), Wait::Blocking, &mut |node| {
-                    node.walk_by_use(walk, WALK_STEPS)
-                });
-                if walk.is_over() || looked.is_err() {
+                let visited = cluster.with_node(view.peer(*node), |node| node.walk_by_use(walk, WALK_STEPS));
+                if walk.is_done() || visited.is_err() {
                     return true;
                 }
             }
             false
         };
-        let over = workers::divide(|| {
+
+        let all_done = workers::divide(|| {
             self.walks
                 .par_iter_mut()
-                .map(go_on)
+                .map(advance_walk)
                 .reduce(|| true, |one, other| one && other)
         });
-        if over {
+        if all_done {
             self.stage = Stage::Survey(0);
         }
     }
@@ -166,11 +165,13 @@ impl<R: Runtime> Saving<'_, R> {
         let partitions = self.cluster.view().partitions();
         // Enough partitions at a time to keep the cores busy.
         let to = from.saturating_add(8).min(partitions);
-        let of_partition = |id| self.cluster.survey(id, &self.walks);
-        let found: Vec<Row> = workers::divide(|| (from..to).into_par_iter().flat_map_iter(of_partition).collect());
+        let survey_partition = |id| self.cluster.survey(id, &self.walks);
+        let found: Vec<Row> = workers::divide(|| (from..to).into_par_iter().flat_map_iter(survey_partition).collect());
+
         shortage::check(Need::Keys)?;
         shortage::reserve(Need::Keys, &mut self.rows, found.len())?;
         self.rows.extend(found);
+
         self.stage = Stage::Survey(to);
         if to == partitions {
             self.walks = Vec::new();
@@ -180,27 +181,36 @@ impl<R: Runtime> Saving<'_, R> {
         Ok(())
     }
 
-    fn write(&mut self, from: usize) -> Result<(), Error> {
-        let mut parts = Vec::new();
-        let mut start = from;
-        let mut at = from;
-        let mut bytes = 0;
-        while at < self.rows.len() && bytes < STEP_BYTES {
-            let mut of_part = 0;
-            let first = at;
-            while at < self.rows.len() && (at == first || of_part + self.rows[at].bytes() <= BLOCK_BYTES) {
-                of_part += self.rows[at].bytes();
-                at += 1;
+    /// The rows of one step that starts at `from`, as one range for each block.
+    fn next_ranges(&self, from: usize) -> Vec<std::ops::Range<usize>> {
+        let mut ranges = Vec::new();
+        let mut end = from;
+        let mut step_bytes = 0;
+
+        while end < self.rows.len() && step_bytes < STEP_BYTES {
+            let start = end;
+            let mut block_bytes = 0;
+            while end < self.rows.len() && (end == start || block_bytes + self.rows[end].bytes() <= BLOCK_BYTES) {
+                block_bytes += self.rows[end].bytes();
+                end += 1;
             }
-            bytes += of_part;
-            parts.push(start..at);
-            start = at;
+
+            step_bytes += block_bytes;
+            ranges.push(start..end);
         }
-        let seal = |part: &std::ops::Range<usize>| self.cluster.gather(&self.rows[part.clone()]);
+        ranges
+    }
+
+    fn write(&mut self, from: usize) -> Result<(), Error> {
+        let ranges = self.next_ranges(from);
+        let end = ranges.last().map_or(from, |range| range.end);
+
+        let seal = |range: &std::ops::Range<usize>| self.cluster.gather(&self.rows[range.clone()]);
         let sealed: Result<Vec<Vec<Sealed>>, Fault> =
-            workers::divide(|| parts.par_iter().with_max_len(1).map(seal).collect());
+            workers::divide(|| ranges.par_iter().with_max_len(1).map(seal).collect());
         let Some(output) = &mut self.output else { return Ok(()) };
         let blocks = sealed.map_err(|fault| output.error(fault))?;
+
         // A dictionary is registered before any value needs it, so those of these blocks are registered by now.
         for dictionary in self.cluster.dictionaries().iter() {
             if !self.dictionaries.contains(&dictionary.id()) {
@@ -209,8 +219,9 @@ impl<R: Runtime> Saving<'_, R> {
                 self.dictionaries.push(dictionary.id());
             }
         }
+
         blocks.iter().flatten().try_for_each(|block| output.write(block))?;
-        self.stage = Stage::Write(at);
+        self.stage = Stage::Write(end);
         Ok(())
     }
 }
@@ -225,13 +236,14 @@ impl Row {
 struct Gathered {
     found: Vec<NewestRecord>,
     /// Keys and records.
-    spool: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 /// The newest record of a key found so far.
 #[derive(Default)]
 struct NewestRecord {
-    rank: (Option<Version>, bool),
+    /// `None` until a node has reported the key.
+    known: Option<Known>,
     /// The positions of the key and the record in the spool. A large value has no record there.
     key: std::ops::Range<usize>,
     record: std::ops::Range<usize>,
@@ -241,56 +253,58 @@ struct NewestRecord {
 }
 
 impl Gathered {
-    fn of(rows: &[Row]) -> Self {
+    fn for_rows(rows: &[Row]) -> Self {
         let bytes = rows.iter().map(|row| row.bytes()).sum::<usize>().min(BLOCK_BYTES);
         Self {
             found: rows.iter().map(|_| NewestRecord::default()).collect(),
-            spool: Vec::with_capacity(bytes),
+            buffer: Vec::with_capacity(bytes),
         }
     }
 
-    /// Keeps a node's entry or marker if it is newer than the one found so far. `at` is the index of the key's hash in
-    /// the batch.
-    fn keep_newest(&mut self, mut at: usize, stored: &Stored<'_>) {
+    /// Keeps a node's entry or marker if it is newer than the one found so far. `index` is the position of the key's
+    /// hash in the batch.
+    fn keep_newest(&mut self, mut index: usize, stored: &Stored<'_>) {
         let known = stored.known();
         let key = stored.key();
-        if known.rank().0.is_none() {
-            return;
-        }
-        while self.found[at].rank.0.is_some() && self.spool[self.found[at].key.clone()] != *key {
+        let Some(version) = known.version() else { return };
+
+        // Follow the chain of colliding keys to this key's record, or to a new one.
+        while self.found[index].known.is_some() && self.buffer[self.found[index].key.clone()] != *key {
             let end = self.found.len();
-            let next = *self.found[at].next.get_or_insert(end);
+            let next = *self.found[index].next.get_or_insert(end);
             if next == end {
                 self.found.push(NewestRecord::default());
             }
-            at = next;
+            index = next;
         }
-        let found = &mut self.found[at];
-        let spool = &mut self.spool;
-        if known.rank() <= found.rank {
+
+        let found = &mut self.found[index];
+        let buffer = &mut self.buffer;
+        if found.known.is_some_and(|newest| known.rank() <= newest.rank()) {
             return;
         }
-        if found.rank.0.is_none() {
-            found.key = spool.len()..spool.len() + key.len();
-            spool.extend_from_slice(key);
+
+        if found.known.is_none() {
+            found.key = buffer.len()..buffer.len() + key.len();
+            buffer.extend_from_slice(key);
         }
-        found.rank = known.rank();
+        found.known = Some(known);
         found.large = None;
-        let start = spool.len();
-        if let Some(version) = found.rank.0 {
-            match stored.value() {
-                Some(BorrowedValue::Shared(share)) => found.large = Some(share),
-                Some(BorrowedValue::Now(value)) => record::encode(spool, key, version, Some(value)),
-                None if version.kind() == Kind::Remove => record::encode(spool, key, version, None),
-                None => {}
-            }
+
+        let start = buffer.len();
+        match stored.value() {
+            Some(BorrowedValue::Shared(share)) => found.large = Some(share),
+            Some(BorrowedValue::Now(value)) => record::encode(buffer, key, version, Some(value)),
+            None if version.kind() == Kind::Remove => record::encode(buffer, key, version, None),
+            None => {}
         }
-        found.record = start..spool.len();
+        found.record = start..buffer.len();
     }
 
     /// The keys, in the batch's order of hashes.
     fn iter(&self, rows: usize) -> impl Iterator<Item = &NewestRecord> {
-        let chain = |at: usize| std::iter::successors(Some(&self.found[at]), |found| Some(&self.found[found.next?]));
+        let chain =
+            |index: usize| std::iter::successors(Some(&self.found[index]), |found| Some(&self.found[found.next?]));
         (0..rows).flat_map(chain)
     }
 }
@@ -298,23 +312,24 @@ impl Gathered {
 impl<R: Runtime> Cluster<R> {
     /// The hashes of a partition's entries and tombstones on all its holders: each once, with its highest recency rank.
     fn survey(&self, id: PartitionId, walks: &[(NodeId, Walk)]) -> Vec<Row> {
-        let fresh = Walk::default();
-        let mut rows = self.look_over(id, Whom::All, Vec::new, |rows, node, _| {
+        let empty_walk = Walk::default();
+        let mut rows = self.scan_holders(id, ScanTargets::All, Vec::new, |rows, node, _| {
             let walked = walks.iter().find(|(walked, _)| *walked == node.peer().node);
-            node.survey(id, walked.map_or(&fresh, |(_, walk)| walk), |key| {
+            node.survey(id, walked.map_or(&empty_walk, |(_, walk)| walk), |key| {
                 let value_bytes = u32::try_from(key.value_bytes).unwrap_or(u32::MAX);
                 rows.push(Row {
-                    stand: key.stand,
+                    rank: key.rank,
                     value_bytes,
                     hash: key.hash,
                 });
             });
         });
+
         rows.sort_unstable_by_key(|row| row.hash);
         rows.dedup_by(|next, kept| {
             let is_same = next.hash == kept.hash;
             if is_same {
-                kept.stand = kept.stand.max(next.stand);
+                kept.rank = kept.rank.max(next.rank);
                 kept.value_bytes = kept.value_bytes.max(next.value_bytes);
             }
             is_same
@@ -324,30 +339,37 @@ impl<R: Runtime> Cluster<R> {
 
     /// Encodes the newest version of each key of these hashes into blocks, in order.
     fn gather(&self, rows: &[Row]) -> Result<Vec<Sealed>, Fault> {
-        let mut gathered = Gathered::of(rows);
+        let mut gathered = Gathered::for_rows(rows);
         // Repeat after a view change: a rebalanced key may have been missed on both its old and its new owner.
-        self.under_view(|view| ((), self.find(view, rows, &mut gathered)));
+        self.with_stable_view(|view| ((), self.find(view, rows, &mut gathered)));
+
         let mut blocks = Vec::new();
         let mut builder = Builder::default();
         for found in gathered.iter(rows.len()) {
-            let Some(version) = found.rank.0 else { continue };
+            let Some(known) = found.known else { continue };
+            let Some(version) = known.version() else { continue };
             if self.is_expired(version.lifetime) {
                 continue;
             }
-            let record = &gathered.spool[found.record.clone()];
+
+            let record = &gathered.buffer[found.record.clone()];
             let large = |share: &SharedValue| found.key.len() + share.value().bytes().len();
             let bytes = record.len() + found.large.as_ref().map_or(0, large);
             if builder.is_full_for(bytes) {
                 blocks.push(std::mem::take(&mut builder).seal()?);
             }
             builder.reserve(bytes)?;
+
             match &found.large {
-                Some(share) => builder.push(&gathered.spool[found.key.clone()], version, Some(share.value())),
-                None if found.rank.1 || version.kind() == Kind::Remove => builder.push_encoded(record, !found.rank.1),
+                Some(share) => builder.push(&gathered.buffer[found.key.clone()], version, Some(share.value())),
+                None if known.is_live() || version.kind() == Kind::Remove => {
+                    builder.push_encoded(record, !known.is_live())
+                }
                 // The newest version was evicted, so the older ones are invalid.
                 None => {}
             }
         }
+
         if !builder.is_empty() {
             blocks.push(builder.seal()?);
         }
@@ -359,24 +381,26 @@ impl<R: Runtime> Cluster<R> {
     fn find(&self, view: &View, rows: &[Row], gathered: &mut Gathered) -> bool {
         let partition = |row: &Row| row.hash.partition(view.partitions());
         let holders: Vec<NodeSet> = rows.iter().map(|row| view.all_holders(partition(row))).collect();
-        let mut is_whole = true;
+        let mut is_complete = true;
+
         for node in view.live().iter() {
-            for from in (0..rows.len()).step_by(KEYS_A_LOOK) {
-                let to = rows.len().min(from + KEYS_A_LOOK);
-                let held: Vec<usize> = (from..to).filter(|&at| holders[at].contains(node)).collect();
-                if held.is_empty() {
+            for from in (0..rows.len()).step_by(KEYS_PER_LOCK) {
+                let to = rows.len().min(from + KEYS_PER_LOCK);
+                let held_rows: Vec<usize> = (from..to).filter(|&index| holders[index].contains(node)).collect();
+                if held_rows.is_empty() {
                     continue;
                 }
-                let looked = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
-                    for &at in &held {
-                        is_whole &= node.vector(partition(&rows[at])).is_some();
-                        node.stored(rows[at].hash)
-                            .for_each(|stored| gathered.keep_newest(at, &stored));
+                let visited = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
+                    for &index in &held_rows {
+                        is_complete &= node.vector(partition(&rows[index])).is_some();
+                        for stored in node.stored(rows[index].hash) {
+                            gathered.keep_newest(index, &stored);
+                        }
                     }
                 });
-                is_whole &= looked.is_ok();
+                is_complete &= visited.is_ok();
             }
         }
-        is_whole
+        is_complete
     }
 }

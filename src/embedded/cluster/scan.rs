@@ -18,9 +18,9 @@ use hashbrown::HashTable;
 use rayon::prelude::*;
 
 use super::view::View;
-use super::{Cluster, PATIENCE};
+use super::{Cluster, OPTIMISTIC_RESTARTS_MAX};
 use crate::node::{Node, Tally};
-use crate::runtime::{Runtime, Wait};
+use crate::runtime::Runtime;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::known::Known;
@@ -32,23 +32,23 @@ use dcc_core::system::workers;
 pub(super) const STEP: Duration = Duration::from_millis(10);
 
 /// A step runs on all cores if it takes longer than waking them.
-const DIVIDED_FROM: Duration = Duration::from_millis(1);
+const PARALLEL_FROM: Duration = Duration::from_millis(1);
 
 /// A batch of keys is returned at the first partition boundary after it has this many.
-const KEYS_MANY: usize = 4096;
+const BATCH_KEYS: usize = 4096;
 
 /// Which nodes a scan of a partition queries.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Whom {
+pub(super) enum ScanTargets {
     /// The nodes that a read queries: the owners, and during rebalancing the former owners that still serve.
-    AsReadsDo,
+    ReadTargets,
     /// All holders, so that no key is missed, whichever of them is authoritative.
     All,
 }
 
 /// The keys of a partition, as collected from its nodes.
 #[derive(Default)]
-struct Heard {
+struct ScannedKeys {
     keys: Keys,
     /// The state of each key, and whether it came from a synced node.
     known: Vec<(Known, bool)>,
@@ -56,68 +56,71 @@ struct Heard {
     has_authority: bool,
 }
 
-impl Heard {
-    /// Collects a node's keys, mapping the state of each through `at`.
-    fn hear(&mut self, node: &Node, id: PartitionId, at: impl Fn(Known) -> Known) {
-        let is_synced = node.vector(id).is_some_and(|(_, is_synced)| is_synced);
+impl ScannedKeys {
+    /// Collects a node's keys, mapping the state of each through `map_state`.
+    fn add(&mut self, node: &Node, id: PartitionId, map_state: impl Fn(Known) -> Known) {
+        let is_synced = node.is_synced(id);
         self.has_authority |= is_synced;
         node.keys(id, |key, known, _| {
             self.keys.push(key);
-            self.known.push((at(known), is_synced));
+            self.known.push((map_state(known), is_synced));
         });
     }
 
-    /// The distinct keys whose newest state, among those that `counts` accepts, is a live value.
-    fn live(&self, counts: impl Fn(Known, bool) -> bool) -> Keys {
-        let key = |at: usize| self.keys.get(at).unwrap_or_default();
-        let hash = |&(at, _): &(usize, Known)| KeyHash::of(key(at)).0;
+    /// The distinct keys whose newest state, among those that `is_counted` accepts, is a live value.
+    fn live(&self, is_counted: impl Fn(Known, bool) -> bool) -> Keys {
+        let key = |index: usize| self.keys.get(index).unwrap_or_default();
+        let hash = |&(index, _): &(usize, Known)| KeyHash::of(key(index)).0;
         let mut newest: HashTable<(usize, Known)> = HashTable::with_capacity(self.known.len());
-        for (at, &(known, is_synced)) in self.known.iter().enumerate() {
-            if !counts(known, is_synced) {
+
+        for (index, &(known, is_synced)) in self.known.iter().enumerate() {
+            if !is_counted(known, is_synced) {
                 continue;
             }
-            match newest.find_mut(hash(&(at, known)), |&(other, _)| key(other) == key(at)) {
+            match newest.find_mut(hash(&(index, known)), |&(other, _)| key(other) == key(index)) {
                 Some((_, other)) if other.rank() < known.rank() => *other = known,
                 Some(_) => {}
                 None => {
-                    newest.insert_unique(hash(&(at, known)), (at, known), hash);
+                    newest.insert_unique(hash(&(index, known)), (index, known), hash);
                 }
             }
         }
+
         let mut keys = Keys::default();
-        newest
-            .iter()
-            .filter(|(_, known)| known.is_live())
-            .for_each(|&(at, _)| keys.push(key(at)));
+        for &(index, known) in &newest {
+            if known.is_live() {
+                keys.push(key(index));
+            }
+        }
         keys
     }
 }
 
 /// Whether all queried nodes have the same tally.
 #[derive(Clone, Copy, Default)]
-pub(super) enum Alike {
+pub(super) enum TallyComparison {
     /// No node was queried yet.
     #[default]
     Empty,
-    All(Tally),
-    Not,
+    Equal(Tally),
+    Different,
 }
 
-impl Alike {
-    pub(super) fn hear(&mut self, tally: Option<Tally>) {
+impl TallyComparison {
+    pub(super) fn add(&mut self, tally: Option<Tally>) {
         *self = match (*self, tally) {
-            (Self::Empty, Some(tally)) => Self::All(tally),
-            (Self::All(others), Some(tally)) if others == tally => Self::All(tally),
-            _ => Self::Not,
+            (Self::Empty, Some(tally)) => Self::Equal(tally),
+            (Self::Equal(others), Some(tally)) if others == tally => Self::Equal(tally),
+            _ => Self::Different,
         };
     }
 
     /// The common tally, or `None` if the nodes differ.
-    pub(super) fn all(self) -> Option<Tally> {
+    pub(super) fn common(self) -> Option<Tally> {
         match self {
             Self::Empty => Some(Tally::default()),
-            Self::All(tally) => Some(tally),
-            Self::Not => None,
+            Self::Equal(tally) => Some(tally),
+            Self::Different => None,
         }
     }
 }
@@ -126,36 +129,37 @@ impl<R: Runtime> Cluster<R> {
     /// Every key that a get would find, partition by partition, in no order. A key that is live throughout the call
     /// appears exactly once.
     pub fn keys(&self) -> Vec<Vec<u8>> {
-        let of_partition = |id| self.live_keys(id).iter().map(<[u8]>::to_vec).collect::<Vec<_>>();
+        let scan_partition = |id| self.live_keys(id).iter().map(<[u8]>::to_vec).collect::<Vec<_>>();
         workers::divide(|| {
             (0..self.view().partitions())
                 .into_par_iter()
-                .flat_map_iter(of_partition)
+                .flat_map_iter(scan_partition)
                 .collect()
         })
     }
 
     /// The live keys of a batch of partitions starting at `from`, and the next cursor; `None` at the end.
     pub fn some_keys(&self, from: PartitionId) -> Option<(Vec<Keys>, PartitionId)> {
-        self.some(from, |id| self.live_keys(id))
+        self.key_batch(from, |id| self.live_keys(id))
     }
 
     /// Collects `keys` of partitions from `from` until a batch is full, and returns the next cursor; `None` at the end.
-    pub(super) fn some(
+    pub(super) fn key_batch(
         &self,
         from: PartitionId,
         keys: impl Fn(PartitionId) -> Keys,
     ) -> Option<(Vec<Keys>, PartitionId)> {
-        let mut some = Vec::new();
+        let mut batch = Vec::new();
         let mut count = 0;
         let mut next = from;
         let partitions = self.view().partitions();
-        while next < partitions && count < KEYS_MANY {
-            some.push(keys(next));
-            count += some.last().map_or(0, Keys::len);
+
+        while next < partitions && count < BATCH_KEYS {
+            batch.push(keys(next));
+            count += batch.last().map_or(0, Keys::len);
             next += 1;
         }
-        (from < partitions).then_some((some, next))
+        (from < partitions).then_some((batch, next))
     }
 
     /// The number of live keys.
@@ -163,16 +167,12 @@ impl<R: Runtime> Cluster<R> {
         self.len_while(&mut || true).unwrap_or_default()
     }
 
-    /// The number of live keys; `None` when `go_on` returns false, or the cache is closed.
-    pub fn len_while(&self, go_on: ShouldContinue<'_>) -> Option<usize> {
+    /// The number of live keys; `None` when `should_continue` returns false, or the cache is closed.
+    pub fn len_while(&self, should_continue: ShouldContinue<'_>) -> Option<usize> {
         let mut len = 0;
         let now_ms = self.runtime.now_ms();
-        self.in_steps(
-            go_on,
-            |id| self.live_len(id, now_ms),
-            |of_partition| len += of_partition,
-        )
-        .then_some(len)
+        let is_complete = self.scan_in_steps(should_continue, |id| self.live_len(id, now_ms), |count| len += count);
+        is_complete.then_some(len)
     }
 
     /// True when there is no live key.
@@ -181,39 +181,44 @@ impl<R: Runtime> Cluster<R> {
         (0..self.view().partitions()).all(|id| self.live_len(id, now_ms) == 0)
     }
 
-    /// Processes all partitions in batches of a few milliseconds. False when cancelled, or the cache is closed. `go_on`
-    /// is called only at the start and about every [`STEP`], because it may have to wait for other threads.
-    pub(super) fn in_steps<T: Send>(
+    /// Processes all partitions in batches of a few milliseconds. False when cancelled, or the cache is closed.
+    /// `should_continue` is called only at the start and about every [`STEP`], because it may have to wait for other
+    /// threads.
+    pub(super) fn scan_in_steps<T: Send>(
         &self,
-        go_on: ShouldContinue<'_>,
-        of_partition: impl Fn(PartitionId) -> T + Sync + Send,
-        mut take: impl FnMut(T),
+        should_continue: ShouldContinue<'_>,
+        scan_partition: impl Fn(PartitionId) -> T + Sync + Send,
+        mut consume: impl FnMut(T),
     ) -> bool {
         let mut from = 0;
         let mut count = 1;
         let partitions = self.view().partitions();
-        let mut for_one = Duration::ZERO;
-        let mut asked = None::<Instant>;
+        let mut time_per_partition = Duration::ZERO;
+        let mut last_check = None::<Instant>;
+
         while from < partitions {
-            if asked.is_none_or(|asked| asked.elapsed() >= STEP / 2) {
-                if !go_on() {
+            if last_check.is_none_or(|last_check| last_check.elapsed() >= STEP / 2) {
+                if !should_continue() {
                     return false;
                 }
-                asked = Some(Instant::now());
+                last_check = Some(Instant::now());
             }
             if self.is_closed() {
                 return false;
             }
+
             let to = from.saturating_add(count).min(partitions);
-            let began = Instant::now();
-            if for_one * u32::from(to - from) < DIVIDED_FROM {
-                (from..to).for_each(|id| take(of_partition(id)));
+            let started = Instant::now();
+            if time_per_partition * u32::from(to - from) < PARALLEL_FROM {
+                (from..to).for_each(|id| consume(scan_partition(id)));
             } else {
-                let some = || (from..to).into_par_iter().map(&of_partition).collect::<Vec<_>>();
-                workers::divide(some).into_iter().for_each(&mut take);
+                let batch = || (from..to).into_par_iter().map(&scan_partition).collect::<Vec<_>>();
+                workers::divide(batch).into_iter().for_each(&mut consume);
             }
-            for_one = began.elapsed() / u32::from(to - from);
-            count = (STEP.as_nanos() / for_one.as_nanos().max(1)).clamp(1, 2 * u128::from(count)) as u16;
+
+            time_per_partition = started.elapsed() / u32::from(to - from);
+            let count_per_step = STEP.as_nanos() / time_per_partition.as_nanos().max(1);
+            count = count_per_step.clamp(1, 2 * u128::from(count)) as u16;
             from = to;
         }
         !self.is_closed()
@@ -222,10 +227,15 @@ impl<R: Runtime> Cluster<R> {
     /// The number of live keys in a partition. If all queried nodes have the same live entries, their count is right
     /// whichever node is authoritative, because a node with a newer marker of a key has no value for it.
     fn live_len(&self, id: PartitionId, now_ms: u64) -> usize {
-        let tallies = self.look_over(id, Whom::AsReadsDo, Alike::default, |alike, node, _| {
-            alike.hear(node.tally(id, now_ms));
-        });
-        match tallies.all() {
+        let tallies = self.scan_holders(
+            id,
+            ScanTargets::ReadTargets,
+            TallyComparison::default,
+            |tallies, node, _| {
+                tallies.add(node.tally(id, now_ms));
+            },
+        );
+        match tallies.common() {
             Some(tally) => tally.live() as usize,
             None => self.live_keys(id).len(),
         }
@@ -234,86 +244,90 @@ impl<R: Runtime> Cluster<R> {
     /// The live keys of a partition: those that a get would find.
     fn live_keys(&self, id: PartitionId) -> Keys {
         let now_ms = self.runtime.now_ms();
-        let hear = |heard: &mut Heard, node: &mut Node, _| heard.hear(node, id, |known| known.at(now_ms));
-        let heard = self.look_over(id, Whom::AsReadsDo, Heard::default, hear);
+        let collect = |scanned: &mut ScannedKeys, node: &mut Node, _| scanned.add(node, id, |known| known.at(now_ms));
+        let scanned = self.scan_holders(id, ScanTargets::ReadTargets, ScannedKeys::default, collect);
         // A value on an unsynced node is ignored if a synced node replied. Its markers and expired entries still count.
-        let counts = |known: Known, is_synced| is_synced || !heard.has_authority || !known.is_live();
-        heard.live(counts)
+        let is_counted = |known: Known, is_synced| is_synced || !scanned.has_authority || !known.is_live();
+        scanned.live(is_counted)
     }
 
     /// Every key of a partition that has a value on any holder, authoritative or not, so that none is missed.
-    pub(super) fn kept_keys(&self, id: PartitionId) -> Keys {
-        let hear = |heard: &mut Heard, node: &mut Node, _| heard.hear(node, id, |known| known);
-        self.look_over(id, Whom::All, Heard::default, hear)
+    pub(super) fn stored_keys(&self, id: PartitionId) -> Keys {
+        let collect = |scanned: &mut ScannedKeys, node: &mut Node, _| scanned.add(node, id, |known| known);
+        self.scan_holders(id, ScanTargets::All, ScannedKeys::default, collect)
             .live(|known, _| known.is_live())
     }
 
     /// Visits the holders of a partition in one view, and starts over if the membership changed meanwhile. The last
-    /// argument of `look` says whether the node is an owner.
-    pub(super) fn look_over<T>(
+    /// argument of `visit` says whether the node is an owner.
+    pub(super) fn scan_holders<T>(
         &self,
         id: PartitionId,
-        whom: Whom,
-        begin: impl Fn() -> T,
-        look: impl Fn(&mut T, &mut Node, bool),
+        targets: ScanTargets,
+        init: impl Fn() -> T,
+        visit: impl Fn(&mut T, &mut Node, bool),
     ) -> T {
-        self.under_view(|view| {
-            let mut found = begin();
-            let mut is_whole = true;
-            let asked: NodeSet = match whom {
-                Whom::AsReadsDo => view.asked(id).collect(),
-                Whom::All => view
+        self.with_stable_view(|view| {
+            let mut found = init();
+            let mut is_complete = true;
+            let nodes: NodeSet = match targets {
+                ScanTargets::ReadTargets => view.read_targets(id).collect(),
+                ScanTargets::All => view
                     .all_holders(id)
                     .iter()
                     .filter(|&holder| view.live().contains(holder))
                     .collect(),
             };
-            for node in asked.iter() {
-                let mut holds = false;
+
+            for node in nodes.iter() {
                 let owns = view.owners(id).contains(&node);
-                let looked = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
-                    holds = node.vector(id).is_some();
-                    look(&mut found, node, owns);
+                let holds = self.with_node(view.peer(node), |node| {
+                    let holds = node.vector(id).is_some();
+                    visit(&mut found, node, owns);
+                    holds
                 });
                 // A node that has just released the partition no longer has its keys.
-                is_whole &= looked.is_ok() && holds;
+                is_complete &= holds == Ok(true);
             }
-            (found, is_whole)
+            (found, is_complete)
         })
     }
 
     /// Calls `run` with one view; `run` also returns whether all nodes matched that view. If the membership changed
     /// meanwhile, or a change is pending for a node that did not match, it is called again.
-    pub(super) fn under_view<T>(&self, mut run: impl FnMut(&View) -> (T, bool)) -> T {
-        for _ in 0..PATIENCE {
+    pub(super) fn with_stable_view<T>(&self, mut run: impl FnMut(&View) -> (T, bool)) -> T {
+        for _ in 0..OPTIMISTIC_RESTARTS_MAX {
             let view = self.view();
-            let (done, is_whole) = run(&view);
-            if is_whole && self.view().epoch() == view.epoch() {
-                return done;
+            let (result, is_complete) = run(&view);
+            if is_complete && self.view().epoch() == view.epoch() {
+                return result;
             }
+
             // A membership change holds this lock until it is published.
-            drop(self.changes.lock());
-            self.mind_outgrown();
+            drop(self.membership_lock.lock());
+            self.handle_metadata_overflow();
             if self.view().epoch() == view.epoch() {
                 // A node is down but the view does not show it yet, so there is no change to wait for.
-                return done;
+                return result;
             }
         }
+
         // Block membership changes for the last attempt, so that constant changes cannot starve the call.
-        let _changes = self.changes.lock();
-        run(&self.view()).0
+        let _membership_guard = self.membership_lock.lock();
+        let (result, _) = run(&self.view());
+        result
     }
 }
 
-/// Rate-limits calls of `go_on`, which may need the GIL.
-pub(super) fn paced<'a>(go_on: ShouldContinue<'a>) -> impl FnMut() -> bool + Send + 'a {
-    let mut asked = Instant::now();
-    let mut goes_on = true;
+/// Rate-limits calls of `should_continue`, which may need the GIL.
+pub(super) fn rate_limited<'a>(should_continue: ShouldContinue<'a>) -> impl FnMut() -> bool + Send + 'a {
+    let mut last_check = Instant::now();
+    let mut is_running = true;
     move || {
-        if goes_on && asked.elapsed() >= STEP {
-            goes_on = go_on();
-            asked = Instant::now();
+        if is_running && last_check.elapsed() >= STEP {
+            is_running = should_continue();
+            last_check = Instant::now();
         }
-        goes_on
+        is_running
     }
 }

@@ -23,18 +23,20 @@ impl<R: Runtime> Cluster<R> {
             bytes_to_free,
             ..Statistics::default()
         };
+
         let nodes = self.nodes();
         for node in 0..NODES_MAX {
-            let now = nodes.iter().find(|(member, _)| member.peer.node == node);
-            let activity = self.activity(node, now);
+            let current = nodes.iter().find(|(member, _)| member.peer.node == node);
+            let activity = self.activity(node, current);
             report.total.add(&activity);
-            if let Some((member, holds)) = now {
+            if let Some((member, holds)) = current {
                 let mut holds = *holds;
                 // A crashed node has no memory, so its capacity must not dilute the utilization of the others.
                 if member.state == State::Failed {
                     holds.bytes_max = 0;
                 }
                 report.holds.hold(&holds);
+
                 let state = member.state.name();
                 let is_live = member.state == State::Live;
                 report.nodes.push(NodeReport {
@@ -47,6 +49,7 @@ impl<R: Runtime> Cluster<R> {
                 });
             }
         }
+
         [report.gossip_rounds, report.gossip_items, report.gossip_bytes] = self.counters().gossip();
         report.latency = Call::ALL.map(|call| self.counters().latency(call));
         report
@@ -54,19 +57,20 @@ impl<R: Runtime> Cluster<R> {
 
     /// Each member's number of evictions and evicted bytes, over all its incarnations.
     pub fn evicted(&self) -> Vec<(NodeId, u64, u64)> {
-        let of_node = |(member, stats): (Member, NodeStats)| {
-            let mut done = self.counters().past(member.peer.node);
-            done.count(&stats);
-            (member.peer.node, done.evictions, done.evicted_bytes)
-        };
-        self.nodes().into_iter().map(of_node).collect()
+        let mut evicted = Vec::new();
+        for (member, stats) in self.nodes() {
+            let mut total = self.counters().past(member.peer.node);
+            total.count(&stats);
+            evicted.push((member.peer.node, total.evictions, total.evicted_bytes));
+        }
+        evicted
     }
 
-    fn activity(&self, node: NodeId, now: Option<&(Member, NodeStats)>) -> Activity {
-        let now = now.map_or_else(NodeStats::default, |(_, stats)| *stats);
+    fn activity(&self, node: NodeId, current: Option<&(Member, NodeStats)>) -> Activity {
+        let current = current.map_or_else(NodeStats::default, |(_, stats)| *stats);
         Activity {
             lock_waits: self.runtime().waits(node),
-            ..self.counters().activity(node, &now)
+            ..self.counters().activity(node, &current)
         }
     }
 }

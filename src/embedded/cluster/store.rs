@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Cluster;
-use crate::cluster::get::Answer;
+use crate::cluster::get::ReadResult;
 use crate::runtime::{Runtime, Wait};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
@@ -27,13 +27,13 @@ impl<R: Runtime> Store for Cluster<R> {
 
     fn read_many(&self, keys: &[Key<'_>], quorum: Option<Quorum>, visit: VisitMany<'_>) -> Vec<Found> {
         let answers = self.read_many(keys, quorum, Wait::Blocking, visit);
-        answers.into_iter().map(Answer::found).collect()
+        answers.into_iter().map(ReadResult::found).collect()
     }
 
-    fn marker_timestamp(&self, marker: &[u8], promote: bool) -> Option<Timestamp> {
-        match marker::key_hash_of(marker) {
-            Some(hash) => self.key_marker(hash, None),
-            None => Store::read(self, Key::new(marker).ok()?, promote, None, &mut |_, _| {}).ok()?,
+    fn marker_timestamp(&self, generation_key: &[u8], promote: bool) -> Option<Timestamp> {
+        match marker::key_hash_of(generation_key) {
+            Some(hash) => self.key_generation(hash, None),
+            None => Store::read(self, Key::new(generation_key).ok()?, promote, None, &mut |_, _| {}).ok()?,
         }
     }
 
@@ -48,6 +48,7 @@ impl<R: Runtime> Store for Cluster<R> {
                 reached: 0,
             });
         }
+
         if write.only.may_be_cleared(self.last_clear()) && has_value(write.key)? != write.only.seen() {
             return Ok(Outcome {
                 newest: false,
@@ -56,6 +57,7 @@ impl<R: Runtime> Store for Cluster<R> {
                 reached: 0,
             });
         }
+
         self.write(write, quorum, None)
     }
 
@@ -89,28 +91,28 @@ impl<R: Runtime> Store for Cluster<R> {
 
     fn some_keys(&self, from: u64) -> Result<Option<(Vec<Keys>, u64)>, Error> {
         self.check_open()?;
-        let some = PartitionId::try_from(from).ok().and_then(|from| self.some_keys(from));
+        let batch = PartitionId::try_from(from).ok().and_then(|from| self.some_keys(from));
         // A scan that raced with `close` is incomplete.
         self.check_open()?;
-        Ok(some.map(|(keys, next)| (keys, next.into())))
+        Ok(batch.map(|(keys, next)| (keys, next.into())))
     }
 
-    fn count_keys(&self, go_on: ShouldContinue<'_>) -> Result<Option<usize>, Error> {
+    fn count_keys(&self, should_continue: ShouldContinue<'_>) -> Result<Option<usize>, Error> {
         self.check_open()?;
-        Ok(self.len_while(go_on))
+        Ok(self.len_while(should_continue))
     }
 
     fn clear(&self) -> Result<(), Error> {
         self.clear()
     }
 
-    fn clear_older(&self, timestamp: Timestamp, go_on: ShouldContinue<'_>) -> Cleared {
-        self.clear_older(timestamp, go_on)
+    fn clear_older(&self, timestamp: Timestamp, should_continue: ShouldContinue<'_>) -> Cleared {
+        self.clear_older(timestamp, should_continue)
     }
 
-    fn sync(&self, go_on: ShouldContinue<'_>) -> Result<SyncReport, Error> {
+    fn sync(&self, should_continue: ShouldContinue<'_>) -> Result<SyncReport, Error> {
         self.check_open()?;
-        Ok(self.sync_while(go_on))
+        Ok(self.sync_while(should_continue))
     }
 
     fn check_fits(&self, key: Key<'_>, value_bytes: usize) -> Result<u64, Error> {
@@ -130,9 +132,8 @@ impl<R: Runtime> Store for Cluster<R> {
     }
 
     fn first_owner(&self, key: Key<'_>) -> NodeId {
-        self.routes
-            .owner(key.hash().partition(self.routes.partitions()), 0)
-            .map_or(0, |owner| owner.node)
+        let partition = key.hash().partition(self.routes.partitions());
+        self.routes.owner(partition, 0).map_or(0, |owner| owner.node)
     }
 
     fn counters(&self) -> &Counters {

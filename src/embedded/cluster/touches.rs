@@ -1,4 +1,5 @@
-//! Keeps keys in use on all their replicas (rule 16). A read reaches one replica, so the others would evict the key first.
+//! Keeps keys in use on all their replicas (rule 16). A read reaches one replica, so the others would evict the key
+//! first.
 //! ```text
 //!   the node that was read  --touches-->  the other replicas  --evicted-->  the entry is replicated again
 //! ```
@@ -11,7 +12,7 @@ use super::put::{Put, Step};
 use super::view::View;
 use crate::protocol::recency::{Touch, UseTime};
 use crate::protocol::{Peer, Reply, Request};
-use crate::runtime::{Runtime, Wait};
+use crate::runtime::Runtime;
 use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
 use dcc_core::store::ShouldContinue;
 
@@ -24,7 +25,7 @@ impl<R: Runtime> Cluster<R> {
             return false;
         }
         let reader = view.peer(node);
-        let Ok(Reply::Touches { batch, has_more }) = self.ask(reader, &Request::TakeTouches) else {
+        let Ok(Reply::Touches { batch, has_more }) = self.send(reader, &Request::TakeTouches) else {
             return false;
         };
 
@@ -35,7 +36,7 @@ impl<R: Runtime> Cluster<R> {
         }
 
         for partition in reissued_in {
-            if view.asked(partition).next() != Some(node) {
+            if view.read_targets(partition).next() != Some(node) {
                 // The first may only complete a round that gossip began before the reissue.
                 self.run_stability_round(&view, partition);
                 self.run_stability_round(&view, partition);
@@ -49,25 +50,25 @@ impl<R: Runtime> Cluster<R> {
     /// Commit notices make writes stable only while a partition has one coordinator (rule 15). After another node has
     /// issued a dot, every eviction would leave a ghost until gossip has done this, and gossip may be off.
     fn run_stability_round(&self, view: &View, partition: PartitionId) {
-        for (index, node) in view.asked(partition).enumerate() {
-            for partner in view.asked(partition).skip(index + 1) {
+        for (index, node) in view.read_targets(partition).enumerate() {
+            for partner in view.read_targets(partition).skip(index + 1) {
                 self.exchange(view, node, partner, &[partition], false, &mut || true);
             }
         }
     }
 
     /// Sends all reads of a node that are unreported, or later than `since`.
-    pub(super) fn flush_touches_of(&self, node: Peer, since: UseTime, go_on: ShouldContinue<'_>) {
-        if self.ask(node, &Request::RestartTouches { since }).is_ok() {
-            while self.send_touch_batch(node.node) && go_on() {}
+    pub(super) fn flush_touches_of(&self, node: Peer, since: UseTime, should_continue: ShouldContinue<'_>) {
+        if self.send(node, &Request::RestartTouches { since }).is_ok() {
+            while self.send_touch_batch(node.node) && should_continue() {}
         }
     }
 
     /// Sends all reads of all live nodes that are unreported, or later than `since`.
-    pub(super) fn flush_touches(&self, since: UseTime, go_on: ShouldContinue<'_>) {
+    pub(super) fn flush_touches(&self, since: UseTime, should_continue: ShouldContinue<'_>) {
         let view = self.view();
         for node in view.live().iter() {
-            self.flush_touches_of(view.peer(node), since, go_on);
+            self.flush_touches_of(view.peer(node), since, should_continue);
         }
     }
 
@@ -76,20 +77,19 @@ impl<R: Runtime> Cluster<R> {
         let view = self.view();
         for node in view.live().iter() {
             // A node that has just failed has no reads.
-            let _ = self.ask(view.peer(node), &Request::RestartTouches { since: UseTime::MIN });
+            let _ = self.send(view.peer(node), &Request::RestartTouches { since: UseTime::MIN });
         }
     }
 
     /// The time after which a node that was unreachable has missed touches. [`UseTime::MAX`] if it holds nothing.
     pub(super) fn missed_touches_since(&self, node: usize) -> UseTime {
-        let mut latest_use = None;
-        if let Ok(member) = self.view().find(node) {
-            // A node that has crashed holds nothing.
-            let _ = self
-                .runtime
-                .visit(member.peer, Wait::Blocking, &mut |node| latest_use = node.latest_use());
-        }
-        latest_use.unwrap_or(UseTime::MAX)
+        let Ok(member) = self.view().find(node) else {
+            return UseTime::MAX;
+        };
+
+        // A node that has crashed holds nothing.
+        let latest_use = self.with_node(member.peer, |node| node.latest_use());
+        latest_use.ok().flatten().unwrap_or(UseTime::MAX)
     }
 
     /// Sends each replica its part of a batch. Returns the touches of entries that some replica has evicted.
@@ -100,7 +100,7 @@ impl<R: Runtime> Cluster<R> {
 
         let mut by_replica = vec![Vec::new(); usize::from(NODES_MAX)];
         for touch in batch {
-            for replica in view.asked(touch.hash.partition(view.partitions())) {
+            for replica in view.read_targets(touch.hash.partition(view.partitions())) {
                 if replica != reader && !view.is_cut(reader, replica) {
                     by_replica[usize::from(replica)].push(*touch);
                 }
@@ -109,7 +109,7 @@ impl<R: Runtime> Cluster<R> {
 
         let mut evicted = Vec::new();
         for (replica, touches) in (0..).zip(&by_replica).filter(|(_, touches)| !touches.is_empty()) {
-            if let Ok(Reply::Evicted(touches)) = self.ask(view.peer(replica), &Request::Touch { touches }) {
+            if let Ok(Reply::Evicted(touches)) = self.send(view.peer(replica), &Request::Touch { touches }) {
                 evicted.extend(touches);
             }
         }
@@ -120,7 +120,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// Replicates an entry under a new dot. It never restarts: gossip completes what a membership change interrupts.
     fn replicate_again(&self, holder: Peer, touch: Touch) {
-        let Ok(Reply::Reissued(Some(reissued))) = self.ask(holder, &Request::Reissue { touch }) else {
+        let Ok(Reply::Reissued(Some(reissued))) = self.send(holder, &Request::Reissue { touch }) else {
             return;
         };
         let Some(mut put) = Put::of_reissued(holder, &reissued, &self.routes) else {
@@ -128,7 +128,7 @@ impl<R: Runtime> Cluster<R> {
         };
 
         while let Step::Send(to, request) = put.next(&self.routes) {
-            if put.reply(to, self.ask(to, &request)).is_err() {
+            if put.reply(to, self.send(to, &request)).is_err() {
                 return;
             }
         }

@@ -73,7 +73,7 @@ pub struct View {
     /// For each node ever seen: its current incarnation; if that has ended, the smallest number a later one may have.
     incarnations: Vec<Peer>,
     /// How many owners each partition has: the replicas, or all live nodes if they are fewer.
-    owners_each: usize,
+    owners_per_partition: usize,
     owners: Vec<NodeId>,
     /// Nodes that hold a partition and do not own it.
     holders: Vec<NodeSet>,
@@ -107,6 +107,7 @@ impl View {
         };
         let mut members: Vec<_> = incarnations.iter().enumerate().map(member).collect();
         members.resize(usize::from(NODES_MAX), None);
+
         let mut view = Self {
             epoch: 0,
             replicas: config.replicas(),
@@ -115,7 +116,7 @@ impl View {
             members,
             live: NodeSet::new(),
             incarnations: Vec::new(),
-            owners_each: 0,
+            owners_per_partition: 0,
             owners: Vec::new(),
             holders: vec![NodeSet::new(); usize::from(partitions)],
             serving: vec![NodeSet::new(); usize::from(partitions)],
@@ -124,7 +125,8 @@ impl View {
             node_bytes_max: 0,
             partners: OnceLock::new(),
         };
-        view.place();
+
+        view.assign_owners();
         view.incarnations = view.members().map(|member| member.peer).collect();
         view
     }
@@ -135,31 +137,35 @@ impl View {
         let mut view = self.clone();
         view.epoch += 1;
         view.partners = OnceLock::new();
+
         change(&mut view.members);
         if weights(&view.members) != weights(&self.members) {
             view.ring = Arc::new(Ring::new(self.partitions, self.replicas, &weights(&view.members)));
         }
-        view.place();
+
+        view.assign_owners();
         view.incarnations = (0..NODES_MAX)
             .filter_map(|node| self.incarnation_after(&view, node))
             .collect();
+
         for partition in 0..self.partitions {
             let mut holders = self.all_holders(partition);
             for node in holders.iter() {
                 // A new incarnation has none of the old one's data.
-                let same_life = view
+                let is_same_incarnation = view
                     .member(node)
-                    .is_some_and(|now| now.state != State::Failed && now.peer == self.peer(node));
-                if !same_life || view.owners(partition).contains(&node) {
+                    .is_some_and(|member| member.state != State::Failed && member.peer == self.peer(node));
+                if !is_same_incarnation || view.owners(partition).contains(&node) {
                     holders.remove(node);
                 }
             }
             view.holders[usize::from(partition)] = holders;
+
             // A node that was down has missed writes, so it must not serve.
-            let was_asked: NodeSet = self.asked(partition).collect();
+            let was_read_target: NodeSet = self.read_targets(partition).collect();
             let serving = holders
                 .iter()
-                .filter(|&node| view.live.contains(node) && was_asked.contains(node))
+                .filter(|&node| view.live.contains(node) && was_read_target.contains(node))
                 .collect();
             view.serving[usize::from(partition)] = serving;
         }
@@ -167,10 +173,11 @@ impl View {
     }
 
     /// The view after the `released` holders dropped their partitions, and all owners synced the `pulled` ones.
-    pub fn handed_over(&self, released: &[(NodeId, PartitionId)], pulled: &[PartitionId]) -> Self {
+    pub(crate) fn handed_over(&self, released: &[(NodeId, PartitionId)], pulled: &[PartitionId]) -> Self {
         let mut view = self.clone();
         view.epoch += 1;
         view.partners = OnceLock::new();
+
         for &(node, partition) in released {
             view.holders[usize::from(partition)].remove(node);
             view.serving[usize::from(partition)].remove(node);
@@ -191,23 +198,22 @@ impl View {
 
     /// The incarnation to announce for a node once `next` is the view.
     fn incarnation_after(&self, next: &Self, node: NodeId) -> Option<Peer> {
-        let over = |member: Member| Peer {
+        let successor_of = |member: Member| Peer {
             node,
             incarnation: member.peer.incarnation.successor(),
         };
+
         match next.member(node) {
             Some(member) if member.state != State::Failed => Some(member.peer),
-            Some(member) => Some(over(member)),
-            None => self.member(node).map(over).or_else(|| {
-                self.incarnations
-                    .iter()
-                    .find(|incarnation| incarnation.node == node)
-                    .copied()
-            }),
+            Some(member) => Some(successor_of(member)),
+            None => {
+                let last_announced = || self.incarnations.iter().find(|peer| peer.node == node).copied();
+                self.member(node).map(successor_of).or_else(last_announced)
+            }
         }
     }
 
-    fn place(&mut self) {
+    fn assign_owners(&mut self) {
         let members = self.members.iter().flatten();
         self.live = members
             .clone()
@@ -216,13 +222,15 @@ impl View {
             .collect();
         let staying: NodeSet = members
             .clone()
-            .filter(|m| m.state == State::Live && !m.leaving)
-            .map(|m| m.peer.node)
+            .filter(|member| member.state == State::Live && !member.leaving)
+            .map(|member| member.peer.node)
             .collect();
-        self.owners_each = usize::from(self.replicas).min(staying.len());
+
+        self.owners_per_partition = usize::from(self.replicas).min(staying.len());
         self.owners = (0..self.partitions)
             .flat_map(|partition| self.ring.owners(partition, staying))
             .collect();
+
         self.node_bytes_max = members
             .clone()
             .map(|member| member.bytes_max)
@@ -253,8 +261,13 @@ impl View {
     /// The live owners of a partition, in read order.
     #[inline]
     pub fn owners(&self, partition: PartitionId) -> &[NodeId] {
-        let start = usize::from(partition) * self.owners_each;
-        &self.owners[start..start + self.owners_each]
+        let start = usize::from(partition) * self.owners_per_partition;
+        &self.owners[start..start + self.owners_per_partition]
+    }
+
+    /// Whether a node is one of a partition's live owners.
+    pub(super) fn is_owner(&self, partition: PartitionId, node: NodeId) -> bool {
+        self.owners(partition).contains(&node)
     }
 
     /// The home nodes of a partition, in order: its owners when all nodes are live.
@@ -268,7 +281,7 @@ impl View {
     }
 
     /// Whether all home nodes of a partition are crashed or unreachable.
-    pub fn is_orphaned(&self, partition: PartitionId) -> bool {
+    pub(crate) fn is_orphaned(&self, partition: PartitionId) -> bool {
         let all_live = || self.members().all(|member| member.state == State::Live);
         partition < self.partitions && !all_live() && !self.homes(partition).any(|home| self.live.contains(home))
     }
@@ -285,20 +298,15 @@ impl View {
 
     /// The nodes to query for a partition: its owners, and the former owners that still serve. Together they have every
     /// acknowledged write at any stage of a planned membership change.
-    pub fn asked(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
-        self.owners(partition)
-            .iter()
-            .copied()
-            .chain(self.serving(partition).iter())
+    pub fn read_targets(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
+        let owners = self.owners(partition).iter().copied();
+        owners.chain(self.serving(partition).iter())
     }
 
     /// Owners and other holders.
     pub fn all_holders(&self, partition: PartitionId) -> NodeSet {
-        self.owners(partition)
-            .iter()
-            .copied()
-            .chain(self.holders(partition).iter())
-            .collect()
+        let owners = self.owners(partition).iter().copied();
+        owners.chain(self.holders(partition).iter()).collect()
     }
 
     /// The current incarnation of a node.
@@ -350,7 +358,7 @@ impl View {
     }
 
     /// The nodes that a node cannot reach because of a network partition.
-    pub fn cut_from(&self, node: NodeId) -> NodeSet {
+    pub(crate) fn cut_from(&self, node: NodeId) -> NodeSet {
         self.cuts[usize::from(node)]
     }
 
@@ -360,7 +368,7 @@ impl View {
     }
 
     /// The capacity of the largest node, past or present.
-    pub const fn node_bytes_max(&self) -> u64 {
+    pub(crate) const fn node_bytes_max(&self) -> u64 {
         self.node_bytes_max
     }
 
@@ -372,33 +380,31 @@ impl View {
     /// Computes all partners: other owners first, then former owners. A fallback node that was full has ghosts in place
     /// of some values. A node that pulled such a ghost first would not take the value from an owner later.
     fn all_partners(&self) -> Vec<Partners> {
-        let no_partners = || vec![Vec::new(); usize::from(NODES_MAX)];
-        let (mut owners, mut holders): (Vec<Partners>, Vec<Partners>) = (no_partners(), no_partners());
+        let mut owners = vec![Partners::new(); usize::from(NODES_MAX)];
+        let mut former_owners = owners.clone();
+
         for partition in 0..self.partitions {
             for &owner in self.owners(partition) {
-                let others = self.all_holders(partition);
-                for other in others
-                    .iter()
-                    .filter(|&other| other != owner && self.live.contains(other))
-                {
-                    let all = if self.owners(partition).contains(&other) {
+                let is_live_peer = |&other: &NodeId| other != owner && self.live.contains(other);
+                for other in self.all_holders(partition).iter().filter(is_live_peer) {
+                    let group = if self.is_owner(partition, other) {
                         &mut owners
                     } else {
-                        &mut holders
+                        &mut former_owners
                     };
-                    share(&mut all[usize::from(owner)], other, partition);
+                    add_shared_partition(&mut group[usize::from(owner)], other, partition);
                 }
             }
         }
-        owners
-            .iter_mut()
-            .zip(holders)
-            .for_each(|(owners, holders)| owners.extend(holders));
+
+        for (partners, former) in owners.iter_mut().zip(former_owners) {
+            partners.extend(former);
+        }
         owners
     }
 }
 
-fn share(partners: &mut Partners, other: NodeId, partition: PartitionId) {
+fn add_shared_partition(partners: &mut Partners, other: NodeId, partition: PartitionId) {
     match partners.iter_mut().find(|(partner, _)| *partner == other) {
         Some((_, shared)) => shared.push(partition),
         None => partners.push((other, vec![partition])),

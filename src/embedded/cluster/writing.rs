@@ -1,7 +1,7 @@
 //! The write path: drives `put.rs` to completion. Either the cluster delivers the messages (`advance`, `write`), or the
 //! caller does (`turn`).
 //! ```text
-//!   a write  ->  too large? rejected ->  put.rs: yields the next request  --carry-->  nodes
+//!   a write  ->  too large? rejected ->  put.rs: yields the next request  --send--->  nodes
 //!                                          |        membership changed: restart
 //!                                          +-> done: counted
 //! ```
@@ -11,7 +11,7 @@ use super::Cluster;
 use super::put::{Put, Step};
 use crate::node::{entry_bytes, entry_bytes_max};
 use crate::protocol::{Peer, Reply, Request};
-use crate::runtime::{Runtime, Unreached, Wait};
+use crate::runtime::{Runtime, SendError, Wait};
 use dcc_core::model::config::{NODE_BYTES_MIN, Quorum};
 use dcc_core::model::dictionary::Library;
 use dcc_core::model::error::{self, Error, Need};
@@ -30,7 +30,7 @@ use dcc_core::values::layout;
 const RESTARTS_MAX: u32 = 20_000;
 
 /// A write in progress. The caller keeps it to resume after a busy node.
-pub struct Writing<'a> {
+pub struct PendingWrite<'a> {
     put: Put<'a>,
     /// The request that a busy node has yet to receive.
     pending: Step<'a>,
@@ -40,13 +40,13 @@ pub struct Writing<'a> {
     is_fill: bool,
 }
 
-impl Writing<'_> {
+impl PendingWrite<'_> {
     /// Consumes a node's reply, or its failure.
     ///
     /// # Errors
     /// The error with which the node rejected the write. That node changed nothing.
     #[inline(never)]
-    pub fn reply(&mut self, from: Peer, reply: Result<Reply, Unreached>) -> Result<(), Error> {
+    pub fn reply(&mut self, from: Peer, reply: Result<Reply, SendError>) -> Result<(), Error> {
         self.put.reply(from, reply)
     }
 
@@ -57,7 +57,7 @@ impl Writing<'_> {
 }
 
 /// The next action of a write.
-pub enum Turn<'a> {
+pub enum WriteAction<'a> {
     /// Send this request.
     Send(Peer, Request<'a>),
     /// Wait for a membership change to be published: the write has restarted. Holds the number of earlier restarts.
@@ -86,7 +86,7 @@ impl<R: Runtime> Cluster<R> {
         write: Write<'a>,
         quorum: Option<Quorum>,
         via: Option<NodeId>,
-    ) -> Result<Writing<'a>, Error> {
+    ) -> Result<PendingWrite<'a>, Error> {
         self.check_open()?;
         // A remove frees memory, so it is allowed during a shortage.
         if write.value.is_some() {
@@ -96,15 +96,18 @@ impl<R: Runtime> Cluster<R> {
             self.tell_refused(write.key, &error);
             return Err(error);
         }
-        self.tell_time_of(&write);
-        self.fills.note(&write);
-        self.key_markers.note_tag(&write);
+
+        self.update_time_for(&write);
+        self.fills.record_write(&write);
+        self.generation_keys.record_tag_clear(&write);
+
         let mut put = Put::new(write, quorum.unwrap_or(self.config.writes()), &self.routes);
         if let Some(node) = via {
             self.check_live(&self.view(), node)?;
             put = put.through(node);
         }
-        Ok(Writing {
+
+        Ok(PendingWrite {
             put,
             pending: Step::Done,
             restarts: 0,
@@ -149,6 +152,7 @@ impl<R: Runtime> Cluster<R> {
         if bytes <= bytes_max {
             return Ok(bytes);
         }
+
         Err(Error::ValueTooLarge {
             key: Some(error::short(key.bytes())),
             bytes,
@@ -172,6 +176,7 @@ impl<R: Runtime> Cluster<R> {
         if bytes <= NODE_BYTES_MIN {
             return Ok(());
         }
+
         let bytes_max = self.unpacked_bytes_max();
         if bytes <= bytes_max {
             return Ok(());
@@ -188,15 +193,16 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::NoLiveNode`] and [`Error::Quorum`].
     #[inline]
-    pub fn advance(&self, writing: &mut Writing<'_>, wait: Wait) -> Result<Progress<Outcome>, Error> {
-        let mut no_changes = None;
+    pub fn advance(&self, writing: &mut PendingWrite<'_>, wait: Wait) -> Result<Progress<Outcome>, Error> {
+        let mut membership_guard = None;
         if let Step::Send(to, request) = &writing.pending {
-            match (*to, self.runtime.carry(*to, request, wait)) {
-                (_, Err(Unreached::Busy)) => return Ok(Progress::Busy),
+            match (*to, self.runtime.send(*to, request, wait)) {
+                (_, Err(SendError::Busy)) => return Ok(Progress::Busy),
                 (to, reply) => writing.reply(to, reply)?,
             }
             writing.pending = Step::Done;
         }
+
         loop {
             // Borrow the request in place: copying it would stall until the stores of all its fields complete.
             let step = writing.put.next(&self.routes);
@@ -211,15 +217,17 @@ impl<R: Runtime> Cluster<R> {
                     }
                     writing.put.touches_due = None;
                 }
-                match self.end(writing)? {
+
+                match self.complete_or_restart(writing)? {
                     Some(outcome) => return Ok(Progress::Done(outcome)),
                     None if wait == Wait::Never => return Ok(Progress::Busy),
-                    None => self.be_patient(writing.restarts - 1, &mut no_changes),
+                    None => self.back_off(writing.restarts - 1, &mut membership_guard),
                 }
                 continue;
             };
-            match self.runtime.carry(*to, request, wait) {
-                Err(Unreached::Busy) => {
+
+            match self.runtime.send(*to, request, wait) {
+                Err(SendError::Busy) => {
                     writing.pending = step;
                     return Ok(Progress::Busy);
                 }
@@ -228,31 +236,34 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// The next action of a write whose messages the caller delivers. Pass each reply to [`Writing::reply`].
+    /// The next action of a write whose messages the caller delivers. Pass each reply to [`PendingWrite::reply`].
     ///
     /// # Errors
     /// [`Error::NoLiveNode`] and [`Error::Quorum`].
     #[inline(always)]
-    pub fn turn<'a>(&self, writing: &mut Writing<'a>) -> Result<Turn<'a>, Error> {
+    pub fn turn<'a>(&self, writing: &mut PendingWrite<'a>) -> Result<WriteAction<'a>, Error> {
         if let Step::Send(to, request) = writing.put.next(&self.routes) {
-            return Ok(Turn::Send(to, request));
+            return Ok(WriteAction::Send(to, request));
         }
-        Ok(self
-            .end(writing)?
-            .map_or_else(|| Turn::Pause(writing.restarts - 1), Turn::Done))
+
+        Ok(match self.complete_or_restart(writing)? {
+            Some(outcome) => WriteAction::Done(outcome),
+            None => WriteAction::Pause(writing.restarts - 1),
+        })
     }
 
     /// The result of a write that has nothing more to send; `None` if it has restarted.
     #[inline(always)]
-    fn end(&self, writing: &mut Writing<'_>) -> Result<Option<Outcome>, Error> {
+    fn complete_or_restart(&self, writing: &mut PendingWrite<'_>) -> Result<Option<Outcome>, Error> {
         if !writing.put.is_outdated(&self.routes) || writing.restarts == RESTARTS_MAX {
-            let ended = writing.put.outcome(&self.routes, || self.runtime.now_ms());
-            if !writing.is_fill && !matches!(ended, Ok(Outcome { newest: false, .. })) {
-                self.key_markers.note(writing.put.write());
+            let result = writing.put.outcome(&self.routes, || self.runtime.now_ms());
+            if !writing.is_fill && !matches!(result, Ok(Outcome { newest: false, .. })) {
+                self.generation_keys.record_write(writing.put.write());
             }
-            self.count_write(&writing.put, &ended);
-            return ended.map(Some);
+            self.count_write(&writing.put, &result);
+            return result.map(Some);
         }
+
         self.check_open()?;
         // An acknowledged write must be on the current owners. Nodes may learn of a change shortly before it is
         // published.
@@ -275,21 +286,21 @@ impl<R: Runtime> Cluster<R> {
     /// Those of [`Cluster::write`].
     pub fn write_copy(&self, write: Write<'_>, quorum: Quorum) -> Result<Outcome, Error> {
         let writing = self.begin(write.only(Condition::Copy), Some(quorum), None)?;
-        self.finish(Writing {
-            put: writing.put.as_copy(),
+        self.finish(PendingWrite {
+            put: writing.put.into_copy(),
             ..writing
         })
     }
 
     /// Stores a computed value.
     pub(super) fn write_fill(&self, put: Write<'_>) -> Result<Outcome, Error> {
-        self.finish(Writing {
+        self.finish(PendingWrite {
             is_fill: true,
             ..self.begin(put, None, None)?
         })
     }
 
-    fn finish(&self, mut writing: Writing<'_>) -> Result<Outcome, Error> {
+    fn finish(&self, mut writing: PendingWrite<'_>) -> Result<Outcome, Error> {
         loop {
             if let Progress::Done(outcome) = self.advance(&mut writing, Wait::Blocking)? {
                 return Ok(outcome);
@@ -298,20 +309,20 @@ impl<R: Runtime> Cluster<R> {
     }
 
     #[inline]
-    fn count_write(&self, put: &Put<'_>, ended: &Result<Outcome, Error>) {
-        let first = self.routes.owner(put.partition(), 0).map_or(0, |owner| owner.node);
-        match ended {
+    fn count_write(&self, put: &Put<'_>, result: &Result<Outcome, Error>) {
+        let first_owner = self.routes.owner(put.partition(), 0).map_or(0, |owner| owner.node);
+        match result {
             Ok(_) if put.write().only == Condition::Copy && is_delete_record(put.write().key.bytes()) => {}
             Ok(outcome) => {
-                self.counters
-                    .wrote(first, put.version().kind() == Kind::Put, outcome.newest);
+                let is_put = put.version().kind() == Kind::Put;
+                self.counters.wrote(first_owner, is_put, outcome.newest);
                 if outcome.newest {
                     self.sample_write(put.write());
                 }
             }
             // A node rejected it as too large, given the space that its metadata needs.
             Err(error @ Error::ValueTooLarge { .. }) => self.tell_refused(put.write().key, error),
-            Err(_) => self.counters.unanswered(first),
+            Err(_) => self.counters.unanswered(first_owner),
         }
     }
 }

@@ -11,6 +11,7 @@
 //! Invariant: partners are chosen round-robin, not at random, so each is contacted within twice as many rounds as there
 //! are partners. A node that lacks writes, or has writes that others lack, does not wait for its turn.
 
+use crate::protocol::anti_entropy::VectorDigest;
 use crate::protocol::version_vector::sum_of_fingerprints;
 use dcc_core::model::ids::PartitionId;
 
@@ -23,7 +24,7 @@ const AUDITS_MAX: usize = 8;
 
 /// The reason to contact a partner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub(crate) enum Need {
     /// They share partitions in which this node has not pulled the writes that it missed.
     Unsynced,
     /// An audit with the partner is due. Writes that it may not have seen are pulled first.
@@ -34,93 +35,93 @@ pub enum Need {
     Nothing,
 }
 
-/// The partners of a round.
-pub fn partners(round: u64, needs: &[Need]) -> Vec<usize> {
-    let turn = |of: &[usize], turn: u64, most: usize| {
-        let first = (turn * most as u64 % of.len().max(1) as u64) as usize;
-        of[first..]
-            .iter()
-            .chain(&of[..first])
-            .take(most)
-            .copied()
+/// The partners of a round, as indexes into `needs`.
+pub(crate) fn partners(round: u64, needs: &[Need]) -> Vec<usize> {
+    let with_need = |need: Need| {
+        (0..needs.len())
+            .filter(|&index| needs[index] == need)
             .collect::<Vec<_>>()
     };
-    let with = |need: Need| (0..needs.len()).filter(|&at| needs[at] == need).collect::<Vec<_>>();
-    let all = (0..needs.len()).collect::<Vec<_>>();
-    let unsynced = with(Need::Unsynced);
-    let unseen = with(Need::Unseen);
-    let audits = with(Need::Audit);
+    let all: Vec<usize> = (0..needs.len()).collect();
+    let mut unsynced = with_need(Need::Unsynced);
+    let unseen = with_need(Need::Unseen);
+    let mut audits = with_need(Need::Audit);
+
     // Always include the round-robin partner, so that a need that cannot be met does not starve the others.
     if !unsynced.is_empty() {
-        let mut chosen = turn(&all, round, 1);
-        let others: Vec<usize> = unsynced.into_iter().filter(|at| !chosen.contains(at)).collect();
-        chosen.extend(turn(&others, round, PULLS_MAX - 1));
+        let mut chosen = round_robin(&all, round, 1);
+        unsynced.retain(|index| !chosen.contains(index));
+        chosen.extend(round_robin(&unsynced, round, PULLS_MAX - 1));
         return chosen;
     }
-    let mut chosen = match round.is_multiple_of(2) && !unseen.is_empty() {
-        true => turn(&unseen, round / 2, 1),
-        false if unseen.is_empty() => turn(&all, round, 1),
-        false => turn(&all, round / 2, 1),
+
+    let mut chosen = if unseen.is_empty() {
+        round_robin(&all, round, 1)
+    } else if round.is_multiple_of(2) {
+        round_robin(&unseen, round / 2, 1)
+    } else {
+        round_robin(&all, round / 2, 1)
     };
-    let audits: Vec<usize> = audits.into_iter().filter(|at| !chosen.contains(at)).collect();
-    chosen.extend(turn(&audits, round, AUDITS_MAX - 1));
+
+    audits.retain(|index| !chosen.contains(index));
+    chosen.extend(round_robin(&audits, round, AUDITS_MAX - 1));
     chosen
+}
+
+/// The candidates whose turn it is, when each turn takes the next `count_max` of them.
+fn round_robin(candidates: &[usize], turn: u64, count_max: usize) -> Vec<usize> {
+    let first = (turn * count_max as u64 % candidates.len().max(1) as u64) as usize;
+    let (earlier, later) = candidates.split_at(first);
+    later.iter().chain(earlier).take(count_max).copied().collect()
 }
 
 /// The partitions to compare with a partner, and the outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Topics {
+pub(crate) struct Comparison {
     /// Partitions whose vectors are compared.
-    pub compare: Vec<PartitionId>,
+    pub(crate) partitions: Vec<PartitionId>,
     /// The requester's fingerprint of each vector, and whether it is synced.
-    pub looked: Vec<(u64, bool)>,
+    pub(crate) digests: Vec<VectorDigest>,
     /// Partitions whose vectors are equal.
-    pub agreed: Vec<PartitionId>,
+    pub(crate) matching: Vec<PartitionId>,
     /// Partitions to pull.
-    pub pull: Vec<PartitionId>,
+    pub(crate) pull: Vec<PartitionId>,
 }
 
-impl Topics {
+impl Comparison {
     /// Takes the partitions shared with a partner, and the requester's fingerprints of them.
-    pub fn new(shared: &[PartitionId], looked: Vec<(u64, bool)>) -> Self {
+    pub(crate) fn new(shared: &[PartitionId], digests: Vec<VectorDigest>) -> Self {
         Self {
-            compare: shared.to_vec(),
-            looked,
+            partitions: shared.to_vec(),
+            digests,
             ..Self::default()
         }
     }
 
     /// One fingerprint of all vectors that are compared.
-    pub fn fingerprint(&self) -> u128 {
-        sum_of_fingerprints(
-            &self.compare,
-            &self.looked.iter().map(|&(print, _)| print).collect::<Vec<_>>(),
-        )
+    pub(crate) fn fingerprint(&self) -> u128 {
+        let fingerprints: Vec<u64> = self.digests.iter().map(|digest| digest.fingerprint).collect();
+        sum_of_fingerprints(&self.partitions, &fingerprints)
     }
 
     /// The requester's fingerprints of these partitions.
-    pub fn prints(&self, partitions: &[PartitionId]) -> Vec<u64> {
-        let looked = self
-            .compare
-            .iter()
-            .zip(&self.looked)
-            .filter(|(id, _)| partitions.contains(id));
-        looked.map(|(_, &(print, _))| print).collect()
+    pub(crate) fn fingerprints(&self, partitions: &[PartitionId]) -> Vec<u64> {
+        let all = self.partitions.iter().zip(&self.digests);
+        let selected = all.filter(|(id, _)| partitions.contains(id));
+        selected.map(|(_, digest)| digest.fingerprint).collect()
     }
 
     /// Records that the partner's vectors are equal, and that it is synced in all of them.
-    pub fn agree(&mut self) {
-        self.agreed = self.compare.clone();
+    pub(crate) fn all_matched(&mut self) {
+        self.matching = self.partitions.clone();
     }
 
     /// Compares the partner's fingerprints. A partition is pulled if they differ, or if neither node is synced in it.
-    pub fn differ(&mut self, theirs: &[(u64, bool)]) {
-        for (&id, (&(mine, is_synced), &(other, is_other_synced))) in
-            self.compare.iter().zip(self.looked.iter().zip(theirs))
-        {
-            let is_agreed = mine == other && (is_synced || is_other_synced);
-            if is_agreed {
-                self.agreed.push(id)
+    pub(crate) fn compare_with(&mut self, theirs: &[VectorDigest]) {
+        for ((&id, own), other) in self.partitions.iter().zip(&self.digests).zip(theirs) {
+            let is_match = own.fingerprint == other.fingerprint && (own.synced || other.synced);
+            if is_match {
+                self.matching.push(id)
             } else {
                 self.pull.push(id)
             }
@@ -166,8 +167,12 @@ mod tests {
 
     #[test]
     fn equal_partitions_are_agreed_and_different_ones_are_pulled() {
-        let mut topics = Topics::new(&[1, 2, 3, 4], vec![(7, true), (5, false), (8, true), (9, false)]);
-        topics.differ(&[(7, true), (5, true), (6, true), (9, false)]);
-        assert_eq!((topics.agreed, topics.pull), (vec![1, 2], vec![3, 4]));
+        let digest = |(fingerprint, synced)| VectorDigest { fingerprint, synced };
+        let own = [(7, true), (5, false), (8, true), (9, false)].map(digest);
+        let theirs = [(7, true), (5, true), (6, true), (9, false)].map(digest);
+
+        let mut comparison = Comparison::new(&[1, 2, 3, 4], own.to_vec());
+        comparison.compare_with(&theirs);
+        assert_eq!((comparison.matching, comparison.pull), (vec![1, 2], vec![3, 4]));
     }
 }

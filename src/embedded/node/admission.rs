@@ -8,6 +8,7 @@
 //! failure costs a full cache some of its oldest entries, and costs nothing to a cache whose data fits.
 
 use super::Node;
+use super::partition::PartitionIndex;
 use super::slot::{SLOT_BYTES, State};
 use crate::protocol::recency::UseTime;
 
@@ -47,8 +48,8 @@ impl Admission {
 
 impl Node {
     /// The earliest last use for which repair may evict in a partition.
-    pub(super) fn eviction_threshold(&self, place: usize) -> UseTime {
-        if !self.held[place].1.is_fallback {
+    pub(super) fn eviction_threshold(&self, index: PartitionIndex) -> UseTime {
+        if !self.partitions[index].is_fallback {
             return UseTime::MIN;
         }
         if self.stats.evictions == self.stats.evictions_for_clocks {
@@ -64,39 +65,40 @@ impl Node {
     /// Makes room for a repaired entry. Expired entries go first.
     pub(super) fn make_room_for_repair(
         &mut self,
-        place: usize,
+        index: PartitionIndex,
         bytes: usize,
         expires: bool,
         admission: Admission,
     ) -> bool {
-        let can_ever_fit = (SLOT_BYTES + bytes) as u64 <= self.fitting_max;
+        let can_ever_fit = (SLOT_BYTES + bytes) as u64 <= self.entry_bytes_limit;
         let evicts_before = match admission {
             Admission::Repair(last_use) if can_ever_fit => last_use,
             _ => UseTime::MIN,
         };
 
-        while !self.fits_below(self.bytes_for_entries(), place, bytes, expires) {
+        while !self.fits_below(self.bytes_for_entries(), index, bytes, expires) {
             if self.reclaim_first() {
                 continue;
             }
             match self.memory.oldest(State::Live) {
-                Some(at) if self.memory.last_use(at) < evicts_before => self.evict(at),
+                Some(slot_id) if self.memory.last_use(slot_id) < evicts_before => self.evict(slot_id),
                 _ => return false,
             }
         }
         true
     }
 
-    /// Makes room for a repaired marker. It may use half of the reserve. Beyond that it evicts, as its write would have.
-    pub(super) fn make_room_for_marker(&mut self, place: usize, bytes: usize, admission: Admission) -> bool {
-        while !self.fits_below(self.bytes_max.midpoint(self.bytes_soft()), place, bytes, false) {
+    /// Makes room for a repaired marker. It may use half of the reserve. Beyond that it evicts, as its write would
+    /// have.
+    pub(super) fn make_room_for_marker(&mut self, index: PartitionIndex, bytes: usize, admission: Admission) -> bool {
+        while !self.fits_below(self.bytes_max.midpoint(self.soft_limit_bytes()), index, bytes, false) {
             if self.reclaim_first() {
                 continue;
             }
             // The least recently used entry may have come with the same batch.
             self.memory.merge_unsorted();
             match (self.memory.oldest(State::Live), admission) {
-                (Some(at), Admission::Repair(_)) => self.evict(at),
+                (Some(slot_id), Admission::Repair(_)) => self.evict(slot_id),
                 _ => return false,
             }
         }

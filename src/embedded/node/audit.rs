@@ -19,182 +19,197 @@
 //! Invariant: nothing is sent unless an audit is due. Writes and evictions trigger none as long as no marker is lost.
 
 use super::Node;
-use super::slot::At;
-use super::tally::number_of;
-use crate::protocol::anti_entropy::{Brief, Compared, KeyName, Listing, Older};
+use super::partition::PartitionIndex;
+use super::slot::SlotId;
+use super::tally::hash_dot;
+use crate::protocol::anti_entropy::{AuditResult, KeyHashes, Listing, OutdatedKeys, PartitionSummary};
 use crate::protocol::version_vector::VersionVector;
 use dcc_core::model::hash::{KeyHash, digest};
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::node_set::NodeSet;
 
 /// The number of keys hashed for one message, exceeded by at most one partition: a few milliseconds of work.
-const KEYS_MAX: usize = 8192;
+const BATCH_KEYS_MAX: usize = 8192;
 
 /// Identifies a key by 128 bits, so that keys with the same 64-bit hash stay distinct.
-fn name(key: &[u8]) -> KeyName {
-    KeyName(KeyHash::of(key), digest(key))
+fn key_hashes(key: &[u8]) -> KeyHashes {
+    KeyHashes {
+        hash: KeyHash::of(key),
+        digest: digest(key),
+    }
 }
 
 impl Node {
     /// Summarizes the partitions that are due for an audit with a partner. Also returns the partition to resume at, if
     /// the batch is full. `None` when no audit is due.
-    pub(super) fn brief(
+    pub(super) fn summarize(
         &mut self,
         with: NodeId,
         partitions: &[PartitionId],
-    ) -> Option<(Vec<Brief>, Option<PartitionId>)> {
-        let mut briefs = Vec::new();
+    ) -> Option<(Vec<PartitionSummary>, Option<PartitionId>)> {
+        let mut summaries = Vec::new();
         let mut keys = 0;
+
         for &id in partitions {
-            let Some(place) = self.place(id) else { continue };
-            let Some(due) = self.held[place].1.audit_due(with) else {
+            let Some(index) = self.index_of(id) else { continue };
+            let Some(trigger) = self.partitions[index].audit_due(with) else {
                 continue;
             };
-            if keys >= KEYS_MAX {
-                return Some((briefs, Some(id)));
+            if keys >= BATCH_KEYS_MAX {
+                return Some((summaries, Some(id)));
             }
-            keys += self.held[place].1.table.len();
-            let (seen, held) = self.prints(place);
-            briefs.push(Brief {
+
+            keys += self.partitions[index].table.len();
+            summaries.push(PartitionSummary {
                 partition: id,
-                due,
-                seen,
-                held,
+                trigger,
+                vector_fingerprint: self.partitions[index].vector.fingerprint(),
+                content_fingerprint: self.content_fingerprint(index),
             });
         }
-        (!briefs.is_empty()).then_some((briefs, None))
+
+        (!summaries.is_empty()).then_some((summaries, None))
     }
 
     /// Compares a partner's summaries with the local state. A match also clears this node's own pending audit of that
     /// partition with the partner.
-    pub(super) fn compare_briefs(&mut self, from: NodeId, briefs: &[Brief]) -> Vec<Compared> {
-        let mut answers = Vec::with_capacity(briefs.len());
-        for brief in briefs {
-            let Some(place) = self.place(brief.partition) else {
-                answers.push(Compared::NotNow);
-                continue;
-            };
-            if self.held[place].1.vector.fingerprint() != brief.seen {
-                answers.push(Compared::NotNow);
-                continue;
-            }
-            let is_same = self.prints(place).1 == brief.held;
-            if is_same {
-                self.held[place].1.audited(from, None);
-                self.account(place);
-            }
-            answers.push(if is_same { Compared::Same } else { Compared::Differ });
+    pub(super) fn compare_summaries(&mut self, from: NodeId, summaries: &[PartitionSummary]) -> Vec<AuditResult> {
+        summaries
+            .iter()
+            .map(|summary| self.compare_summary(from, summary))
+            .collect()
+    }
+
+    fn compare_summary(&mut self, from: NodeId, summary: &PartitionSummary) -> AuditResult {
+        let Some(index) = self.index_of(summary.partition) else {
+            return AuditResult::Postponed;
+        };
+        if self.partitions[index].vector.fingerprint() != summary.vector_fingerprint {
+            return AuditResult::Postponed;
         }
-        answers
+        if self.content_fingerprint(index) != summary.content_fingerprint {
+            return AuditResult::Differ;
+        }
+
+        self.partitions[index].record_audit(from, None);
+        self.account(index);
+        AuditResult::Same
     }
 
     /// One page of a partition's key hashes and versions.
-    pub(super) fn list(&self, id: PartitionId, part: u32) -> Option<Box<Listing>> {
-        let partition = &self.held[self.place(id)?].1;
-        let parts = (partition.table.len() / KEYS_MAX + 1) as u32;
-        let named = partition
-            .table
-            .iter()
-            .map(|&at| (name(self.memory.key(at)), self.memory.version(at)));
-        let held = named.filter(|(key, _)| key.0.0 as u32 % parts == part).collect();
+    pub(super) fn list(&self, id: PartitionId, page: u32) -> Option<Box<Listing>> {
+        let partition = &self.partitions[self.index_of(id)?];
+        let pages = (partition.table.len() / BATCH_KEYS_MAX + 1) as u32;
+        let list_slot = |&slot_id: &SlotId| (key_hashes(self.memory.key(slot_id)), self.memory.version(slot_id));
+        let all = partition.table.iter().map(list_slot);
+        let versions = all.filter(|(key, _)| key.hash.0 as u32 % pages == page).collect();
+
         Some(Box::new(Listing {
             partition: id,
             vector: partition.vector.clone(),
-            held,
-            is_last: part + 1 >= parts,
+            versions,
+            is_last: page + 1 >= pages,
         }))
     }
 
     /// Returns the keys of a partner's listing that are older here, with this node's vector. A version that is newer
     /// here, and that the partner has already seen, is re-dotted so that it reaches every replica with the older one.
-    pub(super) fn audit(&mut self, listing: &Listing) -> Older {
-        let Some(place) = self.place(listing.partition) else {
-            return Older::default();
+    pub(super) fn audit(&mut self, listing: &Listing) -> OutdatedKeys {
+        let Some(index) = self.index_of(listing.partition) else {
+            return OutdatedKeys::default();
         };
+
         let mut keys = Vec::new();
-        let mut again = false;
-        for &(key, version) in &listing.held {
-            let Some(at) = self.find_name(place, key) else { continue };
-            if self.memory.version(at) < version {
+        let mut must_repeat = false;
+        for &(key, version) in &listing.versions {
+            let Some(slot_id) = self.find_by_hashes(index, key) else {
+                continue;
+            };
+            if self.memory.version(slot_id) < version {
                 keys.push(key);
-            } else if self.memory.version(at) > version {
-                again |= !self.redot_if_seen(place, at, &listing.vector);
+            } else if self.memory.version(slot_id) > version {
+                must_repeat |= !self.redot_if_seen(index, slot_id, &listing.vector);
             }
         }
-        self.keep_bound();
+
+        self.enforce_capacity();
         let vector = if keys.is_empty() {
             VersionVector::new()
         } else {
-            self.held[place].1.vector.clone()
+            self.partitions[index].vector.clone()
         };
-        Older { keys, vector, again }
+        OutdatedKeys {
+            keys,
+            vector,
+            must_repeat,
+        }
     }
 
     /// Re-dots the keys that the partner reported as older. False when some cannot be repaired yet.
-    pub(super) fn redot_older(&mut self, id: PartitionId, older: &Older) -> bool {
-        let Some(place) = self.place(id) else { return true };
-        let mut again = older.again;
+    pub(super) fn redot_older(&mut self, id: PartitionId, older: &OutdatedKeys) -> bool {
+        let Some(index) = self.index_of(id) else { return true };
+
+        let mut must_repeat = older.must_repeat;
         for &key in &older.keys {
-            if let Some(at) = self.find_name(place, key) {
-                again |= !self.redot_if_seen(place, at, &older.vector);
+            if let Some(slot_id) = self.find_by_hashes(index, key) {
+                must_repeat |= !self.redot_if_seen(index, slot_id, &older.vector);
             }
         }
-        self.keep_bound();
-        !again
+
+        self.enforce_capacity();
+        !must_repeat
     }
 
     /// Records that these partitions were audited with a partner, each up to the given trigger.
-    pub(super) fn audited(&mut self, with: NodeId, done: &[(PartitionId, u64)]) {
-        for &(id, due) in done {
-            if let Some(place) = self.place(id) {
-                self.held[place].1.audited(with, Some(due));
-                self.account(place);
+    pub(super) fn record_audit(&mut self, with: NodeId, done: &[(PartitionId, u64)]) {
+        for &(id, trigger) in done {
+            if let Some(index) = self.index_of(id) {
+                self.partitions[index].record_audit(with, Some(trigger));
+                self.account(index);
             }
         }
     }
 
     /// Whether the partition is due for an audit with this partner.
     pub fn has_audit_due(&self, with: NodeId, partition: PartitionId) -> bool {
-        self.place(partition)
-            .is_some_and(|place| self.held[place].1.audit_due(with).is_some())
+        self.index_of(partition)
+            .is_some_and(|index| self.partitions[index].audit_due(with).is_some())
     }
 
     /// Schedules an audit of this partition with all its other holders.
-    pub(super) fn fall_due(&mut self, place: usize) {
-        self.schedule_audit(place, self.held[place].1.peers());
+    pub(super) fn schedule_full_audit(&mut self, index: PartitionIndex) {
+        self.schedule_audit(index, self.partitions[index].peers());
     }
 
     /// Schedules an audit of this partition with these peers.
-    pub(super) fn schedule_audit(&mut self, place: usize, peers: NodeSet) {
-        self.audit_reasons += 1;
-        self.held[place].1.schedule_audit(peers, self.audit_reasons);
-        self.account(place);
+    pub(super) fn schedule_audit(&mut self, index: PartitionIndex, peers: NodeSet) {
+        self.last_audit_trigger += 1;
+        self.partitions[index].schedule_audit(peers, self.last_audit_trigger);
+        self.account(index);
     }
 
-    /// The fingerprints of the version vector and of the contents. A dot names one write of one key, so no key is hashed.
-    fn prints(&self, place: usize) -> (u64, u64) {
-        let partition = &self.held[place].1;
-        let of = |&at: &At| {
-            let dot = partition.lengthen(self.memory.dot(at));
-            number_of(dot) ^ self.memory.version(at).lifetime.expires_at_ms()
+    /// The fingerprint of a partition's contents. A dot names one write of one key, so no key is hashed.
+    fn content_fingerprint(&self, index: PartitionIndex) -> u64 {
+        let partition = &self.partitions[index];
+        let hash_slot = |&slot_id: &SlotId| {
+            let dot = partition.decode_dot(self.memory.dot(slot_id));
+            hash_dot(dot) ^ self.memory.version(slot_id).lifetime.expires_at_ms()
         };
-        (
-            partition.vector.fingerprint(),
-            partition.table.iter().map(of).fold(0, u64::wrapping_add),
-        )
+        partition.table.iter().map(hash_slot).fold(0, u64::wrapping_add)
     }
 
-    fn find_name(&self, place: usize, key: KeyName) -> Option<At> {
+    fn find_by_hashes(&self, index: PartitionIndex, key: KeyHashes) -> Option<SlotId> {
+        let table = &self.partitions[index].table;
         self.memory
-            .find_hash_where(&self.held[place].1.table, key.0, |bytes| digest(bytes) == key.1)
+            .find_hash_where(table, key.hash, |bytes| digest(bytes) == key.digest)
     }
 
     /// Re-dots an entry if a peer with an older version already has its dot in `vector`: no pull would deliver it.
     /// False if the peer has not seen the dot, so that a pull still can.
-    fn redot_if_seen(&mut self, place: usize, at: At, vector: &VersionVector) -> bool {
-        let is_seen = vector.has(self.held[place].1.lengthen(self.memory.dot(at)));
+    fn redot_if_seen(&mut self, index: PartitionIndex, slot_id: SlotId, vector: &VersionVector) -> bool {
+        let is_seen = vector.contains(self.partitions[index].decode_dot(self.memory.dot(slot_id)));
         if is_seen {
-            self.redot(place, at);
+            self.redot(index, slot_id);
         }
         is_seen
     }

@@ -9,276 +9,297 @@
 //! Invariant: a failed allocation changes nothing. Free space in the heaps stays below an eighth of the used space plus
 //! one pool each, because small payloads are compacted and pages are returned.
 
+#![expect(unsafe_code, reason = "payloads live in blocks of the node's own heaps")]
+
 use std::ptr::NonNull;
 
+use super::allocators::{Allocators, PAGE_SLOTS, Table};
 use super::memory::Memory;
-use super::payload::{Parts, Payload};
-use super::slot::{At, NONE, State};
-use super::store::{PAGE, Store, Table};
+use super::payload::{Block, Parts, Payload};
+use super::slot::{NONE, SlotId, State};
 use dcc_core::system::heap::Heap;
 
 impl Memory {
     /// Bytes taken from the operating system for slots, keys and values.
     pub(super) fn bytes_held(&self) -> usize {
-        self.store.bytes_held()
+        self.allocators.bytes_held()
     }
 
     /// Reserves memory for an entry's key and value, and for a new entry also its slot and table bucket. Returns false,
     /// and changes nothing, if the allocation fails.
     #[inline]
-    pub(super) fn reserve(&mut self, table: &Table, at: Option<At>, parts: &Parts<'_>) -> bool {
-        if let Some(at) = at
-            && self.has_room_at(at, parts)
+    pub(super) fn reserve(&mut self, table: &Table, slot_id: Option<SlotId>, parts: &Parts<'_>) -> bool {
+        if let Some(slot_id) = slot_id
+            && self.has_room_at(slot_id, parts)
         {
             return true;
         }
-        let needs_page = self.len() as usize == self.pages_len() * PAGE && !self.reserve_page();
-        if needs_page || (table.len() == table.capacity() && !self.reserve_table(table)) {
+
+        if self.len() as usize == self.pages.len() * PAGE_SLOTS && !self.reserve_page() {
             return false;
         }
-        match self.allocate(parts) {
-            Some(bytes) => {
-                debug_assert!(self.store.reserved.is_none(), "a block is already reserved");
-                self.store.reserved = Some((bytes, parts.is_large()));
-                true
-            }
-            None => false,
+        if table.len() == table.capacity() && !self.reserve_table(table) {
+            return false;
         }
+        let Some(block) = self.allocate(parts) else {
+            return false;
+        };
+
+        debug_assert!(self.allocators.reserved.is_none(), "a block is already reserved");
+        self.allocators.reserved = Some(block);
+        true
     }
 
     /// Whether a block is reserved for the next entry.
     #[inline]
     pub(super) const fn has_reserved(&self) -> bool {
-        self.store.reserved.is_some()
+        self.allocators.reserved.is_some()
     }
 
     /// Frees an unused reservation.
     #[inline]
     pub(super) fn unreserve(&mut self) {
-        if let Some((bytes, is_large)) = self.store.reserved.take() {
-            self.store.free(bytes, is_large);
+        if let Some(block) = self.allocators.reserved.take() {
+            // Safety: `reserve` allocated the block, and no slot has used it.
+            unsafe { self.allocators.free(block) };
         }
-        if self.store.table.is_some() {
-            self.store.table = None;
+        if self.allocators.table.is_some() {
+            self.allocators.table = None;
         }
     }
 
-    /// Takes the block reserved for a payload.
+    /// Writes the payload of a new slot into the reserved block. `None` if there is none.
     #[inline]
-    pub(super) const fn take_reserved(&mut self) -> Option<NonNull<u8>> {
-        match self.store.reserved.take() {
-            Some((bytes, _)) => Some(bytes),
-            None => None,
+    pub(super) fn fill_reserved(&mut self, slot_id: SlotId, parts: &Parts<'_>, label: u16) -> Option<Payload> {
+        let block = self.allocators.reserved.take()?;
+        // Safety: `reserve` allocated the block, and no slot has used it.
+        Some(unsafe { self.fill(block, slot_id, parts, label) })
+    }
+
+    /// Writes the payload of a slot into a block. Panics if the block does not suit these parts.
+    ///
+    /// # Safety
+    /// The block must be allocated in this node. No other slot, and no reader, may refer to it.
+    #[inline(always)]
+    unsafe fn fill(&mut self, block: Block, slot_id: SlotId, parts: &Parts<'_>, label: u16) -> Payload {
+        // Safety: the caller vouches for the block, and the assertion for its size.
+        unsafe {
+            assert!(
+                self.allocators.suits(block, parts),
+                "the block was reserved for another entry"
+            );
+            if !block.is_large {
+                Heap::<true>::set_owner(block.bytes, slot_id);
+            }
+            Payload::fill(block.bytes, parts, label)
         }
     }
 
     #[cold]
     fn reserve_page(&mut self) -> bool {
-        self.reserve_in_pages() && self.store.reserve_page()
+        self.reserve_in_pages() && self.allocators.reserve_page()
     }
 
     #[cold]
     fn reserve_table(&mut self, table: &Table) -> bool {
-        self.store.table = Self::table_for(Self::capacity_after(table));
-        self.store.table.is_some()
+        self.allocators.table = Self::table_for(Self::capacity_after(table));
+        self.allocators.table.is_some()
     }
 
     /// Whether the slot has a small payload whose block is large enough for these parts.
     #[inline]
-    pub(super) fn has_room_at(&self, at: At, parts: &Parts<'_>) -> bool {
-        match self.slot(at).payload().memory() {
-            Some((bytes, false)) if !parts.is_large() => {
-                // Safety: a small payload's memory was allocated by the heap.
-                #[expect(unsafe_code, reason = "the heap knows how long its block is")]
-                unsafe {
-                    self.store.heap.room_of(bytes) >= parts.len()
-                }
-            }
-            _ => false,
-        }
+    fn has_room_at(&self, slot_id: SlotId, parts: &Parts<'_>) -> bool {
+        let Some(block) = self.slot(slot_id).payload().block() else {
+            return false;
+        };
+        // Safety: the block of a slot is allocated in this node.
+        !block.is_large && unsafe { self.allocators.suits(block, parts) }
     }
 
     /// Allocates a block for a payload.
     #[inline]
-    fn allocate(&mut self, parts: &Parts<'_>) -> Option<NonNull<u8>> {
+    fn allocate(&mut self, parts: &Parts<'_>) -> Option<Block> {
         if parts.is_large() {
-            return self.store.allocate_large(parts.len());
+            return self.allocators.allocate_large(parts.len()).map(Block::large);
         }
-        let bytes = match self.store.heap.allocate(parts.len()) {
+
+        let bytes = match self.allocators.heap.allocate(parts.len()) {
             Some(bytes) => bytes,
-            None => self.allocate_more(parts.len())?,
+            None => self.allocate_slow(parts.len())?,
         };
-        self.set_owner(bytes, NONE);
-        Some(bytes)
+        // Safety: the heap has just allocated the block.
+        unsafe { Heap::<true>::set_owner(bytes, NONE) };
+        Some(Block::small(bytes))
     }
 
     #[cold]
-    fn allocate_more(&mut self, len: usize) -> Option<NonNull<u8>> {
-        while self.store.heap.is_full_of_holes()
-            && let Some(pool) = self.store.heap.loosest(len + 64)
+    fn allocate_slow(&mut self, len: usize) -> Option<NonNull<u8>> {
+        while self.allocators.heap.is_full_of_holes()
+            && let Some(pool) = self.allocators.heap.loosest(len + 64)
         {
-            self.slide(pool);
-            if let Some(bytes) = self.store.heap.allocate(len) {
+            self.compact(pool);
+            if let Some(bytes) = self.allocators.heap.allocate(len) {
                 return Some(bytes);
             }
         }
-        if !self.store.heap.grow(len) {
+
+        if !self.allocators.heap.grow(len) {
             // The heap cannot grow: compact a pool as the last resort before failing.
-            let pool = self.store.heap.loosest(len + 64)?;
-            self.slide(pool);
+            let pool = self.allocators.heap.loosest(len + 64)?;
+            self.compact(pool);
         }
-        self.store.heap.allocate(len)
+        self.allocators.heap.allocate(len)
     }
 
     /// Compacts the payloads of a pool.
-    fn slide(&mut self, pool: usize) {
-        let (store, pages) = self.store_and_pages();
-        let Store { heap, reserved, .. } = store;
+    fn compact(&mut self, pool: usize) {
+        let Allocators { heap, reserved, .. } = &mut self.allocators;
+
         heap.slide(pool, |owner, bytes| match owner {
-            NONE => *reserved = reserved.map(|_| (bytes, false)),
-            at => pages[at as usize / PAGE][at as usize % PAGE]
-                .payload_mut()
-                .moved_to(bytes),
+            NONE => *reserved = reserved.map(|_| Block::small(bytes)),
+            slot_id => {
+                let slot = &mut self.pages[slot_id as usize / PAGE_SLOTS][slot_id as usize % PAGE_SLOTS];
+                // Safety: the heap has moved this slot's block to `bytes`.
+                unsafe { slot.payload_mut().moved_to(bytes) };
+            }
         });
     }
 
-    /// Records which slot owns a small payload's block.
+    /// Records in a small payload's block that its slot has moved to `slot_id`.
     #[inline]
-    pub(super) fn set_owner(&self, bytes: NonNull<u8>, at: At) {
-        // Safety: it was allocated by the heap.
-        #[expect(unsafe_code, reason = "the heap keeps it in front of the bytes")]
-        unsafe {
-            Heap::<true>::set_owner(bytes, at);
+    pub(super) fn update_block_owner(&mut self, slot_id: SlotId) {
+        if let Some(block) = self.slot(slot_id).payload().block()
+            && !block.is_large
+        {
+            // Safety: the block of a small payload is allocated in the heap.
+            unsafe { Heap::<true>::set_owner(block.bytes, slot_id) };
         }
     }
 
     /// Frees a slot's payload and leaves it empty.
     #[inline]
-    pub(super) fn release(&mut self, at: At) {
-        let payload = std::mem::replace(self.slot_mut(at).payload_mut(), Payload::EMPTY);
-        if let Some((bytes, is_large)) = payload.memory() {
-            self.store.free(bytes, is_large);
-            self.tighten();
+    pub(super) fn release(&mut self, slot_id: SlotId) {
+        let payload = std::mem::replace(self.slot_mut(slot_id).payload_mut(), Payload::EMPTY);
+        if let Some(block) = payload.block() {
+            // Safety: the block belonged to this slot, which no longer refers to it.
+            unsafe { self.allocators.free(block) };
+            self.bound_free_space();
         }
     }
 
     /// Shrinks a payload to a marker: its key, and its TTL if it has one. Returns false, and changes nothing, if the
     /// allocation fails.
-    pub(super) fn shrink_to_marker(&mut self, at: At) -> bool {
-        let slot = self.slot_mut(at);
+    pub(super) fn shrink_to_marker(&mut self, slot_id: SlotId) -> bool {
+        let slot = self.slot_mut(slot_id);
         let has_lifetime = slot.has_lifetime();
         let partition = slot.partition();
         let payload = slot.payload_mut();
-        let Some((bytes, is_large)) = payload.memory() else {
-            return true;
-        };
-        if is_large {
-            let key = NonNull::from(payload.key());
+        let Some(block) = payload.block() else { return true };
+
+        if block.is_large {
             let lifetime = payload.lifetime().copied().filter(|_| has_lifetime);
-            // Safety: a large payload does not move, and is freed only after it was copied.
-            #[expect(unsafe_code, reason = "a key in the vault, while memory is found for it")]
+            // Safety: a large payload does not move, and is freed only after its key was copied.
+            let key = unsafe { NonNull::from(payload.key()).as_ref() };
             let parts = Parts {
-                key: unsafe { key.as_ref() },
+                key,
                 lifetime,
                 value: &[],
             };
-            let Some(fresh) = self.allocate(&parts) else {
+            let Some(marker_block) = self.allocate(&parts) else {
                 return false;
             };
-            // Safety: it was allocated for these parts.
-            #[expect(unsafe_code, reason = "memory that is filled once")]
-            let marker = unsafe { Payload::fill(fresh, &parts, 0) };
-            if !marker.is_large() {
-                self.set_owner(fresh, at);
-            }
-            *self.slot_mut(at).payload_mut() = marker;
-            self.store.free(bytes, true);
+
+            // Safety: the block has just been allocated.
+            let marker = unsafe { self.fill(marker_block, slot_id, &parts, 0) };
+            *self.slot_mut(slot_id).payload_mut() = marker;
+            // Safety: the old block belonged to this slot, which no longer refers to it.
+            unsafe { self.allocators.free(block) };
         } else {
-            payload.cut(has_lifetime);
+            payload.truncate(has_lifetime);
             let len = payload.len();
-            // Safety: the heap allocated it, and what follows these bytes is not needed any more.
-            #[expect(unsafe_code, reason = "the heap takes back the end of a block")]
-            unsafe {
-                self.store.heap.shorten(bytes, len);
-            }
+            // Safety: the heap allocated the block, and the payload now uses only this many bytes of it.
+            unsafe { self.allocators.heap.shorten(block.bytes, len) };
         }
-        self.slot_mut(at).label_marker(partition, State::Evicted, has_lifetime);
-        self.tighten();
+
+        self.slot_mut(slot_id)
+            .label_marker(partition, State::Evicted, has_lifetime);
+        self.bound_free_space();
         true
     }
 
     /// Overwrites a payload, in place or in the reserved block.
     #[inline]
-    pub(super) fn refill(&mut self, at: At, parts: &Parts<'_>, label: u16) {
-        let old = self.slot(at).payload().memory();
-        let reserved = self.take_reserved();
-        let Some(bytes) = reserved.or(old.map(|(bytes, _)| bytes)) else {
+    pub(super) fn refill(&mut self, slot_id: SlotId, parts: &Parts<'_>, label: u16) {
+        let old = self.slot(slot_id).payload().block();
+        let reserved = self.allocators.reserved.take();
+        // Readers may share a large block, so only a small one is overwritten.
+        let Some(block) = reserved.or(old.filter(|old| !old.is_large)) else {
             return;
         };
-        // Safety: `has_room_at` or `reserve` checked that these parts fit.
-        #[expect(unsafe_code, reason = "memory that is filled once")]
-        let payload = unsafe { Payload::fill(bytes, parts, label) };
-        let is_small = !payload.is_large();
-        *self.slot_mut(at).payload_mut() = payload;
-        if is_small {
-            self.set_owner(bytes, at);
+
+        // Safety: the block is either unused, or a small one of this slot.
+        let payload = unsafe { self.fill(block, slot_id, parts, label) };
+        *self.slot_mut(slot_id).payload_mut() = payload;
+
+        if reserved.is_none() {
+            // Safety: the block belongs to a small payload, which uses only this many bytes of it.
+            unsafe { self.allocators.heap.shorten(block.bytes, parts.len()) };
+        } else if let Some(old) = old {
+            // Safety: the old block belonged to this slot, which no longer refers to it.
+            unsafe { self.allocators.free(old) };
         }
-        match (reserved, old) {
-            (Some(_), Some((bytes, is_large))) => self.store.free(bytes, is_large),
-            (None, _) => {
-                // Safety: the block belongs to a small payload, which uses only this many bytes of it.
-                #[expect(unsafe_code, reason = "the heap takes back the end of a block")]
-                unsafe {
-                    self.store.heap.shorten(bytes, parts.len());
-                }
-            }
-            _ => {}
-        }
-        self.tighten();
+        self.bound_free_space();
     }
 
     /// Keeps the heap's free space within its bound.
     #[inline]
-    fn tighten(&mut self) {
-        if self.store.heap.is_loose() {
-            self.give_back();
+    fn bound_free_space(&mut self) {
+        if self.allocators.heap.is_loose() {
+            self.release_free_space();
         }
     }
 
     #[cold]
-    fn give_back(&mut self) {
-        let free_bytes = self.store.heap.resident_free_bytes();
-        if free_bytes < self.store.tolerated_bytes {
+    fn release_free_space(&mut self) {
+        let free_bytes = self.allocators.heap.resident_free_bytes();
+        if free_bytes < self.allocators.tolerated_bytes {
             return;
         }
-        match self.store.heap.loosest(0) {
-            Some(pool) => self.slide(pool),
-            None => self.store.heap.tighten(),
+
+        match self.allocators.heap.loosest(0) {
+            Some(pool) => self.compact(pool),
+            None => self.allocators.heap.tighten(),
         }
-        let left = self.store.heap.resident_free_bytes();
-        self.store.tolerated_bytes = if left < free_bytes { 0 } else { left + left / 8 };
+
+        let remaining_bytes = self.allocators.heap.resident_free_bytes();
+        self.allocators.tolerated_bytes = if remaining_bytes < free_bytes {
+            0
+        } else {
+            remaining_bytes + remaining_bytes / 8
+        };
     }
 
     /// Panics unless every allocated block is a slot's payload.
-    pub(super) fn check_store(&self) {
+    pub(super) fn check_blocks(&self) {
         let mut small = 0;
-        self.store.heap.check(|owner, bytes| {
+        self.allocators.heap.check(|owner, bytes| {
             if owner != NONE {
                 assert_eq!(
-                    self.slot(owner).payload().memory(),
-                    Some((bytes, false)),
+                    self.slot(owner).payload().block(),
+                    Some(Block::small(bytes)),
                     "a block records the wrong slot"
                 );
             }
             small += 1;
         });
-        self.store.slots.check(|_, _| ());
-        let kept = (0..self.len())
-            .filter(|&at| !self.slot(at).payload().is_large())
+
+        self.allocators.slots.check(|_, _| ());
+        let small_payloads = (0..self.len())
+            .filter(|&slot_id| !self.slot(slot_id).payload().is_large())
             .count();
         assert_eq!(
             small,
-            kept + usize::from(self.store.reserved.is_some()),
+            small_payloads + usize::from(self.allocators.reserved.is_some()),
             "a block belongs to no slot"
         );
     }
@@ -287,15 +308,22 @@ impl Memory {
 impl Drop for Memory {
     fn drop(&mut self) {
         // Small payloads are freed with their heap. Readers may still hold references to large ones.
-        if self.store.vault.is_some() {
-            for at in 0..self.len() {
-                if let Some((bytes, true)) = self.slot(at).payload().memory() {
-                    self.store.free(bytes, true);
+        if self.allocators.large_heap.is_some() {
+            for slot_id in 0..self.len() {
+                if let Some(block) = self.slot(slot_id).payload().block()
+                    && block.is_large
+                {
+                    // Safety: the block belongs to this slot, which is never used again.
+                    unsafe { self.allocators.free(block) };
                 }
             }
         }
-        if let Some((bytes, true)) = self.store.reserved {
-            self.store.free(bytes, true);
+
+        if let Some(block) = self.allocators.reserved
+            && block.is_large
+        {
+            // Safety: `reserve` allocated the block, and no slot has used it.
+            unsafe { self.allocators.free(block) };
         }
     }
 }

@@ -1,50 +1,56 @@
 //! Compression dictionaries, which a node stores with the values that need them but never reads.
 //! ```text
-//!   Learn [ a, b ]  ->  a is already stored   b is new: evict entries, then store it   c is not listed: dropped
+//!   SetDictionaries [ a, b ]  ->  a is stored already   b is new: evict, then store it   c is not listed: dropped
 //! ```
 //! Invariant: they count towards `bytes_used` and take at most a sixteenth of the node. A node skips a dictionary that
 //! is too large for it; readers of its values then get the dictionary from other nodes.
 
 use super::slot::State;
 use super::{Node, PartitionId};
-use crate::protocol::item::Held;
+use crate::protocol::item::Content;
 use dcc_core::model::dictionary::{Dictionary, DictionaryId};
 use dcc_core::model::value::Value;
 
-/// Dictionaries take at most `1 / DICTIONARY_PART` of a node's memory.
-const DICTIONARY_PART: usize = 16;
+/// Dictionaries take at most `1 / DICTIONARY_SHARE_DIVISOR` of a node's memory.
+const DICTIONARY_SHARE_DIVISOR: usize = 16;
 
 impl Node {
     /// Stores those of these dictionaries that fit, and drops all others. Returns the ids of the stored ones.
-    pub(super) fn learn(&mut self, told: &[Dictionary]) -> Vec<DictionaryId> {
+    pub(super) fn set_dictionaries(&mut self, dictionaries: &[Dictionary]) -> Vec<DictionaryId> {
         let before = self.dictionary_bytes();
-        self.dictionaries.retain(|known| told.contains(known));
+        self.dictionaries.retain(|known| dictionaries.contains(known));
         self.dictionaries.shrink_to_fit();
         self.memory.account(before, self.dictionary_bytes());
-        let kept = told
-            .iter()
-            .filter(|dictionary| self.learn_one(dictionary))
-            .map(Dictionary::id)
-            .collect();
-        self.weigh_anew();
+
+        let mut kept = Vec::new();
+        for dictionary in dictionaries {
+            if self.add_dictionary(dictionary) {
+                kept.push(dictionary.id());
+            }
+        }
+
+        self.update_entry_limit();
         kept
     }
 
-    fn learn_one(&mut self, dictionary: &Dictionary) -> bool {
+    fn add_dictionary(&mut self, dictionary: &Dictionary) -> bool {
         if self.dictionaries.contains(dictionary) {
             return true;
         }
+
         let before = self.dictionary_bytes();
-        if before + dictionary.bytes_held() > self.bytes_max / DICTIONARY_PART {
+        if before + dictionary.bytes_held() > self.bytes_max / DICTIONARY_SHARE_DIVISOR {
             return false;
         }
-        while self.memory.bytes_used() + dictionary.bytes_held() > self.bytes_soft() {
+
+        while self.memory.bytes_used() + dictionary.bytes_held() > self.soft_limit_bytes() {
             match self.memory.oldest(State::Live) {
-                Some(at) => self.evict(at),
+                Some(slot_id) => self.evict(slot_id),
                 None if self.drop_marker() => {}
                 None => return false,
             }
         }
+
         self.dictionaries.reserve_exact(1);
         self.dictionaries.push(dictionary.clone());
         self.memory.account(before, self.dictionary_bytes());
@@ -66,16 +72,12 @@ impl Node {
     }
 
     /// Visits every live value of a partition.
-    pub fn each_value(&self, partition: PartitionId, look: impl FnMut(Value<'_>)) {
-        let Some(place) = self.place(partition) else { return };
-        let values = self.held[place]
-            .1
-            .table
-            .iter()
-            .filter_map(|&at| match self.memory.held(at) {
-                Held::Live(value) => Some(value),
-                Held::Evicted | Held::Removed => None,
-            });
-        values.for_each(look);
+    pub(crate) fn for_each_value(&self, partition: PartitionId, mut visit: impl FnMut(Value<'_>)) {
+        let Some(index) = self.index_of(partition) else { return };
+        for &slot_id in &self.partitions[index].table {
+            if let Content::Live(value) = self.memory.content(slot_id) {
+                visit(value);
+            }
+        }
     }
 }

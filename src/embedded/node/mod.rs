@@ -1,6 +1,6 @@
 //! One cache node: a bounded store that accepts a write unless it knows a newer version. The runtime calls it.
 //! ```text
-//!   Write, Update, Delta, Repair  --->  install  --->  memory: replace, or make room (room.rs) and insert
+//!   Write, Update, Delta, Repair  --->  install  --->  memory: replace, or make room (eviction.rs) and insert
 //!   Get                           --->  find, promote, lend
 //! ```
 //! Invariant: `bytes_used <= bytes_max` after every call, counting keys, slots, tables, markers and version vectors.
@@ -10,37 +10,37 @@
 //! nothing; it is not a delete.
 
 mod admission;
+mod allocators;
 mod audit;
 mod blocks;
+mod convergence;
 mod dictionaries;
 mod digest;
+mod eviction;
 mod expiry;
-mod holders;
 mod install;
 pub mod inventory;
+mod lru;
+mod membership;
 mod memory;
 mod merge;
-mod order;
 mod partition;
 mod payload;
 mod pull;
 mod replicate;
-mod room;
+mod requests;
 mod shared_reads;
 mod slot;
-mod store;
 mod table;
 mod tally;
 mod touches;
-mod unsettled;
 
 use std::sync::Arc;
 
+use crate::protocol::Peer;
 use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::Incarnation;
-use crate::protocol::{Peer, Reply, Request};
 use dcc_core::model::dictionary::Dictionary;
-use dcc_core::model::error::Error;
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
@@ -48,19 +48,20 @@ use dcc_core::model::version::Timestamp;
 use dcc_core::telemetry::counters::RemovalLog;
 use dcc_core::telemetry::stats::NodeStats;
 use dcc_core::values::lent::BorrowedValue;
+use membership::ReleasedCounters;
 use memory::Memory;
-use partition::Partition;
-use slot::{At, State};
+use partition::{Partition, PartitionIndex};
+use slot::{SlotId, State};
 use touches::TouchProgress;
 
+pub use eviction::{entry_bytes, entry_bytes_max};
 pub use partition::partition_bytes;
-pub use room::{entry_bytes, entry_bytes_max};
 pub use tally::Tally;
 
 /// Receives the read's result and the live value while the node is held. It must not block.
 pub type Visit<'t> = &'t mut dyn FnMut(Read, BorrowedValue<'_>);
 
-/// The value in `places` for a partition that is not held.
+/// The value in `partition_indexes` for a partition that is not held.
 const NOT_HELD: u16 = u16::MAX;
 
 /// One node.
@@ -68,33 +69,34 @@ pub struct Node {
     peer: Peer,
     bytes_max: usize,
     memory: Memory,
-    /// Each partition's index in `held`.
-    places: Vec<u16>,
-    held: Vec<(PartitionId, Partition)>,
-    /// The last dot counters of partitions that this incarnation released, so that no dot is issued twice.
-    retired: Vec<(PartitionId, u64)>,
+    /// The index in `partitions` of each partition of the ring.
+    partition_indexes: Vec<u16>,
+    /// The partitions that this node holds, in no order.
+    partitions: Vec<Partition>,
+    /// Kept so that no dot is issued twice.
+    released_counters: ReleasedCounters,
     /// The current incarnation of each known node, by node id.
     incarnations: Vec<Incarnation>,
     /// The membership epoch: the sequence number of the last membership change that this node received.
     epoch: u64,
     /// The sequence number of the latest audit trigger.
-    audit_reasons: u64,
+    last_audit_trigger: u64,
     /// The id of the latest pull.
-    pulls: u64,
+    last_pull_id: u64,
     /// The number of known holders, summed over all held partitions.
-    holders: usize,
+    holder_count: usize,
     /// The size limit of one entry, in bytes.
-    fitting_max: u64,
+    entry_bytes_limit: u64,
     /// The clock timestamp of the last `clear` before this node started.
-    cleared: Timestamp,
+    last_clear: Timestamp,
     /// The node's metadata exceeded its capacity, which ended this incarnation.
-    is_outgrown: bool,
+    has_overflowed: bool,
     /// Space that writes keep free, because the decoded values of hot entries take it outside the node.
     lent_kib: u32,
     /// The compression dictionaries that stored values may need.
     dictionaries: Vec<Dictionary>,
     /// The log of why keys were dropped. It is outside this node's memory budget.
-    forgotten: Option<Arc<RemovalLog>>,
+    removal_log: Option<Arc<RemovalLog>>,
     touches: TouchProgress,
     stats: NodeStats,
 }
@@ -102,45 +104,47 @@ pub struct Node {
 impl Node {
     /// An empty node of `bytes_max` bytes, for a hash space of `partitions`.
     pub fn new(peer: Peer, bytes_max: u64, partitions: u16) -> Self {
-        let places = vec![NOT_HELD; usize::from(partitions)];
-        let fixed = size_of::<Self>() + places.capacity() * size_of::<u16>();
+        let partition_indexes = vec![NOT_HELD; usize::from(partitions)];
+        let fixed_bytes = size_of::<Self>() + partition_indexes.capacity() * size_of::<u16>();
         // A node of more bytes than the address space has is bounded by the address space.
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-        let memory = Memory::new(fixed, bytes_max);
+        let memory = Memory::new(fixed_bytes, bytes_max);
+
         let mut node = Self {
             peer,
             bytes_max,
             memory,
-            places,
-            held: Vec::new(),
-            retired: Vec::new(),
+            partition_indexes,
+            partitions: Vec::new(),
+            released_counters: ReleasedCounters::default(),
             incarnations: Vec::new(),
             epoch: 0,
-            audit_reasons: 0,
-            pulls: 0,
-            holders: 0,
-            fitting_max: 0,
-            cleared: Timestamp::default(),
-            is_outgrown: false,
+            last_audit_trigger: 0,
+            last_pull_id: 0,
+            holder_count: 0,
+            entry_bytes_limit: 0,
+            last_clear: Timestamp::default(),
+            has_overflowed: false,
             lent_kib: 0,
             dictionaries: Vec::new(),
-            forgotten: None,
+            removal_log: None,
             touches: TouchProgress::default(),
             stats: NodeStats::default(),
         };
+
         // This marks the node's own earlier incarnations as ended.
-        node.meet(peer);
+        node.record_incarnation(peer);
         node
     }
 
     /// Sets the log in which the node records why it drops keys.
-    pub fn mark_forgotten(&mut self, forgotten: &Arc<RemovalLog>) {
-        self.forgotten = Some(Arc::clone(forgotten));
+    pub(crate) fn set_removal_log(&mut self, removal_log: &Arc<RemovalLog>) {
+        self.removal_log = Some(Arc::clone(removal_log));
     }
 
     /// Records a `clear` from before this node started. Clock-stamped writes that are not newer are rejected as late.
-    pub const fn was_cleared(&mut self, cleared: Timestamp) {
-        self.cleared = cleared;
+    pub(crate) const fn set_last_clear(&mut self, last_clear: Timestamp) {
+        self.last_clear = last_clear;
     }
 
     /// This node's id and incarnation.
@@ -150,14 +154,14 @@ impl Node {
     }
 
     /// How many partitions the hash space has.
-    pub fn partitions_in_all(&self) -> u16 {
-        self.places.len() as u16
+    pub fn partition_count(&self) -> u16 {
+        self.partition_indexes.len() as u16
     }
 
     /// Advances the node's time before a request, in milliseconds since 1970. An earlier time is ignored.
     #[inline]
-    pub fn tell_time(&mut self, now_ms: u64) {
-        self.memory.tell_time(now_ms);
+    pub fn set_time(&mut self, now_ms: u64) {
+        self.memory.set_time(now_ms);
     }
 
     /// Makes the node's next uses later than `time`, the [`Node::use_clock`] of another node.
@@ -172,132 +176,10 @@ impl Node {
         self.memory.use_clock
     }
 
-    /// The latest time passed to [`Node::tell_time`]; 0 before the first call.
+    /// The latest time passed to [`Node::set_time`]; 0 before the first call.
     #[inline]
     pub const fn now_ms(&self) -> u64 {
         self.memory.now_ms()
-    }
-
-    /// Handles a request. Reads have their own method, [`Node::get`].
-    ///
-    /// # Errors
-    /// [`Error::ValueTooLarge`] for a write that can never fit; [`Error::OutOfMemory`], and nothing changed.
-    pub fn answer(&mut self, request: &Request<'_>) -> Result<Reply, Error> {
-        let reply = self.do_and_say(request);
-        if self.memory.bytes_used() > self.bytes_max {
-            self.end_if_outgrown();
-        }
-        reply
-    }
-
-    #[inline]
-    fn do_and_say(&mut self, request: &Request<'_>) -> Result<Reply, Error> {
-        Ok(match request {
-            Request::Write { write, force } => Reply::Written(self.write(write, *force)?),
-            Request::Update {
-                from,
-                item,
-                stable_upto,
-                last_use,
-                epoch,
-            } => self.update((*from, *epoch), *item, *stable_upto, *last_use),
-            Request::CommitNotice {
-                partition,
-                dot,
-                seen_by,
-            } => {
-                self.note_commit(*partition, *dot, *seen_by);
-                Reply::Done
-            }
-            Request::Compare {
-                from,
-                partitions,
-                fingerprint,
-                epoch,
-            } => {
-                let prints = self.compare((*from, *epoch), partitions, *fingerprint);
-                Reply::Compared {
-                    prints,
-                    epoch: self.epoch,
-                }
-            }
-            Request::Digest { partitions } => Reply::Digests {
-                vectors: self.look(partitions),
-                epoch: self.epoch,
-            },
-            Request::TakeTouches => Reply::Touches {
-                batch: self.take_touches(),
-                has_more: self.has_more_touches(),
-            },
-            Request::RestartTouches { since } => {
-                self.restart_touches(*since);
-                Reply::Done
-            }
-            Request::Touch { touches } => Reply::Evicted(self.apply_touches(touches)),
-            Request::Reissue { touch } => Reply::Reissued(self.reissue(touch)),
-            Request::InSync {
-                with,
-                partitions,
-                prints,
-                epoch,
-            } => {
-                self.in_sync((*with, *epoch), partitions, prints);
-                Reply::Done
-            }
-            Request::Begin { partition } => Reply::Begun(self.begin_pull(*partition)),
-            Request::Apply { partition, delta } => Reply::Applied(self.apply(*partition, delta)),
-            Request::Brief { with, partitions } => Reply::Briefs(self.brief(*with, partitions)),
-            Request::CompareBriefs { from, briefs } => Reply::BriefsCompared(self.compare_briefs(*from, briefs)),
-            Request::List { partition, part } => Reply::Listed(self.list(*partition, *part)),
-            Request::Audit { listing } => Reply::Older(self.audit(listing)),
-            Request::Redot { partition, older } => Reply::Redotted(self.redot_older(*partition, older)),
-            Request::Audited { with, done } => {
-                self.audited(*with, done);
-                Reply::Done
-            }
-            Request::Pull {
-                from,
-                partition,
-                ticket,
-                vector,
-                epoch,
-                after,
-                chunk_bytes,
-            } => {
-                let mut delta = self.delta((*from, *epoch), *partition, vector, *after, *chunk_bytes)?;
-                delta.ticket = *ticket;
-                Reply::Delta(delta)
-            }
-            Request::Repair { items } => {
-                self.repair(items);
-                Reply::Done
-            }
-            Request::Reclaim => {
-                self.reclaim_some();
-                Reply::Done
-            }
-            Request::Meet { incarnations, epoch } => {
-                self.epoch = *epoch;
-                incarnations.iter().for_each(|&incarnation| self.meet(incarnation));
-                self.keep_bound();
-                Reply::Done
-            }
-            Request::Hold {
-                partition,
-                peers,
-                maybe_stale,
-                serves,
-                is_fallback,
-            } => {
-                let place = self.hold(*partition, peers, *maybe_stale, *serves);
-                self.held[place].1.is_fallback = *is_fallback;
-                Reply::Done
-            }
-            Request::Learn { dictionaries } => Reply::Learned {
-                kept: self.learn(dictionaries),
-            },
-            Request::Release { partition, vector } => Reply::Released(self.release(*partition, vector)),
-        })
     }
 
     /// Reads a key. A live value is lent to `visit` and, with `promote`, becomes the most recently used. The caller
@@ -305,48 +187,52 @@ impl Node {
     // Inlined into both callers: a call costs 4 % of a read.
     #[inline(always)]
     pub fn get(&mut self, key: Key<'_>, promote: bool, visit: Visit<'_>) -> Read {
-        let place = self.places[usize::from(self.partition_of(key))];
-        let Some((_, partition)) = self.held.get(usize::from(place)) else {
+        let index = self.partition_indexes[usize::from(self.partition_of(key))];
+        let Some(partition) = self.partitions.get(usize::from(index)) else {
             return Read {
                 known: Known::Nothing,
                 synced: false,
             };
         };
+
         let synced = partition.has_authority();
-        let Some(at) = self.memory.find(&partition.table, key) else {
+        let Some(slot_id) = self.memory.find(&partition.table, key) else {
             return Read {
                 known: Known::Nothing,
                 synced,
             };
         };
-        if promote && self.memory.state(at) == State::Live {
-            self.memory.promote(at);
+
+        if promote && self.memory.state(slot_id) == State::Live {
+            self.memory.promote(slot_id);
         }
-        let slot = self.memory.slot(at);
-        let (version, skipped) = slot.version_and_value_offset();
+
+        let slot = self.memory.slot(slot_id);
+        let (version, ttl_bytes) = slot.version_and_value_offset();
         if slot.state() != State::Live {
             return Read {
                 known: Known::Marker(version),
                 synced,
             };
         }
+
         self.stats.hits += u64::from(promote);
         let read = Read {
             known: Known::Live(version),
             synced,
         };
-        match slot.share(skipped) {
+        match slot.share(ttl_bytes) {
             Some(share) => visit(read, BorrowedValue::Shared(share)),
-            None => visit(read, BorrowedValue::Now(slot.value(skipped))),
+            None => visit(read, BorrowedValue::Now(slot.value(ttl_bytes))),
         }
         read
     }
 
     /// The state and version in a slot.
     #[inline]
-    fn known(&self, at: At) -> Known {
-        let version = self.memory.version(at);
-        if self.memory.state(at) == State::Live {
+    fn known(&self, slot_id: SlotId) -> Known {
+        let version = self.memory.version(slot_id);
+        if self.memory.state(slot_id) == State::Live {
             Known::Live(version)
         } else {
             Known::Marker(version)
@@ -355,29 +241,44 @@ impl Node {
 
     /// Updates the byte count after a partition's version vectors changed size.
     #[inline]
-    fn account(&mut self, place: usize) {
-        let partition = &mut self.held[place].1;
+    fn account(&mut self, index: PartitionIndex) {
+        let partition = &mut self.partitions[index];
         let bytes = partition.bytes();
-        if bytes != partition.accounted {
-            self.memory.account(partition.accounted, bytes);
-            partition.accounted = bytes;
+        if bytes != partition.accounted_bytes {
+            self.memory.account(partition.accounted_bytes, bytes);
+            partition.accounted_bytes = bytes;
         }
     }
 
     #[inline]
     fn partition_of(&self, key: Key<'_>) -> PartitionId {
-        key.hash().partition(self.places.len() as u16)
+        key.hash().partition(self.partition_indexes.len() as u16)
+    }
+
+    /// The index of a slot's partition.
+    #[inline]
+    fn index_of_slot(&self, slot_id: SlotId) -> PartitionIndex {
+        let id = self.memory.partition(slot_id);
+        usize::from(self.partition_indexes[usize::from(id)])
     }
 
     #[inline]
-    fn partition_at(&self, at: At) -> &Partition {
-        let place = self.places[usize::from(self.memory.partition(at))];
-        &self.held[usize::from(place)].1
+    fn partition_of_slot(&self, slot_id: SlotId) -> &Partition {
+        &self.partitions[self.index_of_slot(slot_id)]
     }
 
-    fn place(&self, partition: PartitionId) -> Option<usize> {
-        match self.places.get(usize::from(partition)) {
-            Some(&place) if place != NOT_HELD => Some(usize::from(place)),
+    /// Whether every replica has seen the write in a slot.
+    #[inline]
+    fn is_slot_stable(&self, slot_id: SlotId) -> bool {
+        let partition = self.partition_of_slot(slot_id);
+        partition.is_stable(partition.decode_dot(self.memory.dot(slot_id)))
+    }
+
+    /// The index of a partition; `None` when it is not held.
+    #[inline]
+    fn index_of(&self, partition: PartitionId) -> Option<PartitionIndex> {
+        match self.partition_indexes.get(usize::from(partition)) {
+            Some(&index) if index != NOT_HELD => Some(usize::from(index)),
             _ => None,
         }
     }
@@ -389,39 +290,33 @@ impl Node {
 
     /// This node's counters and gauges.
     pub fn stats(&self) -> NodeStats {
+        let with_lost_markers = self.partitions.iter().filter_map(Partition::lost_watermark);
+
         NodeStats {
             entries: self.memory.count(State::Live) as u64,
             markers: (self.memory.count(State::Removed) + self.memory.count(State::Evicted)) as u64,
             marker_bytes: self.memory.marker_bytes() as u64,
             bytes_used: (self.memory.bytes_used() + self.bytes_lent()) as u64,
             bytes_max: self.bytes_max as u64,
-            key_bytes: self.memory.live_bytes()[0] as u64,
-            value_bytes: self.memory.live_bytes()[1] as u64,
-            vector_bytes: self.held.iter().map(|(_, partition)| partition.bytes() as u64).sum(),
-            partitions: self.held.len() as u64,
-            unsynced_partitions: self.held.iter().filter(|(_, partition)| !partition.is_synced()).count() as u64,
-            lost_partitions: self
-                .held
-                .iter()
-                .filter(|(_, partition)| partition.lost_watermark().is_some())
-                .count() as u64,
+            key_bytes: self.memory.live_bytes.key as u64,
+            value_bytes: self.memory.live_bytes.value as u64,
+            vector_bytes: self.partitions.iter().map(|partition| partition.bytes() as u64).sum(),
+            partitions: self.partitions.len() as u64,
+            unsynced_partitions: self.unsynced().count() as u64,
+            lost_partitions: with_lost_markers.count() as u64,
             ..self.stats
         }
     }
 
     /// Panics unless all internal invariants hold. For tests, fuzzing and the simulator.
     pub fn check(&self) {
-        let fixed = size_of::<Self>() + self.places.capacity() * size_of::<u16>();
-        let tables = self.held.iter().map(|(id, partition)| (*id, &partition.table));
-        let beside = self
-            .held
-            .iter()
-            .map(|(_, partition)| partition.bytes() + partition.table.allocation_size())
-            .sum::<usize>();
-        self.memory.check(
-            tables,
-            fixed + beside + self.remembered_bytes() + self.dictionary_bytes(),
-        );
+        let fixed_bytes = size_of::<Self>() + self.partition_indexes.capacity() * size_of::<u16>();
+        let tables = self.partitions.iter().map(|partition| (partition.id, &partition.table));
+        let bytes_with_table = |partition: &Partition| partition.bytes() + partition.table.allocation_size();
+        let partition_bytes: usize = self.partitions.iter().map(bytes_with_table).sum();
+        let metadata_bytes = fixed_bytes + partition_bytes + self.membership_bytes() + self.dictionary_bytes();
+        self.memory.check(tables, metadata_bytes);
+
         assert!(
             self.memory.bytes_used() <= self.bytes_max,
             "the node exceeds its capacity"
@@ -430,25 +325,26 @@ impl Node {
             self.memory.marker_bytes() <= self.marker_bytes_max(),
             "markers are over their budget"
         );
-        for (place, (id, partition)) in self.held.iter().enumerate() {
+
+        for (index, partition) in self.partitions.iter().enumerate() {
+            assert_eq!(self.index_of(partition.id), Some(index), "a partition's index is wrong");
             assert_eq!(
-                usize::from(self.places[usize::from(*id)]),
-                place,
-                "a partition's index is wrong"
+                partition.accounted_bytes,
+                partition.bytes(),
+                "a vector grew unaccounted"
             );
-            assert_eq!(partition.accounted, partition.bytes(), "a vector grew unaccounted");
+
             let mut tally = Tally::NONE;
-            let live = partition
-                .table
-                .iter()
-                .filter(|&&at| self.memory.state(at) == State::Live);
-            live.for_each(|&at| tally.add(partition.lengthen(self.memory.dot(at))));
+            for &slot_id in &partition.table {
+                if self.memory.state(slot_id) == State::Live {
+                    tally.add(partition.decode_dot(self.memory.dot(slot_id)));
+                }
+            }
             assert_eq!(partition.tally, tally, "the tally does not match the live entries");
         }
     }
 
-    const fn remembered_bytes(&self) -> usize {
-        self.retired.capacity() * size_of::<(PartitionId, u64)>()
-            + self.incarnations.capacity() * size_of::<Incarnation>()
+    const fn membership_bytes(&self) -> usize {
+        self.released_counters.heap_bytes() + self.incarnations.capacity() * size_of::<Incarnation>()
     }
 }

@@ -11,11 +11,11 @@
 //! ```
 //! A write is *stable* (causally stable) once every node that holds the partition has seen it.
 
+use super::allocators::Table;
 use super::slot::ShortDot;
-use super::store::Table;
-use super::table::TABLE_BYTES_LEAST;
+use super::table::TABLE_BYTES_MIN;
 use super::tally::Tally;
-use crate::protocol::anti_entropy::Lost;
+use crate::protocol::anti_entropy::LostMarkers;
 use crate::protocol::version_vector::{Dot, Incarnation, VersionVector};
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::node_set::NodeSet;
@@ -23,14 +23,18 @@ use dcc_core::model::node_set::NodeSet;
 /// A partition's overhead in bytes, excluding entries, given the size of one version vector. There are three vectors:
 /// seen, stable, and that of a stability round.
 pub const fn partition_bytes(vector_bytes: usize) -> usize {
-    size_of::<(PartitionId, Partition)>() + TABLE_BYTES_LEAST + size_of::<Unsettled>() + 3 * vector_bytes
+    size_of::<Partition>() + TABLE_BYTES_MIN + size_of::<Convergence>() + 3 * vector_bytes
 }
 
 /// The counter's bits in a [`ShortDot`].
 const COUNTER_BITS: u32 = 48;
 
+/// A partition's position among those that its node holds. Unlike its id, it changes when another one is released.
+pub(super) type PartitionIndex = usize;
+
 /// One partition on one node.
 pub(super) struct Partition {
+    pub(super) id: PartitionId,
     pub(super) table: Table,
     pub(super) tally: Tally,
     pub(super) vector: VersionVector,
@@ -45,33 +49,49 @@ pub(super) struct Partition {
     pub(super) maybe_stale: bool,
     /// A pull is partly applied, so the version vector may not cover all stored items.
     pub(super) is_partial: bool,
-    /// The membership epoch in which the node came to hold the partition or to own it again. Saturates at `u32::MAX`.
-    pub(super) since: u32,
+    /// The membership epoch in which the node came to hold the partition or to own it again.
+    pub(super) since_epoch: u64,
     /// Every other node that holds this partition.
     pub(super) peers: NodeSet,
     /// State that exists only until the replicas converge.
-    pub(super) unsettled: Option<Box<Unsettled>>,
+    pub(super) convergence: Option<Box<Convergence>>,
     /// The incarnations that the slots' short dots refer to, by index.
-    pub(super) names: Vec<Incarnation>,
+    pub(super) incarnations: Vec<Incarnation>,
     /// Bytes counted for this partition so far.
-    pub(super) accounted: usize,
+    pub(super) accounted_bytes: usize,
 }
 
 /// State that exists only while a partition has unstable writes, is unsynced, awaits a pull or has lost markers.
 #[derive(Default)]
-pub(super) struct Unsettled {
+pub(super) struct Convergence {
     /// Peers that reported that they are not synced either.
     pub(super) unsynced: NodeSet,
     pub(super) round: Option<Box<StabilityRound>>,
     pub(super) pull: Option<Box<Pull>>,
-    pub(super) lost: Option<Box<Lost>>,
+    pub(super) lost: Option<Box<LostMarkers>>,
     /// The dots of the lost markers were discarded, so every seen dot counts as lost.
-    pub(super) lost_is_all: bool,
+    pub(super) all_count_as_lost: bool,
     /// Peers that are known to have seen the lost markers.
-    pub(super) lost_known: NodeSet,
-    /// The peers with which an audit is due; `audits_since` is the latest trigger.
+    pub(super) lost_seen_by: NodeSet,
+    /// The peers with which an audit is due; `last_audit_trigger` is the latest trigger.
     pub(super) audits: NodeSet,
-    pub(super) audits_since: u64,
+    pub(super) last_audit_trigger: u64,
+}
+
+impl Convergence {
+    fn bytes(&self) -> usize {
+        let mut bytes = size_of::<Self>();
+        if let Some(round) = &self.round {
+            bytes += size_of::<StabilityRound>() + round.vector.heap_bytes();
+        }
+        if let Some(pull) = &self.pull {
+            bytes += size_of::<Pull>() + pull.seen.heap_bytes();
+        }
+        if let Some(lost) = &self.lost {
+            bytes += size_of::<LostMarkers>() + lost.dots.heap_bytes();
+        }
+        bytes
+    }
 }
 
 /// Tracks which peers have seen a snapshot of the version vector; once all have, the snapshot is stable. A peer counts
@@ -85,7 +105,7 @@ pub(super) struct StabilityRound {
 /// A pull in flight. Its reply is valid as of the time it was sent. A write that arrives after the request and is
 /// dropped before the reply may be newer than the reply's version of that key, and would leave no trace.
 pub(super) struct Pull {
-    pub(super) ticket: u64,
+    pub(super) pull_id: u64,
     /// The version vector at the time of the request.
     pub(super) seen: VersionVector,
     /// A later write was dropped, so the reply must be ignored.
@@ -93,11 +113,12 @@ pub(super) struct Pull {
 }
 
 // This size counts against the node's capacity: two more words mean twenty fewer entries in the smallest nodes.
-const _: () = assert!(size_of::<(PartitionId, Partition)>() == 184);
+const _: () = assert!(size_of::<Partition>() == 184);
 
 impl Partition {
-    pub(super) fn new(synced: bool, since: u64) -> Self {
+    pub(super) fn new(id: PartitionId, synced: bool, since_epoch: u64) -> Self {
         Self {
+            id,
             table: Table::new(),
             tally: Tally::NONE,
             vector: VersionVector::new(),
@@ -107,36 +128,22 @@ impl Partition {
             is_fallback: false,
             maybe_stale: false,
             is_partial: false,
-            since: since.try_into().unwrap_or(u32::MAX),
+            since_epoch,
             peers: NodeSet::new(),
-            unsettled: None,
-            names: Vec::new(),
-            accounted: 0,
+            convergence: None,
+            incarnations: Vec::new(),
+            accounted_bytes: 0,
         }
     }
 
     /// The bytes that the partition takes, excluding its entries and their table.
+    #[inline]
     pub(super) fn bytes(&self) -> usize {
-        let unsettled = self.unsettled.as_ref().map_or(0, |unsettled| {
-            size_of::<Unsettled>()
-                + unsettled
-                    .round
-                    .as_ref()
-                    .map_or(0, |round| size_of::<StabilityRound>() + round.vector.heap_bytes())
-                + unsettled
-                    .pull
-                    .as_ref()
-                    .map_or(0, |pull| size_of::<Pull>() + pull.seen.heap_bytes())
-                + unsettled
-                    .lost
-                    .as_ref()
-                    .map_or(0, |lost| size_of::<Lost>() + lost.dots.heap_bytes())
-        });
-        size_of::<(PartitionId, Self)>()
+        size_of::<Self>()
             + self.vector.heap_bytes()
             + self.stable.heap_bytes()
-            + self.names.capacity() * size_of::<Incarnation>()
-            + unsettled
+            + self.incarnations.capacity() * size_of::<Incarnation>()
+            + self.convergence.as_deref().map_or(0, Convergence::bytes)
     }
 
     /// Whether the node has pulled every missed write that a peer could supply.
@@ -160,48 +167,51 @@ impl Partition {
         self.synced && self.serves
     }
 
-    /// Encodes a dot for a slot: the index of its incarnation in `names`, and its counter.
+    /// Encodes a dot for a slot: the index of its incarnation in `incarnations`, and its counter.
     #[inline]
-    pub(super) fn shorten(&mut self, dot: Dot) -> ShortDot {
-        let known = self.names.iter().position(|&name| name == dot.incarnation);
-        let number = known.unwrap_or_else(|| {
-            self.names.reserve_exact(1);
-            self.names.push(dot.incarnation);
-            self.names.len() - 1
+    pub(super) fn encode_dot(&mut self, dot: Dot) -> ShortDot {
+        let known = self
+            .incarnations
+            .iter()
+            .position(|&incarnation| incarnation == dot.incarnation);
+        let index = known.unwrap_or_else(|| {
+            self.incarnations.reserve_exact(1);
+            self.incarnations.push(dot.incarnation);
+            self.incarnations.len() - 1
         });
-        ShortDot((number as u64) << COUNTER_BITS | dot.counter)
+        ShortDot((index as u64) << COUNTER_BITS | dot.counter)
     }
 
     #[inline]
-    pub(super) fn lengthen(&self, dot: ShortDot) -> Dot {
-        let incarnation = self.names[(dot.0 >> COUNTER_BITS) as usize];
+    pub(super) fn decode_dot(&self, dot: ShortDot) -> Dot {
+        let incarnation = self.incarnations[(dot.0 >> COUNTER_BITS) as usize];
         Dot {
             incarnation,
             counter: dot.0 & ((1 << COUNTER_BITS) - 1),
         }
     }
 
-    /// The number of incarnations in `names`.
-    pub(super) const fn names_len(&self) -> usize {
-        self.names.len()
+    /// The number of incarnations in `incarnations`.
+    pub(super) const fn incarnation_count(&self) -> usize {
+        self.incarnations.len()
     }
 
-    /// Clears the incarnation indexes. `shorten` assigns new ones to the incarnations that slots still refer to.
-    pub(super) fn forget_names(&mut self) -> Vec<Incarnation> {
-        std::mem::take(&mut self.names)
+    /// Clears the incarnation indexes. `encode_dot` assigns new ones to the incarnations that slots still refer to.
+    pub(super) fn clear_incarnations(&mut self) -> Vec<Incarnation> {
+        std::mem::take(&mut self.incarnations)
     }
 
     /// Whether every holder has seen this dot, or there is no other holder. With peers, an unsynced node treats nothing
     /// as stable: it may lack earlier writes that they have seen, so it must keep its markers.
     #[inline]
     pub(super) fn is_stable(&self, dot: Dot) -> bool {
-        self.peers.is_empty() || (self.synced && self.stable.has(dot))
+        self.peers.is_empty() || (self.synced && self.stable.contains(dot))
     }
 
     /// The membership epoch in which this node came to hold the partition.
     #[inline]
-    pub(super) const fn since(&self) -> u64 {
-        self.since as u64
+    pub(super) const fn since_epoch(&self) -> u64 {
+        self.since_epoch
     }
 
     /// See [`Self::maybe_stale`].
@@ -222,8 +232,8 @@ impl Partition {
     /// Whether all dots of other incarnations are stable. If so, a peer that has seen this incarnation's writes has
     /// seen everything that this node has.
     #[inline]
-    pub(super) fn is_stable_but_for(&self, incarnation: Incarnation) -> bool {
-        self.vector.is_of(incarnation, &self.stable)
+    pub(super) fn is_stable_except(&self, incarnation: Incarnation) -> bool {
+        self.vector.is_covered_except(incarnation, &self.stable)
     }
 
     /// Sets the other holders of this partition. A stability round restarts when the peers change, as it does when one
@@ -232,11 +242,13 @@ impl Partition {
         let gained = peers.difference(self.peers);
         if peers != self.peers {
             self.peers = peers;
-            if let Some(unsettled) = &mut self.unsettled {
-                unsettled.audits = unsettled.audits.difference(unsettled.audits.difference(peers));
+            if let Some(convergence) = &mut self.convergence {
+                let departed = convergence.audits.difference(peers);
+                convergence.audits = convergence.audits.difference(departed);
             }
-            self.end_stability_round();
+            self.abort_stability_round();
         }
+
         self.set_synced(self.synced || peers.is_empty());
         if self.vector.is_empty() { NodeSet::new() } else { gained }
     }
@@ -245,7 +257,7 @@ impl Partition {
     /// unstable: that write may be older, and in flight to a peer that this number would allow to drop the newer one.
     #[inline]
     pub(super) fn stable_upto(&self, incarnation: Incarnation) -> u64 {
-        if self.is_stable_but_for(incarnation) {
+        if self.is_stable_except(incarnation) {
             self.stable.upto_of(incarnation)
         } else {
             0

@@ -1,7 +1,7 @@
 //! A slot's payload: one allocation with the key, the value and an optional TTL.
 //! ```text
 //!   small   [ key | TTL | value ]           a block of the node's heap, which may move
-//!   large   [ counts | key | TTL | value ]  a block of its vault: a reader takes a reference and copies later
+//!   large   [ counts | key | TTL | value ]  a block of its large-value heap: a reader takes a reference, copies later
 //!           14 bytes here: pointer, the key's length, a small payload's length, and the label
 //! ```
 //! Invariant: it takes 14 bytes in the slot. A slice plus key length and label would take 24, so that 4 % fewer entries
@@ -12,7 +12,7 @@
 use std::ptr::NonNull;
 
 use dcc_core::model::key::KEY_BYTES_MAX;
-use dcc_core::model::lifetime::LIFETIME_BYTES;
+use dcc_core::model::lifetime::{LIFETIME_BYTES, Lifetime};
 use dcc_core::model::value::{Form, Value};
 use dcc_core::system::shared::{HEAD_BYTES, Vault};
 use dcc_core::values::lent::SharedValue;
@@ -31,6 +31,26 @@ const _: () = assert!(SHARED_FROM_BYTES <= dcc_core::system::heap::MOVING_BYTES_
 /// The stored form of a TTL.
 pub(super) type LifetimeBytes = [u8; LIFETIME_BYTES];
 
+/// The address of a payload's memory. It owns nothing, so every function that follows it is unsafe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Block {
+    pub(super) bytes: NonNull<u8>,
+    /// It is in the large-value heap.
+    pub(super) is_large: bool,
+}
+
+impl Block {
+    #[inline]
+    pub(super) const fn small(bytes: NonNull<u8>) -> Self {
+        Self { bytes, is_large: false }
+    }
+
+    #[inline]
+    pub(super) const fn large(bytes: NonNull<u8>) -> Self {
+        Self { bytes, is_large: true }
+    }
+}
+
 /// The contents of a payload.
 #[derive(Clone, Copy)]
 pub(super) struct Parts<'a> {
@@ -39,14 +59,20 @@ pub(super) struct Parts<'a> {
     pub(super) value: &'a [u8],
 }
 
-impl Parts<'_> {
+impl<'a> Parts<'a> {
+    #[inline(always)]
+    pub(super) fn new(key: &'a [u8], lifetime: Lifetime, value: &'a [u8]) -> Self {
+        let lifetime = (!lifetime.is_none()).then(|| lifetime.to_bytes());
+        Self { key, lifetime, value }
+    }
+
     /// The total length in bytes.
     #[inline]
     pub(super) const fn len(&self) -> usize {
         self.key.len() + self.value.len() + if self.lifetime.is_some() { LIFETIME_BYTES } else { 0 }
     }
 
-    /// Whether the payload belongs in the vault.
+    /// Whether the payload belongs in the large-value heap.
     #[inline]
     pub(super) const fn is_large(&self) -> bool {
         self.len() >= SHARED_FROM_BYTES
@@ -82,7 +108,7 @@ impl Payload {
     ///
     /// # Safety
     /// `bytes` must have room for them, and nothing else may reference that memory. A large payload's block must come
-    /// from the vault, with exactly its length.
+    /// from the large-value heap, with exactly its length. The block must stay allocated while the payload is used.
     #[expect(unsafe_code, reason = "memory that is filled once")]
     #[inline]
     pub(super) unsafe fn fill(bytes: NonNull<u8>, parts: &Parts<'_>, label: u16) -> Self {
@@ -90,12 +116,12 @@ impl Payload {
         unsafe {
             let start = bytes.as_ptr();
             std::ptr::copy_nonoverlapping(parts.key.as_ptr(), start, parts.key.len());
-            let mut at = parts.key.len();
+            let mut offset = parts.key.len();
             if let Some(lifetime) = &parts.lifetime {
-                std::ptr::copy_nonoverlapping(lifetime.as_ptr(), start.add(at), LIFETIME_BYTES);
-                at += LIFETIME_BYTES;
+                std::ptr::copy_nonoverlapping(lifetime.as_ptr(), start.add(offset), LIFETIME_BYTES);
+                offset += LIFETIME_BYTES;
             }
-            std::ptr::copy_nonoverlapping(parts.value.as_ptr(), start.add(at), parts.value.len());
+            std::ptr::copy_nonoverlapping(parts.value.as_ptr(), start.add(offset), parts.value.len());
         }
 
         let capped_len = parts.len().min(SHARED_FROM_BYTES) as u32;
@@ -108,11 +134,12 @@ impl Payload {
         payload
     }
 
-    /// The address of its block, if it has one, and whether the block is in the vault.
+    /// Its block, unless it is empty.
     #[inline]
-    pub(super) fn memory(&self) -> Option<(NonNull<u8>, bool)> {
+    pub(super) fn block(&self) -> Option<Block> {
         let bytes = self.bytes;
-        (bytes != NonNull::dangling()).then_some((bytes, self.is_large()))
+        let is_large = self.is_large();
+        (bytes != NonNull::dangling()).then_some(Block { bytes, is_large })
     }
 
     #[inline]
@@ -127,7 +154,7 @@ impl Payload {
             return (self.lengths >> KEY_BITS) as usize;
         }
 
-        // Safety: a large payload's bytes are a block of the vault, to which the node holds a reference.
+        // Safety: a large payload's bytes are a block of the large-value heap, to which the node holds a reference.
         #[expect(unsafe_code, reason = "the length is in the block's header")]
         unsafe {
             Vault::len_of(self.bytes)
@@ -135,22 +162,27 @@ impl Payload {
     }
 
     /// Updates the pointer after compaction moved the block.
+    ///
+    /// # Safety
+    /// `bytes` must be the new address of this payload's block, with the same contents.
+    #[expect(unsafe_code, reason = "later reads follow the pointer")]
     #[inline]
-    pub(super) const fn moved_to(&mut self, bytes: NonNull<u8>) {
+    pub(super) const unsafe fn moved_to(&mut self, bytes: NonNull<u8>) {
         self.bytes = bytes;
     }
 
     /// Truncates a small payload to its key and TTL. The block keeps its size.
-    pub(super) const fn cut(&mut self, has_lifetime: bool) {
+    pub(super) const fn truncate(&mut self, has_lifetime: bool) {
         let len = self.key_len() + if has_lifetime { LIFETIME_BYTES } else { 0 };
+        assert!(len <= self.len(), "the payload has no TTL");
         self.lengths = self.lengths & KEY_MASK | (len as u32) << KEY_BITS;
     }
 
     /// The bytes that an allocation of `len` bytes counts against a node's memory.
     #[inline]
     pub(super) const fn bytes_for(len: usize) -> usize {
-        let counts = if len < SHARED_FROM_BYTES { 0 } else { HEAD_BYTES };
-        let bytes = (len + counts + ALLOCATION_BYTES + 15) & !15;
+        let header_bytes = if len < SHARED_FROM_BYTES { 0 } else { HEAD_BYTES };
+        let bytes = (len + header_bytes + ALLOCATION_BYTES + 15) & !15;
         if bytes < 32 { 32 } else { bytes }
     }
 
@@ -169,15 +201,15 @@ impl Payload {
         }
     }
 
-    /// The value, which follows the key and `skipped` bytes of TTL.
+    /// The value, which follows the key and a TTL of `ttl_bytes`.
     #[inline]
-    fn value(&self, skipped: usize) -> &[u8] {
-        &self.all()[self.key_len() + skipped..]
+    fn value(&self, ttl_bytes: usize) -> &[u8] {
+        &self.all()[self.key_len() + ttl_bytes..]
     }
 
     /// Bytes that follow the key.
     #[inline]
-    pub(super) fn kept_bytes(&self) -> usize {
+    pub(super) fn ttl_and_value_bytes(&self) -> usize {
         self.len() - self.key_len()
     }
 
@@ -188,14 +220,14 @@ impl Payload {
 
     /// A counted reference to a large value. `None` for a small one, which the caller must copy at once.
     #[inline]
-    pub(super) fn share(&self, skipped: usize, form: Form) -> Option<SharedValue> {
+    pub(super) fn share(&self, ttl_bytes: usize, form: Form) -> Option<SharedValue> {
         if !self.is_large() {
             return None;
         }
-        // Safety: a large payload's bytes are a filled block of the vault, to which the node holds a reference.
+        // Safety: the bytes are a filled block of the large-value heap, to which the node holds a reference.
         #[expect(unsafe_code, reason = "one more share of a block")]
         let bytes = unsafe { Vault::share(self.bytes) };
-        Some(SharedValue::new(bytes, self.key_len() + skipped, form))
+        Some(SharedValue::new(bytes, self.key_len() + ttl_bytes, form))
     }
 
     #[inline]
@@ -221,12 +253,10 @@ impl Payload {
             std::slice::from_raw_parts(self.bytes.as_ptr(), self.len())
         }
     }
-}
 
-impl Payload {
-    /// The value with its form, after `skipped` bytes of TTL.
+    /// The value with its form, after a TTL of `ttl_bytes`.
     #[inline]
-    pub(super) fn value_as(&self, skipped: usize, form: Form) -> Value<'_> {
-        Value::stored(self.value(skipped), form)
+    pub(super) fn value_as(&self, ttl_bytes: usize, form: Form) -> Value<'_> {
+        Value::stored(self.value(ttl_bytes), form)
     }
 }

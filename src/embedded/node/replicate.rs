@@ -11,10 +11,11 @@
 
 use super::Node;
 use super::admission::Admission;
-use super::install::next_dot;
-use super::slot::{At, State};
-use super::unsettled::Sender;
-use crate::protocol::item::{Held, Item, Items};
+use super::convergence::SeenEvidence;
+use super::install::Reservation;
+use super::partition::PartitionIndex;
+use super::slot::{SlotId, State};
+use crate::protocol::item::{Content, Item, Items};
 use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::{Dot, VersionVector};
 use crate::protocol::{Peer, Reply};
@@ -28,48 +29,65 @@ use dcc_core::model::node_set::NodeSet;
 const GAPS_MAX: usize = 512;
 
 /// The sender of a message, and its membership epoch.
-pub(super) type Heard = (Peer, u64);
+#[derive(Clone, Copy)]
+pub(super) struct Sender {
+    pub(super) peer: Peer,
+    pub(super) epoch: u64,
+}
+
+impl Sender {
+    #[inline]
+    pub(super) const fn new(peer: Peer, epoch: u64) -> Self {
+        Self { peer, epoch }
+    }
+}
 
 impl Node {
     /// Handles a write that a coordinator replicates.
     pub(super) fn update(
         &mut self,
-        (from, epoch): Heard,
+        sender: Sender,
         item: Item<'_>,
         stable_upto: u64,
         last_use: Option<UseTime>,
     ) -> Reply {
-        // An incarnation that is not a known peer has ended or is not announced yet. Its writes arrive by gossip.
-        let Some(place) = self
-            .place(self.partition_of(item.key))
-            .filter(|&place| self.is_peer(place, from))
-        else {
+        let Sender { peer: from, epoch } = sender;
+        let Some(index) = self.index_of(self.partition_of(item.key)) else {
             return Reply::Unknown;
         };
-        // The update may date from an earlier period in which this node held the partition. By now every replica may
-        // have dropped the versions that superseded it.
-        if epoch < self.held[place].1.since() {
+
+        // An incarnation that is not a known peer has ended or is not announced yet. Its writes arrive by gossip.
+        if !self.is_peer(index, from) {
             return Reply::Unknown;
         }
-        self.held[place].1.stable.see_upto(from.incarnation, stable_upto);
+
+        // The update may date from an earlier period in which this node held the partition. By now every replica may
+        // have dropped the versions that superseded it.
+        if epoch < self.partitions[index].since_epoch() {
+            return Reply::Unknown;
+        }
+
+        self.partitions[index].stable.see_upto(from.incarnation, stable_upto);
         let admission = last_use.map_or(Admission::Write, |time| {
-            Admission::of_repair(time, self.eviction_threshold(place))
+            Admission::of_repair(time, self.eviction_threshold(index))
         });
-        let received = self.receive_update(place, from, item, admission);
+        let received = self.receive_update(index, from, item, admission);
         if admission != Admission::Write {
             self.memory.merge_unsorted();
         }
-        self.account(place);
-        self.forget_stable(2);
-        self.keep_bound();
-        let all_stable = self.held[place].1.is_stable_but_for(from.incarnation);
+
+        self.account(index);
+        self.drop_stable_ghosts(2);
+        self.enforce_capacity();
+
+        let all_stable = self.partitions[index].is_stable_except(from.incarnation);
         match received {
             Received::Older => Reply::Seen {
                 before: Known::Nothing,
                 all_stable,
                 newer: self.known_items(item.key),
             },
-            Received::Taken { before } => Reply::Seen {
+            Received::Accepted { before } => Reply::Seen {
                 before,
                 all_stable,
                 newer: None,
@@ -77,154 +95,173 @@ impl Node {
         }
     }
 
-    fn receive_update(&mut self, place: usize, from: Peer, item: Item<'_>, admission: Admission) -> Received {
-        if self.held[place].1.vector.has(item.dot) {
+    fn receive_update(&mut self, index: PartitionIndex, from: Peer, item: Item<'_>, admission: Admission) -> Received {
+        if self.partitions[index].vector.contains(item.dot) {
             // A repair that arrived first and did not fit has left a ghost. The client's write itself may evict to make
             // room, so apply it. A stable ghost may have had another cause, which no longer applies: keep that one.
-            let partition = &self.held[place].1;
-            let is_marked = !partition.is_maybe_stale()
+            let partition = &self.partitions[index];
+            let is_its_ghost = |slot_id| {
+                self.memory.state(slot_id) == State::Evicted
+                    && partition.decode_dot(self.memory.dot(slot_id)) == item.dot
+            };
+            let replaces_ghost = !partition.is_maybe_stale()
                 && !partition.is_stable(item.dot)
-                && self.memory.find(&self.held[place].1.table, item.key).is_some_and(|at| {
-                    self.memory.state(at) == State::Evicted && partition.lengthen(self.memory.dot(at)) == item.dot
-                });
-            if !is_marked {
-                return Received::Taken { before: Known::Nothing };
+                && self.memory.find(&partition.table, item.key).is_some_and(is_its_ghost);
+            if !replaces_ghost {
+                return Received::Accepted { before: Known::Nothing };
             }
         }
-        self.held[place].1.vector.see(item.dot);
-        self.receive(place, item, Via::Update(from), admission)
+
+        self.partitions[index].vector.see(item.dot);
+        self.receive(index, item, Source::Update(from), admission)
     }
 
     /// Gives a stored item a new dot of this incarnation, so that it replicates like a new write. Used when a peer
     /// sends an older version although it may have seen the newer one: that peer has dropped it, and others may have
     /// too.
-    pub(super) fn redot(&mut self, place: usize, at: At) {
-        let (id, partition) = &mut self.held[place];
-        let dot = next_dot(self.peer.incarnation, &partition.vector, &self.retired, *id);
-        partition.vector.see(dot);
-        self.rename(place, at, dot);
-        self.account(place);
+    pub(super) fn redot(&mut self, index: PartitionIndex, slot_id: SlotId) {
+        let dot = self.issue_dot(index);
+        self.replace_dot(index, slot_id, dot);
+        self.account(index);
     }
 
     /// Changes the dot of a slot.
-    pub(super) fn rename(&mut self, place: usize, at: At, dot: Dot) {
-        self.tally_gone(place, at);
-        let partition = &mut self.held[place].1;
-        self.memory.set_dot(at, partition.shorten(dot));
-        if self.memory.state(at) == State::Live {
+    pub(super) fn replace_dot(&mut self, index: PartitionIndex, slot_id: SlotId, dot: Dot) {
+        self.remove_from_tally(index, slot_id);
+        let partition = &mut self.partitions[index];
+        self.memory.set_dot(slot_id, partition.encode_dot(dot));
+        if self.memory.state(slot_id) == State::Live {
             partition.tally.add(dot);
         }
     }
 
     /// Marks one of this node's dots as stable, if `seen_by` includes every peer.
-    pub(super) fn note_commit(&mut self, partition: PartitionId, dot: Dot, seen_by: NodeSet) {
-        let Some(place) = self.place(partition) else { return };
-        let partition = &mut self.held[place].1;
+    pub(super) fn record_commit(&mut self, partition: PartitionId, dot: Dot, seen_by: NodeSet) {
+        let Some(index) = self.index_of(partition) else { return };
+        let partition = &mut self.partitions[index];
         if partition.peers().difference(seen_by).is_empty() && partition.stable.gaps() < GAPS_MAX {
             partition.stable.see(dot);
-            self.account(place);
-            self.forget_stable(2);
-            self.keep_bound();
+            self.account(index);
+            self.drop_stable_ghosts(2);
+            self.enforce_capacity();
         }
     }
 
-    /// Drops ghosts that have become stable, checking at most `looked_at` of the oldest.
+    /// Drops ghosts that have become stable, checking at most `count_max` of the oldest.
     #[inline(always)]
-    pub(super) fn forget_stable(&mut self, looked_at: usize) {
-        for _ in 0..looked_at {
-            let Some(at) = self.memory.oldest(State::Evicted) else {
+    pub(super) fn drop_stable_ghosts(&mut self, count_max: usize) {
+        for _ in 0..count_max {
+            let Some(slot_id) = self.memory.oldest(State::Evicted) else {
                 return;
             };
-            let partition = self.partition_at(at);
-            if !partition.is_stable(partition.lengthen(self.memory.dot(at))) {
+            if !self.is_slot_stable(slot_id) {
                 return;
             }
-            self.forget(at);
+            self.drop_stable(slot_id);
         }
     }
 
     /// Installs or rejects an item whose dot is new here.
-    pub(super) fn receive(&mut self, place: usize, item: Item<'_>, via: Via<'_>, admission: Admission) -> Received {
-        let at = self.memory.find(&self.held[place].1.table, item.key);
-        let state = at.map(|at| self.memory.state(at));
-        let before = at.map_or(Known::Nothing, |at| self.known(at));
-        if let Some(at) = at {
-            let known = self.memory.version(at);
-            let revives = state == Some(State::Evicted) && via.is_update();
+    pub(super) fn receive(
+        &mut self,
+        index: PartitionIndex,
+        item: Item<'_>,
+        source: Source<'_>,
+        admission: Admission,
+    ) -> Received {
+        let slot_id = self.memory.find(&self.partitions[index].table, item.key);
+        let state = slot_id.map(|slot_id| self.memory.state(slot_id));
+        let before = slot_id.map_or(Known::Nothing, |slot_id| self.known(slot_id));
+
+        if let Some(slot_id) = slot_id {
+            let known = self.memory.version(slot_id);
+            let revives = state == Some(State::Evicted) && source.is_update();
+
             if known > item.version {
-                let named = self.held[place].1.lengthen(self.memory.dot(at));
-                let is_forgotten = match via {
+                let local_dot = self.partitions[index].decode_dot(self.memory.dot(slot_id));
+                let sender_dropped_it = match source {
                     // If the same coordinator accepted the local version later, it did so knowing this one.
-                    Via::Update(_) => named.incarnation != item.dot.incarnation || named.counter < item.dot.counter,
+                    Source::Update(_) => {
+                        local_dot.incarnation != item.dot.incarnation || local_dot.counter < item.dot.counter
+                    }
                     // If the responder has not seen the local version, it will pull it.
-                    Via::Delta(vector) => vector.has(named),
+                    Source::Delta(vector) => vector.contains(local_dot),
                 };
-                if is_forgotten {
-                    self.redot(place, at);
+                if sender_dropped_it {
+                    self.redot(index, slot_id);
                 }
                 return Received::Older;
             }
+
             if known == item.version && !revives {
                 // A second dot of the same write: a peer that has not seen this dot may hold something older.
-                self.rename(place, at, item.dot);
-                self.tidy_names(place);
-                self.account(place);
-                return Received::Taken { before: Known::Nothing };
+                self.replace_dot(index, slot_id, item.dot);
+                self.compact_incarnations(index);
+                self.account(index);
+                return Received::Accepted { before: Known::Nothing };
             }
         }
+
         let was_live = state == Some(State::Live);
-        let partition = &self.held[place].1;
-        let sender = match via {
-            Via::Update(from) => Sender::Peer(from.node),
-            Via::Delta(vector) => Sender::VersionVector(vector),
+        let partition = &self.partitions[index];
+        let sender = match source {
+            Source::Update(from) => SeenEvidence::Peer(from.node),
+            Source::Delta(vector) => SeenEvidence::VersionVector(vector),
         };
         let may_be_old = partition.may_be_old(item.version.timestamp);
-        let may_be_removed = !was_live && may_be_old && !partition.knows_lost(sender);
+        let may_be_removed = !was_live && may_be_old && !partition.has_seen_lost(sender);
+
         // Do not store an expired value, or evict for it.
-        let is_unfit = may_be_removed || item.version.lifetime.is_expired(self.now_ms());
-        let held = if is_unfit && matches!(item.held, Held::Live(_)) {
-            Held::Evicted
+        let drops_value = may_be_removed || item.version.lifetime.is_expired(self.now_ms());
+        let content = if drops_value {
+            item.content.into_marker()
         } else {
-            item.held
+            item.content
         };
+
         // Another replica may hold the version that was lost here, and the sender may never connect to it.
-        if may_be_old && matches!(held, Held::Live(_)) {
-            self.fall_due(place);
+        if may_be_old && content.is_live() {
+            self.schedule_full_audit(index);
         }
+
         self.stats.repairs += u64::from(admission != Admission::Write);
-        self.install_or_mark(place, item, held, admission);
-        Received::Taken { before }
+        self.install_or_leave_marker(index, item, content, admission);
+        Received::Accepted { before }
     }
 
     /// Installs an item, or its marker if the item does not fit.
-    pub(super) fn install_or_mark(&mut self, place: usize, item: Item<'_>, held: Held<'_>, admission: Admission) {
-        let at = self.memory.find(&self.held[place].1.table, item.key);
-        let is_stable = self.held[place].1.is_stable(item.dot);
+    pub(super) fn install_or_leave_marker(
+        &mut self,
+        index: PartitionIndex,
+        item: Item<'_>,
+        content: Content<'_>,
+        admission: Admission,
+    ) {
+        let slot_id = self.memory.find(&self.partitions[index].table, item.key);
+        let is_stable = self.partitions[index].is_stable(item.dot);
         // A stable ghost matters only if it replaces an older version.
-        if held == Held::Evicted && is_stable && at.is_none() {
+        if content == Content::Evicted && is_stable && slot_id.is_none() {
             return;
         }
-        if !self.install(place, at, item.key, item.version, item.dot, held, (admission, false)) {
-            self.stats.refused += u64::from(matches!(held, Held::Live(_)));
-            self.mark(place, Item { held, ..item }, admission);
+
+        if !self.install(index, slot_id, Item { content, ..item }, admission, Reservation::Needed) {
+            self.stats.refused += u64::from(content.is_live());
+            self.install_marker(index, Item { content, ..item }, admission);
         }
     }
 
     /// Stores the marker of an item that did not fit. If the marker does not fit either, records it as lost.
-    pub(super) fn mark(&mut self, place: usize, item: Item<'_>, admission: Admission) {
-        let at = self.memory.find(&self.held[place].1.table, item.key);
-        let marker = if matches!(item.held, Held::Live(_)) {
-            Held::Evicted
-        } else {
-            item.held
-        };
-        if self.held[place].1.is_stable(item.dot) && marker == Held::Evicted {
+    pub(super) fn install_marker(&mut self, index: PartitionIndex, item: Item<'_>, admission: Admission) {
+        let slot_id = self.memory.find(&self.partitions[index].table, item.key);
+        let content = item.content.into_marker();
+        if self.partitions[index].is_stable(item.dot) && content == Content::Evicted {
             return;
         }
-        if !self.install(place, at, item.key, item.version, item.dot, marker, (admission, false)) {
-            self.held[place].1.lose(item.dot, item.version.timestamp);
+
+        if !self.install(index, slot_id, Item { content, ..item }, admission, Reservation::Needed) {
+            self.partitions[index].record_lost(item.dot, item.version.timestamp);
             self.stats.markers_lost += 1;
-            self.account(place);
+            self.account(index);
         }
     }
 
@@ -232,88 +269,84 @@ impl Node {
     /// live values at once; everything else is left to anti-entropy.
     pub(super) fn repair(&mut self, items: &Items) {
         for (item, last_use) in items.with_last_uses() {
-            let Some(place) = self.place(self.partition_of(item.key)) else {
+            let Some(index) = self.index_of(self.partition_of(item.key)) else {
                 continue;
             };
-            let at = self.memory.find(&self.held[place].1.table, item.key);
+            let slot_id = self.memory.find(&self.partitions[index].table, item.key);
             // Only an older live value proves that the item is new. A marker may postdate a dropped newer version.
-            if !at.is_some_and(|at| self.memory.state(at) == State::Live && self.memory.version(at) < item.version) {
+            let is_older_value =
+                |slot_id| self.memory.state(slot_id) == State::Live && self.memory.version(slot_id) < item.version;
+            if !slot_id.is_some_and(is_older_value) {
                 continue;
             }
-            let (id, partition) = &mut self.held[place];
-            let low = partition.may_be_old(item.version.timestamp);
+
+            let may_be_old = self.partitions[index].may_be_old(item.version.timestamp);
             // Issue a local dot: the item's own may belong to a closed incarnation, whose dots all count as seen.
-            let dot = next_dot(self.peer.incarnation, &partition.vector, &self.retired, *id);
-            partition.vector.see(dot);
+            let dot = self.issue_dot(index);
             let item = Item { dot, ..item };
-            let is_unfit = low || item.version.lifetime.is_expired(self.now_ms());
-            let held = if matches!(item.held, Held::Live(_)) && is_unfit {
-                Held::Evicted
+            let drops_value = may_be_old || item.version.lifetime.is_expired(self.now_ms());
+            let content = if drops_value {
+                item.content.into_marker()
             } else {
-                item.held
+                item.content
             };
+
             self.stats.fixes += 1;
-            self.install_or_mark(
-                place,
-                item,
-                held,
-                Admission::of_repair(last_use, self.eviction_threshold(place)),
-            );
+            let admission = Admission::of_repair(last_use, self.eviction_threshold(index));
+            self.install_or_leave_marker(index, item, content, admission);
             self.memory.merge_unsorted();
-            self.account(place);
+            self.account(index);
         }
-        self.keep_bound();
+
+        self.enforce_capacity();
     }
 
     /// The key's entry or marker, as a message.
     fn known_items(&self, key: Key<'_>) -> Option<Box<Items>> {
-        let place = self.place(self.partition_of(key))?;
-        let at = self.memory.find(&self.held[place].1.table, key)?;
-        let item = self.item_at(place, at);
+        let index = self.index_of(self.partition_of(key))?;
+        let slot_id = self.memory.find(&self.partitions[index].table, key)?;
+        let item = self.item_at(index, slot_id);
 
         let mut items = Items::default();
-        if items.try_push(item, self.memory.last_use(at)).is_err() {
+        if items.try_push(item, self.memory.last_use(slot_id)).is_err() {
             // There is no memory to copy the value. Reporting the newer version is what matters.
-            let held = if item.held == Held::Removed {
-                Held::Removed
-            } else {
-                Held::Evicted
-            };
-            items.push(Item { held, ..item });
+            let content = item.content.into_marker();
+            items.push(Item { content, ..item });
         }
         Some(Box::new(items))
     }
 
-    pub(super) fn item_at(&self, place: usize, at: u32) -> Item<'_> {
-        let key = Key::stored(self.memory.key(at));
-        let dot = self.held[place].1.lengthen(self.memory.dot(at));
-        let version = self.memory.version(at);
+    pub(super) fn item_at(&self, index: PartitionIndex, slot_id: SlotId) -> Item<'_> {
+        let key = Key::stored(self.memory.key(slot_id));
+        let dot = self.partitions[index].decode_dot(self.memory.dot(slot_id));
+        let version = self.memory.version(slot_id);
+
         // An expired value is not sent. Its version still is, so that no older value takes its place.
         let is_expired = version.lifetime.is_expired(self.now_ms());
-        let held = if is_expired {
-            Held::Evicted
+        let content = if is_expired {
+            Content::Evicted
         } else {
-            self.memory.held(at)
+            self.memory.content(slot_id)
         };
         Item {
             key,
             version,
             dot,
-            held,
+            content,
         }
     }
 }
 
 /// How an item arrived.
 #[derive(Clone, Copy)]
-pub(super) enum Via<'a> {
+pub(super) enum Source<'a> {
     /// From the coordinator of a client write.
     Update(Peer),
     /// In the reply to a pull, with the responder's version vector.
     Delta(&'a VersionVector),
 }
 
-impl Via<'_> {
+impl Source<'_> {
     const fn is_update(self) -> bool {
         matches!(self, Self::Update(_))
     }
@@ -324,7 +357,7 @@ pub(super) enum Received {
     /// A newer version is known.
     Older,
     /// The item was stored, or was already known.
-    Taken {
+    Accepted {
         /// The key's previous state.
         before: Known,
     },

@@ -21,52 +21,37 @@ impl Node {
     /// Reads as [`Node::get`] does. With `promote`, a hit is returned for the caller to replay.
     #[inline(always)]
     pub fn get_shared(&self, key: Key<'_>, promote: bool, visit: Visit<'_>) -> (Read, Option<Hit>) {
-        let Some(place) = self.place(self.partition_of(key)) else {
-            return (
-                Read {
-                    known: Known::Nothing,
-                    synced: false,
-                },
-                None,
-            );
+        let miss = |known, synced| (Read { known, synced }, None);
+        let Some(index) = self.index_of(self.partition_of(key)) else {
+            return miss(Known::Nothing, false);
         };
-        let partition = &self.held[place].1;
+
+        let partition = &self.partitions[index];
         let synced = partition.has_authority();
-        let Some(at) = self.memory.find(&partition.table, key) else {
-            return (
-                Read {
-                    known: Known::Nothing,
-                    synced,
-                },
-                None,
-            );
+        let Some(slot_id) = self.memory.find(&partition.table, key) else {
+            return miss(Known::Nothing, synced);
         };
-        let slot = self.memory.slot(at);
-        let (version, skipped) = slot.version_and_value_offset();
+
+        let slot = self.memory.slot(slot_id);
+        let (version, ttl_bytes) = slot.version_and_value_offset();
         if slot.state() != State::Live {
-            return (
-                Read {
-                    known: Known::Marker(version),
-                    synced,
-                },
-                None,
-            );
+            return miss(Known::Marker(version), synced);
         }
+
         let read = Read {
             known: Known::Live(version),
             synced,
         };
-        match slot.share(skipped) {
+        match slot.share(ttl_bytes) {
             Some(share) => visit(read, BorrowedValue::Shared(share)),
-            None => visit(read, BorrowedValue::Now(slot.value(skipped))),
+            None => visit(read, BorrowedValue::Now(slot.value(ttl_bytes))),
         }
-        (
-            read,
-            promote.then_some(Hit {
-                slot: at,
-                hash: key.hash(),
-            }),
-        )
+
+        let hit = Hit {
+            slot: slot_id,
+            hash: key.hash(),
+        };
+        (read, promote.then_some(hit))
     }
 }
 

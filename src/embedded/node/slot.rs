@@ -7,14 +7,14 @@
 //! Invariant: every packed field reads back as written, and a slot stays at 48 bytes, because fewer larger ones fit.
 
 use super::payload::{Parts, Payload};
-use crate::protocol::item::Held;
+use crate::protocol::item::Content;
 use crate::protocol::recency::UseTime;
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::{LIFETIME_BYTES, Lifetime};
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{DIGEST_BITS, Timestamp, Version};
-use dcc_core::values::lent::SharedValue;
+use dcc_core::values::lent::{BorrowedValue, SharedValue};
 
 pub(super) const SLOT_BYTES: usize = size_of::<Slot>();
 const _: () = assert!(SLOT_BYTES == 48);
@@ -23,7 +23,7 @@ const _: () = assert!(SLOT_BYTES == 48);
 pub(super) const NONE: u32 = u32::MAX;
 
 /// The index of a slot. Valid until the next `remove`.
-pub(super) type At = u32;
+pub(super) type SlotId = u32;
 
 /// The low bits of a slot's `last_use`, which hold the [`UseKind`].
 const USE_KIND_BITS: u32 = 2;
@@ -57,6 +57,14 @@ pub(super) enum UseKind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ShortDot(pub(super) u64);
 
+/// The lengths within one payload, or their sums over many.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct PayloadBytes {
+    pub(super) key: usize,
+    /// Includes the TTL.
+    pub(super) value: usize,
+}
+
 /// An entry or a marker.
 #[repr(C)]
 pub(super) struct Slot {
@@ -77,7 +85,7 @@ pub(super) struct Entry<'a> {
     pub(super) key: Key<'a>,
     pub(super) version: Version,
     pub(super) dot: ShortDot,
-    pub(super) held: Held<'a>,
+    pub(super) content: Content<'a>,
     /// The last use of a repaired entry. `None` for a write, which is a use now.
     pub(super) last_use: Option<UseTime>,
 }
@@ -156,11 +164,11 @@ impl Slot {
     }
 
     /// The value or marker, as it is sent to other nodes.
-    pub(super) fn held(&self) -> Held<'_> {
+    pub(super) fn content(&self) -> Content<'_> {
         match self.state() {
-            State::Live => Held::Live(self.value(self.lifetime_bytes())),
-            State::Removed => Held::Removed,
-            State::Evicted => Held::Evicted,
+            State::Live => Content::Live(self.value(self.lifetime_bytes())),
+            State::Removed => Content::Removed,
+            State::Evicted => Content::Evicted,
         }
     }
 
@@ -204,14 +212,14 @@ impl Slot {
     #[inline]
     fn lifetime(&self) -> Lifetime {
         if self.has_lifetime() {
-            self.lifetime_kept()
+            self.stored_lifetime()
         } else {
             Lifetime::NONE
         }
     }
 
     #[cold]
-    pub(super) fn lifetime_kept(&self) -> Lifetime {
+    pub(super) fn stored_lifetime(&self) -> Lifetime {
         self.payload
             .lifetime()
             .map_or(Lifetime::NONE, |&bytes| Lifetime::from_bytes(bytes))
@@ -220,31 +228,39 @@ impl Slot {
     /// The expiry time of a live entry, if it has one.
     #[inline]
     pub(super) fn expires_at_ms(&self) -> Option<u64> {
-        let lifetime = if self.kind() == LIVE_WITH_LIFETIME {
-            self.lifetime_kept()
-        } else {
+        if self.kind() != LIVE_WITH_LIFETIME {
             return None;
-        };
+        }
+
+        let lifetime = self.stored_lifetime();
         lifetime.expires().then_some(lifetime.expires_at_ms())
     }
 
-    /// The value of a live entry, after `skipped` bytes of TTL.
+    /// The value of a live entry, after a TTL of `ttl_bytes`.
     #[inline(always)]
-    pub(super) fn value(&self, skipped: usize) -> Value<'_> {
-        self.payload.value_as(skipped, self.form())
+    pub(super) fn value(&self, ttl_bytes: usize) -> Value<'_> {
+        self.payload.value_as(ttl_bytes, self.form())
     }
 
-    /// A counted reference to a live entry's value, after `skipped` bytes of TTL. `None` if the value is small.
+    /// A counted reference to a live entry's value, after a TTL of `ttl_bytes`. `None` if the value is small.
     #[inline(always)]
-    pub(super) fn share(&self, skipped: usize) -> Option<SharedValue> {
-        self.payload.share(skipped, self.form())
+    pub(super) fn share(&self, ttl_bytes: usize) -> Option<SharedValue> {
+        self.payload.share(ttl_bytes, self.form())
+    }
+
+    /// A live entry's value, after a TTL of `ttl_bytes`: shared if it is large, and borrowed otherwise.
+    pub(super) fn borrow_value(&self, ttl_bytes: usize) -> BorrowedValue<'_> {
+        match self.share(ttl_bytes) {
+            Some(share) => BorrowedValue::Shared(share),
+            None => BorrowedValue::Now(self.value(ttl_bytes)),
+        }
     }
 
     /// The version, and the length of the TTL that is stored before the value.
     #[inline(always)]
     pub(super) fn version_and_value_offset(&self) -> (Version, usize) {
         let (lifetime, offset) = if self.has_lifetime() {
-            (self.lifetime_kept(), LIFETIME_BYTES)
+            (self.stored_lifetime(), LIFETIME_BYTES)
         } else {
             (Lifetime::NONE, 0)
         };
@@ -253,14 +269,17 @@ impl Slot {
 
     /// The length of the key, and of the TTL and value together.
     #[inline]
-    pub(super) fn bytes_apart(&self) -> [usize; 2] {
-        [self.payload.key_len(), self.payload.kept_bytes()]
+    pub(super) fn payload_lengths(&self) -> PayloadBytes {
+        PayloadBytes {
+            key: self.payload.key_len(),
+            value: self.payload.ttl_and_value_bytes(),
+        }
     }
 
     /// The length of the TTL and value together.
     #[inline]
-    pub(super) fn kept_bytes(&self) -> usize {
-        self.payload.kept_bytes()
+    pub(super) fn ttl_and_value_bytes(&self) -> usize {
+        self.payload.ttl_and_value_bytes()
     }
 
     #[inline]
@@ -270,7 +289,8 @@ impl Slot {
 
     #[inline]
     pub(super) fn has_lifetime(&self) -> bool {
-        WITH_LIFETIME >> (self.payload.label() >> PARTITION_BITS & 15) & 1 == 1
+        let form_and_kind = self.payload.label() >> PARTITION_BITS & 15;
+        WITH_LIFETIME >> form_and_kind & 1 == 1
     }
 
     #[inline]
@@ -321,10 +341,8 @@ fn label(partition: PartitionId, state: State, value: Option<Value<'_>>, has_lif
     let (kind, form) = match value {
         Some(value) if has_lifetime => (LIVE_WITH_LIFETIME, value.form() as u16),
         Some(value) => (LIVE, value.form() as u16),
-        None => (
-            if state == State::Removed { REMOVED } else { EVICTED },
-            u16::from(has_lifetime),
-        ),
+        None if state == State::Removed => (REMOVED, u16::from(has_lifetime)),
+        None => (EVICTED, u16::from(has_lifetime)),
     };
     partition | kind << PARTITION_BITS | form << FORM_SHIFT
 }
@@ -332,21 +350,15 @@ fn label(partition: PartitionId, state: State, value: Option<Value<'_>>, has_lif
 /// The payload contents and the label for an entry.
 #[inline]
 pub(super) fn parts<'a>(partition: PartitionId, entry: &Entry<'a>) -> (Parts<'a>, u16) {
-    let (state, value) = match entry.held {
-        Held::Live(value) => (State::Live, Some(value)),
-        Held::Removed => (State::Removed, None),
-        Held::Evicted => (State::Evicted, None),
+    let (state, value) = match entry.content {
+        Content::Live(value) => (State::Live, Some(value)),
+        Content::Removed => (State::Removed, None),
+        Content::Evicted => (State::Evicted, None),
     };
     let lifetime = entry.version.lifetime;
     let label = label(partition, state, value, !lifetime.is_none());
-    let key = entry.key.bytes();
-    let value = value.map_or(&[][..], Value::bytes);
-    let lifetime = if lifetime.is_none() {
-        None
-    } else {
-        Some(lifetime.to_bytes())
-    };
-    (Parts { key, lifetime, value }, label)
+    let parts = Parts::new(entry.key.bytes(), lifetime, entry.content.value_bytes());
+    (parts, label)
 }
 
 #[inline]

@@ -3,96 +3,109 @@
 //!   key  ->  hash  ->  half of it, spread over all bits  ->  a bucket in the partition's table  ->  a slot index
 //! ```
 
+use super::allocators::Table;
 use super::memory::Memory;
-use super::slot::At;
-use super::store::Table;
+use super::slot::SlotId;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 
 /// A table whose capacity exceeds this many times its entries is rebuilt smaller.
-const TABLE_SPARSE: usize = 8;
+const SPARSE_FACTOR: usize = 8;
 /// The smallest capacity of an allocated table, and its size: 4 indexes and 20 bytes of tags.
-const TABLE_LEAST: usize = 3;
-pub(super) const TABLE_BYTES_LEAST: usize = 36;
+const TABLE_CAPACITY_MIN: usize = 3;
+pub(super) const TABLE_BYTES_MIN: usize = 36;
 
 impl Memory {
     /// Adds the index of a new slot.
     #[inline]
-    pub(super) fn enter(&self, table: &mut Table, hash: KeyHash, at: At) {
-        table.insert_unique(spread(hash), at, |&at| spread(KeyHash::of(self.slot(at).key())));
+    pub(super) fn add_to_table(&self, table: &mut Table, hash: KeyHash, slot_id: SlotId) {
+        table.insert_unique(spread(hash), slot_id, |&slot_id| {
+            spread(KeyHash::of(self.slot(slot_id).key()))
+        });
     }
 
     /// Removes the index of a slot.
     #[inline]
-    pub(super) fn leave(&self, table: &mut Table, at: At) {
-        let hash = spread(KeyHash::of(self.slot(at).key()));
-        if let Ok(found) = table.find_entry(hash, |&other| other == at) {
+    pub(super) fn remove_from_table(&self, table: &mut Table, slot_id: SlotId) {
+        let hash = spread(KeyHash::of(self.slot(slot_id).key()));
+        if let Ok(found) = table.find_entry(hash, |&other| other == slot_id) {
             found.remove();
         }
     }
 
     /// Updates the index of a slot that has moved.
     #[inline]
-    pub(super) fn renumber(table: &mut Table, hash: KeyHash, before: At, at: At) {
-        if let Some(number) = table.find_mut(spread(hash), |&other| other == before) {
-            *number = at;
+    pub(super) fn renumber(table: &mut Table, hash: KeyHash, before: SlotId, slot_id: SlotId) {
+        if let Some(stored_id) = table.find_mut(spread(hash), |&other| other == before) {
+            *stored_id = slot_id;
         }
     }
 
     /// Shrinks a table that is far larger than it needs to be.
     #[inline]
-    pub(super) fn shrink(&mut self, table: &mut Table) {
-        if table.len() * TABLE_SPARSE < table.capacity() && table.capacity() > TABLE_LEAST {
+    pub(super) fn shrink_table(&mut self, table: &mut Table) {
+        if table.len() * SPARSE_FACTOR < table.capacity() && table.capacity() > TABLE_CAPACITY_MIN {
             // If the allocation fails, keep the table as it is.
-            if let Some(smaller) = Self::table_for((table.len() * 2).max(TABLE_LEAST)) {
+            if let Some(smaller) = Self::table_for((table.len() * 2).max(TABLE_CAPACITY_MIN)) {
                 self.rebuild(table, smaller);
             }
         }
     }
 
     /// Finds a key that has this hash and satisfies the predicate.
-    pub(super) fn find_hash_where(&self, table: &Table, hash: KeyHash, is: impl Fn(&[u8]) -> bool) -> Option<At> {
-        let is_it = |&at: &At| KeyHash::of(self.slot(at).key()) == hash && is(self.slot(at).key());
-        table.find(spread(hash), is_it).copied()
+    pub(super) fn find_hash_where(
+        &self,
+        table: &Table,
+        hash: KeyHash,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Option<SlotId> {
+        let is_match =
+            |&slot_id: &SlotId| KeyHash::of(self.slot(slot_id).key()) == hash && is_wanted(self.slot(slot_id).key());
+        table.find(spread(hash), is_match).copied()
     }
 
     /// All slots whose keys have this hash.
-    pub(super) fn of_hash<'m>(&'m self, table: &'m Table, hash: KeyHash) -> impl Iterator<Item = At> + 'm {
+    pub(super) fn slots_with_hash<'m>(&'m self, table: &'m Table, hash: KeyHash) -> impl Iterator<Item = SlotId> + 'm {
         table
             .iter_hash(spread(hash))
             .copied()
-            .filter(move |&at| KeyHash::of(self.slot(at).key()) == hash)
+            .filter(move |&slot_id| KeyHash::of(self.slot(slot_id).key()) == hash)
     }
 
     /// Finds the slot that `is_wanted` accepts, among those whose keys may have this hash.
     #[inline]
-    pub(super) fn find_where(&self, table: &Table, hash: KeyHash, is_wanted: impl Fn(At) -> bool) -> Option<At> {
-        table.find(spread(hash), |&at| is_wanted(at)).copied()
+    pub(super) fn find_where(
+        &self,
+        table: &Table,
+        hash: KeyHash,
+        is_wanted: impl Fn(SlotId) -> bool,
+    ) -> Option<SlotId> {
+        table.find(spread(hash), |&slot_id| is_wanted(slot_id)).copied()
     }
 
     /// Finds a key. Does not affect LRU order.
     #[inline]
-    pub(super) fn find(&self, table: &Table, key: Key<'_>) -> Option<At> {
+    pub(super) fn find(&self, table: &Table, key: Key<'_>) -> Option<SlotId> {
         table
-            .find(spread(key.hash()), |&at| self.slot(at).key() == key.bytes())
+            .find(spread(key.hash()), |&slot_id| self.slot(slot_id).key() == key.bytes())
             .copied()
     }
 
     /// Makes room for one more key. False when a larger table cannot be allocated.
     #[inline]
     pub(super) fn make_room_in(&mut self, table: &mut Table) -> bool {
-        table.len() < table.capacity() || self.lengthen(table)
+        table.len() < table.capacity() || self.grow_table(table)
     }
 
     #[cold]
-    pub(super) fn lengthen(&mut self, table: &mut Table) -> bool {
-        let longer = self
-            .store
+    pub(super) fn grow_table(&mut self, table: &mut Table) -> bool {
+        let larger = self
+            .allocators
             .take_table()
             .filter(|reserved| reserved.capacity() > table.len());
-        match longer.or_else(|| Self::table_for(Self::capacity_after(table))) {
-            Some(longer) => {
-                self.rebuild(table, longer);
+        match larger.or_else(|| Self::table_for(Self::capacity_after(table))) {
+            Some(larger) => {
+                self.rebuild(table, larger);
                 true
             }
             None => false,
@@ -118,10 +131,11 @@ impl Memory {
 
     pub(super) fn rebuild(&mut self, table: &mut Table, mut rebuilt: Table) {
         let before = table.allocation_size();
-        for at in table.drain() {
-            let hash = |&at: &u32| spread(KeyHash::of(self.slot(at).key()));
-            rebuilt.insert_unique(hash(&at), at, hash);
+        for slot_id in table.drain() {
+            let hash = |&slot_id: &SlotId| spread(KeyHash::of(self.slot(slot_id).key()));
+            rebuilt.insert_unique(hash(&slot_id), slot_id, hash);
         }
+
         *table = rebuilt;
         self.account(before, table.allocation_size());
     }

@@ -29,25 +29,22 @@ impl Tally {
     #[inline]
     pub(super) const fn add(&mut self, dot: Dot) {
         self.live += 1;
-        self.sum = self.sum.wrapping_add(number_of(dot));
+        self.sum = self.sum.wrapping_add(hash_dot(dot));
     }
 
     /// Subtracts the write with this dot, which is no longer live.
     #[inline]
     pub(super) const fn remove(&mut self, dot: Dot) {
         self.live -= 1;
-        self.sum = self.sum.wrapping_sub(number_of(dot));
+        self.sum = self.sum.wrapping_sub(hash_dot(dot));
     }
 }
 
 /// A pseudorandom hash of a dot (the finalizer of splitmix64; Steele, Lea and Flood, 2014).
 #[inline]
-pub(super) const fn number_of(dot: Dot) -> u64 {
-    let mut mixed = dot
-        .incarnation
-        .0
-        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-        .wrapping_add(dot.counter);
+pub(super) const fn hash_dot(dot: Dot) -> u64 {
+    let seed = dot.incarnation.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mut mixed = seed.wrapping_add(dot.counter);
     mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ mixed >> 31
@@ -60,13 +57,13 @@ mod tests {
     use std::collections::HashSet;
 
     fn dots() -> impl Iterator<Item = Dot> {
-        let of = |incarnation| {
+        let dots_of = |incarnation| {
             (1..200).map(move |counter| Dot {
                 incarnation: Incarnation::new(incarnation, 7),
                 counter,
             })
         };
-        (1..6).flat_map(of)
+        (1..6).flat_map(dots_of)
     }
 
     fn tally(dots: impl Iterator<Item = Dot>) -> Tally {
@@ -77,11 +74,11 @@ mod tests {
 
     #[test]
     fn tally_is_order_independent_and_remove_undoes_add() {
-        let forth = tally(dots());
-        let mut back = tally(dots().collect::<Vec<_>>().into_iter().rev());
-        assert_eq!((back, back.live()), (forth, 5 * 199));
-        dots().for_each(|dot| back.remove(dot));
-        assert_eq!(back, Tally::NONE);
+        let forward = tally(dots());
+        let mut backward = tally(dots().collect::<Vec<_>>().into_iter().rev());
+        assert_eq!((backward, backward.live()), (forward, 5 * 199));
+        dots().for_each(|dot| backward.remove(dot));
+        assert_eq!(backward, Tally::NONE);
     }
 
     #[test]

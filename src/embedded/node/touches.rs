@@ -7,7 +7,8 @@
 //! A read only marks its slot. The LRU list is the queue: it needs no memory, holds each key once, and cannot overflow.
 
 use super::Node;
-use super::slot::{At, State, UseKind};
+use super::partition::PartitionIndex;
+use super::slot::{SlotId, State, UseKind};
 use crate::protocol::item::{Items, Reissued};
 use crate::protocol::recency::{Touch, UseTime};
 use dcc_core::model::hash::KeyHash;
@@ -49,7 +50,7 @@ impl Node {
     }
 
     const fn has_peers(&self) -> bool {
-        self.holders > self.held.len()
+        self.holder_count > self.partitions.len()
     }
 
     /// Starts a new pass, which also repeats the reads after `since`.
@@ -72,6 +73,7 @@ impl Node {
         if self.touches.pass.is_none() {
             self.restart_touches(UseTime::MAX);
         }
+
         let mut batch = Vec::new();
         let Some(mut pass) = self.touches.pass.take() else {
             return batch;
@@ -82,17 +84,17 @@ impl Node {
             .newest_before(pass.resume_before)
             .filter(|_| self.has_peers());
         let mut steps = 0;
-        while let Some(at) = next.filter(|&at| self.memory.last_use(at) > self.touches.reported_upto) {
+        while let Some(slot_id) = next.filter(|&slot_id| self.memory.last_use(slot_id) > self.touches.reported_upto) {
             if steps == BATCH_STEPS_MAX || batch.len() == BATCH_TOUCHES_MAX {
                 self.touches.pass = Some(pass);
                 return batch;
             }
-            if self.memory.slot(at).has_use_kind(UseKind::Read) {
-                batch.push(self.touch_of(at));
+            if self.memory.slot(slot_id).has_use_kind(UseKind::Read) {
+                batch.push(self.touch_of(slot_id));
             }
 
-            pass.resume_before = self.memory.last_use(at);
-            next = self.memory.next_older(at);
+            pass.resume_before = self.memory.last_use(slot_id);
+            next = self.memory.next_older(slot_id);
             steps += 1;
         }
 
@@ -105,11 +107,11 @@ impl Node {
         self.touches.pass.is_some()
     }
 
-    fn touch_of(&self, at: At) -> Touch {
+    fn touch_of(&self, slot_id: SlotId) -> Touch {
         Touch {
-            hash: KeyHash::of(self.memory.key(at)),
-            dot: self.partition_at(at).lengthen(self.memory.dot(at)),
-            last_use: self.memory.last_use(at),
+            hash: KeyHash::of(self.memory.key(slot_id)),
+            dot: self.partition_of_slot(slot_id).decode_dot(self.memory.dot(slot_id)),
+            last_use: self.memory.last_use(slot_id),
         }
     }
 
@@ -118,14 +120,17 @@ impl Node {
         let mut evicted = Vec::new();
 
         for touch in touches {
-            let Some(place) = self.place(touch.hash.partition(self.partitions_in_all())) else {
+            let Some(index) = self.index_of(touch.hash.partition(self.partition_count())) else {
                 continue;
             };
-            match self.find_touched(place, touch).map(|at| (at, self.memory.state(at))) {
-                Some((at, State::Live)) => self.memory.touch(at, touch.last_use),
+            match self
+                .find_touched(index, touch)
+                .map(|slot_id| (slot_id, self.memory.state(slot_id)))
+            {
+                Some((slot_id, State::Live)) => self.memory.touch(slot_id, touch.last_use),
                 Some((_, State::Removed)) => {}
                 // A write that it has not seen arrives by gossip.
-                _ if self.held[place].1.vector.has(touch.dot) => evicted.push(*touch),
+                _ if self.partitions[index].vector.contains(touch.dot) => evicted.push(*touch),
                 _ => {}
             }
         }
@@ -134,11 +139,12 @@ impl Node {
         evicted
     }
 
-    fn find_touched(&self, place: usize, touch: &Touch) -> Option<At> {
-        let partition = &self.held[place].1;
+    fn find_touched(&self, index: PartitionIndex, touch: &Touch) -> Option<SlotId> {
+        let partition = &self.partitions[index];
         // Replicas nearly always agree on the dot, which saves hashing the key.
-        self.memory.find_where(&partition.table, touch.hash, |at| {
-            partition.lengthen(self.memory.dot(at)) == touch.dot || KeyHash::of(self.memory.key(at)) == touch.hash
+        self.memory.find_where(&partition.table, touch.hash, |slot_id| {
+            partition.decode_dot(self.memory.dot(slot_id)) == touch.dot
+                || KeyHash::of(self.memory.key(slot_id)) == touch.hash
         })
     }
 
@@ -147,32 +153,31 @@ impl Node {
     /// The entry is looked up now, under the node's lock. So a remove has either replaced it already, or is concurrent
     /// with the new dot and wins by its version.
     pub(super) fn reissue(&mut self, touch: &Touch) -> Option<Box<Reissued>> {
-        let place = self.place(touch.hash.partition(self.partitions_in_all()))?;
-        let at = self.find_touched(place, touch)?;
-        let partition = &self.held[place].1;
-        let may_coordinate = partition.has_authority() && !partition.may_be_old(self.memory.version(at).timestamp);
-        if !may_coordinate || !self.known(at).at(self.now_ms()).is_live() {
+        let index = self.index_of(touch.hash.partition(self.partition_count()))?;
+        let slot_id = self.find_touched(index, touch)?;
+        let partition = &self.partitions[index];
+        let may_coordinate = partition.has_authority() && !partition.may_be_old(self.memory.version(slot_id).timestamp);
+        if !may_coordinate || !self.known(slot_id).at(self.now_ms()).is_live() {
             return None;
         }
 
-        self.redot(place, at);
+        self.redot(index, slot_id);
         let mut entry = Items::default();
-        let copied = entry.try_push(self.item_at(place, at), self.memory.last_use(at));
-        let stable_upto = self.held[place].1.stable_upto(self.peer.incarnation);
-        self.keep_bound();
+        let copied = entry.try_push(self.item_at(index, slot_id), self.memory.last_use(slot_id));
+        let stable_upto = self.partitions[index].stable_upto(self.peer.incarnation);
+        self.enforce_capacity();
 
         // Without memory for the copy, gossip delivers the entry.
-        copied.ok().map(|()| {
-            Box::new(Reissued {
-                entry,
-                stable_upto,
-                epoch: self.epoch,
-            })
-        })
+        copied.ok()?;
+        Some(Box::new(Reissued {
+            entry,
+            stable_upto,
+            epoch: self.epoch,
+        }))
     }
 
     /// The last use of the most recently used entry.
-    pub fn latest_use(&self) -> Option<UseTime> {
-        self.memory.newest().map(|at| self.memory.last_use(at))
+    pub(crate) fn latest_use(&self) -> Option<UseTime> {
+        self.memory.newest().map(|slot_id| self.memory.last_use(slot_id))
     }
 }

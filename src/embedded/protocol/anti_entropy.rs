@@ -1,7 +1,7 @@
 //! Anti-entropy messages, which tell each node what it lacks, and their encoded sizes.
 //! ```text
-//!   a pull:    Begun -> (request) -> Delta, in one or more chunks; Loss: markers that the responder had to drop
-//!   an audit:  Brief <-> Brief: fingerprints          differ?  ->  Listing -> Older
+//!   a pull:    PullStart -> (request) -> Delta, in one or more chunks, with a LossReport if markers were dropped
+//!   an audit:  PartitionSummary <-> PartitionSummary       differ?  ->  Listing -> OutdatedKeys
 //! ```
 
 use super::Peer;
@@ -12,11 +12,20 @@ use dcc_core::model::ids::PartitionId;
 use dcc_core::model::lifetime::LIFETIME_BYTES;
 use dcc_core::model::version::{Timestamp, Version};
 
+/// One partition's version vector, as gossip compares it. The default stands for a partition that is not held.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VectorDigest {
+    /// The fingerprint of the version vector.
+    pub fingerprint: u64,
+    /// Whether the node is synced in the partition.
+    pub synced: bool,
+}
+
 /// The requester's state at the start of a pull.
 #[derive(Clone, Debug)]
-pub struct Begun {
+pub struct PullStart {
     /// The id of the pull.
-    pub ticket: u64,
+    pub pull_id: u64,
     /// The requester's version vector.
     pub vector: VersionVector,
     /// The requester's membership epoch.
@@ -31,7 +40,7 @@ pub struct Delta {
     /// The responder.
     pub from: Peer,
     /// The id of the pull.
-    pub ticket: u64,
+    pub pull_id: u64,
     /// Entries and markers whose dots the requester lacked.
     pub items: Items,
     /// The cursor for the next chunk; `None` in the last chunk.
@@ -45,41 +54,46 @@ pub struct Delta {
     /// The responder's membership epoch.
     pub epoch: u64,
     /// Markers that the responder had to drop, if the requester has not seen them all.
-    pub lost: Option<Loss>,
+    pub lost: Option<LossReport>,
 }
 
 /// An audit summary of one partition: fingerprints of its version vector and of its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Brief {
+pub struct PartitionSummary {
     /// The partition.
     pub partition: PartitionId,
     /// The sequence number of the latest audit trigger.
-    pub due: u64,
+    pub trigger: u64,
     /// The fingerprint of the version vector.
-    pub seen: u64,
+    pub vector_fingerprint: u64,
     /// The fingerprint of the stored keys and versions.
-    pub held: u64,
+    pub content_fingerprint: u64,
 }
 
-impl Brief {
+impl PartitionSummary {
     /// Its size in a message, in bytes.
     pub const MESSAGE_BYTES: usize = 2 + 8 + 8;
 }
 
-/// The result of comparing a [`Brief`] with another node's state.
+/// The result of comparing a [`PartitionSummary`] with another node's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Compared {
+pub enum AuditResult {
     /// The version vectors and the contents are equal.
     Same,
     /// The version vectors are equal, but the contents differ.
     Differ,
     /// The version vectors differ, or the node does not hold the partition.
-    NotNow,
+    Postponed,
 }
 
 /// Identifies a key in a listing by two independent hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeyName(pub KeyHash, pub u64);
+pub struct KeyHashes {
+    /// The hash that places the key.
+    pub hash: KeyHash,
+    /// A second hash, so that keys with the same `hash` stay distinct.
+    pub digest: u64,
+}
 
 /// One page of a partition's keys and versions, sent for an audit.
 #[derive(Clone, Debug)]
@@ -89,7 +103,7 @@ pub struct Listing {
     /// The sender's version vector of the partition.
     pub vector: VersionVector,
     /// The key hashes and versions of entries and markers.
-    pub held: Vec<(KeyName, Version)>,
+    pub versions: Vec<(KeyHashes, Version)>,
     /// Whether this is the last page.
     pub is_last: bool,
 }
@@ -98,37 +112,37 @@ impl Listing {
     /// Its size in a message: 32 bytes for each key, plus its TTL if it has one.
     pub fn message_bytes(&self) -> usize {
         let with_expiry = self
-            .held
+            .versions
             .iter()
             .filter(|(_, version)| !version.lifetime.is_none())
             .count();
-        2 + self.vector.message_bytes() + 32 * self.held.len() + LIFETIME_BYTES * with_expiry
+        2 + self.vector.message_bytes() + 32 * self.versions.len() + LIFETIME_BYTES * with_expiry
     }
 }
 
 /// The reply to a listing: the keys of which the responder holds an older version.
 #[derive(Clone, Debug, Default)]
-pub struct Older {
+pub struct OutdatedKeys {
     /// The outdated keys.
-    pub keys: Vec<KeyName>,
+    pub keys: Vec<KeyHashes>,
     /// The responder's version vector; empty if `keys` is empty.
     pub vector: VersionVector,
     /// The responder holds a newer version that the requester has not seen yet, so the audit must be repeated.
-    pub again: bool,
+    pub must_repeat: bool,
 }
 
 /// The part of a delta that reports markers which the responder had to drop.
 #[derive(Clone, Debug)]
-pub struct Loss {
+pub struct LossReport {
     /// The dropped markers.
-    pub lost: Lost,
+    pub lost: LostMarkers,
     /// The key and version of each live entry that the responder confirms.
     pub confirmed: Vec<(KeyPrint, Version)>,
 }
 
 /// Markers that were dropped before every replica had seen them: their dots and their highest timestamp.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lost {
+pub struct LostMarkers {
     /// The dots of the dropped markers.
     pub dots: VersionVector,
     /// No dropped marker had a higher timestamp.

@@ -1,9 +1,9 @@
 //! Replication items: the state of one key as it is sent between nodes, singly or packed into a buffer.
 //! ```text
-//!   Item  key, version, dot, and the key's state
+//!   Item     key, version, dot, and content
 //!
-//!   Held  Live(value)  ->  Evicted (a ghost)          a marker: a version without a value,
-//!                      ->  Removed (a tombstone)      which rejects older versions
+//!   Content  Live(value)  ->  Evicted (a ghost)          a marker: a version without a value,
+//!                         ->  Removed (a tombstone)      which rejects older versions
 //! ```
 //! There are two kinds of marker: a remove leaves a *tombstone*, and an eviction or an expiry leaves a *ghost*.
 
@@ -20,13 +20,35 @@ use dcc_core::system::shortage;
 
 /// The state of a key: a value or a marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Held<'a> {
+pub enum Content<'a> {
     /// The value itself.
     Live(Value<'a>),
     /// A ghost: this version was seen, but its value was evicted, has expired or did not fit.
     Evicted,
     /// A tombstone: this version is a remove.
     Removed,
+}
+
+impl<'a> Content<'a> {
+    #[inline]
+    pub(crate) const fn is_live(self) -> bool {
+        matches!(self, Self::Live(_))
+    }
+
+    /// The stored bytes of the value. Empty for a marker.
+    #[inline]
+    pub(crate) fn value_bytes(self) -> &'a [u8] {
+        match self {
+            Self::Live(value) => value.bytes(),
+            Self::Evicted | Self::Removed => &[],
+        }
+    }
+
+    /// Turns a value into a ghost. A marker stays as it is.
+    #[inline]
+    pub(crate) const fn into_marker(self) -> Self {
+        if self.is_live() { Self::Evicted } else { self }
+    }
 }
 
 /// The state of one key, as it is sent to another node.
@@ -39,7 +61,7 @@ pub struct Item<'a> {
     /// The unique id under which the write was accepted.
     pub dot: Dot,
     /// The value, or why there is none.
-    pub held: Held<'a>,
+    pub content: Content<'a>,
 }
 
 impl<'a> Item<'a> {
@@ -50,7 +72,7 @@ impl<'a> Item<'a> {
             key: write.key,
             version: write.version,
             dot,
-            held: write.value.map_or(Held::Removed, Held::Live),
+            content: write.value.map_or(Content::Removed, Content::Live),
         }
     }
 }
@@ -72,11 +94,11 @@ struct Row {
     last_use: UseTime,
     key_end: usize,
     value_end: usize,
-    what: What,
+    kind: ItemKind,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum What {
+enum ItemKind {
     Live(Form),
     Evicted,
     Removed,
@@ -88,15 +110,11 @@ impl Items {
     /// # Errors
     /// [`Error::OutOfMemory`]; the items are unchanged.
     pub fn try_push(&mut self, item: Item<'_>, last_use: UseTime) -> Result<(), Error> {
-        let bytes = item.key.bytes().len()
-            + if let Held::Live(value) = item.held {
-                value.bytes().len()
-            } else {
-                0
-            };
+        let bytes = item.key.bytes().len() + item.content.value_bytes().len();
         shortage::reserve(Need::Value, &mut self.bytes, bytes)?;
         shortage::reserve(Need::Keys, &mut self.rows, 1)?;
-        self.push_used(item, last_use);
+
+        self.push_with_last_use(item, last_use);
         Ok(())
     }
 
@@ -104,10 +122,11 @@ impl Items {
     ///
     /// # Errors
     /// [`Error::OutOfMemory`].
-    pub fn try_clone(&self) -> Result<Self, Error> {
+    pub(crate) fn try_clone(&self) -> Result<Self, Error> {
         let bytes = shortage::joined(Need::Value, &[&self.bytes])?;
         let mut rows = shortage::vector(Need::Keys, self.rows.len())?;
         rows.extend_from_slice(&self.rows);
+
         Ok(Self {
             bytes,
             rows,
@@ -117,20 +136,22 @@ impl Items {
 
     /// Appends a copy of an item whose last use is unknown.
     pub fn push(&mut self, item: Item<'_>) {
-        self.push_used(item, UseTime::MIN);
+        self.push_with_last_use(item, UseTime::MIN);
     }
 
-    fn push_used(&mut self, item: Item<'_>, last_use: UseTime) {
+    fn push_with_last_use(&mut self, item: Item<'_>, last_use: UseTime) {
         self.bytes.extend_from_slice(item.key.bytes());
         let key_end = self.bytes.len();
-        let what = match item.held {
-            Held::Live(value) => {
+
+        let kind = match item.content {
+            Content::Live(value) => {
                 self.bytes.extend_from_slice(value.bytes());
-                What::Live(value.form())
+                ItemKind::Live(value.form())
             }
-            Held::Evicted => What::Evicted,
-            Held::Removed => What::Removed,
+            Content::Evicted => ItemKind::Evicted,
+            Content::Removed => ItemKind::Removed,
         };
+
         let value_end = self.bytes.len();
         self.with_expiry += usize::from(!item.version.lifetime.is_none());
         self.rows.push(Row {
@@ -140,7 +161,7 @@ impl Items {
             last_use,
             key_end,
             value_end,
-            what,
+            kind,
         });
     }
 
@@ -151,16 +172,17 @@ impl Items {
             let key = Key::hashed(&self.bytes[start..row.key_end], row.hash);
             let value = &self.bytes[row.key_end..row.value_end];
             start = row.value_end;
-            let held = match row.what {
-                What::Live(form) => Held::Live(Value::stored(value, form)),
-                What::Evicted => Held::Evicted,
-                What::Removed => Held::Removed,
+
+            let content = match row.kind {
+                ItemKind::Live(form) => Content::Live(Value::stored(value, form)),
+                ItemKind::Evicted => Content::Evicted,
+                ItemKind::Removed => Content::Removed,
             };
             Item {
                 key,
                 version: row.version,
                 dot: row.dot,
-                held,
+                content,
             }
         })
     }
@@ -180,7 +202,8 @@ impl Items {
         self.rows.is_empty()
     }
 
-    /// Their size in a message: keys, values and TTLs, plus 50 bytes for each item's version, dot, last use and lengths.
+    /// Their size in a message: keys, values and TTLs, plus 50 bytes for each item's version, dot, last use and
+    /// lengths.
     pub fn message_bytes(&self) -> usize {
         self.bytes.len() + 50 * self.rows.len() + LIFETIME_BYTES * self.with_expiry
     }

@@ -1,32 +1,35 @@
 //! The node protocol: the requests that the cluster sends to nodes, and their replies.
 //! ```text
-//!   client ---(read)---------> owner          Read
-//!   client ---Write----------> coordinator    Written       the write has a dot
-//!   coordinator ---Update----> other owners   Seen          they have seen the dot
-//!   client ---CommitNotice---> coordinator                  every owner has seen it: it is causally stable
+//!   sender       request           receiver      reply              purpose
 //!
-//!   cluster ---TakeTouches---> node           Touches       its unreported reads; RestartTouches rewinds them
-//!   owner  ---Touch----------> other owners   Evicted       the touched entries that they lack
-//!   itself ---Reissue--------> owner          Reissued      such an entry with a new dot, for an Update
+//!   client       (read)            owner         Read
+//!   client       Write             coordinator   Written            the write gets a dot
+//!   coordinator  Update            other owners  Seen               they have seen the dot
+//!   client       CommitNotice      coordinator                      every owner has seen it: it is causally stable
+//!   client       Repair            owner                            another owner knows a newer version
 //!
-//!   itself ---Digest---------> owner          Digests       its fingerprints, to start a gossip round
-//!   owner  ---Compare--------> owner          Compared      16 bytes each: are the version vectors equal?
-//!   itself ---InSync---------> owner                        they are, unless they have changed since
-//!   itself ---Begin----------> owner          Begun         starts a pull: its id and the version vector
-//!   owner  ---Pull-----------> owner          Delta         the missing writes and the responder's version vector
-//!   itself ---Apply----------> owner          Applied       applies the delta
-//!   itself ---Brief----------> owner          Briefs        fingerprints of the partitions due for an audit
-//!   owner  ---CompareBriefs--> owner          BriefsCompared  are the contents equal?
-//!   itself ---List-----------> owner          Listed        key hashes and versions
-//!   owner  ---Audit----------> owner          Older         the listed keys that are older on the responder
-//!   itself ---Redot----------> owner          Redotted      replicates those keys again
-//!   itself ---Audited--------> owner                        records the audit's progress
-//!   client ---Repair---------> owner                        another owner knows a newer version than this write
+//!   cluster      TakeTouches       node          Touches            its unreported reads; RestartTouches rewinds them
+//!   owner        Touch             other owners  Evicted            the touched entries that they lack
+//!   owner        Reissue           itself        Reissued           such an entry with a new dot, for an Update
 //!
-//!   itself ---Reclaim--------> node                         frees expired entries
-//!   cluster ---Meet----------> node                         the current incarnation of each node
-//!   cluster ---Hold, Release-> node                         assigns a partition and its peers; takes it away
-//!   cluster ---Learn---------> node           Learned       the compression dictionaries to keep
+//!   owner        Digest            itself        Digests            its fingerprints, to start a gossip round
+//!   owner        Compare           owner         Compared           16 bytes each: are the version vectors equal?
+//!   owner        InSync            itself                           they are, unless they have changed since
+//!   owner        BeginPull         itself        PullStart          the pull's id and the version vector
+//!   owner        Pull              owner         Delta              the missing writes, and the responder's vector
+//!   owner        Apply             itself        Applied            applies the delta
+//!
+//!   owner        Summarize         itself        Summaries          fingerprints of the partitions due for an audit
+//!   owner        CompareSummaries  owner         SummariesCompared  are the contents equal?
+//!   owner        List              itself        Listed             key hashes and versions
+//!   owner        Audit             owner         OutdatedKeys       the listed keys that are older on the responder
+//!   owner        Redot             itself        Redotted           replicates those keys again
+//!   owner        Audited           itself                           records the audit's progress
+//!
+//!   node         Reclaim           itself                           frees expired entries
+//!   cluster      SetMembership     node                             the current incarnation of each node
+//!   cluster      Hold, Release     node                             assigns a partition and its peers; takes it away
+//!   cluster      SetDictionaries   node          DictionariesSet    the compression dictionaries to keep
 //! ```
 //! Invariant: every message is addressed to one incarnation of a node and names the incarnation that sent it, so a late
 //! message to or from an earlier incarnation is never mistaken for a current one.
@@ -39,7 +42,7 @@ pub mod version_vector;
 use std::borrow::Cow;
 
 use crate::protocol::version_vector::{Dot, Incarnation, VersionVector};
-use anti_entropy::{Begun, Brief, Compared, Delta, Listing, Older};
+use anti_entropy::{AuditResult, Delta, Listing, OutdatedKeys, PartitionSummary, PullStart, VectorDigest};
 use dcc_core::model::dictionary::{Dictionary, DictionaryId};
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::known::Known;
@@ -131,12 +134,12 @@ pub enum Request<'a> {
         /// The partitions that both hold.
         partitions: Cow<'a, [PartitionId]>,
         /// The fingerprints that both had.
-        prints: Vec<u64>,
+        fingerprints: Vec<u64>,
         /// The partner's membership epoch at the comparison.
         epoch: u64,
     },
     /// Starts a pull. Replies to earlier pulls are ignored from now on.
-    Begin {
+    BeginPull {
         /// The partition to pull.
         partition: PartitionId,
     },
@@ -147,26 +150,26 @@ pub enum Request<'a> {
         /// The reply.
         delta: Cow<'a, Box<Delta>>,
     },
-    /// Asks for a [`Brief`] of each of these partitions that is due for an audit with this partner.
-    Brief {
+    /// Asks for a [`PartitionSummary`] of each of these partitions that is due for an audit with this partner.
+    Summarize {
         /// The partner.
         with: NodeId,
         /// The partitions that both hold.
         partitions: Cow<'a, [PartitionId]>,
     },
     /// Compares the requester's audit summaries with the receiver's state.
-    CompareBriefs {
+    CompareSummaries {
         /// The requester.
         from: NodeId,
         /// One summary for each partition.
-        briefs: Cow<'a, [Brief]>,
+        summaries: Cow<'a, [PartitionSummary]>,
     },
     /// Lists one page of a partition's keys and versions.
     List {
         /// The partition.
         partition: PartitionId,
         /// The page number.
-        part: u32,
+        page: u32,
     },
     /// Compares the requester's listing with the receiver's versions.
     Audit {
@@ -178,7 +181,7 @@ pub enum Request<'a> {
         /// The audited partition.
         partition: PartitionId,
         /// The partner's reply.
-        older: Cow<'a, Older>,
+        older: Cow<'a, OutdatedKeys>,
     },
     /// Records that these partitions were audited with a partner.
     Audited {
@@ -194,7 +197,7 @@ pub enum Request<'a> {
         /// The partition to pull.
         partition: PartitionId,
         /// The id of the pull, which the reply must repeat.
-        ticket: u64,
+        pull_id: u64,
         /// The requester's version vector.
         vector: Cow<'a, VersionVector>,
         /// The requester's membership epoch at the start of the pull.
@@ -212,7 +215,7 @@ pub enum Request<'a> {
     /// Frees a batch of expired entries. A node sends this to itself at the start of a gossip round.
     Reclaim,
     /// Announces each node's incarnation; for a node that is down or removed, the lowest that a later one can have.
-    Meet {
+    SetMembership {
         /// One incarnation for each node that ever existed.
         incarnations: &'a [Peer],
         /// The membership epoch: the sequence number of this membership change.
@@ -233,7 +236,7 @@ pub enum Request<'a> {
         is_fallback: bool,
     },
     /// Sets the compression dictionaries that values may need. The node drops all others.
-    Learn {
+    SetDictionaries {
         /// The complete set.
         dictionaries: &'a [Dictionary],
     },
@@ -250,7 +253,7 @@ pub enum Request<'a> {
 #[derive(Clone, Debug)]
 pub enum Reply {
     /// To [`Request::Write`].
-    Written(Written),
+    Written(WriteReply),
     /// To [`Request::Update`]: the dot is in this node's vector.
     Seen {
         /// The key's previous state on the node.
@@ -266,14 +269,14 @@ pub enum Reply {
     Compared {
         /// `None` when the version vectors are equal and the node is synced in all of them. Otherwise each partition's
         /// fingerprint, and whether it is synced.
-        prints: Option<Vec<(u64, bool)>>,
+        fingerprints: Option<Vec<VectorDigest>>,
         /// The node's membership epoch.
         epoch: u64,
     },
     /// To [`Request::Digest`].
     Digests {
         /// For each partition a fingerprint of the vector, and whether the node is synced in it.
-        vectors: Vec<(u64, bool)>,
+        vectors: Vec<VectorDigest>,
         /// The node's membership epoch.
         epoch: u64,
     },
@@ -288,18 +291,18 @@ pub enum Reply {
     Evicted(Vec<Touch>),
     /// To [`Request::Reissue`]: `None` when the entry is gone, or may be outdated.
     Reissued(Option<Box<Reissued>>),
-    /// To [`Request::Begin`]: `None` when the partition is not held.
-    Begun(Option<Begun>),
+    /// To [`Request::BeginPull`]: `None` when the partition is not held.
+    PullStart(Option<PullStart>),
     /// To [`Request::Pull`].
     Delta(Box<Delta>),
-    /// To [`Request::Brief`]: `None` when no audit is due; otherwise the summaries and the partition to resume at.
-    Briefs(Option<(Vec<Brief>, Option<PartitionId>)>),
-    /// To [`Request::CompareBriefs`], one for each.
-    BriefsCompared(Vec<Compared>),
+    /// To [`Request::Summarize`]: `None` when no audit is due; otherwise the summaries and the partition to resume at.
+    Summaries(Option<(Vec<PartitionSummary>, Option<PartitionId>)>),
+    /// To [`Request::CompareSummaries`], one for each.
+    SummariesCompared(Vec<AuditResult>),
     /// To [`Request::List`]: `None` when the partition is not held.
     Listed(Option<Box<Listing>>),
     /// To [`Request::Audit`].
-    Older(Older),
+    OutdatedKeys(OutdatedKeys),
     /// To [`Request::Redot`]: false when the audit must be repeated.
     Redotted(bool),
     /// To [`Request::Apply`]: false if the delta was ignored, because it was for an earlier incarnation or another
@@ -307,19 +310,19 @@ pub enum Reply {
     Applied(bool),
     /// To [`Request::Release`]: whether the partition was dropped.
     Released(bool),
-    /// To [`Request::Learn`].
-    Learned {
+    /// To [`Request::SetDictionaries`].
+    DictionariesSet {
         /// The dictionaries that fit, and that the node therefore keeps.
         kept: Vec<DictionaryId>,
     },
     /// To [`Request::CommitNotice`], [`Request::RestartTouches`], [`Request::InSync`], [`Request::Audited`],
-    /// [`Request::Repair`], [`Request::Reclaim`], [`Request::Meet`] and [`Request::Hold`].
+    /// [`Request::Repair`], [`Request::Reclaim`], [`Request::SetMembership`] and [`Request::Hold`].
     Done,
 }
 
 /// A coordinator's reply to a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Written {
+pub enum WriteReply {
     /// Accepted under this dot; `stable_upto` is passed on with the updates.
     Accepted {
         /// The dot of the write.

@@ -1,7 +1,7 @@
 //! Message delivery between the cluster and its nodes. `embedded` uses plain calls in this process; `simulated` is a
 //! network that drops, duplicates and delays messages.
 //! ```text
-//!   cluster: picks the node and the request  ->  Runtime::carry  ->  node: the reply
+//!   cluster: picks the node and the request  ->  Runtime::send  ->  node: the reply
 //! ```
 
 pub mod embedded;
@@ -21,7 +21,7 @@ use dcc_core::system::lock::RawLock;
 /// Whether a message may wait for a node that is busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// Return [`Unreached::Busy`] at once, because the caller holds a lock that other threads wait for.
+    /// Return [`SendError::Busy`] at once, because the caller holds a lock that other threads wait for.
     Never,
     /// Block until the node is free.
     Blocking,
@@ -29,7 +29,7 @@ pub enum Wait {
 
 /// Why a request got no reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unreached {
+pub enum SendError {
     /// The node is locked and the caller chose not to wait. Nothing happened.
     Busy,
     /// This incarnation of the node has ended.
@@ -40,20 +40,20 @@ pub enum Unreached {
     Refused(Error),
 }
 
-/// Why a read got no reply. Separate from [`Unreached`] because a small error type keeps reads fast.
+/// Why a read got no reply. Separate from [`SendError`] because a small error type keeps reads fast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unread {
+pub enum ReadError {
     /// The node is locked and the caller chose not to wait.
     Busy,
     /// This incarnation of the node has ended.
     Down,
 }
 
-impl From<Unread> for Unreached {
-    fn from(unread: Unread) -> Self {
+impl From<ReadError> for SendError {
+    fn from(unread: ReadError) -> Self {
         match unread {
-            Unread::Busy => Self::Busy,
-            Unread::Down => Self::Down,
+            ReadError::Busy => Self::Busy,
+            ReadError::Down => Self::Down,
         }
     }
 }
@@ -63,28 +63,29 @@ pub trait Runtime: Send + Sync {
     /// Delivers a request to a node and returns its reply.
     ///
     /// # Errors
-    /// [`Unreached`] when there is no answer.
-    fn carry(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, Unreached>;
+    /// [`SendError`] when there is no answer.
+    fn send(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, SendError>;
 
     /// Reads a key on a node, and lends a live value to `visit`. With `promote`, the read updates the LRU order.
     ///
     /// # Errors
-    /// [`Unread`] when there is no answer.
-    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Result<Read, Unread>;
+    /// [`ReadError`] when there is no answer.
+    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Result<Read, ReadError>;
 
-    /// Runs `look` with exclusive access to a node; `wait` says whether to wait for a busy one. The node is locked
-    /// meanwhile, so `look` must be short.
+    /// Runs `visit` with exclusive access to a node; `wait` says whether to wait for a busy one. The node is locked
+    /// meanwhile, so `visit` must be short.
     ///
     /// # Errors
-    /// [`Unread`] when `look` was not called.
-    fn visit(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread>;
+    /// [`ReadError`] when `visit` was not called.
+    fn visit(&self, to: Peer, wait: Wait, visit: &mut dyn FnMut(&mut Node)) -> Result<(), ReadError>;
 
-    /// [`Runtime::visit`] for a caller's batch of reads: a wait counts in [`Runtime::waits`], as that of a single read does.
+    /// [`Runtime::visit`] for a caller's batch of reads: a wait counts in [`Runtime::waits`], as that of a single read
+    /// does.
     ///
     /// # Errors
-    /// [`Unread`] when `look` was not called.
-    fn read_batch(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread> {
-        self.visit(to, wait, look)
+    /// [`ReadError`] when `visit` was not called.
+    fn read_batch(&self, to: Peer, wait: Wait, visit: &mut dyn FnMut(&mut Node)) -> Result<(), ReadError> {
+        self.visit(to, wait, visit)
     }
 
     /// Starts a new, empty incarnation of a node. The node's previous data is discarded.
@@ -94,7 +95,7 @@ pub trait Runtime: Send + Sync {
     fn now_ms(&self) -> u64;
 
     /// Sets the time that each node receives with its next message.
-    fn tell_time(&self, now_ms: u64);
+    fn set_time(&self, now_ms: u64);
 
     /// When a use took place, in milliseconds since 1970, if the runtime keeps track of that.
     fn time_ms_of(&self, _used: UseTime) -> Option<u64> {
@@ -106,15 +107,15 @@ pub trait Runtime: Send + Sync {
 
     /// Whether a node's incarnation ended because its metadata exceeded its capacity, and the node has not been stopped
     /// or restarted since.
-    fn has_outgrown(&self, _node: NodeId) -> bool {
+    fn has_overflowed(&self, _node: NodeId) -> bool {
         false
     }
 
     /// Visits the lock of each node.
     fn locks(&self, _each: &mut dyn FnMut(&RawLock)) {}
 
-    /// How often a message waited for a busy node. Calls of `visit` are not counted: the threads of a scan wait for each
-    /// other, so monitoring would report its own contention.
+    /// How often a message waited for a busy node. Calls of `visit` are not counted: the threads of a scan wait for
+    /// each other, so monitoring would report its own contention.
     fn waits(&self, _node: NodeId) -> u64 {
         0
     }

@@ -12,9 +12,9 @@ use dcc_core::model::node_set::NodeSet;
 
 /// A seeded pseudorandom generator: SplitMix64 (Steele, Lea and Flood, 2014).
 #[derive(Clone, Debug)]
-pub struct Chance(u64);
+pub struct Rng(u64);
 
-impl Chance {
+impl Rng {
     /// A generator with this seed.
     pub const fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0xD134_2543_DE82_EF95) ^ 0x00AB_CDEF)
@@ -34,15 +34,15 @@ impl Chance {
         if limit == 0 { 0 } else { self.bits() % limit }
     }
 
-    /// True with probability `times / 1000`.
-    pub const fn permille(&mut self, times: u64) -> bool {
-        self.below(1000) < times
+    /// True with probability `rate / 1000`.
+    pub const fn permille(&mut self, rate: u64) -> bool {
+        self.below(1000) < rate
     }
 }
 
 /// The fault rates and latency of a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Weather {
+pub struct NetworkFaults {
     /// A message takes up to this many microseconds.
     pub delay_us_max: u64,
     /// How many messages in a thousand are lost.
@@ -56,9 +56,9 @@ pub struct Weather {
 /// The longest delay of a late message, 20 seconds: long after its sender timed out or its incarnation ended.
 pub const LATE_US_MAX: u64 = 20_000_000;
 
-impl Weather {
+impl NetworkFaults {
     /// Every message arrives, once, within 20 microseconds.
-    pub const FINE: Self = Self {
+    pub const NONE: Self = Self {
         delay_us_max: 20,
         lost_permille: 0,
         twice_permille: 0,
@@ -66,32 +66,41 @@ impl Weather {
     };
 }
 
+/// An event's position in the queue. The order of the fields is the order of delivery.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Scheduled {
+    time_us: u64,
+    sequence: u64,
+    /// The event's index in `events`.
+    index: usize,
+}
+
 /// Events of a simulation in the order of their virtual times, and the network between nodes.
-pub struct Simulated<E> {
+pub struct SimulatedNetwork<E> {
     now_us: u64,
-    sent: u64,
-    queue: BinaryHeap<Reverse<(u64, u64, usize)>>,
+    next_sequence: u64,
+    queue: BinaryHeap<Reverse<Scheduled>>,
     events: Vec<Option<E>>,
     free: Vec<usize>,
     /// The generator that decides which messages are dropped, duplicated or delayed.
-    pub chance: Chance,
+    pub rng: Rng,
     /// The current fault rates.
-    pub weather: Weather,
+    pub faults: NetworkFaults,
     /// For each sender, the nodes that its messages cannot reach.
     blocked: Vec<NodeSet>,
 }
 
-impl<E> Simulated<E> {
+impl<E> SimulatedNetwork<E> {
     /// A network with this seed and these fault rates.
-    pub fn new(seed: u64, weather: Weather) -> Self {
+    pub fn new(seed: u64, faults: NetworkFaults) -> Self {
         Self {
             now_us: 0,
-            sent: 0,
+            next_sequence: 0,
             queue: BinaryHeap::new(),
             events: Vec::new(),
             free: Vec::new(),
-            chance: Chance::new(seed),
-            weather,
+            rng: Rng::new(seed),
+            faults,
             blocked: vec![NodeSet::new(); usize::from(NODES_MAX)],
         }
     }
@@ -101,7 +110,7 @@ impl<E> Simulated<E> {
         self.now_us
     }
 
-    /// Drops all messages from one node to another, until [`Simulated::unblock`].
+    /// Drops all messages from one node to another, until [`SimulatedNetwork::unblock`].
     pub fn block(&mut self, from: NodeId, to: NodeId) {
         self.blocked[usize::from(from)].insert(to);
     }
@@ -112,14 +121,19 @@ impl<E> Simulated<E> {
     }
 
     /// Schedules an event after this many microseconds. Network faults do not affect it.
-    pub fn after(&mut self, us: u64, event: E) {
-        let place = self.free.pop().unwrap_or_else(|| {
+    pub fn after(&mut self, delay_us: u64, event: E) {
+        let index = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
             self.events.len() - 1
         });
-        self.events[place] = Some(event);
-        self.queue.push(Reverse((self.now_us + us, self.sent, place)));
-        self.sent += 1;
+
+        self.events[index] = Some(event);
+        self.queue.push(Reverse(Scheduled {
+            time_us: self.now_us + delay_us,
+            sequence: self.next_sequence,
+            index,
+        }));
+        self.next_sequence += 1;
     }
 
     /// Sends a message: it arrives once, twice or never. `event` makes one arrival.
@@ -128,37 +142,36 @@ impl<E> Simulated<E> {
         if from == to {
             return self.after(1, event());
         }
-        let weather = self.weather;
-        if self.blocked[usize::from(from)].contains(to) || self.chance.permille(weather.lost_permille) {
+
+        let faults = self.faults;
+        if self.blocked[usize::from(from)].contains(to) || self.rng.permille(faults.lost_permille) {
             return;
         }
-        let copies = if self.chance.permille(weather.twice_permille) {
-            2
-        } else {
-            1
-        };
+
+        let is_duplicated = self.rng.permille(faults.twice_permille);
+        let copies = if is_duplicated { 2 } else { 1 };
         for _ in 0..copies {
-            let late = if self.chance.permille(weather.late_permille) {
-                self.chance.below(LATE_US_MAX)
+            let late_us = if self.rng.permille(faults.late_permille) {
+                self.rng.below(LATE_US_MAX)
             } else {
                 0
             };
-            let delay = 1 + self.chance.below(weather.delay_us_max) + late;
-            self.after(delay, event());
+            let delay_us = 1 + self.rng.below(faults.delay_us_max) + late_us;
+            self.after(delay_us, event());
         }
     }
 
     /// Pops the next event and advances the time to it; `None` when the queue is empty.
     pub fn next_event(&mut self) -> Option<E> {
-        let Reverse((time, _, place)) = self.queue.pop()?;
-        self.now_us = time;
-        self.free.push(place);
-        self.events[place].take()
+        let Reverse(next) = self.queue.pop()?;
+        self.now_us = next.time_us;
+        self.free.push(next.index);
+        self.events[next.index].take()
     }
 
     /// When the next event happens.
     pub fn next_us(&self) -> Option<u64> {
-        self.queue.peek().map(|Reverse((time, ..))| *time)
+        self.queue.peek().map(|Reverse(next)| next.time_us)
     }
 }
 
@@ -168,17 +181,18 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_arrivals() {
-        let weather = Weather {
+        let faults = NetworkFaults {
             delay_us_max: 100,
             lost_permille: 200,
             twice_permille: 200,
             late_permille: 50,
         };
         let arrivals = |seed| {
-            let mut network = Simulated::new(seed, weather);
+            let mut network = SimulatedNetwork::new(seed, faults);
             (0..200_u32).for_each(|number| network.send(0, 1, || number));
             std::iter::from_fn(|| network.next_event().map(|number| (network.now_us(), number))).collect::<Vec<_>>()
         };
+
         assert_eq!(arrivals(7), arrivals(7));
         assert_ne!(arrivals(7), arrivals(8));
         assert!(arrivals(7).is_sorted_by_key(|(time, _)| *time));
@@ -186,7 +200,7 @@ mod tests {
 
     #[test]
     fn blocked_link_drops_messages_in_one_direction() {
-        let mut network = Simulated::new(1, Weather::FINE);
+        let mut network = SimulatedNetwork::new(1, NetworkFaults::NONE);
         network.block(0, 1);
         network.send(0, 1, || "there");
         network.send(1, 0, || "back");

@@ -14,13 +14,9 @@ use dcc_embedded::runtime::embedded::Embedded;
 type Nodes = Cluster<Embedded>;
 
 fn cluster(nodes: usize, replicas: usize, node_bytes: u64) -> Nodes {
-    Cluster::new(
-        Config::new(nodes, Some(replicas))
-            .expect("valid")
-            .node_bytes(node_bytes)
-            .expect("valid"),
-        Embedded::default(),
-    )
+    let config = Config::new(nodes, Some(replicas)).expect("valid");
+    let config = config.node_bytes(node_bytes).expect("valid");
+    Cluster::new(config, Embedded::default())
 }
 
 fn put(cluster: &Nodes, key: &str, value: &[u8], timestamp: u64) -> bool {
@@ -37,15 +33,8 @@ fn put(cluster: &Nodes, key: &str, value: &[u8], timestamp: u64) -> bool {
 fn known(cluster: &Nodes, key: &str) -> Vec<Option<u64>> {
     let key = Key::new(key.as_bytes()).expect("valid");
     let owners = cluster.owners(key).expect("open");
-    owners
-        .iter()
-        .map(|&owner| {
-            cluster
-                .read_at(owner, key, &mut |_, _| {})
-                .expect("live")
-                .map(Timestamp::get)
-        })
-        .collect()
+    let read = |&owner| cluster.read_at(owner, key, &mut |_, _| {}).expect("live");
+    owners.iter().map(|owner| read(owner).map(Timestamp::get)).collect()
 }
 
 fn evictions(cluster: &Nodes) -> u64 {
@@ -75,6 +64,7 @@ fn write_once_scan_through_full_nodes_loses_no_markers_and_keeps_few() {
         assert_eq!(stats.lost_partitions, 0, "{stats:?}");
         assert!(stats.marker_bytes <= stats.bytes_max / 100, "{stats:?}");
     }
+
     let gauges = cluster.gauges().expect("open");
     assert!(gauges.effective_copies() >= 0.99 * 3.0, "{gauges:?}");
 }
@@ -85,6 +75,7 @@ fn repair_keeps_recent_writes_and_an_idle_cluster_sends_no_items() {
     for number in 0..20_000 {
         put(&cluster, &format!("key {number}"), &[7; 100], number);
     }
+
     for change in 0..10 {
         cluster.fail_node(change % 5, change % 2 == 0).expect("failed");
         for number in 0..200 {
@@ -97,6 +88,7 @@ fn repair_keeps_recent_writes_and_an_idle_cluster_sends_no_items() {
         cluster.recover_node(change % 5).expect("recovered");
         assert!((0..200).all(has_all_copies), "a recovery left out a recent write");
     }
+
     assert!(cluster.sync().converged);
     for _ in 0..20 {
         let report = cluster.gossip();
@@ -105,15 +97,13 @@ fn repair_keeps_recent_writes_and_an_idle_cluster_sends_no_items() {
             "idle nodes send data: {report:?}"
         );
     }
+
     let before = evictions(&cluster);
     // Gossip also stays idle while writes with rising timestamps arrive and cause evictions.
     for number in 1..2_000 {
-        assert!(put(
-            &cluster,
-            &format!("key {}", number * 7 % 1000),
-            &[7; 100],
-            (1 << 41) + number
-        ));
+        let key = format!("key {}", number * 7 % 1000);
+        assert!(put(&cluster, &key, &[7; 100], (1 << 41) + number));
+
         if number % 10 == 0 {
             let report = cluster.gossip();
             assert!(
@@ -135,6 +125,7 @@ fn gossip_is_idle_within_ten_rounds_for_any_write_count_and_timestamp_order() {
         ("equal", |_, _| 7),
         ("few", |number, _| number * 7 % 5),
     ];
+
     for (order, timestamp) in orders {
         for (nodes, replicas, node_bytes, keys) in [
             (3, 3, 1 << 24, 1_000),
@@ -144,12 +135,8 @@ fn gossip_is_idle_within_ten_rounds_for_any_write_count_and_timestamp_order() {
         ] {
             let cluster = cluster(nodes, replicas, node_bytes);
             for number in 0..keys {
-                put(
-                    &cluster,
-                    &format!("key {}", number * 7 % (keys - keys / 3)),
-                    &[7; 20],
-                    timestamp(number, keys),
-                );
+                let key = format!("key {}", number * 7 % (keys - keys / 3));
+                put(&cluster, &key, &[7; 20], timestamp(number, keys));
             }
             for _ in 0..10 {
                 cluster.gossip();
@@ -185,6 +172,7 @@ fn quorum_one_writes_converge_when_other_owners_have_no_room_for_markers() {
             report.converged && report.items == 0 && report.bytes <= 64 * 6,
             "not converged: {report:?}"
         );
+
         for key in &keys {
             let known = known(&cluster, key);
             assert!(
@@ -193,6 +181,7 @@ fn quorum_one_writes_converge_when_other_owners_have_no_room_for_markers() {
             );
         }
     }
+
     assert!(
         cluster.nodes().iter().any(|(_, stats)| stats.markers_lost > 0),
         "no marker was lost"
@@ -207,9 +196,11 @@ fn gossip_is_idle_soon_after_a_node_of_a_large_cache_recovers() {
     fill(&cluster, 0..5_000, 2);
     cluster.recover_node(1).expect("recovered");
     assert!(cluster.sync().converged);
+
     for _ in 0..10 {
         cluster.gossip();
     }
+
     let report = cluster.gossip();
     assert!(
         report.items == 0 && report.bytes <= 64 * 4,
@@ -230,12 +221,8 @@ fn acknowledged_writes_reach_every_owner_when_membership_changes_during_writes()
                     let mut number = 0;
                     while !ended.load(Ordering::Relaxed) {
                         number += 1;
-                        assert!(put(
-                            cluster,
-                            &format!("key {thread} {}", number % 300),
-                            &[thread as u8; 50],
-                            number
-                        ));
+                        let key = format!("key {thread} {}", number % 300);
+                        assert!(put(cluster, &key, &[thread as u8; 50], number));
                     }
                     number
                 })
@@ -262,6 +249,7 @@ fn acknowledged_writes_reach_every_owner_when_membership_changes_during_writes()
             .map(|writer| writer.join().expect("no panic"))
             .collect();
         assert!(cluster.sync().converged);
+
         for (thread, last) in written.into_iter().enumerate() {
             for number in last.saturating_sub(299).max(1)..=last {
                 let key = format!("key {thread} {}", number % 300);
@@ -283,6 +271,7 @@ fn memory_stays_flat_over_a_thousand_crashes_and_recoveries() {
             .max()
             .expect("nodes")
     };
+
     let crash_and_recover = |crashes: usize| {
         for crash in 0..crashes {
             cluster.fail_node(crash % 3, true).expect("failed");
@@ -293,6 +282,7 @@ fn memory_stays_flat_over_a_thousand_crashes_and_recoveries() {
             cluster.gossip();
         }
         assert!(cluster.sync().converged);
+
         used()
     };
     let few = crash_and_recover(30);
@@ -359,15 +349,21 @@ fn hundred_nodes_replicate_a_write_and_sync_a_returning_node_within_21_rounds() 
         );
         cluster.write(write, Some(Quorum::One), None).expect("written");
         assert_ne!(known(&cluster, &key), [Some(2); 3], "one owner has it");
+
         let rounds = rounds_until(&cluster, || known(&cluster, &key) == [Some(2); 3]);
         assert!(rounds <= ROUNDS_MAX, "{rounds} rounds until every owner had {key}");
     }
+
     for (node, lose_memory) in [(7, true), (64, true), (99, false)] {
         cluster.fail_node(node, lose_memory).expect("failed");
         fill(&cluster, 0..100, 3 + node as u64);
         cluster.readmit_node(node).expect("recovered");
-        let unsynced = || cluster.nodes()[node].1.unsynced_partitions;
+        let unsynced = || {
+            let (_, stats) = cluster.nodes()[node];
+            stats.unsynced_partitions
+        };
         assert!(unsynced() > 20, "it has not pulled anything yet");
+
         let rounds = rounds_until(&cluster, || unsynced() == 0);
         assert!(rounds <= ROUNDS_MAX, "{rounds} rounds until node {node} was synced");
     }

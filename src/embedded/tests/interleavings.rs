@@ -20,12 +20,12 @@ use dcc_core::model::known::{Known, Read};
 use dcc_core::model::value::Value;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
-use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::cluster::{Cluster, Progress};
 use dcc_embedded::node::{Node, Visit};
 use dcc_embedded::protocol::version_vector::Incarnation;
 use dcc_embedded::protocol::{Peer, Reply, Request};
-use dcc_embedded::runtime::{Runtime, Unreached, Unread, Wait};
+use dcc_embedded::runtime::{ReadError, Runtime, SendError, Wait};
 use shuttle::scheduler::RandomScheduler;
 use shuttle::sync::{Mutex, MutexGuard, TryLockError};
 
@@ -40,52 +40,53 @@ const ROUNDS_MAX: u32 = 32;
 
 /// Nodes behind shuttle's locks.
 struct Interleaved {
-    places: [Mutex<Option<Node>>; NODES_MAX],
+    cells: [Mutex<Option<Node>>; NODES_MAX],
     incarnations: AtomicU64,
 }
 
 impl Interleaved {
     fn new() -> Self {
         Self {
-            places: std::array::from_fn(|_| Mutex::new(None)),
+            cells: std::array::from_fn(|_| Mutex::new(None)),
             incarnations: AtomicU64::new(0),
         }
     }
 
-    fn hold(&self, to: Peer, wait: Wait) -> Result<MutexGuard<'_, Option<Node>>, Unread> {
-        let place = &self.places[usize::from(to.node)];
-        let held = match wait {
-            Wait::Blocking => place.lock().expect("no thread panicked"),
-            Wait::Never => match place.try_lock() {
-                Ok(held) => held,
-                Err(TryLockError::WouldBlock) => return Err(Unread::Busy),
+    fn lock(&self, to: Peer, wait: Wait) -> Result<MutexGuard<'_, Option<Node>>, ReadError> {
+        let cell = &self.cells[usize::from(to.node)];
+        let guard = match wait {
+            Wait::Blocking => cell.lock().expect("no thread panicked"),
+            Wait::Never => match cell.try_lock() {
+                Ok(guard) => guard,
+                Err(TryLockError::WouldBlock) => return Err(ReadError::Busy),
                 Err(TryLockError::Poisoned(_)) => panic!("a thread panicked"),
             },
         };
-        let is_addressed = held.as_ref().is_some_and(|node| node.peer() == to);
-        if is_addressed { Ok(held) } else { Err(Unread::Down) }
+
+        let is_addressed = guard.as_ref().is_some_and(|node| node.peer() == to);
+        if is_addressed { Ok(guard) } else { Err(ReadError::Down) }
     }
 }
 
-fn node_of<'g>(held: &'g mut MutexGuard<'_, Option<Node>>) -> &'g mut Node {
-    held.as_mut().expect("the node is running")
+fn node_of<'g>(guard: &'g mut MutexGuard<'_, Option<Node>>) -> &'g mut Node {
+    guard.as_mut().expect("the node is running")
 }
 
 impl Runtime for Interleaved {
-    fn carry(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, Unreached> {
-        let mut held = self.hold(to, wait)?;
-        let node = node_of(&mut held);
-        let reply = node.answer(request).map_err(Unreached::Refused);
+    fn send(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, SendError> {
+        let mut guard = self.lock(to, wait)?;
+        let node = node_of(&mut guard);
+        let reply = node.handle(request).map_err(SendError::Refused);
         node.check();
         reply
     }
 
-    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, take: Visit<'_>) -> Result<Read, Unread> {
-        Ok(node_of(&mut self.hold(to, wait)?).get(key, promote, take))
+    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Result<Read, ReadError> {
+        Ok(node_of(&mut self.lock(to, wait)?).get(key, promote, visit))
     }
 
-    fn visit(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread> {
-        look(node_of(&mut self.hold(to, wait)?));
+    fn visit(&self, to: Peer, wait: Wait, visit: &mut dyn FnMut(&mut Node)) -> Result<(), ReadError> {
+        visit(node_of(&mut self.lock(to, wait)?));
         Ok(())
     }
 
@@ -94,20 +95,17 @@ impl Runtime for Interleaved {
         1
     }
 
-    fn tell_time(&self, _: u64) {}
+    fn set_time(&self, _: u64) {}
 
     fn start(&self, node: NodeId, bytes_max: u64, partitions: u16) -> Incarnation {
         let incarnation = Incarnation::new(self.incarnations.fetch_add(1, Ordering::Relaxed) + 1, node);
         let fresh = Node::new(Peer { node, incarnation }, bytes_max, partitions);
-        *self.places[usize::from(node)].lock().expect("no thread panicked") = Some(fresh);
+        *self.cells[usize::from(node)].lock().expect("no thread panicked") = Some(fresh);
         incarnation
     }
 
     fn stop(&self, node: NodeId) -> Option<Node> {
-        self.places[usize::from(node)]
-            .lock()
-            .expect("no thread panicked")
-            .take()
+        self.cells[usize::from(node)].lock().expect("no thread panicked").take()
     }
 }
 
@@ -133,15 +131,10 @@ fn write(cluster: &Nodes, key: &str, timestamp: u64, value: Option<&[u8]>) -> bo
 
 /// The timestamp that a read returns; 0 for a miss.
 fn get(cluster: &Nodes, key: &str) -> u64 {
-    match cluster.read(
-        Key::new(key.as_bytes()).expect("valid"),
-        true,
-        None,
-        Wait::Blocking,
-        &mut |_, _| {},
-    ) {
-        Answer::Hit(timestamp) => timestamp.get(),
-        Answer::Miss => 0,
+    let key = Key::new(key.as_bytes()).expect("valid");
+    match cluster.read(key, true, None, Wait::Blocking, &mut |_, _| {}) {
+        ReadResult::Hit(timestamp) => timestamp.get(),
+        ReadResult::Miss => 0,
         other => panic!("{other:?}"),
     }
 }
@@ -164,6 +157,7 @@ fn settle_and_check(cluster: &Nodes, expected: &[(&str, u64)]) {
     for (member, _) in cluster.nodes() {
         cluster.recover_node(member.peer.node.into()).expect("it is a member");
     }
+
     let rounds = (1..=ROUNDS_MAX).find(|_| cluster.gossip().converged);
     assert!(rounds.is_some(), "not converged after {ROUNDS_MAX} rounds");
     for &(key, timestamp) in expected {
@@ -172,18 +166,14 @@ fn settle_and_check(cluster: &Nodes, expected: &[(&str, u64)]) {
             timestamp,
             "{key} is not the newest acknowledged write"
         );
+
         let key = Key::new(key.as_bytes()).expect("valid");
         for owner in cluster.owners(key).expect("open") {
-            let mut known = Known::Nothing;
-            let view = cluster.view();
-            let looked = cluster
-                .runtime()
-                .read(view.peer(owner), key, false, Wait::Blocking, &mut |_, _| {});
-            looked.into_iter().for_each(|read| known = read.known);
-            let live = if let Known::Live(version) = known {
-                version.timestamp.get()
-            } else {
-                0
+            let peer = cluster.view().peer(owner);
+            let read = cluster.runtime().read(peer, key, false, Wait::Blocking, &mut |_, _| {});
+            let live = match read.map(|read| read.known) {
+                Ok(Known::Live(version)) => version.timestamp.get(),
+                _ => 0,
             };
             assert_eq!(
                 live, timestamp,
@@ -191,6 +181,7 @@ fn settle_and_check(cluster: &Nodes, expected: &[(&str, u64)]) {
             );
         }
     }
+
     for (member, stats) in cluster.nodes() {
         assert!(
             stats.bytes_used <= stats.bytes_max,
@@ -206,6 +197,7 @@ fn interleave(seed: u64, orders: usize, threads: &[fn(&Nodes)], then: fn(&Nodes)
     config.stack_size = STACK_BYTES;
     let threads = threads.to_vec();
     let scheduler = RandomScheduler::new_from_seed(seed, orders);
+
     shuttle::Runner::new(scheduler, config).run(move || {
         let config = Config::new(3, Some(2)).and_then(|config| config.node_bytes(16 * 1024));
         let cluster = Arc::new(Cluster::new(config.expect("valid"), Interleaved::new()));
@@ -216,9 +208,9 @@ fn interleave(seed: u64, orders: usize, threads: &[fn(&Nodes)], then: fn(&Nodes)
             shuttle::thread::spawn(move || thread(&cluster))
         };
         let running: Vec<_> = threads.iter().map(run).collect();
-        running
-            .into_iter()
-            .for_each(|thread| thread.join().expect("no thread panicked"));
+        for thread in running {
+            thread.join().expect("no thread panicked");
+        }
         then(&cluster);
     });
 }
@@ -280,16 +272,19 @@ fn newer_remove_wins_in_every_interleaving() {
         remove(cluster, "a", 7);
         assert_eq!(get(cluster, "a"), 0, "a removed value was read");
     };
+
     let puts = |cluster: &Nodes| {
         put(cluster, "a", 6, 100);
         put(cluster, "b", 2, 100);
         put(cluster, "a", 5, 100);
     };
+
     let changes = |cluster: &Nodes| {
         cluster.fail_node(0, true).expect("a member");
         cluster.gossip();
         cluster.recover_node(0).expect("a member");
     };
+
     interleave(4, 500, &[removes, puts, changes], |cluster| {
         settle_and_check(cluster, &[("a", 0), ("b", 2)])
     });
@@ -312,6 +307,7 @@ fn eviction_during_writes_and_gossip_respects_capacity_and_revives_no_older_valu
         cluster.gossip();
         cluster.gossip();
     };
+
     interleave(5, 300, &[even, odd, changes], |cluster| {
         settle_and_check(cluster, &[]);
         for number in 0..8 {
@@ -342,15 +338,18 @@ fn non_blocking_write_resumes_where_it_stopped() {
         };
         assert!(done.is_ok_and(|outcome| outcome.newest));
     };
+
     let writes = |cluster: &Nodes| {
         for timestamp in 1..5 {
             put(cluster, "a", timestamp, 100);
         }
     };
+
     let changes = |cluster: &Nodes| {
         cluster.fail_node(1, true).expect("a member");
         cluster.recover_node(1).expect("a member");
     };
+
     interleave(6, 500, &[busy, writes, changes], |cluster| {
         settle_and_check(cluster, &[("old", 1), ("a", 6)])
     });

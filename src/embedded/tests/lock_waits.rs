@@ -19,6 +19,7 @@ fn waits_of(call: fn(&Cluster<Embedded>), hold_max: Duration) -> u64 {
     let cluster = Cluster::new(config, Embedded::default());
     let runtime = cluster.runtime();
     let peer = cluster.view().peer(0);
+
     thread::scope(|scope| {
         let held = runtime.visit(peer, Wait::Blocking, &mut |_| {
             scope.spawn(|| call(&cluster));

@@ -10,7 +10,7 @@ use dcc_core::values::lent::BorrowedValue;
 use dcc_embedded::node::{Node, entry_bytes, entry_bytes_max};
 use dcc_embedded::protocol::recency::UseTime;
 use dcc_embedded::protocol::version_vector::Incarnation;
-use dcc_embedded::protocol::{Peer, Reply, Request, Written};
+use dcc_embedded::protocol::{Peer, Reply, Request, WriteReply};
 use proptest::prelude::*;
 
 const PARTITIONS: u16 = 4;
@@ -24,8 +24,9 @@ fn node(bytes_max: u64) -> Node {
         bytes_max,
         PARTITIONS,
     );
+
     for partition in 0..PARTITIONS {
-        node.answer(&Request::Hold {
+        node.handle(&Request::Hold {
             partition,
             peers: &[],
             maybe_stale: false,
@@ -41,13 +42,13 @@ fn at(timestamp: u64) -> Timestamp {
     Timestamp::new(timestamp).expect("valid")
 }
 
-fn put(node: &mut Node, key: &[u8], value: &[u8], timestamp: u64) -> Result<Written, Error> {
+fn put(node: &mut Node, key: &[u8], value: &[u8], timestamp: u64) -> Result<WriteReply, Error> {
     let write = Write::put(
         Key::new(key).expect("valid"),
         at(timestamp),
         Value::new(value).expect("valid"),
     );
-    match node.answer(&Request::Write { write, force: false })? {
+    match node.handle(&Request::Write { write, force: false })? {
         Reply::Written(written) => Ok(written),
         other => panic!("{other:?}"),
     }
@@ -61,38 +62,56 @@ fn get(node: &mut Node, key: &[u8], promote: bool) -> Option<(Vec<u8>, u64)> {
             BorrowedValue::Shared(share) => share.value().whole().into_owned(),
         }
     });
+
     match read.known {
         Known::Live(version) => Some((bytes, version.timestamp.get())),
         _ => None,
     }
 }
 
-/// The model: keys with their values, timestamps and last-use times, the most recently used last.
+struct ModelEntry {
+    key: Vec<u8>,
+    value: Vec<u8>,
+    timestamp: u64,
+    /// The use clock just before the entry's last use.
+    clock_before: u64,
+}
+
+/// The model: a list of entries, the most recently used last.
 #[derive(Default)]
 struct Model {
-    entries: Vec<(Vec<u8>, Vec<u8>, u64, u64)>,
+    entries: Vec<ModelEntry>,
     now: u64,
 }
 
 impl Model {
-    fn use_(&mut self, key: &[u8]) -> Option<&(Vec<u8>, Vec<u8>, u64, u64)> {
-        let place = self.entries.iter().position(|(known, ..)| known == key)?;
-        let (key, value, timestamp, _) = self.entries.remove(place);
-        self.entries.push((key, value, timestamp, self.now));
-        self.entries.last()
+    fn peek(&self, key: &[u8]) -> Option<(Vec<u8>, u64)> {
+        let entry = self.entries.iter().find(|entry| entry.key == key)?;
+        Some((entry.value.clone(), entry.timestamp))
+    }
+
+    fn get(&mut self, key: &[u8]) -> Option<(Vec<u8>, u64)> {
+        let (value, timestamp) = self.peek(key)?;
+        self.put(key, &value, timestamp);
+        Some((value, timestamp))
     }
 
     fn put(&mut self, key: &[u8], value: &[u8], timestamp: u64) {
-        self.entries.retain(|(known, ..)| known != key);
-        self.entries.push((key.to_vec(), value.to_vec(), timestamp, self.now));
+        self.remove(key);
+        self.entries.push(ModelEntry {
+            key: key.to_vec(),
+            value: value.to_vec(),
+            timestamp,
+            clock_before: self.now,
+        });
     }
 
     fn remove(&mut self, key: &[u8]) {
-        self.entries.retain(|(known, ..)| known != key);
+        self.entries.retain(|entry| entry.key != key);
     }
 
     /// Evicts from the LRU end down to `len` entries, and returns the evicted ones in eviction order.
-    fn evict_down_to(&mut self, len: usize) -> Vec<(Vec<u8>, Vec<u8>, u64, u64)> {
+    fn evict_down_to(&mut self, len: usize) -> Vec<ModelEntry> {
         let evicted = self.entries.len() - len;
         self.entries.drain(..evicted).collect()
     }
@@ -131,32 +150,30 @@ proptest! {
     #[test]
     fn contents_and_lru_order_match_a_list_model(steps in steps(), kib in 16..64u64) {
         let bytes_max = kib * 1024;
-let mut node = node(bytes_max);
-let mut model = Model { entries: Vec::new(), now: 0 };
+        let mut node = node(bytes_max);
+        let mut model = Model::default();
+
         for (number, step) in steps.into_iter().enumerate() {
             let timestamp = number as u64 + 1;
             let before = node.stats();
             match step {
                 Step::Put(key, size) => {
-                    let (key, value) = (name(key), vec![key; size]);
+                    let value = vec![key; size];
+                    let key = name(key);
                     match put(&mut node, &key, &value, timestamp) {
                         Ok(_) => model.put(&key, &value, timestamp),
-                        Err(Error::ValueTooLarge { .. }) => prop_assert_eq!(node.stats(), before, "a rejected put changes nothing"),
+                        Err(Error::ValueTooLarge { .. }) => {
+                            prop_assert_eq!(node.stats(), before, "a rejected put changes nothing");
+                        }
                         Err(other) => panic!("{other}"),
                     }
                 }
-                Step::Get(key) => {
-                    let expected = model.use_(&name(key)).map(|(_, value, timestamp, _)| (value.clone(), *timestamp));
-                    prop_assert_eq!(get(&mut node, &name(key), true), expected);
-                }
-                Step::Peek(key) => {
-                    let known = model.entries.iter().find(|(known, ..)| *known == name(key));
-                    prop_assert_eq!(get(&mut node, &name(key), false), known.map(|(_, value, at, _)| (value.clone(), *at)));
-                }
+                Step::Get(key) => prop_assert_eq!(get(&mut node, &name(key), true), model.get(&name(key))),
+                Step::Peek(key) => prop_assert_eq!(get(&mut node, &name(key), false), model.peek(&name(key))),
                 Step::Remove(key) => {
                     let name = name(key);
                     let write = Write::remove(Key::new(&name).expect("valid"), at(timestamp));
-                    node.answer(&Request::Write { write, force: false }).expect("removed");
+                    node.handle(&Request::Write { write, force: false }).expect("removed");
                     model.remove(&name);
                 }
                 Step::UsesElsewhere(uses) => {
@@ -165,22 +182,24 @@ let mut model = Model { entries: Vec::new(), now: 0 };
                 }
             }
             node.check();
-let keys = node.keys_by_use();
-let stats = node.stats();
-            let gone = model.evict_down_to(keys.len());
-            prop_assert_eq!(stats.evictions - before.evictions, gone.len() as u64);
-            if let Some((key, value, ..)) = gone.last() {
+            let keys = node.keys_by_use();
+            let stats = node.stats();
+            let evicted = model.evict_down_to(keys.len());
+            prop_assert_eq!(stats.evictions - before.evictions, evicted.len() as u64);
+
+            if let Some(ModelEntry { key, value, .. }) = evicted.last() {
                 // Keeping the last evicted entry would have left less room than the tables and a page may need.
                 let last = entry_bytes(key.len(), value.len());
                 prop_assert!(stats.bytes_used + last + 8192 > bytes_max, "it evicted without need: {:?}", stats);
             }
-            let newest_first: Vec<_> = model.entries.iter().rev().map(|(key, ..)| key.clone()).collect();
+            let newest_first: Vec<_> = model.entries.iter().rev().map(|entry| entry.key.clone()).collect();
             prop_assert_eq!(keys, newest_first);
+
             model.now = node.use_clock().0;
 
             // A last use is exact until 500 million others have followed it.
             let exact_from = model.now.saturating_sub(500_000_000);
-            for (key, .., clock_before) in &model.entries {
+            for ModelEntry { key, clock_before, .. } in &model.entries {
                 let last_use = node.describe(Key::new(key).expect("valid")).last_use.expect("it is live");
                 prop_assert_eq!(last_use.0.max(exact_from), (clock_before + 1).max(exact_from));
             }
@@ -208,9 +227,11 @@ fn overhead_is_at_most_80_bytes_for_a_16_byte_key_and_100_byte_value() {
     let mut node = node(1 << 20);
     // The pickle of a 100-byte `bytes` object: 115 bytes, of which the 11-byte envelope is not stored.
     let pickle = [&b"\x80\x05\x95\x68\0\0\0\0\0\0\0C\x64"[..], &[7; 100], b"\x94."].concat();
+
     for number in 0..20_000 {
         put(&mut node, format!("{number:016}").as_bytes(), &pickle, 1).expect("room");
     }
+
     node.check();
     let stats = node.stats();
     assert!(stats.entries >= 5500, "{stats:?}");
@@ -227,6 +248,7 @@ fn value_that_can_never_fit_evicts_nothing() {
     for number in 0..100 {
         put(&mut node, format!("{number}").as_bytes(), b"value", 1).expect("room");
     }
+
     let before = node.stats();
     let bytes_max = entry_bytes_max(64 * 1024) as usize;
     assert!(matches!(
@@ -234,6 +256,7 @@ fn value_that_can_never_fit_evicts_nothing() {
         Err(Error::ValueTooLarge { .. })
     ));
     assert_eq!(node.stats(), before);
+
     put(&mut node, b"large", &vec![0; bytes_max - 200], 1).expect("room, when all else is evicted");
     node.check();
 }

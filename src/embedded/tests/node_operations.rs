@@ -26,17 +26,17 @@ use dcc_core::model::write::Write;
 use dcc_core::values::lent::BorrowedValue;
 use dcc_embedded::cluster::anti_entropy::AntiEntropy;
 use dcc_embedded::node::Node;
-use dcc_embedded::protocol::anti_entropy::{Delta, Listing, Older};
-use dcc_embedded::protocol::item::{Held, Item, Items};
+use dcc_embedded::protocol::anti_entropy::{Delta, Listing, OutdatedKeys};
+use dcc_embedded::protocol::item::{Content, Item, Items};
 use dcc_embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
-use dcc_embedded::protocol::{Peer, Reply, Request, Written};
-use dcc_embedded::runtime::Unreached;
+use dcc_embedded::protocol::{Peer, Reply, Request, WriteReply};
+use dcc_embedded::runtime::SendError;
 
 /// The partition count of a cache with three nodes of 16 to 64 KiB.
 const PARTITIONS_MAX: u16 = 12;
 
 /// The limit on saved messages, and on writes and exchanges in flight. Beyond it, the oldest are dropped.
-const KEPT_MAX: usize = 24;
+const QUEUE_LEN_MAX: usize = 24;
 
 /// The first id of the silent nodes, which are members but send no messages.
 const SILENT_FROM: NodeId = 3;
@@ -89,7 +89,7 @@ enum Saved {
     Pull {
         from: Peer,
         partition: PartitionId,
-        ticket: u64,
+        pull_id: u64,
         vector: VersionVector,
         epoch: u64,
         after: Option<u64>,
@@ -102,7 +102,7 @@ enum Saved {
     InSync {
         with: Peer,
         partitions: Vec<PartitionId>,
-        prints: Vec<u64>,
+        fingerprints: Vec<u64>,
         epoch: u64,
     },
     Audit {
@@ -110,7 +110,7 @@ enum Saved {
     },
     Redot {
         partition: PartitionId,
-        older: Older,
+        older: OutdatedKeys,
     },
     Audited {
         with: NodeId,
@@ -132,7 +132,7 @@ impl Saved {
             Request::Pull {
                 from,
                 partition,
-                ticket,
+                pull_id,
                 vector,
                 epoch,
                 after,
@@ -140,7 +140,7 @@ impl Saved {
             } => Self::Pull {
                 from: *from,
                 partition: *partition,
-                ticket: *ticket,
+                pull_id: *pull_id,
                 vector: VersionVector::clone(vector),
                 epoch: *epoch,
                 after: *after,
@@ -153,12 +153,12 @@ impl Saved {
             Request::InSync {
                 with,
                 partitions,
-                prints,
+                fingerprints,
                 epoch,
             } => Self::InSync {
                 with: *with,
                 partitions: partitions.to_vec(),
-                prints: prints.clone(),
+                fingerprints: fingerprints.clone(),
                 epoch: *epoch,
             },
             Request::Audit { listing } => Self::Audit {
@@ -166,7 +166,7 @@ impl Saved {
             },
             Request::Redot { partition, older } => Self::Redot {
                 partition: *partition,
-                older: Older::clone(older),
+                older: OutdatedKeys::clone(older),
             },
             Request::Audited { with, done } => Self::Audited {
                 with: *with,
@@ -182,7 +182,7 @@ impl Saved {
             Self::Pull {
                 from,
                 partition,
-                ticket,
+                pull_id,
                 vector,
                 epoch,
                 after,
@@ -190,7 +190,7 @@ impl Saved {
             } => Request::Pull {
                 from: *from,
                 partition: *partition,
-                ticket: *ticket,
+                pull_id: *pull_id,
                 vector: Borrowed(vector),
                 epoch: *epoch,
                 after: *after,
@@ -203,12 +203,12 @@ impl Saved {
             Self::InSync {
                 with,
                 partitions,
-                prints,
+                fingerprints,
                 epoch,
             } => Request::InSync {
                 with: *with,
                 partitions: Borrowed(partitions),
-                prints: prints.clone(),
+                fingerprints: fingerprints.clone(),
                 epoch: *epoch,
             },
             Self::Audit { listing } => Request::Audit {
@@ -232,24 +232,27 @@ impl Saved {
 }
 
 /// A node's version vectors and versions before a message.
-struct Before {
-    clocks: Vec<(PartitionId, VersionVector)>,
+struct NodeSnapshot {
+    vectors: Vec<(PartitionId, VersionVector)>,
     versions: HashMap<(PartitionId, KeyPrint), Version>,
 }
 
-impl Before {
+impl NodeSnapshot {
     fn of(node: &Node) -> Self {
-        let clocks: Vec<_> = node
+        let vectors: Vec<_> = node
             .partitions()
             .filter_map(|id| Some((id, node.vector(id)?.0.clone())))
             .collect();
         let mut versions = HashMap::new();
-        for &(id, _) in &clocks {
-            node.each(id, |key, known, _| {
-                known.rank().0.map(|version| versions.insert((id, key), version));
+
+        for &(id, _) in &vectors {
+            node.for_each_fingerprint(id, |key, known, _| {
+                if let Some(version) = known.version() {
+                    versions.insert((id, key), version);
+                }
             });
         }
-        Self { clocks, versions }
+        Self { vectors, versions }
     }
 }
 
@@ -269,7 +272,7 @@ struct Scenario<'a> {
     exchanges: VecDeque<AntiEntropy>,
     messages: VecDeque<(Peer, Saved)>,
     /// The write that each dot identifies.
-    names: HashMap<(PartitionId, Dot), (KeyPrint, Version)>,
+    writes_by_dot: HashMap<(PartitionId, Dot), (KeyPrint, Version)>,
 }
 
 impl<'a> Scenario<'a> {
@@ -281,6 +284,7 @@ impl<'a> Scenario<'a> {
             node,
             incarnation: Incarnation::new(u64::from(node) + 1, node),
         };
+
         let mut scenario = Self {
             bytes,
             nodes: (0..count)
@@ -294,8 +298,9 @@ impl<'a> Scenario<'a> {
             accepted: VecDeque::new(),
             exchanges: VecDeque::new(),
             messages: VecDeque::new(),
-            names: HashMap::new(),
+            writes_by_dot: HashMap::new(),
         };
+
         for node in 0..usize::from(count) {
             scenario.hold_all(node, false);
         }
@@ -306,32 +311,32 @@ impl<'a> Scenario<'a> {
         match operation % 20 {
             0..=5 => self.write(),
             6..=8 => self.update(),
-            9 => self.settle(),
+            9 => self.send_commit_notice(),
             10 => self.begin_exchange(),
-            11..=13 => self.go_on_with_exchange(),
+            11..=13 => self.continue_exchange(),
             14 => self.read(),
-            15 | 16 => self.deliver_again(),
+            15 | 16 => self.redeliver(),
             17 => self.hold(),
-            18 => self.meet(),
+            18 => self.announce_membership(),
             _ => match self.bytes.below(4) {
                 0 => self.release(),
                 1 => self.restart(),
                 2 => self.pass_time(),
-                _ => self.share_use(),
+                _ => self.send_touches(),
             },
         }
     }
 
-    fn a_node(&mut self) -> usize {
+    fn draw_node(&mut self) -> usize {
         self.bytes.below(self.nodes.len())
     }
 
-    fn a_partition(&mut self) -> PartitionId {
+    fn draw_partition(&mut self) -> PartitionId {
         self.bytes.below(usize::from(self.partitions)) as PartitionId
     }
 
     /// One of 48 keys; every fourth is long.
-    fn a_key(&mut self) -> Vec<u8> {
+    fn draw_key(&mut self) -> Vec<u8> {
         let number = self.bytes.below(48);
         format!("key {number}")
             .repeat(if number % 4 == 3 { 40 } else { 1 })
@@ -339,13 +344,14 @@ impl<'a> Scenario<'a> {
     }
 
     /// From 0 bytes to 32 KB; some have a pickle header.
-    fn a_value(&mut self) -> Vec<u8> {
+    fn draw_value(&mut self) -> Vec<u8> {
         let size = self.bytes.byte();
         let bytes = match usize::from(size) {
             small @ 0..180 => small,
             medium @ 180..240 => (medium - 179) * 60,
             large => (large - 239) * 2000,
         };
+
         let body = vec![size; bytes];
         if size % 8 == 7 {
             return [&b"\x80\x05\x95"[..], &(bytes as u64).to_le_bytes(), &body].concat();
@@ -354,7 +360,7 @@ impl<'a> Scenario<'a> {
     }
 
     /// Drawn from a small range, so that ties are common; rarely the maximum.
-    fn a_timestamp(&mut self) -> Timestamp {
+    fn draw_timestamp(&mut self) -> Timestamp {
         match self.bytes.byte() {
             u8::MAX => Timestamp::MAX,
             small => Timestamp::new(u64::from(small)).expect("valid"),
@@ -362,53 +368,51 @@ impl<'a> Scenario<'a> {
     }
 
     /// Every second value has a TTL of up to 256 ms. Some of those shorten a longer TTL.
-    fn a_lifetime(&mut self, how: u8) -> Lifetime {
-        let ends = |ms: u8| Lifetime::new(self.now_ms, Some(Duration::from_millis(u64::from(ms) + 1)));
-        match how >> 4 {
+    fn draw_lifetime(&mut self, choice: u8) -> Lifetime {
+        let expiring_in = |ms: u8| Lifetime::new(self.now_ms, Some(Duration::from_millis(u64::from(ms) + 1)));
+        match choice >> 4 {
             0..8 => Lifetime::NONE,
-            8..15 => ends(how),
-            _ => ends(0).after(ends(255)).expect("shortened once"),
+            8..15 => expiring_in(choice),
+            _ => expiring_in(0).after(expiring_in(255)).expect("shortened once"),
         }
     }
 
     /// Advances one node's time, and lets it reclaim expired entries.
     fn pass_time(&mut self) {
         self.now_ms += u64::from(self.bytes.byte());
-        let at = self.a_node();
-        self.nodes[at].tell_time(self.now_ms);
-        self.ask(self.nodes[at].peer(), &Request::Reclaim);
-        let node = &self.nodes[at];
+        let index = self.draw_node();
+        self.nodes[index].set_time(self.now_ms);
+        self.send(self.nodes[index].peer(), &Request::Reclaim);
+        let node = &self.nodes[index];
+
         for id in node.partitions() {
-            node.each(id, |_, known, _| {
+            node.for_each_fingerprint(id, |_, known, _| {
                 assert_eq!(known.at(self.now_ms), known, "an expired entry was not reclaimed");
             });
         }
     }
 
     fn write(&mut self) {
-        let at = self.a_node();
-        let key = self.a_key();
-        let timestamp = self.a_timestamp();
-        let how = self.bytes.byte();
-        let value = (!how.is_multiple_of(8)).then(|| self.a_value());
+        let index = self.draw_node();
+        let key = self.draw_key();
+        let timestamp = self.draw_timestamp();
+        let choice = self.bytes.byte();
+        let value = (!choice.is_multiple_of(8)).then(|| self.draw_value());
         let name = Key::new(&key).expect("valid");
         let write = match &value {
             Some(value) => {
                 let value = Value::new(value).expect("valid");
-                Write::put_expiring(name, timestamp, value, self.a_lifetime(how))
+                Write::put_expiring(name, timestamp, value, self.draw_lifetime(choice))
             }
             None => Write::remove(name, timestamp),
         };
-        let to = self.nodes[at].peer();
-        let before = self.nodes[at].stats();
-        match self.ask(
-            to,
-            &Request::Write {
-                write,
-                force: how & 8 != 0,
-            },
-        ) {
-            Some(Ok(Reply::Written(Written::Accepted {
+
+        let to = self.nodes[index].peer();
+        let before = self.nodes[index].stats();
+        let force = choice & 8 != 0;
+
+        match self.send(to, &Request::Write { write, force }) {
+            Some(Ok(Reply::Written(WriteReply::Accepted {
                 dot,
                 stable_upto,
                 epoch,
@@ -418,10 +422,12 @@ impl<'a> Scenario<'a> {
                     dot.incarnation, to.incarnation,
                     "a coordinator gave a dot of another incarnation"
                 );
-                let named = (KeyPrint::of(name.bytes()), write.version);
-                let same = self.names.insert((name.hash().partition(self.partitions), dot), named);
+                let identity = (KeyPrint::of(name.bytes()), write.version);
+                let same = self
+                    .writes_by_dot
+                    .insert((name.hash().partition(self.partitions), dot), identity);
                 // The check after the message has already recorded this dot, and catches any earlier use.
-                assert!(same.is_none_or(|same| same == named), "a dot was issued twice");
+                assert!(same.is_none_or(|same| same == identity), "a dot was issued twice");
                 let mut seen_by = NodeSet::new();
                 seen_by.insert(to.node);
                 let version = write.version;
@@ -435,9 +441,9 @@ impl<'a> Scenario<'a> {
                     epoch,
                     seen_by,
                 };
-                keep(&mut self.accepted, accepted);
+                push_bounded(&mut self.accepted, accepted);
             }
-            Some(Ok(Reply::Written(Written::Contested(by)))) => {
+            Some(Ok(Reply::Written(WriteReply::Contested(by)))) => {
                 assert!(
                     write.version < by && write.version.may_supersede(by),
                     "contested by a version that cannot win"
@@ -445,7 +451,7 @@ impl<'a> Scenario<'a> {
             }
             Some(Ok(Reply::Written(_))) => {}
             Some(Err(Error::ValueTooLarge { .. })) => {
-                assert_eq!(self.nodes[at].stats(), before, "a rejected write changed something");
+                assert_eq!(self.nodes[index].stats(), before, "a rejected write changed something");
             }
             other => panic!("to a write: {other:?}"),
         }
@@ -454,11 +460,12 @@ impl<'a> Scenario<'a> {
     /// Delivers a write to one owner, possibly as a duplicate.
     fn update(&mut self) {
         let number = self.bytes.below(self.accepted.len());
-        let at = self.a_node();
+        let index = self.draw_node();
         let Some(accepted) = self.accepted.remove(number) else {
             return;
         };
-        let to = self.nodes[at].peer();
+
+        let to = self.nodes[index].peer();
         if to.node != accepted.coordinator.node {
             let Accepted {
                 coordinator: from,
@@ -469,17 +476,17 @@ impl<'a> Scenario<'a> {
                 ..
             } = accepted;
             let key = Key::new(&accepted.key).expect("valid");
-            let held = match &accepted.value {
-                Some(value) => Held::Live(Value::new(value).expect("valid")),
-                None => Held::Removed,
+            let content = match &accepted.value {
+                Some(value) => Content::Live(Value::new(value).expect("valid")),
+                None => Content::Removed,
             };
             let item = Item {
                 key,
                 version,
                 dot,
-                held,
+                content,
             };
-            let reply = self.ask(
+            let reply = self.send(
                 to,
                 &Request::Update {
                     from,
@@ -500,8 +507,8 @@ impl<'a> Scenario<'a> {
                             items.iter().all(|item| item.version > version),
                             "a newer item is not newer"
                         );
-                        let other = self.a_node();
-                        keep(
+                        let other = self.draw_node();
+                        push_bounded(
                             &mut self.messages,
                             (self.nodes[other].peer(), Saved::Repair { items: *items }),
                         );
@@ -510,13 +517,13 @@ impl<'a> Scenario<'a> {
                 Some(Ok(Reply::Unknown)) => {}
                 other => panic!("to an update: {other:?}"),
             }
-            return keep(&mut self.accepted, accepted);
+            return push_bounded(&mut self.accepted, accepted);
         }
-        keep(&mut self.accepted, accepted);
+        push_bounded(&mut self.accepted, accepted);
     }
 
     /// Sends a coordinator the commit notice for one of its writes.
-    fn settle(&mut self) {
+    fn send_commit_notice(&mut self) {
         let number = self.bytes.below(self.accepted.len());
         let Some(&Accepted {
             coordinator,
@@ -528,8 +535,9 @@ impl<'a> Scenario<'a> {
         else {
             return;
         };
+
         let partition = Key::new(key).expect("valid").hash().partition(self.partitions);
-        self.ask(
+        self.send(
             coordinator,
             &Request::CommitNotice {
                 partition,
@@ -540,78 +548,83 @@ impl<'a> Scenario<'a> {
     }
 
     fn begin_exchange(&mut self) {
-        let asker = self.a_node();
-        let answerer = self.a_node();
-        if asker == answerer {
+        let requester = self.draw_node();
+        let responder = self.draw_node();
+        if requester == responder {
             return;
         }
-        let asker = self.nodes[asker].peer();
-        let answerer = self.nodes[answerer].peer();
+
+        let requester = self.nodes[requester].peer();
+        let responder = self.nodes[responder].peer();
         let shared: Vec<PartitionId> = (0..self.partitions).collect();
-        let exchange = AntiEntropy::new(asker, answerer, &shared);
+        let exchange = AntiEntropy::new(requester, responder, &shared);
         let audits = self.bytes.byte() % 2 == 1;
-        keep(
+
+        push_bounded(
             &mut self.exchanges,
             if audits { exchange.with_audit() } else { exchange },
         );
     }
 
     /// Delivers some messages of an exchange. Each arrives once or twice, or is lost, which aborts the exchange.
-    fn go_on_with_exchange(&mut self) {
+    fn continue_exchange(&mut self) {
         let number = self.bytes.below(self.exchanges.len());
         let Some(mut exchange) = self.exchanges.remove(number) else {
             return;
         };
+
         for _ in 0..=self.bytes.below(32) {
             let Some((to, request)) = exchange.next() else { return };
             if let Some(saved) = Saved::copy_of(&request) {
-                keep(&mut self.messages, (to, saved));
+                push_bounded(&mut self.messages, (to, saved));
             }
-            let fate = self.bytes.byte();
-            let mut reply = self.ask(to, &request);
-            if fate > 240 {
-                reply = self.ask(to, &request);
+            let fault = self.bytes.byte();
+            let mut reply = self.send(to, &request);
+            if fault > 240 {
+                reply = self.send(to, &request);
             }
             let reply = match reply {
-                Some(reply) if !(230..=240).contains(&fate) => reply.map_err(Unreached::Refused),
-                Some(_) => Err(Unreached::Timeout),
-                None => Err(Unreached::Down),
+                Some(reply) if !(230..=240).contains(&fault) => reply.map_err(SendError::Refused),
+                Some(_) => Err(SendError::Timeout),
+                None => Err(SendError::Down),
             };
             exchange.reply(reply);
         }
-        keep(&mut self.exchanges, exchange);
+        push_bounded(&mut self.exchanges, exchange);
     }
 
     /// Redelivers a saved message, to its target or to another node, with its own ticket or a wrong one.
-    fn deliver_again(&mut self) {
+    fn redeliver(&mut self) {
         let number = self.bytes.below(self.messages.len());
-        let how = self.bytes.byte();
-        let at = self.a_node();
+        let choice = self.bytes.byte();
+        let index = self.draw_node();
         let Some((mut to, mut saved)) = self.messages.get(number).cloned() else {
             return;
         };
+
         let is_wrong = match &mut saved {
-            Saved::Apply { delta, .. } if how < 64 => {
-                delta.ticket += 1 << 32;
+            Saved::Apply { delta, .. } if choice < 64 => {
+                delta.pull_id += 1 << 32;
                 true
             }
-            Saved::Apply { .. } if how < 96 && self.nodes[at].peer() != to => {
-                to = self.nodes[at].peer();
+            Saved::Apply { .. } if choice < 96 && self.nodes[index].peer() != to => {
+                to = self.nodes[index].peer();
                 true
             }
             Saved::Repair { .. } => {
-                to = self.nodes[at].peer();
+                to = self.nodes[index].peer();
                 false
             }
             _ => false,
         };
-        match self.ask(to, &saved.request()) {
+
+        match self.send(to, &saved.request()) {
             Some(Ok(Reply::Applied(is_applied))) => {
                 assert!(!(is_applied && is_wrong), "the reply to another pull was applied");
             }
             Some(Ok(Reply::Delta(delta))) => {
                 if let Saved::Pull { from, partition, .. } = saved {
-                    keep(&mut self.messages, (from, Saved::Apply { partition, delta }));
+                    push_bounded(&mut self.messages, (from, Saved::Apply { partition, delta }));
                 }
             }
             Some(Ok(_)) | None => {}
@@ -620,51 +633,53 @@ impl<'a> Scenario<'a> {
     }
 
     fn read(&mut self) {
-        let at = self.a_node();
-        let key = self.a_key();
+        let index = self.draw_node();
+        let key = self.draw_key();
         let promote = self.bytes.byte() % 2 == 1;
         let key = Key::new(&key).expect("valid");
         let mut digest = None;
-        let read = self.nodes[at].get(key, promote, &mut |_, lent| {
+        let read = self.nodes[index].get(key, promote, &mut |_, lent| {
             digest = Some(match lent {
                 BorrowedValue::Now(value) => value.digest(),
                 BorrowedValue::Shared(share) => share.value().digest(),
             });
         });
+
         match read.known {
             Known::Live(version) => assert_eq!(digest, Some(version.digest), "the value does not match its version"),
             Known::Marker(_) | Known::Nothing => assert_eq!(digest, None, "a miss returned a value"),
         }
-        self.nodes[at].check();
+        self.nodes[index].check();
     }
 
     /// Sends one node's touches to another, and reissues the entries which that one lacks.
-    fn share_use(&mut self) {
+    fn send_touches(&mut self) {
         let from = self.nodes[self.bytes.below(self.nodes.len())].peer();
-        let to = self.a_node();
-        let Some(Ok(Reply::Touches { batch, .. })) = self.ask(from, &Request::TakeTouches) else {
+        let to = self.draw_node();
+        let Some(Ok(Reply::Touches { batch, .. })) = self.send(from, &Request::TakeTouches) else {
             return;
         };
 
-        if let Some(Ok(Reply::Evicted(evicted))) = self.ask(self.nodes[to].peer(), &Request::Touch { touches: &batch })
+        if let Some(Ok(Reply::Evicted(evicted))) = self.send(self.nodes[to].peer(), &Request::Touch { touches: &batch })
         {
             for touch in evicted {
-                self.ask(from, &Request::Reissue { touch });
+                self.send(from, &Request::Reissue { touch });
             }
         }
     }
 
     /// Changes the peers with which a node holds a partition.
     fn hold(&mut self) {
-        let at = self.a_node();
-        let partition = self.a_partition();
+        let index = self.draw_node();
+        let partition = self.draw_partition();
         let mask = self.bytes.byte();
-        let me = self.nodes[at].peer();
-        let everyone = self.nodes.iter().map(Node::peer).chain(self.silent.iter().copied());
-        let is_meant = |peer: &Peer| *peer != me && mask >> peer.node & 1 == 1;
-        let peers: Vec<Peer> = everyone.filter(is_meant).collect();
-        self.ask(
-            me,
+        let own = self.nodes[index].peer();
+        let members = self.nodes.iter().map(Node::peer).chain(self.silent.iter().copied());
+        let is_selected = |peer: &Peer| *peer != own && mask >> peer.node & 1 == 1;
+        let peers: Vec<Peer> = members.filter(is_selected).collect();
+
+        self.send(
+            own,
             &Request::Hold {
                 partition,
                 peers: &peers,
@@ -674,16 +689,16 @@ impl<'a> Scenario<'a> {
             },
         );
         if mask & 0x80 != 0 {
-            self.hold_all(at, false);
+            self.hold_all(index, false);
         }
     }
 
-    fn hold_all(&mut self, at: usize, maybe_stale: bool) {
-        let me = self.nodes[at].peer();
-        let peers: Vec<Peer> = self.nodes.iter().map(Node::peer).filter(|&peer| peer != me).collect();
+    fn hold_all(&mut self, index: usize, maybe_stale: bool) {
+        let own = self.nodes[index].peer();
+        let peers: Vec<Peer> = self.nodes.iter().map(Node::peer).filter(|&peer| peer != own).collect();
         for partition in 0..self.partitions {
-            self.ask(
-                me,
+            self.send(
+                own,
                 &Request::Hold {
                     partition,
                     peers: &peers,
@@ -696,22 +711,23 @@ impl<'a> Scenario<'a> {
     }
 
     /// Announces the current incarnations to one node or to all. A silent node may have restarted.
-    fn meet(&mut self) {
-        let at = self.a_node();
-        let which = self.bytes.byte();
+    fn announce_membership(&mut self) {
+        let index = self.draw_node();
+        let flags = self.bytes.byte();
         self.epoch += 1;
-        if which & 4 != 0 {
+        if flags & 4 != 0 {
             self.incarnations += 1;
-            let silent = &mut self.silent[usize::from(which % SILENT)];
+            let silent = &mut self.silent[usize::from(flags % SILENT)];
             silent.incarnation = Incarnation::new(self.incarnations, silent.node);
         }
-        let known = if which & 8 != 0 { &self.silent[..] } else { &[] };
+
+        let known = if flags & 8 != 0 { &self.silent[..] } else { &[] };
         let incarnations: Vec<Peer> = self.nodes.iter().map(Node::peer).chain(known.iter().copied()).collect();
         for node in 0..self.nodes.len() {
-            if node == at || which & 16 != 0 {
-                self.ask(
+            if node == index || flags & 16 != 0 {
+                self.send(
                     self.nodes[node].peer(),
-                    &Request::Meet {
+                    &Request::SetMembership {
                         incarnations: &incarnations,
                         epoch: self.epoch,
                     },
@@ -722,74 +738,78 @@ impl<'a> Scenario<'a> {
 
     /// Releases a partition if another node has seen all of it, either now or when the message was saved.
     fn release(&mut self) {
-        let at = self.a_node();
-        let other = self.a_node();
-        let partition = self.a_partition();
+        let index = self.draw_node();
+        let other = self.draw_node();
+        let partition = self.draw_partition();
         let Some((vector, _)) = self.nodes[other].vector(partition) else {
             return;
         };
-        let to = self.nodes[at].peer();
+
+        let to = self.nodes[index].peer();
         let vector = vector.clone();
         let saved = Saved::Release { partition, vector };
+
         if self.bytes.byte() % 2 == 1 {
-            self.ask(to, &saved.request());
+            self.send(to, &saved.request());
         }
-        keep(&mut self.messages, (to, saved));
+        push_bounded(&mut self.messages, (to, saved));
     }
 
     /// Restarts a node empty, with a new incarnation.
     fn restart(&mut self) {
-        let at = self.a_node();
-        let Peer { node, .. } = self.nodes[at].peer();
+        let index = self.draw_node();
+        let Peer { node, .. } = self.nodes[index].peer();
         self.incarnations += 1;
         let peer = Peer {
             node,
             incarnation: Incarnation::new(self.incarnations, node),
         };
-        self.nodes[at] = Node::new(peer, self.nodes[at].stats().bytes_max, self.partitions);
-        self.hold_all(at, true);
+        self.nodes[index] = Node::new(peer, self.nodes[index].stats().bytes_max, self.partitions);
+        self.hold_all(index, true);
     }
 
     /// Sends a request to a node, if this incarnation is running, and checks its invariants against the state before.
-    fn ask(&mut self, to: Peer, request: &Request<'_>) -> Option<Result<Reply, Error>> {
-        let at = self.nodes.iter().position(|node| node.peer() == to)?;
-        let before = Before::of(&self.nodes[at]);
-        let reply = self.nodes[at].answer(request);
-        self.check(at, &before);
+    fn send(&mut self, to: Peer, request: &Request<'_>) -> Option<Result<Reply, Error>> {
+        let index = self.nodes.iter().position(|node| node.peer() == to)?;
+        let before = NodeSnapshot::of(&self.nodes[index]);
+        let reply = self.nodes[index].handle(request);
+        self.check(index, &before);
         Some(reply)
     }
 
-    fn check(&mut self, at: usize, before: &Before) {
-        let node = &self.nodes[at];
+    fn check(&mut self, index: usize, before: &NodeSnapshot) {
+        let node = &self.nodes[index];
         node.check();
         let stats = node.stats();
         assert!(stats.bytes_used <= stats.bytes_max, "over the bound: {stats:?}");
+
         // A released partition is not compared with its earlier state.
-        for (id, seen) in &before.clocks {
+        for (id, seen) in &before.vectors {
             if let Some((vector, _)) = node.vector(*id) {
                 assert!(vector.covers(seen), "the version vector lost a dot");
             }
         }
+
         for id in node.partitions() {
             let vector = node.vector(id).map(|(vector, _)| vector).expect("held");
-            node.each(id, |key, known, dot| {
-                assert!(vector.has(dot), "held and never seen: {dot:?}");
-                let version = known.rank().0.expect("held");
+            node.for_each_fingerprint(id, |key, known, dot| {
+                assert!(vector.contains(dot), "held and never seen: {dot:?}");
+                let version = known.version().expect("held");
                 let earlier = before.versions.get(&(id, key));
                 assert!(earlier.is_none_or(|&earlier| earlier <= version), "a version went back");
-                let named = *self.names.entry((id, dot)).or_insert((key, version));
-                assert_eq!(named, (key, version), "two writes have the same dot: {dot:?}");
+                let identity = *self.writes_by_dot.entry((id, dot)).or_insert((key, version));
+                assert_eq!(identity, (key, version), "two writes have the same dot: {dot:?}");
             });
         }
     }
 }
 
 /// Appends an item, and drops the oldest if the queue is full.
-fn keep<T>(kept: &mut VecDeque<T>, one: T) {
-    if kept.len() == KEPT_MAX {
-        kept.pop_front();
+fn push_bounded<T>(queue: &mut VecDeque<T>, item: T) {
+    if queue.len() == QUEUE_LEN_MAX {
+        queue.pop_front();
     }
-    kept.push_back(one);
+    queue.push_back(item);
 }
 
 #[cfg(test)]

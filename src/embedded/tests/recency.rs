@@ -8,17 +8,17 @@ use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use dcc_core::values::lent::BorrowedValue;
 use dcc_embedded::cluster::Cluster;
-use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::Wait;
 use dcc_embedded::runtime::embedded::Embedded;
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 
 const KEYS: usize = 100_000;
 
 /// Draws ranks from a Zipf distribution: the probability of rank r is proportional to 1 / r^0.99.
 struct Zipf {
     sums: Vec<f64>,
-    chance: Chance,
+    rng: Rng,
 }
 
 impl Zipf {
@@ -30,12 +30,12 @@ impl Zipf {
         });
         Self {
             sums: sums.collect(),
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
         }
     }
 
     fn next(&mut self) -> usize {
-        let point = self.chance.below(1 << 53) as f64 / (1_u64 << 53) as f64 * self.sums[KEYS - 1];
+        let point = self.rng.below(1 << 53) as f64 / (1_u64 << 53) as f64 * self.sums[KEYS - 1];
         self.sums.partition_point(|&sum| sum < point)
     }
 }
@@ -47,7 +47,7 @@ fn hits(cluster: &Cluster<Embedded>, zipf: &mut Zipf, calls: usize, gossip_every
     for call in 1..=calls {
         let name = format!("key {}", zipf.next());
         let key = Key::new(name.as_bytes()).expect("valid");
-        if let Answer::Hit(_) = cluster.read(key, true, None, Wait::Blocking, &mut |_, _| {}) {
+        if let ReadResult::Hit(_) = cluster.read(key, true, None, Wait::Blocking, &mut |_, _| {}) {
             hits += 1;
         } else {
             let write = Write::put(key, Timestamp::default(), Value::new(&[7; 100]).expect("valid"));
@@ -62,13 +62,14 @@ fn hits(cluster: &Cluster<Embedded>, zipf: &mut Zipf, calls: usize, gossip_every
 
 /// Hits per thousand reads before a node fails, and in the second after it. At ten gossip rounds a second and 5,000
 /// calls per round, a second is 50,000 calls.
-fn around_a_failure(nodes: usize, replicas: usize, failed: NodeId) -> (usize, usize) {
+fn hits_around_a_failure(nodes: usize, replicas: usize, failed: NodeId) -> (usize, usize) {
     let config = Config::new(nodes, Some(replicas))
         .expect("valid")
         .node_bytes(256 * 1024)
         .expect("valid");
     let cluster = Cluster::new(config, Embedded::default());
     let mut zipf = Zipf::new(failed.into());
+
     hits(&cluster, &mut zipf, 150_000, 5_000);
     let before = hits(&cluster, &mut zipf, 50_000, 5_000);
     cluster.fail_node(failed.into(), true).expect("failed");
@@ -76,20 +77,21 @@ fn around_a_failure(nodes: usize, replicas: usize, failed: NodeId) -> (usize, us
 }
 
 /// Hits per thousand reads of a hot set, during a stream of entries that are written once and never read.
-fn hot_hits(cluster: &Cluster<Embedded>, chance: &mut Chance, calls: usize) -> usize {
+fn hot_hits(cluster: &Cluster<Embedded>, rng: &mut Rng, calls: usize) -> usize {
     const HOT: u64 = 2_000;
     let mut hits = 0;
     let mut reads = 0;
+
     for _ in 0..calls {
-        let is_read = chance.permille(750);
+        let is_read = rng.permille(750);
         let name = if is_read {
-            format!("hot {}", chance.below(HOT))
+            format!("hot {}", rng.below(HOT))
         } else {
-            format!("cold {}", chance.bits())
+            format!("cold {}", rng.bits())
         };
         let key = Key::new(name.as_bytes()).expect("valid");
         let take = &mut |_, _: BorrowedValue<'_>| {};
-        let is_hit = is_read && matches!(cluster.read(key, true, None, Wait::Blocking, take), Answer::Hit(_));
+        let is_hit = is_read && matches!(cluster.read(key, true, None, Wait::Blocking, take), ReadResult::Hit(_));
         hits += usize::from(is_hit);
         reads += usize::from(is_read);
         if !is_hit {
@@ -107,11 +109,12 @@ fn hot_set_survives_the_failure_of_its_primary_during_write_only_traffic() {
         .node_bytes(512 * 1024)
         .expect("valid");
     let cluster = Cluster::new(config, Embedded::default());
-    let mut chance = Chance::new(1);
-    hot_hits(&cluster, &mut chance, 100_000);
-    let before = hot_hits(&cluster, &mut chance, 20_000);
+    let mut rng = Rng::new(1);
+
+    hot_hits(&cluster, &mut rng, 100_000);
+    let before = hot_hits(&cluster, &mut rng, 20_000);
     cluster.fail_node(1, true).expect("failed");
-    let after = hot_hits(&cluster, &mut chance, 5_000);
+    let after = hot_hits(&cluster, &mut rng, 5_000);
     assert!(
         before > 950 && after * 100 >= before * 97,
         "{before} hits in a thousand before, {after} after"
@@ -121,7 +124,7 @@ fn hot_set_survives_the_failure_of_its_primary_during_write_only_traffic() {
 #[test]
 fn hit_rate_stays_above_97_percent_of_its_level_in_the_second_after_a_failure() {
     for (nodes, replicas, failed) in [(10, 2, 0), (10, 2, 7), (10, 3, 3), (20, 3, 11)] {
-        let (before, after) = around_a_failure(nodes, replicas, failed);
+        let (before, after) = hits_around_a_failure(nodes, replicas, failed);
         assert!(before > 400, "{before} hits in a thousand: the caches are not warm");
         assert!(
             after * 100 >= before * 97,

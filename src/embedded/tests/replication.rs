@@ -11,24 +11,17 @@ use dcc_core::model::version::Version;
 use dcc_core::model::write::Write;
 use dcc_embedded::cluster::anti_entropy::AntiEntropy;
 use dcc_embedded::node::Node;
-use dcc_embedded::protocol::anti_entropy::{Begun, Brief, Compared, Delta};
-use dcc_embedded::protocol::item::{Held, Item};
-use dcc_embedded::protocol::version_vector::{Dot, VersionVector};
-use dcc_embedded::protocol::{Peer, Reply, Request, Written};
+use dcc_embedded::protocol::anti_entropy::{AuditResult, Delta, PartitionSummary, PullStart};
+use dcc_embedded::protocol::item::{Content, Item};
+use dcc_embedded::protocol::version_vector::VersionVector;
+use dcc_embedded::protocol::{Peer, Reply, Request, WriteReply};
 
-use crate::replication_faults::{at, key, peer_of, put};
+use crate::replication_faults::{at, dot_of, key, peer_of, put};
 
 const SMALL: u64 = 16 * 1024;
 
-fn dot(of: Peer, counter: u64) -> Dot {
-    Dot {
-        incarnation: of.incarnation,
-        counter,
-    }
-}
-
 fn hold(node: &mut Node, peers: &[Peer], maybe_stale: bool) {
-    node.answer(&Request::Hold {
+    node.handle(&Request::Hold {
         partition: 0,
         peers,
         maybe_stale,
@@ -47,14 +40,14 @@ fn node(peer: Peer, peers: &[Peer]) -> Node {
 
 /// Makes a write that must be accepted. Returns the counter up to which the node's own writes are stable.
 fn write(node: &mut Node, write: Write<'_>) -> u64 {
-    match node.answer(&Request::Write { write, force: true }).expect("room") {
-        Reply::Written(Written::Accepted { stable_upto, .. }) => stable_upto,
+    match node.handle(&Request::Write { write, force: true }).expect("room") {
+        Reply::Written(WriteReply::Accepted { stable_upto, .. }) => stable_upto,
         other => panic!("{other:?}"),
     }
 }
 
 fn update(node: &mut Node, from: Peer, item: Item<'_>, epoch: u64) -> Reply {
-    node.answer(&Request::Update {
+    node.handle(&Request::Update {
         from,
         item,
         stable_upto: 0,
@@ -69,31 +62,33 @@ fn known(node: &mut Node, name: &str) -> Known {
 }
 
 fn is_synced(node: &Node) -> bool {
-    node.vector(0).expect("held").1
+    let (_, synced) = node.vector(0).expect("held");
+    synced
 }
 
-fn begin(node: &mut Node) -> Begun {
-    match node.answer(&Request::Begin { partition: 0 }).expect("answered") {
-        Reply::Begun(Some(begun)) => begun,
+fn begin_pull(node: &mut Node) -> PullStart {
+    match node.handle(&Request::BeginPull { partition: 0 }).expect("answered") {
+        Reply::PullStart(Some(pull_start)) => pull_start,
         other => panic!("{other:?}"),
     }
 }
 
-/// The reply of `answerer` to a pull with the version vector in `begun`.
-fn ask(answerer: &mut Node, from: Peer, begun: &Begun) -> Box<Delta> {
-    let ticket = begun.ticket;
-    let vector = Cow::Borrowed(&begun.vector);
-    let epoch = begun.epoch;
+/// The reply of `responder` to a pull with the version vector in `pull_start`.
+fn request_delta(responder: &mut Node, from: Peer, pull_start: &PullStart) -> Box<Delta> {
+    let pull_id = pull_start.pull_id;
+    let vector = Cow::Borrowed(&pull_start.vector);
+    let epoch = pull_start.epoch;
     let pull = Request::Pull {
         from,
         partition: 0,
-        ticket,
+        pull_id,
         vector,
         epoch,
         after: None,
         chunk_bytes: 1 << 20,
     };
-    match answerer.answer(&pull).expect("answered") {
+
+    match responder.handle(&pull).expect("answered") {
         Reply::Delta(delta) => delta,
         other => panic!("{other:?}"),
     }
@@ -102,20 +97,21 @@ fn ask(answerer: &mut Node, from: Peer, begun: &Begun) -> Box<Delta> {
 fn apply(node: &mut Node, delta: &Delta) -> bool {
     let delta = Cow::Owned(Box::new(delta.clone()));
     matches!(
-        node.answer(&Request::Apply { partition: 0, delta }),
+        node.handle(&Request::Apply { partition: 0, delta }),
         Ok(Reply::Applied(true))
     )
 }
 
 /// Runs a complete pull. Returns whether the reply was applied.
-fn pull(asker: &mut Node, answerer: &mut Node) -> bool {
-    let begun = begin(asker);
-    let delta = ask(answerer, asker.peer(), &begun);
-    apply(asker, &delta)
+fn pull(requester: &mut Node, responder: &mut Node) -> bool {
+    let pull_start = begin_pull(requester);
+    let delta = request_delta(responder, requester.peer(), &pull_start);
+    apply(requester, &delta)
 }
 
-fn meet(node: &mut Node, incarnations: &[Peer], epoch: u64) {
-    node.answer(&Request::Meet { incarnations, epoch }).expect("answered");
+fn set_membership(node: &mut Node, incarnations: &[Peer], epoch: u64) {
+    node.handle(&Request::SetMembership { incarnations, epoch })
+        .expect("answered");
 }
 
 #[test]
@@ -123,9 +119,9 @@ fn update_is_rejected_if_its_epoch_predates_holding_the_partition() {
     let first = peer_of(1, 0);
     let second = peer_of(2, 1);
     let mut node = Node::new(first, SMALL, 1);
-    meet(&mut node, &[first, second], 5);
+    set_membership(&mut node, &[first, second], 5);
     hold(&mut node, &[second], true);
-    let item = Item::of_write(&put("key", b"value", 1), dot(second, 1));
+    let item = Item::of_write(&put("key", b"value", 1), dot_of(second, 1));
     assert!(matches!(update(&mut node, second, item, 4), Reply::Unknown));
     assert_eq!(known(&mut node, "key"), Known::Nothing);
     assert!(matches!(update(&mut node, second, item, 5), Reply::Seen { .. }));
@@ -134,36 +130,39 @@ fn update_is_rejected_if_its_epoch_predates_holding_the_partition() {
 #[test]
 fn replies_from_before_regaining_a_partition_do_not_make_a_node_synced() {
     let all @ [first, second, third] = [peer_of(1, 0), peer_of(2, 1), peer_of(3, 2)];
-    let mut asker = node(first, &[second, third]);
+    let mut requester = node(first, &[second, third]);
     let mut synced = node(second, &[first, third]);
     let [mut second_unsynced, mut third_unsynced] = [second, third].map(|peer| {
         let mut node = node(peer, &[first]);
         hold(&mut node, &[first], true);
         node
     });
-    hold(&mut asker, &[second, third], true);
-    assert!(pull(&mut asker, &mut second_unsynced));
-    let late = ask(&mut synced, first, &begin(&mut asker));
+
+    hold(&mut requester, &[second, third], true);
+    assert!(pull(&mut requester, &mut second_unsynced));
+    let late = request_delta(&mut synced, first, &begin_pull(&mut requester));
+
     // The node was not an owner for a while, so it received no updates.
-    meet(&mut asker, &all, 2);
-    hold(&mut asker, &[second, third], true);
-    assert!(!apply(&mut asker, &late), "the reply is from an earlier epoch");
+    set_membership(&mut requester, &all, 2);
+    hold(&mut requester, &[second, third], true);
+    assert!(!apply(&mut requester, &late), "the reply is from an earlier epoch");
     assert!(
-        pull(&mut asker, &mut third_unsynced) && !is_synced(&asker),
+        pull(&mut requester, &mut third_unsynced) && !is_synced(&requester),
         "the second may have newer writes"
     );
+
     for (epoch, is_trusted) in [(1, false), (2, true)] {
         let partitions = Cow::Owned(vec![0]);
-        let prints = asker.fingerprints(&[0]);
-        asker
-            .answer(&Request::InSync {
+        let fingerprints = requester.fingerprints(&[0]);
+        requester
+            .handle(&Request::InSync {
                 with: second,
                 partitions,
-                prints,
+                fingerprints,
                 epoch,
             })
             .expect("answered");
-        assert_eq!(is_synced(&asker), is_trusted, "compared in epoch {epoch}");
+        assert_eq!(is_synced(&requester), is_trusted, "compared in epoch {epoch}");
     }
 }
 
@@ -173,8 +172,8 @@ fn update_is_rejected_if_its_sender_no_longer_holds_the_partition() {
     let second = peer_of(2, 1);
     let third = peer_of(3, 2);
     let mut node = node(first, &[second]);
-    meet(&mut node, &[first, second, third], 0);
-    let item = Item::of_write(&put("key", b"value", 1), dot(third, 1));
+    set_membership(&mut node, &[first, second, third], 0);
+    let item = Item::of_write(&put("key", b"value", 1), dot_of(third, 1));
     assert!(matches!(update(&mut node, third, item, 0), Reply::Unknown));
     assert_eq!(known(&mut node, "key"), Known::Nothing);
 }
@@ -183,14 +182,15 @@ fn update_is_rejected_if_its_sender_no_longer_holds_the_partition() {
 fn reply_to_an_earlier_pull_is_rejected_once_a_new_pull_has_begun() {
     let first = peer_of(1, 0);
     let second = peer_of(2, 1);
-    let mut asker = node(first, &[second]);
-    let mut answerer = node(second, &[first]);
-    write(&mut answerer, put("key", b"value", 1));
-    let begun = begin(&mut asker);
-    let late = ask(&mut answerer, first, &begun);
-    begin(&mut asker);
-    assert!(!apply(&mut asker, &late));
-    assert!(pull(&mut asker, &mut answerer));
+    let mut requester = node(first, &[second]);
+    let mut responder = node(second, &[first]);
+
+    write(&mut responder, put("key", b"value", 1));
+    let pull_start = begin_pull(&mut requester);
+    let late = request_delta(&mut responder, first, &pull_start);
+    begin_pull(&mut requester);
+    assert!(!apply(&mut requester, &late));
+    assert!(pull(&mut requester, &mut responder));
 }
 
 #[test]
@@ -199,25 +199,29 @@ fn audit_is_postponed_until_the_version_vectors_match() {
     let second = peer_of(2, 1);
     let mut node = node(first, &[second]);
     write(&mut node, put("key", b"value", 1));
-    let mut compared = |seen| {
-        let briefs = Cow::Owned(vec![Brief {
+    let mut compared = |vector_fingerprint| {
+        let summaries = Cow::Owned(vec![PartitionSummary {
             partition: 0,
-            due: 1,
-            seen,
-            held: 0,
+            trigger: 1,
+            vector_fingerprint,
+            content_fingerprint: 0,
         }]);
-        match node.answer(&Request::CompareBriefs {
+        match node.handle(&Request::CompareSummaries {
             from: second.node,
-            briefs,
+            summaries,
         }) {
-            Ok(Reply::BriefsCompared(answers)) => answers[0],
+            Ok(Reply::SummariesCompared(answers)) => answers[0],
             other => panic!("{other:?}"),
         }
     };
+
     let mut same = VersionVector::new();
-    same.see(dot(first, 1));
-    assert!(matches!(compared(same.fingerprint()), Compared::Differ));
-    assert!(matches!(compared(VersionVector::new().fingerprint()), Compared::NotNow));
+    same.see(dot_of(first, 1));
+    assert!(matches!(compared(same.fingerprint()), AuditResult::Differ));
+    assert!(matches!(
+        compared(VersionVector::new().fingerprint()),
+        AuditResult::Postponed
+    ));
 }
 
 /// Three owners. The first removed "key" at 500 and lost the tombstone. The others have not received the remove yet.
@@ -228,22 +232,25 @@ fn owners_of_a_lost_remove() -> ([Node; 3], Item<'static>) {
         Node::new(second, 64 * SMALL, 1),
         node(third, &[first, second]),
     ];
+
     hold(&mut owners[1], &[first, third], false);
-    owners.iter_mut().for_each(|owner| meet(owner, &all, 0));
+    owners.iter_mut().for_each(|owner| set_membership(owner, &all, 0));
     let remove = Write::remove(key("key"), at(500));
     write(&mut owners[0], remove);
+
     // More tombstones than the first has room for. The others receive them immediately.
     for counter in 2..200 {
         let name = format!("other {counter}");
         let other = Write::remove(key(&name), at(1000 + counter));
         write(&mut owners[0], other);
         for owner in &mut owners[1..] {
-            update(owner, first, Item::of_write(&other, dot(first, counter)), 0);
+            update(owner, first, Item::of_write(&other, dot_of(first, counter)), 0);
         }
     }
+
     assert_eq!(known(&mut owners[0], "key"), Known::Nothing);
     assert!(owners[0].lost_watermark(0) > Some(at(500)));
-    (owners, Item::of_write(&remove, dot(first, 1)))
+    (owners, Item::of_write(&remove, dot_of(first, 1)))
 }
 
 /// Two anti-entropy exchanges with an audit: the first finds the difference, and the second repairs it.
@@ -252,9 +259,9 @@ fn gossip(one: &mut Node, other: &mut Node) {
         let mut exchange = AntiEntropy::new(one.peer(), other.peer(), &[0]).with_audit();
         while let Some((to, request)) = exchange.next() {
             let reply = if to == one.peer() {
-                one.answer(&request)
+                one.handle(&request)
             } else {
-                other.answer(&request)
+                other.handle(&request)
             };
             exchange.reply(Ok(reply.expect("answered")));
         }
@@ -266,11 +273,12 @@ fn audit_deletes_a_write_older_than_a_lost_remove_while_a_third_owner_is_down() 
     let ([mut first, mut second, _], remove) = owners_of_a_lost_remove();
     let old = put("key", b"value", 450);
     write(&mut first, old);
+
     // In this order, the second has no reason to suspect that the first lacks the remove.
     update(
         &mut second,
         first.peer(),
-        Item::of_write(&old, dot(first.peer(), 200)),
+        Item::of_write(&old, dot_of(first.peer(), 200)),
         0,
     );
     assert_audit_removes(&mut first, &mut second, remove);
@@ -282,13 +290,14 @@ fn audit_deletes_a_write_older_than_a_lost_remove_that_the_peer_was_known_to_hav
     update(&mut second, first.peer(), remove, 0);
     gossip(&mut first, &mut second);
     let old = put("key", b"value", 450);
+
     write(&mut first, old);
     // The second pulls the write from a third owner, which lacks the remove and then stays down.
     let mut third = node(peer_of(3, 2), &[first.peer(), second.peer()]);
     update(
         &mut third,
         first.peer(),
-        Item::of_write(&old, dot(first.peer(), 200)),
+        Item::of_write(&old, dot_of(first.peer(), 200)),
         0,
     );
     assert!(pull(&mut second, &mut third));
@@ -302,7 +311,7 @@ fn audit_deletes_a_write_older_than_a_lost_remove_while_its_coordinator_is_down(
     let old = put("key", b"value", 450);
     write(&mut third, old);
     for owner in [&mut first, &mut second] {
-        update(owner, third.peer(), Item::of_write(&old, dot(third.peer(), 1)), 0);
+        update(owner, third.peer(), Item::of_write(&old, dot_of(third.peer(), 1)), 0);
     }
     assert_audit_removes(&mut first, &mut second, remove);
 }
@@ -316,6 +325,7 @@ fn assert_audit_removes(first: &mut Node, second: &mut Node, remove: Item<'_>) {
         second.fingerprint(&[0]),
         "a pull would transfer nothing"
     );
+
     gossip(first, second);
     gossip(second, first);
     assert_eq!(known(first, "key"), Known::Marker(remove.version));
@@ -328,7 +338,7 @@ fn write_above_the_lost_watermark_triggers_no_audit() {
     update(
         &mut first,
         second.peer(),
-        Item::of_write(&put("another", b"value", 2000), dot(second.peer(), 1)),
+        Item::of_write(&put("another", b"value", 2000), dot_of(second.peer(), 1)),
         0,
     );
     assert!(!first.has_audit_due(second.peer().node, 0));
@@ -342,12 +352,14 @@ fn owners_converge_when_each_counts_the_others_write_as_seen_without_receiving_i
     let holder = |this: Peer, other: Peer, timestamp| {
         let mut holder = node(this, &[other, third]);
         write(&mut holder, put("key", b"value", timestamp));
+
         // The third has seen the other's write, but no longer holds anything for it.
-        let begun = begin(&mut holder);
-        let mut delta = ask(&mut node(third, &[first, second]), this, &begun);
-        delta.ticket = begun.ticket;
+        let pull_start = begin_pull(&mut holder);
+        let mut delta = request_delta(&mut node(third, &[first, second]), this, &pull_start);
+        delta.pull_id = pull_start.pull_id;
         delta.vector = seen(other, &[1]).vector;
         assert!(apply(&mut holder, &delta));
+
         holder
     };
     let mut older = holder(first, second, 1);
@@ -357,6 +369,7 @@ fn owners_converge_when_each_counts_the_others_write_as_seen_without_receiving_i
         newer.fingerprint(&[0]),
         "a pull would transfer nothing"
     );
+
     gossip(&mut older, &mut newer);
     for node in [&mut older, &mut newer] {
         assert!(matches!(known(node, "key"), Known::Live(version) if version.timestamp == at(2)));
@@ -368,38 +381,40 @@ fn audit_distinguishes_values_with_different_expiry_times() {
     let first = peer_of(1, 0);
     let second = peer_of(2, 1);
     let third = peer_of(3, 2);
+
     // Both have seen the same write of the third, and hold it with these TTLs in seconds.
     let compared = |one: u64, other: u64| {
-        let of = |this: Peer, peer: Peer, seconds| {
-            let mut of = node(this, &[third]);
+        let holder = |this: Peer, peer: Peer, seconds| {
+            let mut node = node(this, &[third]);
             let lifetime = Lifetime::new(1, Some(Duration::from_secs(seconds)));
             let value = Value::new(b"value").expect("valid");
             let write = Write::put_expiring(key("key"), at(1), value, lifetime);
-            update(&mut of, third, Item::of_write(&write, dot(third, 1)), 0);
+            update(&mut node, third, Item::of_write(&write, dot_of(third, 1)), 0);
             // A new holder triggers an audit.
-            hold(&mut of, &[peer, third], false);
-            of
+            hold(&mut node, &[peer, third], false);
+            node
         };
-        let mut asker = of(first, second, one);
-        let mut answerer = of(second, first, other);
+        let mut requester = holder(first, second, one);
+        let mut responder = holder(second, first, other);
         let partitions = Cow::Borrowed(&[0 as PartitionId][..]);
-        let briefs = match asker.answer(&Request::Brief {
+        let summaries = match requester.handle(&Request::Summarize {
             with: second.node,
             partitions,
         }) {
-            Ok(Reply::Briefs(Some((briefs, _)))) => briefs,
+            Ok(Reply::Summaries(Some((summaries, _)))) => summaries,
             other => panic!("{other:?}"),
         };
-        match answerer.answer(&Request::CompareBriefs {
+        match responder.handle(&Request::CompareSummaries {
             from: first.node,
-            briefs: Cow::Owned(briefs),
+            summaries: Cow::Owned(summaries),
         }) {
-            Ok(Reply::BriefsCompared(answers)) => answers[0],
+            Ok(Reply::SummariesCompared(answers)) => answers[0],
             other => panic!("{other:?}"),
         }
     };
-    assert!(matches!(compared(5, 5), Compared::Same));
-    assert!(matches!(compared(5, 6), Compared::Differ));
+
+    assert!(matches!(compared(5, 5), AuditResult::Same));
+    assert!(matches!(compared(5, 6), AuditResult::Differ));
 }
 
 #[test]
@@ -408,11 +423,11 @@ fn peer_vector_counts_for_stability_only_in_the_same_membership_epoch() {
     let second = peer_of(2, 1);
     for (epoch, counts) in [(4, false), (5, true), (6, false)] {
         let mut node = node(first, &[second]);
-        meet(&mut node, &[first, second], 5);
+        set_membership(&mut node, &[first, second], 5);
         write(&mut node, put("key", b"value", 1));
         let fingerprint = node.fingerprint(&[0]);
         let partitions = Cow::Borrowed(&[0 as PartitionId][..]);
-        node.answer(&Request::Compare {
+        node.handle(&Request::Compare {
             from: second,
             partitions,
             fingerprint,
@@ -439,21 +454,23 @@ fn unsynced_peers_make_a_node_synced_only_once_all_current_incarnations_replied(
     let first = peer_of(1, 0);
     let second = peer_of(2, 1);
     let third = peer_of(3, 2);
-    let reborn = peer_of(4, 1);
+    let restarted = peer_of(4, 1);
     let peer = |peer: Peer, others: &[Peer]| {
         let mut peer = Node::new(peer, SMALL, 1);
         hold(&mut peer, others, true);
         peer
     };
-    let mut asker = peer(first, &[second, third]);
-    assert!(pull(&mut asker, &mut peer(second, &[first, third])));
-    assert!(!is_synced(&asker), "only one of two peers has replied");
+
+    let mut requester = peer(first, &[second, third]);
+    assert!(pull(&mut requester, &mut peer(second, &[first, third])));
+    assert!(!is_synced(&requester), "only one of two peers has replied");
+
     // The peer that replied restarts. The reply of its old incarnation does not count for the new one.
-    hold(&mut asker, &[reborn, third], false);
-    assert!(pull(&mut asker, &mut peer(third, &[first, reborn])));
-    assert!(!is_synced(&asker), "the new incarnation has not replied");
-    assert!(pull(&mut asker, &mut peer(reborn, &[first, third])));
-    assert!(is_synced(&asker), "together, the peers have every write");
+    hold(&mut requester, &[restarted, third], false);
+    assert!(pull(&mut requester, &mut peer(third, &[first, restarted])));
+    assert!(!is_synced(&requester), "the new incarnation has not replied");
+    assert!(pull(&mut requester, &mut peer(restarted, &[first, third])));
+    assert!(is_synced(&requester), "together, the peers have every write");
 }
 
 #[test]
@@ -463,17 +480,19 @@ fn partition_is_not_released_while_it_has_writes_that_others_have_not_seen() {
     let mut node = node(first, &[second]);
     write(&mut node, put("key", b"value", 1));
     let covered = node.vector(0).expect("held").0.clone();
+
     write(&mut node, put("other", b"value", 1));
     let mut release = |vector: &VersionVector| {
-        let released = node.answer(&Request::Release {
+        let released = node.handle(&Request::Release {
             partition: 0,
             vector: Cow::Borrowed(vector),
         });
         matches!(released, Ok(Reply::Released(true)))
     };
+
     assert!(!release(&covered));
     let mut all = covered.clone();
-    all.see(dot(first, 2));
+    all.see(dot_of(first, 2));
     assert!(release(&all));
 }
 
@@ -483,21 +502,23 @@ fn second_dot_of_a_write_is_sent_to_a_peer_that_has_seen_the_first() {
     let second = peer_of(2, 1);
     let third = peer_of(3, 2);
     let mut node = node(first, &[second, third]);
+
     for from in [second, third] {
         update(
             &mut node,
             from,
-            Item::of_write(&put("key", b"value", 1), dot(from, 1)),
+            Item::of_write(&put("key", b"value", 1), dot_of(from, 1)),
             0,
         );
     }
+
     let mut vector = VersionVector::new();
-    vector.see(dot(second, 1));
-    let delta = ask(
+    vector.see(dot_of(second, 1));
+    let delta = request_delta(
         &mut node,
         second,
-        &Begun {
-            ticket: 1,
+        &PullStart {
+            pull_id: 1,
             vector,
             epoch: 0,
         },
@@ -512,36 +533,41 @@ fn repair_does_not_restore_an_evicted_value() {
     let third = peer_of(3, 2);
     let mut small = node(first, &[second, third]);
     let mut other = node(second, &[first, third]);
+
     write(&mut small, put("key", &[1; 3_000], 5));
     for number in 0..4 {
         write(&mut small, put(&format!("own {number}"), &[2; 3_000], 5));
     }
+
     assert!(matches!(known(&mut small, "key"), Known::Marker(_)), "it was evicted");
     for number in 0..4 {
         write(&mut small, Write::remove(key(&format!("own {number}")), at(6)));
     }
+
     // The same write with another dot. There is room for it now.
     write(&mut other, put("key", &[1; 3_000], 5));
     assert!(pull(&mut small, &mut other));
     assert!(matches!(known(&mut small, "key"), Known::Marker(_)));
 }
 
-/// A remove that `by` accepted as its write number `counter`.
-fn removed(by: Peer, counter: u64) -> Item<'static> {
+/// A remove that `coordinator` accepted as its write number `counter`.
+fn removed(coordinator: Peer, counter: u64) -> Item<'static> {
     Item {
         key: key("key"),
         version: Version::remove(at(counter)),
-        dot: dot(by, counter),
-        held: Held::Removed,
+        dot: dot_of(coordinator, counter),
+        content: Content::Removed,
     }
 }
 
-/// The start of a pull by a node that has seen these writes of `of`.
-fn seen(of: Peer, counters: &[u64]) -> Begun {
+/// The start of a pull by a node that has seen these writes of `coordinator`.
+fn seen(coordinator: Peer, counters: &[u64]) -> PullStart {
     let mut vector = VersionVector::new();
-    counters.iter().for_each(|&counter| vector.see(dot(of, counter)));
-    Begun {
-        ticket: 1,
+    counters
+        .iter()
+        .for_each(|&counter| vector.see(dot_of(coordinator, counter)));
+    PullStart {
+        pull_id: 1,
         vector,
         epoch: 0,
     }
@@ -553,13 +579,14 @@ fn unseen_dot_is_not_stable_even_if_a_later_dot_is() {
     let second = peer_of(2, 1);
     let third = peer_of(3, 2);
     let mut node = node(first, &[second, third]);
+
     update(&mut node, third, removed(third, 1), 0);
     update(&mut node, third, removed(third, 3), 0);
     // The second has seen the same dots. Then the dot between them arrives, which the second has not seen.
-    ask(&mut node, second, &seen(third, &[1, 3]));
+    request_delta(&mut node, second, &seen(third, &[1, 3]));
     update(&mut node, third, removed(third, 2), 0);
-    let delta = ask(&mut node, third, &seen(third, &[1, 2, 3]));
-    assert!(delta.stable.has(dot(third, 3)) && !delta.stable.has(dot(third, 2)));
+    let delta = request_delta(&mut node, third, &seen(third, &[1, 2, 3]));
+    assert!(delta.stable.contains(dot_of(third, 3)) && !delta.stable.contains(dot_of(third, 2)));
 }
 
 #[test]
@@ -569,20 +596,24 @@ fn ended_incarnation_is_not_closed_until_all_owners_have_seen_all_its_writes() {
     let third = peer_of(3, 2);
     let later = peer_of(9, 2);
     let mut node = node(first, &[second, third]);
+
     update(&mut node, third, removed(third, 1), 0);
-    meet(&mut node, &[first, second, later], 0);
-    ask(&mut node, second, &seen(third, &[1]));
+    set_membership(&mut node, &[first, second, later], 0);
+    request_delta(&mut node, second, &seen(third, &[1]));
+
     // That node's next incarnation has pulled one more write of the old one from a peer.
-    let begun = begin(&mut node);
-    let mut reborn = Node::new(later, SMALL, 1);
-    hold(&mut reborn, &[first, second], true);
-    let mut delta = ask(&mut reborn, first, &begun);
+    let pull_start = begin_pull(&mut node);
+    let mut restarted = Node::new(later, SMALL, 1);
+    hold(&mut restarted, &[first, second], true);
+    let mut delta = request_delta(&mut restarted, first, &pull_start);
+
     delta.items.push(removed(third, 2));
     delta.vector = seen(third, &[1, 2]).vector;
     assert!(apply(&mut node, &delta));
-    let delta = ask(&mut node, second, &seen(third, &[1]));
+
+    let delta = request_delta(&mut node, second, &seen(third, &[1]));
     assert!(
-        delta.stable.has(dot(third, 1)) && !delta.stable.has(dot(third, 2)),
+        delta.stable.contains(dot_of(third, 1)) && !delta.stable.contains(dot_of(third, 2)),
         "the second has not seen it"
     );
 }
@@ -593,13 +624,15 @@ fn duplicate_update_does_not_revive_a_stable_marker() {
     let second = peer_of(2, 1);
     let mut node = node(first, &[second]);
     write(&mut node, put("own", &[1; 3_000], 5));
-    let item = Item::of_write(&put("key", &[2; 3_000], 5), dot(second, 1));
+    let item = Item::of_write(&put("key", &[2; 3_000], 5), dot_of(second, 1));
+
     update(&mut node, second, item, 0);
     for number in 0..5 {
         write(&mut node, put(&format!("own {number}"), &[3; 3_000], 5));
     }
+
     // The write is stable, but its marker remains because an older marker is ahead of it.
-    let next = Item::of_write(&put("next", b"value", 5), dot(second, 2));
+    let next = Item::of_write(&put("next", b"value", 5), dot_of(second, 2));
     let update_of = |item| Request::Update {
         from: second,
         item,
@@ -607,9 +640,10 @@ fn duplicate_update_does_not_revive_a_stable_marker() {
         last_use: None,
         epoch: 0,
     };
-    node.answer(&update_of(next)).expect("answered");
+
+    node.handle(&update_of(next)).expect("answered");
     assert!(matches!(known(&mut node, "own"), Known::Marker(_)) && matches!(known(&mut node, "key"), Known::Marker(_)));
-    node.answer(&update_of(item)).expect("answered");
+    node.handle(&update_of(item)).expect("answered");
     assert!(matches!(known(&mut node, "key"), Known::Marker(_)));
 }
 
@@ -618,15 +652,18 @@ fn duplicate_update_does_not_revive_a_marker_after_markers_were_lost() {
     let first = peer_of(1, 0);
     let second = peer_of(2, 1);
     let mut node = node(first, &[second]);
+
     for number in 0..400 {
         write(&mut node, put(&format!("own {number}"), &[0; 100], 10));
     }
+
     assert_eq!(node.lost_watermark(0), Some(at(10)), "markers were lost");
-    let item = Item::of_write(&put("key", &[2; 3_000], 50), dot(second, 1));
+    let item = Item::of_write(&put("key", &[2; 3_000], 50), dot_of(second, 1));
     update(&mut node, second, item, 0);
     for number in 0..4 {
         write(&mut node, put(&format!("large {number}"), &[3; 3_000], 50));
     }
+
     assert!(matches!(known(&mut node, "key"), Known::Marker(_)));
     update(&mut node, second, item, 0);
     assert!(matches!(known(&mut node, "key"), Known::Marker(_)));
@@ -636,34 +673,38 @@ fn duplicate_update_does_not_revive_a_marker_after_markers_were_lost() {
 fn write_between_two_chunks_of_a_pull_is_not_seen_until_it_arrives() {
     let first = peer_of(1, 0);
     let second = peer_of(2, 1);
-    let [mut asker, mut answerer] = [(first, second), (second, first)].map(|(this, other)| {
+    let [mut requester, mut responder] = [(first, second), (second, first)].map(|(this, other)| {
         let mut node = Node::new(this, 16 << 20, 1);
         hold(&mut node, &[other], false);
         node
     });
     let names: Vec<String> = (0..30).map(|number| format!("key {number}")).collect();
     let large = vec![0; 100_000];
-    names
-        .iter()
-        .for_each(|name| _ = write(&mut answerer, put(name, &large, 1)));
+
+    for name in &names {
+        write(&mut responder, put(name, &large, 1));
+    }
+
     let mut exchange = AntiEntropy::new(first, second, &[0]);
     let mut is_overwritten = false;
     while let Some((to, request)) = exchange.next() {
-        if matches!(request, Request::Pull { after: Some(_), .. }) && !std::mem::replace(&mut is_overwritten, true) {
-            names
-                .iter()
-                .for_each(|name| _ = write(&mut answerer, put(name, b"newer", 2)));
+        if matches!(request, Request::Pull { after: Some(_), .. }) && !is_overwritten {
+            is_overwritten = true;
+            for name in &names {
+                write(&mut responder, put(name, b"newer", 2));
+            }
         }
         let reply = if to == first {
-            asker.answer(&request)
+            requester.handle(&request)
         } else {
-            answerer.answer(&request)
+            responder.handle(&request)
         };
         exchange.reply(Ok(reply.expect("answered")));
     }
-    assert!(is_overwritten && pull(&mut asker, &mut answerer));
+
+    assert!(is_overwritten && pull(&mut requester, &mut responder));
     for name in &names {
-        assert_eq!(known(&mut asker, name), known(&mut answerer, name), "{name}");
+        assert_eq!(known(&mut requester, name), known(&mut responder, name), "{name}");
     }
 }
 
@@ -673,10 +714,11 @@ fn tombstone_that_does_not_fit_raises_the_lost_watermark() {
     let second = peer_of(2, 1);
     let mut node = node(first, &[second]);
     let name = "k".repeat(SMALL as usize);
+
     update(
         &mut node,
         second,
-        Item::of_write(&Write::remove(key(&name), at(7)), dot(second, 1)),
+        Item::of_write(&Write::remove(key(&name), at(7)), dot_of(second, 1)),
         0,
     );
     assert_eq!(
@@ -691,11 +733,12 @@ fn ghost_does_not_confirm_a_value_older_than_a_lost_remove() {
     // This makes room for one more marker.
     write(&mut first, put("other 199", b"value", 2000));
     let old = put("key", b"value", 450);
+
     write(&mut second, old);
     update(
         &mut first,
         second.peer(),
-        Item::of_write(&old, dot(second.peer(), 1)),
+        Item::of_write(&old, dot_of(second.peer(), 1)),
         0,
     );
     assert_eq!(known(&mut first, "key"), Known::Marker(old.version));

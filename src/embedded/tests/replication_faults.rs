@@ -10,12 +10,12 @@ use dcc_core::model::value::Value;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::Write;
 use dcc_embedded::node::Node;
-use dcc_embedded::protocol::anti_entropy::{Begun, Delta};
-use dcc_embedded::protocol::item::{Held, Item, Items};
+use dcc_embedded::protocol::anti_entropy::{Delta, PullStart};
+use dcc_embedded::protocol::item::{Content, Item, Items};
 use dcc_embedded::protocol::version_vector::{Dot, Incarnation};
-use dcc_embedded::protocol::{Peer, Reply, Request, Written};
+use dcc_embedded::protocol::{Peer, Reply, Request, WriteReply};
 use dcc_embedded::runtime::embedded::Embedded;
-use dcc_embedded::runtime::{Runtime, Unreached, Wait};
+use dcc_embedded::runtime::{Runtime, SendError, Wait};
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const SMALL: u64 = 16 * 1024;
@@ -27,10 +27,15 @@ pub(crate) fn peer_of(number: u64, node: u8) -> Peer {
     }
 }
 
+pub(crate) fn dot_of(coordinator: Peer, counter: u64) -> Dot {
+    let incarnation = coordinator.incarnation;
+    Dot { incarnation, counter }
+}
+
 /// A synced node that holds its only partition together with `peers`.
 fn node(peer: Peer, bytes: u64, peers: &[Peer]) -> Node {
     let mut node = Node::new(peer, bytes, 1);
-    node.answer(&Request::Hold {
+    node.handle(&Request::Hold {
         partition: 0,
         peers,
         maybe_stale: false,
@@ -54,14 +59,14 @@ pub(crate) fn put<'a>(name: &'a str, value: &'a [u8], timestamp: u64) -> Write<'
 }
 
 fn write(node: &mut Node, write: Write<'_>) -> Dot {
-    match node.answer(&Request::Write { write, force: false }).expect("room") {
-        Reply::Written(Written::Accepted { dot, .. }) => dot,
+    match node.handle(&Request::Write { write, force: false }).expect("room") {
+        Reply::Written(WriteReply::Accepted { dot, .. }) => dot,
         other => panic!("{other:?}"),
     }
 }
 
 fn update(node: &mut Node, from: Peer, item: Item<'_>) -> Reply {
-    node.answer(&Request::Update {
+    node.handle(&Request::Update {
         from,
         item,
         stable_upto: 0,
@@ -79,27 +84,28 @@ fn is_live_at(node: &mut Node, name: &str, timestamp: u64) -> bool {
     matches!(known(node, name), Known::Live(version) if version.timestamp == at(timestamp))
 }
 
-fn begin(node: &mut Node) -> Begun {
-    match node.answer(&Request::Begin { partition: 0 }).expect("answered") {
-        Reply::Begun(Some(begun)) => begun,
+fn begin_pull(node: &mut Node) -> PullStart {
+    match node.handle(&Request::BeginPull { partition: 0 }).expect("answered") {
+        Reply::PullStart(Some(pull_start)) => pull_start,
         other => panic!("{other:?}"),
     }
 }
 
-fn ask(answerer: &mut Node, asker: Peer, begun: &Begun, after: Option<u64>) -> Box<Delta> {
-    let ticket = begun.ticket;
-    let vector = Cow::Borrowed(&begun.vector);
-    let epoch = begun.epoch;
+fn request_delta(responder: &mut Node, requester: Peer, pull_start: &PullStart, after: Option<u64>) -> Box<Delta> {
+    let pull_id = pull_start.pull_id;
+    let vector = Cow::Borrowed(&pull_start.vector);
+    let epoch = pull_start.epoch;
     let pull = Request::Pull {
-        from: asker,
+        from: requester,
         partition: 0,
-        ticket,
+        pull_id,
         vector,
         epoch,
         after,
         chunk_bytes: CHUNK_BYTES,
     };
-    match answerer.answer(&pull).expect("answered") {
+
+    match responder.handle(&pull).expect("answered") {
         Reply::Delta(delta) => delta,
         other => panic!("{other:?}"),
     }
@@ -107,16 +113,16 @@ fn ask(answerer: &mut Node, asker: Peer, begun: &Begun, after: Option<u64>) -> B
 
 fn apply(node: &mut Node, delta: &Delta) -> bool {
     let delta = Cow::Owned(Box::new(delta.clone()));
-    let applied = node.answer(&Request::Apply { partition: 0, delta }).expect("answered");
+    let applied = node.handle(&Request::Apply { partition: 0, delta }).expect("answered");
     node.check();
     matches!(applied, Reply::Applied(true))
 }
 
 /// Runs a complete pull. Returns whether the reply was applied.
-fn pull(asker: &mut Node, answerer: &mut Node) -> bool {
-    let begun = begin(asker);
-    let delta = ask(answerer, asker.peer(), &begun, None);
-    apply(asker, &delta)
+fn pull(requester: &mut Node, responder: &mut Node) -> bool {
+    let pull_start = begin_pull(requester);
+    let delta = request_delta(responder, requester.peer(), &pull_start, None);
+    apply(requester, &delta)
 }
 
 #[test]
@@ -124,15 +130,20 @@ fn pull_reply_is_rejected_by_the_next_incarnation_of_the_puller() {
     let old = peer_of(1, 0);
     let new = peer_of(3, 0);
     let other = peer_of(2, 1);
-    let mut answerer = node(other, SMALL, &[old]);
-    write(&mut answerer, put("key", b"value", 1));
-    let begun = begin(&mut node(old, SMALL, &[other]));
-    let delta = ask(&mut answerer, old, &begun, None);
+    let mut responder = node(other, SMALL, &[old]);
 
-    let mut reborn = node(new, SMALL, &[other]);
-    assert_eq!(begin(&mut reborn).ticket, begun.ticket, "its pull has the same ticket");
-    assert!(!apply(&mut reborn, &delta));
-    assert_eq!(known(&mut reborn, "key"), Known::Nothing);
+    write(&mut responder, put("key", b"value", 1));
+    let pull_start = begin_pull(&mut node(old, SMALL, &[other]));
+    let delta = request_delta(&mut responder, old, &pull_start, None);
+
+    let mut restarted = node(new, SMALL, &[other]);
+    assert_eq!(
+        begin_pull(&mut restarted).pull_id,
+        pull_start.pull_id,
+        "its pull has the same ticket"
+    );
+    assert!(!apply(&mut restarted, &delta));
+    assert_eq!(known(&mut restarted, "key"), Known::Nothing);
 }
 
 #[test]
@@ -144,11 +155,13 @@ fn delayed_update_does_not_reach_a_restarted_node() {
         node: 0,
         incarnation: first,
     };
+
     runtime.stop(0);
     let new = Peer {
         node: 0,
         incarnation: runtime.start(0, SMALL, 1),
     };
+
     let hold = Request::Hold {
         partition: 0,
         peers: &[peer],
@@ -156,14 +169,9 @@ fn delayed_update_does_not_reach_a_restarted_node() {
         serves: true,
         is_fallback: false,
     };
-    runtime.carry(new, &hold, Wait::Blocking).expect("held");
-    let item = Item::of_write(
-        &put("key", b"value", 1),
-        Dot {
-            incarnation: peer.incarnation,
-            counter: 1,
-        },
-    );
+
+    runtime.send(new, &hold, Wait::Blocking).expect("held");
+    let item = Item::of_write(&put("key", b"value", 1), dot_of(peer, 1));
     let late = Request::Update {
         from: peer,
         item,
@@ -171,7 +179,8 @@ fn delayed_update_does_not_reach_a_restarted_node() {
         last_use: None,
         epoch: 0,
     };
-    assert_eq!(runtime.carry(old, &late, Wait::Blocking).err(), Some(Unreached::Down));
+
+    assert_eq!(runtime.send(old, &late, Wait::Blocking).err(), Some(SendError::Down));
     let read = runtime
         .read(new, key("key"), false, Wait::Blocking, &mut |_, _| {})
         .expect("alive");
@@ -183,17 +192,11 @@ fn update_from_an_ended_incarnation_changes_nothing() {
     let dead = peer_of(1, 1);
     let present = peer_of(5, 1);
     let mut node = node(peer_of(2, 0), SMALL, &[present]);
-    let item = Item::of_write(
-        &put("key", b"value", 1),
-        Dot {
-            incarnation: dead.incarnation,
-            counter: 1,
-        },
-    );
+    let item = Item::of_write(&put("key", b"value", 1), dot_of(dead, 1));
     assert!(matches!(update(&mut node, dead, item), Reply::Unknown));
     assert_eq!(known(&mut node, "key"), Known::Nothing);
-    let begun = begin(&mut node);
-    assert!(begun.vector.is_empty());
+    let pull_start = begin_pull(&mut node);
+    assert!(pull_start.vector.is_empty());
 }
 
 #[test]
@@ -201,32 +204,30 @@ fn pulled_value_that_does_not_fit_leaves_a_marker_that_rejects_older_writes() {
     let full = peer_of(1, 0);
     let other = peer_of(2, 1);
     let mut full_node = node(full, SMALL, &[other]);
-    let mut answerer = node(other, 4 * SMALL, &[full]);
+    let mut responder = node(other, 4 * SMALL, &[full]);
+
     for number in 0..3 {
         write(&mut full_node, put(&format!("own {number}"), &[7; 4_000], 1));
     }
-    write(&mut answerer, put("key", &[8; 9_000], 5));
-    assert!(pull(&mut full_node, &mut answerer));
+
+    write(&mut responder, put("key", &[8; 9_000], 5));
+    assert!(pull(&mut full_node, &mut responder));
     assert!(matches!(known(&mut full_node, "key"), Known::Marker(version) if version.timestamp == at(5)));
+
     // An older write of the key, which was delayed in flight.
-    let item = Item::of_write(
-        &put("key", b"old", 4),
-        Dot {
-            incarnation: other.incarnation,
-            counter: 9,
-        },
-    );
+    let item = Item::of_write(&put("key", b"old", 4), dot_of(other, 9));
     update(&mut full_node, other, item);
     assert!(matches!(known(&mut full_node, "key"), Known::Marker(version) if version.timestamp == at(5)));
 }
 
 /// The first of three owners, which dropped the tombstone of "gone" (timestamp 50) before the others saw it. Its lost
 /// watermark is 50.
-fn forgetful() -> (Node, Peer, Peer) {
+fn node_with_lost_marker() -> (Node, Peer, Peer) {
     let first = peer_of(1, 0);
     let second = peer_of(2, 1);
     let third = peer_of(3, 2);
     let mut node = node(first, SMALL, &[second, third]);
+
     write(&mut node, Write::remove(key("gone"), at(50)));
     let mut number = 0;
     while known(&mut node, "gone") != Known::Nothing {
@@ -234,57 +235,56 @@ fn forgetful() -> (Node, Peer, Peer) {
         write(&mut node, Write::remove(key(&format!("{number:0>600}")), at(1)));
         number += 1;
     }
+
     assert_eq!(node.lost_watermark(0), Some(at(50)));
     (node, second, third)
 }
 
 #[test]
 fn entry_is_dropped_if_a_peer_that_lost_markers_does_not_confirm_it() {
-    let (mut forgetful, second, third) = forgetful();
-    let mut other = node(second, SMALL, &[forgetful.peer(), third]);
+    let (mut lossy, second, third) = node_with_lost_marker();
+    let mut other = node(second, SMALL, &[lossy.peer(), third]);
     // The second node has missed the remove, and holds another key that both have.
     write(&mut other, put("gone", b"stale", 40));
     let dot = write(&mut other, put("kept", b"value", 40));
-    update(&mut forgetful, second, Item::of_write(&put("kept", b"value", 40), dot));
-    assert!(pull(&mut other, &mut forgetful));
+    update(&mut lossy, second, Item::of_write(&put("kept", b"value", 40), dot));
+    assert!(pull(&mut other, &mut lossy));
     assert_eq!(known(&mut other, "gone"), Known::Nothing, "a miss, never a stale value");
     assert_eq!(other.lost_watermark(0), Some(at(50)), "it adopts the lost watermark");
 }
 
 #[test]
 fn dropped_unconfirmed_entry_is_not_replaced_by_an_older_write() {
-    let (mut forgetful, second, third) = forgetful();
-    let mut other = node(second, SMALL, &[forgetful.peer(), third]);
+    let (mut lossy, second, third) = node_with_lost_marker();
+    let mut other = node(second, SMALL, &[lossy.peer(), third]);
     write(&mut other, put("key", b"newer", 40));
-    assert!(pull(&mut other, &mut forgetful));
+    assert!(pull(&mut other, &mut lossy));
     assert_eq!(known(&mut other, "key"), Known::Nothing, "it was not confirmed");
+
     // The third has seen everything that the first lost, but not the entry dropped here.
-    let begun = begin(&mut forgetful);
-    ask(&mut other, third, &begun, None);
-    let older = Item::of_write(
-        &put("key", b"older", 30),
-        Dot {
-            incarnation: third.incarnation,
-            counter: 1,
-        },
-    );
+    let pull_start = begin_pull(&mut lossy);
+    request_delta(&mut other, third, &pull_start, None);
+    let older = Item::of_write(&put("key", b"older", 30), dot_of(third, 1));
+
     update(&mut other, third, older);
     assert!(!is_live_at(&mut other, "key", 30), "the dropped value was newer");
 }
 
 #[test]
 fn marker_does_not_confirm_a_live_entry() {
-    let (mut forgetful, second, third) = forgetful();
-    let mut other = node(second, SMALL, &[forgetful.peer(), third]);
+    let (mut lossy, second, third) = node_with_lost_marker();
+    let mut other = node(second, SMALL, &[lossy.peer(), third]);
     let dot = write(&mut other, put("key", b"value", 40));
+
     // The node that lost markers has seen this very write, but holds only its marker.
     let item = Item {
-        held: Held::Evicted,
+        content: Content::Evicted,
         ..Item::of_write(&put("key", b"value", 40), dot)
     };
-    update(&mut forgetful, second, item);
-    let begun = begin(&mut other);
-    let delta = ask(&mut forgetful, second, &begun, None);
+
+    update(&mut lossy, second, item);
+    let pull_start = begin_pull(&mut other);
+    let delta = request_delta(&mut lossy, second, &pull_start, None);
     let loss = delta.lost.as_ref().expect("it dropped a marker");
     assert!(loss.confirmed.iter().all(|&(name, _)| name != KeyPrint::of(b"key")));
     assert!(apply(&mut other, &delta));
@@ -293,22 +293,25 @@ fn marker_does_not_confirm_a_live_entry() {
 
 #[test]
 fn markers_dropped_while_applying_a_pull_raise_the_lost_watermark() {
-    let asker = peer_of(1, 0);
-    let answerer = peer_of(2, 1);
+    let requester = peer_of(1, 0);
+    let responder = peer_of(2, 1);
     let third = peer_of(3, 2);
-    let mut small = node(asker, SMALL, &[answerer, third]);
-    let mut large = node(answerer, 64 * SMALL, &[asker, third]);
+    let mut small = node(requester, SMALL, &[responder, third]);
+    let mut large = node(responder, 64 * SMALL, &[requester, third]);
+
     for number in 0..8 {
         write(
             &mut large,
             Write::remove(key(&format!("{number:0>600}")), at(10 + number)),
         );
     }
+
     assert!(pull(&mut small, &mut large));
     let lost_watermark = small
         .lost_watermark(0)
         .expect("there is no room for eight such markers");
     assert!(lost_watermark >= at(10));
+
     // The watermark must be at or above every dropped marker, or a peer could bring back an older value.
     for number in 0..8 {
         let name = format!("{number:0>600}");
@@ -323,163 +326,142 @@ fn markers_dropped_while_applying_a_pull_raise_the_lost_watermark() {
 
 #[test]
 fn write_below_the_lost_watermark_is_stored_as_a_marker_and_stays_one() {
-    let (mut forgetful, second, third) = forgetful();
-    let item = |counter| {
-        Item::of_write(
-            &put("gone", b"stale", 40),
-            Dot {
-                incarnation: second.incarnation,
-                counter,
-            },
-        )
-    };
-    update(&mut forgetful, second, item(1));
+    let (mut lossy, second, third) = node_with_lost_marker();
+    let item = |counter| Item::of_write(&put("gone", b"stale", 40), dot_of(second, counter));
+    update(&mut lossy, second, item(1));
     assert!(
-        !is_live_at(&mut forgetful, "gone", 40),
+        !is_live_at(&mut lossy, "gone", 40),
         "it may be older than the marker that was dropped"
     );
+
     // Again, as a duplicate update and through a pull.
-    update(&mut forgetful, second, item(1));
-    let mut other = node(second, SMALL, &[forgetful.peer(), third]);
+    update(&mut lossy, second, item(1));
+    let mut other = node(second, SMALL, &[lossy.peer(), third]);
     write(&mut other, put("gone", b"stale", 40));
-    pull(&mut forgetful, &mut other);
-    assert!(!is_live_at(&mut forgetful, "gone", 40));
+    pull(&mut lossy, &mut other);
+    assert!(!is_live_at(&mut lossy, "gone", 40));
+
     // A write above the lost watermark cannot be stale.
-    let item = Item::of_write(
-        &put("gone", b"new", 60),
-        Dot {
-            incarnation: second.incarnation,
-            counter: 9,
-        },
-    );
-    update(&mut forgetful, second, item);
-    assert!(is_live_at(&mut forgetful, "gone", 60));
+    let item = Item::of_write(&put("gone", b"new", 60), dot_of(second, 9));
+    update(&mut lossy, second, item);
+    assert!(is_live_at(&mut lossy, "gone", 60));
 }
 
 #[test]
 fn coordinator_that_evicted_a_newer_write_gets_it_back_from_a_replica() {
-    let forgets = peer_of(1, 0);
-    let remembers = peer_of(2, 1);
-    let mut coordinator = node(forgets, SMALL, &[remembers]);
-    let mut owner = node(remembers, SMALL, &[forgets]);
+    let evicting = peer_of(1, 0);
+    let retaining = peer_of(2, 1);
+    let mut coordinator = node(evicting, SMALL, &[retaining]);
+    let mut owner = node(retaining, SMALL, &[evicting]);
+
     // Both saw the newer write; the coordinator has evicted it, and it was stable.
-    let newer = Item::of_write(
-        &put("key", b"newer", 9),
-        Dot {
-            incarnation: forgets.incarnation,
-            counter: 1,
-        },
-    );
-    update(&mut owner, forgets, newer);
+    let newer = Item::of_write(&put("key", b"newer", 9), dot_of(evicting, 1));
+    update(&mut owner, evicting, newer);
     let dot = write(&mut coordinator, put("other", b"value", 1));
     assert_eq!(dot.counter, 1, "its vector says that it has seen the newer write");
+
     let dot = write(&mut coordinator, put("key", b"older", 3));
 
     // On an update, the owner replies with its newer version under a new dot.
-    let reply = update(&mut owner, forgets, Item::of_write(&put("key", b"older", 3), dot));
+    let reply = update(&mut owner, evicting, Item::of_write(&put("key", b"older", 3), dot));
     let Reply::Seen { newer: Some(items), .. } = reply else {
         panic!("{reply:?}")
     };
+
     coordinator
-        .answer(&Request::Repair {
+        .handle(&Request::Repair {
             items: Cow::Borrowed(&items),
         })
         .expect("answered");
     assert!(is_live_at(&mut coordinator, "key", 9));
 
     // Without the update, the owner pulls, and then the coordinator pulls the re-dotted version.
-    let mut coordinator = node(forgets, SMALL, &[remembers]);
+    let mut coordinator = node(evicting, SMALL, &[retaining]);
     write(&mut coordinator, put("other", b"value", 1));
     write(&mut coordinator, put("key", b"older", 3));
-    let mut owner = node(remembers, SMALL, &[forgets]);
-    update(&mut owner, forgets, newer);
+    let mut owner = node(retaining, SMALL, &[evicting]);
+
+    update(&mut owner, evicting, newer);
     assert!(pull(&mut owner, &mut coordinator) && pull(&mut coordinator, &mut owner));
     assert!(is_live_at(&mut coordinator, "key", 9) && is_live_at(&mut owner, "key", 9));
 }
 
 #[test]
 fn node_that_lost_a_newer_marker_coordinates_only_when_forced() {
-    let (mut forgetful, ..) = forgetful();
-    let mut ask = |timestamp, force| {
+    let (mut lossy, ..) = node_with_lost_marker();
+    let mut request_delta = |timestamp, force| {
         let write = put("key", b"value", timestamp);
-        forgetful.answer(&Request::Write { write, force }).expect("room")
+        lossy.handle(&Request::Write { write, force }).expect("room")
     };
+
     assert!(
-        matches!(ask(50, false), Reply::Written(Written::Unsynced)),
+        matches!(request_delta(50, false), Reply::Written(WriteReply::Unsynced)),
         "the marker that was lost may be newer"
     );
-    assert!(matches!(ask(50, true), Reply::Written(Written::Accepted { .. })));
-    assert!(matches!(ask(51, false), Reply::Written(Written::Accepted { .. })));
+    assert!(matches!(
+        request_delta(50, true),
+        Reply::Written(WriteReply::Accepted { .. })
+    ));
+    assert!(matches!(
+        request_delta(51, false),
+        Reply::Written(WriteReply::Accepted { .. })
+    ));
 }
 
 #[test]
 fn late_repair_does_not_replace_a_marker_below_the_lost_watermark() {
-    let (mut forgetful, second, _) = forgetful();
+    let (mut lossy, second, _) = node_with_lost_marker();
     // A marker of an older remove takes the place of the one that was lost.
     let remove = Write::remove(key("gone"), at(24));
-    update(
-        &mut forgetful,
-        second,
-        Item::of_write(
-            &remove,
-            Dot {
-                incarnation: second.incarnation,
-                counter: 1,
-            },
-        ),
-    );
-    assert!(matches!(known(&mut forgetful, "gone"), Known::Marker(version) if version.timestamp == at(24)));
-    let before = (known(&mut forgetful, "gone"), forgetful.fingerprint(&[0]));
+    update(&mut lossy, second, Item::of_write(&remove, dot_of(second, 1)));
+    assert!(matches!(known(&mut lossy, "gone"), Known::Marker(version) if version.timestamp == at(24)));
+
+    let before = (known(&mut lossy, "gone"), lossy.fingerprint(&[0]));
     // The lost marker has timestamp 50. With a new dot, an older version would reach owners that have dropped it.
     for late in [
         put("gone", b"value", 26),
         Write::remove(key("gone"), at(26)),
         put("gone", b"value", 60),
     ] {
-        repair(&mut forgetful, second, late);
-        assert_eq!((known(&mut forgetful, "gone"), forgetful.fingerprint(&[0])), before);
+        repair(&mut lossy, second, late);
+        assert_eq!((known(&mut lossy, "gone"), lossy.fingerprint(&[0])), before);
     }
 }
 
 #[test]
 fn repair_below_the_lost_watermark_replaces_an_older_value_with_a_marker() {
-    let (mut forgetful, second, _) = forgetful();
-    forgetful
-        .answer(&Request::Write {
+    let (mut lossy, second, _) = node_with_lost_marker();
+    lossy
+        .handle(&Request::Write {
             write: put("gone", b"value", 24),
             force: true,
         })
         .expect("room");
-    repair(&mut forgetful, second, put("gone", b"value", 26));
-    assert!(matches!(known(&mut forgetful, "gone"), Known::Marker(version) if version.timestamp == at(26)));
+    repair(&mut lossy, second, put("gone", b"value", 26));
+    assert!(matches!(known(&mut lossy, "gone"), Known::Marker(version) if version.timestamp == at(26)));
 }
 
 fn repair(node: &mut Node, from: Peer, newer: Write<'_>) {
     let mut items = Items::default();
-    items.push(Item::of_write(
-        &newer,
-        Dot {
-            incarnation: from.incarnation,
-            counter: 2,
-        },
-    ));
-    node.answer(&Request::Repair {
+    items.push(Item::of_write(&newer, dot_of(from, 2)));
+    node.handle(&Request::Repair {
         items: Cow::Owned(items),
     })
     .expect("answered");
 }
 
 /// The partitions for which `node` has an audit due with a partner.
-fn due(node: &mut Node, with: Peer) -> Vec<u16> {
-    let brief = Request::Brief {
+fn audits_due(node: &mut Node, with: Peer) -> Vec<u16> {
+    let summary = Request::Summarize {
         with: with.node,
         partitions: Cow::Borrowed(&[0, 1]),
     };
-    match node.answer(&brief).expect("answered") {
-        Reply::Briefs(briefs) => briefs
+
+    match node.handle(&summary).expect("answered") {
+        Reply::Summaries(summaries) => summaries
             .into_iter()
-            .flat_map(|(briefs, _)| briefs)
-            .map(|brief| brief.partition)
+            .flat_map(|(summaries, _)| summaries)
+            .map(|summary| summary.partition)
             .collect(),
         other => panic!("unexpected reply: {other:?}"),
     }
@@ -490,10 +472,11 @@ fn new_holder_triggers_an_audit_of_that_partition_with_that_holder() {
     let first = peer_of(1, 0);
     let second = peer_of(2, 1);
     let third = peer_of(3, 2);
-    let mut lister = Node::new(first, SMALL, 2);
+    let mut auditor = Node::new(first, SMALL, 2);
+
     for partition in 0..2 {
-        lister
-            .answer(&Request::Hold {
+        auditor
+            .handle(&Request::Hold {
                 partition,
                 peers: &[second],
                 maybe_stale: false,
@@ -502,12 +485,14 @@ fn new_holder_triggers_an_audit_of_that_partition_with_that_holder() {
             })
             .expect("held");
     }
+
     for number in 0..50 {
-        write(&mut lister, put(&format!("key {number}"), b"value", 50 - number));
+        write(&mut auditor, put(&format!("key {number}"), b"value", 50 - number));
     }
-    assert!(due(&mut lister, second).is_empty(), "writes trigger no audit");
-    lister
-        .answer(&Request::Hold {
+
+    assert!(audits_due(&mut auditor, second).is_empty(), "writes trigger no audit");
+    auditor
+        .handle(&Request::Hold {
             partition: 1,
             peers: &[second, third],
             maybe_stale: false,
@@ -515,33 +500,38 @@ fn new_holder_triggers_an_audit_of_that_partition_with_that_holder() {
             is_fallback: false,
         })
         .expect("held");
-    assert_eq!((due(&mut lister, second), due(&mut lister, third)), (vec![], vec![1]));
+    assert_eq!(
+        (audits_due(&mut auditor, second), audits_due(&mut auditor, third)),
+        (vec![], vec![1])
+    );
+
     // An audit for an older trigger does not settle the newer one.
-    let audited = |due| Request::Audited {
+    let audited = |trigger| Request::Audited {
         with: third.node,
-        done: Cow::Owned(vec![(1, due)]),
+        done: Cow::Owned(vec![(1, trigger)]),
     };
-    lister.answer(&audited(0)).expect("answered");
-    assert_eq!(due(&mut lister, third), [1]);
-    lister.answer(&audited(1)).expect("answered");
-    assert!(due(&mut lister, third).is_empty());
+
+    auditor.handle(&audited(0)).expect("answered");
+    assert_eq!(audits_due(&mut auditor, third), [1]);
+    auditor.handle(&audited(1)).expect("answered");
+    assert!(audits_due(&mut auditor, third).is_empty());
 }
 
 #[test]
 fn pull_that_reports_more_dots_than_items_triggers_an_audit() {
-    let asker = peer_of(1, 0);
-    let answerer = peer_of(2, 1);
+    let requester = peer_of(1, 0);
+    let responder = peer_of(2, 1);
     for (writes_of_one_key, is_due) in [(1, false), (2, true)] {
-        let mut small = node(asker, 64 * SMALL, &[answerer]);
-        let mut large = node(answerer, 64 * SMALL, &[asker]);
+        let mut small = node(requester, 64 * SMALL, &[responder]);
+        let mut large = node(responder, 64 * SMALL, &[requester]);
         for timestamp in 1..=writes_of_one_key {
             write(&mut large, put("key", b"value", timestamp));
         }
-        let begun = begin(&mut small);
-        let delta = ask(&mut large, asker, &begun, None);
+        let pull_start = begin_pull(&mut small);
+        let delta = request_delta(&mut large, requester, &pull_start, None);
         assert!(apply(&mut small, &delta));
         assert_eq!(
-            !due(&mut small, answerer).is_empty(),
+            !audits_due(&mut small, responder).is_empty(),
             is_due,
             "{writes_of_one_key} writes"
         );
@@ -554,109 +544,127 @@ fn audit_distinguishes_two_keys_with_the_same_hash() {
     let second = peer_of(2, 1);
     let mut one = node(first, 64 * SMALL, &[second]);
     let mut other = node(second, 64 * SMALL, &[first]);
+
     // Found by brute force: both have the hash 808f34b408032c94.
     let a = "jidahpcdfemohfdf";
     let b = "blodlpchnanindel";
     assert_eq!(key(a).hash(), key(b).hash());
+
     write(&mut one, put(a, b"value", 1));
     write(&mut other, put(b, b"value", 2));
-    let Reply::Listed(Some(listing)) = one.answer(&Request::List { partition: 0, part: 0 }).expect("answered") else {
+    let Reply::Listed(Some(listing)) = one.handle(&Request::List { partition: 0, page: 0 }).expect("answered") else {
         panic!("no listing");
     };
-    assert_eq!(listing.held.len(), 1);
-    let Reply::Older(older) = other
-        .answer(&Request::Audit {
+
+    assert_eq!(listing.versions.len(), 1);
+    let Reply::OutdatedKeys(older) = other
+        .handle(&Request::Audit {
             listing: Cow::Borrowed(&listing),
         })
         .expect("answered")
     else {
         panic!("no answer");
     };
+
     assert!(
-        older.keys.is_empty() && !older.again,
+        older.keys.is_empty() && !older.must_repeat,
         "another key is neither older nor newer: {older:?}"
     );
 }
 
 #[test]
 fn lost_chunk_of_a_pull_loses_no_write() {
-    let asker = peer_of(1, 0);
-    let answerer = peer_of(2, 1);
-    let mut small = node(asker, 64 * SMALL, &[answerer]);
-    let mut large = node(answerer, 64 * SMALL, &[asker]);
+    let requester = peer_of(1, 0);
+    let responder = peer_of(2, 1);
+    let mut small = node(requester, 64 * SMALL, &[responder]);
+    let mut large = node(responder, 64 * SMALL, &[requester]);
     let names: Vec<String> = (0..300).map(|number| format!("key {number}")).collect();
+
     for name in &names {
         write(&mut large, put(name, &[7; 2_000], 1));
     }
-    let begun = begin(&mut small);
-    let first = ask(&mut large, asker, &begun, None);
+
+    let pull_start = begin_pull(&mut small);
+    let first = request_delta(&mut large, requester, &pull_start, None);
     let next = first.next.expect("more than one chunk");
     assert!(apply(&mut small, &first));
-    // The second chunk is lost, which aborts the pull. The version vector must not count any of the pull as seen.
-    let _lost = ask(&mut large, asker, &begun, Some(next));
-    assert!(begin(&mut small).vector.is_empty());
 
-    let begun = begin(&mut small);
+    // The second chunk is lost, which aborts the pull. The version vector must not count any of the pull as seen.
+    let _lost = request_delta(&mut large, requester, &pull_start, Some(next));
+    assert!(begin_pull(&mut small).vector.is_empty());
+
+    let pull_start = begin_pull(&mut small);
     let mut after = None;
     loop {
-        let delta = ask(&mut large, asker, &begun, after);
+        let delta = request_delta(&mut large, requester, &pull_start, after);
         assert!(apply(&mut small, &delta));
+
         after = delta.next;
         if after.is_none() {
             break;
         }
     }
+
     assert!(names.iter().all(|name| is_live_at(&mut small, name, 1)));
-    assert_eq!(begin(&mut small).vector, begin(&mut large).vector);
+    assert_eq!(begin_pull(&mut small).vector, begin_pull(&mut large).vector);
 }
 
 #[test]
 fn write_delivered_in_a_later_chunk_is_recorded_as_seen() {
-    let asker = peer_of(1, 0);
-    let answerer = peer_of(2, 1);
-    let mut small = node(asker, 64 * SMALL, &[answerer]);
-    let mut large = node(answerer, 64 * SMALL, &[asker]);
+    let requester = peer_of(1, 0);
+    let responder = peer_of(2, 1);
+    let mut small = node(requester, 64 * SMALL, &[responder]);
+    let mut large = node(responder, 64 * SMALL, &[requester]);
+
     for number in 0..200 {
         write(&mut large, put(&format!("key {number}"), &[7; 2_000], 1));
     }
-    let begun = begin(&mut small);
-    let first = ask(&mut large, asker, &begun, None);
+
+    let pull_start = begin_pull(&mut small);
+    let first = request_delta(&mut large, requester, &pull_start, None);
     let next = first.next.expect("more than one chunk");
     assert!(apply(&mut small, &first));
+
     // A peer asks the puller for digests, which records the items received so far as seen.
-    let look = Request::Digest {
+    let digest = Request::Digest {
         partitions: Cow::Borrowed(&[0]),
     };
-    small.answer(&look).expect("looked");
+
+    small.handle(&digest).expect("looked");
     let late = (0..)
         .map(|number| format!("late {number}"))
         .find(|name| key(name).hash().0 > next);
     let late = late.expect("one of many");
+
     write(&mut large, put(&late, b"value", 2));
     // The write arrives in the last chunk, which still carries the version vector of the first.
-    let mut second = ask(&mut large, asker, &begun, Some(next));
+    let mut second = request_delta(&mut large, requester, &pull_start, Some(next));
     assert!(second.next.is_none());
+
     second.vector = first.vector.clone();
     assert!(apply(&mut small, &second) && is_live_at(&mut small, &late, 2));
-    small.answer(&look).expect("looked");
-    assert_eq!(begin(&mut small).vector, begin(&mut large).vector);
+    small.handle(&digest).expect("looked");
+    assert_eq!(begin_pull(&mut small).vector, begin_pull(&mut large).vector);
 }
 
 #[test]
 fn items_of_an_aborted_pull_are_visible_to_the_next_comparison() {
-    let asker = peer_of(1, 0);
-    let answerer = peer_of(2, 1);
+    let requester = peer_of(1, 0);
+    let responder = peer_of(2, 1);
     let other = peer_of(3, 2);
-    let mut large = node(answerer, 64 * SMALL, &[asker, other]);
+    let mut large = node(responder, 64 * SMALL, &[requester, other]);
+
     for number in 0..300 {
         write(&mut large, put(&format!("key {number}"), &[7; 2_000], 1));
     }
-    let mut middle = node(asker, 64 * SMALL, &[answerer, other]);
-    let begun = begin(&mut middle);
-    let first = ask(&mut large, asker, &begun, None);
+
+    let mut middle = node(requester, 64 * SMALL, &[responder, other]);
+    let pull_start = begin_pull(&mut middle);
+    let first = request_delta(&mut large, requester, &pull_start, None);
     assert!(first.next.is_some() && apply(&mut middle, &first));
+
     // The source is gone. An empty node compares version vectors with the node that has the first chunk.
-    let mut last = node(other, 64 * SMALL, &[asker, answerer]);
+    let mut last = node(other, 64 * SMALL, &[requester, responder]);
     let fingerprint = last.fingerprint(&[0]);
     let from = last.peer();
     let compare = Request::Compare {
@@ -665,40 +673,42 @@ fn items_of_an_aborted_pull_are_visible_to_the_next_comparison() {
         fingerprint,
         epoch: 0,
     };
-    let compared = middle.answer(&compare).expect("answered");
+
+    let compared = middle.handle(&compare).expect("answered");
     assert!(
-        matches!(compared, Reply::Compared { prints: Some(_), .. }),
+        matches!(
+            compared,
+            Reply::Compared {
+                fingerprints: Some(_),
+                ..
+            }
+        ),
         "{compared:?}"
     );
     assert!(pull(&mut last, &mut middle));
-    assert!(first.items.iter().all(|item| is_live_at(
-        &mut last,
-        std::str::from_utf8(item.key.bytes()).expect("ascii"),
-        1
-    )));
+
+    for item in first.items.iter() {
+        let name = std::str::from_utf8(item.key.bytes()).expect("ascii");
+        assert!(is_live_at(&mut last, name, 1));
+    }
 }
 
 #[test]
 fn late_pull_reply_does_not_revive_a_value_that_was_overwritten_and_evicted() {
-    let asker = peer_of(1, 0);
-    let answerer = peer_of(2, 1);
-    let mut small = node(asker, SMALL, &[answerer]);
-    let mut large = node(answerer, SMALL, &[asker]);
+    let requester = peer_of(1, 0);
+    let responder = peer_of(2, 1);
+    let mut small = node(requester, SMALL, &[responder]);
+    let mut large = node(responder, SMALL, &[requester]);
     let old = write(&mut large, put("key", b"old", 1));
-    let begun = begin(&mut small);
-    let late = ask(&mut large, asker, &begun, None);
+    let pull_start = begin_pull(&mut small);
+    let late = request_delta(&mut large, requester, &pull_start, None);
+
     // Meanwhile a newer write arrives, becomes stable, and is evicted.
-    let newer = Item::of_write(
-        &put("key", b"new", 2),
-        Dot {
-            incarnation: answerer.incarnation,
-            counter: old.counter + 1,
-        },
-    );
+    let newer = Item::of_write(&put("key", b"new", 2), dot_of(responder, old.counter + 1));
     let upto = old.counter + 1;
     small
-        .answer(&Request::Update {
-            from: answerer,
+        .handle(&Request::Update {
+            from: responder,
             item: newer,
             stable_upto: upto,
             last_use: None,
@@ -708,6 +718,7 @@ fn late_pull_reply_does_not_revive_a_value_that_was_overwritten_and_evicted() {
     for number in 0..6 {
         write(&mut small, put(&format!("own {number}"), &[7; 4_000], 1));
     }
+
     assert_eq!(
         known(&mut small, "key"),
         Known::Nothing,
@@ -724,17 +735,12 @@ fn equal_versions_with_different_dots_are_one_entry() {
     let third = peer_of(3, 2);
     let mut node = node(first, SMALL, &[second, third]);
     let version = Version::put(at(1), Value::new(b"value").expect("valid").digest());
+
     for from in [second, third, second] {
         update(
             &mut node,
             from,
-            Item::of_write(
-                &put("key", b"value", 1),
-                Dot {
-                    incarnation: from.incarnation,
-                    counter: 1,
-                },
-            ),
+            Item::of_write(&put("key", b"value", 1), dot_of(from, 1)),
         );
         assert_eq!(known(&mut node, "key"), Known::Live(version));
     }
@@ -749,6 +755,7 @@ fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
     let mut coordinator = node(first, SMALL, &[second, third]);
     let mut late = node(second, SMALL, &[first, third]);
     let mut far = node(third, SMALL, &[first, second]);
+
     // The second has not seen the newest write when it accepts an older one.
     let newest = put("key", b"newest", 9);
     let dot = write(&mut coordinator, newest);
@@ -757,25 +764,28 @@ fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
         pull(&mut far, &mut coordinator),
         "the coordinator learns that the third has seen it"
     );
+
     let older = put("key", b"older", 1);
     let older_dot = write(&mut late, older);
     // The older write reaches the coordinator at once, and the third late.
     update(&mut coordinator, second, Item::of_write(&older, older_dot));
     update(&mut late, first, Item::of_write(&newest, dot));
     assert!(pull(&mut late, &mut coordinator), "and the second");
+
     // All have seen the newest write, but not all have seen what the second wrote before receiving it.
     let other = put("other", b"value", 10);
     let accepted = coordinator
-        .answer(&Request::Write {
+        .handle(&Request::Write {
             write: other,
             force: false,
         })
         .expect("room");
-    let Reply::Written(Written::Accepted { dot, stable_upto, .. }) = accepted else {
+    let Reply::Written(WriteReply::Accepted { dot, stable_upto, .. }) = accepted else {
         panic!("{accepted:?}")
     };
+
     assert_eq!(stable_upto, 0, "the third would evict the newest without a marker");
-    far.answer(&Request::Update {
+    far.handle(&Request::Update {
         from: first,
         item: Item::of_write(&other, dot),
         stable_upto,
@@ -786,6 +796,7 @@ fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
     for number in 0..1_000 {
         write(&mut far, put(&format!("filler {number}"), &[7; 100], 11 + number));
     }
+
     update(&mut far, second, Item::of_write(&older, older_dot));
     assert!(!is_live_at(&mut far, "key", 1), "{:?}", known(&mut far, "key"));
 }

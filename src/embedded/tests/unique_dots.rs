@@ -8,10 +8,10 @@ use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use dcc_embedded::cluster::anti_entropy::AntiEntropy;
 use dcc_embedded::node::Node;
-use dcc_embedded::protocol::item::{Held, Item};
+use dcc_embedded::protocol::item::{Content, Item};
 use dcc_embedded::protocol::version_vector::Incarnation;
-use dcc_embedded::protocol::{Peer, Reply, Request, Written};
-use dcc_embedded::runtime::Unreached;
+use dcc_embedded::protocol::{Peer, Reply, Request, WriteReply};
+use dcc_embedded::runtime::SendError;
 
 #[test]
 fn dot_is_not_reused_after_a_partition_was_released() {
@@ -19,10 +19,11 @@ fn dot_is_not_reused_after_a_partition_was_released() {
         node,
         incarnation: Incarnation::new(1 + u64::from(node), node),
     };
+
     let mut nodes = [0, 1].map(|node| Node::new(peer_of(node), 64 * 1024, 1));
     for (node, peer) in [(0, 1), (1, 0)] {
         nodes[node]
-            .answer(&Request::Hold {
+            .handle(&Request::Hold {
                 partition: 0,
                 peers: &[peer_of(peer)],
                 maybe_stale: false,
@@ -31,24 +32,27 @@ fn dot_is_not_reused_after_a_partition_was_released() {
             })
             .expect("held");
     }
+
     let put = |node: &mut Node, key: &'static [u8]| {
         let value = Value::new(b"value").expect("valid");
         let write = Write::put(Key::new(key).expect("valid"), Timestamp::new(1).expect("valid"), value);
-        match node.answer(&Request::Write { write, force: false }) {
-            Ok(Reply::Written(Written::Accepted { dot, .. })) => (dot, write),
+        match node.handle(&Request::Write { write, force: false }) {
+            Ok(Reply::Written(WriteReply::Accepted { dot, .. })) => (dot, write),
             other => panic!("{other:?}"),
         }
     };
+
     // The peer receives the first write, but not the second.
     let (first, write) = put(&mut nodes[0], b"a");
     let item = Item {
         key: write.key,
         version: write.version,
         dot: first,
-        held: Held::Live(write.value.expect("put")),
+        content: Content::Live(write.value.expect("put")),
     };
+
     nodes[1]
-        .answer(&Request::Update {
+        .handle(&Request::Update {
             from: peer_of(0),
             item,
             stable_upto: 0,
@@ -57,16 +61,18 @@ fn dot_is_not_reused_after_a_partition_was_released() {
         })
         .expect("seen");
     let (second, _) = put(&mut nodes[0], b"b");
+
     // Release the partition, as if other nodes had seen both writes.
     let vector = nodes[0].vector(0).expect("held").0.clone();
-    let released = nodes[0].answer(&Request::Release {
+    let released = nodes[0].handle(&Request::Release {
         partition: 0,
         vector: Cow::Owned(vector),
     });
     assert!(matches!(released, Ok(Reply::Released(true))));
+
     // The node regains the partition, and pulls first from the peer that has seen only the first write.
     nodes[0]
-        .answer(&Request::Hold {
+        .handle(&Request::Hold {
             partition: 0,
             peers: &[peer_of(1)],
             maybe_stale: true,
@@ -75,10 +81,12 @@ fn dot_is_not_reused_after_a_partition_was_released() {
         })
         .expect("held");
     let mut exchange = AntiEntropy::new(peer_of(0), peer_of(1), &[0]);
+
     while let Some((to, request)) = exchange.next() {
-        let reply = nodes[usize::from(to.node)].answer(&request).map_err(Unreached::Refused);
+        let reply = nodes[usize::from(to.node)].handle(&request).map_err(SendError::Refused);
         exchange.reply(reply);
     }
+
     let (third, _) = put(&mut nodes[0], b"c");
     assert!(third != first && third != second, "{third:?} was issued twice");
 }

@@ -32,24 +32,27 @@ impl<R: Runtime> Cluster<R> {
             // The write raced with a `clear`.
             return RejectReason::ByClockAhead(Duration::ZERO);
         }
+
         let Some(known) = self.newest_known(key) else {
             return RejectReason::Older;
         };
         if !by_clock && known.timestamp == tried && known.kind() == Kind::Put {
             return RejectReason::Tied;
         }
-        let [is_tried, is_known] = [tried, known.timestamp].map(hybrid_clock::is_of_clock);
-        match [is_tried || by_clock, is_known] {
+
+        let tried_is_of_clock = hybrid_clock::is_of_clock(tried);
+        let known_is_of_clock = hybrid_clock::is_of_clock(known.timestamp);
+        match [tried_is_of_clock || by_clock, known_is_of_clock] {
             [true, true] if known.timestamp >= tried => {
                 hybrid_clock::observe(known.timestamp).map_or(RejectReason::Older, RejectReason::ByClockAhead)
             }
-            [true, false] if !is_tried => {
+            [true, false] if !tried_is_of_clock => {
                 // A later write by this same clock is not ahead of it, so nothing is wrong.
-                let by_us = known.timestamp.get().saturating_sub(hybrid_clock::reading_us());
-                if by_us == 0 {
+                let ahead_us = known.timestamp.get().saturating_sub(hybrid_clock::reading_us());
+                if ahead_us == 0 {
                     RejectReason::Older
                 } else {
-                    RejectReason::ByLater(known, Duration::from_micros(by_us))
+                    RejectReason::ByLater(known, Duration::from_micros(ahead_us))
                 }
             }
             [true, false] if known.timestamp > tried => RejectReason::ByOtherUnit(known),
@@ -79,12 +82,13 @@ impl<R: Runtime> Cluster<R> {
                 _ => stamp,
             };
             let outcome = self.write(Write::remove(key, timestamp), quorum, via)?;
+
             // Also remove a concurrent write whose timestamp is not from this clock. But stop once an owner has
             // accepted the remove: a newer write may then have been made because the key was gone.
-            let is_others =
+            let is_foreign =
                 |known: Timestamp| !hybrid_clock::is_of_clock(known) || hybrid_clock::observe(known).is_some();
-            let again = |known: Version| known.timestamp > timestamp && is_others(known.timestamp);
-            if outcome.reached > 0 || tries == TRIES_MAX || !self.newest_known(key).is_some_and(again) {
+            let needs_retry = |known: Version| known.timestamp > timestamp && is_foreign(known.timestamp);
+            if outcome.reached > 0 || tries == TRIES_MAX || !self.newest_known(key).is_some_and(needs_retry) {
                 return Ok(outcome);
             }
             tries += 1;
@@ -95,24 +99,25 @@ impl<R: Runtime> Cluster<R> {
     /// includes former owners, which have writes that the owners have yet to pull.
     pub fn newest_known(&self, key: Key<'_>) -> Option<Version> {
         let mut restarts = 0;
-        let mut no_changes = None;
+        let mut membership_guard = None;
         loop {
             let epoch = self.routes.epoch();
-            let newest = self.newest_of_asked(key);
-            if self.routes.is_still(epoch) || self.is_closed() {
+            let newest = self.query_newest(key);
+            if self.routes.is_current(epoch) || self.is_closed() {
                 return newest;
             }
             // The membership changed, so the wrong nodes may have been queried.
-            self.be_patient(restarts, &mut no_changes);
+            self.back_off(restarts, &mut membership_guard);
             restarts += 1;
         }
     }
 
     /// One attempt of `newest_known`, on the nodes that a read queries in the current view.
-    fn newest_of_asked(&self, key: Key<'_>) -> Option<Version> {
+    fn query_newest(&self, key: Key<'_>) -> Option<Version> {
         let partition = key.hash().partition(self.routes.partitions());
         // Former owners come first: if one has released the partition by now, the owners have pulled all its writes.
-        let serving = (0..).map_while(|at| self.routes.serving(partition, at));
+        let serving = (0..).map_while(|index| self.routes.serving(partition, index));
+
         let mut newest = Known::Nothing;
         for node in serving.chain(self.routes.owners(partition)) {
             // A node that has just failed is skipped.
@@ -127,6 +132,6 @@ impl<R: Runtime> Cluster<R> {
 
     /// Tracks which warnings about rejected writes have been logged.
     pub const fn told(&self) -> &WarnOnce {
-        &self.told
+        &self.warned
     }
 }

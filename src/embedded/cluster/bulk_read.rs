@@ -7,9 +7,9 @@
 
 use super::Cluster;
 use super::get::Get;
-use crate::cluster::get::Answer;
+use crate::cluster::get::ReadResult;
 use crate::protocol::Peer;
-use crate::runtime::{Runtime, Unread, Wait};
+use crate::runtime::{ReadError, Runtime, Wait};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
 use dcc_core::model::key::Key;
@@ -27,6 +27,13 @@ struct Chain {
     head: u32,
 }
 
+/// A key that needs more than its first owner's reply.
+struct Unresolved {
+    index: usize,
+    /// That owner and its reply, if it gave one.
+    first: Option<(NodeId, Read)>,
+}
+
 impl<R: Runtime> Cluster<R> {
     /// Reads many keys, as [`Cluster::read`] reads one. For a hit, the last call of `visit` with the key's index
     /// received the value. Each read updates the LRU order.
@@ -36,73 +43,83 @@ impl<R: Runtime> Cluster<R> {
         quorum: Option<Quorum>,
         wait: Wait,
         visit: &mut dyn FnMut(usize, Read, BorrowedValue<'_>),
-    ) -> Vec<Answer> {
+    ) -> Vec<ReadResult> {
         if self.is_closed() {
-            return vec![Answer::Closed; keys.len()];
+            return vec![ReadResult::Closed; keys.len()];
         }
-        self.tell_time_without_tick();
+
+        self.update_time_if_no_ticker();
         let epoch = self.routes().epoch();
         let quorum = quorum.unwrap_or(self.config().reads());
-        let mut answers = vec![Answer::Miss; keys.len()];
-        // The keys that need more than the first owner's reply, with that reply.
-        let mut unsettled = Vec::new();
-        let (chains, next) = self.chains(keys, &mut unsettled);
+        let mut answers = vec![ReadResult::Miss; keys.len()];
+
+        let mut unresolved = Vec::new();
+        let (chains, next) = self.group_by_owner(keys, &mut unresolved);
+
         for chain in chains {
             let visited = self.runtime().read_batch(chain.owner, wait, &mut |node| {
-                for at in links(chain.head, &next) {
-                    match node.get(keys[at], true, &mut |read, value| visit(at, read, value)) {
+                for index in links(chain.head, &next) {
+                    match node.get(keys[index], true, &mut |read, value| visit(index, read, value)) {
                         Read {
                             known: Known::Live(version),
                             synced: true,
                         } if quorum == Quorum::One && !version.lifetime.expires() => {
-                            answers[at] = Answer::Hit(version.timestamp);
+                            answers[index] = ReadResult::Hit(version.timestamp);
                         }
-                        read => unsettled.push((at, Some((chain.owner.node, read)))),
+                        read => unresolved.push(Unresolved {
+                            index,
+                            first: Some((chain.owner.node, read)),
+                        }),
                     }
                 }
             });
             match visited {
                 Ok(()) => {}
-                Err(Unread::Busy) => links(chain.head, &next).for_each(|at| answers[at] = Answer::Busy),
-                Err(Unread::Down) => unsettled.extend(links(chain.head, &next).map(|at| (at, None))),
+                Err(ReadError::Busy) => links(chain.head, &next).for_each(|index| answers[index] = ReadResult::Busy),
+                Err(ReadError::Down) => {
+                    unresolved.extend(links(chain.head, &next).map(|index| Unresolved { index, first: None }))
+                }
             }
         }
-        for (key, _) in keys
-            .iter()
-            .zip(&answers)
-            .filter(|(_, answer)| matches!(answer, Answer::Hit(_)))
-        {
-            self.sample_if_hit(*key);
+
+        for (&key, answer) in keys.iter().zip(&answers) {
+            if matches!(answer, ReadResult::Hit(_)) {
+                self.sample_if_hit(key);
+            }
         }
-        for (at, first) in unsettled {
-            let get = Get::new(keys[at].hash().partition(self.routes().partitions()), quorum, epoch);
-            answers[at] = self.read_more(get, first, keys[at], true, wait, &mut |read, value| {
-                visit(at, read, value)
+
+        for Unresolved { index, first } in unresolved {
+            let key = keys[index];
+            let get = Get::new(key.hash().partition(self.routes().partitions()), quorum, epoch);
+            answers[index] = self.finish_read(get, first, key, true, wait, &mut |read, value| {
+                visit(index, read, value)
             });
         }
         answers
     }
 
     /// Groups the keys by first owner, keeping their order. A key with no owner, or whose owner has just been replaced,
-    /// goes to `unsettled`.
-    fn chains(&self, keys: &[Key<'_>], unsettled: &mut Vec<(usize, Option<(NodeId, Read)>)>) -> (Vec<Chain>, Vec<u32>) {
+    /// goes to `unresolved`.
+    fn group_by_owner(&self, keys: &[Key<'_>], unresolved: &mut Vec<Unresolved>) -> (Vec<Chain>, Vec<u32>) {
         let routes = self.routes();
         let mut chains = Vec::<Chain>::new();
         let mut next = vec![END; keys.len()];
         let mut chain_of = [u8::MAX; NODES_MAX as usize];
-        for (at, key) in keys.iter().enumerate().rev() {
+
+        for (index, key) in keys.iter().enumerate().rev() {
             let Some(owner) = routes.owner(key.hash().partition(routes.partitions()), 0) else {
-                unsettled.push((at, None));
+                unresolved.push(Unresolved { index, first: None });
                 continue;
             };
+
             let chain = &mut chain_of[usize::from(owner.node)];
             if *chain == u8::MAX {
                 *chain = chains.len() as u8;
                 chains.push(Chain { owner, head: END });
             }
             match &mut chains[usize::from(*chain)] {
-                chain if chain.owner == owner => next[at] = std::mem::replace(&mut chain.head, at as u32),
-                _ => unsettled.push((at, None)),
+                chain if chain.owner == owner => next[index] = std::mem::replace(&mut chain.head, index as u32),
+                _ => unresolved.push(Unresolved { index, first: None }),
             }
         }
         (chains, next)
@@ -111,8 +128,6 @@ impl<R: Runtime> Cluster<R> {
 
 /// The indexes of a chain's keys.
 fn links(head: u32, next: &[u32]) -> impl Iterator<Item = usize> + '_ {
-    std::iter::successors((head != END).then_some(head), |&at| {
-        Some(next[at as usize]).filter(|&at| at != END)
-    })
-    .map(|at| at as usize)
+    let follow = |link: u32| (link != END).then_some(link as usize);
+    std::iter::successors(follow(head), move |&index| follow(next[index]))
 }

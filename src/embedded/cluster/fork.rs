@@ -15,17 +15,18 @@ impl<R: Runtime> Cluster<R> {
     /// Visits each of the cluster's locks: see [`Forked::locks`](dcc_core::system::fork::Forked::locks).
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         // Its holder takes the other locks, so it comes first.
-        each(raw(&self.changes));
+        each(raw(&self.membership_lock));
         each(raw(&self.background));
         each(raw(&self.unclaimed));
         each(self.fills.lock());
-        self.key_markers.locks(each);
+        self.generation_keys.locks(each);
         self.services.locks(each);
         self.recent.locks(each);
         self.counters.locks(each);
         self.sample.locks(each);
         self.events.locks(each);
         self.runtime.locks(each);
+
         // Force the lazy initialization: if another thread were in the middle of it, the child would wait forever.
         let _ = self.view().partners(0);
     }
@@ -38,8 +39,9 @@ impl<R: Runtime> Cluster<R> {
         self.services.in_child();
         self.recent.in_child(alone);
         self.events.in_child(alone);
+
         self.pulling.store(0, Ordering::Relaxed);
-        self.keeping.store(0, Ordering::Relaxed);
-        self.has_no_tick.store(true, Ordering::Relaxed);
+        self.dictionary_pins.store(0, Ordering::Relaxed);
+        self.has_no_ticker.store(true, Ordering::Relaxed);
     }
 }

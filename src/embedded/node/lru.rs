@@ -1,0 +1,249 @@
+//! LRU order: doubly linked lists through the slots of a node.
+//! ```text
+//!   live     newest <-> .. <-> oldest      a use moves an entry to the front; the oldest is evicted first
+//!   removed  newest <-> .. <-> oldest      tombstones
+//!   evicted  newest <-> .. <-> oldest      ghosts
+//! ```
+//! Invariant: the order is exact. Every use moves its entry, with no sampling and no second chance.
+
+use super::memory::Memory;
+use super::slot::{Entry, NONE, SlotId, State, USE_OFFSET_MAX, UseKind};
+use crate::protocol::recency::UseTime;
+
+impl Memory {
+    /// Records a read: moves a live entry to the front.
+    #[inline]
+    pub(super) fn promote(&mut self, slot_id: SlotId) {
+        self.record_local_use(slot_id, UseKind::Read);
+        self.move_to_front(slot_id);
+    }
+
+    /// Records a use of a live entry on another node, unless a later one is known. `merge_unsorted` must follow.
+    pub(super) fn touch(&mut self, slot_id: SlotId, time: UseTime) {
+        if self.last_use(slot_id) < time {
+            self.record_remote_use(slot_id, time);
+            self.move_to_front(slot_id);
+        }
+    }
+
+    #[inline(always)]
+    fn move_to_front(&mut self, slot_id: SlotId) {
+        let front = self.lists[State::Live as usize].newest;
+        if front == slot_id {
+            return;
+        }
+
+        let slot = self.slot_mut(slot_id);
+        let newer = slot.newer;
+        let older = slot.older;
+        slot.newer = NONE;
+        slot.older = front;
+
+        // It is not at the front, so there is a newer one.
+        self.slot_mut(newer).older = older;
+        match older {
+            NONE => self.lists[State::Live as usize].oldest = newer,
+            older => self.slot_mut(older).newer = newer,
+        }
+        self.slot_mut(front).newer = slot_id;
+        self.lists[State::Live as usize].newest = slot_id;
+    }
+
+    /// Sets the last use of a slot that was just written.
+    #[inline]
+    pub(super) fn record_write(&mut self, slot_id: SlotId, entry: &Entry<'_>) {
+        match entry.last_use {
+            None => self.record_local_use(slot_id, UseKind::Shared),
+            Some(time) => self.record_remote_use(slot_id, time),
+        }
+    }
+
+    #[inline(always)]
+    fn record_local_use(&mut self, slot_id: SlotId, kind: UseKind) {
+        let now = self.use_clock.next();
+        self.use_clock = now;
+        self.set_use(slot_id, now, kind);
+    }
+
+    fn record_remote_use(&mut self, slot_id: SlotId, time: UseTime) {
+        self.use_clock = self.use_clock.max(time);
+        self.set_use(slot_id, time, UseKind::Unsorted);
+    }
+
+    #[inline]
+    pub(super) fn last_use(&self, slot_id: SlotId) -> UseTime {
+        UseTime(self.use_base.0 + u64::from(self.slot(slot_id).use_offset()))
+    }
+
+    #[inline(always)]
+    pub(super) fn set_use(&mut self, slot_id: SlotId, time: UseTime, kind: UseKind) {
+        let mut offset = time.0.wrapping_sub(self.use_base.0);
+        if offset > u64::from(USE_OFFSET_MAX) {
+            offset = self.bring_into_range(time);
+        }
+        self.slot_mut(slot_id).set_use(offset as u32, kind);
+    }
+
+    /// The offset for a time that slots cannot store. A later time advances the base, once in 500 million uses.
+    ///
+    /// Entries that were idle for that long then share one time. They keep their order on this node.
+    #[cold]
+    fn bring_into_range(&mut self, time: UseTime) -> u64 {
+        if time < self.use_base {
+            return 0;
+        }
+
+        let offset = u64::from(USE_OFFSET_MAX / 2);
+        let advance = time.0 - offset - self.use_base.0;
+        for slot_id in 0..self.len {
+            self.slot_mut(slot_id).rebase_use(advance);
+        }
+        self.use_base.0 += advance;
+        offset
+    }
+
+    /// Turns a live entry into the newest ghost and frees its value. Returns false, and changes nothing, if the ghost
+    /// cannot be allocated.
+    pub(super) fn replace_with_ghost(&mut self, slot_id: SlotId) -> bool {
+        let state = self.state(slot_id);
+        self.unlink(slot_id);
+
+        let before = self.slot(slot_id).payload_bytes();
+        let is_marker = self.shrink_to_marker(slot_id);
+        let after = self.slot(slot_id).payload_bytes();
+        self.account_payload(before, after);
+
+        self.link(slot_id, if is_marker { State::Evicted } else { state }, false);
+        is_marker
+    }
+
+    /// The entry that was used least recently, or the oldest marker of a kind.
+    #[inline]
+    pub(super) const fn oldest(&self, state: State) -> Option<SlotId> {
+        match self.lists[state as usize].oldest {
+            NONE => None,
+            slot_id => Some(slot_id),
+        }
+    }
+
+    /// The slots of a list, the least recently used first.
+    #[inline]
+    pub(super) fn oldest_first(&self, state: State) -> impl Iterator<Item = SlotId> {
+        std::iter::successors(self.oldest(state), |&slot_id| self.next_newer(slot_id))
+    }
+
+    /// The next more recently used slot after `slot_id`.
+    pub(super) fn next_newer(&self, slot_id: SlotId) -> Option<SlotId> {
+        match self.slot(slot_id).newer {
+            NONE => None,
+            newer => Some(newer),
+        }
+    }
+
+    /// The live entry at the front of the list.
+    #[inline]
+    pub(super) fn newest(&self) -> Option<SlotId> {
+        Some(self.lists[State::Live as usize].newest).filter(|&slot_id| slot_id != NONE)
+    }
+
+    /// The next less recently used slot after `slot_id`.
+    #[inline]
+    pub(super) fn next_older(&self, slot_id: SlotId) -> Option<SlotId> {
+        Some(self.slot(slot_id).older).filter(|&older| older != NONE)
+    }
+
+    /// Puts a slot between two neighbours in a list. `NONE` stands for an end.
+    #[inline(always)]
+    pub(super) fn attach(&mut self, slot_id: SlotId, state: State, newer: SlotId, older: SlotId) {
+        match newer {
+            NONE => self.lists[state as usize].newest = slot_id,
+            newer => self.slot_mut(newer).older = slot_id,
+        }
+        match older {
+            NONE => self.lists[state as usize].oldest = slot_id,
+            older => self.slot_mut(older).newer = slot_id,
+        }
+
+        let slot = self.slot_mut(slot_id);
+        slot.newer = newer;
+        slot.older = older;
+    }
+
+    /// Joins a slot's neighbours. The counts of the list stay as they are.
+    #[inline(always)]
+    pub(super) fn detach(&mut self, slot_id: SlotId, state: State) {
+        let newer = self.slot(slot_id).newer;
+        let older = self.slot(slot_id).older;
+
+        match newer {
+            NONE => self.lists[state as usize].newest = older,
+            newer => self.slot_mut(newer).older = older,
+        }
+        match older {
+            NONE => self.lists[state as usize].oldest = newer,
+            older => self.slot_mut(older).newer = newer,
+        }
+    }
+
+    /// Adds a slot to a list, and to the byte counts.
+    pub(super) fn link(&mut self, slot_id: SlotId, state: State, as_oldest: bool) {
+        let list = &mut self.lists[state as usize];
+        list.len += 1;
+        let (newer, older) = if as_oldest {
+            (list.oldest, NONE)
+        } else {
+            (NONE, list.newest)
+        };
+        self.attach(slot_id, state, newer, older);
+
+        let slot = self.slot(slot_id);
+        let is_plain = slot.is_plain();
+        let bytes = slot.payload_lengths();
+        if state == State::Live {
+            self.live_bytes.key += bytes.key;
+            self.live_bytes.value += bytes.value;
+        }
+
+        if !is_plain {
+            self.link_marker_or_expiry(slot_id, state);
+        }
+    }
+
+    /// The extra bookkeeping of `link` for a marker or a live entry with a TTL.
+    pub(super) fn link_marker_or_expiry(&mut self, slot_id: SlotId, state: State) {
+        if state != State::Live {
+            self.marker_bytes += self.bytes_of(slot_id);
+        } else if let Some(expires_at_ms) = self.slot(slot_id).expires_at_ms() {
+            let before = self.expiry.bytes();
+            self.expiry.insert(expires_at_ms, slot_id);
+            self.account(before, self.expiry.bytes());
+        }
+    }
+
+    pub(super) fn unlink(&mut self, slot_id: SlotId) {
+        let slot = self.slot(slot_id);
+        let is_plain = slot.is_plain();
+        let state = slot.state();
+        let bytes = slot.payload_lengths();
+        if state == State::Live {
+            self.live_bytes.key -= bytes.key;
+            self.live_bytes.value -= bytes.value;
+        }
+
+        self.detach(slot_id, state);
+        self.lists[state as usize].len -= 1;
+        if !is_plain {
+            self.unlink_marker_or_expiry(slot_id, state);
+        }
+    }
+
+    pub(super) fn unlink_marker_or_expiry(&mut self, slot_id: SlotId, state: State) {
+        if state != State::Live {
+            self.marker_bytes -= self.bytes_of(slot_id);
+        } else if let Some(expires_at_ms) = self.slot(slot_id).expires_at_ms() {
+            let before = self.expiry.bytes();
+            self.expiry.remove(expires_at_ms, slot_id);
+            self.account(before, self.expiry.bytes());
+        }
+    }
+}
