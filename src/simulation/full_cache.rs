@@ -49,7 +49,8 @@ pub fn run(seed: u64) -> Result<Loss, Violation> {
         at_us: 0,
         what,
     };
-    let loss = Violation::or_panic(|| Run::new(seed)?.count_loss())?.map_err(|error| violation(error.to_string()))?;
+    let result = Violation::or_panic(|| Run::new(seed)?.count_loss())?;
+    let loss = result.map_err(|error| violation(error.to_string()))?;
 
     if loss.lost_keys * 100 > loss.recent_keys * LOST_PERCENT_MAX {
         return Err(violation(format!(
@@ -62,7 +63,7 @@ pub fn run(seed: u64) -> Result<Loss, Violation> {
 
 struct Run {
     cluster: Cluster<Embedded>,
-    chance: Chance,
+    rng: Chance,
     /// About how many keys fit.
     capacity: u64,
     /// The key of every request so far.
@@ -71,16 +72,16 @@ struct Run {
 
 impl Run {
     fn new(seed: u64) -> Result<Self, Error> {
-        let mut chance = Chance::new(seed);
-        let nodes = 3 + chance.below(4);
-        let replicas = 2 + chance.below(2);
+        let mut rng = Chance::new(seed);
+        let nodes = 3 + rng.below(4);
+        let replicas = 2 + rng.below(2);
         let config = Config::new(nodes as usize, Some(replicas as usize))?.node_bytes(NODE_BYTES)?;
 
         // The clock stands still, so the order of uses cannot rely on it.
         let cluster = Cluster::new(config, Embedded::in_virtual_time(1));
         Ok(Self {
             cluster,
-            chance,
+            rng,
             capacity: NODE_ENTRIES * nodes / replicas,
             history: Vec::new(),
         })
@@ -98,7 +99,7 @@ impl Run {
                 loss.recent_keys += 1;
                 loss.lost_keys += u64::from(!self.read(key, false)?);
             }
-            let misses = self.chance.below(2) * self.chance.below(self.capacity);
+            let misses = self.rng.below(2) * self.rng.below(self.capacity);
             self.serve(misses)?;
         }
         Ok(loss)
@@ -107,17 +108,15 @@ impl Run {
     /// Reads hot, warm and new keys, and stores each one that misses, until this many have.
     fn serve(&mut self, mut misses: u64) -> Result<(), Error> {
         while misses > 0 {
-            let keys = [self.capacity / 8, self.capacity, u64::MAX][self.chance.below(3) as usize];
-            let key = self.chance.below(keys);
+            let keys = [self.capacity / 8, self.capacity, u64::MAX][self.rng.below(3) as usize];
+            let key = self.rng.below(keys);
             self.history.push(key);
 
             if !self.read(key, true)? {
                 let value = Value::new(&[0; VALUE_BYTES_MAX][..=key as usize % VALUE_BYTES_MAX])?;
-                self.cluster.write(
-                    Write::put(Key::new(&key.to_be_bytes())?, Timestamp::default(), value),
-                    None,
-                    None,
-                )?;
+                let name = key.to_be_bytes();
+                let put = Write::put(Key::new(&name)?, Timestamp::default(), value);
+                self.cluster.write(put, None, None)?;
                 misses -= 1;
             }
         }
@@ -143,12 +142,12 @@ impl Run {
 
     /// Replaces a node, or lets it crash or be unreachable and then recover.
     fn restart(&mut self, node: NodeId) -> Result<(), Error> {
-        if self.chance.permille(250) {
+        if self.rng.permille(250) {
             self.cluster.remove_node(node.into())?;
             self.cluster.add_node(None)?;
         } else {
-            self.cluster.fail_node(node.into(), self.chance.permille(700))?;
-            for _ in 0..self.chance.below(3) {
+            self.cluster.fail_node(node.into(), self.rng.permille(700))?;
+            for _ in 0..self.rng.below(3) {
                 self.cluster.gossip();
             }
             self.cluster.recover_node(node.into())?;

@@ -8,14 +8,14 @@
 #![forbid(unsafe_code)]
 
 pub mod full_cache;
-pub mod oracle;
+mod oracle;
 #[cfg(feature = "fleet")]
 pub mod servers;
 mod shrink;
 pub mod swarm;
-pub mod world;
+mod world;
 
 pub use oracle::Violation;
 pub use shrink::shrink;
-pub use swarm::{Options, Trial, run, run_until_over, run_with, trial};
+pub use swarm::{Options, Trial, run, run_cancellable, run_with, trial};
 pub use world::{Counts, Fault, Operation, World};

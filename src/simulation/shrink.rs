@@ -10,38 +10,39 @@ use super::oracle::Violation;
 use super::swarm::{Options, Trial, run_with, trial};
 
 /// The seed's trial with the fewest faults that still fail, and its violation. `None` if the seed passes, or if
-/// `is_over` cancels the search.
-pub fn shrink(seed: u64, options: Options, is_over: &Arc<AtomicBool>) -> Option<(Trial, Violation)> {
+/// `is_cancelled` cancels the search.
+pub fn shrink(seed: u64, options: Options, is_cancelled: &Arc<AtomicBool>) -> Option<(Trial, Violation)> {
     let mut trial = trial(seed, options).ok()?;
-    trial.is_over = Arc::clone(is_over);
+    trial.is_cancelled = Arc::clone(is_cancelled);
     let mut violation = run_with(&trial).err()?;
+
     let faults = std::mem::take(&mut trial.faults);
-    let faults = fewest(faults, |faults| {
+    let faults = minimize(faults, |faults| {
         trial.faults = faults.to_vec();
-        let broken = run_with(&trial).err();
-        let is_broken = broken.is_some();
-        violation = broken.unwrap_or_else(|| violation.clone());
-        is_broken
+        let Err(found) = run_with(&trial) else { return false };
+        violation = found;
+        true
     });
+
     trial.faults = faults;
-    (!is_over.load(Ordering::Relaxed)).then_some((trial, violation))
+    (!is_cancelled.load(Ordering::Relaxed)).then_some((trial, violation))
 }
 
-/// Drops ever smaller chunks of `list`, as long as `breaks` still holds for the rest.
-fn fewest<T: Clone>(mut list: Vec<T>, mut breaks: impl FnMut(&[T]) -> bool) -> Vec<T> {
-    let mut part = list.len().div_ceil(2);
-    while part > 0 {
-        let mut from = 0;
-        while from < list.len() {
+/// Drops ever smaller chunks of `list`, as long as `fails` still holds for the rest.
+fn minimize<T: Clone>(mut list: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
+    let mut chunk_len = list.len().div_ceil(2);
+    while chunk_len > 0 {
+        let mut start = 0;
+        while start < list.len() {
             let mut shorter = list.clone();
-            shorter.drain(from..list.len().min(from + part));
-            if breaks(&shorter) {
+            shorter.drain(start..list.len().min(start + chunk_len));
+            if fails(&shorter) {
                 list = shorter;
             } else {
-                from += part;
+                start += chunk_len;
             }
         }
-        part /= 2;
+        chunk_len /= 2;
     }
     list
 }
@@ -51,10 +52,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fewest_keeps_only_the_needed_items() {
-        let breaks = |list: &[u32]| list.contains(&7) && list.contains(&31);
-        assert_eq!(fewest((0..50).collect(), breaks), [7, 31]);
-        assert_eq!(fewest((0..50).collect(), |_| true), [0_u32; 0]);
+    fn minimize_keeps_only_the_needed_items() {
+        let fails = |list: &[u32]| list.contains(&7) && list.contains(&31);
+        assert_eq!(minimize((0..50).collect(), fails), [7, 31]);
+        assert_eq!(minimize((0..50).collect(), |_| true), [0_u32; 0]);
     }
 
     #[test]

@@ -6,11 +6,11 @@ use dcc_core::model::version::Version;
 use dcc_core::store::guarded_set::Deletion;
 use dcc_embedded::runtime::simulated::Chance;
 
-/// The marker of the tag that all tagged values have. A put of it invalidates the tag.
-pub(super) const MARKER: &[u8] = b"dcc:tag:tag";
+/// The generation key of the tag that all tagged values have. A put of it invalidates the tag.
+pub(super) const GENERATION_KEY: &[u8] = b"dcc:tag:tag";
 
 /// Longer than any clock is wrong.
-pub(super) const MARKER_TTL_MS: u64 = 36_000_000;
+pub(super) const GENERATION_TTL_MS: u64 = 36_000_000;
 
 /// A call of the application. A timestamp of `None` stands for the clock's.
 #[derive(Clone, Debug)]
@@ -103,67 +103,72 @@ impl Workload {
         keys: &[Vec<u8>],
         during_us: Range<u64>,
     ) -> Vec<(u64, usize, Call)> {
-        let chance = &mut Chance::new(seed ^ 0xCA115);
-        let kinds = if self == Self::Full { chance.bits() } else { 0 };
-        let has = |kind: u64| kinds >> kind & 1 == 1;
+        let rng = &mut Chance::new(seed ^ 0xCA115);
+        let kinds = if self == Self::Full { rng.bits() } else { 0 };
+        let is_enabled = |kind: u64| kinds >> kind & 1 == 1;
+
         let mut calls = Vec::new();
-        let pause_us = pick(chance, &[100_000, 400_000]);
+        let pause_us = pick(rng, &[100_000, 400_000]);
         let mut at_us = during_us.start;
         while at_us < during_us.end {
-            let key = keys[index(chance, keys.len())].clone();
-            let longest_ms = pick(chance, &[300, 3_000]);
-            let longest_us = pick(chance, &[10_000, 600_000]);
-            let ttl_ms = (has(0) && chance.permille(700)).then(|| 1 + chance.below(longest_ms));
-            let kind = chance.below(7);
+            let key = keys[random_index(rng, keys.len())].clone();
+            let longest_ms = pick(rng, &[300, 3_000]);
+            let longest_us = pick(rng, &[10_000, 600_000]);
+            let ttl_ms = (is_enabled(0) && rng.permille(700)).then(|| 1 + rng.below(longest_ms));
+
+            let kind = rng.below(7);
             let call = match kind {
                 0 => Call::put(&key, ttl_ms, false),
                 1 => Call::put(&key, ttl_ms, true),
                 2 => Call::Touch { key, ttl_ms },
                 3 => Call::Increment {
-                    key: format!("counter {}", chance.below(2)).into_bytes(),
+                    key: format!("counter {}", rng.below(2)).into_bytes(),
                 },
-                4 if chance.permille(400) => Call::put(MARKER, Some(MARKER_TTL_MS), false),
+                4 if rng.permille(400) => Call::put(GENERATION_KEY, Some(GENERATION_TTL_MS), false),
                 _ => Call::Compute {
                     key,
-                    compute_us: chance.below(longest_us),
+                    compute_us: rng.below(longest_us),
                     ttl_ms,
-                    is_tagged: has(4),
+                    is_tagged: is_enabled(4),
                 },
             };
-            if has(kind) {
-                calls.push((at_us, index(chance, clients), call));
+
+            if is_enabled(kind) {
+                calls.push((at_us, random_index(rng, clients), call));
             }
-            at_us += 1 + chance.below(pause_us);
+            at_us += 1 + rng.below(pause_us);
         }
-        if has(7) && has(8) {
-            calls.extend(nested_calls(chance, clients, during_us.clone()));
+
+        if is_enabled(7) && is_enabled(8) {
+            calls.extend(nested_calls(rng, clients, during_us.clone()));
         }
-        if has(60) && has(61) {
-            calls.extend(guarded_sets(chance, clients, during_us));
+        if is_enabled(60) && is_enabled(61) {
+            calls.extend(guarded_sets(rng, clients, during_us));
         }
         calls
     }
 }
 
 /// Computations at three levels above two rows, and puts and removes of those rows. One row has a TTL.
-fn nested_calls(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
-    let pause_us = pick(chance, &[40_000, 200_000]);
-    let writes_permille = pick(chance, &[30, 150]);
+fn nested_calls(rng: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
+    let pause_us = pick(rng, &[40_000, 200_000]);
+    let writes_permille = pick(rng, &[30, 150]);
     let mut at_us = during_us.start;
     let mut calls = Vec::new();
+
     while at_us < during_us.end {
-        let (row, ttl_ms) = pick(chance, &[(b"row 0", None), (b"row 1", Some(700))]);
+        let (row, ttl_ms) = pick(rng, &[(b"row 0", None), (b"row 1", Some(700))]);
         let row = row.to_vec();
-        let longest_us = pick(chance, &[1_000, 200_000]);
-        let call = match chance.permille(writes_permille) {
-            true if chance.permille(500) => Call::Remove {
+        let longest_us = pick(rng, &[1_000, 200_000]);
+        let call = match rng.permille(writes_permille) {
+            true if rng.permille(500) => Call::Remove {
                 key: row,
                 timestamp: None,
             },
             true => Call::put(&row, ttl_ms, false),
             false => {
-                let level = chance.below(3) as u8;
-                let compute_us = chance.below(longest_us);
+                let level = rng.below(3) as u8;
+                let compute_us = rng.below(longest_us);
                 Call::Nested(Nested {
                     row,
                     level,
@@ -172,21 +177,23 @@ fn nested_calls(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> V
                 })
             }
         };
-        calls.push((at_us, index(chance, clients), call));
-        at_us += 1 + chance.below(pause_us);
+
+        calls.push((at_us, random_index(rng, clients), call));
+        at_us += 1 + rng.below(pause_us);
     }
     calls
 }
 
 /// Readers and deleters of two keys. Quick readers overtake slow ones, and some of those take more than a second.
-fn guarded_sets(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
+fn guarded_sets(rng: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
     let mut calls = Vec::new();
     let mut at_us = during_us.start;
+
     // A read, a computation and a set must all fit before the end of the run.
     while at_us + 2_000_000 < during_us.end {
-        let key = format!("role {}", chance.below(2)).into_bytes();
-        let longest_us = pick(chance, &[5_000, 1_300_000]);
-        let call = match chance.below(8) {
+        let key = format!("role {}", rng.below(2)).into_bytes();
+        let longest_us = pick(rng, &[5_000, 1_300_000]);
+        let call = match rng.below(8) {
             0 | 1 => Call::Delete {
                 key,
                 deletion: Deletion::Invalidation,
@@ -197,12 +204,13 @@ fn guarded_sets(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> V
             },
             kind => Call::GetThenSet {
                 key,
-                compute_us: chance.below(longest_us),
+                compute_us: rng.below(longest_us),
                 is_add: kind == 3,
             },
         };
-        calls.push((at_us, index(chance, clients), call));
-        at_us += 1 + chance.below(200_000);
+
+        calls.push((at_us, random_index(rng, clients), call));
+        at_us += 1 + rng.below(200_000);
     }
     calls
 }
@@ -230,7 +238,7 @@ pub(super) enum Change {
 
 /// A change that has begun.
 #[derive(Clone, Debug)]
-pub(super) struct Started {
+pub(super) struct PendingChange {
     /// The changes of a run are numbered from 0.
     pub(super) number: u64,
     pub(super) change: Change,
@@ -239,17 +247,17 @@ pub(super) struct Started {
     /// What it stores, if anything: by default its number.
     pub(super) value: Vec<u8>,
     pub(super) ttl_ms: Option<u64>,
-    /// For a tagged value, the version and the value that its client has read from the tag's marker.
-    pub(super) marker: Option<(Version, Vec<u8>)>,
+    /// For a tagged value, the version and the value that its client has read from the tag's generation key.
+    pub(super) generation: Option<(Version, Vec<u8>)>,
     pub(super) began_us: u64,
     /// The same moment by the clock that its client measures TTLs against.
     pub(super) client_ms: u64,
 }
 
-pub(super) fn index(chance: &mut Chance, len: usize) -> usize {
-    chance.below(len as u64) as usize
+pub(super) fn random_index(rng: &mut Chance, len: usize) -> usize {
+    rng.below(len as u64) as usize
 }
 
-pub(super) fn pick<T: Copy>(chance: &mut Chance, choices: &[T]) -> T {
-    choices[index(chance, choices.len())]
+pub(super) fn pick<T: Copy>(rng: &mut Chance, choices: &[T]) -> T {
+    choices[random_index(rng, choices.len())]
 }

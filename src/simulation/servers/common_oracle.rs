@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::call::{Change, Row, Span, Started};
+use super::call::{Change, PendingChange, Row, Span};
 use crate::Violation;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::store::guarded_set::Deletion;
@@ -42,7 +42,7 @@ pub(super) struct Delete {
 pub(super) struct CommonOracle {
     pub(super) violation: Option<Violation>,
     /// The changes of each key, each with the latest expiry time that it can have set. That is `u64::MAX` while it runs.
-    changes: BTreeMap<Vec<u8>, Vec<(Started, u64)>>,
+    changes: BTreeMap<Vec<u8>, Vec<(PendingChange, u64)>>,
     counters: BTreeMap<Vec<u8>, Counter>,
     pub(super) has_cleared: bool,
     pub(super) deletes: Vec<Delete>,
@@ -51,29 +51,24 @@ pub(super) struct CommonOracle {
 }
 
 impl CommonOracle {
-    pub(super) fn begin_change(&mut self, started: &Started) {
+    pub(super) fn begin_change(&mut self, started: &PendingChange) {
         match (&started.key, started.change) {
             (None, _) => self.has_cleared = true,
             (_, Change::Remove | Change::Increment) => {}
-            (Some(key), _) => self
-                .changes
-                .entry(key.clone())
-                .or_default()
-                .push((started.clone(), u64::MAX)),
+            (Some(key), _) => {
+                let changes = self.changes.entry(key.clone()).or_default();
+                changes.push((started.clone(), u64::MAX));
+            }
         }
     }
 
     /// A change has ended at this time by its client's clock, which may have been set back meanwhile.
-    pub(super) fn end_change(&mut self, started: &Started, client_ms: u64) {
-        let mut changes = started
-            .key
-            .as_ref()
-            .and_then(|key| self.changes.get_mut(key))
-            .into_iter()
-            .flatten();
-        if let Some(((_, expires_ms), ttl_ms)) =
-            changes.rfind(|(of, _)| of.number == started.number).zip(started.ttl_ms)
-        {
+    pub(super) fn end_change(&mut self, started: &PendingChange, client_ms: u64) {
+        let Some(key) = &started.key else { return };
+        let Some(ttl_ms) = started.ttl_ms else { return };
+
+        let mut changes = self.changes.get_mut(key).into_iter().flatten();
+        if let Some((_, expires_ms)) = changes.rfind(|(other, _)| other.number == started.number) {
             *expires_ms = client_ms.max(started.client_ms) + ttl_ms;
         }
     }
@@ -81,11 +76,11 @@ impl CommonOracle {
     /// Checks a hit. The reader's clock showed at least `client_ms` during the read.
     pub(super) fn check_hit(&mut self, read: Span, key: &[u8], value: &[u8], client_ms: u64) {
         let changes = self.changes.get(key).into_iter().flatten();
-        let setting = changes.filter(|(of, _)| of.change == Change::Touch || of.value == value);
-        if let Some(expires_ms) = setting
-            .map(|(_, expires_ms)| *expires_ms)
-            .max()
-            .filter(|&ms| ms <= client_ms)
+        let setting_ttl = changes.filter(|(started, _)| started.change == Change::Touch || started.value == value);
+        let latest_expiry_ms = setting_ttl.map(|(_, expires_ms)| *expires_ms).max();
+
+        if let Some(expires_ms) = latest_expiry_ms
+            && expires_ms <= client_ms
         {
             let what = format!(
                 "{read:?} read {} {} ms after its TTL",
@@ -100,15 +95,11 @@ impl CommonOracle {
         }
     }
 
-    /// The marker that a value was computed with, if it is tagged.
-    pub(super) fn marker_of(&self, key: &[u8], value: &[u8]) -> Option<(Version, Vec<u8>)> {
-        self.changes
-            .get(key)?
-            .iter()
-            .find(|(of, _)| of.value == value)?
-            .0
-            .marker
-            .clone()
+    /// The generation key that a value was computed with, if it is tagged.
+    pub(super) fn generation_of(&self, key: &[u8], value: &[u8]) -> Option<(Version, Vec<u8>)> {
+        let changes = self.changes.get(key)?;
+        let (started, _) = changes.iter().find(|(started, _)| started.value == value)?;
+        started.generation.clone()
     }
 
     /// The value of a new result that contains this row.
@@ -119,15 +110,19 @@ impl CommonOracle {
 
     /// The row that a result contains.
     pub(super) fn row_in(&self, value: &[u8]) -> Row {
-        self.rows[usize::from_be_bytes(value.try_into().expect("the value of a nested result"))].clone()
+        let index = usize::from_be_bytes(value.try_into().expect("the value of a nested result"));
+        self.rows[index].clone()
     }
 
     /// The next increment of a counter. `None` if its amounts are used up.
     pub(super) fn begin_increment(&mut self, key: &[u8]) -> Option<Increment> {
         let counter = self.counters.entry(key.to_vec()).or_default();
-        let amount = Some(counter.begun.count_ones())
-            .filter(|&count| count < 30)
-            .map(|count| 1 << (2 * count))?;
+        let amounts_used = counter.begun.count_ones();
+        if amounts_used >= 30 {
+            return None;
+        }
+
+        let amount = 1 << (2 * amounts_used);
         counter.begun += amount;
         Some(Increment {
             amount,
@@ -142,6 +137,7 @@ impl CommonOracle {
             acknowledged_before,
         } = increment;
         counter.acknowledged |= amount;
+
         let invariant = if sum & amount == 0 || sum & !counter.begun != 0 {
             "S2"
         } else if is_undisturbed && !self.has_cleared && acknowledged_before & !sum != 0 {
@@ -149,6 +145,7 @@ impl CommonOracle {
         } else {
             return;
         };
+
         let what = format!(
             "{call:?} added {amount:#x} to {acknowledged_before:#x} in {}, and got {sum:#x}",
             key.escape_ascii()

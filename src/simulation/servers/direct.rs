@@ -22,9 +22,9 @@ pub struct Direct {
     pub servers: Rc<RefCell<Vec<Server>>>,
     /// The time, in microseconds since the start.
     pub now_us: Rc<Cell<u64>>,
-    last: Rc<Cell<u64>>,
+    last_ticket: Rc<Cell<u64>>,
     /// The server that will go down, and after how many more messages.
-    leaving: Rc<Cell<Option<(usize, u64)>>>,
+    failing: Rc<Cell<Option<(usize, u64)>>>,
     members: Rc<RefCell<BTreeMap<NodeId, usize>>>,
 }
 
@@ -32,7 +32,9 @@ impl Direct {
     /// Starts `servers` servers.
     pub fn new(servers: usize) -> Self {
         let direct = Self::default();
-        (0..servers).for_each(|_| direct.add());
+        for _ in 0..servers {
+            direct.add();
+        }
         direct
     }
 
@@ -49,7 +51,7 @@ impl Direct {
 
     /// The same servers, seen by another client.
     #[must_use]
-    pub fn another(&self) -> Self {
+    pub fn another_client(&self) -> Self {
         Self {
             members: Rc::default(),
             ..self.clone()
@@ -64,41 +66,39 @@ impl Direct {
     }
 
     /// Restarts a server: it gets a new run id, and its connections are lost.
-    pub fn restart(&self, server: usize, with: impl FnOnce(&mut Server)) {
+    pub fn restart(&self, server: usize, prepare: impl FnOnce(&mut Server)) {
         let run = self.ticket();
         let server = &mut self.servers.borrow_mut()[server];
         server.run = run;
         server.is_up = true;
-        with(server);
+        prepare(server);
     }
 
     /// Makes a server go down after it has answered `messages` more messages.
-    pub fn leave_after(&self, server: usize, messages: u64) {
-        self.leaving.set(Some((server, messages)));
+    pub fn fail_after(&self, server: usize, messages: u64) {
+        self.failing.set(Some((server, messages)));
     }
 
     fn answer(&self, batch: &ServerBatch<'_>) -> Result<BatchReply, TransportError> {
-        let place = self
-            .members
-            .borrow()
-            .get(&batch.server)
-            .copied()
-            .ok_or(TransportError::Down)?;
+        let index = *self.members.borrow().get(&batch.server).ok_or(TransportError::Down)?;
         let mut servers = self.servers.borrow_mut();
-        if let Some((leaving, messages)) = self.leaving.get().filter(|(leaving, _)| *leaving == place) {
-            self.leaving.set(messages.checked_sub(1).map(|left| (leaving, left)));
-            servers[place].is_up = messages > 0;
+
+        if let Some((failing, messages)) = self.failing.get().filter(|(failing, _)| *failing == index) {
+            self.failing.set(messages.checked_sub(1).map(|left| (failing, left)));
+            servers[index].is_up = messages > 0;
         }
+
         let server = servers
-            .get_mut(place)
+            .get_mut(index)
             .filter(|server| server.is_up)
             .ok_or(TransportError::Down)?;
+
         let now_us = EPOCH_US + self.now_us.get();
         let responses = batch
             .requests
             .iter()
             .cloned()
-            .map(|ask| server.answer(Request::into_owned(ask), now_us))
+            .map(|request| server.answer(Request::into_owned(request), now_us))
             .collect();
         Ok(BatchReply {
             link: server.run,
@@ -118,12 +118,14 @@ impl Transport for Direct {
 
     fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
         // The responses are discarded.
-        batches.iter().for_each(|batch| drop(self.answer(batch)));
+        for batch in batches.iter() {
+            drop(self.answer(batch));
+        }
     }
 
     fn set_members(&self, members: &[Member]) {
-        let place = |member: &Member| Some((member.member_id.id, member.address.strip_prefix("sim:")?.parse().ok()?));
-        *self.members.borrow_mut() = members.iter().filter_map(place).collect();
+        let index = |member: &Member| Some((member.member_id.id, member.address.strip_prefix("sim:")?.parse().ok()?));
+        *self.members.borrow_mut() = members.iter().filter_map(index).collect();
     }
 
     fn sleep(&self, ms: u64) -> impl Future<Output = ()> {
@@ -136,7 +138,7 @@ impl Transport for Direct {
     }
 
     fn ticket(&self) -> u64 {
-        self.last.set(self.last.get() + 1);
-        self.last.get()
+        self.last_ticket.set(self.last_ticket.get() + 1);
+        self.last_ticket.get()
     }
 }

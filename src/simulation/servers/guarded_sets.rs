@@ -7,7 +7,7 @@
 //!
 //! These calls have keys of their own, which the other oracles do not see.
 
-use super::workload::{Checked, Process};
+use super::process::{CallObserver, Process};
 use crate::Violation;
 use crate::servers::common_oracle::Delete;
 use dcc_core::model::error::Error;
@@ -19,38 +19,46 @@ use dcc_core::values::lent::OwnedValue;
 use dcc_remote::backend::Backend;
 use dcc_remote::client::edits::Verb;
 
-impl<S: Checked> Process<S> {
+impl<S: CallObserver> Process<S> {
     pub(super) async fn get_then_set(&self, key: Key<'_>, compute_us: u64, is_add: bool) -> Result<(), Error> {
         if self.client.get::<OwnedValue>(key, true, None).await?.is_some() {
             return Ok(());
         }
-        let missed = self.backend().stamp();
-        self.spend(compute_us).await;
+
+        let missed_at = self.backend().stamp();
+        self.compute_for(compute_us).await;
+
         let began_us = self.now_us();
-        let value = missed.get().to_be_bytes();
-        let only = if is_add { Condition::IfAbsent } else { Condition::Always };
-        let put = Write::put(key, missed, Value::new(&value)?).only(only).by_clock(true);
+        let value = missed_at.get().to_be_bytes();
+        let condition = if is_add { Condition::IfAbsent } else { Condition::Always };
+        let put = Write::put(key, missed_at, Value::new(&value)?)
+            .only(condition)
+            .by_clock(true);
         let verdict = put_after_misses(&self.client, &self.codec, &[put]).await?[0];
 
         let span = self.span_since(began_us);
         let network = &mut *self.network.borrow_mut();
         let what = format!(
-            "{span:?} {only:?} of {} after a miss at {missed}: {verdict:?}",
+            "{span:?} {condition:?} of {} after a miss at {missed_at}: {verdict:?}",
             key.bytes().escape_ascii()
         );
-        network.note(|| what.clone());
-        let counts = |delete: &&Delete| delete.key == key.bytes() && !(is_add && delete.deletion == Deletion::Release);
-        let mut deletes = network.common_oracle.deletes.iter().filter(counts);
+        network.log(|| what.clone());
+
+        let is_relevant =
+            |delete: &&Delete| delete.key == key.bytes() && !(is_add && delete.deletion == Deletion::Release);
+        let mut deletes = network.common_oracle.deletes.iter().filter(is_relevant);
         let invariant = match verdict {
             _ if !S::is_undisturbed(network) || network.common_oracle.has_cleared => return Ok(()),
-            Verdict::Lost if !deletes.any(|delete| delete.ended.is_none_or(|(at, _)| at > missed)) => "S5",
+            Verdict::Lost if !deletes.any(|delete| delete.ended.is_none_or(|(at, _)| at > missed_at)) => "S5",
             Verdict::Stored | Verdict::Unguarded
-                if deletes.any(|delete| delete.began > missed && delete.ended.is_some_and(|(_, us)| us < began_us)) =>
+                if deletes
+                    .any(|delete| delete.began > missed_at && delete.ended.is_some_and(|(_, us)| us < began_us)) =>
             {
                 "S4"
             }
             _ => return Ok(()),
         };
+
         network.common_oracle.violation.get_or_insert(Violation {
             invariant,
             at_us: span.ended_us,
@@ -72,18 +80,25 @@ impl<S: Checked> Process<S> {
             });
             deletes.len() - 1
         };
-        let verb = Verb::Delete {
+
+        let operation = Verb::Delete {
             deletions: vec![deletion],
             reads: true,
         };
-        if self.client.read_and_apply(&self.codec, &[key], &verb).await?.is_none() {
+        if self
+            .client
+            .read_and_apply(&self.codec, &[key], &operation)
+            .await?
+            .is_none()
+        {
             self.client.record_deletes(&[key], &[deletion]).await?;
             self.client.remove(key, None, None).await?;
         }
+
         let span = self.span_since(began_us);
         let ended = self.backend().stamp();
         let mut network = self.network.borrow_mut();
-        network.note(|| {
+        network.log(|| {
             format!(
                 "{span:?} {deletion:?} of {} from {began} to {ended}",
                 key.bytes().escape_ascii()

@@ -5,7 +5,7 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use super::network::{Event, Network, Site};
+use super::network::{Event, Network, ServerSet};
 use super::tracking::{Listener, Push, Stream};
 use dcc_core::model::key::Key;
 use dcc_remote::backend::{Backend, ServerState};
@@ -13,28 +13,27 @@ use dcc_remote::backend::{Backend, ServerState};
 /// The wait before a listener connects again.
 const RETRY_US: u64 = 100_000;
 
-impl<S: Site> Network<S> {
+impl<S: ServerSet> Network<S> {
     /// Sends the nodes' invalidations since the last call.
     pub(super) fn send_invalidations(&mut self) {
         for node in 0..self.nodes.count() {
             let server = self.nodes.server_mut(node);
-            let message = match std::mem::take(&mut server.changed) {
-                (true, _) => Push::InvalidateAll,
-                (false, keys) if keys.is_empty() => continue,
-                (false, keys) => Push::Invalidate(keys),
+            let changed = std::mem::take(&mut server.changed);
+            let message = if changed.all {
+                Push::InvalidateAll
+            } else if changed.keys.is_empty() {
+                continue;
+            } else {
+                Push::Invalidate(changed.keys)
             };
             server.replicate();
+
             let listens = |listener: &Listener| listener.stream.as_ref().is_some_and(|stream| stream.node == node);
-            let numbers: Vec<_> = self
-                .listeners
-                .0
-                .iter()
-                .filter(|(_, of)| listens(of))
-                .map(|(number, _)| *number)
-                .collect();
-            numbers
-                .into_iter()
-                .for_each(|number| _ = self.push(number, message.clone()));
+            let listening = self.listeners.0.iter().filter(|(_, listener)| listens(listener));
+            let numbers: Vec<_> = listening.map(|(number, _)| *number).collect();
+            for number in numbers {
+                self.push(number, message.clone());
+            }
         }
     }
 
@@ -44,23 +43,25 @@ impl<S: Site> Network<S> {
         let listener = self.listeners.0.get(&number)?;
         if let Push::Invalidate(keys) = &mut message {
             keys.retain(|key| listener.scope.contains(key));
-            keys.first()?;
+            if keys.is_empty() {
+                return None;
+            }
         }
+
         let client = listener.client;
         let node = listener.stream.as_ref()?.node;
         let run = listener.run;
         let delay_us = self
             .delay_us(client, node)
             .filter(|_| self.nodes.server(node).run == run);
+
         let stream = self.listeners.0.get_mut(&number)?.stream.as_mut()?;
         stream.last_arrival_us = stream
             .last_arrival_us
             .zip(delay_us)
             .map(|(last_us, us)| last_us.max(now_us + us));
-        self.events.after(
-            stream.last_arrival_us? - now_us,
-            Event::Push(client, stream.number, message),
-        );
+        let after_us = stream.last_arrival_us? - now_us;
+        self.events.after(after_us, Event::Push(client, stream.number, message));
         Some(())
     }
 
@@ -71,11 +72,13 @@ impl<S: Site> Network<S> {
         let Some(listener) = self.listeners.0.get_mut(&number) else {
             return false;
         };
+
         let is_same_run = |node: usize| self.nodes.server(node).is_up && self.nodes.server(node).run == listener.run;
         listener
             .stream
             .take_if(|stream| !is_same_run(stream.node) || now_us > stream.received_us + staleness_us * 3 / 4);
         let has_failed = listener.stream.is_none() && listener.tracked_us.take().is_some();
+
         let node = listener
             .stream
             .as_ref()
@@ -84,6 +87,7 @@ impl<S: Site> Network<S> {
         let node = node.filter(|&node| is_same_run(node) && self.nodes.frozen_until_us(node) <= now_us);
         let pause_us = if node.is_some() { staleness_us / 4 } else { RETRY_US };
         self.events.after(pause_us, Event::Ping(listener.client, number));
+
         let Some(node) = node else { return has_failed };
         if listener.stream.is_none() {
             listener.stream = Some(Stream {
@@ -100,38 +104,39 @@ impl<S: Site> Network<S> {
 }
 
 /// Starts a listener for each server that has none, and stops those of servers that changed or of another scope.
-pub(super) fn follow(network: &RefCell<Network<impl Site>>, number: usize, backend: &impl Backend) {
+pub(super) fn update_listeners(network: &RefCell<Network<impl ServerSet>>, client: usize, backend: &impl Backend) {
     let Some(scope) = backend.shared().near.as_ref().map(|near| near.scope()) else {
         return;
     };
     let roster = backend.roster();
     let network = &mut *network.borrow_mut();
-    if network
-        .listeners
-        .0
-        .values()
-        .any(|listener| listener.client == number && listener.scope != scope)
-    {
+
+    let has_other_scope = |listener: &Listener| listener.client == client && listener.scope != scope;
+    if network.listeners.0.values().any(has_other_scope) {
         let what = match (scope.is_all(), scope.is_empty()) {
             (true, _) => "all keys again",
             (_, true) => "no key",
             _ => "some keys",
         };
-        network.note(|| format!("client {number} listens to {what}"));
+        network.log(|| format!("client {client} listens to {what}"));
     }
+
     network.listeners.0.retain(|_, listener| {
-        let is_same = |of: &ServerState| {
-            (of.member.member_id, of.run, &of.member.address) == (listener.member_id, listener.run, &listener.address)
+        let is_same = |server: &ServerState| {
+            server.member.member_id == listener.member_id
+                && server.run == listener.run
+                && server.member.address == listener.address
         };
-        listener.client != number || listener.scope == scope && roster.servers.iter().any(is_same)
+        listener.client != client || listener.scope == scope && roster.servers.iter().any(is_same)
     });
+
     for ServerState { member, run, .. } in roster.up() {
-        if !scope.is_empty() && network.listeners.find(number, member.member_id).is_none() {
+        if !scope.is_empty() && network.listeners.find(client, member.member_id).is_none() {
             let member_id = member.member_id;
             let address = member.address.clone();
             let id = network.next_number();
             let listener = Listener {
-                client: number,
+                client,
                 member_id,
                 address,
                 run: *run,
@@ -140,59 +145,57 @@ pub(super) fn follow(network: &RefCell<Network<impl Site>>, number: usize, backe
                 tracked_us: None,
             };
             network.listeners.0.insert(id, listener);
-            network.events.after(100, Event::Ping(number, id));
+            network.events.after(100, Event::Ping(client, id));
         }
     }
 }
 
 /// Has the backend decide how long the near cache may serve hits.
-pub(super) fn trust_near(network: &RefCell<Network<impl Site>>, number: usize, backend: &impl Backend) {
-    backend.trust_near(|member_id| network.borrow().listeners.find(number, member_id)?.tracked_us);
+pub(super) fn trust_near(network: &RefCell<Network<impl ServerSet>>, client: usize, backend: &impl Backend) {
+    backend.trust_near(|member_id| network.borrow().listeners.find(client, member_id)?.tracked_us);
 }
 
 /// Handles [`Event::Ping`].
-pub(super) fn ping(network: &RefCell<Network<impl Site>>, number: usize, backend: &impl Backend, listener: u64) {
+pub(super) fn ping(network: &RefCell<Network<impl ServerSet>>, client: usize, backend: &impl Backend, listener: u64) {
     let Some(near) = &backend.shared().near else { return };
     let client_us = backend.now_us();
     let staleness_us = near.settings().staleness.as_micros() as u64;
     if network.borrow_mut().step_listener(listener, client_us, staleness_us) {
-        trust_near(network, number, backend);
+        trust_near(network, client, backend);
     }
 }
 
 /// Handles [`Event::Push`].
 pub(super) fn receive(
-    network: &RefCell<Network<impl Site>>,
-    number: usize,
+    network: &RefCell<Network<impl ServerSet>>,
+    client: usize,
     backend: &impl Backend,
     stream: u64,
     message: &Push,
 ) {
-    let (mut borrowed, Some(near)) = (network.borrow_mut(), &backend.shared().near) else {
-        return;
-    };
+    let Some(near) = &backend.shared().near else { return };
+    let mut borrowed = network.borrow_mut();
     let now_us = borrowed.events.now_us();
-    let mut streams = borrowed
-        .listeners
-        .0
-        .values_mut()
-        .filter_map(|of| Some((of.stream.as_mut()?, &mut of.tracked_us)));
-    let Some((stream, tracked_us)) = streams.find(|(of, _)| of.number == stream) else {
+
+    let listeners = borrowed.listeners.0.values_mut();
+    let mut streams = listeners.filter_map(|listener| Some((listener.stream.as_mut()?, &mut listener.tracked_us)));
+    let Some((stream, tracked_us)) = streams.find(|(open, _)| open.number == stream) else {
         return;
     };
+
     stream.received_us = now_us;
     match message {
         Push::InvalidateAll => near.invalidate_all(),
         Push::Invalidate(keys) => {
-            keys.iter()
-                .filter_map(|key| Key::new(key).ok())
-                .for_each(|key| near.invalidate(key));
+            for key in keys.iter().filter_map(|key| Key::new(key).ok()) {
+                near.invalidate(key);
+            }
             near.note_push(keys.iter().map(|key| &key[..]));
         }
         Push::Pong(sent_us) => {
             *tracked_us = Some(*sent_us);
             drop(borrowed);
-            trust_near(network, number, backend);
+            trust_near(network, client, backend);
         }
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   call.rs, workload.rs       the calls of the application, and how a client runs them
+//!   process.rs                 one client: its background loop, and its reports to the oracles
 //!   nesting.rs                 computations that use the results of others
 //!   world.rs, tasks.rs         the event loop, and the clients' tasks
 //!   network.rs, listeners.rs   the clients' transport, and their invalidation streams
@@ -24,6 +25,7 @@ mod listeners;
 pub mod model;
 mod nesting;
 mod network;
+mod process;
 mod tasks;
 mod tracking;
 mod workload;

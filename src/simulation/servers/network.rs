@@ -31,7 +31,7 @@ pub(super) const EPOCH_US: u64 = 1_800_000_000_000_000;
 type Reply = Result<BatchReply, TransportError>;
 
 /// The servers of one simulator, as the network sees them. They are numbered from 0.
-pub(super) trait Site: Sized + 'static {
+pub(super) trait ServerSet: Sized + 'static {
     type Fault: 'static;
     type Oracle;
 
@@ -123,8 +123,14 @@ struct RoundTrip {
     batches: Vec<(u64, Option<Reply>)>,
 }
 
+impl RoundTrip {
+    fn is_complete(&self) -> bool {
+        self.batches.iter().all(|(_, reply)| reply.is_some())
+    }
+}
+
 /// Everything outside the clients.
-pub(super) struct Network<S: Site> {
+pub(super) struct Network<S: ServerSet> {
     pub(super) events: Simulated<Event<S::Fault>>,
     pub(super) nodes: S,
     pub(super) oracle: S::Oracle,
@@ -146,7 +152,7 @@ pub(super) struct Network<S: Site> {
     last_number: u64,
 }
 
-impl<S: Site> Network<S> {
+impl<S: ServerSet> Network<S> {
     pub(super) fn new(seed: u64, nodes: S, oracle: S::Oracle) -> Self {
         Self {
             events: Simulated::new(seed, Weather::FINE),
@@ -178,7 +184,7 @@ impl<S: Site> Network<S> {
     }
 
     /// Adds a line to the log, if one is kept.
-    pub(super) fn note(&mut self, line: impl FnOnce() -> String) {
+    pub(super) fn log(&mut self, line: impl FnOnce() -> String) {
         if let Some(log) = &mut self.log {
             log.push(format!("{:.6} {}", self.events.now_us() as f64 / 1e6, line()));
         }
@@ -195,7 +201,7 @@ impl<S: Site> Network<S> {
             .partitions
             .iter()
             .filter(|(.., until_us)| self.events.now_us() < *until_us);
-        current.any(|&(of, to, _)| of.is_none_or(|of| of == client) && to == node)
+        current.any(|&(from, to, _)| from.is_none_or(|from| from == client) && to == node)
     }
 
     /// The extra delay of a node's messages.
@@ -212,16 +218,15 @@ impl<S: Site> Network<S> {
         let slow_us = self.slow_us(node);
         let loss = self.loss;
         let now_us = self.events.now_us();
-        let chance = &mut self.events.chance;
+        let rng = &mut self.events.chance;
+
         if is_partitioned && !loss.crosses_partitions {
             return None;
         }
-        if is_partitioned || now_us < self.faults_end_us && chance.permille(loss.permille) {
-            return chance
-                .permille(loss.late_permille)
-                .then(|| chance.below(loss.late_us_max));
+        if is_partitioned || now_us < self.faults_end_us && rng.permille(loss.permille) {
+            return rng.permille(loss.late_permille).then(|| rng.below(loss.late_us_max));
         }
-        Some(50 + chance.below(2_000) + slow_us)
+        Some(50 + rng.below(2_000) + slow_us)
     }
 
     /// Whether a node is up, and has not restarted since this run.
@@ -232,13 +237,12 @@ impl<S: Site> Network<S> {
     /// The client's connection to an address, which is opened if there is none.
     fn connect(&mut self, client: usize, address: &Arc<str>) -> Result<Connection, TransportError> {
         let key = (client, Arc::clone(address));
-        if let Some(&open) = self
-            .connections
-            .get(&key)
-            .filter(|open| self.is_in_run(open.node, open.run))
+        if let Some(&open) = self.connections.get(&key)
+            && self.is_in_run(open.node, open.run)
         {
             return Ok(open);
         }
+
         // Behind a partition, a client cannot tell that a node is down.
         let may_be_up = |&node: &usize| self.nodes.server(node).is_up || self.is_partitioned(client, node);
         let node = self
@@ -249,6 +253,7 @@ impl<S: Site> Network<S> {
         if let Some(error) = self.nodes.refusal(node) {
             return Err(error);
         }
+
         let connection = Connection {
             link: self.next_number(),
             node,
@@ -260,7 +265,7 @@ impl<S: Site> Network<S> {
 
     /// Closes all connections of a client that exits.
     pub(super) fn disconnect(&mut self, client: usize) {
-        self.connections.retain(|(of, _), _| *of != client);
+        self.connections.retain(|(owner, _), _| *owner != client);
         self.round_trips.retain(|_, round_trip| round_trip.client != client);
         self.listeners.stop_all(client);
     }
@@ -275,15 +280,17 @@ impl<S: Site> Network<S> {
         if let left_us @ 1.. = self.nodes.frozen_until_us(node).saturating_sub(now_us) {
             return self.events.after(left_us, Event::Arrive(message));
         }
+
         let Message {
             client,
             sent_us,
             reply_to,
             ..
         } = *message;
-        self.note(|| format!("  client {client} -> node {node}: {:?}", message.requests));
+        self.log(|| format!("  client {client} -> node {node}: {:?}", message.requests));
         let responses = S::execute(self, *message);
-        self.note(|| format!("  client {client} <- node {node}: {responses:?}"));
+        self.log(|| format!("  client {client} <- node {node}: {responses:?}"));
+
         let Some(delay_us) = self.delay_us(client, node) else {
             return;
         };
@@ -292,7 +299,8 @@ impl<S: Site> Network<S> {
             took_us: now_us + delay_us - sent_us,
             responses,
         });
-        self.events.after(delay_us, Event::Reply(reply_to.0, reply_to.1, reply));
+        let (number, index) = reply_to;
+        self.events.after(delay_us, Event::Reply(number, index, reply));
     }
 
     /// Stores a reply. Returns the waiting task if that was its last one.
@@ -303,11 +311,7 @@ impl<S: Site> Network<S> {
             self.connections.retain(|_, connection| connection.link != *link);
         }
         slot.get_or_insert(reply);
-        round_trip
-            .batches
-            .iter()
-            .all(|(_, reply)| reply.is_some())
-            .then_some(round_trip.task)
+        round_trip.is_complete().then_some(round_trip.task)
     }
 
     /// Fails the batches that have no reply yet. Returns the waiting task, if there is one.
@@ -317,29 +321,35 @@ impl<S: Site> Network<S> {
             .filter(|(_, (_, reply))| reply.is_none())
             .map(|(index, _)| index)
             .collect();
-        missing.into_iter().fold(None, |_, index| {
-            self.receive(number, index, Err(TransportError::Silent))
-        })
+
+        let mut task = None;
+        for index in missing {
+            task = self.receive(number, index, Err(TransportError::Silent));
+        }
+        task
     }
 
     /// The replies of a round trip, once it has all of them.
     fn take_replies(&mut self, number: u64) -> Option<impl Iterator<Item = Reply> + use<S>> {
-        self.round_trips
-            .get(&number)
-            .filter(|of| of.batches.iter().all(|(_, reply)| reply.is_some()))?;
+        if !self.round_trips.get(&number)?.is_complete() {
+            return None;
+        }
+
         let RoundTrip { client, batches, .. } = self.round_trips.remove(&number)?;
         let replies: Vec<_> = batches
             .iter()
             .filter_map(|(_, reply)| reply.as_ref()?.as_ref().ok())
             .collect();
-        replies.iter().for_each(|reply| S::observe(self, client, reply));
+        for reply in replies.iter() {
+            S::observe(self, client, reply);
+        }
         S::observe_round_trip(self, client, &replies);
         Some(batches.into_iter().filter_map(|(_, reply)| reply))
     }
 }
 
 /// One client's transport.
-pub(super) struct SimulatedTransport<S: Site> {
+pub(super) struct SimulatedTransport<S: ServerSet> {
     client: usize,
     network: Rc<RefCell<Network<S>>>,
     /// How far the client's clock is ahead.
@@ -349,7 +359,7 @@ pub(super) struct SimulatedTransport<S: Site> {
     write_runs: RefCell<BTreeMap<Arc<str>, u64>>,
 }
 
-impl<S: Site> SimulatedTransport<S> {
+impl<S: ServerSet> SimulatedTransport<S> {
     pub(super) fn new(client: usize, network: &Rc<RefCell<Network<S>>>, ahead_us: i64) -> Self {
         Self {
             client,
@@ -366,50 +376,52 @@ impl<S: Site> SimulatedTransport<S> {
         let client = self.client;
         let number = network.next_number();
         let sent_us = network.events.now_us();
-        let addresses = self.addresses.borrow();
-        let send = |(index, batch): (usize, &ServerBatch<'_>)| {
-            let address = addresses.get(&batch.server).ok_or(TransportError::Down);
-            let connection = match address.and_then(|address| network.connect(client, address)) {
+
+        let mut round_trip = RoundTrip {
+            client,
+            task: network.running,
+            batches: Vec::new(),
+        };
+        for (index, batch) in batches.iter().enumerate() {
+            let connection = match self.connection_for(network, batch) {
                 Ok(connection) => connection,
-                Err(error) => return (0, Some(Err(error))),
+                Err(error) => {
+                    round_trip.batches.push((0, Some(Err(error))));
+                    continue;
+                }
             };
-            let run = addresses
-                .get(&batch.server)
-                .and_then(|of| self.write_runs.borrow().get(of).copied());
-            if run.is_some_and(|run| run != 0 && run != connection.run) && batch.requests.iter().any(Request::is_write)
-            {
-                return (
-                    0,
-                    Some(Err(TransportError::Refused(ServerError::other_process().into()))),
-                );
-            }
+            round_trip.batches.push((connection.link, None));
+
             if let Some(delay_us) = network.delay_us(client, connection.node) {
-                let requests = batch.requests.iter().cloned().map(Request::into_owned).collect();
-                let reply_to = (number, index);
-                let is_asking = batch.is_asking;
                 let message = Message {
                     client,
                     connection,
                     sent_us,
-                    reply_to,
-                    requests,
-                    is_asking,
+                    reply_to: (number, index),
+                    requests: batch.requests.iter().cloned().map(Request::into_owned).collect(),
+                    is_asking: batch.is_asking,
                 };
                 network.events.after(delay_us, Event::Arrive(Box::new(message)));
             }
-            (connection.link, None)
-        };
-        let batches = batches.iter().enumerate().map(send).collect();
-        network.round_trips.insert(
-            number,
-            RoundTrip {
-                client,
-                task: network.running,
-                batches,
-            },
-        );
+        }
+
+        network.round_trips.insert(number, round_trip);
         network.events.after(TIMEOUT_US, Event::Timeout(number));
         number
+    }
+
+    /// The connection for a batch. Writes are refused if it has reached another server process than they must.
+    fn connection_for(&self, network: &mut Network<S>, batch: &ServerBatch<'_>) -> Result<Connection, TransportError> {
+        let addresses = self.addresses.borrow();
+        let address = addresses.get(&batch.server).ok_or(TransportError::Down)?;
+        let connection = network.connect(self.client, address)?;
+
+        let required_run = self.write_runs.borrow().get(address).copied();
+        let is_other_process = required_run.is_some_and(|run| run != 0 && run != connection.run);
+        if is_other_process && batch.requests.iter().any(Request::is_write) {
+            return Err(TransportError::Refused(ServerError::other_process().into()));
+        }
+        Ok(connection)
     }
 
     /// Waits for `us` microseconds, or until a poll finds that `is_interrupted`.
@@ -417,6 +429,7 @@ impl<S: Site> SimulatedTransport<S> {
         let until_us = self.now_us() + us;
         let task = self.network.borrow().running;
         self.network.borrow_mut().events.after(us, Event::Wake(task));
+
         poll_fn(|_| {
             if self.now_us() >= until_us || is_interrupted() {
                 Poll::Ready(())
@@ -428,7 +441,7 @@ impl<S: Site> SimulatedTransport<S> {
     }
 }
 
-impl<S: Site> Transport for SimulatedTransport<S> {
+impl<S: ServerSet> Transport for SimulatedTransport<S> {
     async fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> Vec<ServerBatch<'a>> {
         let number = self.send(&batches);
         let replies = poll_fn(|_| {
@@ -437,11 +450,10 @@ impl<S: Site> Transport for SimulatedTransport<S> {
                 .take_replies(number)
                 .map_or(Poll::Pending, Poll::Ready)
         });
-        let replies = replies.await;
-        batches
-            .iter_mut()
-            .zip(replies)
-            .for_each(|(batch, reply)| batch.reply = reply);
+
+        for (batch, reply) in batches.iter_mut().zip(replies.await) {
+            batch.reply = reply;
+        }
         batches
     }
 
@@ -457,9 +469,10 @@ impl<S: Site> Transport for SimulatedTransport<S> {
             .connections
             .retain(|(client, address), _| *client != self.client || is_kept(address));
         self.write_runs.borrow_mut().retain(|address, _| is_kept(address));
+
         *self.addresses.borrow_mut() = members
             .iter()
-            .map(|of| (of.member_id.id, of.address.as_str().into()))
+            .map(|member| (member.member_id.id, member.address.as_str().into()))
             .collect();
     }
 
@@ -473,9 +486,9 @@ impl<S: Site> Transport for SimulatedTransport<S> {
     }
 
     fn restrict_writes(&self, server: NodeId, run: u64) {
-        self.write_runs
-            .borrow_mut()
-            .extend(self.addresses.borrow().get(&server).map(|of| (Arc::clone(of), run)));
+        if let Some(address) = self.addresses.borrow().get(&server) {
+            self.write_runs.borrow_mut().insert(Arc::clone(address), run);
+        }
     }
 
     fn sleep(&self, ms: u64) -> impl Future<Output = ()> {

@@ -49,9 +49,9 @@ impl Tasks {
 
     /// Drops all tasks of a client.
     pub(super) fn cancel(&mut self, client: usize) {
-        self.tasks
-            .iter_mut()
-            .for_each(|task| drop(task.take_if(|task| task.client == client)));
+        for slot in &mut self.tasks {
+            slot.take_if(|task| task.client == client);
+        }
     }
 
     /// Freezes a client until this time. A freeze is never shortened, so postponed events keep their order.

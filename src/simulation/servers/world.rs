@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use super::listeners;
 use super::network::{Event, Network, SimulatedTransport};
+use super::process::{CallObserver, Process};
 use super::tasks::Tasks;
-use super::workload::{Checked, Process};
 use crate::{Counts, Violation};
 use dcc_remote::backend::invalidation::Invalidation;
 use dcc_remote::backend::journal::JOURNAL_BYTES_MAX;
@@ -39,7 +39,7 @@ pub(super) fn near_pace(seed: u64) -> Option<near::Pace> {
 }
 
 /// What the event loop needs from a simulator.
-pub(super) trait Simulator: Checked {
+pub(super) trait Simulator: CallObserver {
     /// Creates a client's backend and lets it contact the servers, as `connect` does.
     fn connect(
         network: &RefCell<Network<Self>>,
@@ -73,7 +73,9 @@ impl<S: Simulator> World<S> {
             processes: Rc::default(),
             background: BTreeMap::new(),
         };
-        (0..world.plans.len()).for_each(|client| world.start_client(client));
+        for client in 0..world.plans.len() {
+            world.start_client(client);
+        }
         world
     }
 
@@ -99,25 +101,24 @@ impl<S: Simulator> World<S> {
     pub(super) fn result(&self) -> Result<Counts, Violation> {
         let network = self.network.borrow();
         let node_us = network.events.now_us() * network.nodes.count() as u64;
-        network.violation().map_or(
-            Ok(Counts {
+        match network.violation() {
+            Some(violation) => Err(violation),
+            None => Ok(Counts {
                 node_us,
                 ..network.counts
             }),
-            Err,
-        )
+        }
     }
 
     fn next_event(&self, until_us: u64) -> Option<Event<S::Fault>> {
         let network = &mut *self.network.borrow_mut();
-        let at_us = network
-            .events
-            .next_us()
-            .filter(|&at_us| at_us <= until_us && network.violation().is_none())?;
+        let at_us = network.events.next_us()?;
+        if at_us > until_us || network.violation().is_some() {
+            return None;
+        }
+
         network.counts.events += 1;
-        network.counts.trace = (network.counts.trace ^ at_us)
-            .wrapping_mul(0x9E37_79B9_7F4A_7C15)
-            .rotate_left(23);
+        network.counts.add_to_trace(at_us);
         network.events.next_event()
     }
 
@@ -127,6 +128,7 @@ impl<S: Simulator> World<S> {
         {
             return self.network.borrow_mut().events.after(left_us, event);
         }
+
         let mut woken = None;
         match event {
             Event::Arrive(message) => self.network.borrow_mut().arrive(message),
@@ -135,20 +137,23 @@ impl<S: Simulator> World<S> {
             Event::Wake(task) => woken = Some(task),
             // An application makes no call before `connect` has returned.
             Event::Call(client, call) => {
-                woken = self
-                    .process(client)
-                    .map(|of| self.tasks.insert(client, of.run_call(call)))
+                if let Some(process) = self.process(client) {
+                    woken = Some(self.tasks.insert(client, process.run_call(call)));
+                }
             }
             Event::Ping(client, listener) => {
-                self.process(client)
-                    .inspect(|of| listeners::ping(&self.network, client, of.backend(), listener));
+                if let Some(process) = self.process(client) {
+                    listeners::ping(&self.network, client, process.backend(), listener);
+                }
             }
             Event::Push(client, stream, push) => {
-                self.process(client)
-                    .inspect(|of| listeners::receive(&self.network, client, of.backend(), stream, &push));
+                if let Some(process) = self.process(client) {
+                    listeners::receive(&self.network, client, process.backend(), stream, &push);
+                }
             }
             Event::Fault(fault) => S::apply(self, fault),
         }
+
         if let Some(task) = woken {
             self.poll(task);
         }
@@ -173,6 +178,7 @@ impl<S: Simulator> World<S> {
         if let left_us @ 1.. = self.tasks.frozen_for_us(client, self.now_us()) {
             return self.network.borrow_mut().events.after(left_us, Event::Wake(task));
         }
+
         for task in [task].into_iter().chain(self.background.get(&client).copied()) {
             self.network.borrow_mut().running = task;
             self.tasks.poll(task);
@@ -198,10 +204,11 @@ impl<S: Simulator> World<S> {
         let Some(process) = self.processes.borrow_mut().remove(&client) else {
             return;
         };
+
         self.spawn(client, async move {
             let is_delivered = process.client.deliver_pending(process.backend().now_us()).await;
             let network = &mut *process.network.borrow_mut();
-            network.note(|| format!("Client {client} has ended, delivered: {is_delivered}"));
+            network.log(|| format!("Client {client} has ended, delivered: {is_delivered}"));
             report(network, is_delivered);
             network.events.after(0, Event::Fault(next));
         });
@@ -216,6 +223,7 @@ impl<S: Simulator> World<S> {
             header: Header::placeholder(0, 0),
             value: vec![0; JOURNAL_BYTES_MAX].into(),
         };
+
         for kept in [Some(Arc::new(large)), None] {
             journal.acknowledged(
                 b"other",
@@ -231,6 +239,7 @@ impl<S: Simulator> World<S> {
         let plan = self.plans[client];
         let network = Rc::clone(&self.network);
         let processes = Rc::clone(&self.processes);
+
         let task = self.tasks.insert(client, async move {
             let shared = Shared::new(Settings {
                 near: plan.near,
@@ -243,6 +252,7 @@ impl<S: Simulator> World<S> {
             processes.borrow_mut().insert(client, Rc::clone(&process));
             process.run_background().await;
         });
+
         self.background.insert(client, task);
         self.network.borrow_mut().events.after(0, Event::Wake(task));
     }

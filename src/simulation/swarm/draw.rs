@@ -5,11 +5,11 @@
 //! ```
 
 use super::kinds::{
-    CLEARS, CROWDS, FILES, LARGE_EVERY, PLANS, SHARED, add_snapshots, faults, jumps, make_crowded, make_haunted,
-    make_large, make_planned,
+    CLEAR_STREAM, COLLISION_STREAM, LARGE_EVERY, OVERFLOW_STREAM, PLANNED_STREAM, SNAPSHOT_STREAM, add_flapping_node,
+    add_snapshots, draw_clock_jumps, draw_faults, make_crowded, make_large, make_planned,
 };
-use super::trial::{Options, Times, Trial, Ttls};
-use super::words::LENGTHS;
+use super::test_data::KEY_LENGTHS;
+use super::trial::{Options, TimestampPattern, Trial, TtlSettings};
 use crate::world::Fault;
 use dcc_core::model::config::{Config, Quorum};
 use dcc_core::model::error::Error;
@@ -21,8 +21,8 @@ use std::sync::Arc;
 /// # Errors
 /// [`Error::Invalid`] when nodes or replicas are out of range.
 pub fn trial(seed: u64, options: Options) -> Result<Trial, Error> {
-    let mut trial = usual(seed, options)?;
-    make_special(&mut trial, options)?;
+    let mut trial = base_trial(seed, options)?;
+    add_rare_features(&mut trial, options)?;
     // A special trial may have fewer nodes than were first drawn.
     let nodes = trial.config.nodes();
     trial.jumps.retain(|jump| jump.node < nodes);
@@ -30,117 +30,144 @@ pub fn trial(seed: u64, options: Options) -> Result<Trial, Error> {
 }
 
 /// The sizes, network behaviour and faults of an ordinary seed.
-fn usual(seed: u64, options: Options) -> Result<Trial, Error> {
-    let mut chance = Chance::new(seed ^ 0x5EED);
+fn base_trial(seed: u64, options: Options) -> Result<Trial, Error> {
+    let mut rng = Chance::new(seed ^ 0x5EED);
     let nodes = options
         .nodes
-        .unwrap_or_else(|| 2 + chance.below(5) as u8)
+        .unwrap_or_else(|| 2 + rng.below(5) as u8)
         .max(options.replicas.unwrap_or(1));
     let replicas = options
         .replicas
-        .unwrap_or_else(|| 1 + chance.below(3.min(u64::from(nodes))) as u8);
-    let roomy = chance.permille(350);
-    let node_bytes = if roomy { 64 * 1024 } else { 16 * 1024 };
-    let quorum = |chance: &mut Chance| match chance.below(6) {
-        0 => Quorum::One,
-        1 => Quorum::Majority,
-        _ => Quorum::All,
-    };
-    let reads = if chance.permille(700) {
+        .unwrap_or_else(|| 1 + rng.below(3.min(u64::from(nodes))) as u8);
+
+    let has_spare_memory = rng.permille(350);
+    let node_bytes = if has_spare_memory { 64 * 1024 } else { 16 * 1024 };
+    let read_quorum = if rng.permille(700) {
         Quorum::One
     } else {
         Quorum::Majority
     };
     let config = Config::new(usize::from(nodes), Some(usize::from(replicas)))?
         .node_bytes(node_bytes)?
-        .write_quorum(quorum(&mut chance))?
-        .read_quorum(reads)?;
-    let calm = chance.permille(150);
-    let weather = Weather {
-        delay_us_max: 100 + chance.below(300_000),
-        lost_permille: if calm { 0 } else { chance.below(250) },
-        twice_permille: if calm { 0 } else { chance.below(150) },
-        late_permille: if calm { 0 } else { chance.below(30) },
-    };
-    let ends_us = 4_000_000 + chance.below(8_000_000);
-    let times = [Times::Rising, Times::Few, Times::Nearly, Times::Skewed][chance.below(4) as usize];
-    let keys = 2 + chance.below(if roomy { 14 } else { 24 });
-    let mut chunks = Chance::new(seed ^ 0xC5A4);
-    let mut endings = Chance::new(seed ^ 0xE4D5);
+        .write_quorum(draw_write_quorum(&mut rng))?
+        .read_quorum(read_quorum)?;
+
+    let network_faults = draw_network_faults(&mut rng);
+    let ends_us = 4_000_000 + rng.below(8_000_000);
+    let timestamps = [
+        TimestampPattern::Rising,
+        TimestampPattern::Few,
+        TimestampPattern::Jittered,
+        TimestampPattern::Skewed,
+    ][rng.below(4) as usize];
+    let keys = 2 + rng.below(if has_spare_memory { 14 } else { 24 });
+    let mut chunk_rng = Chance::new(seed ^ 0xC5A4);
+    let mut ttl_rng = Chance::new(seed ^ 0xE4D5);
     let mut trial = Trial {
         seed,
         config,
-        weather,
-        gossip_us: 100_000 + chance.below(400_000),
-        call_us_max: 10_000 + chance.below(90_000),
+        network_faults,
+        gossip_us: 100_000 + rng.below(400_000),
+        call_us_max: 10_000 + rng.below(90_000),
         ends_us,
         keys,
-        key_bytes: if roomy { 1 } else { LENGTHS[chance.below(3) as usize] },
-        value_bytes_max: if roomy { 60 } else { 100 + chance.below(5_000) as usize },
-        reads_permille: 200 + chance.below(500),
-        removes_permille: chance.below(400),
-        times,
-        chunk_bytes: chunks.permille(500).then(|| chunks.below(4_000) as usize),
-        ttls: endings.permille(500).then(|| Ttls::new(&mut endings)),
+        key_bytes: if has_spare_memory {
+            1
+        } else {
+            KEY_LENGTHS[rng.below(3) as usize]
+        },
+        value_bytes_max: if has_spare_memory {
+            60
+        } else {
+            100 + rng.below(5_000) as usize
+        },
+        reads_permille: 200 + rng.below(500),
+        removes_permille: rng.below(400),
+        timestamps,
+        chunk_bytes: chunk_rng.permille(500).then(|| chunk_rng.below(4_000) as usize),
+        ttls: ttl_rng.permille(500).then(|| TtlSettings::new(&mut ttl_rng)),
         jumps: Vec::new(),
         faults: Vec::new(),
         broken: 0,
         is_planned: false,
-        filled: 0,
+        preloaded_keys: 0,
         keys_share_hashes: false,
-        is_over: Arc::default(),
+        is_cancelled: Arc::default(),
     };
-    trial.faults = faults(&mut chance, nodes, replicas, node_bytes, ends_us);
-    if chance.permille(200) {
-        trial.broken = u128::from(chance.bits()) & !1;
+
+    trial.faults = draw_faults(&mut rng, nodes, replicas, node_bytes, ends_us);
+    if rng.permille(200) {
+        trial.broken = u128::from(rng.bits()) & !1;
     }
     Ok(trial)
 }
 
+fn draw_write_quorum(rng: &mut Chance) -> Quorum {
+    match rng.below(6) {
+        0 => Quorum::One,
+        1 => Quorum::Majority,
+        _ => Quorum::All,
+    }
+}
+
+fn draw_network_faults(rng: &mut Chance) -> Weather {
+    let is_reliable = rng.permille(150);
+    Weather {
+        delay_us_max: 100 + rng.below(300_000),
+        lost_permille: if is_reliable { 0 } else { rng.below(250) },
+        twice_permille: if is_reliable { 0 } else { rng.below(150) },
+        late_permille: if is_reliable { 0 } else { rng.below(30) },
+    }
+}
+
 /// Adds the features that only some seeds have.
-fn make_special(trial: &mut Trial, options: Options) -> Result<(), Error> {
+fn add_rare_features(trial: &mut Trial, options: Options) -> Result<(), Error> {
     // Without membership changes, gossip alone must repair network faults. (The constant is chosen so that every seed
     // that once found a bug keeps its run.)
     if Chance::new(trial.seed ^ 0x256F).permille(125) {
-        trial.faults.retain(|(_, fault)| fault.is_of_network());
+        trial.faults.retain(|(_, fault)| fault.is_network_fault());
         trial.broken = 0;
     }
+
     // (This constant is chosen in the same way.)
-    let mut clocks = Chance::new(trial.seed ^ 0x259A);
-    if clocks.permille(125) {
-        trial.jumps = jumps(&mut clocks, trial.config.nodes(), trial.ends_us);
+    let mut clock_rng = Chance::new(trial.seed ^ 0x259A);
+    if clock_rng.permille(125) {
+        trial.jumps = draw_clock_jumps(&mut clock_rng, trial.config.nodes(), trial.ends_us);
     }
+
     // Likewise a separate stream, with a constant that preserves those seeds.
-    let mut plan = Chance::new(trial.seed ^ PLANS);
-    if plan.permille(125) {
-        make_planned(trial, &mut plan, options)?;
+    let mut plan_rng = Chance::new(trial.seed ^ PLANNED_STREAM);
+    if plan_rng.permille(125) {
+        make_planned(trial, &mut plan_rng, options)?;
     }
-    let mut files = Chance::new(trial.seed ^ FILES);
-    if files.permille(60) {
-        add_snapshots(trial, &mut files);
+
+    let mut snapshot_rng = Chance::new(trial.seed ^ SNAPSHOT_STREAM);
+    if snapshot_rng.permille(60) {
+        add_snapshots(trial, &mut snapshot_rng);
     }
-    trial.keys_share_hashes = Chance::new(trial.seed ^ SHARED).permille(60);
+    trial.keys_share_hashes = Chance::new(trial.seed ^ COLLISION_STREAM).permille(60);
+
     // A restore may rightly bring back cleared entries, so a seed has either restores or clears.
-    let mut clears = Chance::new(trial.seed ^ CLEARS);
-    if clears.permille(80)
-        && !trial
-            .faults
-            .iter()
-            .any(|(_, fault)| matches!(fault, Fault::Restore { .. }))
-    {
-        for _ in 0..1 + clears.below(4) {
-            trial.faults.push((clears.below(trial.ends_us), Fault::Clear));
+    let mut clear_rng = Chance::new(trial.seed ^ CLEAR_STREAM);
+    let has_restores = trial
+        .faults
+        .iter()
+        .any(|(_, fault)| matches!(fault, Fault::Restore { .. }));
+    if clear_rng.permille(80) && !has_restores {
+        for _ in 0..1 + clear_rng.below(4) {
+            trial.faults.push((clear_rng.below(trial.ends_us), Fault::Clear));
         }
     }
+
     // In these seeds, the metadata outgrows a node, or nearly does.
-    let mut crowd = Chance::new(trial.seed ^ CROWDS);
+    let mut overflow_rng = Chance::new(trial.seed ^ OVERFLOW_STREAM);
     if trial.seed % LARGE_EVERY == LARGE_EVERY - 1 {
         make_large(trial, options)?;
-    } else if crowd.permille(3) && options == Options::default() {
-        if crowd.permille(250) {
-            make_crowded(trial, &mut crowd)?;
+    } else if overflow_rng.permille(3) && options == Options::default() {
+        if overflow_rng.permille(250) {
+            make_crowded(trial, &mut overflow_rng)?;
         } else {
-            make_haunted(trial, &mut crowd)?;
+            add_flapping_node(trial, &mut overflow_rng)?;
         }
     }
     Ok(())

@@ -6,8 +6,8 @@
 
 mod draw;
 mod kinds;
+mod test_data;
 mod trial;
-mod words;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -19,10 +19,10 @@ use dcc_core::model::ids::NodeId;
 use dcc_embedded::runtime::simulated::Chance;
 
 pub use draw::trial;
-pub use trial::{Jump, Options, Trial, Ttls};
-use trial::{SKEW_MAX, Times};
-pub use words::KEYS_OF_ONE_HASH;
-use words::{key_of, value_of};
+pub use test_data::COLLIDING_KEYS;
+use test_data::{key_of, value_of};
+pub use trial::{ClockJump, Options, Trial, TtlSettings};
+use trial::{SKEW_MAX, TimestampPattern};
 
 /// One in this many seeds also runs a full cache, which takes as long as several trials.
 const FULL_CACHE_EVERY: u64 = 50;
@@ -32,17 +32,17 @@ const FULL_CACHE_EVERY: u64 = 50;
 /// # Errors
 /// The first violated invariant.
 pub fn run(seed: u64, options: Options) -> Result<Counts, Violation> {
-    run_until_over(seed, options, &Arc::default())
+    run_cancellable(seed, options, &Arc::default())
 }
 
-/// Like [`run`], but `is_over` cancels the run, and then its result is meaningless.
+/// Like [`run`], but `is_cancelled` cancels the run, and then its result is meaningless.
 ///
 /// # Errors
 /// The first violated invariant.
-pub fn run_until_over(seed: u64, options: Options, is_over: &Arc<AtomicBool>) -> Result<Counts, Violation> {
+pub fn run_cancellable(seed: u64, options: Options, is_cancelled: &Arc<AtomicBool>) -> Result<Counts, Violation> {
     match trial(seed, options) {
         Ok(trial) => run_with(&Trial {
-            is_over: Arc::clone(is_over),
+            is_cancelled: Arc::clone(is_cancelled),
             ..trial
         }),
         Err(error) => Err(Violation {
@@ -58,7 +58,7 @@ pub fn run_until_over(seed: u64, options: Options, is_over: &Arc<AtomicBool>) ->
 /// # Errors
 /// The first violated invariant.
 pub fn run_with(trial: &Trial) -> Result<Counts, Violation> {
-    Violation::or_panic(|| play(trial)).and_then(|result| result)
+    Violation::or_panic(|| run_trial(trial))?
 }
 
 /// The keys of a trial.
@@ -70,8 +70,8 @@ struct Keys {
 }
 
 impl Keys {
-    fn of(trial: &Trial) -> Self {
-        let count = if trial.filled == 0 { 0 } else { trial.keys };
+    fn new(trial: &Trial) -> Self {
+        let count = if trial.preloaded_keys == 0 { 0 } else { trial.keys };
         let names = (0..count).map(|number| format!("key {number}").into_bytes()).collect();
         Self {
             names,
@@ -84,7 +84,7 @@ impl Keys {
         match self.names.get(number as usize) {
             Some(name) => name,
             None if self.share_hashes => {
-                let pairs = &KEYS_OF_ONE_HASH[..];
+                let pairs = &COLLIDING_KEYS[..];
                 &pairs[number as usize / 2 % pairs.len()][number as usize % 2][..]
             }
             None => key_of(number, self.bytes),
@@ -93,23 +93,25 @@ impl Keys {
 }
 
 /// The world of a trial before its first call.
-fn world_of<'w>(trial: &Trial, keys: &'w Keys) -> Result<World<'w>, Violation> {
-    let mut world = World::new(trial.seed, trial.config.clone(), trial.weather, trial.gossip_us);
+fn build_world<'w>(trial: &Trial, keys: &'w Keys) -> Result<World<'w>, Violation> {
+    let mut world = World::new(trial.seed, trial.config.clone(), trial.network_faults, trial.gossip_us);
     world.chunk_bytes = trial.chunk_bytes;
-    world.end_when(&trial.is_over);
+    world.set_cancel_flag(&trial.is_cancelled);
     if trial.is_planned {
         world.expect_no_failure();
     }
+
     if let Some(ttls) = &trial.ttls {
-        world.skew(ttls.skews_ms.clone());
-        let most_ms = ttls.skews_ms.iter().copied().max().unwrap_or(0);
+        world.set_clock_skews(ttls.skews_ms.clone());
+        let skew_max_ms = ttls.skews_ms.iter().copied().max().unwrap_or(0);
         for jump in &trial.jumps {
-            world.set_clock(jump.at_us, jump.node, most_ms * jump.ahead_permille / 1000);
+            world.set_clock(jump.at_us, jump.node, skew_max_ms * jump.ahead_permille / 1000);
         }
     }
-    if trial.filled > 0 {
+
+    if trial.preloaded_keys > 0 {
         let value = |number: u64| value_of(number, 8 + number as usize % 52);
-        world.fill((0..trial.filled).map(|number| (keys.key(number), value(number), number % 6)))?;
+        world.preload((0..trial.preloaded_keys).map(|number| (keys.key(number), value(number), number % 6)))?;
     }
     for (at_us, fault) in &trial.faults {
         world.plan(*at_us, fault.clone());
@@ -117,73 +119,75 @@ fn world_of<'w>(trial: &Trial, keys: &'w Keys) -> Result<World<'w>, Violation> {
     Ok(world)
 }
 
-fn play(trial: &Trial) -> Result<Counts, Violation> {
-    let keys = Keys::of(trial);
-    let mut world = world_of(trial, &keys)?;
+/// Schedules the clients' calls.
+fn schedule_calls<'w>(world: &mut World<'w>, trial: &Trial, keys: &'w Keys) {
     let mut jumps = trial.jumps.iter().peekable();
-    let mut endings = Chance::new(trial.seed ^ 0x7713);
-    let mut chance = Chance::new(trial.seed ^ 0xCA11);
+    let mut ttl_rng = Chance::new(trial.seed ^ 0x7713);
+    let mut rng = Chance::new(trial.seed ^ 0xCA11);
     let nodes = u64::from(trial.config.nodes());
-    let mut skew: Vec<u64> = (0..nodes).map(|_| chance.below(SKEW_MAX)).collect();
+    let mut skew: Vec<u64> = (0..nodes).map(|_| rng.below(SKEW_MAX)).collect();
+
     let mut at_us = 0;
     let mut number = 0;
     loop {
-        at_us += 1 + chance.below(trial.call_us_max);
+        at_us += 1 + rng.below(trial.call_us_max);
         if at_us >= trial.ends_us {
             break;
         }
         while let Some(jump) = jumps.next_if(|jump| jump.at_us <= at_us) {
             skew[usize::from(jump.node)] = SKEW_MAX * jump.ahead_permille / 1000;
         }
+
         number += 1;
-        let home = chance.below(nodes) as NodeId;
-        let key = keys.key(chance.below(trial.keys));
-        let timestamp = match trial.times {
-            Times::Rising => number,
-            Times::Few => chance.below(6),
-            Times::Nearly => number / 3 + chance.below(12),
-            Times::Skewed => number + skew[usize::from(home)],
+        let home = rng.below(nodes) as NodeId;
+        let key = keys.key(rng.below(trial.keys));
+        let timestamp = match trial.timestamps {
+            TimestampPattern::Rising => number,
+            TimestampPattern::Few => rng.below(6),
+            TimestampPattern::Jittered => number / 3 + rng.below(12),
+            TimestampPattern::Skewed => number + skew[usize::from(home)],
         };
-        let bytes = 8 + chance.below(trial.value_bytes_max as u64) as usize;
-        let what = chance.below(1000);
+        let bytes = 8 + rng.below(trial.value_bytes_max as u64) as usize;
+        let is_read = rng.below(1000) < trial.reads_permille;
+
         // TTLs have their own random stream, so that they do not change the rest of a seed's run.
-        let is_touch = trial
-            .ttls
-            .as_ref()
-            .is_some_and(|ttls| endings.permille(ttls.touches_permille));
-        let ends = trial
-            .ttls
-            .as_ref()
-            .is_some_and(|ttls| endings.permille(ttls.puts_permille));
-        let ttl = trial.ttls.as_ref().and_then(|ttls| ttls.ttl(&mut endings));
-        let is_same = trial
-            .ttls
-            .as_ref()
-            .is_some_and(|ttls| endings.permille(ttls.same_permille));
-        let value = if is_same {
+        let ttls = trial.ttls.as_ref();
+        let is_touch = ttls.is_some_and(|ttls| ttl_rng.permille(ttls.touches_permille));
+        let has_ttl = ttls.is_some_and(|ttls| ttl_rng.permille(ttls.puts_permille));
+        let ttl = ttls.and_then(|ttls| ttls.ttl(&mut ttl_rng));
+        let is_fixed_value = ttls.is_some_and(|ttls| ttl_rng.permille(ttls.same_permille));
+
+        let value = if is_fixed_value {
             value_of(0, 8)
         } else {
             value_of(number, bytes)
         };
-        let operation = if what < trial.reads_permille && is_touch {
+        let operation = if is_read && is_touch {
             Operation::Touch { key, ttl }
-        } else if what < trial.reads_permille {
+        } else if is_read {
             Operation::Get { key }
-        } else if chance.permille(trial.removes_permille) {
+        } else if rng.permille(trial.removes_permille) {
             Operation::Remove { key, timestamp }
         } else {
             Operation::Put {
                 key,
                 value,
                 timestamp,
-                ttl: ttl.filter(|_| ends),
+                ttl: ttl.filter(|_| has_ttl),
             }
         };
         world.call(at_us, home, operation);
     }
+}
+
+fn run_trial(trial: &Trial) -> Result<Counts, Violation> {
+    let keys = Keys::new(trial);
+    let mut world = build_world(trial, &keys)?;
+    schedule_calls(&mut world, trial, &keys);
+
     world.run_until(trial.ends_us);
     world.settle(|node| trial.broken >> node & 1 == 1)?;
-    let mut counts = world.stay_silent()?;
+    let mut counts = world.check_gossip_goes_idle()?;
 
     if trial.seed.is_multiple_of(FULL_CACHE_EVERY) {
         let loss = full_cache::run(trial.seed)?;

@@ -28,7 +28,7 @@ pub struct Trial {
     /// The cluster.
     pub config: Config,
     /// The network.
-    pub weather: Weather,
+    pub network_faults: Weather,
     /// A node's gossip interval, in microseconds.
     pub gossip_us: u64,
     /// The longest pause between two client calls, in microseconds.
@@ -41,13 +41,13 @@ pub struct Trial {
     pub(super) value_bytes_max: usize,
     pub(super) reads_permille: u64,
     pub(super) removes_permille: u64,
-    pub(super) times: Times,
+    pub(super) timestamps: TimestampPattern,
     /// The chunk size of pull replies, if it is smaller than the default.
     pub chunk_bytes: Option<usize>,
     /// The TTL settings, if values expire.
-    pub ttls: Option<Ttls>,
+    pub ttls: Option<TtlSettings>,
     /// The jumps of the nodes' clocks.
-    pub jumps: Vec<Jump>,
+    pub jumps: Vec<ClockJump>,
     /// The faults, each with its time.
     pub faults: Vec<(u64, Fault)>,
     /// A bitmask of the nodes that stay down until the end.
@@ -55,16 +55,16 @@ pub struct Trial {
     /// Nothing fails: nodes join and leave as planned, many at a time.
     pub is_planned: bool,
     /// The number of preloaded keys; 0 except in a few seeds.
-    pub filled: u64,
+    pub preloaded_keys: u64,
     /// Keys collide in pairs.
     pub keys_share_hashes: bool,
     /// Set to cancel the run, whose result is then meaningless.
-    pub is_over: Arc<AtomicBool>,
+    pub is_cancelled: Arc<AtomicBool>,
 }
 
 /// A node's clock jumps forwards or backwards. The node uses it for expiry, and its clients for timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Jump {
+pub struct ClockJump {
     /// The virtual time of the jump.
     pub(super) at_us: u64,
     /// The node.
@@ -78,7 +78,7 @@ pub(super) const SKEW_MAX: u64 = 40;
 
 /// The TTL settings of a trial.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ttls {
+pub struct TtlSettings {
     /// The share of puts with a TTL, per thousand.
     pub(super) puts_permille: u64,
     /// The share of reads that are touches, per thousand.
@@ -91,25 +91,25 @@ pub struct Ttls {
     pub(super) skews_ms: Vec<u64>,
 }
 
-impl Ttls {
-    pub(super) fn new(chance: &mut Chance) -> Self {
-        let puts_permille = 100 + chance.below(900);
-        let touches_permille = chance.below(600);
-        let ms_max = [20, 300, 3_000][chance.below(3) as usize];
-        let skew_ms = [1, 50, 2_000][chance.below(3) as usize];
-        let skews_ms = (0..NODES_MAX).map(|_| chance.below(skew_ms)).collect();
+impl TtlSettings {
+    pub(super) fn new(rng: &mut Chance) -> Self {
+        let puts_permille = 100 + rng.below(900);
+        let touches_permille = rng.below(600);
+        let ms_max = [20, 300, 3_000][rng.below(3) as usize];
+        let skew_ms = [1, 50, 2_000][rng.below(3) as usize];
+        let skews_ms = (0..NODES_MAX).map(|_| rng.below(skew_ms)).collect();
         Self {
             puts_permille,
             touches_permille,
-            same_permille: chance.below(700),
+            same_permille: rng.below(700),
             ms_max,
             skews_ms,
         }
     }
 
-    pub(super) fn ttl(&self, chance: &mut Chance) -> Option<Duration> {
-        let ms = 1 + chance.below(self.ms_max);
-        match chance.below(10) {
+    pub(super) fn ttl(&self, rng: &mut Chance) -> Option<Duration> {
+        let ms = 1 + rng.below(self.ms_max);
+        match rng.below(10) {
             0 => None,
             1 | 2 => Some(Duration::from_millis(ms * 100)),
             _ => Some(Duration::from_millis(ms)),
@@ -119,13 +119,13 @@ impl Ttls {
 
 /// How clients choose timestamps.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Times {
+pub(super) enum TimestampPattern {
     /// Every write has a higher one.
     Rising,
     /// A few repeated numbers, which cause ties and late writes.
     Few,
     /// Rising, but slightly out of order.
-    Nearly,
+    Jittered,
     /// Rising, with a different skew for each client.
     Skewed,
 }

@@ -28,14 +28,14 @@ fn seeds_violate_no_invariant_and_exercise_hits_and_failures() {
     for seed in 0..500 {
         let replay = format!("dccache simulate --deployment --seeds 1 --first-seed {seed}");
         let counts = deployment::run(seed, Full).unwrap_or_else(|violation| panic!("{violation}\nreplay: {replay}"));
-        hits = hits + counts.hits;
-        refused = refused + counts.refused;
+        hits += counts.hits;
+        refused += counts.refused;
     }
     assert!(hits > 5_000 && refused > 500, "{hits} hits and {refused} failed calls");
 }
 
 /// Runs seeds that once failed, with the workload that they had then.
-fn passes(seeds: &[u64]) {
+fn assert_basic_seeds_pass(seeds: &[u64]) {
     for &seed in seeds {
         assert_eq!(deployment::run(seed, Basic).err(), None, "seed {seed}");
     }
@@ -43,219 +43,219 @@ fn passes(seeds: &[u64]) {
 
 #[test]
 fn invalidation_right_after_a_failover_is_dated_by_server_time() {
-    passes(&[6_003_406, 6_037_025]);
+    assert_basic_seeds_pass(&[6_003_406, 6_037_025]);
 }
 
 #[test]
 fn first_read_after_a_long_clusterdown_starts_the_quarantine() {
-    passes(&[6_006_827]);
+    assert_basic_seeds_pass(&[6_006_827]);
 }
 
 #[test]
 fn slow_first_heartbeat_dates_no_record_ahead_of_a_later_invalidation() {
-    passes(&[6_013_163, 6_023_870]);
+    assert_basic_seeds_pass(&[6_013_163, 6_023_870]);
 }
 
 #[test]
 fn write_before_the_first_heartbeat_dates_no_later_record_ahead() {
-    passes(&[12_062_664]);
+    assert_basic_seeds_pass(&[12_062_664]);
 }
 
 #[test]
 fn new_primary_does_not_inherit_the_quarantine_of_its_server_number() {
-    passes(&[6_045_083]);
+    assert_basic_seeds_pass(&[6_045_083]);
 }
 
 #[test]
 fn put_after_a_repeated_remove_does_not_survive_the_next_clear() {
-    passes(&[6_013_257]);
+    assert_basic_seeds_pass(&[6_013_257]);
 }
 
 #[test]
 fn retry_that_found_nothing_on_a_replaced_primary_is_replayed() {
-    passes(&[6_072_886]);
+    assert_basic_seeds_pass(&[6_072_886]);
 }
 
 #[test]
-fn client_learns_of_a_clear_while_the_marker_of_its_primary_migrates() {
-    passes(&[7_031_910]);
+fn client_learns_of_a_clear_while_the_clear_record_of_its_primary_migrates() {
+    assert_basic_seeds_pass(&[7_031_910]);
 }
 
 #[test]
 fn half_migrated_slot_does_not_mark_its_primary_as_down() {
-    passes(&[7_076_253]);
+    assert_basic_seeds_pass(&[7_076_253]);
 }
 
 #[test]
 fn retry_cancels_a_fill_that_is_guarded_by_a_tombstone_from_a_faster_clock() {
-    passes(&[8_018_411]);
+    assert_basic_seeds_pass(&[8_018_411]);
 }
 
 #[test]
 fn put_that_fails_during_the_first_heartbeat_of_a_slow_clock_invalidates() {
-    passes(&[9_021_230, 9_039_414]);
+    assert_basic_seeds_pass(&[9_021_230, 9_039_414]);
 }
 
 #[test]
 fn writes_and_clears_with_equal_timestamps_after_a_clock_went_back_are_not_lost() {
-    passes(&[11_064_510, 11_084_915]);
+    assert_basic_seeds_pass(&[11_064_510, 11_084_915]);
 }
 
 #[test]
 fn retry_allows_for_the_error_of_its_own_clock_estimate() {
-    passes(&[11_097_061]);
+    assert_basic_seeds_pass(&[11_097_061]);
 }
 
 #[test]
 fn overtaken_heartbeat_still_shows_the_servers_clock() {
-    passes(&[15_069_827]);
+    assert_basic_seeds_pass(&[15_069_827]);
 }
 
 #[test]
-fn clear_tag_changes_the_markers_timestamp_after_a_clock_went_back() {
-    passes_in_full(&[8_294]);
+fn clear_tag_changes_the_generation_after_a_clock_went_back() {
+    assert_full_seeds_pass(&[8_294]);
 }
 
 /// Runs seeds that once failed with the full workload.
-fn passes_in_full(seeds: &[u64]) {
+fn assert_full_seeds_pass(seeds: &[u64]) {
     for &seed in seeds {
         assert_eq!(deployment::run(seed, Full).err(), None, "seed {seed}");
     }
 }
 
 #[test]
-fn add_does_not_fail_on_a_value_in_doubt() {
-    passes_in_full(&[6_492, 13_708, 10_783, 15_593]);
+fn add_does_not_fail_on_an_unvalidated_value() {
+    assert_full_seeds_pass(&[6_492, 13_708, 10_783, 15_593]);
 }
 
 #[test]
 fn undecided_epoch_is_no_failure_of_a_healthy_shard() {
-    passes_in_full(&[5_810, 19_995]);
+    assert_full_seeds_pass(&[5_810, 19_995]);
 }
 
 #[test]
 fn call_decides_no_epoch_for_another_shard() {
-    passes_in_full(&[1_090_251]);
+    assert_full_seeds_pass(&[1_090_251]);
 }
 
 #[test]
-fn key_marker_gets_a_new_timestamp_from_clients_that_follow_the_same_clock() {
-    passes_in_full(&[1_090_804]);
+fn generation_key_gets_a_new_timestamp_from_clients_that_follow_the_same_clock() {
+    assert_full_seeds_pass(&[1_090_804]);
 }
 
 #[test]
 fn failed_put_that_is_dated_before_a_clear_still_cancels_a_fill() {
-    passes_in_full(&[2_032_564]);
+    assert_full_seeds_pass(&[2_032_564]);
 }
 
 #[test]
 fn client_leaves_a_replaced_primary_although_its_successor_is_down() {
-    passes_in_full(&[2_005_006]);
+    assert_full_seeds_pass(&[2_005_006]);
 }
 
 #[test]
 fn retried_remove_also_removes_a_refresh_that_lands_after_its_inspection() {
-    passes_in_full(&[3_002_189]);
+    assert_full_seeds_pass(&[3_002_189]);
 }
 
 #[test]
 fn put_before_the_first_heartbeat_is_dated_by_the_servers() {
-    passes_in_full(&[3_065_890]);
+    assert_full_seeds_pass(&[3_065_890]);
 }
 
 #[test]
 fn read_that_overlaps_the_retry_of_a_clear_returns_no_cleared_value() {
-    passes_in_full(&[3_081_501]);
+    assert_full_seeds_pass(&[3_081_501]);
 }
 
 #[test]
 fn failed_put_removes_no_stored_value() {
-    passes_in_full(&[178, 343, 440, 529, 981, 1_275, 2_323]);
+    assert_full_seeds_pass(&[178, 343, 440, 529, 981, 1_275, 2_323]);
 }
 
 #[test]
 fn result_is_read_again_if_its_batch_has_waited_for_a_quarantine() {
-    passes_in_full(&[7_804]);
+    assert_full_seeds_pass(&[7_804]);
 }
 
 #[test]
 fn failed_write_of_an_inner_key_invalidates_the_outer_results() {
-    passes_in_full(&[13_244, 14_561, 14_662, 18_077, 18_744]);
+    assert_full_seeds_pass(&[13_244, 14_561, 14_662, 18_077, 18_744]);
 }
 
 #[test]
 fn migrating_metadata_key_starts_no_quarantine() {
-    passes_in_full(&[6_752, 14_205]);
+    assert_full_seeds_pass(&[6_752, 14_205]);
 }
 
 #[test]
 fn new_client_begins_an_epoch_for_a_restarted_node_of_its_url() {
-    passes_in_full(&[1_067_928]);
+    assert_full_seeds_pass(&[1_067_928]);
 }
 
 #[test]
 fn first_client_of_a_restarted_server_waits_for_the_replays_of_others() {
-    passes_in_full(&[1_021_063]);
+    assert_full_seeds_pass(&[1_021_063]);
 }
 
 #[test]
-fn new_client_learns_of_a_clear_while_all_markers_migrate() {
-    passes_in_full(&[1_008_792, 1_077_920]);
+fn new_client_learns_of_a_clear_while_all_clear_records_migrate() {
+    assert_full_seeds_pass(&[1_008_792, 1_077_920]);
 }
 
 #[test]
 fn epoch_is_not_written_to_an_address_before_its_first_heartbeat() {
-    passes_in_full(&[1_083_784]);
+    assert_full_seeds_pass(&[1_083_784]);
 }
 
 #[test]
 fn retried_put_deletes_no_value_that_is_stored_meanwhile() {
-    passes_in_full(&[1_068_811]);
+    assert_full_seeds_pass(&[1_068_811]);
 }
 
 #[test]
 fn retried_put_removes_a_result_that_is_stored_meanwhile() {
-    passes_in_full(&[1_006_162]);
+    assert_full_seeds_pass(&[1_006_162]);
 }
 
 #[test]
 fn late_touch_does_not_expire_a_newer_value() {
-    passes_in_full(&[1_074_282]);
+    assert_full_seeds_pass(&[1_074_282]);
 }
 
 #[test]
 fn add_fails_only_where_a_read_is_hidden_too() {
-    passes_in_full(&[1_001_066, 1_006_695, 1_043_873, 1_047_898, 1_076_224, 1_078_530]);
+    assert_full_seeds_pass(&[1_001_066, 1_006_695, 1_043_873, 1_047_898, 1_076_224, 1_078_530]);
 }
 
 #[test]
 fn oracle_knows_when_a_client_has_not_reached_the_primary() {
-    passes_in_full(&[1_042_180, 1_049_757, 1_079_381, 1_086_902]);
+    assert_full_seeds_pass(&[1_042_180, 1_049_757, 1_079_381, 1_086_902]);
 }
 
 #[test]
 fn put_is_dated_again_if_its_own_heartbeat_has_corrected_the_clock() {
-    passes_in_full(&[18_227]);
+    assert_full_seeds_pass(&[18_227]);
 }
 
 #[test]
 fn clock_is_set_by_a_replica_while_no_primary_answers() {
-    passes_in_full(&[1_015_499]);
+    assert_full_seeds_pass(&[1_015_499]);
 }
 
 #[test]
 fn fill_is_dated_by_the_clock_that_its_own_heartbeat_has_corrected() {
-    passes_in_full(&[1_034_207]);
+    assert_full_seeds_pass(&[1_034_207]);
 }
 
 #[test]
 fn oracle_follows_a_clock_that_steps_twice_during_a_read() {
-    passes_in_full(&[1_093]);
+    assert_full_seeds_pass(&[1_093]);
 }
 
 #[test]
 fn silent_shard_does_not_put_the_clock_of_a_new_client_behind() {
-    passes_in_full(&[5_034_085, 5_081_469]);
+    assert_full_seeds_pass(&[5_034_085, 5_081_469]);
 }
 
 #[test]
@@ -298,6 +298,7 @@ fn seeds_reach_every_redirect_and_error() {
         "listens to some keys",
         "listens to all keys again",
     ];
+
     for seed in 0..500 {
         let (_, log) = deployment::run_with_log(seed, Full);
         missing.retain(|text| !log.iter().any(|line| line.contains(text)));
@@ -311,7 +312,7 @@ fn seeds_reach_every_redirect_and_error() {
 /// Empty servers that all claim to be primaries, and name the same owner of all slots or of the service. The server "stale"
 /// always names "old".
 #[derive(Default)]
-struct Scripted {
+struct ScriptedServers {
     is_cluster: bool,
     /// The epoch and the address that they name.
     primary: Cell<(u64, &'static str)>,
@@ -327,14 +328,15 @@ struct Scripted {
     members: RefCell<Vec<Member>>,
 }
 
-impl Scripted {
+impl ScriptedServers {
     fn answer(&self, server: NodeId, request: &Request<'_>) -> Response {
         let is_stale = self
             .members
             .borrow()
             .iter()
-            .any(|of| of.member_id.id == server && of.address == "stale");
+            .any(|member| member.member_id.id == server && member.address == "stale");
         let (epoch, address) = if is_stale { (0, "old") } else { self.primary.get() };
+
         match request {
             Request::Hello => Response::Hello(Hello {
                 is_cluster: self.is_cluster,
@@ -345,8 +347,8 @@ impl Scripted {
                 let name = ClusterNode::from(address).name;
                 let replicas = ["old", "new"]
                     .into_iter()
-                    .filter(|&of| of != address)
-                    .map(|of| (name, of.into()));
+                    .filter(|&replica| replica != address)
+                    .map(|replica| (name, replica.into()));
                 let ranges = vec![(0, SLOTS - 1, address.into())];
                 Response::Slots(Box::new(SlotReport {
                     ranges,
@@ -365,20 +367,26 @@ impl Scripted {
     }
 
     fn is_reachable(&self, server: NodeId) -> bool {
-        let is_cut = |address: &str| self.unreachable.get().split(' ').any(|of| of == address);
+        let is_partitioned = |address: &str| {
+            self.unreachable
+                .get()
+                .split(' ')
+                .any(|unreachable| unreachable == address)
+        };
         self.members
             .borrow()
             .iter()
-            .any(|of| of.member_id.id == server && !is_cut(&of.address))
+            .any(|member| member.member_id.id == server && !is_partitioned(&member.address))
     }
 }
 
-impl Transport for Scripted {
+impl Transport for ScriptedServers {
     fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
         for batch in batches.iter_mut().filter(|batch| self.is_reachable(batch.server)) {
-            self.reads
-                .borrow_mut()
-                .extend(matches!(batch.requests[0], Request::Read(_)).then_some(batch.is_asking));
+            if matches!(batch.requests[0], Request::Read(_)) {
+                self.reads.borrow_mut().push(batch.is_asking);
+            }
+
             let responses = batch
                 .requests
                 .iter()
@@ -390,6 +398,7 @@ impl Transport for Scripted {
                 responses,
             });
         }
+
         // Pending once, so that a test can run something else during a round trip.
         let mut polls = [Poll::Pending, Poll::Ready(batches)].into_iter();
         poll_fn(move |_| polls.next().expect("not polled after it is ready"))
@@ -415,12 +424,12 @@ impl Transport for Scripted {
     }
 }
 
-fn connect(seeds: Seeds, primary: (u64, &'static str)) -> Client<Deployment<Scripted>> {
+fn connect(seeds: Seeds, primary: (u64, &'static str)) -> Client<Deployment<ScriptedServers>> {
     let is_cluster = matches!(seeds, Seeds::Cluster(_));
-    let transport = Scripted {
+    let transport = ScriptedServers {
         is_cluster,
         primary: primary.into(),
-        ..Scripted::default()
+        ..ScriptedServers::default()
     };
     let config = Config {
         seeds,
@@ -428,6 +437,7 @@ fn connect(seeds: Seeds, primary: (u64, &'static str)) -> Client<Deployment<Scri
         tombstone_ms: 1_000,
         timeout_ms: 250,
     };
+
     let backend = Deployment::new(transport, Shared::new(Settings::default()), config);
     block_on(backend.heartbeat());
     Client::new(backend)
@@ -445,14 +455,14 @@ fn call_reaches_a_new_owner_that_its_own_heartbeat_discovers() {
 }
 
 /// A cluster's client that has read a key and got these responses first, and the result of that read.
-fn after_read(responses: Vec<Response>) -> (Client<Deployment<Scripted>>, Lookup) {
+fn after_read(responses: Vec<Response>) -> (Client<Deployment<ScriptedServers>>, Lookup) {
     let client = connect(Seeds::Cluster(vec!["node".into()]), (0, "node"));
     client.backend.transport().responses.replace(responses);
     let found = read(&client);
     (client, found)
 }
 
-fn read(client: &Client<Deployment<Scripted>>) -> Lookup {
+fn read(client: &Client<Deployment<ScriptedServers>>) -> Lookup {
     block_on(client.read(Key::new(b"key").expect("valid"))).expect("open")
 }
 
@@ -490,17 +500,18 @@ fn one_temporary_error_at_the_deadline_does_not_mark_a_primary_down() {
 #[test]
 fn stale_contact_does_not_undo_a_failover_that_another_heartbeat_found() {
     for round_trips_before in [1, 2] {
-        let backend = connect(
-            Seeds::Cluster(vec!["old".into(), "new".into(), "stale".into()]),
-            (0, "old"),
-        )
-        .backend;
+        let seeds = Seeds::Cluster(vec!["old".into(), "new".into(), "stale".into()]);
+        let backend = connect(seeds, (0, "old")).backend;
         backend.transport().primary.set((0, "new"));
         backend.transport().unreachable.set("old");
+
         let mut slow = pin!(backend.heartbeat());
         let mut step = || slow.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending();
-        (0..round_trips_before).for_each(|_| assert!(step()));
+        for _ in 0..round_trips_before {
+            assert!(step());
+        }
         block_on(backend.heartbeat());
+
         let mut is_pending = true;
         while is_pending {
             is_pending = step();
@@ -508,7 +519,7 @@ fn stale_contact_does_not_undo_a_failover_that_another_heartbeat_found() {
                 .roster()
                 .servers
                 .into_iter()
-                .map(|of| of.member.address)
+                .map(|server| server.member.address)
                 .collect();
             assert_eq!(primaries, ["new"]);
         }
@@ -527,9 +538,11 @@ fn replaced_primary_counts_without_a_majority_only_after_its_successor_is_gone_f
         block_on(backend.heartbeat());
         backend.roster().servers[0].member.address.clone()
     };
+
     backend.transport().primary.set((1, "new"));
     backend.transport().unreachable.set("stale");
     assert_eq!(primary_after(1_000), "new");
+
     backend.transport().unreachable.set("sentinel new");
     assert_eq!(
         [primary_after(1_000), primary_after(1_000), primary_after(9_000)],
@@ -539,5 +552,5 @@ fn replaced_primary_counts_without_a_majority_only_after_its_successor_is_gone_f
 
 #[test]
 fn clear_during_cluster_faults_hides_older_values() {
-    passes(&[1_006_111]);
+    assert_basic_seeds_pass(&[1_006_111]);
 }

@@ -10,7 +10,7 @@ use dcc_embedded::runtime::simulated::Weather;
 use dcc_simulation::{Fault, Operation, Options, World, full_cache, run, run_with, trial};
 
 /// Seeds that once found a bug in the nodes, the cluster or the simulator itself.
-const ONCE_BROKEN: [u64; 68] = [
+const REGRESSION_SEEDS: [u64; 68] = [
     1_028_713, 1_028_038, 1_033_966, 1_167_377, 1, 4, 7, 8, 13, 16, 19, 24, 25, 33, 60, 82, 151, 190, 191, 235, 256,
     269, 325, 362, 376, 381, 473, 592, 680, 980, 1041, 1098, 1406, 2296, 5700, 8131, 9634, 11_246, 12_157, 23_202,
     31_320, 35_652, 46_987, 134_339, 225_646, 328_999, 1_011_127, 1_022_018, 1_025_578, 1_027_100, 1_037_383,
@@ -19,29 +19,47 @@ const ONCE_BROKEN: [u64; 68] = [
 ];
 
 /// Seeds that once failed with a fixed number of nodes and replicas.
-const ONCE_BROKEN_OF: [(u64, u8, u8); 3] = [(27, 16, 16), (37, 16, 3), (21_445, 5, 3)];
+const SIZED_REGRESSION_SEEDS: [(u64, u8, u8); 3] = [(27, 16, 16), (37, 16, 3), (21_445, 5, 3)];
+
+/// A put without a TTL.
+const fn put<'w>(key: &'w [u8], value: &'w [u8], timestamp: u64) -> Operation<'w> {
+    Operation::Put {
+        key,
+        value,
+        timestamp,
+        ttl: None,
+    }
+}
+
+/// A crash that the cluster detects after 10 ms.
+const fn crash(node: u8) -> Fault {
+    Fault::Crash {
+        node,
+        noticed_us: 10_000,
+    }
+}
 
 #[test]
 fn every_seed_that_ever_failed_passes() {
-    for seed in ONCE_BROKEN {
+    for seed in REGRESSION_SEEDS {
         if let Err(violation) = run(seed, Options::default()) {
             panic!("seed {seed}: {violation}");
         }
+
         // Most of these seeds found their bug in a run without TTLs.
-        let mut endless = trial(seed, Options::default()).expect("valid");
-        endless.ttls = None;
-        if let Err(violation) = run_with(&endless) {
+        let mut without_ttls = trial(seed, Options::default()).expect("valid");
+        without_ttls.ttls = None;
+        if let Err(violation) = run_with(&without_ttls) {
             panic!("seed {seed} without TTLs: {violation}");
         }
     }
-    for (seed, nodes, replicas) in ONCE_BROKEN_OF {
-        if let Err(violation) = run(
-            seed,
-            Options {
-                nodes: Some(nodes),
-                replicas: Some(replicas),
-            },
-        ) {
+
+    for (seed, nodes, replicas) in SIZED_REGRESSION_SEEDS {
+        let options = Options {
+            nodes: Some(nodes),
+            replicas: Some(replicas),
+        };
+        if let Err(violation) = run(seed, options) {
             panic!("seed {seed} with {nodes} nodes and {replicas} replicas: {violation}");
         }
     }
@@ -70,18 +88,10 @@ fn run_without_faults_answers_every_call_and_loses_nothing() {
     let config = Config::new(3, Some(2)).expect("valid");
     let mut world = World::new(7, config, Weather::FINE, 100_000);
     for number in 0..100_u64 {
-        world.call(
-            number * 1_000,
-            0,
-            Operation::Put {
-                key: b"key",
-                value: b"value",
-                timestamp: number,
-                ttl: None,
-            },
-        );
+        world.call(number * 1_000, 0, put(b"key", b"value", number));
         world.call(number * 1_000 + 500, 1, Operation::Get { key: b"key" });
     }
+
     world.run_until(200_000);
     let counts = world.settle(|_| false).expect("no violation");
     assert_eq!((counts.writes, counts.reads, counts.hits), (100, 100, 100));
@@ -92,31 +102,11 @@ fn run_without_faults_answers_every_call_and_loses_nothing() {
 fn acknowledged_write_survives_the_crash_of_all_owners_but_one() {
     let config = Config::new(3, Some(3)).expect("valid");
     let mut world = World::new(7, config, Weather::FINE, 100_000);
-    world.call(
-        1_000,
-        0,
-        Operation::Put {
-            key: b"key",
-            value: b"value",
-            timestamp: 1,
-            ttl: None,
-        },
-    );
-    world.plan(
-        50_000,
-        Fault::Crash {
-            node: 0,
-            noticed_us: 10_000,
-        },
-    );
-    world.plan(
-        60_000,
-        Fault::Crash {
-            node: 1,
-            noticed_us: 10_000,
-        },
-    );
+    world.call(1_000, 0, put(b"key", b"value", 1));
+    world.plan(50_000, crash(0));
+    world.plan(60_000, crash(1));
     world.call(200_000, 2, Operation::Get { key: b"key" });
+
     world.run_until(300_000);
     let counts = world.settle(|_| false).expect("no violation");
     assert_eq!((counts.hits, counts.faults), (1, 2));
@@ -126,7 +116,7 @@ fn acknowledged_write_survives_the_crash_of_all_owners_but_one() {
 fn expired_entry_is_a_miss_and_touch_works_only_before_expiry() {
     let config = Config::new(3, Some(3)).expect("valid");
     let mut world = World::new(7, config, Weather::FINE, 100_000);
-    world.skew(vec![0, 3, 5]);
+    world.set_clock_skews(vec![0, 3, 5]);
     let ttl = |ms| Some(Duration::from_millis(ms));
     let put = |key| Operation::Put {
         key,
@@ -134,29 +124,18 @@ fn expired_entry_is_a_miss_and_touch_works_only_before_expiry() {
         timestamp: 1,
         ttl: ttl(100),
     };
+    let touch = |key, ttl| Operation::Touch { key, ttl };
+
     world.call(0, 0, put(b"ends"));
     world.call(0, 0, put(b"is touched"));
-    world.call(
-        50_000,
-        1,
-        Operation::Touch {
-            key: b"is touched",
-            ttl: ttl(200),
-        },
-    );
+    world.call(50_000, 1, touch(b"is touched", ttl(200)));
     world.call(80_000, 2, Operation::Get { key: b"ends" });
     world.call(110_000, 1, Operation::Get { key: b"ends" });
-    world.call(
-        110_000,
-        1,
-        Operation::Touch {
-            key: b"ends",
-            ttl: None,
-        },
-    );
+    world.call(110_000, 1, touch(b"ends", None));
     world.call(120_000, 0, Operation::Get { key: b"ends" });
     world.call(220_000, 0, Operation::Get { key: b"is touched" });
     world.call(260_000, 0, Operation::Get { key: b"is touched" });
+
     world.run_until(500_000);
     let counts = world.settle(|_| false).expect("no violation");
     assert_eq!((counts.reads, counts.hits, counts.writes), (7, 3, 2));
@@ -170,23 +149,16 @@ fn save_and_restore_during_membership_changes_lose_nothing_and_overwrite_nothing
         .expect("valid")
         .node_bytes(1 << 18)
         .expect("valid");
+
     for events in [0, 1, 7, 40] {
         let mut world = World::new(7, config.clone(), Weather::FINE, 20_000);
         world.expect_no_failure();
         for number in 0..400_u64 {
             let key = &names[number as usize * 7 % names.len()];
-            world.call(
-                number * 1_000,
-                0,
-                Operation::Put {
-                    key,
-                    value: b"value",
-                    timestamp: number,
-                    ttl: None,
-                },
-            );
+            world.call(number * 1_000, 0, put(key, b"value", number));
             world.call(number * 1_000 + 500, 1, Operation::Get { key });
         }
+
         for round in 0..3 {
             let at_us = 60_000 + round * 100_000;
             world.plan(at_us, Fault::Save { events });
@@ -195,11 +167,12 @@ fn save_and_restore_during_membership_changes_lose_nothing_and_overwrite_nothing
             world.plan(at_us + 41_000, Fault::Leave { node: round as u8 });
             world.plan(at_us + 80_000, Fault::Dismiss { node: round as u8 });
         }
+
         world.run_until(400_000);
         let counts = world.settle(|_| false).expect("no violation");
         assert_eq!((counts.writes, counts.reads, counts.late_keys), (400, 400, 0));
         assert!(counts.hits >= 350, "{counts:?}");
-        world.stay_silent().expect("no violation");
+        world.check_gossip_goes_idle().expect("no violation");
     }
 }
 
@@ -212,34 +185,22 @@ fn invariants_hold_with_many_keys_while_one_node_crashes_and_one_joins() {
         .expect("valid");
     let mut world = World::new(7, config, Weather::FINE, 50_000);
     world
-        .fill(names.iter().map(|name| (&name[..], &b"value"[..], 1)))
+        .preload(names.iter().map(|name| (&name[..], &b"value"[..], 1)))
         .expect("no violation");
+
     for number in 0..100_u64 {
         let key = &names[number as usize * 31 % names.len()];
-        world.call(
-            number * 5_000,
-            0,
-            Operation::Put {
-                key,
-                value: b"newer",
-                timestamp: 1 + number % 3,
-                ttl: None,
-            },
-        );
+        world.call(number * 5_000, 0, put(key, b"newer", 1 + number % 3));
     }
-    world.plan(
-        50_000,
-        Fault::Crash {
-            node: 1,
-            noticed_us: 10_000,
-        },
-    );
+
+    world.plan(50_000, crash(1));
     world.plan(100_000, Fault::Recover { node: 1 });
     world.plan(200_000, Fault::Save { events: 10 });
     world.plan(300_000, Fault::Join { bytes: 1 << 20 });
     world.plan(400_000, Fault::Restore { events: 10 });
+
     world.run_until(500_000);
     let counts = world.settle(|_| false).expect("no violation");
     assert_eq!((counts.writes, counts.evictions), (3_100, 0));
-    world.stay_silent().expect("no violation");
+    world.check_gossip_goes_idle().expect("no violation");
 }

@@ -6,25 +6,23 @@
 
 use std::time::Duration;
 
-use super::messages::{Answered, Carried, Operation, changed_by, owned};
+use super::messages::{Message, Operation, changed_by, into_owned_request};
 use super::{Event, World, observe};
-use crate::oracle::{Cause, KeyNumber, Where};
+use crate::oracle::{Cause, KeyIndex, Scope};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
-use dcc_core::model::known::{Known, Read};
+use dcc_core::model::known::Read;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::Write;
 use dcc_core::store::Outcome;
-use dcc_core::values::lent::BorrowedValue;
 use dcc_embedded::cluster::anti_entropy::AntiEntropy;
-use dcc_embedded::cluster::get::Answer;
-use dcc_embedded::cluster::get::Get;
+use dcc_embedded::cluster::get::{Answer, Get};
 use dcc_embedded::cluster::{Turn, Writing};
 use dcc_embedded::node::Node;
-use dcc_embedded::protocol::{Peer, Reply, Request, Written};
-use dcc_embedded::runtime::{Runtime, Unreached, Wait};
+use dcc_embedded::protocol::{Peer, Request};
+use dcc_embedded::runtime::{Runtime, Wait};
 
 /// A caller's timeout for a message, in microseconds of virtual time.
 const TIMEOUT_US: u64 = 500_000;
@@ -33,79 +31,117 @@ const PAUSE_US: u64 = 1_000;
 
 /// A call or an anti-entropy exchange in progress.
 pub(super) struct Call<'w> {
-    home: NodeId,
+    pub(super) home: NodeId,
     pub(super) turn: u32,
-    kind: Kind<'w>,
+    pub(super) state: CallState<'w>,
 }
 
 /// The kind and state of a call.
-enum Kind<'w> {
-    Write {
-        writing: Writing<'w>,
-        key: Key<'w>,
-        version: Version,
-        promised: Option<Version>,
-    },
-    Read {
-        get: Get,
-        key: Key<'w>,
-        best: Option<Best>,
-        heard: Vec<Read>,
-        promised: Option<Version>,
-        /// For a touch: the new TTL of the value found.
-        touch: Option<Option<Duration>>,
-    },
+pub(super) enum CallState<'w> {
+    Write(WriteCall<'w>),
+    Read(ReadCall<'w>),
     AntiEntropy(AntiEntropy),
 }
 
+pub(super) struct WriteCall<'w> {
+    pub(super) writing: Writing<'w>,
+    pub(super) key: Key<'w>,
+    pub(super) version: Version,
+    /// The key's newest acknowledged version when the call began.
+    acknowledged_version: Option<Version>,
+}
+
+pub(super) struct ReadCall<'w> {
+    pub(super) get: Get,
+    key: Key<'w>,
+    pub(super) best: Option<BestReply>,
+    pub(super) replies: Vec<Read>,
+    /// The key's newest acknowledged version when the call began.
+    acknowledged_version: Option<Version>,
+    purpose: ReadPurpose,
+}
+
+#[derive(Clone, Copy)]
+enum ReadPurpose {
+    Get,
+    /// The value that is found gets this TTL.
+    Touch {
+        ttl: Option<Duration>,
+    },
+}
+
 /// A read's best result so far.
-struct Best {
-    version: Version,
+pub(super) struct BestReply {
+    pub(super) version: Version,
     /// The value matches its version's digest.
-    is_right: bool,
-    heard_us: u64,
+    pub(super) is_valid: bool,
+    pub(super) received_us: u64,
+}
+
+/// What a call does next.
+enum NextStep<'w> {
+    Send {
+        from: NodeId,
+        to: Peer,
+        request: Message<'w>,
+    },
+    Pause,
+    Done,
 }
 
 impl<'w> World<'w> {
     /// Starts a client's operation.
     pub(super) fn start(&mut self, home: NodeId, operation: Operation<'w>) {
-        if self.is_quiet {
+        if self.is_settling {
             return;
         }
         self.use_clock_of(home);
-        let (key, touch, write) = match operation {
-            Operation::Get { key } => (key, None, None),
-            Operation::Touch { key, ttl } => (key, Some(ttl), None),
-            Operation::Remove { key, timestamp } => (key, None, Some((timestamp, None, None))),
+
+        match operation {
+            Operation::Get { key } => self.start_read(home, key, ReadPurpose::Get),
+            Operation::Touch { key, ttl } => self.start_read(home, key, ReadPurpose::Touch { ttl }),
+            Operation::Remove { key, timestamp } => self.start_write(home, key, None, timestamp, None),
             Operation::Put {
                 key,
                 value,
                 timestamp,
                 ttl,
-            } => (key, None, Some((timestamp, Some(value), ttl))),
-        };
+            } => self.start_write(home, key, Some(value), timestamp, ttl),
+        }
+    }
+
+    fn start_read(&mut self, home: NodeId, key: &'w [u8], purpose: ReadPurpose) {
         let Ok(key) = Key::new(key) else { return };
-        let number = self.oracle.number(key.bytes());
-        let Some((timestamp, value, ttl)) = write else {
-            self.counts.reads += 1;
-            self.read_keys.insert(key.bytes(), key);
-            let get = self.cluster.begin_read(key, None);
-            let promised = self.oracle.promised(number);
-            return self.begin(
-                home,
-                Kind::Read {
-                    get,
-                    key,
-                    best: None,
-                    heard: Vec::new(),
-                    promised,
-                    touch,
-                },
-            );
+        let number = self.oracle.key_index(key.bytes());
+        self.counts.reads += 1;
+        self.read_keys.insert(key.bytes(), key);
+
+        let call = ReadCall {
+            get: self.cluster.begin_read(key, None),
+            key,
+            best: None,
+            replies: Vec::new(),
+            acknowledged_version: self.oracle.acknowledged_version(number),
+            purpose,
         };
+        self.begin(home, CallState::Read(call));
+    }
+
+    /// Starts a put, or without a value a remove.
+    fn start_write(
+        &mut self,
+        home: NodeId,
+        key: &'w [u8],
+        value: Option<&'w [u8]>,
+        timestamp: u64,
+        ttl: Option<Duration>,
+    ) {
+        let Ok(key) = Key::new(key) else { return };
+        let number = self.oracle.key_index(key.bytes());
         let Some(timestamp) = Timestamp::new(timestamp) else {
             return;
         };
+
         let write = match value.map(Value::new) {
             None => Write::remove(key, timestamp),
             Some(Ok(value)) => {
@@ -115,27 +151,26 @@ impl<'w> World<'w> {
             }
             Some(Err(_)) => return,
         };
+
         self.counts.writes += 1;
         self.write(home, number, write, ttl);
     }
 
     /// Starts a client's write, whose value expires after `ttl`.
-    fn write(&mut self, home: NodeId, number: KeyNumber, write: Write<'w>, ttl: Option<Duration>) {
+    fn write(&mut self, home: NodeId, number: KeyIndex, write: Write<'w>, ttl: Option<Duration>) {
         let key = write.key;
         match self.cluster.begin(write, None, None) {
             Ok(writing) => {
-                let ends_us = ttl.map(|ttl| self.network.now_us() + ttl.as_micros() as u64);
-                self.oracle.issue(number, write.version, ends_us);
-                let promised = self.oracle.promised(number);
-                self.begin(
-                    home,
-                    Kind::Write {
-                        writing,
-                        key,
-                        version: write.version,
-                        promised,
-                    },
-                );
+                let expiry_us = ttl.map(|ttl| self.network.now_us() + ttl.as_micros() as u64);
+                self.oracle.issue(number, write.version, expiry_us);
+
+                let call = WriteCall {
+                    writing,
+                    key,
+                    version: write.version,
+                    acknowledged_version: self.oracle.acknowledged_version(number),
+                };
+                self.begin(home, CallState::Write(call));
             }
             Err(_) => self.counts.refused += 1,
         }
@@ -143,40 +178,40 @@ impl<'w> World<'w> {
 
     /// Handles calls in progress after a clear. Writes may land after it. Reads may return data from before it, so they
     /// are dropped unchecked.
-    pub(super) fn go_on_after_clear(&mut self) {
+    pub(super) fn resume_calls_after_clear(&mut self) {
         for call in &mut self.calls {
-            match call.as_mut().map(|call| &mut call.kind) {
-                Some(Kind::Write {
-                    writing, key, promised, ..
-                }) => {
-                    let key = self.oracle.number(key.bytes());
-                    self.oracle.issue(key, writing.version(), None);
-                    *promised = None;
+            match call.as_mut().map(|call| &mut call.state) {
+                Some(CallState::Write(write)) => {
+                    let key = self.oracle.key_index(write.key.bytes());
+                    self.oracle.issue(key, write.writing.version(), None);
+                    write.acknowledged_version = None;
                 }
-                Some(Kind::Read { .. }) => *call = None,
+                Some(CallState::Read(_)) => *call = None,
                 _ => {}
             }
         }
     }
 
-    fn begin(&mut self, home: NodeId, kind: Kind<'w>) {
-        self.calls.push(Some(Box::new(Call { home, turn: 0, kind })));
+    fn begin(&mut self, home: NodeId, state: CallState<'w>) {
+        self.calls.push(Some(Box::new(Call { home, turn: 0, state })));
         self.advance(self.calls.len() - 1);
     }
 
     /// Runs a node's gossip round, and schedules its next one.
     pub(super) fn gossip_tick(&mut self, node: NodeId) {
-        if self.is_quiet {
+        if self.is_settling {
             return;
         }
-        let wait = self.gossip_us * 3 / 4 + self.network.chance.below(self.gossip_us / 2);
-        self.network.after(wait, Event::Gossip { node });
+
+        let pause_us = self.gossip_us * 3 / 4 + self.network.chance.below(self.gossip_us / 2);
+        self.network.after(pause_us, Event::Gossip { node });
         self.gossip(node);
+
         if node == 0 {
-            let before = self.cluster.view().epoch();
+            let epoch_before = self.cluster.view().epoch();
             self.release_handed_over();
             self.counts.outgrown += u64::from(self.cluster.mind_outgrown());
-            if self.cluster.view().epoch() != before {
+            if self.cluster.view().epoch() != epoch_before {
                 self.observe_all();
             }
         }
@@ -186,17 +221,19 @@ impl<'w> World<'w> {
         let round = self.rounds[usize::from(node)];
         self.rounds[usize::from(node)] += 1;
         self.use_clock_of(node);
+
         if self.cluster.runtime().incarnation(node).is_some() && self.cluster.view().live().contains(node) {
             let exchanges = self.cluster.exchanges_of(node, round);
             // Expired entries have been reclaimed.
-            self.observe(node, Cause::Repair, &Where::Condition(Vec::new()));
+            self.observe(node, Cause::Repair, &Scope::Partitions(Vec::new()));
             self.send_touches(node);
+
             for exchange in exchanges {
                 let exchange = match self.chunk_bytes {
                     Some(bytes) => exchange.in_chunks_of(bytes),
                     None => exchange,
                 };
-                self.begin(node, Kind::AntiEntropy(exchange));
+                self.begin(node, CallState::AntiEntropy(exchange));
             }
         }
     }
@@ -209,116 +246,137 @@ impl<'w> World<'w> {
         call.turn += 1;
         let home = call.home;
         let turn = call.turn;
+
         // The home of an exchange between nodes is the node that asks.
         self.use_clock_of(home);
-        let (to, source, request) = match &mut call.kind {
-            Kind::Write {
-                writing,
-                key,
-                version,
-                promised,
-            } => match self.cluster.turn(writing) {
-                Ok(Turn::Send(to, request)) => {
-                    let source = if let Request::Update { from, .. } = &request {
-                        from.node
-                    } else {
-                        home
-                    };
-                    (to, source, Carried::Request(request))
-                }
-                Ok(Turn::Pause(_)) => {
-                    self.calls[number] = Some(call);
-                    return self.network.after(PAUSE_US, Event::Resume { call: number });
-                }
-                Ok(Turn::Done(outcome)) => {
-                    if outcome.newest {
-                        let key = self.oracle.number(key.bytes());
-                        self.oracle.keeps_promise(key, *promised, Some(*version), false);
-                        self.acknowledged(key, *version, outcome);
-                    }
-                    return;
-                }
-                Err(_) => {
-                    self.counts.refused += 1;
-                    return;
-                }
-            },
-            Kind::Read {
-                get,
-                key,
-                best,
-                heard,
-                promised,
-                touch,
-            } => match get.next(self.cluster.routes()) {
-                Some(owner) => (owner, home, Carried::Read(*key)),
-                None => match get.answer(self.cluster.routes()) {
-                    Some(answer) => {
-                        let found = best.take().filter(|_| matches!(answer, Answer::Hit(_)));
-                        return self.found(home, *key, *promised, found, heard, *touch);
-                    }
-                    None => {
-                        *best = None;
-                        heard.clear();
-                        self.calls[number] = Some(call);
-                        return self.network.after(PAUSE_US, Event::Resume { call: number });
-                    }
-                },
-            },
-            Kind::AntiEntropy(exchange) => {
-                let asker = exchange.asker();
-                loop {
-                    let Some((to, request)) = exchange.next() else {
-                        let moved = exchange.moved();
-                        self.moved = (self.moved.0 + moved.items, self.moved.1 + moved.bytes);
-                        return;
-                    };
-                    if to != asker {
-                        break (to, asker.node, Carried::Request(owned(request)));
-                    }
-                    // A node's request to itself bypasses the network.
-                    let place = if self.is_large {
-                        changed_by(&request, &self.cluster)
-                    } else {
-                        Where::All
-                    };
-                    let reply = self.cluster.runtime().carry(to, &request, Wait::Blocking);
-                    exchange.reply(reply);
-                    observe(&mut self.oracle, &self.cluster, asker.node, Cause::Repair, &place);
-                }
+        let step = match &mut call.state {
+            CallState::Write(write) => self.advance_write(home, write),
+            CallState::Read(read) => self.advance_read(home, read),
+            CallState::AntiEntropy(exchange) => self.advance_exchange(exchange),
+        };
+
+        match step {
+            NextStep::Send { from, to, request } => {
+                self.calls[number] = Some(call);
+                let event = || Event::Request {
+                    call: number,
+                    turn,
+                    home: from,
+                    to,
+                    request: request.clone(),
+                };
+                self.network.send(from, to.node, event);
+                self.network.after(TIMEOUT_US, Event::Timeout { call: number, turn });
             }
+            NextStep::Pause => {
+                self.calls[number] = Some(call);
+                self.network.after(PAUSE_US, Event::Resume { call: number });
+            }
+            NextStep::Done => {}
+        }
+    }
+
+    fn advance_write(&mut self, home: NodeId, call: &mut WriteCall<'w>) -> NextStep<'w> {
+        match self.cluster.turn(&mut call.writing) {
+            Ok(Turn::Send(to, request)) => {
+                let from = match &request {
+                    Request::Update { from, .. } => from.node,
+                    _ => home,
+                };
+                let request = Message::Request(request);
+                NextStep::Send { from, to, request }
+            }
+            Ok(Turn::Pause(_)) => NextStep::Pause,
+            Ok(Turn::Done(outcome)) => {
+                if outcome.newest {
+                    let key = self.oracle.key_index(call.key.bytes());
+                    self.oracle
+                        .check_not_stale(key, call.acknowledged_version, Some(call.version), false);
+                    self.check_acknowledged(key, call.version, outcome);
+                }
+                NextStep::Done
+            }
+            Err(_) => {
+                self.counts.refused += 1;
+                NextStep::Done
+            }
+        }
+    }
+
+    fn advance_read(&mut self, home: NodeId, call: &mut ReadCall<'w>) -> NextStep<'w> {
+        if let Some(owner) = call.get.next(self.cluster.routes()) {
+            return NextStep::Send {
+                from: home,
+                to: owner,
+                request: Message::Read(call.key),
+            };
+        }
+
+        let Some(answer) = call.get.answer(self.cluster.routes()) else {
+            call.best = None;
+            call.replies.clear();
+            return NextStep::Pause;
         };
-        self.calls[number] = Some(call);
-        let event = || Event::Request {
-            call: number,
-            turn,
-            home: source,
-            to,
-            request: request.clone(),
-        };
-        self.network.send(source, to.node, event);
-        self.network.after(TIMEOUT_US, Event::Timeout { call: number, turn });
+
+        let found = call.best.take().filter(|_| matches!(answer, Answer::Hit(_)));
+        self.finish_read(home, call, found);
+        NextStep::Done
+    }
+
+    fn advance_exchange(&mut self, exchange: &mut AntiEntropy) -> NextStep<'w> {
+        let asker = exchange.asker();
+        while let Some((to, request)) = exchange.next() {
+            if to != asker {
+                return NextStep::Send {
+                    from: asker.node,
+                    to,
+                    request: Message::Request(into_owned_request(request)),
+                };
+            }
+
+            // A node's request to itself bypasses the network.
+            let scope = self.scope_of(&request);
+            let reply = self.cluster.runtime().carry(to, &request, Wait::Blocking);
+            exchange.reply(reply);
+            observe(&mut self.oracle, &self.cluster, asker.node, Cause::Repair, &scope);
+        }
+
+        let moved = exchange.moved();
+        self.transferred.items += moved.items;
+        self.transferred.bytes += moved.bytes;
+        NextStep::Done
+    }
+
+    /// How much of a node the oracle inspects after this request.
+    pub(super) fn scope_of(&self, request: &Request<'_>) -> Scope {
+        if self.is_large {
+            changed_by(request, &self.cluster)
+        } else {
+            Scope::All
+        }
     }
 
     /// Checks that enough owners have seen an acknowledged write.
-    fn acknowledged(&mut self, key: KeyNumber, version: Version, outcome: Outcome) {
+    fn check_acknowledged(&mut self, key: KeyIndex, version: Version, outcome: Outcome) {
         let view = self.cluster.view();
         self.oracle
             .acknowledge(key, version, view.live().iter().map(|node| view.peer(node)));
+
         let owners = view.owners(self.oracle.partition(key, view.partitions()));
         let mut seen = 0;
-        let mut all_there = true;
+        let mut are_all_running = true;
         for &owner in owners {
             let oracle = &self.oracle;
-            let look = &mut |node: &mut Node| seen += u8::from(oracle.has_seen(key, version, node));
-            all_there &= self
+            let count_if_seen = &mut |node: &mut Node| seen += u8::from(oracle.has_seen(key, version, node));
+            let visited = self
                 .cluster
                 .runtime()
-                .visit(view.peer(owner), Wait::Blocking, look)
-                .is_ok();
+                .visit(view.peer(owner), Wait::Blocking, count_if_seen);
+            are_all_running &= visited.is_ok();
         }
+
         // An owner that has just crashed, undetected, may have seen it.
-        if all_there && seen < outcome.reached {
+        if are_all_running && seen < outcome.reached {
             self.oracle.fail("I9", || {
                 format!("{outcome:?} for {version:?} of key {key}, which {seen} owners have seen")
             });
@@ -326,36 +384,25 @@ impl<'w> World<'w> {
     }
 
     /// Checks the result of a finished read.
-    fn found(
-        &mut self,
-        home: NodeId,
-        key: Key<'w>,
-        promised: Option<Version>,
-        found: Option<Best>,
-        heard: &[Read],
-        touch: Option<Option<Duration>>,
-    ) {
-        let number = self.oracle.number(key.bytes());
+    fn finish_read(&mut self, home: NodeId, call: &ReadCall<'w>, found: Option<BestReply>) {
+        let number = self.oracle.key_index(call.key.bytes());
+        let version = found.as_ref().map(|best| best.version);
         self.oracle
-            .keeps_promise(number, promised, found.as_ref().map(|best| best.version), true);
-        let Some(Best {
-            version,
-            is_right,
-            heard_us,
-        }) = found
-        else {
-            return;
-        };
+            .check_not_stale(number, call.acknowledged_version, version, true);
+
+        let Some(best) = found else { return };
         self.counts.hits += 1;
-        self.oracle.read(number, version, is_right, heard_us);
-        self.oracle.read_heard(number, version, heard);
-        if let Some(ttl) = touch {
-            self.touch(home, number, key, version, ttl);
+        self.oracle
+            .check_read(number, best.version, best.is_valid, best.received_us);
+        self.oracle.check_read_replies(number, best.version, &call.replies);
+
+        if let ReadPurpose::Touch { ttl } = call.purpose {
+            self.touch(home, number, call.key, best.version, ttl);
         }
     }
 
     /// Rewrites the value that a touch found, with its new TTL.
-    fn touch(&mut self, home: NodeId, number: KeyNumber, key: Key<'w>, found: Version, ttl: Option<Duration>) {
+    fn touch(&mut self, home: NodeId, number: KeyIndex, key: Key<'w>, found: Version, ttl: Option<Duration>) {
         self.use_clock_of(home);
         let Some(&value) = self.values.get(&found.digest) else {
             return;
@@ -363,142 +410,8 @@ impl<'w> World<'w> {
         let Some(lifetime) = Lifetime::new(self.clock_ms(home), ttl).after(found.lifetime) else {
             return;
         };
-        self.write(
-            home,
-            number,
-            Write::new(key, found.with_expiry(lifetime), Some(value)),
-            ttl,
-        );
-    }
 
-    /// Delivers a message to a node, which may have stopped.
-    pub(super) fn arrive(&mut self, call: usize, turn: u32, home: NodeId, to: Peer, request: Carried<'w>) -> u64 {
-        let node = to.node;
-        let Some(life) = self.cluster.runtime().incarnation(node) else {
-            return 8 << 32;
-        };
-        self.use_clock_of(node);
-        let reply = match &request {
-            Carried::Read(key) => {
-                let mut is_right = true;
-                let read = self
-                    .cluster
-                    .runtime()
-                    .read(to, *key, true, Wait::Blocking, &mut |read, borrowed| {
-                        let Known::Live(version) = read.known else { return };
-                        is_right = match borrowed {
-                            BorrowedValue::Now(value) => value.digest() == version.digest,
-                            BorrowedValue::Shared(share) => share.value().digest() == version.digest,
-                        };
-                    });
-                read.map_or(Answered::Reply(Err(Unreached::Down)), |read| {
-                    Answered::Read(read, is_right)
-                })
-            }
-            Carried::Request(request) => {
-                let place = if self.is_large {
-                    changed_by(request, &self.cluster)
-                } else {
-                    Where::All
-                };
-                if self.is_large && matches!(request, Request::Write { .. }) {
-                    // Record the state that the write is checked against.
-                    self.observe(node, Cause::Repair, &place);
-                }
-                let reply = self.cluster.runtime().carry(to, request, Wait::Blocking);
-                let is_write = matches!(request, Request::Write { .. } | Request::Update { .. });
-                if let (Request::Write { write, force, .. }, Ok(Reply::Written(Written::Accepted { dot, .. }))) =
-                    (request, &reply)
-                {
-                    let key = self.oracle.number(write.key.bytes());
-                    let oracle = &mut self.oracle;
-                    // The node has just replied, so it is running.
-                    let _ = self.cluster.runtime().visit(to, Wait::Blocking, &mut |node| {
-                        oracle.accepted(key, write.version, *dot, node);
-                        let partition = oracle.partition(key, node.partitions_in_all());
-                        if !force && node.vector(partition).is_none_or(|(_, synced)| !synced) {
-                            oracle.fail("I5", || format!("{to:?} is not synced, and accepted a write unforced"));
-                        }
-                    });
-                }
-                if let (Request::Write { write, .. }, Ok(Reply::Written(Written::Superseded))) = (request, &reply) {
-                    let number = self.oracle.number(write.key.bytes());
-                    let by = self
-                        .cluster
-                        .runtime()
-                        .read(to, write.key, false, Wait::Blocking, &mut |_, _| {});
-                    self.oracle
-                        .superseded(number, write.version, by.ok().and_then(|read| read.known.version()));
-                }
-                self.observe(node, if is_write { Cause::Write } else { Cause::Repair }, &place);
-                Answered::Reply(reply)
-            }
-        };
-        self.network.send(node, home, || Event::Reply {
-            call,
-            turn,
-            from: to,
-            reply: reply.clone(),
-        });
-        let prints = life.0;
-        9 << 32 ^ prints << 8 ^ u64::from(node)
-    }
-
-    /// Delivers a reply or a timeout. A late or duplicate reply is ignored.
-    pub(super) fn reply(&mut self, number: usize, turn: u32, from: Peer, answered: Answered) {
-        let now_us = self.network.now_us();
-        let home = self.calls[number].as_ref().map_or(0, |call| call.home);
-        let clock_ms = self.clock_ms(home);
-        let Some(call) = self.calls[number].as_mut().filter(|call| call.turn == turn) else {
-            return;
-        };
-        let ended = match (&mut call.kind, answered) {
-            (
-                Kind::Write {
-                    writing, key, version, ..
-                },
-                Answered::Reply(reply),
-            ) => {
-                let ended = writing.reply(from, reply).is_err();
-                if writing.version() != *version {
-                    let number = self.oracle.number(key.bytes());
-                    self.oracle.issue_again(number, *version, writing.version());
-                    *version = writing.version();
-                }
-                ended
-            }
-            (Kind::Write { writing, .. }, _) => writing.reply(from, Err(Unreached::Timeout)).is_err(),
-            (Kind::AntiEntropy(exchange), Answered::Reply(reply)) => {
-                exchange.reply(reply);
-                false
-            }
-            (Kind::AntiEntropy(exchange), _) => {
-                exchange.reply(Err(Unreached::Timeout));
-                false
-            }
-            (Kind::Read { get, best, heard, .. }, Answered::Read(read, is_right)) => {
-                // Record the reply unchanged: applying expiry is the job of the cluster's code.
-                heard.push(read);
-                let read = read.at(clock_ms);
-                if let Known::Live(version) = read.known
-                    && get.improves(read)
-                {
-                    *best = Some(Best {
-                        version,
-                        is_right,
-                        heard_us: now_us,
-                    });
-                }
-                get.hear(from.node, read);
-                false
-            }
-            (Kind::Read { .. }, _) => false,
-        };
-        if ended {
-            self.calls[number] = None;
-            self.counts.refused += 1;
-            return;
-        }
-        self.advance(number);
+        let write = Write::new(key, found.with_expiry(lifetime), Some(value));
+        self.write(home, number, write, ttl);
     }
 }

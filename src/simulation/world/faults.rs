@@ -84,7 +84,7 @@ pub enum Fault {
 
 impl Fault {
     /// Whether it is an undetected fault of the links between nodes.
-    pub const fn is_of_network(&self) -> bool {
+    pub const fn is_network_fault(&self) -> bool {
         matches!(self, Self::Block { .. } | Self::Split { .. } | Self::Unblock)
     }
 }
@@ -97,35 +97,39 @@ impl fmt::Display for Fault {
 
 impl World<'_> {
     /// The cluster detects that an incarnation has ended.
-    pub(super) fn notice(&mut self, life: Peer) {
+    pub(super) fn detect_crash(&mut self, peer: Peer) {
         self.failures += 1;
         let view = self.cluster.view();
         let known = view
-            .member(life.node)
-            .filter(|member| member.peer == life && member.state == State::Live);
-        if known.is_some() && self.cluster.runtime().incarnation(life.node) != Some(life.incarnation) {
-            let noticed = self.cluster.fail_node(life.node.into(), true).is_ok();
-            self.must(noticed);
+            .member(peer.node)
+            .filter(|member| member.peer == peer && member.state == State::Live);
+        if known.is_some() && self.cluster.runtime().incarnation(peer.node) != Some(peer.incarnation) {
+            let detected = self.cluster.fail_node(peer.node.into(), true).is_ok();
+            self.check_membership_change(detected);
         }
     }
 
     pub(super) fn apply(&mut self, fault: &Fault) {
-        self.failures += u64::from(matches!(
+        if matches!(
             fault,
             Fault::Crash { .. } | Fault::Recover { .. } | Fault::Suspect { .. }
-        ));
+        ) {
+            self.failures += 1;
+        }
+
         let view = self.cluster.view();
         let member = |node: NodeId| view.member(node);
         let is_last = |node: NodeId| view.members().filter(|member| member.peer.node != node).count() == 0;
+
         match *fault {
             Fault::Clear => self.clear(),
             Fault::Save { events } => self.save(events),
             Fault::Restore { events } => self.restore(events),
             Fault::Crash { node, noticed_us } => {
                 if let Some(member) = member(node) {
-                    self.count_life(node);
+                    self.end_incarnation(node);
                     self.cluster.runtime().stop(node);
-                    self.network.after(noticed_us, Event::Notice { life: member.peer });
+                    self.network.after(noticed_us, Event::DetectCrash { peer: member.peer });
                 }
             }
             Fault::Recover { node } => {
@@ -140,26 +144,16 @@ impl World<'_> {
             }
             Fault::Block { from, to } => self.network.block(from, to),
             Fault::Split { sides } => {
-                for (from, to) in pairs(sides) {
+                for (from, to) in pairs_across(sides) {
                     self.network.block(from, to);
                     self.network.block(to, from);
                 }
             }
             Fault::Unblock => self.network.unblock(),
-            Fault::Cut { sides } => {
-                let of = |side: u128| {
-                    let nodes = view.members().map(|member| member.peer.node);
-                    nodes
-                        .filter(|node| sides >> node & 1 == side)
-                        .map(usize::from)
-                        .collect::<Vec<_>>()
-                };
-                let cut = self.cluster.cut(&of(0), &of(1)).is_ok();
-                self.must(cut);
-            }
+            Fault::Cut { sides } => self.partition_network(sides),
             Fault::Heal => {
                 let healed = self.cluster.heal().is_ok();
-                self.must(healed);
+                self.check_membership_change(healed);
             }
             Fault::Join { bytes } => {
                 if let Ok(node) = self.cluster.admit_node(Some(bytes)) {
@@ -175,18 +169,33 @@ impl World<'_> {
             }
             Fault::Dismiss { node } => {
                 if member(node).is_some_and(|member| member.leaving) && self.cluster.has_handed_over(node.into()) {
-                    self.count_life(node);
-                    let gone = self.cluster.dismiss_node(node.into()).is_ok();
-                    self.must(gone);
+                    self.end_incarnation(node);
+                    let dismissed = self.cluster.dismiss_node(node.into()).is_ok();
+                    self.check_membership_change(dismissed);
                 }
             }
         }
     }
 
+    /// Tells the cluster of a network partition. Each node's bit gives its side.
+    fn partition_network(&mut self, sides: u128) {
+        let view = self.cluster.view();
+        let nodes_on = |side: u128| -> Vec<usize> {
+            let nodes = view.members().map(|member| member.peer.node);
+            nodes
+                .filter(|node| sides >> node & 1 == side)
+                .map(usize::from)
+                .collect()
+        };
+
+        let partitioned = self.cluster.cut(&nodes_on(0), &nodes_on(1)).is_ok();
+        self.check_membership_change(partitioned);
+    }
+
     /// Makes the cluster treat a live node as unreachable.
     fn suspect(&mut self, node: NodeId) {
         let suspected = self.cluster.fail_node(node.into(), false).is_ok();
-        self.must(suspected);
+        self.check_membership_change(suspected);
         // Its last touches may have replicated entries again.
         self.observe_writes();
     }
@@ -194,30 +203,34 @@ impl World<'_> {
     /// Clears the cache. From now on no node may hold an earlier write, except those still in progress.
     fn clear(&mut self) {
         let nodes: Vec<NodeId> = self.cluster.view().members().map(|member| member.peer.node).collect();
-        nodes.into_iter().for_each(|node| self.count_life(node));
+        for node in nodes {
+            self.end_incarnation(node);
+        }
+
         let cleared = self.cluster.clear().is_ok();
-        self.must(cleared);
+        self.check_membership_change(cleared);
         self.oracle.clear();
-        self.go_on_after_clear();
+        self.resume_calls_after_clear();
     }
 
     /// Recovers a node that the cluster knows under this incarnation.
     fn recover(&mut self, known: Peer) {
         // A node that the cluster only suspected may have crashed since.
         if self.cluster.runtime().incarnation(known.node) != Some(known.incarnation) {
-            let noticed = self.cluster.fail_node(known.node.into(), true).is_ok();
-            self.must(noticed);
+            let detected = self.cluster.fail_node(known.node.into(), true).is_ok();
+            self.check_membership_change(detected);
         }
-        let back = self.cluster.readmit_node(known.node.into()).is_ok();
-        self.must(back);
+        let readmitted = self.cluster.readmit_node(known.node.into()).is_ok();
+        self.check_membership_change(readmitted);
     }
 
     /// Adds an incarnation's counters to the totals before it ends.
-    fn count_life(&mut self, node: NodeId) {
+    fn end_incarnation(&mut self, node: NodeId) {
         let Some(incarnation) = self.cluster.runtime().incarnation(node) else {
             return;
         };
-        self.oracle.end(incarnation);
+        self.oracle.end_incarnation(incarnation);
+
         let counts = &mut self.counts;
         // The visit succeeds: no other thread can stop the node.
         let _ = self
@@ -233,7 +246,7 @@ impl World<'_> {
 }
 
 /// Every pair of nodes on different sides.
-fn pairs(sides: u128) -> impl Iterator<Item = (NodeId, NodeId)> {
+fn pairs_across(sides: u128) -> impl Iterator<Item = (NodeId, NodeId)> {
     let side = move |node: NodeId| sides >> node & 1;
     (0..NODES_MAX)
         .flat_map(move |from| (from..NODES_MAX).map(move |to| (from, to)))

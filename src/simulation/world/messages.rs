@@ -1,9 +1,9 @@
 //! The operations and messages of a simulated cluster.
 //! ```text
-//!   Operation  a client's call        Carried  a message in flight to a node        Answered  its reply
+//!   Operation  a client's call        Message  in flight to a node        Response  its reply
 //! ```
 
-use crate::oracle::Where;
+use crate::oracle::Scope;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
 use dcc_embedded::cluster::Cluster;
@@ -50,46 +50,46 @@ pub enum Operation<'w> {
 
 /// A message to a node.
 #[derive(Clone)]
-pub(super) enum Carried<'w> {
+pub(super) enum Message<'w> {
     Request(Request<'w>),
     Read(Key<'w>),
 }
 
 /// A node's reply.
 #[derive(Clone)]
-pub(super) enum Answered {
+pub(super) enum Response {
     Reply(Result<Reply, Unreached>),
     /// The owner's version, and whether the value matches its digest.
     Read(Read, bool),
-    Nothing,
+    Timeout,
 }
 
 /// The partitions in which a request may change a node's entries.
-pub(super) fn changed_by(request: &Request<'_>, cluster: &Cluster<Embedded>) -> Where {
-    let of_key = |key: Key<'_>| key.hash().partition(cluster.view().partitions());
+pub(super) fn changed_by(request: &Request<'_>, cluster: &Cluster<Embedded>) -> Scope {
+    let partition_of = |key: Key<'_>| key.hash().partition(cluster.view().partitions());
     match request {
-        Request::Write { write, .. } => Where::Condition(vec![of_key(write.key)]),
-        Request::Update { item, .. } => Where::Condition(vec![of_key(item.key)]),
+        Request::Write { write, .. } => Scope::Partitions(vec![partition_of(write.key)]),
+        Request::Update { item, .. } => Scope::Partitions(vec![partition_of(item.key)]),
         Request::Apply { partition, .. } | Request::CommitNotice { partition, .. } => {
-            Where::Condition(vec![*partition])
+            Scope::Partitions(vec![*partition])
         }
         Request::Repair { items } => {
-            let mut partitions: Vec<_> = items.iter().map(|item| of_key(item.key)).collect();
+            let mut partitions: Vec<_> = items.iter().map(|item| partition_of(item.key)).collect();
             partitions.sort_unstable();
             partitions.dedup();
-            Where::Condition(partitions)
+            Scope::Partitions(partitions)
         }
-        Request::Redot { partition, .. } => Where::Condition(vec![*partition]),
-        Request::Audit { listing } => Where::Condition(vec![listing.partition]),
+        Request::Redot { partition, .. } => Scope::Partitions(vec![*partition]),
+        Request::Audit { listing } => Scope::Partitions(vec![listing.partition]),
         // Ownership changes.
-        Request::Meet { .. } | Request::Hold { .. } | Request::Release { .. } => Where::All,
+        Request::Meet { .. } | Request::Hold { .. } | Request::Release { .. } => Scope::All,
         // These change only version vectors and LRU order.
-        _ => Where::Condition(Vec::new()),
+        _ => Scope::Partitions(Vec::new()),
     }
 }
 
 /// Copies a request between nodes into owned data, so that it can be queued.
-pub(super) fn owned<'w>(request: Request<'_>) -> Request<'w> {
+pub(super) fn into_owned_request<'w>(request: Request<'_>) -> Request<'w> {
     match request {
         Request::Compare {
             from,

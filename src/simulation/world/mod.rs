@@ -8,7 +8,8 @@
 //! Ownership changes reach nodes immediately and reliably, as within one process. Others can be late or lost.
 
 mod calls;
-mod ending;
+mod convergence;
+mod delivery;
 mod faults;
 mod messages;
 mod snapshots;
@@ -18,7 +19,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use super::oracle::{Cause, Oracle, Violation, Where};
+use super::oracle::{Cause, Oracle, Scope, Violation};
 use calls::Call;
 use dcc_core::model::config::Config;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
@@ -32,10 +33,9 @@ use dcc_embedded::protocol::version_vector::Incarnation;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::simulated::{Simulated, Weather};
 use dcc_embedded::runtime::{Runtime, Wait};
-use messages::{Answered, Carried};
-use snapshots::Saved;
+use messages::{Message, Response};
+use snapshots::SavedSnapshot;
 
-pub use ending::ROUNDS_MAX;
 pub use faults::Fault;
 pub use messages::Operation;
 
@@ -49,13 +49,13 @@ enum Event<'w> {
         turn: u32,
         home: NodeId,
         to: Peer,
-        request: Carried<'w>,
+        request: Message<'w>,
     },
     Reply {
         call: usize,
         turn: u32,
         from: Peer,
-        reply: Answered,
+        reply: Response,
     },
     Timeout {
         call: usize,
@@ -72,8 +72,8 @@ enum Event<'w> {
         operation: Operation<'w>,
     },
     Fault(Fault),
-    Notice {
-        life: Peer,
+    DetectCrash {
+        peer: Peer,
     },
 }
 
@@ -114,6 +114,20 @@ pub struct Counts {
     pub trace: u64,
 }
 
+impl Counts {
+    /// Mixes a word into the hash of all events.
+    pub(crate) const fn add_to_trace(&mut self, word: u64) {
+        self.trace = (self.trace ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(23);
+    }
+}
+
+/// What anti-entropy exchanges have transferred.
+#[derive(Clone, Copy, Default)]
+struct Transferred {
+    items: u64,
+    bytes: u64,
+}
+
 /// One simulated cluster.
 pub struct World<'w> {
     cluster: Arc<Cluster<Embedded>>,
@@ -129,33 +143,32 @@ pub struct World<'w> {
     /// How far each node's clock is ahead of the slowest possible one, in milliseconds.
     skews_ms: Vec<u64>,
     /// The clock jumps in time order: when, which node, and its new lead in milliseconds.
-    clocks_set: Vec<(u64, NodeId, u64)>,
+    clock_jumps: Vec<(u64, NodeId, u64)>,
     /// Every value that was put, by its digest.
     values: HashMap<u64, Value<'w>>,
     /// Every key that was read.
     read_keys: HashMap<&'w [u8], Key<'w>>,
     /// The last snapshot that was saved.
-    saved: Option<Saved>,
+    saved: Option<SavedSnapshot>,
     /// The count of crashes, suspicions and recoveries.
     failures: u64,
     /// A save or a restore is in progress.
-    has_snapshot: bool,
+    is_snapshot_running: bool,
     /// No new calls, gossip rounds or faults start.
-    is_quiet: bool,
-    /// The items and bytes that exchanges transferred.
-    moved: (u64, u64),
+    is_settling: bool,
+    transferred: Transferred,
     counts: Counts,
 }
 
 impl<'w> World<'w> {
     /// A cluster on a network with these faults. Each node starts a gossip round every `gossip_us`.
-    pub fn new(seed: u64, config: Config, weather: Weather, gossip_us: u64) -> Self {
+    pub fn new(seed: u64, config: Config, network_faults: Weather, gossip_us: u64) -> Self {
         let nodes = config.nodes();
         let cluster = Cluster::new(config, Embedded::in_virtual_time(EPOCH_MS));
         let oracle = Oracle::new(cluster.view().partitions());
         let mut world = Self {
             cluster: Arc::new(cluster),
-            network: Simulated::new(seed, weather),
+            network: Simulated::new(seed, network_faults),
             calls: Vec::new(),
             oracle,
             is_large: false,
@@ -163,25 +176,26 @@ impl<'w> World<'w> {
             chunk_bytes: None,
             rounds: [0; NODES_MAX as usize],
             skews_ms: Vec::new(),
-            clocks_set: Vec::new(),
+            clock_jumps: Vec::new(),
             values: HashMap::new(),
             read_keys: HashMap::new(),
             saved: None,
             failures: 0,
-            has_snapshot: false,
-            is_quiet: false,
-            moved: (0, 0),
+            is_snapshot_running: false,
+            is_settling: false,
+            transferred: Transferred::default(),
             counts: Counts::default(),
         };
+
         for node in 0..nodes {
-            let first = world.network.chance.below(gossip_us);
-            world.network.after(first, Event::Gossip { node });
+            let first_round_us = world.network.chance.below(gossip_us);
+            world.network.after(first_round_us, Event::Gossip { node });
         }
         world
     }
 
     /// Sets how far each node's clock is ahead, in milliseconds, indexed by node.
-    pub fn skew(&mut self, skews_ms: Vec<u64>) {
+    pub fn set_clock_skews(&mut self, skews_ms: Vec<u64>) {
         self.oracle.set_skew_ms(skews_ms.iter().copied().max().unwrap_or(0));
         self.skews_ms = skews_ms;
     }
@@ -189,7 +203,7 @@ impl<'w> World<'w> {
     /// Sets a node's clock `ahead_ms` ahead from the virtual time `at_us` on. `ahead_ms` must not exceed the maximum
     /// skew, and calls must be in time order.
     pub fn set_clock(&mut self, at_us: u64, node: NodeId, ahead_ms: u64) {
-        self.clocks_set.push((at_us, node, ahead_ms));
+        self.clock_jumps.push((at_us, node, ahead_ms));
     }
 
     /// Declares that nothing will fail and each write waits for every owner. Joins and leaves must then be invisible.
@@ -200,8 +214,8 @@ impl<'w> World<'w> {
     /// The current time by a node's clock.
     fn clock_ms(&self, node: NodeId) -> u64 {
         let now_us = self.network.now_us();
-        let is_set = |&&(at_us, beside, _): &&(u64, NodeId, u64)| beside == node && at_us <= now_us;
-        let set_ms = self.clocks_set.iter().rfind(is_set).map(|&(.., ahead_ms)| ahead_ms);
+        let is_set = |&&(at_us, jumping_node, _): &&(u64, NodeId, u64)| jumping_node == node && at_us <= now_us;
+        let set_ms = self.clock_jumps.iter().rfind(is_set).map(|&(.., ahead_ms)| ahead_ms);
         let ahead_ms = set_ms.or_else(|| self.skews_ms.get(usize::from(node)).copied());
         EPOCH_MS + now_us / 1000 + ahead_ms.unwrap_or(0)
     }
@@ -212,8 +226,8 @@ impl<'w> World<'w> {
     }
 
     /// Sets the cancellation flag. Once it is true, the run stops soon and its result is meaningless.
-    pub fn end_when(&mut self, is_over: &Arc<AtomicBool>) {
-        self.oracle.end_when(is_over);
+    pub fn set_cancel_flag(&mut self, is_cancelled: &Arc<AtomicBool>) {
+        self.oracle.set_cancel_flag(is_cancelled);
     }
 
     /// The cluster itself.
@@ -227,7 +241,7 @@ impl<'w> World<'w> {
     }
 
     /// The run's random number generator.
-    pub const fn chance(&mut self) -> &mut dcc_embedded::runtime::simulated::Chance {
+    pub const fn rng(&mut self) -> &mut dcc_embedded::runtime::simulated::Chance {
         &mut self.network.chance
     }
 
@@ -241,18 +255,19 @@ impl<'w> World<'w> {
     ///
     /// # Errors
     /// A violation, such as a rejected put.
-    pub fn fill(&mut self, writes: impl Iterator<Item = (&'w [u8], &'w [u8], u64)>) -> Result<(), Violation> {
+    pub fn preload(&mut self, writes: impl Iterator<Item = (&'w [u8], &'w [u8], u64)>) -> Result<(), Violation> {
         self.is_large = true;
         for (key, value, timestamp) in writes {
-            if self.oracle.is_over() {
+            if self.oracle.is_cancelled() {
                 break;
             }
             let (Ok(key), Ok(value), Some(timestamp)) = (Key::new(key), Value::new(value), Timestamp::new(timestamp))
             else {
                 continue;
             };
+
             let write = Write::put(key, timestamp, value);
-            let number = self.oracle.number(key.bytes());
+            let number = self.oracle.key_index(key.bytes());
             self.oracle.issue(number, write.version, None);
             self.values.insert(value.digest(), value);
             self.counts.writes += 1;
@@ -262,22 +277,21 @@ impl<'w> World<'w> {
                 break;
             }
         }
+
         self.observe_all();
         self.result().map(|_| ())
     }
 
     /// Schedules a fault at this virtual time.
     pub fn plan(&mut self, at_us: u64, fault: Fault) {
-        self.network
-            .after(at_us.saturating_sub(self.network.now_us()), Event::Fault(fault));
+        let after_us = at_us.saturating_sub(self.network.now_us());
+        self.network.after(after_us, Event::Fault(fault));
     }
 
     /// Schedules an operation at this virtual time, by a client on the node `home`.
     pub fn call(&mut self, at_us: u64, home: NodeId, operation: Operation<'w>) {
-        self.network.after(
-            at_us.saturating_sub(self.network.now_us()),
-            Event::Start { home, operation },
-        );
+        let after_us = at_us.saturating_sub(self.network.now_us());
+        self.network.after(after_us, Event::Start { home, operation });
     }
 
     /// Runs until `until_us`, or until an invariant is violated.
@@ -294,8 +308,8 @@ impl<'w> World<'w> {
         }
     }
 
-    fn must(&mut self, holds: bool) {
-        if !holds {
+    fn check_membership_change(&mut self, is_accepted: bool) {
+        if !is_accepted {
             self.oracle
                 .fail("I15", || "a change of the membership was refused".to_owned());
         }
@@ -307,43 +321,38 @@ impl<'w> World<'w> {
         }
         self.result().map(|_| ())
     }
-}
 
-impl<'w> World<'w> {
     fn step(&mut self) {
-        if self.oracle.is_over() {
+        if self.oracle.is_cancelled() {
             return;
         }
         let Some(event) = self.network.next_event() else { return };
         self.counts.events += 1;
         self.oracle.set_now(self.network.now_us());
-        let mark = match event {
+
+        let trace_word = match event {
             Event::Request {
                 call,
                 turn,
                 home,
                 to,
                 request,
-            } => self.arrive(call, turn, home, to, request),
+            } => self.deliver_request(call, turn, home, to, request),
             Event::Reply {
                 call,
                 turn,
                 from,
                 reply,
             } => {
-                self.reply(call, turn, from, reply);
+                self.deliver_reply(call, turn, from, reply);
                 1 << 32 | call as u64
             }
             Event::Timeout { call, turn } => {
-                self.reply(
-                    call,
-                    turn,
-                    Peer {
-                        node: 0,
-                        incarnation: Incarnation(0),
-                    },
-                    Answered::Nothing,
-                );
+                let no_peer = Peer {
+                    node: 0,
+                    incarnation: Incarnation(0),
+                };
+                self.deliver_reply(call, turn, no_peer, Response::Timeout);
                 2 << 32 | call as u64
             }
             Event::Resume { call } => {
@@ -359,51 +368,50 @@ impl<'w> World<'w> {
                 5 << 32 | u64::from(home)
             }
             Event::Fault(fault) => {
-                self.counts.faults += u64::from(!self.is_quiet);
-                if !self.is_quiet {
+                if !self.is_settling {
+                    self.counts.faults += 1;
                     self.apply(&fault);
                     self.observe_all();
                 }
                 6 << 32
             }
-            Event::Notice { life } => {
-                self.notice(life);
+            Event::DetectCrash { peer } => {
+                self.detect_crash(peer);
                 self.observe_all();
-                7 << 32 | u64::from(life.node)
+                7 << 32 | u64::from(peer.node)
             }
         };
-        for word in [self.network.now_us(), mark] {
-            self.counts.trace = (self.counts.trace ^ word)
-                .wrapping_mul(0x9E37_79B9_7F4A_7C15)
-                .rotate_left(23);
-        }
+
+        self.counts.add_to_trace(self.network.now_us());
+        self.counts.add_to_trace(trace_word);
     }
 
-    fn observe(&mut self, node: NodeId, cause: Cause, place: &Where) {
-        let place = if self.is_large { place } else { &Where::All };
-        observe(&mut self.oracle, &self.cluster, node, cause, place);
+    fn observe(&mut self, node: NodeId, cause: Cause, scope: &Scope) {
+        let scope = if self.is_large { scope } else { &Scope::All };
+        observe(&mut self.oracle, &self.cluster, node, cause, scope);
     }
 
     /// Checks all nodes after an ownership change. A node that owns more may evict to make room for version vectors.
     fn observe_all(&mut self) {
         for node in self.cluster.view().live().iter() {
-            self.observe(node, Cause::Change, &Where::All);
+            self.observe(node, Cause::OwnershipChange, &Scope::All);
         }
     }
 
     /// Checks all members after a batch of writes.
     fn observe_writes(&mut self) {
         for member in self.cluster.view().members().collect::<Vec<_>>() {
-            self.observe(member.peer.node, Cause::Writes, &Where::All);
+            self.observe(member.peer.node, Cause::BulkWrite, &Scope::All);
         }
     }
 }
 
-fn observe(oracle: &mut Oracle, cluster: &Cluster<Embedded>, node: NodeId, cause: Cause, place: &Where) {
+fn observe(oracle: &mut Oracle, cluster: &Cluster<Embedded>, node: NodeId, cause: Cause, scope: &Scope) {
     if cluster.runtime().has_outgrown(node) {
         // The cluster has not detected this yet.
-        oracle.end(cluster.view().peer(node).incarnation);
+        oracle.end_incarnation(cluster.view().peer(node).incarnation);
     }
+
     let Some(incarnation) = cluster.runtime().incarnation(node) else {
         return;
     };
@@ -411,6 +419,6 @@ fn observe(oracle: &mut Oracle, cluster: &Cluster<Embedded>, node: NodeId, cause
     let _ = cluster
         .runtime()
         .visit(Peer { node, incarnation }, Wait::Blocking, &mut |node| {
-            oracle.observe(node, cause, place)
+            oracle.observe(node, cause, scope)
         });
 }

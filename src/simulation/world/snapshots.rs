@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{EPOCH_MS, World};
-use crate::oracle::KeyNumber;
+use crate::oracle::KeyIndex;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
@@ -28,15 +28,15 @@ use dcc_embedded::runtime::embedded::Embedded;
 use dcc_embedded::runtime::{Runtime, Wait};
 
 /// A temporary folder, removed with its contents on drop.
-struct Folder(PathBuf);
+struct TempDir(PathBuf);
 
-impl Folder {
+impl TempDir {
     fn new() -> std::io::Result<Self> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let folder = std::env::temp_dir().join(format!("simulated-cache-{}-{number}", std::process::id()));
-        fs::create_dir_all(&folder)?;
-        Ok(Self(folder))
+        let directory = std::env::temp_dir().join(format!("simulated-cache-{}-{number}", std::process::id()));
+        fs::create_dir_all(&directory)?;
+        Ok(Self(directory))
     }
 
     fn file(&self) -> PathBuf {
@@ -44,7 +44,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         // On failure, the files stay in the temporary directory.
         let _ = fs::remove_dir_all(&self.0);
@@ -52,44 +52,45 @@ impl Drop for Folder {
 }
 
 /// A snapshot that was saved.
-pub(super) struct Saved {
-    folder: Folder,
-    records: Vec<(KeyNumber, Version)>,
+pub(super) struct SavedSnapshot {
+    directory: TempDir,
+    records: Vec<(KeyIndex, Version)>,
 }
 
 impl World<'_> {
     /// Saves a snapshot, with `events` events between its steps.
     pub(super) fn save(&mut self, events: u32) {
-        self.with_snapshot(|world| world.save_among(events));
+        self.with_snapshot(|world| world.save_interleaved(events));
     }
 
     /// Restores the last snapshot, if any, with `events` events between its steps.
     pub(super) fn restore(&mut self, events: u32) {
-        self.with_snapshot(|world| world.restore_among(events));
+        self.with_snapshot(|world| world.restore_interleaved(events));
     }
 
     /// Runs one save or restore at a time: an event between two steps may try to start another.
     fn with_snapshot(&mut self, run: impl FnOnce(&mut Self) -> Result<(), Error>) {
-        if std::mem::replace(&mut self.has_snapshot, true) {
+        if std::mem::replace(&mut self.is_snapshot_running, true) {
             return;
         }
+
         match run(self) {
             Ok(()) => {}
-            Err(error) if is_of_file(&error) => self.oracle.fail("I21", || error.to_string()),
+            Err(error) if is_file_error(&error) => self.oracle.fail("I21", || error.to_string()),
             // No owner of some key is reachable.
             Err(_) => self.counts.refused += 1,
         }
-        self.has_snapshot = false;
+        self.is_snapshot_running = false;
     }
 
     /// Saves and restores use the slowest possible clock.
-    fn use_slowest_clock(&self) {
+    pub(super) fn use_slowest_clock(&self) {
         self.cluster
             .runtime()
             .set_now_ms(EPOCH_MS + self.network.now_us() / 1000);
     }
 
-    fn let_happen(&mut self, events: u32) {
+    fn run_events(&mut self, events: u32) {
         for _ in 0..events {
             if self.oracle.violation().is_none() {
                 self.step();
@@ -98,29 +99,32 @@ impl World<'_> {
         self.use_slowest_clock();
     }
 
-    fn save_among(&mut self, events: u32) -> Result<(), Error> {
+    fn save_interleaved(&mut self, events: u32) -> Result<(), Error> {
         let cluster = Arc::clone(&self.cluster);
-        let folder = Folder::new().map_err(|error| Fault::from(error).of(&std::env::temp_dir()))?;
+        let directory = TempDir::new().map_err(|error| Fault::from(error).of(&std::env::temp_dir()))?;
         self.use_slowest_clock();
-        let before = self.newest();
+
+        let before = self.newest_versions();
         let began_us = self.network.now_us();
         let failures = self.failures;
-        let mut saving = cluster.begin_save(folder.file())?;
+        let mut saving = cluster.begin_save(directory.file())?;
         while saving.step()?.is_none() {
-            self.let_happen(events);
+            self.run_events(events);
         }
-        let records = self.records(&folder, began_us)?;
+
+        let records = self.read_records(&directory, began_us)?;
         // The data of a node that failed meanwhile is unreachable.
         if self.failures == failures {
             self.check_saved(&before, &records);
         }
-        self.load(&folder, &records)?;
-        self.saved = Some(Saved { folder, records });
+
+        self.check_load(&directory, &records)?;
+        self.saved = Some(SavedSnapshot { directory, records });
         Ok(())
     }
 
     /// The newest version of each key on any live node.
-    fn newest(&mut self) -> Vec<Known> {
+    fn newest_versions(&mut self) -> Vec<Known> {
         let cluster = Arc::clone(&self.cluster);
         let mut newest = Vec::new();
         let view = cluster.view();
@@ -129,7 +133,7 @@ impl World<'_> {
             let _ = cluster.runtime().visit(view.peer(node), Wait::Blocking, &mut |node| {
                 for partition in node.partitions() {
                     node.keys(partition, |key, known, _| {
-                        let number = self.oracle.number(key);
+                        let number = self.oracle.key_index(key);
                         newest.resize(newest.len().max(number + 1), Known::Nothing);
                         if newest[number].rank() < known.rank() {
                             newest[number] = known;
@@ -142,23 +146,25 @@ impl World<'_> {
     }
 
     /// Reads a file's records. Each key must occur once, in a written version that had not expired at `began_us`.
-    fn records(&mut self, folder: &Folder, began_us: u64) -> Result<Vec<(KeyNumber, Version)>, Error> {
-        let path = folder.file();
+    fn read_records(&mut self, directory: &TempDir, began_us: u64) -> Result<Vec<(KeyIndex, Version)>, Error> {
+        let path = directory.file();
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), BufReader::new(file))));
         let (length, file) = opened.map_err(|error| Fault::from(error).of(&path))?;
-        let of = |fault: Fault| fault.of(&path);
-        let mut reader = Reader::new(file, length).map_err(of)?;
+        let with_path = |fault: Fault| fault.of(&path);
+        let mut reader = Reader::new(file, length).map_err(with_path)?;
+
         let mut records = Vec::new();
         let mut is_known = Vec::new();
-        while let Next::Block(block) = reader.go_on().map_err(of)? {
-            let block = block.unpack().map_err(of)?;
-            block.check().map_err(of)?;
+        while let Next::Block(block) = reader.go_on().map_err(with_path)? {
+            let block = block.unpack().map_err(with_path)?;
+            block.check().map_err(with_path)?;
             for write in block.writes() {
-                let write = write.map_err(of)?;
-                let key = self.oracle.number(write.key.bytes());
+                let write = write.map_err(with_path)?;
+                let key = self.oracle.key_index(write.key.bytes());
                 let version = write.version;
                 self.oracle
-                    .saved(key, version, write.value.map(|value| value.digest()), began_us);
+                    .check_saved(key, version, write.value.map(|value| value.digest()), began_us);
+
                 is_known.resize(is_known.len().max(key + 1), false);
                 if std::mem::replace(&mut is_known[key], true) {
                     self.oracle.fail("I21", || format!("key {key} is in a snapshot twice"));
@@ -171,13 +177,17 @@ impl World<'_> {
 
     /// Checks that an entry that was live at the start and the end of a save is in the file, in that version or a newer
     /// one. If it was removed in between and its tombstone is gone, there was nothing to save.
-    fn check_saved(&mut self, before: &[Known], records: &[(KeyNumber, Version)]) {
-        let after = self.newest();
+    fn check_saved(&mut self, before: &[Known], records: &[(KeyIndex, Version)]) {
+        let after = self.newest_versions();
         let mut saved = vec![None; self.oracle.keys().len()];
-        records.iter().for_each(|&(key, version)| saved[key] = Some(version));
+        for &(key, version) in records {
+            saved[key] = Some(version);
+        }
+
         for (key, (before, after)) in before.iter().zip(&after).enumerate() {
-            if let (&Known::Live(before), &Known::Live(after)) = (before, after)
-                && self.oracle.is_to_be_kept(key, before)
+            if let Known::Live(before) = *before
+                && let Known::Live(after) = *after
+                && self.oracle.must_survive(key, before)
                 && saved[key] < Some(before)
                 && (saved[key].is_some() || !self.oracle.was_removed(key, before..after))
             {
@@ -190,21 +200,20 @@ impl World<'_> {
     }
 
     /// Loads a snapshot into a new cache, which must hold only saved records, and all of them if there is room.
-    fn load(&mut self, folder: &Folder, records: &[(KeyNumber, Version)]) -> Result<(), Error> {
+    fn check_load(&mut self, directory: &TempDir, records: &[(KeyIndex, Version)]) -> Result<(), Error> {
         let now_ms = EPOCH_MS + self.network.now_us() / 1000;
         let loaded = Cluster::new(self.cluster.config().clone(), Embedded::in_virtual_time(now_ms));
-        let report = loaded.restore(folder.file())?;
-        let all = report.applied + report.expired + report.superseded + report.too_large;
-        if all != records.len() as u64 || report.entries + report.removes != all || report.superseded > 0 {
+        let report = loaded.restore(directory.file())?;
+
+        let total = report.applied + report.expired + report.superseded + report.too_large;
+        if total != records.len() as u64 || report.entries + report.removes != total || report.superseded > 0 {
             self.oracle.fail("I21", || {
                 format!("of {} records were loaded: {report:?}", records.len())
             });
         }
-        let has_room = loaded
-            .nodes()
-            .iter()
-            .all(|(_, stats)| stats.evictions + stats.refused + stats.markers_lost == 0)
-            && report.too_large == 0;
+
+        let has_lost_nothing = |stats: &NodeStats| stats.evictions + stats.refused + stats.markers_lost == 0;
+        let has_room = loaded.nodes().iter().all(|(_, stats)| has_lost_nothing(stats)) && report.too_large == 0;
         let view = loaded.view();
         for &(number, version) in records {
             let Ok(key) = Key::new(&self.oracle.keys()[number]) else {
@@ -216,14 +225,15 @@ impl World<'_> {
                 .iter()
                 .map(|&owner| known(view.peer(owner)).map(|read| read.known))
                 .collect();
+
             let is_live = version.kind() == Kind::Put && !version.lifetime.is_expired(now_ms);
-            let is_right = |known: &Known| match known {
+            let is_valid = |known: &Known| match known {
                 Known::Live(live) => is_live && *live == version,
                 Known::Marker(marker) => *marker == version && !(is_live && has_room),
                 // It is stable, so it needs no marker.
                 Known::Nothing => !(is_live && has_room),
             };
-            if !known.iter().all(|known| known.as_ref().is_ok_and(is_right)) {
+            if !known.iter().all(|known| known.as_ref().is_ok_and(is_valid)) {
                 self.oracle
                     .fail("I21", || format!("{version:?} of key {number} was loaded as {known:?}"));
             }
@@ -231,42 +241,49 @@ impl World<'_> {
         Ok(())
     }
 
-    fn restore_among(&mut self, events: u32) -> Result<(), Error> {
-        let Some(Saved { folder, records }) = self.saved.take() else {
+    fn restore_interleaved(&mut self, events: u32) -> Result<(), Error> {
+        let Some(SavedSnapshot { directory, records }) = self.saved.take() else {
             return Ok(());
         };
+
         let cluster = Arc::clone(&self.cluster);
         self.use_slowest_clock();
-        let mut restoring = cluster.begin_restore(folder.file())?;
+        let mut restoring = cluster.begin_restore(directory.file())?;
         loop {
-            let before = self.held(&records);
-            let fallen = self.fallen();
+            let before = self.held_versions(&records);
+            let dropped = self.dropped();
             let stepped = restoring.step();
-            let after = self.held(&records);
-            let has_room = self.fallen() == fallen;
+            let after = self.held_versions(&records);
+            let has_room = self.dropped() == dropped;
+
             for (&(key, version), (before, after)) in records.iter().zip(before.iter().zip(&after)) {
                 self.check_restored(key, version, before, after, has_room);
             }
+
             self.observe_writes();
             if stepped?.is_some() {
                 return Ok(());
             }
-            self.let_happen(events);
+            self.run_events(events);
         }
     }
 
     /// The versions of these keys on each running node.
-    fn held(&mut self, records: &[(KeyNumber, Version)]) -> Vec<Vec<(Peer, Known, Dot)>> {
+    fn held_versions(&mut self, records: &[(KeyIndex, Version)]) -> Vec<Vec<(Peer, Known, Dot)>> {
         let cluster = Arc::clone(&self.cluster);
         let mut held = vec![Vec::new(); records.len()];
-        let numbers: HashMap<KeyNumber, usize> = records.iter().enumerate().map(|(at, &(key, _))| (key, at)).collect();
+        let numbers: HashMap<KeyIndex, usize> = records
+            .iter()
+            .enumerate()
+            .map(|(index, &(key, _))| (key, index))
+            .collect();
         for member in cluster.view().members() {
             // A node that is down is skipped.
             let _ = cluster.runtime().visit(member.peer, Wait::Blocking, &mut |node| {
                 for partition in node.partitions() {
                     node.keys(partition, |key, known, dot| {
-                        if let Some(&at) = numbers.get(&self.oracle.number(key)) {
-                            held[at].push((member.peer, known, dot));
+                        if let Some(&index) = numbers.get(&self.oracle.key_index(key)) {
+                            held[index].push((member.peer, known, dot));
                         }
                     });
                 }
@@ -280,7 +297,7 @@ impl World<'_> {
     /// was shortened since.
     fn check_restored(
         &mut self,
-        key: KeyNumber,
+        key: KeyIndex,
         version: Version,
         before: &[(Peer, Known, Dot)],
         after: &[(Peer, Known, Dot)],
@@ -288,40 +305,44 @@ impl World<'_> {
     ) {
         for &(peer, known, dot) in after {
             let expires_at_ms = |version: Version| version.lifetime.expires_at_ms();
-            let is_it = |now: &Version| now.is_same_value(version) && expires_at_ms(*now) == expires_at_ms(version);
-            let Some(now) = known.version().filter(is_it) else {
+            let is_restored = |restored: &Version| {
+                restored.is_same_value(version) && expires_at_ms(*restored) == expires_at_ms(version)
+            };
+            let Some(restored) = known.version().filter(is_restored) else {
                 continue;
             };
             if before.iter().any(|(.., known)| *known == dot) {
                 continue;
             }
-            if !self.oracle.is_issued(key, now) {
-                self.oracle.issue_again(key, version, now);
+
+            if !self.oracle.is_issued(key, restored) {
+                self.oracle.reissue(key, version, restored);
             }
+
             let newer = before
                 .iter()
-                .find(|(at, known, _)| *at == peer && matches!(known, Known::Live(had) if *had > now));
+                .find(|(holder, known, _)| *holder == peer && matches!(known, Known::Live(live) if *live > restored));
             if let Some((_, newer, _)) = newer.filter(|_| has_room) {
                 self.oracle.fail("I21", || {
-                    format!("{peer:?} had {newer:?} of key {key}, and has {now:?} restored")
+                    format!("{peer:?} had {newer:?} of key {key}, and has {restored:?} restored")
                 });
             }
-            self.oracle.is_late_from_now_on(key, now);
+            self.oracle.allow_late_write(key, restored);
         }
     }
 
     /// The total of evicted, expired and refused entries, and of lost markers.
-    fn fallen(&self) -> u64 {
-        let of = |stats: &NodeStats| stats.evictions + stats.expired + stats.refused + stats.markers_lost;
-        self.cluster.nodes().iter().map(|(_, stats)| of(stats)).sum()
+    fn dropped(&self) -> u64 {
+        let dropped_by = |stats: &NodeStats| stats.evictions + stats.expired + stats.refused + stats.markers_lost;
+        self.cluster.nodes().iter().map(|(_, stats)| dropped_by(stats)).sum()
     }
 }
 
 /// Whether the error comes from the file, not from a node.
-fn is_of_file(error: &Error) -> bool {
+fn is_file_error(error: &Error) -> bool {
     match error {
         Error::File { .. } | Error::Snapshot { .. } | Error::FileReplaced { .. } => true,
-        Error::BrokenOff { cause, .. } => is_of_file(cause),
+        Error::BrokenOff { cause, .. } => is_file_error(cause),
         _ => false,
     }
 }

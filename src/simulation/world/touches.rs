@@ -1,9 +1,9 @@
 //! Touches in a simulated cluster. They change only the LRU order, so they arrive at once. A reissued entry travels over
 //! the faulty network, where it races with removes, newer writes and membership changes.
 
-use super::messages::Carried;
+use super::messages::Message;
 use super::{Event, World};
-use crate::oracle::{Cause, Where};
+use crate::oracle::{Cause, Scope};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::write::Write;
 use dcc_embedded::protocol::item::{Item, Reissued};
@@ -28,11 +28,8 @@ impl World<'_> {
                 .cluster
                 .runtime()
                 .carry(reader, &Request::Reissue { touch }, Wait::Blocking);
-            self.observe(
-                node,
-                Cause::Repair,
-                &Where::Condition(vec![touch.hash.partition(view.partitions())]),
-            );
+            let partition = touch.hash.partition(view.partitions());
+            self.observe(node, Cause::Repair, &Scope::Partitions(vec![partition]));
             if let Ok(Reply::Reissued(Some(reissued))) = reply {
                 self.send_reissued(reader, &reissued);
             }
@@ -50,7 +47,7 @@ impl World<'_> {
         let Some(&value) = self.values.get(&item.version.digest) else {
             return;
         };
-        let update = Carried::Request(Request::Update {
+        let update = Message::Request(Request::Update {
             from,
             item: Item::of_write(&Write::new(key, item.version, Some(value)), item.dot),
             stable_upto: reissued.stable_upto,

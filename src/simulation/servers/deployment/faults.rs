@@ -36,19 +36,19 @@ impl Network<Nodes> {
             } => self.outdate_sentinel(sentinel, names_dead, epoch),
             Fault::RestartNode(node) => self.restart(node),
             Fault::Lag(shard) => {
-                let primary = &mut self.nodes.all[self.nodes.truth.primaries[shard]];
+                let primary = &mut self.nodes.all[self.nodes.true_view.primaries[shard]];
                 primary.lagging.get_or_insert_with(|| (primary.server.backup(), now_us));
             }
             Fault::Save(shard) => {
-                let primary = &mut self.nodes.all[self.nodes.truth.primaries[shard]];
+                let primary = &mut self.nodes.all[self.nodes.true_view.primaries[shard]];
                 primary.snapshot = Some((primary.server.backup(), now_us));
             }
             Fault::Evict => self.evict(),
             Fault::Partition { client, shard, for_us } => {
                 self.oracle.disturb_shard(shard);
-                self.oracle.losses.hinder(Some(client), self.end_of(for_us));
+                self.oracle.losses.delay_replay(Some(client), self.end_of(for_us));
                 self.partitions
-                    .push((Some(client), self.nodes.truth.primaries[shard], self.end_of(for_us)));
+                    .push((Some(client), self.nodes.true_view.primaries[shard], self.end_of(for_us)));
             }
             Fault::PartitionSentinel { sentinel, for_us } => {
                 self.oracle.disturb_shard(0);
@@ -58,13 +58,13 @@ impl Network<Nodes> {
                 self.oracle.disturb_shard(shard);
                 self.oracle.losses.slow_down(shard, self.end_of(for_us));
                 self.slow
-                    .insert(self.nodes.truth.primaries[shard], (by_us, self.end_of(for_us)));
+                    .insert(self.nodes.true_view.primaries[shard], (by_us, self.end_of(for_us)));
             }
             Fault::Gossip(node) if self.nodes.is_running(node, now_us) || now_us >= self.faults_end_us => {
                 self.nodes.update_view(node);
             }
             Fault::Gossip(node) => self.schedule(300_000, Fault::Gossip(node)),
-            Fault::MoveEndpoint => self.nodes.endpoint = self.nodes.truth.primaries[0],
+            Fault::MoveEndpoint => self.nodes.endpoint = self.nodes.true_view.primaries[0],
             Fault::FreezeClient { .. } | Fault::RestartClient(_) | Fault::ExitClient(_) | Fault::AgeClient(_) => {}
         }
     }
@@ -75,10 +75,8 @@ impl Network<Nodes> {
     }
 
     fn schedule(&mut self, after_us: u64, step: Fault) {
-        self.events.after(
-            self.end_of(after_us).saturating_sub(self.events.now_us()),
-            Event::Fault(step),
-        );
+        let delay_us = self.end_of(after_us).saturating_sub(self.events.now_us());
+        self.events.after(delay_us, Event::Fault(step));
     }
 
     /// Schedules steps after separate delays, which are sometimes longer than any `staleness`.
@@ -87,10 +85,10 @@ impl Network<Nodes> {
         for step in steps {
             let lag_us = self.events.chance.below(longest_us);
             // After a failover there and back, only the clients that are still connected reach a single primary.
-            let is_back = matches!(step, Fault::MoveEndpoint) && self.nodes.truth.epoch > 1;
+            let is_back = matches!(step, Fault::MoveEndpoint) && self.nodes.true_view.epoch > 1;
             if longest_us > 500_000 && (self.nodes.kind != Kind::Single || is_back) {
                 // Some clients may find the new primary long before others.
-                self.oracle.losses.hinder(None, self.end_of(lag_us));
+                self.oracle.losses.delay_replay(None, self.end_of(lag_us));
             }
             self.schedule(lag_us, step);
         }
@@ -101,40 +99,42 @@ impl Network<Nodes> {
     }
 
     /// Schedules the consequences of an outage, and returns the node that it hits.
-    fn begin_outage(
-        &mut self,
-        Outage {
+    fn begin_outage(&mut self, outage: Outage) -> usize {
+        let Outage {
             shard,
             for_us,
             failover_us,
             stops_cluster,
-        }: Outage,
-    ) -> usize {
+        } = outage;
+
         self.oracle.disturb_shard(shard);
         if let Some(after_us) = failover_us {
             self.schedule(after_us, Fault::Failover(shard));
         }
         if stops_cluster {
-            (0..self.nodes.shards()).for_each(|shard| self.oracle.disturb_shard(shard));
+            for shard in 0..self.nodes.shards() {
+                self.oracle.disturb_shard(shard);
+            }
             self.nodes.cluster_down_until_us = self.end_of(failover_us.unwrap_or(for_us));
         }
-        self.nodes.truth.primaries[shard]
+        self.nodes.true_view.primaries[shard]
     }
 
     fn evict(&mut self) {
-        for &node in &self.nodes.truth.primaries {
+        for &node in &self.nodes.true_view.primaries {
             let server = &mut self.nodes.all[node].server;
-            let had_marker = server.cleared_here().is_some();
-            (0..self.events.chance.below(4)).for_each(|_| server.evict(&mut self.events.chance));
-            if had_marker && server.cleared_here().is_none() {
-                self.oracle.losses.evict_marker(self.events.now_us());
+            let had_clear_record = server.clear_record().is_some();
+            for _ in 0..self.events.chance.below(4) {
+                server.evict(&mut self.events.chance);
             }
-            server
-                .changed
-                .1
-                .iter()
-                .for_each(|key| self.oracle.losses.evict(key, self.events.now_us()));
-            self.counts.evictions += server.changed.1.len() as u64;
+
+            if had_clear_record && server.clear_record().is_none() {
+                self.oracle.losses.evict_clear_record(self.events.now_us());
+            }
+            for key in &server.changed.keys {
+                self.oracle.losses.evict(key, self.events.now_us());
+            }
+            self.counts.evictions += server.changed.keys.len() as u64;
         }
     }
 
@@ -146,19 +146,22 @@ impl Network<Nodes> {
             lagging,
             ..
         } = &mut self.nodes.all[node];
+
         // Its replica copies it anew.
         *lagging = None;
         let Some((backup, saved_us)) = snapshot.clone() else {
             return server.start(run);
         };
+
         server.promote(backup, run);
         let continued = server.replication;
         server.start(run);
+
         // From Redis 7 on, the snapshot of a primary with replicas names its replication id and offset.
         if self.events.chance.permille(500) {
-            server.replication = continued.map(|of| Replication {
+            server.replication = continued.map(|replication| Replication {
                 is_reloaded: true,
-                ..of
+                ..replication
             });
         }
         self.lose_writes(node, saved_us);
@@ -174,38 +177,40 @@ impl Network<Nodes> {
     fn fail_over(&mut self, shard: usize) {
         let nodes = &mut self.nodes;
         let now_us = self.events.now_us();
-        let old = nodes.truth.primaries[shard];
-        let new = nodes.truth.primaries[shard] ^ 1;
+        let old = nodes.true_view.primaries[shard];
+        let new = nodes.true_view.primaries[shard] ^ 1;
         let is_planned = nodes.is_running(old, now_us);
-        let (true, Ok([from, to])) = (nodes.is_running(new, now_us), nodes.all.get_disjoint_mut([old, new])) else {
+        if !nodes.is_running(new, now_us) {
+            return;
+        }
+        let Ok([from, to]) = nodes.all.get_disjoint_mut([old, new]) else {
             return;
         };
-        let (backup, lost_since_us) = from
-            .lagging
-            .take()
-            .map_or_else(|| (from.server.backup(), None), |(of, us)| (of, Some(us)));
+
+        let (backup, lost_since_us) = match from.lagging.take() {
+            Some((backup, since_us)) => (backup, Some(since_us)),
+            None => (from.server.backup(), None),
+        };
         to.server.promote(backup, self.events.chance.bits());
         from.snapshot = None;
-        (nodes.truth.primaries[shard], nodes.truth.epoch) = (new, nodes.truth.epoch + 1);
-        nodes.truth.raise_cluster_epoch(shard);
+
+        nodes.true_view.primaries[shard] = new;
+        nodes.true_view.epoch += 1;
+        nodes.true_view.raise_cluster_epoch(shard);
         nodes.update_view(new);
+
         match nodes.kind {
             Kind::Cluster if is_planned => nodes.update_view(old),
             Kind::Cluster => {}
             // The Sentinel that led the failover knows at once. The old primary is reconfigured only later.
             Kind::Sentinel => {
-                let chance = &mut self.events.chance;
-                let sentinel = chance.below(SENTINELS as u64) as usize;
-                let after_us = chance.below(1_500_000);
+                let rng = &mut self.events.chance;
+                let sentinel = rng.below(SENTINELS as u64) as usize;
+                let after_us = rng.below(1_500_000);
                 nodes.update_view(2 + sentinel);
-                if chance.permille(400) {
-                    self.schedule(
-                        after_us,
-                        Fault::PartitionSentinel {
-                            sentinel,
-                            for_us: 3_000_000,
-                        },
-                    );
+                if rng.permille(400) {
+                    let for_us = 3_000_000;
+                    self.schedule(after_us, Fault::PartitionSentinel { sentinel, for_us });
                 }
             }
             Kind::Single => {
@@ -213,6 +218,7 @@ impl Network<Nodes> {
                 self.schedule_with_lag([Fault::MoveEndpoint]);
             }
         }
+
         if self.nodes.kind != Kind::Cluster {
             self.oracle.disturb_shard(shard);
         }
@@ -226,12 +232,10 @@ impl Network<Nodes> {
 
     /// The primaries of a range's owner and of `target`, if they are different and both run.
     fn migration_pair(&self, range: usize, target: usize) -> Option<[usize; 2]> {
-        let pair = [self.nodes.truth.owners[range], target].map(|shard| self.nodes.truth.primaries[shard]);
-        (pair[0] != pair[1]
-            && pair
-                .iter()
-                .all(|&node| self.nodes.is_running(node, self.events.now_us())))
-        .then_some(pair)
+        let pair = [self.nodes.true_view.owners[range], target].map(|shard| self.nodes.true_view.primaries[shard]);
+        let is_running = |node| self.nodes.is_running(node, self.events.now_us());
+        let [source, importer] = pair;
+        (source != importer && is_running(source) && is_running(importer)).then_some(pair)
     }
 
     fn begin_migration(&mut self, range: usize, target: usize, for_us: u64) {
@@ -239,9 +243,13 @@ impl Network<Nodes> {
             .migration_pair(range, target)
             .filter(|_| self.nodes.importers[range].is_none());
         let Some(pair) = pair else { return };
-        pair.into_iter().for_each(|node| self.nodes.update_view(node));
+
+        for node in pair {
+            self.nodes.update_view(node);
+        }
         self.nodes.importers[range] = Some(target);
         self.oracle.begin_migration(range, target);
+
         for _ in 0..4 {
             let after_us = self.events.chance.below(for_us);
             self.schedule(after_us, Fault::MoveKey { range });
@@ -255,10 +263,8 @@ impl Network<Nodes> {
         let nodes = &mut self.nodes;
         let slots = nodes.starts[range]..nodes.starts.get(range + 1).copied().unwrap_or(u16::MAX);
         let [from, to] = nodes.all.get_disjoint_mut(pair).ok()?;
-        Some(
-            from.server
-                .migrate_key(&mut to.server, &nodes.keyspace, |slot| slots.contains(&slot)),
-        )
+        let is_migrating = |slot| slots.contains(&slot);
+        Some(from.server.migrate_key(&mut to.server, &nodes.keyspace, is_migrating))
     }
 
     /// Moves the remaining keys and assigns the slots: first on the target, then on the source, as `valkey-cli` does.
@@ -269,14 +275,16 @@ impl Network<Nodes> {
         let Some([source, importer]) = self.migration_pair(range, target) else {
             return self.schedule(300_000, Fault::EndMigration { range });
         };
+
         while self.move_key(range) == Some(true) {}
-        self.nodes.truth.owners[range] = target;
+        self.nodes.true_view.owners[range] = target;
         self.nodes.importers[range] = None;
-        if self.nodes.truth.latest_shard != target {
-            self.nodes.truth.raise_cluster_epoch(target);
+        if self.nodes.true_view.latest_shard != target {
+            self.nodes.true_view.raise_cluster_epoch(target);
         }
         self.nodes.update_view(importer);
         self.oracle.end_migration(range, self.events.now_us());
+
         let after_us = self.events.chance.below(20_000);
         self.schedule(after_us, Fault::Gossip(source));
         self.spread_configuration();

@@ -61,9 +61,8 @@ impl Entry {
 
     /// Whether its TTL may have ended for a read, by the true time or by the reader's clock.
     pub(super) fn may_have_expired(&self, read: Span, client_ms: u64) -> bool {
-        let lived_ms = (read.ended_us - self.span.began_us)
-            .div_ceil(1000)
-            .max(client_ms.saturating_sub(self.client_ms));
+        let true_age_ms = (read.ended_us - self.span.began_us).div_ceil(1000);
+        let lived_ms = true_age_ms.max(client_ms.saturating_sub(self.client_ms));
         self.ttl_ms.is_some_and(|ttl_ms| ttl_ms <= lived_ms)
     }
 

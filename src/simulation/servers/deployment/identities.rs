@@ -28,9 +28,8 @@ impl Identities {
 
     /// The node behind a host name or a reused address.
     pub(super) fn resolve(&self, address: &str) -> Option<usize> {
-        let foreign = self
-            .foreign
-            .filter(|_| self.reused.iter().any(|(_, of)| **of == *address));
+        let is_reused = self.reused.iter().any(|(_, reused)| **reused == *address);
+        let foreign = self.foreign.filter(|_| is_reused);
         foreign.or_else(|| address.strip_prefix(HOST_NAME)?.parse().ok())
     }
 

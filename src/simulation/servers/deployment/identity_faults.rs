@@ -7,7 +7,7 @@ use super::fault::{Fault, Outage};
 use super::identities::HOST_NAME;
 use super::nodes::{Kind, Node, Nodes, SENTINELS};
 use super::plan::{Plan, START_US};
-use crate::servers::call::{index, pick};
+use crate::servers::call::{pick, random_index};
 use crate::servers::model::Server;
 use crate::servers::network::{Event, Network};
 use dcc_embedded::runtime::simulated::Chance;
@@ -16,7 +16,7 @@ use dcc_remote::protocol::slot::SLOTS;
 use dcc_remote::protocol::transport::BatchReply;
 
 /// The share of the seeds that have these faults.
-const PERMILLE: u64 = 300;
+const SEEDS_PERMILLE: u64 = 300;
 
 impl Nodes {
     /// How a URL names a node. A new client whose URL led to the other cluster would rightly join that one.
@@ -29,19 +29,16 @@ impl Nodes {
 
     /// A node's address in the slot map of `asked`. A node that has moved still names its old one.
     pub(super) fn announced_address(&self, node: usize, asked: usize) -> Arc<str> {
-        let old = self
-            .identities
-            .reused
-            .iter()
-            .rfind(|&&(of, _)| of == node && node == asked);
+        let mut reused = self.identities.reused.iter();
+        let old = reused.rfind(|&&(moved, _)| moved == node && node == asked);
         Arc::clone(old.map_or(&self.all[node].address, |(_, address)| address))
     }
 
     /// The primary and the epoch that a Sentinel names.
-    pub(super) fn claim_of(&self, sentinel: usize) -> (Arc<str>, u64) {
+    pub(super) fn reported_primary(&self, sentinel: usize) -> (Arc<str>, u64) {
         let view = &self.all[sentinel].view;
         match &self.identities.outdated {
-            Some((of, address, epoch)) if *of == sentinel => (Arc::clone(address), *epoch),
+            Some((outdated, address, epoch)) if *outdated == sentinel => (Arc::clone(address), *epoch),
             _ => (self.address_of(view, 0), view.epoch - self.identities.reset_epoch),
         }
     }
@@ -50,42 +47,45 @@ impl Nodes {
 impl Plan {
     /// Adds these faults to some plans. They have a random stream of their own, so the rest of a plan does not depend on them.
     pub(super) fn add_identity_faults(&mut self, seed: u64) {
-        let chance = &mut Chance::new(seed ^ 0x1DE7717);
-        if self.nodes.kind == Kind::Single || !chance.permille(PERMILLE) {
+        let rng = &mut Chance::new(seed ^ 0x1DE7717);
+        if self.nodes.kind == Kind::Single || !rng.permille(SEEDS_PERMILLE) {
             return;
         }
+
         if self.nodes.kind == Kind::Cluster {
             let mut server = Server::default();
             server.start(u64::MAX);
             server.ahead_us = self.nodes.all[0].server.ahead_us;
             let address = "foreign".into();
-            let view = self.nodes.truth.clone();
+            let view = self.nodes.true_view.clone();
             self.nodes.identities.foreign = Some(self.nodes.all.len());
             self.nodes.all.push(Node::new(server, address, view));
         }
-        let sentinel = index(chance, SENTINELS);
-        for _ in 0..=chance.below(2) {
-            let at_us = chance.below(self.faults_end_us - START_US);
-            let longest_us = pick(chance, &[300_000, 4_000_000]);
-            let for_us = 1 + chance.below(longest_us);
+
+        let sentinel = random_index(rng, SENTINELS);
+        for _ in 0..=rng.below(2) {
+            let at_us = rng.below(self.faults_end_us - START_US);
+            let longest_us = pick(rng, &[300_000, 4_000_000]);
+            let for_us = 1 + rng.below(longest_us);
+
             let fault = if self.nodes.kind == Kind::Cluster {
-                let failover_us = chance.permille(500).then(|| chance.below(for_us.min(1_500_000)));
-                let shard = index(chance, self.nodes.shards());
+                let failover_us = rng.permille(500).then(|| rng.below(for_us.min(1_500_000)));
+                let shard = random_index(rng, self.nodes.shards());
                 Fault::ReuseAddress(Outage {
                     shard,
                     for_us,
                     failover_us,
-                    stops_cluster: chance.permille(300),
+                    stops_cluster: rng.permille(300),
                 })
-            } else if chance.permille(500) {
+            } else if rng.permille(500) {
                 Fault::ResetSentinels {
-                    promotes: chance.permille(800),
+                    promotes: rng.permille(800),
                 }
             } else {
                 Fault::OutdateSentinel {
                     sentinel,
-                    names_dead: chance.permille(500),
-                    epoch: pick(chance, &[0, 9]),
+                    names_dead: rng.permille(500),
+                    epoch: pick(rng, &[0, 9]),
                 }
             };
             self.events.push((START_US + at_us, Event::Fault(fault)));
@@ -95,7 +95,7 @@ impl Plan {
 
 impl Network<Nodes> {
     pub(super) fn reuse_address(&mut self, outage: Outage) {
-        let node = self.nodes.truth.primaries[outage.shard];
+        let node = self.nodes.true_view.primaries[outage.shard];
         let address = format!("node:{node}:{}", self.next_number()).into();
         let old = std::mem::replace(&mut self.nodes.all[node].address, address);
         self.nodes.identities.reused.push((node, old));
@@ -106,8 +106,10 @@ impl Network<Nodes> {
         if promotes {
             self.apply(Fault::Failover(0));
         }
-        (2..2 + SENTINELS).for_each(|sentinel| self.nodes.update_view(sentinel));
-        self.nodes.identities.reset_epoch = self.nodes.truth.epoch;
+        for sentinel in 2..2 + SENTINELS {
+            self.nodes.update_view(sentinel);
+        }
+        self.nodes.identities.reset_epoch = self.nodes.true_view.epoch;
     }
 
     pub(super) fn outdate_sentinel(&mut self, sentinel: usize, names_dead: bool, epoch: u64) {
@@ -125,6 +127,7 @@ impl Network<Nodes> {
             self.oracle
                 .violate("D8", self.events.now_us(), format!("another cluster got {write:?}"));
         }
+
         let clock_us = self.clock_us();
         let Node { server, address, .. } = &mut self.nodes.all[node];
         let answer = |request| match request {
@@ -147,14 +150,11 @@ impl Network<Nodes> {
                 .into(),
             ),
             Request::Slots => {
-                let ranges = vec![(
-                    0,
-                    SLOTS - 1,
-                    ClusterNode {
-                        name: node as u64,
-                        address: Arc::clone(address),
-                    },
-                )];
+                let owner = ClusterNode {
+                    name: node as u64,
+                    address: Arc::clone(address),
+                };
+                let ranges = vec![(0, SLOTS - 1, owner)];
                 Response::Slots(Box::new(SlotReport {
                     ranges,
                     replicas: Vec::new(),
@@ -162,25 +162,29 @@ impl Network<Nodes> {
             }
             other => server.answer(other, clock_us),
         };
+
         requests.into_iter().map(answer).collect()
     }
 
     /// Tells the oracle when most Sentinels have named the true primary to a client.
     pub(super) fn observe_sentinels(&mut self, client: usize, replies: &[&BatchReply]) {
-        let primary = self.nodes.address_of(&self.nodes.truth, 0);
+        let primary = self.nodes.address_of(&self.nodes.true_view, 0);
         let named = replies.iter().filter_map(|reply| match reply.responses.get(1) {
             Some(Response::PrimaryAddress(address)) => address.as_ref(),
             _ => None,
         });
-        if 2 * named.clone().filter(|&address| *address == primary).count() > SENTINELS {
+        let votes = named.clone().filter(|&address| *address == primary).count();
+
+        if 2 * votes > SENTINELS {
             // After a failover there and back, answers from before the first name the true primary too.
-            let epoch = self.nodes.truth.epoch - self.nodes.identities.reset_epoch;
-            let is_current = |of: &Response| matches!(*of, Response::PrimaryEpoch { epoch: said, .. } if said == epoch);
-            if replies
-                .iter()
-                .any(|reply| reply.responses.first().is_some_and(is_current))
-            {
-                self.oracle.learn_epoch(client, self.nodes.truth.epoch);
+            let epoch = self.nodes.true_view.epoch - self.nodes.identities.reset_epoch;
+            let is_current = |response: &Response| match *response {
+                Response::PrimaryEpoch { epoch: reported, .. } => reported == epoch,
+                _ => false,
+            };
+            let mut first_responses = replies.iter().filter_map(|reply| reply.responses.first());
+            if first_responses.any(is_current) {
+                self.oracle.learn_epoch(client, self.nodes.true_view.epoch);
             }
             self.nodes.identities.without_majority.remove(&client);
         } else if named.count() > 0 {

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use crate::servers::call::Span;
 
 /// A client that can reach the servers again has repeated its invalidations after this time.
-pub(super) const REPEAT_US: u64 = 1_500_000;
+pub(super) const REPLAY_US: u64 = 1_500_000;
 
 /// The staleness bound of a repeated invalidation, also for a reader with a lower `staleness`.
-pub(super) const BOUND_US: u64 = 2_000_000;
+pub(super) const REPLAY_STALENESS_US: u64 = 2_000_000;
 
 /// A shard went back to older data.
 #[derive(Clone, Copy, Debug)]
@@ -27,13 +27,13 @@ struct Loss {
 pub(super) struct Losses {
     all: Vec<Loss>,
     evictions: Vec<(Vec<u8>, u64)>,
-    marker_evictions_us: Vec<u64>,
+    clear_record_evictions_us: Vec<u64>,
     /// When each shard last failed over.
     failed_over_us: BTreeMap<usize, u64>,
     /// A shard, and until when its primary answers slowly.
     slow: Vec<(usize, u64)>,
     /// A client, or `None` for all, and until when it is frozen, partitioned or delayed.
-    hindered: Vec<(Option<usize>, u64)>,
+    delayed_clients: Vec<(Option<usize>, u64)>,
 }
 
 impl Losses {
@@ -43,12 +43,9 @@ impl Losses {
 
     /// A failover there and back keeps connections open, so clients notice it only with their next heartbeat.
     pub(super) fn fail_over(&mut self, shard: usize, at_us: u64) {
-        if self
-            .failed_over_us
-            .insert(shard, at_us)
-            .is_some_and(|before_us| at_us < before_us + REPEAT_US)
-        {
-            self.hinder(None, at_us);
+        let previous_us = self.failed_over_us.insert(shard, at_us);
+        if previous_us.is_some_and(|previous_us| at_us < previous_us + REPLAY_US) {
+            self.delay_replay(None, at_us);
         }
     }
 
@@ -56,41 +53,43 @@ impl Losses {
         self.evictions.push((key.to_vec(), at_us));
     }
 
-    /// A primary has evicted its clear marker. It is missing until a client that knows it stores it again.
-    pub(super) fn evict_marker(&mut self, at_us: u64) {
-        self.marker_evictions_us.push(at_us);
+    /// A primary has evicted its clear record. It is missing until a client that knows it stores it again.
+    pub(super) fn evict_clear_record(&mut self, at_us: u64) {
+        self.clear_record_evictions_us.push(at_us);
     }
 
-    /// When the marker of this clear may first have been evicted.
-    pub(super) fn marker_evicted_us(&self, clear: Span) -> Option<u64> {
-        self.marker_evictions_us
+    /// When the record of this clear may first have been evicted.
+    pub(super) fn clear_record_evicted_us(&self, clear: Span) -> Option<u64> {
+        self.clear_record_evictions_us
             .iter()
             .copied()
             .find(|&at_us| at_us >= clear.began_us)
     }
 
-    /// Whether a clear marker that was evicted may still be missing at this time.
-    pub(super) fn may_lack_marker(&self, now_us: u64) -> bool {
-        self.marker_evictions_us
+    /// Whether a clear record that was evicted may still be missing at this time.
+    pub(super) fn may_lack_clear_record(&self, now_us: u64) -> bool {
+        self.clear_record_evictions_us
             .iter()
-            .any(|&at_us| now_us <= at_us + REPEAT_US)
+            .any(|&at_us| now_us <= at_us + REPLAY_US)
     }
 
     pub(super) fn slow_down(&mut self, shard: usize, until_us: u64) {
         self.slow.push((shard, until_us));
     }
 
-    pub(super) fn hinder(&mut self, client: Option<usize>, until_us: u64) {
-        self.hindered.push((client, until_us));
+    pub(super) fn delay_replay(&mut self, client: Option<usize>, until_us: u64) {
+        self.delayed_clients.push((client, until_us));
     }
 
     /// Whether any write was lost or any key evicted.
-    pub(super) const fn is_any(&self) -> bool {
+    pub(super) const fn has_any(&self) -> bool {
         !self.all.is_empty() || !self.evictions.is_empty()
     }
 
     pub(super) fn is_evicted_since(&self, key: &[u8], since_us: u64) -> bool {
-        self.evictions.iter().any(|(of, at_us)| of == key && *at_us >= since_us)
+        self.evictions
+            .iter()
+            .any(|(evicted, at_us)| evicted == key && *at_us >= since_us)
     }
 
     /// When one of these shards, as bits, first lost data that may include this call's write.
@@ -111,14 +110,18 @@ impl Losses {
     }
 
     /// Whether a client that had to repeat an invalidation from `since_us` on may have been kept from that until `now_us`.
-    pub(super) fn is_hindered(&self, client: usize, shards: u64, since_us: u64, now_us: u64) -> bool {
-        let is_in_the_way = |until_us| until_us + REPEAT_US >= since_us && now_us <= until_us + REPEAT_US;
-        self.hindered
+    pub(super) fn is_replay_delayed(&self, client: usize, shards: u64, since_us: u64, now_us: u64) -> bool {
+        let overlaps = |until_us| until_us + REPLAY_US >= since_us && now_us <= until_us + REPLAY_US;
+        let is_affected = |affected: Option<usize>| affected.is_none_or(|affected| affected == client);
+
+        let is_client_delayed = self
+            .delayed_clients
             .iter()
-            .any(|&(of, until_us)| of.is_none_or(|of| of == client) && is_in_the_way(until_us))
-            || self
-                .slow
-                .iter()
-                .any(|&(shard, until_us)| shards >> shard & 1 == 1 && is_in_the_way(until_us))
+            .any(|&(affected, until_us)| is_affected(affected) && overlaps(until_us));
+        let is_shard_slow = self
+            .slow
+            .iter()
+            .any(|&(shard, until_us)| shards >> shard & 1 == 1 && overlaps(until_us));
+        is_client_delayed || is_shard_slow
     }
 }

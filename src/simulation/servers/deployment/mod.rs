@@ -4,10 +4,11 @@
 //!   plan.rs                    a seed chooses the topology, the clients, their calls and the faults
 //!   nodes.rs, faults.rs        roles, slots and redirects; migrations, failovers and outages
 //!   identity_faults.rs         reused and new addresses; Sentinels that are reset or outdated
-//!   oracle.rs, history.rs      the invariants D1 to D8, and the calls that they are checked on
+//!   oracle/, history.rs        the invariants D1 to D8, and the calls that they are checked on
 //!   losses.rs                  when a lost invalidation must be in force again
 //! ```
 
+mod adapter;
 mod fault;
 mod faults;
 mod history;
@@ -17,11 +18,10 @@ mod losses;
 mod nodes;
 mod oracle;
 mod plan;
-mod site;
 
 use super::call::Workload;
 use super::network::{Event, MessageLoss, Network, TIMEOUT_US};
-use super::workload::RECOVERY_US;
+use super::process::RECOVERY_US;
 use super::world::World;
 use crate::{Counts, Violation};
 use oracle::Oracle;
@@ -55,6 +55,7 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
     } = plan;
     let kind = nodes.kind;
     let clocks = nodes.all.iter().map(|node| node.server.ahead_us).collect::<Vec<_>>();
+
     let mut network = Network::new(seed, nodes, oracle);
     network.faults_end_us = faults_end_us;
     network.log = log;
@@ -64,15 +65,13 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
         late_us_max: 4 * TIMEOUT_US,
         crosses_partitions: false,
     };
-    network.counts.faults = events
-        .iter()
-        .filter(|(_, event)| matches!(event, Event::Fault(_)))
-        .count() as u64;
-    events
-        .into_iter()
-        .for_each(|(at_us, event)| network.events.after(at_us, event));
-    network.note(|| format!("{kind:?}, {clients:?}, loss {permille} in 1000, faults until {faults_end_us} us"));
-    network.note(|| format!("the nodes' clocks are ahead by {clocks:?} us"));
+
+    for (at_us, event) in events {
+        network.counts.faults += u64::from(matches!(event, Event::Fault(_)));
+        network.events.after(at_us, event);
+    }
+    network.log(|| format!("{kind:?}, {clients:?}, loss {permille} in 1000, faults until {faults_end_us} us"));
+    network.log(|| format!("the nodes' clocks are ahead by {clocks:?} us"));
 
     let mut world = World::new(network, clients);
     let end_us = faults_end_us + RECOVERY_US + 2 * TIMEOUT_US;
@@ -81,15 +80,14 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
         // A read may be waiting for the end of a quarantine.
         world.run_until(end_us + oracle::QUARANTINE_US);
     }
+
     // Each client has a background task, and an exit may still be waiting for a replica.
     let exits = world.plans.len() - world.processes.borrow().len();
     if world.result().is_ok() && world.tasks.unfinished() > world.plans.len() + exits {
-        world
-            .network
-            .borrow_mut()
-            .oracle
-            .violate("D6", end_us, "a call has not returned".to_owned());
+        let oracle = &mut world.network.borrow_mut().oracle;
+        oracle.violate("D6", end_us, "a call has not returned".to_owned());
     }
+
     let log = world.network.borrow_mut().log.take();
     (world.result(), log.unwrap_or_default())
 }

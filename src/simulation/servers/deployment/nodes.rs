@@ -50,8 +50,13 @@ pub(super) struct View {
 }
 
 impl View {
+    /// Whether another node is the primary of this node's shard.
+    fn is_replica(&self, node: usize) -> bool {
+        self.primaries.get(node / 2).is_some_and(|&primary| primary != node)
+    }
+
     pub(super) const fn raise_cluster_epoch(&mut self, shard: usize) {
-        self.cluster_epoch = self.cluster_epoch + 1;
+        self.cluster_epoch += 1;
         self.latest_shard = shard;
     }
 }
@@ -81,12 +86,21 @@ impl Node {
     }
 }
 
+/// One moment on both time scales.
+#[derive(Clone, Copy)]
+pub(super) struct Moment {
+    /// Since the start of the run.
+    pub(super) virtual_us: u64,
+    /// What a correct clock shows.
+    pub(super) clock_us: u64,
+}
+
 /// All nodes, and the true configuration.
 pub(super) struct Nodes {
     pub(super) kind: Kind,
     pub(super) keyspace: Keyspace,
     pub(super) all: Vec<Node>,
-    pub(super) truth: View,
+    pub(super) true_view: View,
     /// The first slot of each range. The slots of a range migrate together.
     pub(super) starts: Vec<Slot>,
     /// The shard that each range is migrating to.
@@ -102,27 +116,28 @@ impl Nodes {
     /// `ranges` holds the first slot and the shard of each range.
     pub(super) fn new(kind: Kind, keyspace: Keyspace, shards: usize, ranges: &[(Slot, usize)]) -> Self {
         let (starts, owners) = ranges.iter().copied().unzip();
-        let truth = View {
+        let true_view = View {
             owners,
             primaries: (0..shards).map(|shard| 2 * shard).collect(),
             epoch: 0,
             cluster_epoch: 0,
             latest_shard: 0,
         };
+
         let node = |number: usize| {
             let mut server = Server::default();
             server.start(number as u64 + 1);
-            Node::new(server, format!("node:{number}").into(), truth.clone())
+            Node::new(server, format!("node:{number}").into(), true_view.clone())
         };
-        let all = (0..2 * shards + if kind == Kind::Sentinel { SENTINELS } else { 0 })
-            .map(node)
-            .collect();
+        let sentinels = if kind == Kind::Sentinel { SENTINELS } else { 0 };
+        let all = (0..2 * shards + sentinels).map(node).collect();
         let importers = vec![None; ranges.len()];
+
         Self {
             kind,
             keyspace,
             all,
-            truth,
+            true_view,
             starts,
             importers,
             endpoint: 0,
@@ -132,7 +147,7 @@ impl Nodes {
     }
 
     pub(super) const fn shards(&self) -> usize {
-        self.truth.primaries.len()
+        self.true_view.primaries.len()
     }
 
     pub(super) const fn ranges(&self) -> usize {
@@ -150,26 +165,17 @@ impl Nodes {
 
     /// Whether a node considers itself a replica.
     pub(super) fn is_replica(&self, node: usize) -> bool {
-        self.all[node]
-            .view
-            .primaries
-            .get(node / 2)
-            .is_some_and(|&primary| primary != node)
+        self.all[node].view.is_replica(node)
     }
 
     /// Whether a node still considers itself the primary after its replica was promoted.
     pub(super) fn is_superseded(&self, node: usize) -> bool {
-        !self.is_replica(node)
-            && self
-                .truth
-                .primaries
-                .get(node / 2)
-                .is_some_and(|&primary| primary != node)
+        !self.is_replica(node) && self.true_view.is_replica(node)
     }
 
     /// Brings a node's view up to date.
     pub(super) fn update_view(&mut self, node: usize) {
-        self.all[node].view.clone_from(&self.truth);
+        self.all[node].view.clone_from(&self.true_view);
     }
 
     /// Deletes the keys of slots that a node's shard neither owns nor imports, as a cluster node does that has older data.
@@ -178,32 +184,34 @@ impl Nodes {
         let mut server = std::mem::take(&mut self.all[node].server);
         let is_foreign = |slot| {
             let range = self.range_of(slot);
-            self.truth.owners[range] != shard && self.importers[range] != Some(shard)
+            self.true_view.owners[range] != shard && self.importers[range] != Some(shard)
         };
         while server.migrate_key(&mut Server::default(), &self.keyspace, is_foreign) {}
         self.all[node].server = server;
     }
 
-    /// Answers one request. `now_us` is virtual time, and `clock_us` what a correct clock shows.
+    /// Answers one request.
     ///
     /// # Errors
     /// `READONLY`, which fails the whole batch.
     pub(super) fn answer(
         &mut self,
         node: usize,
-        (request, is_asking): (Request<'static>, bool),
-        (now_us, clock_us): (u64, u64),
-        chance: &mut Chance,
+        request: Request<'static>,
+        is_asking: bool,
+        now: Moment,
+        rng: &mut Chance,
     ) -> Result<Response, TransportError> {
         let is_cluster = self.kind == Kind::Cluster;
         let Node { view, server, .. } = &self.all[node];
-        let is_down = now_us < self.cluster_down_until_us || self.is_superseded(node);
+        let is_down = now.virtual_us < self.cluster_down_until_us || self.is_superseded(node);
+
         if is_cluster && let Some(slot) = self.keyspace.slot_of_request(&request) {
             if is_down {
                 return Ok(Response::Retry(error("CLUSTERDOWN The cluster is down")));
             }
             let is_call = !matches!(request, Request::ReadClear(_) | Request::ReadMarker(_));
-            if is_call && self.importers[self.range_of(slot)].is_some() && chance.permille(TRY_AGAIN_PERMILLE) {
+            if is_call && self.importers[self.range_of(slot)].is_some() && rng.permille(TRY_AGAIN_PERMILLE) {
                 return Ok(Response::Retry(error(
                     "TRYAGAIN Multiple keys request during rehashing of slot",
                 )));
@@ -212,6 +220,7 @@ impl Nodes {
                 return Ok(redirect);
             }
         }
+
         Ok(match request {
             Request::Hello => Response::Hello(Hello {
                 is_cluster,
@@ -219,9 +228,10 @@ impl Nodes {
                 run: server.run,
             }),
             Request::Memory => Response::Memory(None),
-            Request::Replication => {
-                Response::Replication(server.replication.map(|of| Replication { replicas: 1, ..of }))
-            }
+            Request::Replication => Response::Replication(server.replication.map(|replication| Replication {
+                replicas: 1,
+                ..replication
+            })),
             Request::Wait { .. } => Response::Number(Some(self.all[node].lagging.is_none().into())),
             Request::Slots => Response::Slots(Box::new(self.slot_report(node))),
             Request::NodeName => Response::NodeName(node as u64),
@@ -233,11 +243,14 @@ impl Nodes {
                 slots: SLOTS.into(),
             })),
             Request::PrimaryEpoch(_) => {
-                let (address, epoch) = self.claim_of(node);
-                let is_down = self.all.iter().all(|of| of.address != address || !of.server.is_up);
+                let (address, epoch) = self.reported_primary(node);
+                let is_down = self
+                    .all
+                    .iter()
+                    .all(|other| other.address != address || !other.server.is_up);
                 Response::PrimaryEpoch { epoch, is_down }
             }
-            Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(self.claim_of(node).0)),
+            Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(self.reported_primary(node).0)),
             _ if request.is_write() && self.is_replica(node) => return Err(read_only()),
             // As with `min-replicas-to-write 1`. Otherwise this write would be acknowledged and lost.
             _ if request.is_write() && self.is_superseded(node) => {
@@ -248,7 +261,7 @@ impl Nodes {
                 if request.is_write() {
                     server.replicate();
                 }
-                server.answer(request, clock_us)
+                server.answer(request, now.clock_us)
             }
         })
     }
@@ -259,12 +272,14 @@ impl Nodes {
         let Node { view, server, .. } = &self.all[node];
         let owner = view.owners[range];
         let importer = self.importers[range];
+
         if view.primaries[owner] != node {
             let is_importing = importer.is_some_and(|shard| view.primaries[shard] == node);
             return (!is_asking || !is_importing).then(|| Response::Moved(slot, self.address_of(view, owner)));
         }
+
         // The target takes a slot over before the source gives it up.
-        let target = Some(self.truth.owners[range])
+        let target = Some(self.true_view.owners[range])
             .filter(|&shard| shard != owner)
             .or(importer)?;
         (!server.has_key_of(request)).then(|| Response::Ask(self.address_of(view, target)))
@@ -282,15 +297,13 @@ impl Nodes {
             address: self.announced_address(node, asked),
         };
         let range = |(range, &shard): (usize, &usize)| {
-            (
-                self.starts[range],
-                self.starts.get(range + 1).unwrap_or(&SLOTS) - 1,
-                node(view.primaries[shard]),
-            )
+            let last_slot = self.starts.get(range + 1).unwrap_or(&SLOTS) - 1;
+            (self.starts[range], last_slot, node(view.primaries[shard]))
         };
+
         let primaries = (0..self.shards())
             .filter(|shard| view.owners.contains(shard))
-            .map(|of| view.primaries[of]);
+            .map(|shard| view.primaries[shard]);
         SlotReport {
             ranges: view.owners.iter().enumerate().map(range).collect(),
             replicas: primaries.map(|primary| (primary as u64, node(primary ^ 1))).collect(),

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::fault::{Fault, Outage};
 use super::nodes::{Kind, Nodes, SENTINELS};
-use crate::servers::call::{Call, Workload, index, pick};
+use crate::servers::call::{Call, Workload, pick, random_index};
 use crate::servers::network::Event;
-use crate::servers::workload::RECOVERY_US;
+use crate::servers::process::RECOVERY_US;
 use crate::servers::world::{ClientPlan, near_pace};
 use dcc_embedded::runtime::simulated::Chance;
 use dcc_remote::near;
@@ -31,28 +31,31 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(seed: u64, workload: Workload) -> Self {
-        let chance = &mut Chance::new(seed ^ 0xDE9107);
-        let kind = pick(chance, &[Kind::Single, Kind::Sentinel, Kind::Cluster, Kind::Cluster]);
+        let rng = &mut Chance::new(seed ^ 0xDE9107);
+        let kind = pick(rng, &[Kind::Single, Kind::Sentinel, Kind::Cluster, Kind::Cluster]);
+
         // A near cache that adapts may keep one family of keys and drop the other.
-        let family = |at: u64| near_pace(seed).map_or("", |_| ["a:", "b:"][at as usize % 2]);
-        let count = 2 + chance.below(7);
+        let family = |key_index: u64| near_pace(seed).map_or("", |_| ["a:", "b:"][key_index as usize % 2]);
+        let count = 2 + rng.below(7);
         let keys: Vec<_> = (0..count)
-            .map(|at| format!("{}k{}", family(at), chance.below(1000)).into_bytes())
+            .map(|key_index| format!("{}k{}", family(key_index), rng.below(1000)).into_bytes())
             .collect();
+
         let near = |ms| near::Settings {
             bytes: 16 << 10,
             ttl: None,
             staleness: Duration::from_millis(ms),
         };
         let client = |_| ClientPlan {
-            near: pick(chance, &[None, Some(800), Some(1_000), Some(2_000)]).map(near),
+            near: pick(rng, &[None, Some(800), Some(1_000), Some(2_000)]).map(near),
             near_pace: near_pace(seed),
-            ahead_us: pick(chance, &[0, 0, 300_000, 3_600_000_000]),
-            has_seed_list: chance.permille(500),
+            ahead_us: pick(rng, &[0, 0, 300_000, 3_600_000_000]),
+            has_seed_list: rng.permille(500),
         };
         let clients = (0..2 + seed % 2).map(client).collect();
-        let nodes = nodes(chance, kind, &keys[0]);
-        let faults_end_us = 2_000_000 + chance.below(4_000_000);
+
+        let nodes = draw_nodes(rng, kind, &keys[0]);
+        let faults_end_us = 2_000_000 + rng.below(4_000_000);
         let mut plan = Self {
             nodes,
             clients,
@@ -61,88 +64,84 @@ impl Plan {
             faults_end_us,
             lost_permille: 0,
         };
-        plan.set_clocks(chance);
-        plan.add_calls(chance);
-        match chance.below(20) {
+
+        plan.set_clocks(rng);
+        plan.add_calls(rng);
+
+        match rng.below(20) {
             0 => {}
-            1..6 if kind == Kind::Cluster => plan.add_faults(chance, 0, 5),
+            1..6 if kind == Kind::Cluster => plan.add_faults(rng, 0, 5),
             6..9 => {
-                let kind = 10 + chance.below(3);
-                plan.add_faults(chance, kind, 3);
+                let kind = 10 + rng.below(3);
+                plan.add_faults(rng, kind, 3);
             }
             _ => {
-                let kinds = chance.bits() & chance.bits() | 1 << chance.below(4);
-                (0..13)
-                    .filter(|kind| kinds >> kind & 1 == 1)
-                    .for_each(|kind| plan.add_faults(chance, kind, 3));
-                plan.lost_permille = if chance.permille(150) { 1 + chance.below(60) } else { 0 };
+                let kinds = rng.bits() & rng.bits() | 1 << rng.below(4);
+                for kind in (0..13).filter(|kind| kinds >> kind & 1 == 1) {
+                    plan.add_faults(rng, kind, 3);
+                }
+                plan.lost_permille = if rng.permille(150) { 1 + rng.below(60) } else { 0 };
             }
         }
-        plan.add_lives(&mut Chance::new(seed ^ 0x11FE));
-        let calls = workload.calls(
-            seed,
-            plan.clients.len(),
-            &plan.keys,
-            START_US..faults_end_us + RECOVERY_US,
-        );
-        plan.events.extend(
-            calls
-                .into_iter()
-                .map(|(at_us, client, call)| (at_us, Event::Call(client, call))),
-        );
+        plan.add_client_lifecycle(&mut Chance::new(seed ^ 0x11FE));
+
+        let during_us = START_US..faults_end_us + RECOVERY_US;
+        for (at_us, client, call) in workload.calls(seed, plan.clients.len(), &plan.keys, during_us) {
+            plan.events.push((at_us, Event::Call(client, call)));
+        }
         plan
     }
 
     /// All servers may be wrong by an hour, and differ from each other by less than the 5 seconds that clients tolerate.
-    fn set_clocks(&mut self, chance: &mut Chance) {
-        let common_us = pick(chance, &[0, 0, 3_600_000_000, -3_600_000_000]);
-        let spread_us = pick(chance, &[1, 1, 100_000, 4_000_000]);
+    fn set_clocks(&mut self, rng: &mut Chance) {
+        let common_us = pick(rng, &[0, 0, 3_600_000_000, -3_600_000_000]);
+        let spread_us = pick(rng, &[1, 1, 100_000, 4_000_000]);
         for node in &mut self.nodes.all {
-            node.server.ahead_us = common_us + chance.below(spread_us).cast_signed();
+            node.server.ahead_us = common_us + rng.below(spread_us).cast_signed();
         }
     }
 
-    fn add_calls(&mut self, chance: &mut Chance) {
+    fn add_calls(&mut self, rng: &mut Chance) {
         let clients = self.clients.len();
         let keys = self.keys.len();
-        let pause_us = 30_000 + chance.below(150_000);
-        let clears_permille = pick(chance, &[0, 0, 0, 30]);
+        let pause_us = 30_000 + rng.below(150_000);
+        let clears_permille = pick(rng, &[0, 0, 0, 30]);
         // A stale entry survives long enough to be noticed only if writes are rare.
-        let writes_permille = pick(chance, &[80, 200, 500]);
-        let fills_permille = pick(chance, &[0, 30, 150]);
+        let writes_permille = pick(rng, &[80, 200, 500]);
+        let fills_permille = pick(rng, &[0, 30, 150]);
+
         let mut at_us = START_US;
         let recovered_us = self.faults_end_us + RECOVERY_US;
         while at_us < recovered_us {
-            let at = index(chance, keys);
-            let key = self.keys[at].clone();
-            let call = match (chance.permille(clears_permille), chance.permille(writes_permille)) {
+            let key_index = random_index(rng, keys);
+            let key = self.keys[key_index].clone();
+            let call = match (rng.permille(clears_permille), rng.permille(writes_permille)) {
                 (true, _) => Call::Clear,
-                (_, true) if chance.permille(250) => Call::Remove { key, timestamp: None },
+                (_, true) if rng.permille(250) => Call::Remove { key, timestamp: None },
                 (_, true) => Call::put(&key, None, false),
-                _ if chance.permille(fills_permille) => {
-                    let longest_us = pick(chance, &[10_000, 600_000, 4_000_000]);
+                _ if rng.permille(fills_permille) => {
+                    let longest_us = pick(rng, &[10_000, 600_000, 4_000_000]);
                     Call::Fill {
                         key,
-                        compute_us: chance.below(longest_us),
+                        compute_us: rng.below(longest_us),
                     }
                 }
                 _ => Call::Get {
-                    keys: self.keys[at..keys.min(at + pick(chance, &[1, 1, 4]))].to_vec(),
+                    keys: self.keys[key_index..keys.min(key_index + pick(rng, &[1, 1, 4]))].to_vec(),
                 },
             };
-            self.events.push((at_us, Event::Call(index(chance, clients), call)));
-            at_us += 1 + chance.below(if at_us < self.faults_end_us {
-                pause_us
-            } else {
-                3 * pause_us
-            });
+            self.events.push((at_us, Event::Call(random_index(rng, clients), call)));
+
+            let slowdown = if at_us < self.faults_end_us { 1 } else { 3 };
+            at_us += 1 + rng.below(slowdown * pause_us);
         }
+
         for client in 0..clients {
             let calls = [
                 Call::Get {
                     keys: self.keys.clone(),
                 },
-                Call::put(&self.keys[index(chance, keys)], None, false),
+                Call::put(&self.keys[random_index(rng, keys)], None, false),
             ];
             self.events
                 .extend(calls.map(|call| (recovered_us, Event::Call(client, call))));
@@ -150,40 +149,39 @@ impl Plan {
     }
 
     /// In half of the runs, clients end normally or fill their journals.
-    fn add_lives(&mut self, chance: &mut Chance) {
-        for _ in 0..pick(chance, &[0, 0, 2, 6]) {
-            let at_us = START_US + chance.below(self.faults_end_us - START_US);
-            let client = index(chance, self.clients.len());
-            self.events.push((
-                at_us,
-                Event::Fault(pick(chance, &[Fault::ExitClient(client), Fault::AgeClient(client)])),
-            ));
+    fn add_client_lifecycle(&mut self, rng: &mut Chance) {
+        for _ in 0..pick(rng, &[0, 0, 2, 6]) {
+            let at_us = START_US + rng.below(self.faults_end_us - START_US);
+            let client = random_index(rng, self.clients.len());
+            let fault = pick(rng, &[Fault::ExitClient(client), Fault::AgeClient(client)]);
+            self.events.push((at_us, Event::Fault(fault)));
         }
     }
 
-    /// Adds at least one and at most `most` faults of one kind.
-    fn add_faults(&mut self, chance: &mut Chance, kind: u64, most: u64) {
-        let nodes = &self.nodes;
-        for _ in 0..=chance.below(most) {
-            let at_us = START_US + chance.below(self.faults_end_us - START_US);
-            let shard = index(chance, nodes.shards());
-            let client = index(chance, self.clients.len());
-            let longest_us = pick(chance, &[300_000, 4_000_000]);
-            let for_us = 1 + chance.below(longest_us);
-            let failover_us = chance.permille(700).then(|| chance.below(for_us.min(1_500_000)));
+    /// Adds at least one and at most `count_max` faults of one kind.
+    fn add_faults(&mut self, rng: &mut Chance, kind: u64, count_max: u64) {
+        for _ in 0..=rng.below(count_max) {
+            let nodes = &self.nodes;
+            let at_us = START_US + rng.below(self.faults_end_us - START_US);
+            let shard = random_index(rng, nodes.shards());
+            let client = random_index(rng, self.clients.len());
+            let longest_us = pick(rng, &[300_000, 4_000_000]);
+            let for_us = 1 + rng.below(longest_us);
+            let failover_us = rng.permille(700).then(|| rng.below(for_us.min(1_500_000)));
             let outage = Outage {
                 shard,
                 for_us,
                 failover_us,
-                stops_cluster: chance.permille(300),
+                stops_cluster: rng.permille(300),
             };
+
             let fault = match (kind, nodes.kind) {
                 (0 | 8, Kind::Cluster) => {
-                    let slot = nodes.keyspace.slot(&self.keys[index(chance, self.keys.len())]);
-                    let range = if chance.permille(700) {
+                    let slot = nodes.keyspace.slot(&self.keys[random_index(rng, self.keys.len())]);
+                    let range = if rng.permille(700) {
                         nodes.range_of(slot)
                     } else {
-                        index(chance, nodes.ranges())
+                        random_index(rng, nodes.ranges())
                     };
                     Fault::Migrate {
                         range,
@@ -192,7 +190,7 @@ impl Plan {
                     }
                 }
                 (8 | 9, Kind::Sentinel) => Fault::PartitionSentinel {
-                    sentinel: index(chance, SENTINELS),
+                    sentinel: random_index(rng, SENTINELS),
                     for_us,
                 },
                 (0 | 1 | 8, _) => Fault::Failover(shard),
@@ -201,29 +199,21 @@ impl Plan {
                 (4 | 9, _) => Fault::Partition { client, shard, for_us },
                 (5, _) => Fault::Slow {
                     shard,
-                    by_us: chance.below(200_000),
+                    by_us: rng.below(200_000),
                     for_us,
                 },
                 (6, _) => Fault::FreezeClient { client, for_us },
-                (10 | 11, _) => {
-                    let longest_us = pick(chance, &[500_000, 4_000_000]);
-                    let before = Event::Fault(if kind == 10 {
-                        Fault::Lag(shard)
-                    } else {
-                        Fault::Save(shard)
-                    });
-                    self.events
-                        .push((at_us.saturating_sub(chance.below(longest_us)).max(START_US), before));
-                    match kind {
-                        10 => pick(
-                            chance,
-                            &[Fault::Failover(shard), Fault::Crash(outage), Fault::Freeze(outage)],
-                        ),
-                        _ => Fault::Crash(Outage {
-                            failover_us: None,
-                            ..outage
-                        }),
-                    }
+                (10, _) => {
+                    self.add_fault_before(rng, at_us, Fault::Lag(shard));
+                    let failures = [Fault::Failover(shard), Fault::Crash(outage), Fault::Freeze(outage)];
+                    pick(rng, &failures)
+                }
+                (11, _) => {
+                    self.add_fault_before(rng, at_us, Fault::Save(shard));
+                    Fault::Crash(Outage {
+                        failover_us: None,
+                        ..outage
+                    })
                 }
                 (12, _) => {
                     let later = (at_us..self.faults_end_us.min(at_us + for_us)).step_by(150_000).skip(1);
@@ -236,22 +226,31 @@ impl Plan {
             self.events.push((at_us, Event::Fault(fault)));
         }
     }
+
+    /// Adds a fault up to 4 seconds before `at_us`.
+    fn add_fault_before(&mut self, rng: &mut Chance, at_us: u64, fault: Fault) {
+        let longest_us = pick(rng, &[500_000, 4_000_000]);
+        let earlier_us = at_us.saturating_sub(rng.below(longest_us)).max(START_US);
+        self.events.push((earlier_us, Event::Fault(fault)));
+    }
 }
 
 /// The servers. In a cluster, the last shard starts without slots.
-fn nodes(chance: &mut Chance, kind: Kind, key: &[u8]) -> Nodes {
+fn draw_nodes(rng: &mut Chance, kind: Kind, key: &[u8]) -> Nodes {
     let keyspace = Keyspace::new("sim:");
     if kind != Kind::Cluster {
         return Nodes::new(kind, keyspace, 1, &[(0, 0)]);
     }
-    let owners = 2 + index(chance, 2);
+
+    let owners = 2 + random_index(rng, 2);
     let mut starts: Vec<Slot> = (0..6).map(|range| range * (SLOTS / 6)).collect();
-    if chance.permille(100) {
+    if rng.permille(100) {
         // A shard that gets only this one slot owns no metadata key.
         starts.extend([keyspace.slot(key), (keyspace.slot(key) + 1) % SLOTS]);
         starts.sort_unstable();
         starts.dedup();
     }
+
     let ranges: Vec<_> = starts
         .into_iter()
         .map(|start| (start, usize::from(start / (SLOTS / 6)) % owners))

@@ -6,7 +6,7 @@ pub enum Fault {
     /// A server goes down.
     Stop(usize),
     /// A server restarts with its data, its last snapshot, or no data.
-    Start(usize, Comeback),
+    Start(usize, RestartData),
     /// A server saves a snapshot.
     Save(usize),
     /// A server evicts this many random keys.
@@ -39,7 +39,7 @@ pub enum Fault {
 
 /// The data with which a server restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Comeback {
+pub enum RestartData {
     /// All of its data.
     Whole,
     /// Its last snapshot.

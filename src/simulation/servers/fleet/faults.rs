@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use super::fault::{Comeback, Fault};
+use super::fault::{Fault, RestartData};
 use super::nodes::{Nodes, members};
 use crate::servers::model::{Memory, Server};
 use crate::servers::network::{Network, SimulatedTransport};
@@ -20,35 +20,40 @@ impl Simulator for Nodes {
         transport: SimulatedTransport<Self>,
         shared: Arc<Shared>,
     ) -> Self::Backend {
-        let list = network.borrow().nodes.list.clone();
-        Fleet::connect(transport, shared, list).await
+        let seed_list = network.borrow().nodes.seed_list.clone();
+        Fleet::connect(transport, shared, seed_list).await
     }
 
     fn apply(world: &mut World<Self>, fault: Fault) {
-        world.network.borrow_mut().note(|| format!("{fault:?}"));
+        world.network.borrow_mut().log(|| format!("{fault:?}"));
         match fault {
             Fault::Join(client) => return world.join(client),
-            Fault::Leave(client, place) => return world.dismiss(client, move |all| all.get(place % all.len())),
+            Fault::Leave(client, index) => {
+                return world.dismiss(client, move |members| members.get(index % members.len()));
+            }
             Fault::Dismiss(client, server) => {
-                return world.dismiss(client, move |all| all.iter().find(|(_, of)| *of == server));
+                return world.dismiss(client, move |members| {
+                    members.iter().find(|(_, member)| *member == server)
+                });
             }
             Fault::Die(client) => {
-                world.update_list();
+                world.update_seed_list();
                 world.plans[client].ahead_us = 0;
                 world.restart_client(client);
             }
             Fault::Exit(client) => world.exit_client(client, Fault::Die(client), |_, _| {}),
             Fault::Age(client) => world.age_client(client),
             Fault::Freeze(client, us) => world.tasks.freeze(client, world.now_us() + us),
-            _ => match fault
-                .server()
-                .filter(|&server| server < world.network.borrow().nodes.all.len())
-            {
-                Some(server) => world.network.borrow_mut().apply(fault, server, world.plans.len()),
-                // The server has not joined yet.
-                None => return,
-            },
+            _ => {
+                let mut network = world.network.borrow_mut();
+                match fault.server() {
+                    Some(server) if server < network.nodes.all.len() => network.apply(fault, server, world.plans.len()),
+                    // The server has not joined yet.
+                    _ => return,
+                }
+            }
         }
+
         world.network.borrow_mut().counts.faults += 1;
     }
 }
@@ -59,31 +64,36 @@ impl Network<Nodes> {
         let server = &mut self.nodes.all[node];
         let oracle = self.oracle.get_mut();
         if matches!(fault, Fault::Start(..) | Fault::Flush(_) | Fault::Slow(..)) {
-            (0..clients).for_each(|client| oracle.disturb(client, node, now_us));
+            for client in 0..clients {
+                oracle.record_fault(client, node, now_us);
+            }
         }
+
         match fault {
             Fault::Stop(_) => server.is_up = false,
-            Fault::Start(_, comeback) if !server.is_up => {
-                if comeback != Comeback::Whole {
-                    server.memory = if comeback == Comeback::Old {
+            Fault::Start(_, restart_data) if !server.is_up => {
+                if restart_data != RestartData::Whole {
+                    server.memory = if restart_data == RestartData::Old {
                         server.saved.clone()
                     } else {
                         Memory::default()
                     };
-                    oracle.lose(node, now_us);
+                    oracle.record_data_loss(node, now_us);
                 }
                 server.start(self.events.chance.bits() | 1);
             }
             Fault::Save(_) => server.saved = server.memory.clone(),
             Fault::Evict(_, times) => {
-                (0..times).for_each(|_| server.evict(&mut self.events.chance));
+                for _ in 0..times {
+                    server.evict(&mut self.events.chance);
+                }
                 self.counts.evictions += u64::from(times);
             }
             Fault::Flush(_) => {
                 server.memory = Memory::default();
-                server.changed.0 = true;
-                oracle.emptied_us = Some(now_us);
-                oracle.lose(node, now_us);
+                server.changed.all = true;
+                oracle.flushed_us = Some(now_us);
+                oracle.record_data_loss(node, now_us);
             }
             Fault::Full(_, is_full) => server.is_full = is_full,
             Fault::Evicting(_, is_evicting) => {
@@ -96,8 +106,9 @@ impl Network<Nodes> {
             }
             Fault::Slow(_, by_us) => _ = self.slow.insert(node, (by_us, u64::MAX)),
             Fault::Partition(client, _, begins) => {
-                oracle.disturb(client, node, now_us);
-                self.partitions.retain(|&(of, to, _)| (of, to) != (Some(client), node));
+                oracle.record_fault(client, node, now_us);
+                self.partitions
+                    .retain(|&(from, to, _)| (from, to) != (Some(client), node));
                 self.partitions.extend(begins.then_some((Some(client), node, u64::MAX)));
             }
             _ => {}
@@ -114,18 +125,17 @@ impl World<Nodes> {
             let Server {
                 hints_max, ahead_us, ..
             } = network.nodes.all[0];
-            network.nodes.start(
-                Server {
-                    hints_max,
-                    ahead_us,
-                    ..Server::default()
-                },
-                &mut network.events.chance,
-            )
+            let server = Server {
+                hints_max,
+                ahead_us,
+                ..Server::default()
+            };
+            network.nodes.start(server, &mut network.events.chance)
         };
+
         self.spawn(client, async move {
             let _ = process.backend().add_server(&address, 1).await;
-            process.network.borrow().oracle.borrow_mut().changed_us = process.now_us();
+            process.network.borrow().oracle.borrow_mut().membership_changed_us = process.now_us();
         });
     }
 
@@ -140,12 +150,12 @@ impl World<Nodes> {
             if let Some(&(id, _)) = choose(&members(&process.backend().view().topology)) {
                 let _ = process.backend().remove_server(id).await;
             }
-            process.network.borrow().oracle.borrow_mut().changed_us = process.now_us();
+            process.network.borrow().oracle.borrow_mut().membership_changed_us = process.now_us();
         });
     }
 
     /// A client whose URLs name no member is refused. So once all listed servers have left, new clients get the members' URLs.
-    fn update_list(&self) {
+    fn update_seed_list(&self) {
         let views: Vec<_> = self
             .processes
             .borrow()
@@ -155,18 +165,18 @@ impl World<Nodes> {
         let Some(view) = views.iter().max_by_key(|view| view.topology.rank()) else {
             return;
         };
-        let addresses: Vec<_> = view
-            .topology
+
+        let members = &view.topology.members;
+        let addresses: Vec<_> = members.iter().map(|member| member.address.clone()).collect();
+        let seed_list = &mut self.network.borrow_mut().nodes.seed_list;
+        if seed_list
             .members
             .iter()
-            .map(|member| member.address.clone())
-            .collect();
-        let list = &mut self.network.borrow_mut().nodes.list;
-        if list.members.iter().all(|listed| !addresses.contains(&listed.address))
-            && let Ok(new) = Topology::first(&addresses, 1, list.remember_ms)
+            .all(|listed| !addresses.contains(&listed.address))
+            && let Ok(new) = Topology::first(&addresses, 1, seed_list.remember_ms)
         {
-            *list = Topology {
-                partitions: list.partitions,
+            *seed_list = Topology {
+                partitions: seed_list.partitions,
                 ..new
             };
         }

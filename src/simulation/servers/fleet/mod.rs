@@ -1,21 +1,21 @@
 //! The fleet simulator: real clients of independent modelled servers.
 //!
 //! ```text
-//!   plan.rs                a seed chooses the servers, the clients, their calls and the faults
-//!   fault.rs, faults.rs    servers crash, lose data, evict, join and leave; clients die and freeze
-//!   oracle.rs, ending.rs   the invariants F1 to F7
-//!   scenario.rs            a run that is planned step by step
+//!   plan.rs                     a seed chooses the servers, the clients, their calls and the faults
+//!   fault.rs, faults.rs         servers crash, lose data, evict, join and leave; clients die and freeze
+//!   oracle.rs, convergence.rs   the invariants F1 to F7
+//!   scenario.rs                 a run that is planned step by step
 //! ```
 
-mod ending;
+mod adapter;
+mod convergence;
 mod fault;
 mod faults;
 mod nodes;
 mod oracle;
 mod plan;
 mod scenario;
-mod site;
 
-pub use fault::{Comeback, Fault};
+pub use fault::{Fault, RestartData};
 pub use plan::{run, run_with_log};
 pub use scenario::Scenario;

@@ -9,13 +9,13 @@ pub(super) struct Nodes {
     /// Every server of the run, including former members.
     pub(super) all: Vec<Server>,
     /// The servers that a new client is given.
-    pub(super) list: Topology,
+    pub(super) seed_list: Topology,
 }
 
 impl Nodes {
     /// Starts a server, and returns its address.
-    pub(super) fn start(&mut self, mut server: Server, chance: &mut Chance) -> String {
-        server.start(chance.bits() | 1);
+    pub(super) fn start(&mut self, mut server: Server, rng: &mut Chance) -> String {
+        server.start(rng.bits() | 1);
         self.all.push(server);
         address(self.all.len() - 1)
     }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::nodes::Nodes;
 use crate::oracle::Violation;
-use crate::servers::call::{Change, Span, Started};
+use crate::servers::call::{Change, PendingChange, Span};
 use crate::servers::model::Server;
 use crate::servers::network;
 use dcc_core::model::version::Version;
@@ -19,10 +19,10 @@ use dcc_remote::protocol::record::{Header, Record};
 type Network = network::Network<Nodes>;
 
 /// The staleness bound, in microseconds.
-const STALE_US: u64 = 2_000_000;
+const STALENESS_US: u64 = 2_000_000;
 
 /// A write that was acknowledged.
-struct Acknowledged {
+struct AcknowledgedWrite {
     version: Version,
     /// Its write time, as stored on the servers.
     written_ms: u64,
@@ -30,42 +30,42 @@ struct Acknowledged {
     began_us: Option<u64>,
     at_us: u64,
     /// The servers that held it, or a newer version, when it was acknowledged.
-    takers: Vec<usize>,
+    holders: Vec<usize>,
 }
 
 /// A clear that was acknowledged.
-struct Cleared {
+struct AcknowledgedClear {
     began_us: u64,
     at_us: u64,
     /// The servers that had received it by then.
-    takers: Vec<usize>,
+    holders: Vec<usize>,
 }
 
 /// The history of a run.
 #[derive(Default)]
 pub(super) struct Oracle {
-    cleared: Vec<Cleared>,
+    cleared: Vec<AcknowledgedClear>,
     /// When a value was last acknowledged, or when its computation began.
     ended_us: BTreeMap<Vec<u8>, u64>,
-    acknowledged: BTreeMap<Vec<u8>, Vec<Acknowledged>>,
-    /// The newest remove of each key that failed, or put of a marker. Its retry removes older values.
+    acknowledged: BTreeMap<Vec<u8>, Vec<AcknowledgedWrite>>,
+    /// The newest remove of each key that failed, or put of a generation key. Its retry removes older values.
     failed: BTreeMap<Vec<u8>, Option<Version>>,
     /// Every value that was ever put, with its keys.
-    put: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
+    keys_by_value: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
     /// When each server last lost data.
     lost_us: BTreeMap<usize, u64>,
     /// When each pair of client and server last had a fault.
-    wrong_us: BTreeMap<(usize, usize), u64>,
+    last_fault_us: BTreeMap<(usize, usize), u64>,
     /// The values of late fills, each with the time of the write that it was late for, and the key's owners.
-    late: BTreeMap<Vec<u8>, (u64, Vec<usize>)>,
+    late_fills: BTreeMap<Vec<u8>, (u64, Vec<usize>)>,
     /// For the number of each fill, the newest version of its key when it began.
     before_fill: BTreeMap<u64, Option<Version>>,
     /// Until when a server was full and evicted.
     pub(super) evicting_us: BTreeMap<usize, u64>,
     /// When the membership record last changed.
-    pub(super) changed_us: u64,
+    pub(super) membership_changed_us: u64,
     /// When a running server was last flushed.
-    pub(super) emptied_us: Option<u64>,
+    pub(super) flushed_us: Option<u64>,
     /// Messages are lost at random, so it is unknown which servers a client can reach.
     pub(super) is_lossy: bool,
     /// The first violated invariant.
@@ -79,48 +79,50 @@ impl Oracle {
     }
 
     /// Records that a change has begun.
-    pub(super) fn begin(&mut self, network: &Network, started: &Started) {
-        let Some(key) = started
-            .key
-            .as_ref()
-            .filter(|_| !matches!(started.change, Change::Remove | Change::Touch))
-        else {
+    pub(super) fn begin_change(&mut self, network: &Network, started: &PendingChange) {
+        let Some(key) = &started.key else { return };
+        if matches!(started.change, Change::Remove | Change::Touch) {
             return;
-        };
-        self.put.entry(started.value.clone()).or_default().insert(key.clone());
+        }
+
+        self.keys_by_value
+            .entry(started.value.clone())
+            .or_default()
+            .insert(key.clone());
         if started.change == Change::Fill {
             self.ended_us.insert(started.value.clone(), started.began_us);
-            let all = (0..network.nodes.all.len()).filter_map(|server| held(network, server, key));
+            let all = (0..network.nodes.all.len()).filter_map(|server| record(network, server, key));
             self.before_fill
-                .insert(started.number, all.map(|held| held.header.version).max());
+                .insert(started.number, all.map(|record| record.header.version).max());
         }
     }
 
     /// A fill is about to store its value. It is late if all these owners accepted a write that began during its
     /// computation. A write below `before`, the key's newest version at the start, is outdated itself: a repair may
     /// restore that version.
-    pub(super) fn end_computation(&mut self, fill: &Started, key: &[u8], owners: &[usize]) {
+    pub(super) fn end_computation(&mut self, fill: &PendingChange, key: &[u8], owners: &[usize]) {
         let before = self.before_fill.remove(&fill.number).flatten();
-        let is_during = |write: &&Acknowledged| {
+        let is_during = |write: &&AcknowledgedWrite| {
             write.began_us > Some(fill.began_us)
                 && Some(write.version) >= before
-                && owners.iter().all(|owner| write.takers.contains(owner))
+                && owners.iter().all(|owner| write.holders.contains(owner))
         };
-        if let Some(write) = self.acknowledged.get(key).into_iter().flatten().rfind(is_during) {
-            self.late.insert(fill.value.clone(), (write.at_us, owners.to_vec()));
+        if let Some(write) = self.writes_of(key).rfind(is_during) {
+            self.late_fills
+                .insert(fill.value.clone(), (write.at_us, owners.to_vec()));
         }
     }
 
     /// A clear that began at this time was acknowledged.
     pub(super) fn acknowledge_clear(&mut self, network: &Network, began_us: u64) {
         let last = last_clear(network);
-        let takers = (0..network.nodes.all.len())
+        let holders = (0..network.nodes.all.len())
             .filter(|&server| network.nodes.all[server].cleared == last)
             .collect();
-        self.cleared.push(Cleared {
+        self.cleared.push(AcknowledgedClear {
             began_us,
             at_us: network.events.now_us(),
-            takers,
+            holders,
         });
     }
 
@@ -128,7 +130,8 @@ impl Oracle {
     pub(super) fn acknowledge(
         &mut self,
         network: &Network,
-        (key, value): (&[u8], Option<&[u8]>),
+        key: &[u8],
+        value: Option<&[u8]>,
         version: Version,
         began_us: Option<u64>,
     ) {
@@ -137,39 +140,53 @@ impl Oracle {
         if let Some(value) = value {
             self.ended_us.insert(value.to_vec(), at_us);
         }
+
         let written = |server: &Server| {
             server
                 .held(key, now_us)
-                .filter(|held| held.header.version == version)
-                .map(|held| held.header.written_ms)
+                .filter(|record| record.header.version == version)
+                .map(|record| record.header.written_ms)
         };
         // If no server holds it any more, its write time is 0, which exempts it from the checks.
         let written_ms = network.nodes.all.iter().filter_map(written).max().unwrap_or(0);
-        let has = |server: &usize| held(network, *server, key).is_some_and(|held| held.header.version >= version);
-        let takers: Vec<usize> = (0..network.nodes.all.len()).filter(has).collect();
-        self.acknowledged.entry(key.to_vec()).or_default().push(Acknowledged {
-            version,
-            written_ms,
-            began_us,
-            at_us,
-            takers,
-        });
+
+        let is_holder =
+            |server: &usize| record(network, *server, key).is_some_and(|record| record.header.version >= version);
+        let holders: Vec<usize> = (0..network.nodes.all.len()).filter(is_holder).collect();
+        self.acknowledged
+            .entry(key.to_vec())
+            .or_default()
+            .push(AcknowledgedWrite {
+                version,
+                written_ms,
+                began_us,
+                at_us,
+                holders,
+            });
     }
 
-    /// A remove failed, or the put of a marker.
-    pub(super) fn note_failure(&mut self, key: &[u8], version: Version) {
+    /// A remove failed, or the put of a generation key.
+    pub(super) fn record_failure(&mut self, key: &[u8], version: Version) {
         let newest = self.failed.entry(key.to_vec()).or_default();
         *newest = Some(version).max(*newest);
     }
 
     /// Records that a server lost data from before this time.
-    pub(super) fn lose(&mut self, server: usize, at_us: u64) {
+    pub(super) fn record_data_loss(&mut self, server: usize, at_us: u64) {
         self.lost_us.insert(server, at_us);
     }
 
     /// Records that a fault between a client and a server lasted until this time.
-    pub(super) fn disturb(&mut self, client: usize, server: usize, at_us: u64) {
-        self.wrong_us.insert((client, server), at_us);
+    pub(super) fn record_fault(&mut self, client: usize, server: usize, at_us: u64) {
+        self.last_fault_us.insert((client, server), at_us);
+    }
+
+    /// The acknowledged writes of a key, in order.
+    fn writes_of(&self, key: &[u8]) -> std::slice::Iter<'_, AcknowledgedWrite> {
+        self.acknowledged
+            .get(key)
+            .map(|writes| writes.iter())
+            .unwrap_or_default()
     }
 
     fn has_kept(&self, server: usize, since_us: u64) -> bool {
@@ -178,15 +195,24 @@ impl Oracle {
 
     /// Whether a server that may lack a write has been evicting since. Repair does not copy to it, so it counts as having evicted
     /// the write.
-    fn is_crowded_out(&self, write: &Acknowledged) -> bool {
-        let may_lack = |server: &usize| !write.takers.contains(server) || !self.has_kept(*server, write.at_us);
+    fn counts_as_evicted(&self, write: &AcknowledgedWrite) -> bool {
+        let may_lack = |server: &usize| !write.holders.contains(server) || !self.has_kept(*server, write.at_us);
         self.evicting_us
             .iter()
-            .any(|(server, &until_us)| until_us.saturating_add(STALE_US) >= write.at_us && may_lack(server))
+            .any(|(server, &until_us)| until_us.saturating_add(STALENESS_US) >= write.at_us && may_lack(server))
+    }
+
+    /// Whether a client has reached a server without any fault from `since_us` on.
+    fn is_reachable_since(&self, network: &Network, client: usize, server: usize, since_us: u64) -> bool {
+        let last_fault_us = self.last_fault_us.get(&(client, server));
+        network.nodes.all[server].is_up
+            && !network.is_partitioned(client, server)
+            && network.slow_us(server) == 0
+            && last_fault_us.is_none_or(|&fault_us| fault_us < since_us)
     }
 
     /// Checks a hit of a key with these owners.
-    pub(super) fn read(
+    pub(super) fn check_hit(
         &mut self,
         network: &Network,
         read: Span,
@@ -195,20 +221,20 @@ impl Oracle {
         version: Version,
         value: &[u8],
     ) {
-        let Span {
-            client,
-            began_us,
-            ended_us: now_us,
-        } = read;
-        if self.put.get(value).is_none_or(|put_under| !put_under.contains(key)) {
-            self.fail(
-                "F1",
-                now_us,
-                format!("{} has a value that was never put there", name(key)),
-            );
+        let client = read.client;
+        let now_us = read.ended_us;
+
+        if self
+            .keys_by_value
+            .get(value)
+            .is_none_or(|put_under| !put_under.contains(key))
+        {
+            let what = format!("{} has a value that was never put there", name(key));
+            self.fail("F1", now_us, what);
         }
+
         // No eviction excuses this. A server that went back to its snapshot can have the fill's guard again.
-        if let Some((at_us, owners)) = self.late.get(value)
+        if let Some((at_us, owners)) = self.late_fills.get(value)
             && owners.iter().all(|&owner| self.has_kept(owner, *at_us))
         {
             let what = format!(
@@ -217,36 +243,50 @@ impl Oracle {
             );
             return self.fail("F7", now_us, what);
         }
+
+        self.check_staleness(network, read, key, owners, version, value);
+    }
+
+    /// F2: a hit is not older than a write or a clear on a server that the reader can reach.
+    fn check_staleness(
+        &mut self,
+        network: &Network,
+        read: Span,
+        key: &[u8],
+        owners: &[usize],
+        version: Version,
+        value: &[u8],
+    ) {
+        let client = read.client;
+        let now_us = read.ended_us;
+
         // Below a version that was evicted or never had room, a value counts as a new write.
-        let refused = network
-            .nodes
-            .all
+        let servers = &network.nodes.all;
+        let refused = servers
             .iter()
             .filter_map(|server| server.refused.get(key))
             .max()
             .copied();
-        let forgotten = forgotten(network, key).max(refused);
-        let Some(stale_us) = began_us.checked_sub(STALE_US).filter(|_| forgotten <= Some(version)) else {
+        let evicted = evicted(network, key).max(refused);
+        let Some(stale_us) = read
+            .began_us
+            .checked_sub(STALENESS_US)
+            .filter(|_| evicted <= Some(version))
+        else {
             return;
         };
+
         // Clients detect a flushed server within one heartbeat. Until then it accepts old writes as new.
-        if self.is_lossy || self.emptied_us.is_some_and(|emptied_us| emptied_us >= stale_us) {
+        if self.is_lossy || self.flushed_us.is_some_and(|flushed_us| flushed_us >= stale_us) {
             return;
         }
-        let is_calm = |server: usize| {
-            network.nodes.all[server].is_up
-                && !network.is_partitioned(client, server)
-                && network.slow_us(server) == 0
-                && self
-                    .wrong_us
-                    .get(&(client, server))
-                    .is_none_or(|&wrong_us| wrong_us < stale_us)
-        };
+
+        let is_reachable = |server| self.is_reachable_since(network, client, server, stale_us);
         let ended_us = self.ended_us.get(value).copied();
-        let is_old = |clear: &&Cleared| {
+        let is_old = |clear: &&AcknowledgedClear| {
             let is_before = ended_us.is_some_and(|ended_us| ended_us < clear.began_us);
-            let hears = |server: &usize| self.has_kept(*server, clear.at_us) && is_calm(*server);
-            is_before && clear.at_us < stale_us && clear.takers.iter().any(hears)
+            let can_serve = |server: &usize| self.has_kept(*server, clear.at_us) && is_reachable(*server);
+            is_before && clear.at_us < stale_us && clear.holders.iter().any(can_serve)
         };
         if let Some(clear) = self.cleared.iter().find(is_old) {
             let what = format!(
@@ -256,30 +296,26 @@ impl Oracle {
             );
             return self.fail("F2", now_us, what);
         }
+
         let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
-        let stays = |known: &&Acknowledged| known.written_ms > last_clear_ms;
-        let newer = self
-            .acknowledged
-            .get(key)
-            .into_iter()
-            .flatten()
-            .filter(stays)
-            .find(|known| {
-                let hears =
-                    |server: &usize| owners.contains(server) && self.has_kept(*server, known.at_us) && is_calm(*server);
-                let is_put_later = ended_us.is_none_or(|ended_us| ended_us > known.at_us);
-                known.version > version
-                    && known.at_us < stale_us
-                    && known.takers.iter().any(hears)
-                    && !(is_put_later && self.is_crowded_out(known))
-            });
-        if let Some(newer) = newer.filter(|newer| self.changed_us < newer.at_us.min(stale_us)) {
+        let is_after_clear = |write: &&AcknowledgedWrite| write.written_ms > last_clear_ms;
+        let newer = self.writes_of(key).filter(is_after_clear).find(|write| {
+            let can_serve = |server: &usize| {
+                owners.contains(server) && self.has_kept(*server, write.at_us) && is_reachable(*server)
+            };
+            let is_put_later = ended_us.is_none_or(|ended_us| ended_us > write.at_us);
+            write.version > version
+                && write.at_us < stale_us
+                && write.holders.iter().any(can_serve)
+                && !(is_put_later && self.counts_as_evicted(write))
+        });
+        if let Some(newer) = newer.filter(|newer| self.membership_changed_us < newer.at_us.min(stale_us)) {
             let what = format!(
                 "client {client} reads {} as {version:?}, and {:?} was acknowledged at {} by {:?}",
                 name(key),
                 newer.version,
                 newer.at_us,
-                newer.takers
+                newer.holders
             );
             self.fail("F2", now_us, what);
         }
@@ -290,9 +326,9 @@ impl Oracle {
         let mut newest: BTreeMap<Vec<u8>, Version> = BTreeMap::new();
         for &server in members {
             for key in network.nodes.all[server].keys() {
-                if let Some(held) = held(network, server, key) {
-                    let known = newest.entry(key.clone()).or_insert(held.header.version);
-                    *known = held.header.version.max(*known);
+                if let Some(record) = record(network, server, key) {
+                    let known = newest.entry(key.clone()).or_insert(record.header.version);
+                    *known = record.header.version.max(*known);
                 }
             }
         }
@@ -300,104 +336,101 @@ impl Oracle {
     }
 
     /// Checks a key after the final repair. `newest` is the newest version that any server held before it.
-    pub(super) fn end(&mut self, network: &Network, key: &[u8], owners: &[usize], newest: Option<Version>) {
+    pub(super) fn check_final_state(
+        &mut self,
+        network: &Network,
+        key: &[u8],
+        owners: &[usize],
+        newest: Option<Version>,
+    ) {
         let now_us = network.clock_us();
         let at_us = network.events.now_us();
-        let held = |server: &usize| held(network, *server, key).map(|held| held.header.version);
-        let newest_held = owners.iter().map(held).max().flatten();
+        let record = |server: &usize| record(network, *server, key).map(|record| record.header.version);
+        let newest_held = owners.iter().map(record).max().flatten();
+
         // An expired value counts as absent, and servers may delete it at different times.
-        let latest_us = network
-            .nodes
-            .all
+        let clocks_us = network.nodes.all.iter().map(|server| server.clock_us(now_us));
+        let latest_us = clocks_us.max().unwrap_or(now_us);
+        let is_unexpired = |version: &Version| !version.lifetime.is_expired(latest_us / 1000);
+        let versions: Vec<_> = owners
             .iter()
-            .map(|server| server.clock_us(now_us))
-            .max()
-            .unwrap_or(now_us);
-        let has_not_ended = |version: &Version| !version.lifetime.is_expired(latest_us / 1000);
-        let all: Vec<_> = owners.iter().map(|server| held(server).filter(has_not_ended)).collect();
-        if all.iter().any(|one| *one != all[0]) {
-            self.fail("F3", at_us, format!("owners {owners:?} of {} have {all:?}", name(key)));
-        }
-        let is_forgotten = forgotten(network, key) > newest_held;
-        if newest_held < newest.filter(has_not_ended) && !is_forgotten {
+            .map(|server| record(server).filter(is_unexpired))
+            .collect();
+        if versions.iter().any(|version| *version != versions[0]) {
             self.fail(
-                "F4",
+                "F3",
                 at_us,
-                format!("owners of {} have {all:?}, and a server had {newest:?}", name(key)),
+                format!("owners {owners:?} of {} have {versions:?}", name(key)),
             );
         }
+
+        let is_evicted = evicted(network, key) > newest_held;
+        if newest_held < newest.filter(is_unexpired) && !is_evicted {
+            let what = format!("owners of {} have {versions:?}, and a server had {newest:?}", name(key));
+            self.fail("F4", at_us, what);
+        }
+
         // A write older than a lost one need not survive: it would be a stale result.
         let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
-        let stays = |known: &&Acknowledged| known.written_ms > last_clear_ms;
+        let is_after_clear = |write: &&AcknowledgedWrite| write.written_ms > last_clear_ms;
         let last = self
-            .acknowledged
-            .get(key)
-            .into_iter()
-            .flatten()
-            .filter(stays)
-            .max_by_key(|known| known.version);
-        let survives = |known: &&Acknowledged| {
-            known
-                .takers
+            .writes_of(key)
+            .filter(is_after_clear)
+            .max_by_key(|write| write.version);
+        let survives = |write: &&AcknowledgedWrite| {
+            write
+                .holders
                 .iter()
-                .any(|&taker| owners.contains(&taker) && self.has_kept(taker, known.at_us))
+                .any(|&holder| owners.contains(&holder) && self.has_kept(holder, write.at_us))
         };
+
         // A client that did not know of the clear may have overwritten it with a write that then counts as cleared.
-        let is_there = |last: &&Acknowledged| {
-            let all = self.acknowledged.get(key).into_iter().flatten();
-            !all.filter(|known| !stays(known))
-                .any(|known| known.version > last.version && known.at_us > last.at_us)
+        let is_not_overwritten = |last: &&AcknowledgedWrite| {
+            let mut cleared = self.writes_of(key).filter(|write| !is_after_clear(write));
+            !cleared.any(|write| write.version > last.version && write.at_us > last.at_us)
         };
         let acknowledged = last
             .filter(survives)
-            .filter(is_there)
-            .map(|known| known.version)
-            .filter(has_not_ended);
+            .filter(is_not_overwritten)
+            .map(|write| write.version)
+            .filter(is_unexpired);
+
         // An owner that evicts may have lost a tombstone, so a value that only a server out of sync holds is dropped.
-        let may_be_dropped = last.is_some_and(|last| self.is_crowded_out(last));
+        let may_be_dropped = last.is_some_and(|last| self.counts_as_evicted(last));
         let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged);
-        if newest_held < acknowledged && !is_forgotten && !may_be_dropped && !is_invalidated {
-            self.fail(
-                "F5",
-                at_us,
-                format!("{} was acknowledged as {acknowledged:?}, and is {all:?}", name(key)),
+        if newest_held < acknowledged && !is_evicted && !may_be_dropped && !is_invalidated {
+            let what = format!(
+                "{} was acknowledged as {acknowledged:?}, and is {versions:?}",
+                name(key)
             );
+            self.fail("F5", at_us, what);
         }
     }
 
     /// All keys that were ever put.
     pub(super) fn keys(&self) -> BTreeSet<Vec<u8>> {
-        self.put.values().flatten().cloned().collect()
+        self.keys_by_value.values().flatten().cloned().collect()
     }
 }
 
 /// The last clear that any server ever received.
 fn last_clear(network: &Network) -> Option<Header> {
-    network
-        .nodes
-        .all
-        .iter()
-        .filter_map(|server| server.cleared)
-        .max_by_key(|clear| clear.written_ms)
+    let clears = network.nodes.all.iter().filter_map(|server| server.cleared);
+    clears.max_by_key(|clear| clear.written_ms)
 }
 
 /// A server's record for a key, unless it is a placeholder or was cleared.
-fn held<'n>(network: &'n Network, server: usize, key: &[u8]) -> Option<&'n Record<'static>> {
-    let held = network.nodes.all[server].held(key, network.clock_us());
-    held.filter(|held| {
-        !held.header.is_placeholder() && !last_clear(network).is_some_and(|clear| clear.clears(&held.header))
+fn record<'n>(network: &'n Network, server: usize, key: &[u8]) -> Option<&'n Record<'static>> {
+    let record = network.nodes.all[server].held(key, network.clock_us());
+    record.filter(|record| {
+        !record.header.is_placeholder() && !last_clear(network).is_some_and(|clear| clear.clears(&record.header))
     })
 }
 
 /// The newest version of a key that any server evicted or expired.
-fn forgotten(network: &Network, key: &[u8]) -> Option<Version> {
-    network
-        .nodes
-        .all
-        .iter()
-        .filter_map(|server| server.forgotten.get(key))
-        .max()
-        .copied()
+fn evicted(network: &Network, key: &[u8]) -> Option<Version> {
+    let servers = network.nodes.all.iter();
+    servers.filter_map(|server| server.evicted.get(key)).max().copied()
 }
 
 fn name(key: &[u8]) -> String {

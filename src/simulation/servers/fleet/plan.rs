@@ -4,162 +4,240 @@
 //!   seed  ->  the number of servers and clients, the keys and timestamps, the kinds of faults and their times
 //! ```
 
-use super::fault::{Comeback, Fault};
+use super::fault::{Fault, RestartData};
 use super::scenario::Scenario;
 use crate::servers::call::{Call, Workload};
 use crate::{Counts, Violation};
 use dcc_embedded::runtime::simulated::Chance;
 
 /// The number of fault kinds. A seed enables some of them, one bit each.
-const KINDS: u64 = 12;
+const FAULT_KINDS: u64 = 12;
 
 /// Runs one seed.
 ///
 /// # Errors
 /// The first violated invariant.
 pub fn run(seed: u64, workload: Workload) -> Result<Counts, Violation> {
-    Violation::or_panic(|| live(&mut begin(seed, workload)?)).and_then(|result| result)
+    Violation::or_panic(|| Plan::new(seed, workload)?.run())?
 }
 
 /// Like [`run`], and also returns the event log.
 pub fn run_with_log(seed: u64, workload: Workload) -> (Result<Counts, Violation>, Vec<String>) {
-    match begin(seed, workload) {
-        Ok(mut world) => {
-            let network = std::rc::Rc::clone(&world.0.0.network);
-            network.borrow_mut().log = Some(Vec::new());
-            (live(&mut world), network.borrow_mut().log.take().unwrap_or_default())
-        }
-        Err(violation) => (Err(violation), Vec::new()),
-    }
+    let mut plan = match Plan::new(seed, workload) {
+        Ok(plan) => plan,
+        Err(violation) => return (Err(violation), Vec::new()),
+    };
+
+    plan.scenario.0.network.borrow_mut().log = Some(Vec::new());
+    let result = plan.run();
+    let log = plan.scenario.0.network.borrow_mut().log.take();
+    (result, log.unwrap_or_default())
 }
 
-fn live((world, ends_us): &mut (Scenario, u64)) -> Result<Counts, Violation> {
-    world.run_until(*ends_us);
-    world.settle()
+/// A seed's scenario, and the sizes that its events are drawn from.
+struct Plan {
+    scenario: Scenario,
+    servers: usize,
+    clients: usize,
+    keys: u64,
+    /// When calls and faults end.
+    ends_us: u64,
 }
 
-/// The seed's world with all its events planned, and the time at which its faults end.
-fn begin(seed: u64, workload: Workload) -> Result<(Scenario, u64), Violation> {
-    let mut chance = Chance::new(seed ^ 0xF1EE7);
-    let servers = 2 + chance.below(4) as usize;
-    let copies = 1 + chance.below(3) as u8;
-    let clients = 2 + chance.below(3) as usize;
-    let kinds = if chance.permille(100) {
-        0
-    } else {
-        chance.bits() & chance.bits()
-    };
-    let has = |kind: u64| kinds >> (kind % KINDS) & 1 == 1;
-    let skews: Vec<i64> = (0..clients)
-        .map(|_| if has(8) { skew(&mut chance) } else { 0 })
-        .collect();
-    let hints_max = 1 + chance.below(12);
-    let made = Scenario::new(seed, servers, copies, &skews, hints_max);
-    let world = made.map_err(|error| Violation {
-        invariant: "F0",
-        at_us: 0,
-        what: error.to_string(),
-    })?;
+impl Plan {
+    /// Draws the sizes and all events.
+    fn new(seed: u64, workload: Workload) -> Result<Self, Violation> {
+        let mut rng = Chance::new(seed ^ 0xF1EE7);
+        let servers = 2 + rng.below(4) as usize;
+        let replicas = 1 + rng.below(3) as u8;
+        let clients = 2 + rng.below(3) as usize;
+        let kinds = if rng.permille(100) { 0 } else { rng.bits() & rng.bits() };
+        let is_enabled = |kind: u64| kinds >> (kind % FAULT_KINDS) & 1 == 1;
 
-    let lost_permille = if chance.permille(100) { 1 + chance.below(30) } else { 0 };
-    world.lose_messages(lost_permille, chance.below(3) * 300);
-    let ends_us = 5_000_000 + chance.below(20_000_000);
-    // With many, rarely written keys, the next write does not hide a missed one.
-    let (keys, quiet) = if chance.permille(400) {
-        (20 + chance.below(40), 5)
-    } else {
-        (1 + chance.below(12), 1)
-    };
-    let by_clock = chance.below(3) * 500;
-    let ends = chance.permille(300);
-    let pause_us = (5_000 + chance.below(100_000)) * quiet;
-    let mut at_us = 100_000;
-    while at_us < ends_us {
-        at_us += 1 + chance.below(pause_us);
-        let client = chance.below(clients as u64) as usize;
-        let key = key_of(chance.below(keys));
-        let timestamp = (!chance.permille(by_clock)).then(|| {
-            1 + if chance.permille(300) {
-                chance.below(50)
-            } else {
-                at_us / 1000
-            }
-        });
-        let ttl_ms = (ends && chance.permille(500)).then(|| 1 + chance.below(8_000));
-        let call = match chance.below(20) {
-            0..8 => Call::Get {
-                keys: (0..1 + chance.below(4)).map(|_| key_of(chance.below(keys))).collect(),
-            },
-            8..16 => Call::Put {
-                key,
-                value: None,
-                timestamp,
-                ttl_ms,
-                if_absent: chance.permille(100),
-            },
-            16 => Call::Touch { key, ttl_ms },
-            _ => Call::Remove { key, timestamp },
+        let skews: Vec<i64> = (0..clients)
+            .map(|_| if is_enabled(8) { draw_skew_us(&mut rng) } else { 0 })
+            .collect();
+        let hints_max = 1 + rng.below(12);
+        let scenario = Scenario::new(seed, servers, replicas, &skews, hints_max);
+        let scenario = scenario.map_err(|error| Violation {
+            invariant: "F0",
+            at_us: 0,
+            what: error.to_string(),
+        })?;
+
+        let lost_permille = if rng.permille(100) { 1 + rng.below(30) } else { 0 };
+        scenario.lose_messages(lost_permille, rng.below(3) * 300);
+        let ends_us = 5_000_000 + rng.below(20_000_000);
+        // With many, rarely written keys, the next write does not hide a missed one.
+        let (keys, slowdown) = if rng.permille(400) {
+            (20 + rng.below(40), 5)
+        } else {
+            (1 + rng.below(12), 1)
         };
-        world.call(at_us, client, call);
+
+        let plan = Self {
+            scenario,
+            servers,
+            clients,
+            keys,
+            ends_us,
+        };
+        plan.add_calls(&mut rng, slowdown);
+        // These have their own random streams, so that they do not change the rest of a seed's run.
+        plan.add_clears(&mut Chance::new(seed ^ 0xC1EA5));
+        plan.add_fills(&mut Chance::new(seed ^ 0xF111));
+        plan.set_clocks(&mut Chance::new(seed ^ 0xC10C));
+
+        for kind in (0..FAULT_KINDS).filter(|&kind| is_enabled(kind)) {
+            for _ in 0..1 + rng.below(4) {
+                plan.add_fault(&mut rng, kind);
+            }
+        }
+
+        let names: Vec<_> = (0..keys).map(key_of).collect();
+        for (at_us, client, call) in workload.calls(seed, clients, &names, 100_000..ends_us) {
+            plan.scenario.call(at_us, client, call);
+        }
+        Ok(plan)
     }
-    // Clears have their own random stream, so that they do not change the rest of a seed's run.
-    let mut clears = Chance::new(seed ^ 0xC1EA5);
-    for _ in 0..if clears.permille(200) { 1 + clears.below(4) } else { 0 } {
-        let client = clears.below(clients as u64) as usize;
-        world.call(clears.below(ends_us), client, Call::Clear);
+
+    fn run(&mut self) -> Result<Counts, Violation> {
+        self.scenario.run_until(self.ends_us);
+        self.scenario.settle()
     }
-    plan_fills(&world, &mut Chance::new(seed ^ 0xF111), (clients, keys), ends_us);
-    set_clocks(&world, &mut Chance::new(seed ^ 0xC10C));
-    for kind in (0..KINDS).filter(|&kind| has(kind)) {
-        for _ in 0..1 + chance.below(4) {
-            let from_us = chance.below(ends_us);
-            plan(&world, &mut chance, kind, (from_us, ends_us), (servers, clients));
+
+    /// Gets, puts, touches and removes. `slowdown` multiplies the pauses between them.
+    fn add_calls(&self, rng: &mut Chance, slowdown: u64) {
+        let by_clock_permille = rng.below(3) * 500;
+        let has_ttls = rng.permille(300);
+        let pause_us = (5_000 + rng.below(100_000)) * slowdown;
+
+        let mut at_us = 100_000;
+        while at_us < self.ends_us {
+            at_us += 1 + rng.below(pause_us);
+            let client = rng.below(self.clients as u64) as usize;
+            let key = key_of(rng.below(self.keys));
+            let timestamp = (!rng.permille(by_clock_permille))
+                .then(|| 1 + if rng.permille(300) { rng.below(50) } else { at_us / 1000 });
+            let ttl_ms = (has_ttls && rng.permille(500)).then(|| 1 + rng.below(8_000));
+
+            let call = match rng.below(20) {
+                0..8 => Call::Get {
+                    keys: (0..1 + rng.below(4)).map(|_| key_of(rng.below(self.keys))).collect(),
+                },
+                8..16 => Call::Put {
+                    key,
+                    value: None,
+                    timestamp,
+                    ttl_ms,
+                    if_absent: rng.permille(100),
+                },
+                16 => Call::Touch { key, ttl_ms },
+                _ => Call::Remove { key, timestamp },
+            };
+            self.scenario.call(at_us, client, call);
         }
     }
-    let names: Vec<_> = (0..keys).map(key_of).collect();
-    for (at_us, client, call) in workload.calls(seed, clients, &names, 100_000..ends_us) {
-        world.call(at_us, client, call);
-    }
-    Ok((world, ends_us))
-}
 
-/// Guarded fills. Many race with a remove, and some with the eviction of its tombstone too.
-fn plan_fills(world: &Scenario, chance: &mut Chance, (clients, keys): (usize, u64), ends_us: u64) {
-    let evicting = if chance.permille(500) {
-        world.0.network.borrow().nodes.all.len()
-    } else {
-        0
-    };
-    for _ in 0..chance.below(2) * chance.below(16) {
-        let key = key_of(chance.below(keys));
-        let at_us = chance.below(ends_us);
-        let longest_ms = [10, 600, 3_000][chance.below(3) as usize];
-        let compute_ms = 1 + chance.below(longest_ms);
-        let [filler, remover] = [(); 2].map(|()| chance.below(clients as u64) as usize);
-        world.call(
-            at_us,
-            filler,
-            Call::Fill {
+    fn add_clears(&self, rng: &mut Chance) {
+        let count = if rng.permille(200) { 1 + rng.below(4) } else { 0 };
+        for _ in 0..count {
+            let client = rng.below(self.clients as u64) as usize;
+            self.scenario.call(rng.below(self.ends_us), client, Call::Clear);
+        }
+    }
+
+    /// Guarded fills. Many race with a remove, and some with the eviction of its tombstone too.
+    fn add_fills(&self, rng: &mut Chance) {
+        let evicting = if rng.permille(500) {
+            self.scenario.0.network.borrow().nodes.all.len()
+        } else {
+            0
+        };
+
+        for _ in 0..rng.below(2) * rng.below(16) {
+            let key = key_of(rng.below(self.keys));
+            let at_us = rng.below(self.ends_us);
+            let longest_ms = [10, 600, 3_000][rng.below(3) as usize];
+            let compute_ms = 1 + rng.below(longest_ms);
+            let [filler, remover] = [(); 2].map(|()| rng.below(self.clients as u64) as usize);
+            let fill = Call::Fill {
                 key: key.clone(),
                 compute_us: compute_ms * 1000,
-            },
-        );
-        let removed_us = at_us + chance.below(2 * compute_ms * 1000);
-        if removed_us < (at_us + compute_ms * 1000).min(ends_us) {
-            world.call(removed_us, remover, Call::Remove { key, timestamp: None });
-            for server in 0..evicting {
-                world.fault(removed_us + 10_000, Fault::Evict(server, 3));
+            };
+            self.scenario.call(at_us, filler, fill);
+
+            let removed_us = at_us + rng.below(2 * compute_ms * 1000);
+            if removed_us < (at_us + compute_ms * 1000).min(self.ends_us) {
+                self.scenario
+                    .call(removed_us, remover, Call::Remove { key, timestamp: None });
+                for server in 0..evicting {
+                    self.scenario.fault(removed_us + 10_000, Fault::Evict(server, 3));
+                }
             }
         }
     }
-}
 
-/// All servers may be wrong by an hour, and differ from each other by less than the 5 seconds that clients tolerate.
-fn set_clocks(world: &Scenario, chance: &mut Chance) {
-    let common_us = [0, 0, 3_600_000_000, -3_600_000_000][chance.below(4) as usize];
-    let spread_us = [1, 1, 100_000, 4_000_000][chance.below(4) as usize];
-    for server in &mut world.0.network.borrow_mut().nodes.all {
-        server.ahead_us = common_us + chance.below(spread_us).cast_signed();
+    /// All servers may be wrong by an hour, and differ from each other by less than the 5 seconds that clients tolerate.
+    fn set_clocks(&self, rng: &mut Chance) {
+        let common_us = [0, 0, 3_600_000_000, -3_600_000_000][rng.below(4) as usize];
+        let spread_us = [1, 1, 100_000, 4_000_000][rng.below(4) as usize];
+        for server in &mut self.scenario.0.network.borrow_mut().nodes.all {
+            server.ahead_us = common_us + rng.below(spread_us).cast_signed();
+        }
+    }
+
+    /// Plans a fault of this kind, and its end.
+    fn add_fault(&self, rng: &mut Chance, kind: u64) {
+        let from_us = rng.below(self.ends_us);
+        let server = rng.below(self.servers as u64) as usize;
+        let client = rng.below(self.clients as u64) as usize;
+        // Some faults end before any client's next heartbeat.
+        let longest_us = if rng.permille(300) { 300_000 } else { 5_000_000 };
+        let until_us = from_us + rng.below(longest_us);
+        let restart_data = [RestartData::Whole, RestartData::Old, RestartData::Empty][rng.below(3) as usize];
+
+        let fault = |at_us: u64, fault| self.scenario.fault(at_us.min(self.ends_us), fault);
+        match kind {
+            0 | 1 => {
+                fault(from_us.saturating_sub(rng.below(3_000_000)), Fault::Save(server));
+                fault(from_us, Fault::Stop(server));
+                fault(until_us, Fault::Start(server, restart_data));
+            }
+            2 => fault(from_us, Fault::Evict(server, 1 + rng.below(4) as u8)),
+            3 => fault(from_us, Fault::Flush(server)),
+            4 if from_us.is_multiple_of(3) => {
+                fault(from_us, Fault::Evicting(server, true));
+                fault(until_us, Fault::Evicting(server, false));
+            }
+            4 => {
+                fault(from_us, Fault::Full(server, true));
+                fault(until_us, Fault::Full(server, false));
+            }
+            5 => {
+                fault(from_us, Fault::Slow(server, rng.below(600_000)));
+                fault(until_us, Fault::Slow(server, 0));
+            }
+            6 | 7 => {
+                fault(from_us, Fault::Partition(client, server, true));
+                fault(until_us, Fault::Partition(client, server, false));
+            }
+            // Clock skew is set at the start.
+            8 => {}
+            9 => {
+                let choices = [Fault::Die(client), Fault::Exit(client), Fault::Age(client)];
+                fault(from_us, choices[(from_us % 3) as usize]);
+            }
+            10 => fault(from_us, Fault::Freeze(client, until_us.min(self.ends_us) - from_us)),
+            _ => {
+                let change = if rng.permille(500) {
+                    Fault::Join(client)
+                } else {
+                    Fault::Leave(client, server)
+                };
+                fault(from_us, change);
+            }
+        }
     }
 }
 
@@ -168,65 +246,8 @@ fn key_of(number: u64) -> Vec<u8> {
     format!("key {number}").into_bytes()
 }
 
-fn skew(chance: &mut Chance) -> i64 {
+fn draw_skew_us(rng: &mut Chance) -> i64 {
     let second = 1_000_000;
-    let most = [second / 10, 3 * second, 3_600 * second][chance.below(3) as usize];
-    chance.below(2 * most as u64).cast_signed() - most
-}
-
-/// Plans a fault of this kind, and its end.
-fn plan(
-    world: &Scenario,
-    chance: &mut Chance,
-    kind: u64,
-    (from_us, ends_us): (u64, u64),
-    (servers, clients): (usize, usize),
-) {
-    let server = chance.below(servers as u64) as usize;
-    let client = chance.below(clients as u64) as usize;
-    // Some faults end before any client's next heartbeat.
-    let longest_us = if chance.permille(300) { 300_000 } else { 5_000_000 };
-    let until_us = from_us + chance.below(longest_us);
-    let comeback = [Comeback::Whole, Comeback::Old, Comeback::Empty][chance.below(3) as usize];
-    let fault = |at_us: u64, fault| world.fault(at_us.min(ends_us), fault);
-    match kind {
-        0 | 1 => {
-            fault(from_us.saturating_sub(chance.below(3_000_000)), Fault::Save(server));
-            fault(from_us, Fault::Stop(server));
-            fault(until_us, Fault::Start(server, comeback));
-        }
-        2 => fault(from_us, Fault::Evict(server, 1 + chance.below(4) as u8)),
-        3 => fault(from_us, Fault::Flush(server)),
-        4 if from_us.is_multiple_of(3) => {
-            fault(from_us, Fault::Evicting(server, true));
-            fault(until_us, Fault::Evicting(server, false));
-        }
-        4 => {
-            fault(from_us, Fault::Full(server, true));
-            fault(until_us, Fault::Full(server, false));
-        }
-        5 => {
-            fault(from_us, Fault::Slow(server, chance.below(600_000)));
-            fault(until_us, Fault::Slow(server, 0));
-        }
-        6 | 7 => {
-            fault(from_us, Fault::Partition(client, server, true));
-            fault(until_us, Fault::Partition(client, server, false));
-        }
-        // Clock skew is set at the start.
-        8 => {}
-        9 => fault(
-            from_us,
-            [Fault::Die, Fault::Exit, Fault::Age][(from_us % 3) as usize](client),
-        ),
-        10 => fault(from_us, Fault::Freeze(client, until_us.min(ends_us) - from_us)),
-        _ => {
-            let change = if chance.permille(500) {
-                Fault::Join(client)
-            } else {
-                Fault::Leave(client, server)
-            };
-            fault(from_us, change);
-        }
-    }
+    let skew_max = [second / 10, 3 * second, 3_600 * second][rng.below(3) as usize];
+    rng.below(2 * skew_max as u64).cast_signed() - skew_max
 }

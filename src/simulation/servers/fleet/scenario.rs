@@ -26,26 +26,33 @@ impl Scenario {
     pub fn new(
         seed: u64,
         servers: usize,
-        copies: u8,
+        replicas: u8,
         clients: &[i64],
         hints_max: u64,
     ) -> Result<Self, dcc_core::model::error::Error> {
         let addresses: Vec<String> = (0..servers).map(address).collect();
         // Few partitions, so that rings are quick to build.
-        let list = Topology {
+        let seed_list = Topology {
             partitions: 8,
-            ..Topology::first(&addresses, copies, 3_600_000)?
+            ..Topology::first(&addresses, replicas, 3_600_000)?
         };
-        let mut network = Network::new(seed, Nodes { all: Vec::new(), list }, RefCell::default());
+
+        let mut network = Network::new(
+            seed,
+            Nodes {
+                all: Vec::new(),
+                seed_list,
+            },
+            RefCell::default(),
+        );
         for _ in 0..servers {
-            network.nodes.start(
-                Server {
-                    hints_max,
-                    ..Server::default()
-                },
-                &mut network.events.chance,
-            );
+            let server = Server {
+                hints_max,
+                ..Server::default()
+            };
+            network.nodes.start(server, &mut network.events.chance);
         }
+
         // Every second client has a near cache.
         let near = near::Settings {
             bytes: 64 << 10,
@@ -57,10 +64,8 @@ impl Scenario {
             ahead_us,
             has_seed_list: true,
         };
-        Ok(Self(World::new(
-            network,
-            clients.iter().enumerate().map(plan).collect(),
-        )))
+        let plans = clients.iter().enumerate().map(plan).collect();
+        Ok(Self(World::new(network, plans)))
     }
 
     /// Loses `permille` of the messages. Of those, `late_permille` arrive after all, mostly after their timeout.
@@ -108,9 +113,10 @@ impl Scenario {
     pub fn values(&mut self, keys: &BTreeSet<String>) -> BTreeMap<String, (Vec<u8>, u64)> {
         let found = Rc::new(RefCell::new(BTreeMap::new()));
         for name in keys.clone() {
-            let (Some(process), found) = (self.0.first_process(), Rc::clone(&found)) else {
+            let Some(process) = self.0.first_process() else {
                 continue;
             };
+            let found = Rc::clone(&found);
             self.0.spawn(usize::MAX, async move {
                 let Ok(key) = Key::new(name.as_bytes()) else { return };
                 if let Some((version, value)) = process.get(key).await {
@@ -120,6 +126,7 @@ impl Scenario {
                 }
             });
         }
+
         self.run_until(self.now_us() + 2_000_000);
         found.take()
     }

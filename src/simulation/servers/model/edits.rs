@@ -21,6 +21,7 @@ impl Server {
         let held = self.held(key, now_us).filter(|record| !is_cleared(record)).cloned();
         let header = held.as_ref().map(|held| held.header);
         let live = header.filter(|header| !header.is_over(edit.now_ms));
+
         let (is_done, record) = match edit.change {
             Change::Claim(claim) if claim.is_only_for_miss && live.is_some() => {
                 (false, live.map(Record::without_value))
@@ -50,7 +51,7 @@ impl Server {
                 ref counter,
                 creates,
                 verified,
-            } => match sum(held, counter, verified, edit.now_ms) {
+            } => match incremented(held, counter, verified, edit.now_ms) {
                 Ok(_) if self.is_full => return Response::Failed(ServerError::of(b"OOM command not allowed").into()),
                 Ok(sum) => {
                     let created_until_us = creates.flatten().map(|ms| now_us + ms.clamp(1, 1 << 40) * 1000);
@@ -62,39 +63,36 @@ impl Server {
                     self.store(key, sum.clone(), until_us);
                     (true, Some(sum))
                 }
-                Err(in_the_way) => (false, Some(in_the_way)),
+                Err(conflict) => (false, Some(conflict)),
             },
         };
+
         Response::Edited(Box::new(Edited { is_done, record }))
     }
 
     fn store(&mut self, key: &[u8], record: Record<'static>, until_us: Option<u64>) {
         self.memory.records.insert(key.to_vec(), (record, until_us));
-        self.changed.1.push(key.to_vec());
+        self.changed.keys.push(key.to_vec());
     }
 
     fn claim(&mut self, key: &[u8], mut held: Option<Header>, claim: Claim, now_us: u64) -> (bool, Option<Header>) {
         let ticket = claim.holder.to_string().into_bytes();
         if held.is_none_or(|held| held.is_placeholder()) {
             let stored = self.memory.records.get(key).filter(|_| held.is_some());
-            let (other, until_us) = stored.map_or((&[][..], None), |(record, until_us)| (&record.value, *until_us));
+            let (holder, until_us) = stored.map_or((&[][..], None), |(record, until_us)| (&record.value, *until_us));
             let is_renewed = until_us > Some(now_us + (PLACEHOLDER_MS - FILL_LEASE_MS) * 1000);
-            if !other.is_empty() && other != ticket && is_renewed {
+            if !holder.is_empty() && holder != ticket && is_renewed {
                 return (false, held);
             }
-            if let Some(header) = held
-                .or(claim.placeholder)
-                .filter(|_| claim.placeholder.is_some() || other == ticket)
-            {
+
+            let may_store = claim.placeholder.is_some() || holder == ticket;
+            if may_store && let Some(header) = held.or(claim.placeholder) {
                 let value = if claim.ms == 0 { Vec::new() } else { ticket };
-                self.store(
-                    key,
-                    Record {
-                        header,
-                        value: value.into(),
-                    },
-                    Some(now_us + PLACEHOLDER_MS * 1000),
-                );
+                let record = Record {
+                    header,
+                    value: value.into(),
+                };
+                self.store(key, record, Some(now_us + PLACEHOLDER_MS * 1000));
                 held = Some(header);
                 if claim.ms > 0 {
                     return (true, held);
@@ -103,6 +101,7 @@ impl Server {
         } else if let Some(placeholder) = claim.placeholder {
             self.guard(key, placeholder, None, now_us);
         }
+
         let Some(slot) = claim.slot else { return (true, held) };
         let lease = Request::Lease {
             kind: LeaseKind::FillInSlot(claim.print, slot),
@@ -124,7 +123,7 @@ fn touched(held: Header, lifetime: Lifetime, before_ms: u64) -> Option<Header> {
 }
 
 /// The record that an increment stores, or else the one that is in its way.
-fn sum(
+fn incremented(
     held: Option<Record<'static>>,
     counter: &Record<'static>,
     verified: Option<(Header, i64)>,
@@ -134,38 +133,40 @@ fn sum(
     let mut number = number_of(&counter.value).unwrap_or(0);
     let prefix = &counter.value[..counter.value.len() - COUNTER_TAIL_BYTES];
     let mut timestamp = header.version.timestamp;
+
     if let Some(held) = held {
         let old = held.header;
         let has_value = !held.header.is_over(now_ms);
         let old_us = old.version.timestamp.get();
-        let in_the_way = || Record::without_value(old);
+        let conflict = || Record::without_value(old);
+
         // Stamps count halves of a microsecond, and a tombstone's is odd.
         let is_far_ahead = !has_value && old_us + u64::from(old.is_remove()) > timestamp.get() + AHEAD_MAX_MS * 1000;
         let is_later = old.version.timestamp >= timestamp;
         if is_later && (is_far_ahead || old_us >> 31 == u64::from(u32::MAX)) {
-            return Err(in_the_way());
+            return Err(conflict());
         }
         if is_later || has_value && old.has_version_number() {
-            timestamp = Timestamp::new(old_us + 1).ok_or_else(in_the_way)?;
+            timestamp = Timestamp::new(old_us + 1).ok_or_else(conflict)?;
         }
+
         if has_value {
             let is_counter = (old.form, old.has_tags, held.value.len()) == (header.form, false, counter.value.len())
                 && held.value.starts_with(prefix);
-            let verified = verified.filter(|(of, _)| *of == old).map(|(_, number)| number);
+            let verified = verified
+                .filter(|(verified_header, _)| *verified_header == old)
+                .map(|(_, number)| number);
             let Some(base) = number_of(&held.value).filter(|_| is_counter).or(verified) else {
-                return Err(if HEADER_BYTES + held.value.len() < COUNTER_READ_BYTES {
-                    held
-                } else {
-                    in_the_way()
-                });
+                let is_short = HEADER_BYTES + held.value.len() < COUNTER_READ_BYTES;
+                return Err(if is_short { held } else { conflict() });
             };
-            number = number.checked_add(base).ok_or_else(in_the_way)?;
-            (header.version.lifetime, header.written_ms) = (
-                old.version.lifetime.of_stored_value(),
-                old.written_ms.max(header.written_ms),
-            );
+
+            number = number.checked_add(base).ok_or_else(conflict)?;
+            header.version.lifetime = old.version.lifetime.of_stored_value();
+            header.written_ms = old.written_ms.max(header.written_ms);
         }
     }
+
     // The digest is the five lowest bytes of the number.
     let digest = number.cast_unsigned().swap_bytes() >> 24;
     header.version = Version {

@@ -7,7 +7,7 @@ use dcc_remote::protocol::slot::{Slot, slot_of};
 
 impl Server {
     /// Whether the key that a deployment's request names exists here.
-    pub fn has_key_of(&self, request: &Request<'_>) -> bool {
+    pub(crate) fn has_key_of(&self, request: &Request<'_>) -> bool {
         let memory = &self.memory;
         match request {
             Request::Read(key) | Request::Head(key) | Request::Renew { key, .. } | Request::Purge(key, _) => {
@@ -33,10 +33,16 @@ impl Server {
     }
 
     /// Moves one key of the migrating slots to `target`. Both servers invalidate it. Returns false if none is left.
-    pub fn migrate_key(&mut self, target: &mut Self, keyspace: &Keyspace, is_migrating: impl Fn(Slot) -> bool) -> bool {
+    pub(crate) fn migrate_key(
+        &mut self,
+        target: &mut Self,
+        keyspace: &Keyspace,
+        is_migrating: impl Fn(Slot) -> bool,
+    ) -> bool {
         let from = &mut self.memory;
         let to = &mut target.memory;
         let has_name = |name: Vec<u8>| is_migrating(slot_of(&[&name]));
+
         if from.metadata.is_some() && has_name(keyspace.metadata(0).into()) {
             to.metadata = from.metadata.take();
         } else if let Some(key) = from
@@ -46,8 +52,8 @@ impl Server {
             .cloned()
         {
             to.records.extend(from.records.remove_entry(&key));
-            self.changed.1.push(key.clone());
-            target.changed.1.push(key);
+            self.changed.keys.push(key.clone());
+            target.changed.keys.push(key);
         } else if let Some(&number) = from
             .numbered
             .keys()

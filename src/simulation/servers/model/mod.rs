@@ -6,7 +6,7 @@
 
 mod edits;
 mod migration;
-pub mod recovery;
+pub(super) mod recovery;
 mod usage;
 mod writes;
 
@@ -34,9 +34,9 @@ const LOST: u64 = 0;
 /// A server's sync state, for itself and for other members. It is stored in one key, so it is evicted as a whole.
 #[derive(Clone, Debug, Default)]
 struct Metadata {
-    life: Option<u64>,
+    resync_ticket: Option<u64>,
     filled: Option<(u64, MemberId)>,
-    whole_since_s: u64,
+    in_sync_since_s: u64,
     cleared: Option<Header>,
     sweep: Option<Sweep>,
     history: Option<u64>,
@@ -109,15 +109,23 @@ pub struct Server {
     /// How far its clock is ahead, in microseconds.
     pub ahead_us: i64,
     /// For each key, the newest version that it evicted, expired, or deleted when a write had no room.
-    pub forgotten: BTreeMap<Vec<u8>, Version>,
+    pub evicted: BTreeMap<Vec<u8>, Version>,
     /// For each key, the newest version that it rejected for lack of room, which counts as an eviction.
     pub refused: BTreeMap<Vec<u8>, Version>,
     /// The newest fill of each key that it accepted. If another replica rejects that, it is deleted, which is like an eviction.
     pub filled: BTreeMap<Vec<u8>, Version>,
     /// The last clear that it ever received.
     pub cleared: Option<Header>,
-    /// The pending invalidations: whether all keys changed, and otherwise which.
-    pub changed: (bool, Vec<Vec<u8>>),
+    /// The pending invalidations.
+    pub(super) changed: ChangedKeys,
+}
+
+/// The keys that have changed since a server last sent invalidations.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ChangedKeys {
+    /// All of them, as after a flush.
+    pub(super) all: bool,
+    pub(super) keys: Vec<Vec<u8>>,
 }
 
 impl Server {
@@ -137,37 +145,37 @@ impl Server {
         self.memory.records.keys()
     }
 
-    fn forget(&mut self, key: &[u8]) {
+    fn evict_record(&mut self, key: &[u8]) {
         if let Some((record, _)) = self.memory.records.remove(key) {
-            self.changed.1.push(key.to_vec());
-            remember(&mut self.forgotten, key, record.header.version);
+            self.changed.keys.push(key.to_vec());
+            record_newest(&mut self.evicted, key, record.header.version);
         }
     }
 
     /// Evicts its metadata key and all hints.
-    pub fn forget_others(&mut self) {
+    pub fn evict_metadata_and_hints(&mut self) {
         self.memory.metadata = None;
         self.memory.hints = BTreeMap::new();
     }
 
     /// Evicts its metadata key, but keeps the hints.
-    pub fn lose_count(&mut self) {
+    pub fn evict_metadata(&mut self) {
         self.memory.metadata = None;
     }
 
     /// Evicts a random key: a record, the metadata, hints, the membership record or the leases.
-    pub fn evict(&mut self, chance: &mut Chance) {
+    pub fn evict(&mut self, rng: &mut Chance) {
         self.evictions += 1;
         let memory = &mut self.memory;
-        match chance.below(12) {
+        match rng.below(12) {
             0 => memory.metadata = None,
             1 => drop(memory.hints.pop_first()),
             2 => memory.topology = None,
             3 => memory.leases = BTreeMap::new(),
             _ => {
-                let place = chance.below(memory.records.len() as u64) as usize;
-                if let Some(key) = memory.records.keys().nth(place).cloned() {
-                    self.forget(&key);
+                let index = rng.below(memory.records.len() as u64) as usize;
+                if let Some(key) = memory.records.keys().nth(index).cloned() {
+                    self.evict_record(&key);
                 }
             }
         }
@@ -176,20 +184,18 @@ impl Server {
     /// Deletes the expired records.
     pub fn expire(&mut self, now_us: u64) {
         let is_expired = |(_, (_, until_us)): &(&Vec<u8>, &Entry)| until_us.is_some_and(|until_us| until_us <= now_us);
-        let ended: Vec<Vec<u8>> = self
-            .memory
-            .records
-            .iter()
-            .filter(is_expired)
-            .map(|(key, _)| key.clone())
-            .collect();
-        ended.iter().for_each(|key| self.forget(key));
+        let expired = self.memory.records.iter().filter(is_expired);
+        let expired_keys: Vec<_> = expired.map(|(key, _)| key.clone()).collect();
+        for key in expired_keys {
+            self.evict_record(&key);
+        }
     }
 
     /// Executes a request. `now_us` is the true time.
-    pub fn answer(&mut self, ask: Request<'static>, now_us: u64) -> Response {
+    pub fn answer(&mut self, request: Request<'static>, now_us: u64) -> Response {
         self.expire(now_us);
-        match ask {
+
+        match request {
             Request::Read(key) => Response::Record(self.held(&key, now_us).cloned()),
             Request::Head(key) => Response::Head(self.held(&key, now_us).map(|record| record.header)),
             Request::Put(put) => Response::Put(self.put_and_invalidate(put, now_us)),
@@ -202,33 +208,21 @@ impl Server {
                 header,
                 keep_ms,
             } => {
-                let has_it = self.held(&key, now_us).is_some_and(|record| record.header == held);
-                if let Some(entry) = self.memory.records.get_mut(&*key).filter(|_| has_it) {
-                    self.changed.1.push(key.to_vec());
-                    entry.0.header = header;
-                    entry.1 = keep_ms.map(|ms| now_us + ms.clamp(1, 1 << 40) * 1000);
+                let is_unchanged = self.held(&key, now_us).is_some_and(|record| record.header == held);
+                if is_unchanged && let Some((record, until_us)) = self.memory.records.get_mut(&*key) {
+                    self.changed.keys.push(key.to_vec());
+                    record.header = header;
+                    *until_us = keep_ms.map(|ms| now_us + ms.clamp(1, 1 << 40) * 1000);
                 }
-                Response::Renewed(has_it)
+                Response::Renewed(is_unchanged)
             }
-            Request::Forget(key, upto) => {
-                let is_old = self.cleared_here().is_some_and(|cleared| cleared.clears(&upto));
-                if !is_old
-                    && self
-                        .held(&key, now_us)
-                        .is_none_or(|held| held.header.version <= upto.version)
-                {
-                    if self.filled.get(&*key) == Some(&upto.version) {
-                        self.forget(&key);
-                    }
-                    self.memory.records.remove(&*key);
-                    self.changed.1.push(key.to_vec());
-                }
-                Response::Done
-            }
+            Request::Forget(key, upto) => self.delete_up_to(&key, upto, now_us),
             Request::Clear(number, clear) => Response::Cleared(self.clear(number, clear)),
             Request::Sweep(keys) => {
-                if let Some(cleared) = self.cleared_here() {
-                    keys.iter().for_each(|key| self.purge(key, cleared, now_us));
+                if let Some(cleared) = self.clear_record() {
+                    for key in keys.iter() {
+                        self.purge(key, cleared, now_us);
+                    }
                 }
                 Response::Done
             }
@@ -237,16 +231,14 @@ impl Server {
             Request::Scan(from) => self.scan(from),
             Request::Hints(member_id) => {
                 let hints = self.memory.hints.get(&member_id).into_iter().flatten();
-                Response::Hints(
-                    hints
-                        .take(KEYS_MAX)
-                        .map(|(key, header)| (key.clone(), *header))
-                        .collect(),
-                )
+                let page = hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header));
+                Response::Hints(page.collect())
             }
-            Request::Brought(member_id, hints) => self.brought(member_id, hints, self.clock_us(now_us) / 1000),
-            Request::Begin(subject, ticket) => self.begin(subject, ticket),
-            Request::End(subject, ticket) => self.end(subject, ticket, self.clock_us(now_us) / 1000),
+            Request::Brought(member_id, hints) => {
+                self.remove_delivered_hints(member_id, hints, self.clock_us(now_us) / 1000)
+            }
+            Request::Begin(subject, ticket) => self.begin_resync(subject, ticket),
+            Request::End(subject, ticket) => self.end_resync(subject, ticket, self.clock_us(now_us) / 1000),
             Request::Touch(keys) => self.count_existing(&keys, now_us),
             Request::Usage(_, key) => self.usage(&key, now_us),
             Request::SetUsage(_, usages) => self.set_usage(usages, now_us),
@@ -289,10 +281,15 @@ impl Server {
             Request::Persistence => return Response::Persistence(self.persistence),
             Request::ClientLimit | Request::KeysWithoutTtl => return Response::Number(None),
             Request::ReadHistory(number) => {
-                return Response::History(self.memory.metadata(number).and_then(|of| of.history));
+                return Response::History(self.memory.metadata(number).and_then(|metadata| metadata.history));
             }
             Request::ReadEpoch(number) => {
-                return Response::Epoch(self.memory.metadata(number).map(|of| of.epoch).unwrap_or_default());
+                return Response::Epoch(
+                    self.memory
+                        .metadata(number)
+                        .map(|metadata| metadata.epoch)
+                        .unwrap_or_default(),
+                );
             }
             Request::SetEpoch(number, epoch, quarantined_us) => {
                 let fields = &mut self.memory.metadata_mut(number).epoch;
@@ -314,11 +311,26 @@ impl Server {
         Response::Done
     }
 
+    /// Deletes a record unless it is newer than `upto`, or `upto` is from before a clear.
+    fn delete_up_to(&mut self, key: &[u8], upto: Header, now_us: u64) -> Response {
+        let is_old = self.clear_record().is_some_and(|cleared| cleared.clears(&upto));
+        let is_covered = |held: &Record<'_>| held.header.version <= upto.version;
+
+        if !is_old && self.held(key, now_us).is_none_or(is_covered) {
+            if self.filled.get(key) == Some(&upto.version) {
+                self.evict_record(key);
+            }
+            self.memory.records.remove(key);
+            self.changed.keys.push(key.to_vec());
+        }
+        Response::Done
+    }
+
     /// Deletes a record if this clear applies to it.
     fn purge(&mut self, key: &[u8], cleared: Header, now_us: u64) {
         if self.held(key, now_us).is_some_and(|held| cleared.clears(&held.header)) {
             self.memory.records.remove(key);
-            self.changed.1.push(key.to_vec());
+            self.changed.keys.push(key.to_vec());
         }
     }
 
@@ -331,7 +343,7 @@ impl Server {
     }
 
     /// The last clear in its current metadata.
-    pub fn cleared_here(&self) -> Option<Header> {
+    pub fn clear_record(&self) -> Option<Header> {
         self.memory.metadata.as_ref().and_then(|metadata| metadata.cleared)
     }
 
@@ -342,6 +354,7 @@ impl Server {
             .filter(|known| known.written_ms >= clear.written_ms)
             .unwrap_or(clear);
         *known = Some(last);
+
         self.cleared = self
             .cleared
             .filter(|before| before.written_ms >= last.written_ms)
@@ -351,26 +364,30 @@ impl Server {
 
     fn heartbeat(&mut self, member_ids: &[MemberId], now_us: u64) -> Heartbeat {
         let promoted_from = self.replication.and_then(|replication| replication.promoted_from);
-        if promoted_from.is_some() && self.memory.metadata(0).and_then(|of| of.promoted_from) != promoted_from {
+        if promoted_from.is_some()
+            && self.memory.metadata(0).and_then(|metadata| metadata.promoted_from) != promoted_from
+        {
             let metadata = self.memory.metadata_mut(0);
             metadata.filled = None;
-            metadata.life = None;
+            metadata.resync_ticket = None;
             metadata.promoted_from = promoted_from;
         }
+
         let metadata = self.memory.metadata.clone().unwrap_or_default();
         let missed = |&member_id: &MemberId| {
-            let (count, all) = metadata.missed.get(&member_id).copied().unwrap_or_default();
+            let (count, resync) = metadata.missed.get(&member_id).copied().unwrap_or_default();
             let hints = self.memory.hints.get(&member_id).map_or(0, BTreeMap::len) as u64;
             Missed {
                 member_id,
-                keys: Some(count).filter(|_| all.is_none() && count == hints),
+                keys: Some(count).filter(|_| resync.is_none() && count == hints),
             }
         };
+
         Heartbeat {
             time_us: self.clock_us(now_us),
             run: self.run,
             filled: metadata.filled,
-            whole_since_s: metadata.whole_since_s,
+            whole_since_s: metadata.in_sync_since_s,
             cleared: metadata.cleared,
             missed: member_ids
                 .iter()
@@ -392,26 +409,23 @@ impl Server {
         let hashed = self.memory.records.keys().map(|key| (KeyHash::of(key).0 | 1, key));
         let mut after: Vec<_> = hashed.filter(|(hash, _)| *hash > from).collect();
         after.sort_unstable();
+
         let next = after.get(KEYS_MAX - 1).map_or(0, |(hash, _)| *hash);
-        Response::Keys(
-            after.into_iter().take(KEYS_MAX).map(|(_, key)| key.clone()).collect(),
-            next,
-        )
+        let keys = after.into_iter().take(KEYS_MAX).map(|(_, key)| key.clone());
+        Response::Keys(keys.collect(), next)
     }
 
-    fn brought(&mut self, member_id: MemberId, brought: Vec<Hint>, now_ms: u64) -> Response {
-        let last = self.cleared_here();
+    fn remove_delivered_hints(&mut self, member_id: MemberId, delivered: Vec<Hint>, now_ms: u64) -> Response {
+        let last = self.clear_record();
         let is_cleared = |header: &Header| last.is_some_and(|last| last.clears(header));
+
         if let Some(hints) = self.memory.hints.get_mut(&member_id)
-            && let Some((count, _)) = self
-                .memory
-                .metadata
-                .as_mut()
-                .and_then(|metadata| metadata.missed.get_mut(&member_id))
+            && let Some(metadata) = &mut self.memory.metadata
+            && let Some((count, _)) = metadata.missed.get_mut(&member_id)
             && *count == hints.len() as u64
             && *count > 0
         {
-            for (key, header) in brought {
+            for (key, header) in delivered {
                 let is_done = |known: &Header| !is_cleared(&header) && known.version <= header.version;
                 if hints.get(&key).is_some_and(|known| is_done(known) || is_cleared(known)) {
                     hints.remove(&key);
@@ -423,10 +437,10 @@ impl Server {
         Response::Done
     }
 
-    fn begin(&mut self, subject: Subject, ticket: u64) -> Response {
+    fn begin_resync(&mut self, subject: Subject, ticket: u64) -> Response {
         let metadata = self.memory.metadata.get_or_insert_default();
         match subject {
-            Subject::Own(..) => metadata.life = Some(ticket),
+            Subject::Own(..) => metadata.resync_ticket = Some(ticket),
             Subject::Other(member_id) => {
                 metadata.missed.insert(member_id, (0, Some(ticket)));
                 self.memory.hints.remove(&member_id);
@@ -435,22 +449,21 @@ impl Server {
         Response::Done
     }
 
-    fn end(&mut self, subject: Subject, ticket: u64, now_ms: u64) -> Response {
+    fn end_resync(&mut self, subject: Subject, ticket: u64, now_ms: u64) -> Response {
         let Some(metadata) = &mut self.memory.metadata else {
             return Response::Done;
         };
+
         match subject {
-            Subject::Own(run, member_id) if metadata.life == Some(ticket) => {
+            Subject::Own(run, member_id) if metadata.resync_ticket == Some(ticket) => {
                 metadata.filled = Some((run, member_id));
-                metadata.whole_since_s = now_ms / 1000;
+                metadata.in_sync_since_s = now_ms / 1000;
             }
             Subject::Other(member_id) => {
-                if let Some((_, all)) = metadata
-                    .missed
-                    .get_mut(&member_id)
-                    .filter(|(_, all)| *all == Some(ticket))
+                if let Some((_, resync)) = metadata.missed.get_mut(&member_id)
+                    && *resync == Some(ticket)
                 {
-                    *all = None;
+                    *resync = None;
                     metadata.caught_up.insert(member_id, now_ms);
                 }
             }
@@ -461,7 +474,7 @@ impl Server {
 }
 
 /// Records a key's version, if it is the newest so far.
-fn remember(newest: &mut BTreeMap<Vec<u8>, Version>, key: &[u8], version: Version) {
+fn record_newest(newest: &mut BTreeMap<Vec<u8>, Version>, key: &[u8], version: Version) {
     let known = newest.entry(key.to_vec()).or_insert(version);
     *known = version.max(*known);
 }

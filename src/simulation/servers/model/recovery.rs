@@ -5,14 +5,14 @@ use dcc_remote::protocol::durability::Replication;
 
 /// A server's data at one moment: a snapshot on its disk, or the state of a replica.
 #[derive(Clone, Debug)]
-pub struct Backup {
+pub(crate) struct Backup {
     memory: Memory,
     replication: Replication,
 }
 
 impl Server {
     /// Its current data.
-    pub fn backup(&self) -> Backup {
+    pub(crate) fn backup(&self) -> Backup {
         Backup {
             memory: self.memory.clone(),
             replication: self.replication.unwrap_or_default(),
@@ -20,22 +20,20 @@ impl Server {
     }
 
     /// Advances the replication offset, as every change does.
-    pub const fn replicate(&mut self) {
+    pub(crate) const fn replicate(&mut self) {
         if let Some(replication) = &mut self.replication {
             replication.offset += 1;
         }
     }
 
     /// Continues from a backup under the replication id `id`, and invalidates the keys that change.
-    pub fn promote(&mut self, Backup { memory, replication }: Backup, id: u64) {
+    pub(crate) fn promote(&mut self, backup: Backup, id: u64) {
+        let Backup { memory, replication } = backup;
         let old = &self.memory.records;
         let new = &memory.records;
-        self.changed.1.extend(
-            old.keys()
-                .chain(new.keys())
-                .filter(|&key| old.get(key) != new.get(key))
-                .cloned(),
-        );
+        let differing = old.keys().chain(new.keys()).filter(|&key| old.get(key) != new.get(key));
+        self.changed.keys.extend(differing.cloned());
+
         self.memory = memory;
         let promoted_from = Some((replication.id, replication.offset + 1));
         self.replication = Some(Replication {

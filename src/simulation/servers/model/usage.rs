@@ -23,25 +23,22 @@ impl Server {
     }
 
     pub(super) fn count_existing(&self, keys: &[Vec<u8>], now_us: u64) -> Response {
-        Response::Number(Some(
-            keys.iter().filter(|key| self.held(key, now_us).is_some()).count() as u64
-        ))
+        let existing = keys.iter().filter(|key| self.held(key, now_us).is_some());
+        Response::Number(Some(existing.count() as u64))
     }
 
     /// The age of a record stands in for its idle time.
     pub(super) fn usage(&self, key: &[u8], now_us: u64) -> Response {
         let now_ms = self.clock_us(now_us) / 1000;
-        Response::Number(
-            self.held(key, now_us)
-                .map(|record| now_ms.saturating_sub(record.header.written_ms) / 1000),
-        )
+        let record = self.held(key, now_us);
+        Response::Number(record.map(|record| now_ms.saturating_sub(record.header.written_ms) / 1000))
     }
 
     /// `RESTORE` leaves a record as it is, but invalidates its key.
     pub(super) fn set_usage(&mut self, usages: Vec<KeyUsage>, now_us: u64) -> Response {
         for KeyUsage { key, header, .. } in usages {
             if self.held(&key, now_us).is_some_and(|record| record.header == header) {
-                self.changed.1.push(key);
+                self.changed.keys.push(key);
             }
         }
         Response::Number(Some(1))

@@ -1,6 +1,6 @@
 //! The model of `put.lua` and `guard.lua`.
 
-use super::{LOST, Server, remember};
+use super::{LOST, Server, record_newest};
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
@@ -14,26 +14,24 @@ use dcc_remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, PLACEHOLDER_MS,
 impl Server {
     pub(super) fn guard(&mut self, key: &[u8], placeholder: Header, cleared: Option<Header>, now_us: u64) -> Header {
         let is_cleared = |header: &Header| cleared.is_some_and(|cleared| cleared.clears(header));
-        if let Some((held, until_us)) = self
-            .memory
-            .records
-            .get_mut(key)
-            .filter(|(held, _)| !is_cleared(&held.header))
+        if let Some((held, until_us)) = self.memory.records.get_mut(key)
+            && !is_cleared(&held.header)
         {
             *until_us = until_us.map(|until_us| until_us.max(now_us + FILL_LEASE_MS * 1000));
             return held.header;
         }
+
         let entry = (Record::without_value(placeholder), Some(now_us + PLACEHOLDER_MS * 1000));
         self.memory.records.insert(key.to_vec(), entry);
-        self.changed.1.push(key.to_vec());
+        self.changed.keys.push(key.to_vec());
         placeholder
     }
 
     pub(super) fn put_and_invalidate(&mut self, put: PutRequest<'static>, now_us: u64) -> PutResult {
-        let marker = put.marker.map(|slot| marker::of_key(Key::stored(&put.key), slot));
+        let generation_key = put.marker.map(|slot| marker::of_key(Key::stored(&put.key), slot));
         let result = self.put(put, now_us);
-        if let Some(marker) = marker {
-            self.purge(&marker, Header::clear(Timestamp::MAX, u64::MAX), now_us);
+        if let Some(generation_key) = generation_key {
+            self.purge(&generation_key, Header::clear(Timestamp::MAX, u64::MAX), now_us);
         }
         result
     }
@@ -42,15 +40,17 @@ impl Server {
         if let Some(cleared) = put.cleared.filter(|_| put.uses_metadata) {
             self.clear(0, cleared);
         }
+
         let held = self.held(&put.key, now_us).map(|record| record.header);
         let version = put.record.header.version;
-        let is_ahead = |of: Version| of.timestamp.get() > self.clock_us(now_us) + AHEAD_MAX_MS * 1000;
+        let is_ahead = |version: Version| version.timestamp.get() > self.clock_us(now_us) + AHEAD_MAX_MS * 1000;
         if put.by_clock && is_ahead(version) {
             return PutResult::Ahead;
         }
+
         let new = put.record.header;
         let cleared = if put.uses_metadata {
-            self.cleared_here()
+            self.clear_record()
         } else {
             put.cleared
         };
@@ -62,10 +62,12 @@ impl Server {
                 return PutResult::Cleared(cleared);
             }
         }
+
         let held = held.filter(|held| !cleared.is_some_and(|cleared| cleared.clears(held)));
         if put.removes_current {
             put.record.header = new.removing(held);
         }
+
         let version = put.record.header.version;
         let known = match held {
             None => Known::Nothing,
@@ -77,71 +79,73 @@ impl Server {
         {
             return PutResult::Unmet(held);
         }
+
         let mut is_newer = held.is_none_or(|held| (held.version, held.written_ms) < (version, new.written_ms));
         if let Some(held) = held.filter(|held| held.version == version && held.is_remove()) {
             is_newer = put.only != Condition::Copy;
             put.record.header.written_ms = new.written_ms.max(held.written_ms + 1);
         }
+
         let is_remove = put.record.header.is_remove();
         if is_newer && self.is_full && !(is_remove && held.is_some()) {
             if held.is_some_and(|held| !held.is_remove()) {
-                self.forget(&put.key);
+                self.evict_record(&put.key);
             }
-            remember(&mut self.refused, &put.key, version);
+            record_newest(&mut self.refused, &put.key, version);
             return if is_remove && put.missed.is_empty() {
                 PutResult::Before(None)
             } else {
                 PutResult::NoRoom
             };
         }
+
         let newest = held.filter(|_| !is_newer).unwrap_or(put.record.header);
-        put.missed
-            .iter()
-            .for_each(|member_id| self.note(*member_id, &put.key, newest));
+        for member_id in put.missed.iter() {
+            self.store_hint(*member_id, &put.key, newest);
+        }
         if is_newer {
-            if let Some(held) = held
-                .filter(|held| !held.is_remove())
-                .filter(|_| !put.uses_metadata && put.by_clock && put.only == Condition::Always && put.guard.is_none())
-            {
-                put.record.header.written_ms = put.record.header.written_ms.max(held.written_ms);
-            }
-            if put.guard.is_some() {
-                remember(&mut self.filled, &put.key, version);
-            }
-            let until_us = put.keep_ms.map(|ms| now_us + ms.min(1 << 40) * 1000);
-            self.changed.1.push(put.key.to_vec());
-            self.memory.records.insert(put.key.into_owned(), (put.record, until_us));
+            self.overwrite(put, held, now_us);
         }
         PutResult::Before(held)
     }
 
+    /// Stores the record of an accepted put in place of `held`.
+    fn overwrite(&mut self, mut put: PutRequest<'static>, held: Option<Header>, now_us: u64) {
+        let is_plain_put = !put.uses_metadata && put.by_clock && put.only == Condition::Always && put.guard.is_none();
+        if is_plain_put && let Some(held) = held.filter(|held| !held.is_remove()) {
+            put.record.header.written_ms = put.record.header.written_ms.max(held.written_ms);
+        }
+        if put.guard.is_some() {
+            record_newest(&mut self.filled, &put.key, put.record.header.version);
+        }
+
+        let until_us = put.keep_ms.map(|ms| now_us + ms.min(1 << 40) * 1000);
+        self.changed.keys.push(put.key.to_vec());
+        self.memory.records.insert(put.key.into_owned(), (put.record, until_us));
+    }
+
     /// Stores a hint that another member missed this write.
-    fn note(&mut self, member_id: MemberId, key: &[u8], header: Header) {
-        let cleared = self.cleared_here();
-        let (count, all) = self
-            .memory
-            .metadata
-            .get_or_insert_default()
-            .missed
-            .entry(member_id)
-            .or_default();
+    fn store_hint(&mut self, member_id: MemberId, key: &[u8], header: Header) {
+        let cleared = self.clear_record();
+        let metadata = self.memory.metadata.get_or_insert_default();
+        let (count, resync) = metadata.missed.entry(member_id).or_default();
         let hints = self.memory.hints.entry(member_id).or_default();
         if *count != hints.len() as u64 {
-            *all = Some(LOST);
+            *resync = Some(LOST);
         }
-        if *all != Some(LOST) {
+
+        if *resync != Some(LOST) {
             let known = hints.entry(key.to_vec()).or_insert(header);
             let is_cleared = cleared.is_some_and(|cleared| cleared.clears(known));
-            *known = if known.version < header.version || is_cleared {
-                header
-            } else {
-                *known
-            };
+            if known.version < header.version || is_cleared {
+                *known = header;
+            }
             if hints.len() as u64 > self.hints_max {
-                *all = Some(LOST);
+                *resync = Some(LOST);
             }
         }
-        if *all == Some(LOST) {
+
+        if *resync == Some(LOST) {
             hints.clear();
         }
         *count = hints.len() as u64;

@@ -1,9 +1,9 @@
 //! The invariants D4 to D6: which calls may fail, and which may wait.
 
 use super::{Oracle, QUARANTINE_US};
-use crate::servers::call::{MARKER, Span};
+use crate::servers::call::{GENERATION_KEY, Span};
 use crate::servers::network::TIMEOUT_US;
-use crate::servers::workload::RECOVERY_US;
+use crate::servers::process::RECOVERY_US;
 
 impl Oracle {
     /// A client that was frozen, or whose heartbeats waited for another shard, cannot tell a planned failover from an outage.
@@ -25,13 +25,12 @@ impl Oracle {
         let range = self.range(key);
         // A client that starts during a fault may find none of its seeds.
         let needed = if client.started_us > 0 { u64::MAX } else { range.shards };
+
         // After a migration and a failover, a stale node can redirect to a replica, and the call fails at once.
-        let faulty = self.disturbed
-            | if range.migrated_us.is_some() {
-                self.failed_over
-            } else {
-                0
-            };
+        let mut faulty = self.disturbed;
+        if range.migrated_us.is_some() {
+            faulty |= self.failed_over;
+        }
         needed & faulty == 0 && client.frozen_until_us <= call.began_us
     }
 
@@ -45,16 +44,20 @@ impl Oracle {
     }
 
     pub(crate) fn check_duration(&mut self, call: Span, keys: &[&[u8]]) {
-        // A tagged value is valid only with its marker, which may be on another shard.
+        // A tagged value is valid only with its generation key, which may be on another shard.
         let is_tagged = |key: &&[u8]| self.changes_of(key).any(|entry| entry.ttl_ms == Some(0));
-        if call.ended_us - call.began_us < TIMEOUT_US || keys.iter().any(is_tagged) && !self.is_healthy(call, MARKER) {
+        if call.ended_us - call.began_us < TIMEOUT_US
+            || keys.iter().any(is_tagged) && !self.is_healthy(call, GENERATION_KEY)
+        {
             return;
         }
+
         // A read of a stored value waits for the end of a quarantine.
         if self.may_suspect_planned_failover(call) && call.ended_us - call.began_us < TIMEOUT_US + QUARANTINE_US {
             return;
         }
-        // A call follows its primary's clear marker to the node that imports it, or has just done so.
+
+        // A call follows its primary's clear record to the node that imports it, or has just done so.
         let own = keys.iter().fold(0, |shards, key| shards | self.range(key).shards);
         let may_follow = self.ranges.iter().any(|range| {
             range.migrated_us >= Some(call.began_us.saturating_sub(RECOVERY_US))

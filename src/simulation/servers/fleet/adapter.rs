@@ -6,17 +6,17 @@ use super::fault::Fault;
 use super::nodes::{Nodes, server_at};
 use super::oracle::Oracle;
 use crate::Violation;
-use crate::servers::call::{Change, MARKER, Span, Started};
+use crate::servers::call::{Change, GENERATION_KEY, PendingChange, Span};
 use crate::servers::model::Server;
-use crate::servers::network::{Message, Network, SimulatedTransport, Site};
-use crate::servers::workload::{Checked, Ended, Process, Seen};
+use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport};
+use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_remote::fleet::Fleet;
 use dcc_remote::protocol::request::Response;
 use dcc_remote::protocol::transport::TransportError;
 
-impl Site for Nodes {
+impl ServerSet for Nodes {
     type Fault = Fault;
     /// In a cell, because the oracle looks at the network that holds it.
     type Oracle = RefCell<Oracle>;
@@ -40,11 +40,8 @@ impl Site for Nodes {
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
         let clock_us = network.clock_us();
         let server = &mut network.nodes.all[message.connection.node];
-        Ok(message
-            .requests
-            .into_iter()
-            .map(|request| server.answer(request, clock_us))
-            .collect())
+        let answer = |request| server.answer(request, clock_us);
+        Ok(message.requests.into_iter().map(answer).collect())
     }
 
     fn violation(oracle: &Self::Oracle) -> Option<Violation> {
@@ -60,60 +57,55 @@ pub(super) fn owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
         .collect()
 }
 
-impl Checked for Nodes {
+impl CallObserver for Nodes {
     type Backend = Fleet<SimulatedTransport<Self>>;
 
-    fn begin_change(process: &Process<Self>, started: &Started) {
+    fn begin_change(process: &Process<Self>, started: &PendingChange) {
         let network = process.network.borrow();
-        network.oracle.borrow_mut().begin(&network, started);
+        network.oracle.borrow_mut().begin_change(&network, started);
     }
 
-    fn end_computation(process: &Process<Self>, started: &Started) {
+    fn end_computation(process: &Process<Self>, started: &PendingChange) {
         let Some(key) = &started.key else { return };
-        process
-            .network
-            .borrow()
-            .oracle
-            .borrow_mut()
-            .end_computation(started, key, &owners(process, key));
-    }
-
-    fn end_change(process: &Process<Self>, started: &Started, ended: &Ended) {
         let network = process.network.borrow();
         let mut oracle = network.oracle.borrow_mut();
+        oracle.end_computation(started, key, &owners(process, key));
+    }
+
+    fn end_change(process: &Process<Self>, started: &PendingChange, ended: &ChangeResult) {
+        let network = process.network.borrow();
+        let mut oracle = network.oracle.borrow_mut();
+
         match (&started.key, &ended.result, ended.version) {
             (None, Ok(_), _) => oracle.acknowledge_clear(&network, started.began_us),
             (Some(key), Ok(true), Some(version)) if started.change == Change::Fill => {
-                oracle.acknowledge(&network, (key, None), version, None);
+                oracle.acknowledge(&network, key, None, version, None);
             }
             (Some(key), Ok(true), Some(version)) => {
                 let has_reached_all = usize::from(ended.reached) >= owners(process, key).len();
                 let began_us = has_reached_all.then_some(started.began_us);
-                oracle.acknowledge(&network, (key, Some(&started.value)), version, began_us);
+                oracle.acknowledge(&network, key, Some(&started.value), version, began_us);
             }
-            (Some(key), Err(_), Some(version)) if started.change == Change::Remove || key == MARKER => {
-                oracle.note_failure(key, version)
+            (Some(key), Err(_), Some(version)) if started.change == Change::Remove || key == GENERATION_KEY => {
+                oracle.record_failure(key, version)
             }
             _ => {}
         }
     }
 
-    fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &Seen) {
-        let (Seen::Hit { version, value }, network) = (seen, process.network.borrow()) else {
+    fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
+        let ReadResult::Hit { version, value } = seen else {
             return;
         };
-        network.oracle.borrow_mut().read(
-            &network,
-            span,
-            key.bytes(),
-            &owners(process, key.bytes()),
-            *version,
-            value,
-        );
+
+        let owners = owners(process, key.bytes());
+        let network = process.network.borrow();
+        let mut oracle = network.oracle.borrow_mut();
+        oracle.check_hit(&network, span, key.bytes(), &owners, *version, value);
     }
 
     fn is_undisturbed(network: &Network<Self>) -> bool {
         let oracle = network.oracle.borrow();
-        network.counts.faults == 0 && !oracle.is_lossy && oracle.changed_us == 0
+        network.counts.faults == 0 && !oracle.is_lossy && oracle.membership_changed_us == 0
     }
 }

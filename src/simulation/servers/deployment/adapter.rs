@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use super::fault::Fault;
 use super::history::{Found, Outcome};
-use super::nodes::{ENDPOINT, Kind, Nodes, read_only};
+use super::nodes::{ENDPOINT, Kind, Moment, Nodes, read_only};
 use super::oracle::Oracle;
 use crate::Violation;
-use crate::servers::call::{Change, Span, Started};
+use crate::servers::call::{Change, PendingChange, Span};
 use crate::servers::model::Server;
-use crate::servers::network::{Message, Network, SimulatedTransport, Site, TIMEOUT_US};
-use crate::servers::workload::{Checked, Ended, Process, Seen};
+use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
+use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult};
 use crate::servers::world::{ClientPlan, Simulator, World};
 use dcc_core::model::key::Key;
 use dcc_remote::backend::{Backend, Shared};
@@ -19,7 +19,7 @@ use dcc_remote::deployment::{Config, Deployment, Seeds};
 use dcc_remote::protocol::request::Response;
 use dcc_remote::protocol::transport::{BatchReply, TransportError};
 
-impl Site for Nodes {
+impl ServerSet for Nodes {
     type Fault = Fault;
     type Oracle = Oracle;
 
@@ -36,7 +36,7 @@ impl Site for Nodes {
     }
 
     fn resolve(&self, address: &str) -> Option<usize> {
-        let by_address = || self.all.iter().position(|of| *of.address == *address);
+        let by_address = || self.all.iter().position(|node| *node.address == *address);
         if address == ENDPOINT {
             Some(self.endpoint)
         } else {
@@ -54,10 +54,14 @@ impl Site for Nodes {
 
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
         let node = message.connection.node;
-        let time = (network.events.now_us(), network.clock_us());
+        let now = Moment {
+            virtual_us: network.events.now_us(),
+            clock_us: network.clock_us(),
+        };
         if network.nodes.identities.is_foreign(node) {
             return Ok(network.answer_as_foreign_node(node, message.requests));
         }
+
         let Network {
             nodes, oracle, events, ..
         } = network;
@@ -69,17 +73,15 @@ impl Site for Nodes {
             };
             oracle.reach_superseded_primary(message.client, epoch, events.now_us());
         }
-        let answer = |request| nodes.answer(node, (request, message.is_asking), time, &mut events.chance);
+
+        let answer = |request| nodes.answer(node, request, message.is_asking, now, &mut events.chance);
         message.requests.into_iter().map(answer).collect()
     }
 
     fn observe(network: &mut Network<Self>, client: usize, reply: &BatchReply) {
         if let Some(&Response::Time(time_us)) = reply.responses.get(1) {
-            network.oracle.learn_clock(
-                client,
-                time_us.cast_signed() - network.clock_us().cast_signed(),
-                network.events.now_us(),
-            );
+            let ahead_us = time_us.cast_signed() - network.clock_us().cast_signed();
+            network.oracle.learn_clock(client, ahead_us, network.events.now_us());
         }
     }
 
@@ -92,34 +94,26 @@ impl Site for Nodes {
     }
 }
 
-impl Checked for Nodes {
+impl CallObserver for Nodes {
     type Backend = Deployment<SimulatedTransport<Self>>;
 
-    fn begin_change(process: &Process<Self>, started: &Started) {
-        process
-            .network
-            .borrow_mut()
-            .oracle
-            .begin_change(process.number, started);
+    fn begin_change(process: &Process<Self>, started: &PendingChange) {
+        let oracle = &mut process.network.borrow_mut().oracle;
+        oracle.begin_change(process.number, started);
     }
 
-    fn end_computation(process: &Process<Self>, started: &Started) {
+    fn end_computation(process: &Process<Self>, started: &PendingChange) {
         let span = process.span_since(started.began_us);
-        process
-            .network
-            .borrow_mut()
-            .oracle
-            .end_computation(started.number, span);
+        let oracle = &mut process.network.borrow_mut().oracle;
+        oracle.end_computation(started.number, span);
     }
 
-    fn end_change(process: &Process<Self>, started: &Started, ended: &Ended) {
+    fn end_change(process: &Process<Self>, started: &PendingChange, ended: &ChangeResult) {
         let span = process.span_since(started.began_us);
-        let client_ms = process.backend().now_ms();
-        let has_suspects = process
-            .backend()
-            .shared()
-            .history
-            .has_suspects(process.backend().now_us());
+        let backend = process.backend();
+        let client_ms = backend.now_ms();
+        let has_suspects = backend.shared().history.has_suspects(backend.now_us());
+
         let oracle = &mut process.network.borrow_mut().oracle;
         let outcome = match ended.result {
             _ if started.change == Change::Fill => return oracle.end_fill(started.number, span.ended_us),
@@ -130,20 +124,21 @@ impl Checked for Nodes {
         oracle.end_change(started.number, span, outcome, client_ms, has_suspects);
     }
 
-    fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &Seen) {
+    fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult) {
         let backend = process.backend();
         let found = match *seen {
-            Seen::Hit { ref value, .. } => Found::Value(value.clone()),
-            Seen::Miss { is_near } => Found::Miss {
+            ReadResult::Hit { ref value, .. } => Found::Value(value.clone()),
+            ReadResult::Miss { is_near } => Found::Miss {
                 is_near,
                 client_ms: backend.now_ms(),
             },
-            Seen::ServerDown if backend.shared().history.has_suspects(backend.now_us()) => Found::Quarantined,
-            Seen::ServerDown | Seen::Error => Found::Failure,
+            ReadResult::ServerDown if backend.shared().history.has_suspects(backend.now_us()) => Found::Quarantined,
+            ReadResult::ServerDown | ReadResult::Error => Found::Failure,
         };
+
         let network = &mut *process.network.borrow_mut();
         network.counts.refused += u64::from(found == Found::Failure);
-        network.note(|| format!("  which is {found:?}"));
+        network.log(|| format!("  which is {found:?}"));
         network.oracle.check_read(span, key.bytes(), &found);
     }
 
@@ -176,7 +171,8 @@ impl Simulator for Nodes {
     fn apply(world: &mut World<Self>, fault: Fault) {
         let now_us = world.now_us();
         let mut network = world.network.borrow_mut();
-        network.note(|| format!("{fault:?}"));
+        network.log(|| format!("{fault:?}"));
+
         match fault {
             Fault::FreezeClient { client, for_us } => {
                 let until_us = network.end_of(for_us);
@@ -215,6 +211,7 @@ fn config(nodes: &Nodes, plan: ClientPlan) -> Config {
         Kind::Cluster if plan.has_seed_list => Seeds::Cluster(vec![address(1), address(2)]),
         Kind::Cluster => Seeds::Server(address(0)),
     };
+
     Config {
         seeds,
         keyspace: nodes.keyspace.clone(),

@@ -8,23 +8,24 @@ pub(super) fn key_of(number: u64, bytes: usize) -> &'static [u8] {
     static KEYS: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
     let keys = KEYS.get_or_init(|| {
         let name = |length: usize, number: usize| format!("{:k>length$}{number:02}", "").into_bytes();
-        LENGTHS
+        KEY_LENGTHS
             .iter()
             .flat_map(|&length| (0..64).map(move |number| name(length, number)))
             .collect()
     });
-    let length = LENGTHS
+
+    let length = KEY_LENGTHS
         .iter()
         .position(|&length| length >= bytes)
-        .unwrap_or(LENGTHS.len() - 1);
+        .unwrap_or(KEY_LENGTHS.len() - 1);
     &keys[length * 64 + (number % 64) as usize]
 }
 
-pub(super) const LENGTHS: [usize; 3] = [1, 200, 600];
+pub(super) const KEY_LENGTHS: [usize; 3] = [1, 200, 600];
 
 /// Pairs of keys with the same hash: 2^34 hashes contain about this many such pairs. Code that mistakes a hash for a
 /// key loses one key of each pair.
-pub const KEYS_OF_ONE_HASH: [[&[u8; 16]; 2]; 13] = [
+pub const COLLIDING_KEYS: [[&[u8; 16]; 2]; 13] = [
     [b"acbjdickfeccbcid", b"fidllindebemlcmb"],
     [b"bkidpebhnplogpcc", b"jdadkjmllklajbel"],
     [b"mccebcpikfkklhdf", b"knohakopcofbmhlo"],

@@ -6,11 +6,11 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use super::adapter::owners;
 use super::nodes::{Nodes, members};
 use super::oracle::Oracle;
-use super::site::owners;
 use crate::servers::network::MessageLoss;
-use crate::servers::workload::Process;
+use crate::servers::process::Process;
 use crate::servers::world::World;
 use dcc_remote::protocol::member::{Part, State};
 
@@ -27,28 +27,33 @@ impl World<Nodes> {
     /// Ends the faults, lets one client repair once, and has the oracle check the final state.
     pub(super) fn settle(&mut self) {
         self.end_faults();
+
         // Let calls finish, heartbeats spread, and background repair run.
         let now_us = self.now_us();
         self.run_until(now_us + 4_000_000);
         let Some(process) = self.first_process() else {
             return self.fail("no client could connect".to_owned());
         };
+
         // Half of all runs check that background repair is enough.
         if now_us.is_multiple_of(2) {
             self.run_until(now_us + REPAIRED_US);
             self.check_in_sync(&process, "still, and no client repairs it");
         }
+
         let before: Vec<_> = members(&process.backend().view().topology)
             .into_iter()
             .map(|(_, server)| server)
             .collect();
         let newest = Oracle::newest(&self.network.borrow(), &before);
+
         let repaired = Rc::new(RefCell::new(None));
         let repairing = Rc::clone(&process);
         let result = Rc::clone(&repaired);
         self.spawn(usize::MAX, async move {
             *result.borrow_mut() = Some(repairing.client.sync().await)
         });
+
         // Allow for the slowest repair: a rebalance, which starts only once all clients know of it.
         let mut until_us = self.now_us();
         let last_us = self.now_us() + 60_000_000;
@@ -62,26 +67,24 @@ impl World<Nodes> {
         if self.result().is_err() {
             return;
         }
+
         if !matches!(*repaired.borrow(), Some(Ok(repaired)) if repaired.complete) {
             self.fail(format!("a repair ended as {:?}", repaired.borrow()));
         }
         self.check_in_sync(&process, "in the end");
-        if process
-            .backend()
-            .view()
-            .topology
-            .members
-            .iter()
-            .any(|member| member.part != Part::Stays)
-        {
+        let view = process.backend().view();
+        if view.topology.members.iter().any(|member| member.part != Part::Stays) {
             self.fail("keys are still to be rebalanced".to_owned());
         }
+
         let mut network = self.network.borrow_mut();
         let clock_us = network.clock_us();
-        network.nodes.all.iter_mut().for_each(|server| server.expire(clock_us));
+        for server in network.nodes.all.iter_mut() {
+            server.expire(clock_us);
+        }
         let mut oracle = network.oracle.borrow_mut();
         for key in oracle.keys() {
-            oracle.end(&network, &key, &owners(&process, &key), newest.get(&key).copied());
+            oracle.check_final_state(&network, &key, &owners(&process, &key), newest.get(&key).copied());
         }
     }
 
@@ -91,6 +94,7 @@ impl World<Nodes> {
         network.loss = MessageLoss::default();
         network.partitions.clear();
         network.slow.clear();
+
         for server in &mut network.nodes.all {
             server.is_full = false;
             server.is_evicting = false;
@@ -101,24 +105,16 @@ impl World<Nodes> {
     }
 
     fn check_in_sync(&self, process: &Process<Nodes>, when: &str) {
-        for member in process
-            .backend()
-            .view()
-            .members()
-            .iter()
-            .filter(|member| member.state != State::Live)
-        {
+        let view = process.backend().view();
+        for member in view.members().iter().filter(|member| member.state != State::Live) {
             self.fail(format!("server {} is {:?} {when}", member.member_id, member.state));
         }
     }
 
     fn fail(&self, what: String) {
         if self.result().is_ok() {
-            self.network
-                .borrow()
-                .oracle
-                .borrow_mut()
-                .fail("F6", self.now_us(), what);
+            let network = self.network.borrow();
+            network.oracle.borrow_mut().fail("F6", self.now_us(), what);
         }
     }
 }

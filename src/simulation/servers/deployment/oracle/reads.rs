@@ -1,0 +1,247 @@
+//! The invariants D1 to D3 and D7: which values and misses a read may return.
+
+use super::Oracle;
+use crate::servers::call::{Change, GENERATION_KEY, Span};
+use crate::servers::deployment::history::{Entry, Found, Outcome};
+use crate::servers::deployment::losses::{REPLAY_STALENESS_US, REPLAY_US};
+use crate::servers::network::TIMEOUT_US;
+use crate::servers::process::RECOVERY_US;
+use dcc_remote::protocol::request::AHEAD_MAX_MS;
+
+impl Oracle {
+    pub(crate) fn check_read(&mut self, read: Span, key: &[u8], found: &Found) {
+        let problem = match *found {
+            Found::Quarantined if self.may_meet_quarantine(read) => None,
+            // A bulk call that has waited for another shard has no time left to retry after `TRYAGAIN`.
+            Found::Failure
+                if self.range(key).migrated_us.is_some()
+                    && self.disturbed != 0
+                    && read.ended_us >= read.began_us + TIMEOUT_US
+                    && read.began_us < self.recovered_us =>
+            {
+                None
+            }
+            Found::Failure | Found::Quarantined => return self.check_failure(read, key),
+            Found::Value(ref value) => self.value_violation(read, key, value),
+            Found::Miss { is_near, client_ms } => self.miss_violation(read, key, is_near, client_ms),
+        };
+
+        if let Some((invariant, what)) = problem {
+            let what = format!("client {} read {} and got {what}", read.client, key.escape_ascii());
+            self.violate(invariant, read.ended_us, what);
+        }
+    }
+
+    /// The changes that a read must reflect, in the order in which they began. `is_result`: it has found a computed result.
+    fn due_changes(&self, read: Span, key: &[u8], is_result: bool) -> impl DoubleEndedIterator<Item = &Entry> {
+        let client = self.clients[read.client];
+        let is_misled = client
+            .misled_us
+            .is_some_and(|at_us| read.began_us <= at_us + client.staleness_us);
+        let shards = self.range(key).shards;
+
+        self.changes_of(key).filter(move |entry @ Entry { change, span, .. }| {
+            let is_own = span.client == read.client && span.began_us >= client.started_us;
+            let is_old = span.ended_us + client.staleness_us < read.began_us;
+
+            // A failed change is written by its retry, at some later time.
+            let written = if entry.outcome == Outcome::Failed {
+                Span {
+                    ended_us: u64::MAX,
+                    ..*span
+                }
+            } else {
+                *span
+            };
+
+            // A retry is lost if it went to a superseded primary.
+            let is_misdirected = entry.outcome == Outcome::Failed && client.misled_us >= Some(span.began_us);
+            let is_due = match self.replayed_from_us(entry, shards) {
+                _ if entry.outcome == Outcome::Unknown || matches!(change, Change::Add | Change::Touch) => false,
+                // A client can read a promoted server before its heartbeat shows the loss.
+                _ if is_own && !is_misdirected && self.losses.lost_us(written, shards).is_none() => {
+                    span.ended_us < read.began_us
+                }
+                Some(from_us) => is_old && self.is_replayed(entry, from_us, read, shards, is_result),
+                None => is_old,
+            };
+            is_due && !is_misled
+        })
+    }
+
+    /// From when a change depends on its client's journal, because it failed or one of these shards may have lost it.
+    fn replayed_from_us(&self, entry: &Entry, shards: u64) -> Option<u64> {
+        if entry.outcome == Outcome::Failed {
+            return Some(entry.span.ended_us);
+        }
+
+        let evicted_us = self
+            .losses
+            .clear_record_evicted_us(entry.span)
+            .filter(|_| entry.change == Change::Clear);
+        let lost_us = self.losses.lost_us(entry.span, shards);
+        lost_us.into_iter().chain(evicted_us).min()
+    }
+
+    /// Whether a read must reflect a change that had to be repeated from `from_us` on.
+    fn is_replayed(&self, entry: &Entry, from_us: u64, read: Span, shards: u64, is_result: bool) -> bool {
+        let change = entry.span;
+        let reader = self.clients[read.client];
+        let writer = self.clients[entry.span.client];
+        // A hit in the near cache may have been read this early.
+        let fetched_us = read.began_us.saturating_sub(reader.staleness_us);
+
+        // A failed change waits for its retry, and a client that connects or resumes meanwhile does not know of the outage.
+        let is_own = change.client == read.client;
+        let resumed_us = if is_own { 0 } else { reader.frozen_until_us };
+        let awake_us = reader.started_us.max(resumed_us);
+        let is_unaware =
+            entry.outcome == Outcome::Failed && awake_us > 0 && fetched_us < awake_us + REPLAY_STALENESS_US;
+
+        // Without a journal, a stored value stays as the server has it.
+        let is_known = match writer.started_us <= change.began_us {
+            true => is_result || writer.aged_us < change.began_us,
+            false => is_result && entry.is_delivered,
+        };
+        let lacks_clear_record =
+            entry.change == Change::Clear && !is_result && self.losses.may_lack_clear_record(fetched_us);
+
+        // A client that has started while its only seed was down repeats nothing until it has reached a server.
+        let is_connected = writer.started_us > change.began_us
+            || writer
+                .clock_synced_us
+                .is_some_and(|at_us| at_us <= change.began_us || at_us + REPLAY_US < fetched_us);
+
+        change.ended_us + REPLAY_STALENESS_US < read.began_us
+            && is_connected
+            && is_known
+            && !self
+                .losses
+                .is_replay_delayed(change.client, shards, from_us, fetched_us)
+            && !is_unaware
+            && !lacks_clear_record
+    }
+
+    fn value_violation(&self, read: Span, key: &[u8], value: &[u8]) -> Option<(&'static str, String)> {
+        let number = value.try_into().ok().map(u64::from_be_bytes);
+        let put = number.and_then(|number| self.history.get(number as usize));
+        let stores_key = |put: &&Entry| {
+            matches!(put.change, Change::Put | Change::Add | Change::Fill) && put.key.as_deref() == Some(key)
+        };
+        let Some(put) = put.filter(stores_key) else {
+            return Some(("D1", format!("{value:?}, which was never put there")));
+        };
+
+        // No staleness is allowed here: the value must never have been stored. Other primaries learn of a clear later.
+        let is_during = |other: &&Entry| {
+            put.change == Change::Fill
+                && matches!(other.change, Change::Put | Change::Remove)
+                && other.outcome == Outcome::Acknowledged
+                && put.span.began_us < other.span.began_us
+                && other.span.ended_us < put.span.ended_us
+                && self.replayed_from_us(other, self.range(key).shards).is_none()
+        };
+        if let Some(Entry { change, span, .. }) = self.changes_of(key).find(is_during) {
+            let what = format!("the fill of {:?}, which was late for {change:?} {span:?}", put.span);
+            return Some(("D7", what));
+        }
+
+        // A change cannot outrank a value from a faster clock that its server had lost or evicted, and that a later
+        // failover or a replay brings back.
+        let lost_us = self.losses.lost_us(put.span, self.range(key).shards);
+        let is_evicted = self.losses.is_evicted_since(key, put.span.began_us);
+        // Nor can a generation key show that it is younger than a row from a faster clock that has failed over.
+        let is_misdated = key.starts_with(b"row ") && self.failed_over != 0;
+        let is_unseen =
+            |newer: &Entry| is_evicted || is_misdated || lost_us.is_some_and(|lost_us| lost_us <= newer.span.ended_us);
+
+        // A put that raised leaves a stored value that it cannot show to be older, as with plain Redis.
+        let spares_stored_value = |newer: &Entry| {
+            (newer.change, newer.outcome) == (Change::Put, Outcome::Failed)
+                && put.change != Change::Fill
+                && key != GENERATION_KEY
+        };
+        let margin_us = |newer: &Entry| match spares_stored_value(newer) {
+            // It does not stop a running refresh of that value either.
+            false if newer.change == Change::Put && newer.is_undated && put.returned_us > newer.span.ended_us => {
+                read.ended_us
+            }
+            true if newer.is_undated => read.ended_us,
+            true => self.skew_us + TIMEOUT_US,
+            false if is_unseen(newer) => self.skew_us,
+            // It may not know an earlier clear on a shard that it did not reach, which a faster clock has dated.
+            false if (newer.change, newer.outcome) == (Change::Clear, Outcome::Failed) => self.skew_us,
+            false => newer.unseen_us,
+        };
+
+        let newer = self
+            .due_changes(read, key, put.change == Change::Fill)
+            .find(|newer| newer.supersedes(put, margin_us(newer)))?;
+        let what = format!("the value of {:?}, after {:?} {:?}", put.span, newer.change, newer.span);
+        Some(("D2", what))
+    }
+
+    fn miss_violation(&self, read: Span, key: &[u8], is_near: bool, client_ms: u64) -> Option<(&'static str, String)> {
+        // A key that is created on an importing node is invalidated only there, and clients may not know that node yet.
+        let staleness_us = self.clients[read.client].staleness_us;
+        let migrated_us = self.range(key).migrated_us;
+        if is_near && migrated_us.is_some_and(|at_us| read.began_us <= at_us.saturating_add(staleness_us)) {
+            return None;
+        }
+
+        // A put is dropped if neither its client nor its primary knows of a recent clear yet. The clear record is dated ahead.
+        let clear_grace_us = match (self.disturbed, self.has_faults) {
+            (0, false) => 0,
+            (0, true) => RECOVERY_US,
+            _ => AHEAD_MAX_MS * 1000 + TIMEOUT_US,
+        };
+
+        let shards = self.range(key).shards;
+        // A put that the server has lost leaves the value before it. A key that has migrated can be lost with any age.
+        let is_kept = |entry: &&Entry| {
+            entry.change == Change::Put
+                && entry.outcome == Outcome::Acknowledged
+                && self.losses.lost_us(entry.span, shards).is_none()
+        };
+        let put = self.due_changes(read, key, false).rfind(is_kept)?;
+        if self.losses.is_evicted_since(key, put.span.began_us)
+            || migrated_us.is_some() && self.losses.has_lost_since(put.span.began_us, shards)
+        {
+            return None;
+        }
+
+        // With its record gone, a change from a faster clock no longer raises the put's timestamp, and its replay removes the put.
+        let skew_us = if self.losses.has_any() { self.skew_us } else { 0 };
+        let is_superseded = |other: &Entry| match other.change {
+            _ if other.may_have_expired(read, client_ms) && !put.supersedes(other, self.skew_us) => false,
+            // A result that has replaced the put is dropped by a new epoch, which a fault on any shard can begin.
+            Change::Fill
+                if other.span.began_us < other.span.ended_us
+                    && other.returned_us > put.span.began_us
+                    && self.has_faults =>
+            {
+                false
+            }
+            // A put of a generation key that is still running may fail, which removes the generation key.
+            Change::Put if key == GENERATION_KEY && self.has_faults && other.span.ended_us >= read.began_us => false,
+            Change::Fill
+                if skew_us > 0 && other.span.began_us < put.span.began_us && !put.supersedes(other, skew_us) =>
+            {
+                false
+            }
+            Change::Fill if self.has_faults || self.failed_over != 0 || self.losses.has_any() => {
+                other.returned_us < read.began_us || other.span.began_us == other.span.ended_us
+            }
+            Change::Put if skew_us > 0 && other.span.began_us < put.span.began_us => put.supersedes(other, skew_us),
+            // A failed put of a generation key removes it.
+            Change::Put => other.is_settled() || self.disturbed == 0 && !self.has_faults || key != GENERATION_KEY,
+            Change::Remove => put.supersedes(other, skew_us),
+            Change::Clear => put.supersedes(other, clear_grace_us + self.skew_us),
+            Change::Fill | Change::Add | Change::Touch | Change::Increment => true,
+        };
+
+        self.changes_of(key)
+            .all(is_superseded)
+            .then(|| ("D3", format!("a miss, after Put {:?}", put.span)))
+    }
+}

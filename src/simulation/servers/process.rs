@@ -1,0 +1,239 @@
+//! One simulated client process: its background loop, and how it reports its calls to the oracles.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
+
+use super::call::{Change, GENERATION_KEY, PendingChange, Span};
+use super::listeners;
+use super::network::{Network, ServerSet, SimulatedTransport};
+use dcc_core::model::config::Config;
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Version;
+use dcc_core::values::ValueCodec;
+use dcc_remote::backend::Backend;
+use dcc_remote::background::{EARLY_HEARTBEAT, heartbeat_pause};
+use dcc_remote::client::Client;
+use dcc_remote::client::edits::NoDictionaries;
+
+/// Where the end of the faults is planned, computations end this long after it, and every call must succeed from then on.
+pub(super) const RECOVERY_US: u64 = 2_000_000;
+
+/// The result of reading one key.
+#[derive(Debug)]
+pub(super) enum ReadResult {
+    Hit {
+        version: Version,
+        value: Vec<u8>,
+    },
+    Miss {
+        is_near: bool,
+    },
+    /// A miss because no server answered, or because its answer is not trusted.
+    ServerDown,
+    Error,
+}
+
+/// The result of a change.
+#[derive(Debug)]
+pub(super) struct ChangeResult {
+    /// Whether it was applied.
+    pub(super) result: Result<bool, Error>,
+    /// The version that a put, a remove or a fill wrote or tried.
+    pub(super) version: Option<Version>,
+    /// How many servers hold a put or a remove.
+    pub(super) reached: u8,
+}
+
+impl From<Result<bool, Error>> for ChangeResult {
+    fn from(result: Result<bool, Error>) -> Self {
+        Self {
+            result,
+            version: None,
+            reached: 0,
+        }
+    }
+}
+
+/// How a simulator's oracle learns of calls.
+pub(super) trait CallObserver: ServerSet {
+    type Backend: Backend<Transport = SimulatedTransport<Self>>;
+
+    fn begin_change(process: &Process<Self>, started: &PendingChange);
+
+    /// A fill is about to store its value.
+    fn end_computation(process: &Process<Self>, started: &PendingChange);
+
+    fn end_change(process: &Process<Self>, started: &PendingChange, ended: &ChangeResult);
+
+    fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &ReadResult);
+
+    /// A read of these keys from the servers has ended.
+    fn check_duration(_network: &mut Network<Self>, _span: Span, _keys: &[&[u8]]) {}
+
+    /// Whether the oracle lets a read return a value that only a fill has replaced.
+    fn allows_refills() -> bool {
+        false
+    }
+
+    /// Whether nothing has happened so far that may lose a write.
+    fn is_undisturbed(network: &Network<Self>) -> bool;
+}
+
+/// What the tasks of one client share.
+pub(super) struct Process<S: CallObserver> {
+    pub(super) number: usize,
+    pub(super) client: Client<S::Backend>,
+    pub(super) network: Rc<RefCell<Network<S>>>,
+    pub(super) codec: ValueCodec,
+}
+
+impl<S: CallObserver> Process<S> {
+    pub(super) fn new(number: usize, backend: S::Backend, network: Rc<RefCell<Network<S>>>) -> Self {
+        let codec = ValueCodec::new(&Config::new(1, None).expect("one node is valid"));
+        Self {
+            number,
+            client: Client::new(backend),
+            network,
+            codec,
+        }
+    }
+
+    pub(super) const fn backend(&self) -> &S::Backend {
+        &self.client.backend
+    }
+
+    pub(super) fn now_us(&self) -> u64 {
+        self.network.borrow().events.now_us()
+    }
+
+    pub(super) fn span_since(&self, began_us: u64) -> Span {
+        Span {
+            client: self.number,
+            began_us,
+            ended_us: self.now_us(),
+        }
+    }
+
+    /// Lets a computation take its time, which ends with the recovery after the last fault at the latest.
+    pub(super) async fn compute_for(&self, compute_us: u64) {
+        let recovered_us = self.network.borrow().faults_end_us.saturating_add(RECOVERY_US);
+        let left_us = recovered_us.saturating_sub(self.now_us());
+        self.backend().transport().wait(compute_us.min(left_us), || false).await;
+    }
+
+    /// Stands in for the background thread.
+    pub(super) async fn run_background(&self) {
+        let backend = self.backend();
+        let mut last_repair_us = None;
+        let pause_us = heartbeat_pause(&backend.shared().settings).as_micros() as u64;
+        let early_us = pause_us.min(EARLY_HEARTBEAT.as_micros() as u64);
+        let listen = || {
+            listeners::update_listeners(&self.network, self.number, backend);
+            listeners::trust_near(&self.network, self.number, backend);
+        };
+
+        loop {
+            self.client.tick(&mut last_repair_us, listen, || {}).await;
+            backend.transport().wait(early_us, || false).await;
+            let is_requested = || backend.shared().take_heartbeat_request();
+            backend.transport().wait(pause_us - early_us, is_requested).await;
+        }
+    }
+
+    /// The next change, whose value is its number.
+    pub(super) fn next_change(&self, change: Change, key: Option<&[u8]>, ttl_ms: Option<u64>) -> PendingChange {
+        let number = self.network.borrow().counts.writes;
+        let began_us = self.now_us();
+        let client_ms = self.backend().now_ms();
+        let key = key.map(<[u8]>::to_vec);
+        let value = number.to_be_bytes().to_vec();
+        PendingChange {
+            number,
+            change,
+            key,
+            value,
+            ttl_ms,
+            generation: None,
+            began_us,
+            client_ms,
+        }
+    }
+
+    pub(super) fn report_start(&self, started: PendingChange) -> PendingChange {
+        S::begin_change(self, &started);
+        let mut network = self.network.borrow_mut();
+        network.counts.writes += 1;
+        network.common_oracle.begin_change(&started);
+        started
+    }
+
+    pub(super) fn report_end(&self, started: &PendingChange, ended: ChangeResult) {
+        S::end_change(self, started, &ended);
+        let span = self.span_since(started.began_us);
+        let client_ms = self.backend().now_ms();
+        let PendingChange {
+            change, number, ttl_ms, ..
+        } = started;
+
+        let mut network = self.network.borrow_mut();
+        network.counts.refused += u64::from(ended.result.is_err());
+        network.common_oracle.end_change(started, client_ms);
+        let name = started.key.as_deref().unwrap_or(b"all").escape_ascii();
+        network.log(|| format!("{span:?} {change:?} {number} of {name}, TTL {ttl_ms:?}: {ended:?}"));
+    }
+
+    /// Runs a read, and also returns the earliest time that the client's clock showed meanwhile. That clock steps back when it
+    /// follows another server.
+    pub(super) async fn watch_clock<T>(&self, read: impl Future<Output = T>) -> (T, u64) {
+        let mut read = pin!(read);
+        let mut client_ms = self.backend().now_ms();
+        poll_fn(|context| {
+            let polled = read.as_mut().poll(context);
+            client_ms = client_ms.min(self.backend().now_ms());
+            polled.map(|result| (result, client_ms))
+        })
+        .await
+    }
+
+    /// Reports a read that began at `began_us`. `client_ms` is from [`Process::watch_clock`].
+    pub(super) fn report_read(&self, key: Key<'_>, seen: &ReadResult, began_us: u64, client_ms: u64) {
+        let span = self.span_since(began_us);
+        let mut generation = None;
+        {
+            let mut network = self.network.borrow_mut();
+            network.counts.reads += 1;
+            network.log(|| format!("{span:?} read {}: {seen:?}", key.bytes().escape_ascii()));
+            if let ReadResult::Hit { value, .. } = seen {
+                network.counts.hits += 1;
+                network.common_oracle.check_hit(span, key.bytes(), value, client_ms);
+                generation = network.common_oracle.generation_of(key.bytes(), value);
+            }
+        }
+
+        S::check_read(self, span, key, seen);
+        // A hit of a tagged value says that the tag's generation key is unchanged. So it counts as a read of that generation key.
+        if let Some((version, value)) = generation
+            && let Ok(key) = Key::new(GENERATION_KEY)
+        {
+            S::check_read(self, span, key, &ReadResult::Hit { version, value });
+        }
+    }
+
+    pub(super) fn decode_hit(&self, key: Key<'_>, version: Version, stored: Value<'_>) -> ReadResult {
+        match self.codec.unpack(key, version, stored, &NoDictionaries) {
+            Ok((bytes, form)) => ReadResult::Hit {
+                version,
+                value: Value::stored(&bytes, form).whole().into_owned(),
+            },
+            // The oracles reject it as a value that was never put.
+            Err(error) => ReadResult::Hit {
+                version,
+                value: error.to_string().into_bytes(),
+            },
+        }
+    }
+}
