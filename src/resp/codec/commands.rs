@@ -18,7 +18,7 @@ pub struct Commands {
     bytes: Vec<u8>,
     len: usize,
     /// The number of arguments that the last command still needs.
-    missing: usize,
+    missing_arguments: usize,
     /// Where the last command starts in `bytes`.
     last_start: usize,
     /// The length of the longest command before the last one.
@@ -29,17 +29,20 @@ pub struct Commands {
 impl Commands {
     /// Starts a command. Exactly `arguments` arguments must follow.
     pub fn command(&mut self, name: &[u8], arguments: usize) -> &mut Self {
-        debug_assert_eq!(self.missing, 0, "the previous command lacks arguments");
-        (self.longest_earlier, self.last_start) = (self.longest_command(), self.bytes.len());
-        self.head(b'*', arguments + 1);
+        debug_assert_eq!(self.missing_arguments, 0, "the previous command lacks arguments");
+        self.longest_earlier = self.longest_command();
+        self.last_start = self.bytes.len();
+
+        self.push_header(b'*', arguments + 1);
         self.len += 1;
-        self.missing = arguments + 1;
+        self.missing_arguments = arguments + 1;
         self.argument(name)
     }
 
     /// The next argument.
     pub fn argument(&mut self, bytes: &[u8]) -> &mut Self {
         self.count_argument(bytes.len());
+
         // Many are flags or single digits, and a copy of a constant size needs no call.
         match *bytes {
             [] => self.bytes.extend_from_slice(b"$0\r\n\r\n"),
@@ -47,7 +50,7 @@ impl Commands {
                 .bytes
                 .extend_from_slice(&[b'$', b'1', b'\r', b'\n', byte, b'\r', b'\n']),
             _ => {
-                self.head(b'$', bytes.len());
+                self.push_header(b'$', bytes.len());
                 self.bytes.extend_from_slice(bytes);
                 self.bytes.extend_from_slice(b"\r\n");
             }
@@ -62,7 +65,8 @@ impl Commands {
             len += part.len();
         }
         self.count_argument(len);
-        self.head(b'$', len);
+        self.push_header(b'$', len);
+
         if len > KEPT_BYTES_MAX {
             // With room for the next commands, so that a large value is copied only once.
             self.bytes.reserve(len + KEPT_BYTES_MAX);
@@ -81,19 +85,20 @@ impl Commands {
         if let Ok(digit @ 0..10) = u8::try_from(number) {
             return self.argument(&[b'0' + digit]);
         }
-        let (digits, from) = decimal(number.unsigned_abs());
+
+        let (digits, start) = decimal(number.unsigned_abs());
         let sign: &[u8] = if number < 0 { b"-" } else { b"" };
-        self.argument_of(&[sign, &digits[from..]])
+        self.argument_of(&[sign, &digits[start..]])
     }
 
     #[inline]
     fn count_argument(&mut self, len: usize) {
-        debug_assert!(self.missing > 0, "the command has too many arguments");
-        self.missing = self.missing.saturating_sub(1);
+        debug_assert!(self.missing_arguments > 0, "the command has too many arguments");
+        self.missing_arguments = self.missing_arguments.saturating_sub(1);
         self.longest_argument = self.longest_argument.max(len);
     }
 
-    fn head(&mut self, kind: u8, len: usize) {
+    fn push_header(&mut self, kind: u8, len: usize) {
         // Most lengths are short, and a copy of a constant size needs no call.
         let digit = |number: usize| b'0' + (number % 10) as u8;
         match len {
@@ -102,20 +107,22 @@ impl Commands {
                 .bytes
                 .extend_from_slice(&[kind, digit(len / 10), digit(len), b'\r', b'\n']),
             _ => {
-                let (digits, from) = decimal(len as u64);
+                let (digits, start) = decimal(len as u64);
                 self.bytes.push(kind);
-                self.bytes.extend_from_slice(&digits[from..]);
+                self.bytes.extend_from_slice(&digits[start..]);
                 self.bytes.extend_from_slice(b"\r\n");
             }
         }
     }
 
     /// The number of commands, and so of replies.
+    #[inline]
     pub const fn len(&self) -> usize {
         self.len
     }
 
     /// Whether there are no commands.
+    #[inline]
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -131,8 +138,9 @@ impl Commands {
     }
 
     /// The encoded commands.
+    #[inline]
     pub fn bytes(&self) -> &[u8] {
-        debug_assert_eq!(self.missing, 0, "the last command lacks arguments");
+        debug_assert_eq!(self.missing_arguments, 0, "the last command lacks arguments");
         &self.bytes
     }
 
@@ -150,14 +158,14 @@ impl Commands {
 /// The digits of a number, right-aligned in a buffer, and the index of the first.
 fn decimal(mut number: u64) -> ([u8; 20], usize) {
     let mut digits = [b'0'; 20];
-    let mut from = digits.len() - 1;
+    let mut start = digits.len() - 1;
     loop {
-        digits[from] = b'0' + (number % 10) as u8;
+        digits[start] = b'0' + (number % 10) as u8;
         number /= 10;
         if number == 0 {
-            return (digits, from);
+            return (digits, start);
         }
-        from -= 1;
+        start -= 1;
     }
 }
 
@@ -182,9 +190,11 @@ mod tests {
     fn clear_empties_the_buffer_and_keeps_a_bounded_capacity() {
         let mut commands = Commands::default();
         commands.command(b"PING", 0);
-        let room = commands.bytes.capacity();
+        let capacity = commands.bytes.capacity();
+
         commands.clear();
-        assert!(commands.is_empty() && commands.bytes().is_empty() && commands.bytes.capacity() == room);
+        assert!(commands.is_empty() && commands.bytes().is_empty() && commands.bytes.capacity() == capacity);
+
         commands.command(b"ECHO", 1).argument(&vec![0; 2 * KEPT_BYTES_MAX]);
         commands.clear();
         assert!(commands.bytes.capacity() <= KEPT_BYTES_MAX);

@@ -10,7 +10,7 @@
 //! Streamed strings and aggregates (`$?`, `*?`) are rejected: the specification has them, but no server sends them.
 
 mod commands;
-mod head;
+mod header;
 mod limits;
 mod reply;
 mod scanner;

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use super::head::{Blob, END, Head, Many, line};
+use super::header::{Aggregate, Blob, CRLF, Header, find_line};
 use super::scanner::Scanner;
 
 /// A reply to one command, or a push message. It borrows from the read buffer.
@@ -35,15 +35,17 @@ pub enum Reply<'a> {
 }
 
 /// The result for bytes that are not a complete reply. Not `Null`, which would be a valid answer.
-const BROKEN: Reply<'_> = Reply::Error(b"BROKEN the bytes are no whole reply");
+const INCOMPLETE: Reply<'_> = Reply::Error(b"BROKEN the bytes are no whole reply");
 
 impl<'a> Reply<'a> {
     /// Parses a reply that a [`Scanner`] found complete. Other bytes give an error or an arbitrary reply.
-    pub fn of(whole: &'a [u8]) -> Self {
-        next(whole).map_or(BROKEN, |(reply, _)| reply)
+    #[inline]
+    pub fn of(bytes: &'a [u8]) -> Self {
+        parse_next(bytes).map_or(INCOMPLETE, |(reply, _)| reply)
     }
 
     /// Its bytes, if it is a string or a status.
+    #[inline]
     pub const fn bytes(&self) -> Option<&'a [u8]> {
         match self {
             Self::Text(bytes) | Self::Bytes(bytes) => Some(bytes),
@@ -53,27 +55,33 @@ impl<'a> Reply<'a> {
 }
 
 /// The first reply in `bytes`, and the bytes after it.
-fn next(mut bytes: &[u8]) -> Option<(Reply<'_>, &[u8])> {
+fn parse_next(mut bytes: &[u8]) -> Option<(Reply<'_>, &[u8])> {
     loop {
-        let (first, len) = line(bytes, 0).ok()??;
+        let (first, len) = find_line(bytes, 0).ok()??;
         let rest = bytes.get(len..)?;
-        let reply = match Head::read(first).ok()? {
-            Head::Text(text) => Reply::Text(text),
-            Head::Error(text) => Reply::Error(text),
-            Head::Number(number) => Reply::Number(number),
-            Head::Bool(is_true) => Reply::Bool(is_true),
-            Head::Double(number) => Reply::Double(number),
-            Head::Null => Reply::Null,
-            Head::Blob(blob, len) => return Some((blob.of(rest.get(..len)?)?, rest.get(len + END.len()..)?)),
-            Head::Many(many, left) => {
-                let elements = List { rest, left };
-                let after = rest.get(Scanner::elements(left).scan(rest).ok()??..)?;
-                match many {
-                    Many::List => return Some((Reply::List(elements), after)),
-                    Many::Map => return Some((Reply::Map(elements), after)),
-                    Many::Push => return Some((Reply::Push(elements), after)),
+
+        let reply = match Header::parse(first).ok()? {
+            Header::Text(text) => Reply::Text(text),
+            Header::Error(text) => Reply::Error(text),
+            Header::Number(number) => Reply::Number(number),
+            Header::Bool(is_true) => Reply::Bool(is_true),
+            Header::Double(number) => Reply::Double(number),
+            Header::Null => Reply::Null,
+            Header::Blob(blob, len) => {
+                let reply = blob.to_reply(rest.get(..len)?)?;
+                let after = rest.get(len + CRLF.len()..)?;
+                return Some((reply, after));
+            }
+            Header::Aggregate(aggregate, remaining) => {
+                let elements = List { rest, remaining };
+                let elements_len = Scanner::elements(remaining).scan(rest).ok()??;
+                let after = rest.get(elements_len..)?;
+                match aggregate {
+                    Aggregate::List => return Some((Reply::List(elements), after)),
+                    Aggregate::Map => return Some((Reply::Map(elements), after)),
+                    Aggregate::Push => return Some((Reply::Push(elements), after)),
                     // Attributes describe the next element, and no caller needs them.
-                    Many::Attributes => bytes = after,
+                    Aggregate::Attributes => bytes = after,
                 }
                 continue;
             }
@@ -83,7 +91,7 @@ fn next(mut bytes: &[u8]) -> Option<(Reply<'_>, &[u8])> {
 }
 
 impl Blob {
-    fn of(self, string: &[u8]) -> Option<Reply<'_>> {
+    fn to_reply(self, string: &[u8]) -> Option<Reply<'_>> {
         match self {
             Self::Bytes => Some(Reply::Bytes(string)),
             Self::Error => Some(Reply::Error(string)),
@@ -96,7 +104,7 @@ impl Blob {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct List<'a> {
     rest: &'a [u8],
-    left: usize,
+    remaining: usize,
 }
 
 impl<'a> List<'a> {
@@ -109,15 +117,16 @@ impl<'a> List<'a> {
 impl<'a> Iterator for List<'a> {
     type Item = Reply<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<Reply<'a>> {
-        self.left = self.left.checked_sub(1)?;
-        let (reply, rest) = next(self.rest).unwrap_or((BROKEN, &[]));
+        self.remaining = self.remaining.checked_sub(1)?;
+        let (reply, rest) = parse_next(self.rest).unwrap_or((INCOMPLETE, &[]));
         self.rest = rest;
         Some(reply)
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left, Some(self.left))
+        (self.remaining, Some(self.remaining))
     }
 }
 

@@ -1,12 +1,12 @@
 //! An incremental scanner that finds the end of a reply while it arrives in pieces.
 //! ```text
 //!   *2\r\n $5000\r\n .......          ..............\r\n $1\r\n1\r\n
-//!         ^ seen  ^ a long string: `at` points past it, whether or not it has arrived
+//!         ^ seen  ^ a long string: `offset` points past it, whether or not it has arrived
 //! ```
 //!
 //! Invariant: given more bytes of the same reply, it resumes where it stopped. It never recurses.
 
-use super::head::{END, Head, Many, line};
+use super::header::{Aggregate, CRLF, Header, find_line};
 use super::limits::{DEPTH_MAX, Malformed, REPLY_BYTES_MAX};
 
 /// The shortest element: a type byte and a line terminator.
@@ -16,7 +16,8 @@ const ELEMENT_BYTES_MIN: usize = 3;
 ///
 /// ```
 /// # use dcc_resp::codec::{Reply, Scanner};
-/// let (mut scanner, bytes) = (Scanner::default(), b"$3\r\nAda\r\n:1\r\n");
+/// let mut scanner = Scanner::default();
+/// let bytes = b"$3\r\nAda\r\n:1\r\n";
 /// assert_eq!(scanner.scan(&bytes[..6]), Ok(None));
 /// assert_eq!(scanner.scan(bytes), Ok(Some(9)));
 /// assert_eq!(Reply::of(&bytes[..9]), Reply::Bytes(b"Ada"));
@@ -25,13 +26,13 @@ const ELEMENT_BYTES_MIN: usize = 3;
 pub struct Scanner {
     bytes_max: usize,
     /// The offset of the next element.
-    at: usize,
-    /// The number of bytes after `at` that are known to contain no line end.
+    offset: usize,
+    /// The number of bytes after `offset` that are known to contain no line end.
     searched: usize,
-    /// A string ends at `at`, and its terminator is still to be checked.
+    /// A string ends at `offset`, and its terminator is still to be checked.
     is_after_blob: bool,
     /// The number of elements still expected at each depth. Depth 0 is the reply itself, which counts as one.
-    missing: [usize; DEPTH_MAX + 1],
+    missing_elements: [usize; DEPTH_MAX + 1],
     depth: usize,
 }
 
@@ -44,14 +45,14 @@ impl Default for Scanner {
 impl Scanner {
     /// A scanner for replies of at most `bytes_max` bytes.
     pub const fn new(bytes_max: usize) -> Self {
-        let mut missing = [0; DEPTH_MAX + 1];
-        missing[0] = 1;
+        let mut missing_elements = [0; DEPTH_MAX + 1];
+        missing_elements[0] = 1;
         Self {
             bytes_max,
-            at: 0,
+            offset: 0,
             searched: 0,
             is_after_blob: false,
-            missing,
+            missing_elements,
             depth: 0,
         }
     }
@@ -59,7 +60,7 @@ impl Scanner {
     /// A scanner for `count` elements of a reply that is known to be complete.
     pub(super) const fn elements(count: usize) -> Self {
         let mut scanner = Self::new(usize::MAX);
-        scanner.missing[0] = count;
+        scanner.missing_elements[0] = count;
         scanner
     }
 
@@ -71,58 +72,60 @@ impl Scanner {
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, Malformed> {
         loop {
             if self.is_after_blob {
-                let Some(end) = bytes.get(self.at - END.len()..self.at) else {
+                let Some(end) = bytes.get(self.offset - CRLF.len()..self.offset) else {
                     return Ok(None);
                 };
-                if end != END {
+                if end != CRLF {
                     return Err(Malformed::Line);
                 }
                 self.is_after_blob = false;
             }
-            while self.missing[self.depth] == 0 {
+
+            while self.missing_elements[self.depth] == 0 {
                 if self.depth == 0 {
-                    let whole = self.at;
+                    let reply_len = self.offset;
                     *self = Self::new(self.bytes_max);
-                    return Ok(Some(whole));
+                    return Ok(Some(reply_len));
                 }
                 self.depth -= 1;
             }
-            let rest = bytes.get(self.at..).unwrap_or_default();
-            let Some((line, len)) = line(rest, self.searched)? else {
+
+            let rest = bytes.get(self.offset..).unwrap_or_default();
+            let Some((line, len)) = find_line(rest, self.searched)? else {
                 self.searched = rest.len();
-                return self.within(rest.len()).map(|()| None);
+                return self.check_limit(rest.len()).map(|()| None);
             };
             self.searched = 0;
-            self.element(Head::read(line)?, len)?;
+            self.consume_header(Header::parse(line)?, len)?;
         }
     }
 
     /// A lower bound on the missing bytes. Grow the buffer as they arrive, not because they are announced.
     pub fn missing(&self, arrived: usize) -> usize {
-        (self.at + usize::from(!self.is_after_blob))
-            .saturating_sub(arrived)
-            .max(1)
+        let needed = self.offset + usize::from(!self.is_after_blob);
+        needed.saturating_sub(arrived).max(1)
     }
 
-    fn element(&mut self, head: Head<'_>, line_len: usize) -> Result<(), Malformed> {
-        self.within(line_len)?;
-        self.at += line_len;
-        if !matches!(head, Head::Many(Many::Attributes, _)) {
-            self.missing[self.depth] -= 1;
+    fn consume_header(&mut self, header: Header<'_>, line_len: usize) -> Result<(), Malformed> {
+        self.check_limit(line_len)?;
+        self.offset += line_len;
+        if !matches!(header, Header::Aggregate(Aggregate::Attributes, _)) {
+            self.missing_elements[self.depth] -= 1;
         }
-        match head {
-            Head::Blob(_, len) => {
-                self.within(len.saturating_add(END.len()))?;
-                self.at += len + END.len();
+
+        match header {
+            Header::Blob(_, len) => {
+                self.check_limit(len.saturating_add(CRLF.len()))?;
+                self.offset += len + CRLF.len();
                 self.is_after_blob = true;
             }
-            Head::Many(_, elements) => {
-                self.within(elements.saturating_mul(ELEMENT_BYTES_MIN))?;
+            Header::Aggregate(_, elements) => {
+                self.check_limit(elements.saturating_mul(ELEMENT_BYTES_MIN))?;
                 if self.depth == DEPTH_MAX {
                     return Err(Malformed::TooDeep);
                 }
                 self.depth += 1;
-                self.missing[self.depth] = elements;
+                self.missing_elements[self.depth] = elements;
             }
             _ => {}
         }
@@ -130,8 +133,8 @@ impl Scanner {
     }
 
     /// Checks that `more` further bytes stay within the limit.
-    fn within(&self, more: usize) -> Result<(), Malformed> {
-        let is_within = self.at.saturating_add(more) <= self.bytes_max;
+    fn check_limit(&self, more: usize) -> Result<(), Malformed> {
+        let is_within = self.offset.saturating_add(more) <= self.bytes_max;
         if is_within {
             Ok(())
         } else {
@@ -149,7 +152,7 @@ mod tests {
     #[test]
     fn announced_lengths_are_checked_against_the_limits() {
         let too_long = Err(Malformed::ReplyTooLong { bytes_max: 100 });
-        for (bytes, found) in [
+        for (bytes, expected) in [
             (&b"$2147483648\r\n"[..], too_long),
             (b"$92233720368547758\r\n", too_long),
             (b"*1000\r\n", too_long),
@@ -166,16 +169,18 @@ mod tests {
         ] {
             assert_eq!(
                 Scanner::new(100).scan(bytes),
-                found,
+                expected,
                 "{}",
                 String::from_utf8_lossy(bytes)
             );
         }
+
         assert_eq!(Scanner::default().scan(&b"*1\r\n".repeat(DEPTH_MAX)), Ok(None));
         assert_eq!(
             Scanner::default().scan(&b"*1\r\n".repeat(DEPTH_MAX + 1)),
             Err(Malformed::TooDeep)
         );
+
         let endless = vec![b'+'; 2 * crate::codec::LINE_BYTES_MAX];
         assert_eq!(Scanner::default().scan(&endless), Err(Malformed::LineTooLong));
     }

@@ -27,19 +27,19 @@ pub(super) fn resolve(address: &Address, deadline: Instant) -> io::Result<Vec<So
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port).into()]);
     }
+
     let (sender, resolved) = channel();
-    let ask = move || {
+    let look_up = move || {
+        let addresses = (host.as_str(), port).to_socket_addrs();
+        let addresses = addresses.map(|addresses| addresses.map(SockAddr::from).collect());
         // The caller may have given up.
-        let _ = sender.send(
-            (host.as_str(), port)
-                .to_socket_addrs()
-                .map(|all| all.map(SockAddr::from).collect()),
-        );
+        let _ = sender.send(addresses);
     };
-    begin("cache-resolve", ask)?;
-    let left = deadline.saturating_duration_since(Instant::now());
+    begin("cache-resolve", look_up)?;
+
+    let remaining = deadline.saturating_duration_since(Instant::now());
     resolved
-        .recv_timeout(left)
+        .recv_timeout(remaining)
         .map_err(|_| io::Error::other("its name was not resolved in time"))?
 }
 
@@ -55,32 +55,37 @@ pub(super) fn first_usable<T: Send + 'static>(
     let attempt = Arc::new(attempt);
     let (sender, results) = channel();
     let mut errors = Vec::new();
+
     for address in addresses {
         let attempt = Arc::clone(&attempt);
         let sender = sender.clone();
         // A success that comes too late is dropped, which closes its connection.
-        begin("cache-connect", move || drop(sender.send(attempt(&address)))).map_err(|error| unreachable(&error))?;
+        let connect = move || drop(sender.send(attempt(&address)));
+        begin("cache-connect", connect).map_err(|error| connect_error(&error))?;
+
         match results.recv_timeout(head_start) {
             Ok(Ok(opened)) => return Ok(opened),
-            Ok(Err(why)) => errors.push(why),
+            Ok(Err(error)) => errors.push(error),
             Err(_) => {}
         }
     }
+
     drop(sender);
     for result in results {
         match result {
             Ok(opened) => return Ok(opened),
-            Err(why) => errors.push(why),
+            Err(error) => errors.push(error),
         }
     }
+
     let best = errors
         .into_iter()
-        .max_by_key(|why| matches!(why, ConnectionError::Refused(_)));
+        .max_by_key(|error| matches!(error, ConnectionError::Refused(_)));
     Err(best.unwrap_or_else(|| ConnectionError::Down("the host has no address".into())))
 }
 
 /// The error for a name that was not resolved, or a socket that did not connect.
-pub(super) fn unreachable(error: &io::Error) -> ConnectionError {
+pub(super) fn connect_error(error: &io::Error) -> ConnectionError {
     ConnectionError::Down(match error.kind() {
         ErrorKind::TimedOut => "connecting timed out".into(),
         ErrorKind::ConnectionRefused => "connection refused, nothing listens there".into(),

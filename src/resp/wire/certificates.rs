@@ -15,11 +15,12 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, ve
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
+use super::common_name::common_name;
 use super::endpoint::{TlsOptions, Verification};
 use super::server_error::{ServerError, ServerErrorKind};
-use super::system_cas::{Trusted, system_cas};
+use super::system_cas::{TrustStore, system_cas};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::wire::certificates";
 
@@ -38,45 +39,51 @@ pub(super) fn configure(
         reason = "the provider with post-quantum algorithms needs minutes and a C++ toolchain to build"
     )]
     let provider = Arc::new(ring::default_provider());
+
     let names = names.iter().map(|&name| ServerName::try_from(name.to_owned()));
-    let names = names.collect::<Result<Vec<_>, _>>().map_err(failed)?;
-    let sni = names.first().cloned().ok_or_else(|| failed("TLS needs a host name"))?;
+    let names = names.collect::<Result<Vec<_>, _>>().map_err(tls_error)?;
+    let sni = names
+        .first()
+        .cloned()
+        .ok_or_else(|| tls_error("TLS needs a host name"))?;
+
     if options.verification == Verification::Off {
-        warn_once(options);
+        warn_unverified_once(options);
     }
     let verifier = Verifier {
         verification: options.verification,
         names,
-        private_cas: private_cas(options)?,
+        private_cas: read_private_cas(options)?,
         trusts_system: !options.replaces_system_cas,
         algorithms: provider.signature_verification_algorithms,
     };
+
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(failed)?;
+        .map_err(tls_error)?;
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let config = match &options.identity {
         Some((certificate, key)) => {
             let key = PrivateKeyDer::from_pem_slice(&read_pem(key)?)
-                .map_err(|why| unreadable(key, "unencrypted private key", &why))?;
+                .map_err(|reason| pem_error(key, "unencrypted private key", &reason))?;
             builder
                 .with_client_auth_cert(read_certificates(certificate)?, key)
-                .map_err(failed)?
+                .map_err(tls_error)?
         }
         None => builder.with_no_client_auth(),
     };
     Ok((Arc::new(config), sni))
 }
 
-fn failed(why: impl std::fmt::Display) -> ServerError {
-    ServerError::found(ServerErrorKind::Certificate, why.to_string())
+fn tls_error(reason: impl std::fmt::Display) -> ServerError {
+    ServerError::new(ServerErrorKind::Certificate, reason.to_string())
 }
 
-fn unreadable(path: &Path, wanted: &str, why: &pem::Error) -> ServerError {
-    match why {
-        pem::Error::NoItemsFound => failed(format!("{} contains no {wanted} in PEM format", path.display())),
+fn pem_error(path: &Path, expected: &str, reason: &pem::Error) -> ServerError {
+    match reason {
+        pem::Error::NoItemsFound => tls_error(format!("{} contains no {expected} in PEM format", path.display())),
         // The parser's error may quote a private key.
-        _ => failed(format!(
+        _ => tls_error(format!(
             "cannot read {}: invalid PEM; check its line breaks and its END line",
             path.display()
         )),
@@ -85,7 +92,8 @@ fn unreadable(path: &Path, wanted: &str, why: &pem::Error) -> ServerError {
 
 /// Reads a PEM file in UTF-8 or UTF-16, with or without byte order marks.
 fn read_pem(path: &Path) -> Result<Vec<u8>, ServerError> {
-    let mut bytes = std::fs::read(path).map_err(|why| failed(format!("cannot read {}: {why}", path.display())))?;
+    let mut bytes =
+        std::fs::read(path).map_err(|reason| tls_error(format!("cannot read {}: {reason}", path.display())))?;
 
     // PEM is ASCII. A byte order mark has no ASCII byte, and UTF-16 adds only zeros.
     bytes.retain(|&byte| byte.is_ascii() && byte != 0);
@@ -93,19 +101,17 @@ fn read_pem(path: &Path) -> Result<Vec<u8>, ServerError> {
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServerError> {
-    let read = CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<Vec<_>, _>>();
-    let read = read.and_then(|all| {
-        if all.is_empty() {
-            Err(pem::Error::NoItemsFound)
-        } else {
-            Ok(all)
-        }
-    });
-    read.map_err(|why| unreadable(path, "certificate", &why))
+    let parsed = CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<Vec<_>, _>>();
+    let error = match parsed {
+        Ok(certificates) if !certificates.is_empty() => return Ok(certificates),
+        Ok(_) => pem::Error::NoItemsFound,
+        Err(error) => error,
+    };
+    Err(pem_error(path, "certificate", &error))
 }
 
 /// Warns once per process and URL that verification is off.
-fn warn_once(options: &TlsOptions) {
+fn warn_unverified_once(options: &TlsOptions) {
     static WARNED: ArcSwapOption<BTreeSet<(String, u16)>> = ArcSwapOption::const_empty();
     let Some(origin) = &options.origin else { return };
     let before = WARNED.rcu(|warned| {
@@ -113,6 +119,7 @@ fn warn_once(options: &TlsOptions) {
         warned.insert(origin.clone());
         Some(Arc::new(warned))
     });
+
     if before.is_none_or(|before| !before.contains(origin)) {
         let (host, port) = origin;
         log::warn!(target: LOG_TARGET,
@@ -127,44 +134,38 @@ struct Verifier {
     verification: Verification,
     names: Vec<ServerName<'static>>,
     /// The certificates that the URL names.
-    private_cas: Trusted,
+    private_cas: TrustStore,
     trusts_system: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 /// Reads the certificates that the URL names. Fails if the connection would trust none at all.
-fn private_cas(options: &TlsOptions) -> Result<Trusted, ServerError> {
+fn read_private_cas(options: &TlsOptions) -> Result<TrustStore, ServerError> {
     if options.verification == Verification::Off {
-        return Ok(Trusted::new(Vec::new()));
+        return Ok(TrustStore::new(Vec::new()));
     }
-    let mut certificates = options
-        .ca_file
-        .as_deref()
-        .map(read_certificates)
-        .transpose()?
-        .unwrap_or_default();
+
+    let mut certificates = match &options.ca_file {
+        Some(file) => read_certificates(file)?,
+        None => Vec::new(),
+    };
     if let Some(folder) = &options.ca_folder {
         // The folder may hold other files, and a file may hold invalid sections.
-        let paths = std::fs::read_dir(folder)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path());
-        for pem in paths
-            .filter(|path| path.is_file())
-            .filter_map(|path| read_pem(&path).ok())
-        {
+        let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+        let files = entries.map(|entry| entry.path()).filter(|path| path.is_file());
+        for pem in files.filter_map(|path| read_pem(&path).ok()) {
             certificates.extend(CertificateDer::pem_slice_iter(&pem).flatten());
         }
     }
-    let trusted = Trusted::new(certificates);
+
+    let trusted = TrustStore::new(certificates);
     let system_has_none = || {
         SYSTEM_CA_AGES
             .iter()
             .all(|&age_max| system_cas(age_max).roots.is_empty())
     };
     if trusted.roots.is_empty() && (options.replaces_system_cas || system_has_none()) {
-        return Err(failed(
+        return Err(tls_error(
             "no usable CA certificates were found: name a file with ssl_ca_certs= or cacert=",
         ));
     }
@@ -184,6 +185,7 @@ impl Verifier {
             }
             (result, _) => result,
         };
+
         let results = self.names.iter().map(verify);
         results
             .reduce(Result::or)
@@ -203,9 +205,10 @@ impl ServerCertVerifier for Verifier {
         if self.verification == Verification::Off {
             return Ok(ServerCertVerified::assertion());
         }
+
         let parsed = ParsedCertificate::try_from(certificate)?;
         // Returns whether the certificate itself is trusted.
-        let verify = |trusted: &Trusted| {
+        let verify = |trusted: &TrustStore| {
             let is_pinned = trusted
                 .certificates
                 .iter()
@@ -213,22 +216,28 @@ impl ServerCertVerifier for Verifier {
             let algorithms = self.algorithms.all;
             // The validity period is checked before either of the two errors that a pinned certificate may have.
             match verify_server_cert_signed_by_trust_anchor(&parsed, &trusted.roots, intermediates, now, algorithms) {
-                Err(Error::InvalidCertificate(why)) if why == CertificateError::UnknownIssuer || is_ca(&why) => {
-                    is_pinned
-                        .then_some(true)
-                        .ok_or(Error::from(CertificateError::UnknownIssuer))
+                Err(Error::InvalidCertificate(reason))
+                    if reason == CertificateError::UnknownIssuer || is_ca_used_as_end_entity(&reason) =>
+                {
+                    if is_pinned {
+                        Ok(true)
+                    } else {
+                        Err(Error::from(CertificateError::UnknownIssuer))
+                    }
                 }
                 result => result.map(|()| is_pinned),
             }
         };
+
         let mut result = verify(&self.private_cas);
         for &age_max in SYSTEM_CA_AGES.iter().filter(|_| self.trusts_system) {
-            result = result.or_else(|why| match (why, verify(&system_cas(age_max))) {
+            result = result.or_else(|reason| match (reason, verify(&system_cas(age_max))) {
                 // Any other error says more.
-                (why, Err(Error::InvalidCertificate(CertificateError::UnknownIssuer))) => Err(why),
+                (reason, Err(Error::InvalidCertificate(CertificateError::UnknownIssuer))) => Err(reason),
                 (_, result) => result,
             });
         }
+
         let is_private = result? || !self.private_cas.certificates.is_empty();
         if self.verification == Verification::Full {
             let common_name = if is_private { common_name(certificate) } else { None };
@@ -268,37 +277,12 @@ impl ServerCertVerifier for Verifier {
 }
 
 /// Whether the certificate was rejected for having `CA:TRUE`, which `openssl req -x509` sets. rustls has no variant for it.
-fn is_ca(why: &CertificateError) -> bool {
-    matches!(why, CertificateError::Other(other) if format!("{other:?}").contains("CaUsedAsEndEntity"))
-}
-
-/// The common name in a certificate's subject.
-fn common_name(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
-    const COMMON_NAME_OID: &[u8] = &[0x55, 0x04, 0x03];
-    // A trust anchor is the only view of a subject that rustls offers.
-    let mut store = RootCertStore::empty();
-    store.add(certificate.clone()).ok()?;
-    let mut subject: &[u8] = &store.roots.first()?.subject;
-    loop {
-        let (set, rest) = der_value(subject)?;
-        let (oid, value) = der_value(der_value(set)?.0)?;
-        if oid == COMMON_NAME_OID {
-            return Some(der_value(value)?.0.to_vec());
-        }
-        subject = rest;
-    }
-}
-
-/// The content of the first DER value in `bytes`, and what follows it. The parts of a name are shorter than 256 bytes.
-fn der_value(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    match bytes {
-        [_, len @ 0..=0x7f, rest @ ..] | [_, 0x81, len, rest @ ..] => rest.split_at_checked(usize::from(*len)),
-        _ => None,
-    }
+fn is_ca_used_as_end_entity(reason: &CertificateError) -> bool {
+    matches!(reason, CertificateError::Other(other) if format!("{other:?}").contains("CaUsedAsEndEntity"))
 }
 
 /// Explains a failed TLS handshake by its cause.
-pub(super) fn explain(error: &std::io::Error) -> ServerError {
+pub(super) fn explain_tls_error(error: &std::io::Error) -> ServerError {
     use rustls::AlertDescription::{BadCertificate, CertificateRequired, UnknownCA};
     let cause = match error.get_ref().and_then(|error| error.downcast_ref::<Error>()) {
         Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
@@ -308,14 +292,14 @@ pub(super) fn explain(error: &std::io::Error) -> ServerError {
         Some(Error::InvalidCertificate(
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
         )) => "the server's certificate is for another host: connect by a name in it, or add ssl_check_hostname=false",
-        Some(Error::InvalidCertificate(why)) if format!("{why:?}").contains("UnsupportedCertVersion") => {
+        Some(Error::InvalidCertificate(reason)) if format!("{reason:?}").contains("UnsupportedCertVersion") => {
             "the server's certificate is X.509 version 1: issue it again with a subjectAltName"
         }
         Some(Error::AlertReceived(BadCertificate | CertificateRequired | UnknownCA)) => {
             "the server requires a client certificate that it trusts: name one with ssl_certfile= and ssl_keyfile="
         }
         Some(Error::InvalidMessage(_)) => "the reply is not TLS: check the port, and whether it speaks TLS",
-        _ => return failed(error),
+        _ => return tls_error(error),
     };
-    failed(format!("{cause}; {error}"))
+    tls_error(format!("{cause}; {error}"))
 }

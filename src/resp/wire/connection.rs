@@ -15,14 +15,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
+use super::connect::NewConnection;
 use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
-use super::handshake::auth;
-use super::opening::Opened;
-use super::pending::{Each, Pending};
-use super::reading::{Own, Reading};
+use super::handshake::auth_commands;
+use super::pending::{OnReply, PendingRequest};
+use super::reader::{OwnRequest, Reader};
 use super::settings::{OnPush, STEP_BYTES, ServerInfo, extra_timeouts};
-use super::socket::in_time;
+use super::socket::check_deadline;
 use super::stream::Stream;
 use super::suspension;
 use crate::codec::Commands;
@@ -30,91 +30,84 @@ use dcc_core::system::lock::{Condvar, Mutex};
 use dcc_core::system::parker::Parker;
 
 /// Requests up to this length are queued for the current writer. Longer ones wait for their turn, to avoid a copy.
-const ALONG_BYTES_MAX: usize = 32 * 1024;
+const QUEUED_BYTES_MAX: usize = 32 * 1024;
 
 /// A thread that wakes this late was not scheduled, so it cannot blame the server.
-const LATE: Duration = Duration::from_millis(10);
+const LATE_WAKEUP: Duration = Duration::from_millis(10);
 
 /// After this idle time, the connection is checked before use: the server may have closed it.
-const QUIET: Duration = Duration::from_millis(10);
+const IDLE_CHECK_AFTER: Duration = Duration::from_millis(10);
 
 /// One connection.
 pub(super) struct Connection {
     stream: Stream,
     info: Arc<ServerInfo>,
     on_push: Option<OnPush>,
-    traffic: Mutex<Traffic>,
-    may_write: Condvar,
-    opened: Instant,
-    /// The time of the last request, in milliseconds since `opened`.
-    used: AtomicU64,
-    /// A long transfer extends all deadlines to this time, in milliseconds since `opened`.
-    renewed: AtomicU64,
+    state: Mutex<State>,
+    writer_available: Condvar,
+    opened_at: Instant,
+    /// The time of the last request, in milliseconds since `opened_at`.
+    last_used_ms: AtomicU64,
+    /// A long transfer extends all deadlines to this time, in milliseconds since `opened_at`.
+    extended_until_ms: AtomicU64,
     /// The version of the credentials that were sent last.
     credentials_version: AtomicU64,
     /// [`suspension::last_resume`] when it was opened.
     pub(super) last_resume: u64,
 }
 
-struct Traffic {
+struct State {
     /// `None` while a thread is reading.
-    reading: Option<Reading>,
+    reader: Option<Reader>,
     /// Requests that the reader has not yet seen.
-    sent: VecDeque<Arc<Pending>>,
+    sent: VecDeque<Arc<PendingRequest>>,
     /// Commands queued for the current writer.
     outbox: Vec<u8>,
     is_writing: bool,
     /// The writer has returned, and the next thread in `receive` must write the outbox.
-    is_left_to_write: bool,
+    needs_writer: bool,
     /// The number of threads that wait for their turn to write.
-    want_to_write: usize,
+    waiting_writers: usize,
     /// The number of requests that were sent or queued.
-    messages: u64,
+    request_count: u64,
     /// The number of requests passed to the socket, now and before the last write began.
-    given: u64,
-    given_before: u64,
-    ended: Option<ConnectionError>,
+    written_requests: u64,
+    previously_written: u64,
+    close_reason: Option<ConnectionError>,
 }
 
 impl Connection {
-    pub(super) fn new(opened: Opened, on_push: Option<OnPush>) -> Self {
-        let Opened {
+    pub(super) fn new(opened: NewConnection, on_push: Option<OnPush>) -> Self {
+        let NewConnection {
             stream,
             inbox,
             info,
             credentials_version,
         } = opened;
-        let traffic = Traffic {
-            reading: Some(Reading::new(inbox)),
+        let state = State {
+            reader: Some(Reader::new(inbox)),
             sent: VecDeque::new(),
             outbox: Vec::new(),
             is_writing: false,
-            is_left_to_write: false,
-            want_to_write: 0,
-            messages: 0,
-            given: 0,
-            given_before: 0,
-            ended: None,
+            needs_writer: false,
+            waiting_writers: 0,
+            request_count: 0,
+            written_requests: 0,
+            previously_written: 0,
+            close_reason: None,
         };
-        let may_write = Condvar::default();
-        let opened = Instant::now();
-        let info = Arc::new(info);
-        let traffic = Mutex::new(traffic);
-        let used = AtomicU64::new(0);
-        let renewed = AtomicU64::new(0);
-        let credentials_version = AtomicU64::new(credentials_version);
-        let last_resume = suspension::last_resume();
+
         Self {
             stream,
-            info,
+            info: Arc::new(info),
             on_push,
-            traffic,
-            may_write,
-            opened,
-            used,
-            renewed,
-            credentials_version,
-            last_resume,
+            state: Mutex::new(state),
+            writer_available: Condvar::default(),
+            opened_at: Instant::now(),
+            last_used_ms: AtomicU64::new(0),
+            extended_until_ms: AtomicU64::new(0),
+            credentials_version: AtomicU64::new(credentials_version),
+            last_resume: suspension::last_resume(),
         }
     }
 
@@ -124,70 +117,76 @@ impl Connection {
     }
 
     /// Why it ended, if it did.
-    pub(super) fn ended(&self) -> Option<ConnectionError> {
-        self.traffic.lock().ended.clone()
+    pub(super) fn close_reason(&self) -> Option<ConnectionError> {
+        self.state.lock().close_reason.clone()
     }
 
     /// Ends the connection if the server closed it while it was idle.
     pub(super) fn check_if_idle(&self, now: Instant) {
-        let now_ms = u64::try_from(now.saturating_duration_since(self.opened).as_millis()).unwrap_or(u64::MAX);
-        let quiet_ms = now_ms.saturating_sub(self.used.load(Ordering::Relaxed));
-        if quiet_ms > 0 {
-            self.used.store(now_ms, Ordering::Relaxed);
+        let now_ms = u64::try_from(now.saturating_duration_since(self.opened_at).as_millis()).unwrap_or(u64::MAX);
+        let idle_ms = now_ms.saturating_sub(self.last_used_ms.load(Ordering::Relaxed));
+        if idle_ms > 0 {
+            self.last_used_ms.store(now_ms, Ordering::Relaxed);
         }
-        if u128::from(quiet_ms) < QUIET.as_millis() || self.stream.socket.is_silent() {
+        if u128::from(idle_ms) < IDLE_CHECK_AFTER.as_millis() || self.stream.socket.has_no_input() {
             return;
         }
+
         // Something has arrived: the end of the connection or of its TLS session, or a push message.
-        let Some(reading) = self.traffic.lock().reading.take() else {
+        let Some(reader) = self.state.lock().reader.take() else {
             return;
         };
-        let mut turn = Turn {
+        let mut guard = ReaderGuard {
             connection: self,
-            reading: Some(reading),
+            reader: Some(reader),
         };
-        let Some(reading) = &mut turn.reading else { return };
-        let no_request = Arc::new(Pending::new(0, 0));
-        let mut own = Own {
-            message: &no_request,
-            lent: 0,
-            each: &mut |_, _| {},
+        let Some(reader) = &mut guard.reader else { return };
+
+        let no_request = Arc::new(PendingRequest::new(0, 0));
+        let mut own = OwnRequest {
+            request: &no_request,
+            delivered: 0,
+            on_reply: &mut |_, _| {},
         };
-        let read = self.fill(reading, now).and_then(|_| self.hand_out(reading, &mut own));
-        if let Err(why @ ConnectionError::Lost(_)) = read {
-            self.end(why);
+        let read = self
+            .fill(reader, now)
+            .and_then(|_| self.dispatch_replies(reader, &mut own));
+        if let Err(error @ ConnectionError::Lost(_)) = read {
+            self.close(error);
         }
     }
 
     /// Reads push messages until `until`. Returns at once if another thread is reading.
     pub(super) fn listen(&self, until: Instant) -> Result<(), ConnectionError> {
-        let Some(reading) = self.traffic.lock().reading.take() else {
+        let Some(reader) = self.state.lock().reader.take() else {
             return Ok(());
         };
-        let mut turn = Turn {
+        let mut guard = ReaderGuard {
             connection: self,
-            reading: Some(reading),
+            reader: Some(reader),
         };
-        let Some(reading) = &mut turn.reading else {
+        let Some(reader) = &mut guard.reader else {
             return Ok(());
         };
-        let no_request = Arc::new(Pending::new(0, 0));
-        let mut own = Own {
-            message: &no_request,
-            lent: 0,
-            each: &mut |_, _| {},
+
+        let no_request = Arc::new(PendingRequest::new(0, 0));
+        let mut own = OwnRequest {
+            request: &no_request,
+            delivered: 0,
+            on_reply: &mut |_, _| {},
         };
+
         loop {
             // Push messages may never pause, so the time is checked after each batch.
-            let go_on = self
-                .hand_out(reading, &mut own)
-                .and_then(|_| in_time(until).map_err(|_| ConnectionError::Timeout));
-            match go_on.and_then(|()| self.fill(reading, until)) {
+            let dispatched = self
+                .dispatch_replies(reader, &mut own)
+                .and_then(|_| check_deadline(until).map_err(|_| ConnectionError::Timeout));
+            match dispatched.and_then(|()| self.fill(reader, until)) {
                 Ok(_) => {}
                 Err(ConnectionError::Timeout) => return Ok(()),
-                Err(why) => {
-                    self.end(why.clone());
-                    return Err(why);
+                Err(error) => {
+                    self.close(error.clone());
+                    return Err(error);
                 }
             }
         }
@@ -199,7 +198,7 @@ impl Connection {
         // The version is stored after sending, so that no other thread's command overtakes the AUTH.
         if self.credentials_version.load(Ordering::Acquire) != version
             && let Some(login) = endpoint.credentials()
-            && self.send(&auth(&login), deadline).is_ok()
+            && self.send(&auth_commands(&login), deadline).is_ok()
         {
             self.credentials_version.store(version, Ordering::Release);
         }
@@ -209,283 +208,306 @@ impl Connection {
     ///
     /// # Errors
     /// If no byte was sent, so that the commands can be retried on another connection.
-    pub(super) fn send(&self, commands: &Commands, deadline: Instant) -> Result<Arc<Pending>, ConnectionError> {
+    pub(super) fn send(&self, commands: &Commands, deadline: Instant) -> Result<Arc<PendingRequest>, ConnectionError> {
         let bytes = commands.bytes();
-        let mut traffic = self.traffic.lock();
-        while traffic.is_writing && traffic.ended.is_none() {
-            if bytes.len() <= ALONG_BYTES_MAX {
-                traffic.outbox.extend_from_slice(bytes);
-                return Ok(traffic.expect(commands.len()));
+        let mut state = self.state.lock();
+
+        while state.is_writing && state.close_reason.is_none() {
+            if bytes.len() <= QUEUED_BYTES_MAX {
+                state.outbox.extend_from_slice(bytes);
+                return Ok(state.register_request(commands.len()));
             }
-            let left = self.left_until(deadline);
-            if left.is_zero() {
+
+            let remaining = self.time_left(deadline);
+            if remaining.is_zero() {
                 return Err(ConnectionError::Down(
                     "timed out waiting for other requests to be sent".into(),
                 ));
             }
-            traffic.want_to_write += 1;
-            self.may_write.wait_for(&mut traffic, left);
-            traffic.want_to_write -= 1;
+            state.waiting_writers += 1;
+            self.writer_available.wait_for(&mut state, remaining);
+            state.waiting_writers -= 1;
         }
-        if let Some(why) = &traffic.ended {
-            return Err(why.before_sending());
+        if let Some(error) = &state.close_reason {
+            return Err(error.before_sending());
         }
-        let pending = traffic.expect(commands.len());
-        traffic.is_writing = true;
-        traffic.begin_writing();
-        drop(traffic);
+
+        let pending = state.register_request(commands.len());
+        state.is_writing = true;
+        state.begin_writing();
+        drop(state);
+
         if !self.write(bytes, deadline) {
-            return Err(self.ended().unwrap_or(ConnectionError::Timeout).before_sending());
+            return Err(self.close_reason().unwrap_or(ConnectionError::Timeout).before_sending());
         }
-        self.write_for_others(deadline);
+        self.flush_outbox(deadline);
         Ok(pending)
     }
 
     /// Writes as the current writer. A failure ends the connection. Returns false if no byte was sent.
     fn write(&self, bytes: &[u8], mut deadline: Instant) -> bool {
         let is_long = bytes.len() > STEP_BYTES;
-        let patience = if is_long {
+        let timeout = if is_long {
             deadline.saturating_duration_since(Instant::now())
         } else {
             Duration::ZERO
         };
-        for (step, part) in bytes.chunks(STEP_BYTES).enumerate() {
+
+        for (step, chunk) in bytes.chunks(STEP_BYTES).enumerate() {
             if step > 0 {
-                deadline = self.renew(deadline, patience);
+                deadline = self.extend_deadline(deadline, timeout);
             }
-            let Err(cut) = self.stream.write(part, deadline) else {
+            let Err(partial) = self.stream.write(chunk, deadline) else {
                 continue;
             };
-            let has_left = step > 0 || cut.written > 0;
-            if !has_left {
-                let mut traffic = self.traffic.lock();
-                traffic.given = traffic.given_before;
+
+            let may_have_been_sent = step > 0 || partial.written > 0;
+            if !may_have_been_sent {
+                let mut state = self.state.lock();
+                state.written_requests = state.previously_written;
             }
-            self.end(ConnectionError::of(&cut.error));
-            return has_left;
+            self.close(ConnectionError::from_io(&partial.error));
+            return may_have_been_sent;
         }
+
         if is_long {
-            self.renew(
-                deadline,
-                patience.saturating_mul(extra_timeouts(bytes.len()).saturating_add(1)),
-            );
+            let timeouts = extra_timeouts(bytes.len()).saturating_add(1);
+            self.extend_deadline(deadline, timeout.saturating_mul(timeouts));
         }
         true
     }
 
     /// Restarts the timeout of this call, and of those queued behind it, while a long transfer makes progress.
-    fn renew(&self, deadline: Instant, patience: Duration) -> Instant {
-        let until = deadline.max(Instant::now() + patience);
-        let until_ms = u64::try_from(until.saturating_duration_since(self.opened).as_millis()).unwrap_or(u64::MAX);
-        self.renewed.fetch_max(until_ms, Ordering::Relaxed);
+    fn extend_deadline(&self, deadline: Instant, timeout: Duration) -> Instant {
+        let until = deadline.max(Instant::now() + timeout);
+        let until_ms = u64::try_from(until.saturating_duration_since(self.opened_at).as_millis()).unwrap_or(u64::MAX);
+        self.extended_until_ms.fetch_max(until_ms, Ordering::Relaxed);
         until
     }
 
     /// `deadline`, extended by any long transfer.
-    fn until(&self, deadline: Instant) -> Instant {
-        deadline.max(self.opened + Duration::from_millis(self.renewed.load(Ordering::Relaxed)))
+    fn effective_deadline(&self, deadline: Instant) -> Instant {
+        deadline.max(self.opened_at + Duration::from_millis(self.extended_until_ms.load(Ordering::Relaxed)))
     }
 
-    fn left_until(&self, deadline: Instant) -> Duration {
-        self.until(deadline).saturating_duration_since(Instant::now())
+    fn time_left(&self, deadline: Instant) -> Duration {
+        self.effective_deadline(deadline)
+            .saturating_duration_since(Instant::now())
     }
 
     /// Writes what other threads have queued, and gives up the writer's turn.
-    fn write_for_others(&self, deadline: Instant) {
+    fn flush_outbox(&self, deadline: Instant) {
         let mut batch = Vec::new();
-        let mut is_second = false;
+        let mut has_written = false;
         loop {
-            let mut traffic = self.traffic.lock();
-            if traffic.outbox.is_empty() || traffic.ended.is_some() {
-                traffic.is_writing = false;
-                traffic.outbox = batch;
-                let is_wanted = traffic.want_to_write > 0;
-                drop(traffic);
-                if is_wanted {
-                    self.may_write.notify_one();
+            let mut state = self.state.lock();
+            if state.outbox.is_empty() || state.close_reason.is_some() {
+                state.is_writing = false;
+                state.outbox = batch;
+                let has_waiting_writers = state.waiting_writers > 0;
+                drop(state);
+                if has_waiting_writers {
+                    self.writer_available.notify_one();
                 }
                 return;
             }
+
             // On a busy connection the outbox never empties, so a sleeping caller takes over.
-            let next = if is_second { traffic.sleepers().next() } else { None };
+            let next = if has_written { state.take_wakers().next() } else { None };
             if let Some(next) = next {
-                traffic.is_left_to_write = true;
-                drop(traffic);
+                state.needs_writer = true;
+                drop(state);
                 return next.wake();
             }
-            std::mem::swap(&mut traffic.outbox, &mut batch);
-            traffic.begin_writing();
-            drop(traffic);
+
+            std::mem::swap(&mut state.outbox, &mut batch);
+            state.begin_writing();
+            drop(state);
+
             self.write(&batch, deadline);
             batch.clear();
-            batch.shrink_to(ALONG_BYTES_MAX);
-            is_second = true;
+            batch.shrink_to(QUEUED_BYTES_MAX);
+            has_written = true;
         }
     }
 
-    /// Waits for the replies to a request that was sent at `sent`, and lends each of them.
+    /// Waits for the replies to a request that was sent at `sent_at`, and lends each of them.
     pub(super) fn receive(
         &self,
-        pending: &Arc<Pending>,
-        sent: Instant,
+        pending: &Arc<PendingRequest>,
+        sent_at: Instant,
         mut deadline: Instant,
-        each: Each<'_>,
+        on_reply: OnReply<'_>,
     ) -> Result<(), ConnectionError> {
         let mut was_late = false;
         loop {
-            let mut traffic = self.traffic.lock();
-            if std::mem::take(&mut traffic.is_left_to_write) {
-                drop(traffic);
-                self.write_for_others(deadline);
+            let mut state = self.state.lock();
+            if std::mem::take(&mut state.needs_writer) {
+                drop(state);
+                self.flush_outbox(deadline);
                 continue;
             }
-            if pending.is_whole() {
+
+            if pending.is_complete() {
                 break;
             }
-            if let Some(why) = &traffic.ended {
-                return Err(if pending.number < traffic.given {
-                    why.after_sending()
+            if let Some(error) = &state.close_reason {
+                return Err(if pending.number < state.written_requests {
+                    error.after_sending()
                 } else {
-                    why.before_sending()
+                    error.before_sending()
                 });
             }
-            if let Some(reading) = traffic.reading.take() {
-                drop(traffic);
-                return self.read(reading, pending, sent, deadline, each);
+            if let Some(reader) = state.reader.take() {
+                drop(state);
+                return self.read(reader, pending, sent_at, deadline, on_reply);
             }
+
             // Under the lock, so that the current reader sees this waiter before it returns.
             let parker = Arc::new(Parker::default());
-            if !pending.begin_to_wait(|| Arc::clone(&parker).into()) {
+            if !pending.register_waker(|| Arc::clone(&parker).into()) {
                 break;
             }
-            drop(traffic);
-            let left = self.left_until(deadline);
-            if left.is_zero() {
-                let why = ConnectionError::timed_out(self.until(deadline));
-                self.end(why.clone());
-                return Err(why);
+            drop(state);
+
+            let remaining = self.time_left(deadline);
+            if remaining.is_zero() {
+                let error = ConnectionError::timed_out(self.effective_deadline(deadline));
+                self.close(error.clone());
+                return Err(error);
             }
-            let slept = Instant::now();
-            parker.park_timeout(left);
+
+            let parked_at = Instant::now();
+            parker.park_timeout(remaining);
             // Deregister even after a timeout: a running thread must not be handed the writer's turn.
-            drop(pending.sleeper());
-            if !was_late && slept.elapsed() > left + LATE {
+            drop(pending.take_waker());
+            if !was_late && parked_at.elapsed() > remaining + LATE_WAKEUP {
                 // The reader may have been delayed too, and may be about to deliver the reply.
                 was_late = true;
-                deadline = Instant::now() + deadline.saturating_duration_since(sent);
+                deadline = Instant::now() + deadline.saturating_duration_since(sent_at);
             }
         }
-        pending.lend(each);
+
+        pending.deliver_replies(on_reply);
         Ok(())
     }
 
     /// Reads for all callers until this request's replies have been lent.
     fn read(
         &self,
-        reading: Reading,
-        message: &Arc<Pending>,
-        sent: Instant,
+        reader: Reader,
+        request: &Arc<PendingRequest>,
+        sent_at: Instant,
         mut deadline: Instant,
-        each: Each<'_>,
+        on_reply: OnReply<'_>,
     ) -> Result<(), ConnectionError> {
-        let mut turn = Turn {
+        let mut guard = ReaderGuard {
             connection: self,
-            reading: Some(reading),
+            reader: Some(reader),
         };
-        let Some(reading) = &mut turn.reading else {
+        let Some(reader) = &mut guard.reader else {
             return Ok(());
         };
+
         // An earlier reader may have stored some of them.
-        let lent = message.lend(each);
-        let mut own = Own { message, lent, each };
-        let patience = deadline.saturating_duration_since(sent);
-        let mut arrived = 0;
+        let delivered = request.deliver_replies(on_reply);
+        let mut own = OwnRequest {
+            request,
+            delivered,
+            on_reply,
+        };
+
+        let timeout = deadline.saturating_duration_since(sent_at);
+        let mut received = 0;
         let mut read = || -> Result<(), ConnectionError> {
             loop {
-                self.hand_out(reading, &mut own)?;
-                if own.lent == message.replies {
+                self.dispatch_replies(reader, &mut own)?;
+                if own.delivered == request.replies {
                     return Ok(());
                 }
-                arrived += self.fill(reading, self.until(deadline))?;
-                if arrived >= STEP_BYTES {
-                    deadline = self.renew(deadline, patience);
-                    arrived = 0;
+                received += self.fill(reader, self.effective_deadline(deadline))?;
+                if received >= STEP_BYTES {
+                    deadline = self.extend_deadline(deadline, timeout);
+                    received = 0;
                 }
             }
         };
-        let why = match read() {
+
+        let error = match read() {
             Ok(()) => return Ok(()),
-            Err(ConnectionError::Timeout) => ConnectionError::timed_out(self.until(deadline)),
-            Err(why) => why,
+            Err(ConnectionError::Timeout) => ConnectionError::timed_out(self.effective_deadline(deadline)),
+            Err(error) => error,
         };
-        self.end(why.clone());
-        match why {
+        self.close(error.clone());
+        match error {
             // The failure came after this request's last reply.
-            _ if own.lent == message.replies => Ok(()),
-            ConnectionError::Timeout => Err(why),
-            why => Err(self.ended().unwrap_or(why).after_sending()),
+            _ if own.delivered == request.replies => Ok(()),
+            ConnectionError::Timeout => Err(error),
+            error => Err(self.close_reason().unwrap_or(error).after_sending()),
         }
     }
 
-    fn hand_out(&self, reading: &mut Reading, own: &mut Own<'_>) -> Result<usize, ConnectionError> {
-        reading.hand_out(own, self.on_push.as_ref(), || {
-            std::mem::take(&mut self.traffic.lock().sent)
+    fn dispatch_replies(&self, reader: &mut Reader, own: &mut OwnRequest<'_>) -> Result<usize, ConnectionError> {
+        reader.dispatch_replies(own, self.on_push.as_ref(), || {
+            std::mem::take(&mut self.state.lock().sent)
         })
     }
 
     /// Waits for more bytes, and returns their number.
-    fn fill(&self, reading: &mut Reading, deadline: Instant) -> Result<usize, ConnectionError> {
-        match reading.inbox.fill(&self.stream, deadline) {
+    fn fill(&self, reader: &mut Reader, deadline: Instant) -> Result<usize, ConnectionError> {
+        match reader.inbox.fill(&self.stream, deadline) {
             Ok(0) => Err(ConnectionError::Lost("the server closed it".into())),
             Ok(bytes) => Ok(bytes),
-            Err(error) => Err(ConnectionError::of(&error)),
+            Err(error) => Err(ConnectionError::from_io(&error)),
         }
     }
 
     /// Hands the reader's turn to a waiting thread.
-    fn pass_on(&self, reading: Reading) {
-        let mut traffic = self.traffic.lock();
-        traffic.reading = Some(reading);
-        let next: Vec<_> = if traffic.ended.is_some() {
-            traffic.close()
+    fn release_reader(&self, reader: Reader) {
+        let mut state = self.state.lock();
+        state.reader = Some(reader);
+        let next: Vec<_> = if state.close_reason.is_some() {
+            state.drop_requests()
         } else {
-            traffic.sleepers().take(1).collect()
+            state.take_wakers().take(1).collect()
         };
-        drop(traffic);
+        drop(state);
+
         next.into_iter().for_each(Waker::wake);
     }
 
     /// Ends the connection for all callers. The first reason is kept.
-    pub(super) fn end(&self, why: ConnectionError) {
-        let mut traffic = self.traffic.lock();
-        traffic.ended.get_or_insert(why);
-        let waiting = traffic.close();
-        drop(traffic);
+    pub(super) fn close(&self, error: ConnectionError) {
+        let mut state = self.state.lock();
+        state.close_reason.get_or_insert(error);
+        let waiting = state.drop_requests();
+        drop(state);
+
         // This interrupts the current reader and writer. The reader wakes the waiters that it holds.
-        self.stream.socket.hang_up();
+        self.stream.socket.shut_down();
         waiting.into_iter().for_each(Waker::wake);
-        self.may_write.notify_all();
+        self.writer_available.notify_all();
     }
 }
 
 /// The reader's turn. Dropping it passes the turn on, also after a panic.
-struct Turn<'a> {
+struct ReaderGuard<'a> {
     connection: &'a Connection,
-    reading: Option<Reading>,
+    reader: Option<Reader>,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for ReaderGuard<'_> {
     fn drop(&mut self) {
-        if let Some(reading) = self.reading.take() {
-            self.connection.pass_on(reading);
+        if let Some(reader) = self.reader.take() {
+            self.connection.release_reader(reader);
         }
     }
 }
 
-impl Traffic {
-    fn expect(&mut self, replies: usize) -> Arc<Pending> {
-        let pending = Arc::new(Pending::new(self.messages, replies));
-        self.messages += 1;
+impl State {
+    fn register_request(&mut self, replies: usize) -> Arc<PendingRequest> {
+        let pending = Arc::new(PendingRequest::new(self.request_count, replies));
+        self.request_count += 1;
         if replies > 0 {
             self.sent.push_back(Arc::clone(&pending));
         }
@@ -494,22 +516,22 @@ impl Traffic {
 
     /// Marks all requests so far, including the outbox, as passed to the socket.
     const fn begin_writing(&mut self) {
-        self.given_before = self.given;
-        self.given = self.messages;
+        self.previously_written = self.written_requests;
+        self.written_requests = self.request_count;
     }
 
     /// The threads that wait for the reader, in request order.
-    fn sleepers(&self) -> impl Iterator<Item = Waker> {
-        let before = self.reading.iter().flat_map(Reading::sent);
-        before.chain(&self.sent).filter_map(|pending| pending.sleeper())
+    fn take_wakers(&self) -> impl Iterator<Item = Waker> {
+        let before = self.reader.iter().flat_map(Reader::sent);
+        before.chain(&self.sent).filter_map(|pending| pending.take_waker())
     }
 
     /// Drops all pending requests, and returns the threads to wake.
-    fn close(&mut self) -> Vec<Waker> {
-        let sleepers = self.sleepers().collect();
-        self.reading = None;
+    fn drop_requests(&mut self) -> Vec<Waker> {
+        let wakers = self.take_wakers().collect();
+        self.reader = None;
         self.sent.clear();
         self.outbox = Vec::new();
-        sleepers
+        wakers
     }
 }

@@ -29,16 +29,16 @@ impl ConnectionError {
     }
 
     /// A description for the log, which is about the server and not about one call.
-    pub(super) fn event(&self) -> String {
+    pub(super) fn log_message(&self) -> String {
         match self {
-            Self::Down(why) => format!("the server is down: {why}"),
-            Self::Refused(why) => format!("the server cannot be used: {why}"),
+            Self::Down(reason) => format!("the server is down: {reason}"),
+            Self::Refused(reason) => format!("the server cannot be used: {reason}"),
             Self::Timeout => "the server did not answer in time, and counts as down".to_owned(),
-            Self::Lost(why) => format!("the connection was lost, and the next call reconnects: {why}"),
+            Self::Lost(reason) => format!("the connection was lost, and the next call reconnects: {reason}"),
         }
     }
 
-    pub(super) fn of(error: &io::Error) -> Self {
+    pub(super) fn from_io(error: &io::Error) -> Self {
         if error.kind() == io::ErrorKind::TimedOut {
             Self::Timeout
         } else {
@@ -59,7 +59,7 @@ impl ConnectionError {
     pub fn before_sending(&self) -> Self {
         match self {
             Self::Timeout => Self::Down("it did not answer in time".into()),
-            Self::Lost(why) => Self::Down(Arc::clone(why)),
+            Self::Lost(reason) => Self::Down(Arc::clone(reason)),
             other => other.clone(),
         }
     }
@@ -68,8 +68,8 @@ impl ConnectionError {
     pub(super) fn after_sending(&self) -> Self {
         match self {
             Self::Timeout => Self::Lost("it did not answer another call in time".into()),
-            Self::Refused(why) => Self::Lost(why.to_string().into()),
-            Self::Down(why) | Self::Lost(why) => Self::Lost(Arc::clone(why)),
+            Self::Refused(reason) => Self::Lost(reason.to_string().into()),
+            Self::Down(reason) | Self::Lost(reason) => Self::Lost(Arc::clone(reason)),
         }
     }
 }
@@ -83,9 +83,9 @@ impl From<ServerError> for ConnectionError {
 impl fmt::Display for ConnectionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Down(_) | Self::Refused(_) => write!(f, "{}; nothing was done", self.event()),
+            Self::Down(_) | Self::Refused(_) => write!(f, "{}; nothing was done", self.log_message()),
             Self::Timeout => write!(f, "the server did not answer in time; the request may have run"),
-            Self::Lost(why) => write!(f, "the connection was lost: {why}; the request may have run"),
+            Self::Lost(reason) => write!(f, "the connection was lost: {reason}; the request may have run"),
         }
     }
 }

@@ -183,7 +183,7 @@ impl Endpoint {
     /// This address and database with the credentials and TLS options of `other`: for a fleet member that the user did not
     /// name. The result uses TLS if either does, unless it is a Unix socket.
     #[must_use]
-    pub fn let_in_as(&self, other: &Self) -> Self {
+    pub fn with_credentials_of(&self, other: &Self) -> Self {
         let tls = other.tls.as_ref().or(self.tls.as_ref()).filter(|_| !self.is_local());
         // Fleet members are independent servers, so one's certificate is not valid for another.
         let tls = tls.map(|tls| TlsOptions {
@@ -191,12 +191,20 @@ impl Endpoint {
             listed_hosts: Vec::new(),
             ..tls.clone()
         });
+
         Self {
             address: self.address.clone(),
             database: self.database,
             tls,
             ..other.clone()
         }
+    }
+
+    /// The released name of [`Endpoint::with_credentials_of`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn let_in_as(&self, other: &Self) -> Self {
+        self.with_credentials_of(other)
     }
 
     /// The names that the server's certificate may have. The first is sent as SNI.
@@ -221,6 +229,7 @@ impl Endpoint {
         let Some(provider) = &self.provider else {
             return self.login.clone();
         };
+
         let Credentials { username, password } = provider.0.credentials();
         Some(Credentials {
             username: username.or_else(|| self.login.as_ref()?.username.clone()),
@@ -237,6 +246,7 @@ impl fmt::Display for Endpoint {
             Address::Tcp { host, port } => write!(f, "{scheme}://{host}:{port}")?,
             Address::Unix(path) => write!(f, "unix://{}", path.display())?,
         }
+
         match self.database {
             0 => Ok(()),
             database if self.is_local() => write!(f, "?db={database}"),

@@ -22,10 +22,10 @@ use mio::{Interest, unix::SourceFd};
 
 use super::connection_error::ConnectionError;
 use super::loop_connection::LoopConnection;
-use super::pending::{Each, Pending};
+use super::pending::{OnReply, PendingRequest};
 use super::server::Server;
 use super::settings::ServerInfo;
-use super::size_limit::Trial;
+use super::size_limit::SizeTrial;
 use super::socket::Socket;
 use super::suspension;
 use super::timers::Timers;
@@ -44,77 +44,76 @@ thread_local! {
     /// The loop whose task is running on this thread.
     ///
     /// It has no destructor, so it still works inside C's `exit`. It is `None` between calls, so nothing leaks.
-    static PRESENT: ManuallyDrop<RefCell<Option<Arc<EventLoop>>>> = const { ManuallyDrop::new(RefCell::new(None)) };
+    static CURRENT: ManuallyDrop<RefCell<Option<Arc<EventLoop>>>> = const { ManuallyDrop::new(RefCell::new(None)) };
 }
 
 /// The connections of one event loop.
 pub struct EventLoop {
     generation: u32,
-    own: Arc<Own>,
+    inner: Arc<Inner>,
 }
 
-struct Own {
+struct Inner {
     poll: Mutex<(Poll, Events)>,
-    opened: Arc<Waker>,
-    connections: Mutex<BTreeMap<Token, Connected>>,
-    last: AtomicUsize,
+    waker: Arc<Waker>,
+    connections: Mutex<BTreeMap<Token, Registration>>,
+    last_token: AtomicUsize,
     timers: Arc<Timers>,
 }
 
 #[derive(Clone)]
-struct Connected {
+struct Registration {
     connection: Arc<LoopConnection>,
     /// Its socket is registered with the poller.
-    is_watched: bool,
+    is_registered: bool,
 }
 
 /// A readiness event.
-struct News {
-    of: Token,
-    may_read: bool,
-    may_write: bool,
+struct ReadinessEvent {
+    token: Token,
+    is_readable: bool,
+    is_writable: bool,
 }
 
 /// Commands queued for the loop's next turn. If it is dropped, their replies are discarded.
 #[must_use = "its replies are there to be received"]
-pub struct SentByLoop {
+pub struct QueuedRequest {
     connection: Arc<LoopConnection>,
-    message: Arc<Pending>,
-    trial: Option<Trial>,
+    request: Arc<PendingRequest>,
+    trial: Option<SizeTrial>,
 }
 
-impl SentByLoop {
+impl QueuedRequest {
     /// Waits for all replies, and returns the handshake's information.
     ///
     /// # Errors
     /// If the connection ended first.
-    pub async fn arrive(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
-        let arrived = std::future::poll_fn(|task| self.connection.poll(&self.message, task.waker())).await;
+    pub async fn wait_for_replies(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
+        let received = std::future::poll_fn(|context| self.connection.poll(&self.request, context.waker())).await;
         let info = self.connection.info();
-        match (arrived, &self.trial) {
+
+        match (received, &self.trial) {
             (Ok(()), _) => Ok(self.connection.server().shared_info_or(&info)),
-            (Err(why), Some(trial)) if self.has_left() => Err(trial.failed(why, &info)),
-            (Err(why), _) => Err(why),
+            (Err(error), Some(trial)) if self.may_have_been_sent() => Err(trial.failed(error, &info)),
+            (Err(error), _) => Err(error),
         }
     }
 
     /// Whether any of it may have reached the server.
-    pub fn has_left(&self) -> bool {
-        self.connection.has_left(&self.message)
+    pub fn may_have_been_sent(&self) -> bool {
+        self.connection.may_have_been_sent(&self.request)
     }
 
     /// Lends the replies that have arrived.
-    pub fn lend(&self, each: Each<'_>) {
+    pub fn deliver_replies(&self, on_reply: OnReply<'_>) {
         let mut is_rejected = false;
-        let count = self.message.lend(&mut |index, reply| {
-            is_rejected |= self.trial.is_some() && Trial::is_rejection(reply);
-            each(index, reply);
+        let count = self.request.deliver_replies(&mut |index, reply| {
+            is_rejected |= self.trial.is_some() && SizeTrial::is_rejection(reply);
+            on_reply(index, reply);
         });
-        if let Some(trial) = self
-            .trial
-            .as_ref()
-            .filter(|_| count == self.message.replies && !is_rejected)
-        {
+
+        let is_accepted = count == self.request.replies && !is_rejected;
+        if is_accepted && let Some(trial) = &self.trial {
             trial.accepted();
         }
     }
@@ -127,60 +126,64 @@ impl EventLoop {
     /// If the process is out of file descriptors.
     pub fn new() -> io::Result<Arc<Self>> {
         let poll = Poll::new()?;
-        let opened = Arc::new(Waker::new(poll.registry(), OPENED)?);
+        let waker = Arc::new(Waker::new(poll.registry(), OPENED)?);
         let poll = Mutex::new((poll, Events::with_capacity(EVENTS_MAX)));
-        let last = AtomicUsize::new(OPENED.0);
-        let own = Own {
+        let last_token = AtomicUsize::new(OPENED.0);
+        let inner = Inner {
             poll,
-            opened,
+            waker,
             connections: Mutex::default(),
-            last,
+            last_token,
             timers: Arc::default(),
         };
+
         Ok(Arc::new(Self {
             generation: generation(),
-            own: Arc::new(own),
+            inner: Arc::new(inner),
         }))
     }
 
     /// The descriptor to watch. When it is readable, call [`EventLoop::read`].
     #[cfg(unix)]
     pub fn descriptor(&self) -> RawFd {
-        self.own.poll.lock().0.as_raw_fd()
+        self.inner.poll.lock().0.as_raw_fd()
     }
 
     /// Whether it belongs to this process, and not to its parent.
-    pub fn is_here(&self) -> bool {
+    #[inline]
+    pub fn is_in_this_process(&self) -> bool {
         self.generation == generation()
     }
 
     /// Runs one step of a task, whose requests then use these connections.
-    pub fn during<T>(self: &Arc<Self>, run: impl FnOnce() -> T) -> T {
-        Self::with_present(Some(Arc::clone(self)), run)
+    pub fn enter<T>(self: &Arc<Self>, run: impl FnOnce() -> T) -> T {
+        Self::with_current(Some(Arc::clone(self)), run)
     }
 
     /// Runs code that is not part of the running task.
     pub fn outside<T>(run: impl FnOnce() -> T) -> T {
-        Self::with_present(None, run)
+        Self::with_current(None, run)
     }
 
-    fn with_present<T>(present: Option<Arc<Self>>, run: impl FnOnce() -> T) -> T {
-        struct Before(Option<Arc<EventLoop>>);
-        impl Drop for Before {
+    fn with_current<T>(event_loop: Option<Arc<Self>>, run: impl FnOnce() -> T) -> T {
+        struct RestoreOnDrop(Option<Arc<EventLoop>>);
+        impl Drop for RestoreOnDrop {
             fn drop(&mut self) {
-                PRESENT.with(|current| current.replace(self.0.take()));
+                CURRENT.with(|current| current.replace(self.0.take()));
             }
         }
-        let _before = Before(PRESENT.with(|current| current.replace(present)));
+
+        let _restore = RestoreOnDrop(CURRENT.with(|current| current.replace(event_loop)));
         run()
     }
 
     /// The loop of the task that is running on this thread, if any.
-    pub fn present() -> Option<Arc<Self>> {
-        PRESENT.with(|current| current.borrow().clone())
+    #[inline]
+    pub fn current() -> Option<Arc<Self>> {
+        CURRENT.with(|current| current.borrow().clone())
     }
 
-    /// Queues commands for a server. Once connected, the server may stay silent for `patience` while a reply is due.
+    /// Queues commands for a server. Once connected, the server may stay silent for `timeout` while a reply is due.
     ///
     /// # Errors
     /// If the breaker is open, the request is too large, or no thread can be started. Nothing was sent.
@@ -188,88 +191,89 @@ impl EventLoop {
         &self,
         server: &Arc<Server>,
         commands: &Commands,
-        patience: Duration,
-    ) -> Result<SentByLoop, ConnectionError> {
+        timeout: Duration,
+    ) -> Result<QueuedRequest, ConnectionError> {
         let link = server.link();
         let last_resume = suspension::last_resume();
         if link.is_down()
-            && let Some((_, why)) = link.known().down
+            && let Some((_, error)) = link.status().down
         {
-            return Err(why);
+            return Err(error);
         }
+
         let trial = link.size_limit.check(commands, || server.facts())?;
         let is_usable = |connection: &&Arc<LoopConnection>| {
-            Arc::ptr_eq(connection.server(), server) && connection.is_current(last_resume) && !connection.has_ended()
+            Arc::ptr_eq(connection.server(), server) && connection.is_current(last_resume) && !connection.is_closed()
         };
-        let known = self
-            .own
-            .connections
-            .lock()
-            .values()
-            .map(|known| &known.connection)
-            .find(is_usable)
-            .cloned();
-        let connection = match known {
+        let existing = {
+            let connections = self.inner.connections.lock();
+            connections
+                .values()
+                .map(|entry| &entry.connection)
+                .find(is_usable)
+                .cloned()
+        };
+        let connection = match existing {
             Some(connection) if trial.is_none() => connection,
-            _ => self.open(server, patience, trial.is_some())?,
+            _ => self.open(server, timeout, trial.is_some())?,
         };
-        let message = connection.send(commands)?;
-        Ok(SentByLoop {
+
+        let request = connection.send(commands)?;
+        Ok(QueuedRequest {
             connection,
-            message,
+            request,
             trial,
         })
     }
 
     /// A timer for a future that runs on this loop. [`EventLoop::write`] fires it, and includes it in the time that it returns.
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + use<> {
-        self.own.timers.sleep_until(Instant::now() + duration)
+        self.inner.timers.sleep_until(Instant::now() + duration)
     }
 
     /// Starts to connect in a thread. Requests are queued until it has finished.
     fn open(
         &self,
         server: &Arc<Server>,
-        patience: Duration,
+        timeout: Duration,
         is_trial: bool,
     ) -> Result<Arc<LoopConnection>, ConnectionError> {
-        let connection = Arc::new(LoopConnection::new(Arc::clone(server), patience, is_trial));
+        let connection = Arc::new(LoopConnection::new(Arc::clone(server), timeout, is_trial));
+
         let opening = Arc::clone(&connection);
-        let opened = Arc::clone(&self.own.opened);
+        let waker = Arc::clone(&self.inner.waker);
         let open = move || {
             opening.open();
             // If the wake-up fails, the loop notices in its next turn.
-            let _ = opened.wake();
+            let _ = waker.wake();
         };
         begin("cache-connect", open).map_err(|error| ConnectionError::Down(error.to_string().into()))?;
-        let token = Token(self.own.last.fetch_add(1, Ordering::Relaxed) + 1);
-        let connected = Connected {
+
+        let token = Token(self.inner.last_token.fetch_add(1, Ordering::Relaxed) + 1);
+        let registration = Registration {
             connection: Arc::clone(&connection),
-            is_watched: false,
+            is_registered: false,
         };
-        self.own.connections.lock().insert(token, connected);
+        self.inner.connections.lock().insert(token, registration);
         Ok(connection)
     }
 
     /// Delivers the replies that have arrived.
     pub fn read(&self) {
         let now = Instant::now();
-        let news = self.own.news();
-        self.own.watch_opened(now);
-        for News {
-            of,
-            may_read,
-            may_write,
-        } in news
-        {
-            let connected = self.own.connections.lock().get(&of).cloned();
-            let Some(Connected { connection, .. }) = connected else {
+        let events = self.inner.poll_events();
+        self.inner.register_opened(now);
+
+        for event in events {
+            let registration = self.inner.connections.lock().get(&event.token).cloned();
+            let Some(Registration { connection, .. }) = registration else {
                 continue;
             };
-            if may_read {
+
+            if event.is_readable {
                 connection.read(now);
             }
-            if may_write {
+            if event.is_writable {
                 connection.write(now, true);
             }
         }
@@ -279,121 +283,123 @@ impl EventLoop {
     /// until it must be called again if nothing arrives.
     pub fn write(&self) -> Option<Duration> {
         let now = Instant::now();
-        let all: Vec<_> = self
-            .own
-            .connections
-            .lock()
-            .iter()
-            .map(|(token, one)| (*token, one.clone()))
-            .collect();
-        let mut first = self.own.timers.fire(now);
+        let registrations: Vec<_> = {
+            let connections = self.inner.connections.lock();
+            connections
+                .iter()
+                .map(|(token, entry)| (*token, entry.clone()))
+                .collect()
+        };
+        let mut next_deadline = self.inner.timers.fire(now);
         let last_resume = suspension::last_resume();
-        for (token, Connected { connection, is_watched }) in all {
+
+        for (
+            token,
+            Registration {
+                connection,
+                is_registered,
+            },
+        ) in registrations
+        {
             connection.write(now, false);
-            let until = connection.look_after(now);
-            first = [first, until].into_iter().flatten().min();
+            let deadline = connection.check_timeout(now);
+            next_deadline = [next_deadline, deadline].into_iter().flatten().min();
+
             if !connection.is_current(last_resume) && connection.is_drained() {
-                connection.end(ConnectionError::Lost("the connection was replaced".into()));
+                connection.close(ConnectionError::Lost("the connection was replaced".into()));
             }
-            if connection.has_ended() {
-                self.own.leave(token, &connection, is_watched);
+            if connection.is_closed() {
+                self.inner.remove(token, &connection, is_registered);
             }
         }
-        first.map(|first| first.saturating_duration_since(now))
+
+        next_deadline.map(|next_deadline| next_deadline.saturating_duration_since(now))
     }
 }
 
-impl Own {
-    fn news(&self) -> Vec<News> {
+impl Inner {
+    fn poll_events(&self) -> Vec<ReadinessEvent> {
         let (poll, events) = &mut *self.poll.lock();
         // If a signal interrupts the poll, the descriptor stays readable.
         if poll.poll(events, Some(Duration::ZERO)).is_err() {
             return Vec::new();
         }
-        let news = |event: &Event| News {
-            of: event.token(),
-            may_read: event.is_readable() || event.is_read_closed() || event.is_error(),
-            may_write: event.is_writable(),
+
+        let to_readiness = |event: &Event| ReadinessEvent {
+            token: event.token(),
+            is_readable: event.is_readable() || event.is_read_closed() || event.is_error(),
+            is_writable: event.is_writable(),
         };
-        events.iter().map(news).collect()
+        events.iter().map(to_readiness).collect()
     }
 
     /// Registers newly opened connections with the poller.
-    fn watch_opened(&self, now: Instant) {
-        let new: Vec<_> = {
-            let mut all = self.connections.lock();
-            let is_new = |one: &&mut Connected| !one.is_watched && one.connection.stream().is_some();
-            let new = all
-                .iter_mut()
-                .filter_map(|(token, one)| is_new(&one).then_some((*token, one)));
-            let watched = |(token, one): (Token, &mut Connected)| {
-                one.is_watched = true;
-                (token, Arc::clone(&one.connection))
-            };
-            new.map(watched).collect()
-        };
-        for (token, connection) in new {
+    fn register_opened(&self, now: Instant) {
+        let mut opened = Vec::new();
+        for (token, entry) in self.connections.lock().iter_mut() {
+            if !entry.is_registered && entry.connection.stream().is_some() {
+                entry.is_registered = true;
+                opened.push((*token, Arc::clone(&entry.connection)));
+            }
+        }
+
+        for (token, connection) in opened {
             let Some(stream) = connection.stream() else { continue };
-            match self.watch(&stream.socket, token) {
+            match self.register(&stream.socket, token) {
                 // The TLS session may hold bytes that arrived with the end of the handshake.
                 Ok(()) => connection.read(now),
-                Err(error) => connection.end(ConnectionError::Down(error.to_string().into())),
+                Err(error) => connection.close(ConnectionError::Down(error.to_string().into())),
             }
         }
     }
 
     /// Removes a connection that has ended.
-    fn leave(&self, token: Token, connection: &LoopConnection, is_watched: bool) {
-        if let Some(stream) = connection.stream().filter(|_| is_watched) {
-            self.unwatch(&stream.socket);
+    fn remove(&self, token: Token, connection: &LoopConnection, is_registered: bool) {
+        if let Some(stream) = connection.stream().filter(|_| is_registered) {
+            self.deregister(&stream.socket);
         }
-        let ended = self.connections.lock().remove(&token);
-        drop(ended);
+        let removed = self.connections.lock().remove(&token);
+        drop(removed);
     }
 }
 
 #[cfg(unix)]
-impl Own {
-    fn watch(&self, socket: &Socket, token: Token) -> io::Result<()> {
-        let both = Interest::READABLE | Interest::WRITABLE;
-        self.poll
-            .lock()
-            .0
-            .registry()
-            .register(&mut SourceFd(&socket.as_raw_fd()), token, both)
+impl Inner {
+    fn register(&self, socket: &Socket, token: Token) -> io::Result<()> {
+        let interests = Interest::READABLE | Interest::WRITABLE;
+        let (poll, _) = &*self.poll.lock();
+        poll.registry()
+            .register(&mut SourceFd(&socket.as_raw_fd()), token, interests)
     }
 
-    fn unwatch(&self, socket: &Socket) {
+    fn deregister(&self, socket: &Socket) {
+        let (poll, _) = &*self.poll.lock();
         // Closing the socket deregisters it anyway.
-        let _ = self
-            .poll
-            .lock()
-            .0
-            .registry()
-            .deregister(&mut SourceFd(&socket.as_raw_fd()));
+        let _ = poll.registry().deregister(&mut SourceFd(&socket.as_raw_fd()));
     }
 }
 
 #[cfg(not(unix))]
-impl Own {
-    fn watch(&self, _: &Socket, _: Token) -> io::Result<()> {
+impl Inner {
+    fn register(&self, _: &Socket, _: Token) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    fn unwatch(&self, _: &Socket) {}
+    fn deregister(&self, _: &Socket) {}
 }
 
 impl Drop for EventLoop {
     fn drop(&mut self) {
-        if self.is_here() {
-            let all = std::mem::take(&mut *self.own.connections.lock());
-            all.values().for_each(|one| {
-                one.connection
-                    .end(ConnectionError::Lost("its event loop has ended".into()))
-            });
+        if self.is_in_this_process() {
+            let registrations = std::mem::take(&mut *self.inner.connections.lock());
+            for entry in registrations.values() {
+                entry
+                    .connection
+                    .close(ConnectionError::Lost("its event loop has ended".into()));
+            }
         } else {
             // Another thread of the parent may have been changing it.
-            std::mem::forget(Arc::clone(&self.own));
+            std::mem::forget(Arc::clone(&self.inner));
         }
     }
 }

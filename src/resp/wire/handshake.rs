@@ -7,12 +7,12 @@
 use std::io::ErrorKind;
 use std::time::Instant;
 
-use super::certificates::explain;
+use super::certificates::explain_tls_error;
 use super::connection_error::ConnectionError;
 use super::credentials::Credentials;
 use super::inbox::Inbox;
 use super::permissions::{CONFIG_CHECK, ConfigAccess, Permissions};
-use super::server_error::{ServerError, ServerErrorKind, Trouble};
+use super::server_error::{ErrorEffect, ServerError, ServerErrorKind};
 use super::settings::{Accepts, Mode, ServerInfo, Settings};
 use super::stream::Stream;
 use crate::codec::{Commands, Reply};
@@ -24,14 +24,14 @@ const FLEET_VERSION_MIN: (u32, u32) = (6, 2);
 /// The settings that limit the size of a value. Redis 6 takes one name per `CONFIG GET`.
 const SIZE_LIMITS: [&[u8]; 2] = [b"proto-max-bulk-len", b"client-query-buffer-limit"];
 
-const SILENT: &str = "it accepted the connection but does not reply: it hangs, or is another service";
+const NO_REPLY: &str = "it accepted the connection but does not reply: it hangs, or is another service";
 
 /// A proxy also does this while its server is away.
 const CLOSED: &str = "it accepted the connection and closed it: it is restarting, or speaks TLS (valkeys://), or is a proxy \
                       without RESP3, or is another service";
 
 /// How much of another service's reply an error shows.
-const SHOWN_CHARS_MAX: usize = 60;
+const EXCERPT_CHARS_MAX: usize = 60;
 
 /// What a command of the handshake is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,23 +91,27 @@ impl Handshake<'_> {
         let mut exchange = |Pipeline { commands, steps }, deadline| {
             stream
                 .write(commands.bytes(), deadline)
-                .map_err(|cut| ConnectionError::of(&cut.error))?;
+                .map_err(|partial| ConnectionError::from_io(&partial.error))?;
             for step in steps {
-                let reply = next(stream, inbox, self.login, deadline)?;
-                self.note_permission(step, reply);
-                read(step, reply, self.settings.accepts, &mut info).map_err(|error| self.with_login(error))?;
+                let reply = next_reply(stream, inbox, self.login, deadline)?;
+                self.record_permission(step, reply);
+                apply_reply(step, reply, self.settings.accepts, &mut info)
+                    .map_err(|error| self.explain_for_login(error))?;
             }
             Ok::<(), ConnectionError>(())
         };
+
         let first = self.first_pipeline();
         let checks_config = first.steps.contains(&Step::ConfigCheck);
         exchange(first, deadline)?;
+
         if checks_config && self.permissions.config() == ConfigAccess::Allowed {
             let mut second = Pipeline::default();
             second.add_size_limits();
             // A distant server may have needed nearly all the time for the first round trip.
             exchange(second, deadline.max(Instant::now() + self.settings.connect_timeout / 2))?;
         }
+
         if self.settings.run != 0 && info.run() != 0 && info.run() != self.settings.run {
             return Err(ServerError::other_process().into());
         }
@@ -122,6 +126,7 @@ impl Handshake<'_> {
         if let Some(login) = self.login {
             hello.extend([b"AUTH", login.username().as_bytes(), login.password.as_bytes()]);
         }
+
         if self.settings.accepts == Accepts::Sentinel {
             // The advised rule for a Sentinel's user has neither CLIENT nor INFO.
             hello.extend([b"SETNAME", name]);
@@ -134,6 +139,7 @@ impl Handshake<'_> {
             pipeline.add(Step::Name, b"CLIENT", &[b"SETNAME", name]);
             self.add_for_data_node(&mut pipeline);
         }
+
         // A server that is loading its dataset answers all of the above.
         pipeline.add(Step::Ping, b"PING", &[]);
         pipeline
@@ -148,6 +154,7 @@ impl Handshake<'_> {
         if self.database != 0 {
             pipeline.add(Step::Select, b"SELECT", &[self.database.to_string().as_bytes()]);
         }
+
         match self.permissions.config() {
             ConfigAccess::Denied => {}
             ConfigAccess::Unknown if self.login.is_some() => {
@@ -155,10 +162,12 @@ impl Handshake<'_> {
             }
             ConfigAccess::Unknown | ConfigAccess::Allowed => pipeline.add_size_limits(),
         }
+
         pipeline.add(Step::NoTouch, b"CLIENT", &[b"NO-TOUCH", b"OFF"]);
         if asks_info {
             pipeline.add(Step::Persistence, b"INFO", &[b"persistence"]);
         }
+
         for script in &self.settings.scripts {
             pipeline.add(Step::Script, b"SCRIPT", &[b"LOAD", script.as_bytes()]);
         }
@@ -168,12 +177,13 @@ impl Handshake<'_> {
         self.login.is_some_and(|login| login.username() != "default")
     }
 
-    fn note_permission(&self, step: Step, reply: Reply<'_>) {
+    fn record_permission(&self, step: Step, reply: Reply<'_>) {
         let error = if let Reply::Error(error) = reply {
             Some(ServerError::of(error).kind)
         } else {
             None
         };
+
         let is_allowed = match (step, error) {
             (Step::Info, Some(ServerErrorKind::NoPermission)) => return self.permissions.deny_info(),
             (Step::SizeLimit, Some(ServerErrorKind::NoPermission)) => false,
@@ -183,9 +193,10 @@ impl Handshake<'_> {
                 matches!(reply, Reply::Number(1 | 3))
             }
             // The server cannot check. The default user is rarely restricted.
-            (Step::ConfigCheck, Some(kind)) if kind.trouble() != Trouble::Passing => !self.is_named_user(),
+            (Step::ConfigCheck, Some(kind)) if kind.effect() != ErrorEffect::Transient => !self.is_named_user(),
             _ => return,
         };
+
         self.permissions.set_config(if is_allowed {
             ConfigAccess::Allowed
         } else {
@@ -194,7 +205,7 @@ impl Handshake<'_> {
     }
 
     /// The error as it is explained to a user who gave this login.
-    fn with_login(&self, error: ServerError) -> ServerError {
+    fn explain_for_login(&self, error: ServerError) -> ServerError {
         let kind = match self.login.map(|login| login.password.is_empty()) {
             Some(true) if error.kind.is_authentication() => ServerErrorKind::NoPassword,
             // HELLO carried the password. A proxy that asks for it all the same does not know HELLO.
@@ -204,9 +215,8 @@ impl Handshake<'_> {
 
         let mut message = without_password(&error.said, self.login);
         if matches!(kind, ServerErrorKind::WrongPassword | ServerErrorKind::SentinelLogin)
-            && let Some(artifact) = self
-                .login
-                .and_then(|login| file_artifact(trim(&login.password).as_bytes()))
+            && let Some(login) = self.login
+            && let Some(artifact) = file_artifact(trim(&login.password).as_bytes())
         {
             message = format!("{message} The password {artifact}: save it as UTF-8");
         }
@@ -216,7 +226,7 @@ impl Handshake<'_> {
 
 /// The `AUTH` command for an open connection. If it fails, the connection stays authenticated as before, so credentials
 /// with two forms are sent in both.
-pub(super) fn auth(login: &Credentials) -> Commands {
+pub(super) fn auth_commands(login: &Credentials) -> Commands {
     let mut commands = Commands::default();
     for form in login.trimmed().iter().chain([login]) {
         commands
@@ -229,8 +239,7 @@ pub(super) fn auth(login: &Credentials) -> Commands {
 
 /// Whether an unclassified reply to `HELLO` rejects the command itself. Each proxy has its own words for that.
 fn rejects_hello(error: &ServerError) -> bool {
-    let said = error.said.to_ascii_lowercase();
-    [
+    const WORDS: [&str; 8] = [
         "hello",
         "proto",
         "resp3",
@@ -239,12 +248,13 @@ fn rejects_hello(error: &ServerError) -> bool {
         "support",
         "syntax",
         "invalid request",
-    ]
-    .iter()
-    .any(|word| said.contains(word))
+    ];
+
+    let message = error.said.to_ascii_lowercase();
+    WORDS.iter().any(|word| message.contains(word))
 }
 
-fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
+fn apply_reply(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
     if let Reply::Error(error) = reply {
         let error = ServerError::of(error);
         let kind = match (step, error.kind) {
@@ -257,15 +267,16 @@ fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -
             (Step::Script, ServerErrorKind::Other | ServerErrorKind::UnknownCommand) => ServerErrorKind::NoScripting,
             (Step::Hello | Step::Select | Step::Script, kind) => kind,
             // A server that refuses only writes, or only PING, can still be read.
-            (Step::Ping, kind) if kind.trouble() == Trouble::Passing => kind,
+            (Step::Ping, kind) if kind.effect() == ErrorEffect::Transient => kind,
             _ => return Ok(()),
         };
         return Err(ServerError { kind, ..error });
     }
+
     match step {
-        Step::Hello => hello(reply, accepts, info)?,
-        Step::Info => info.run_id = reply.bytes().and_then(run_id),
-        Step::SizeLimit => info.value_bytes_max = info.value_bytes_max.into_iter().chain(size_limit(reply)).min(),
+        Step::Hello => apply_hello(reply, accepts, info)?,
+        Step::Info => info.run_id = reply.bytes().and_then(parse_run_id),
+        Step::SizeLimit => info.value_bytes_max = info.value_bytes_max.into_iter().chain(parse_size_limit(reply)).min(),
         Step::NoTouch => info.has_no_touch = true,
         Step::Persistence => {
             let text = text(reply);
@@ -279,31 +290,32 @@ fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -
 }
 
 /// Waits for the next reply, which may come from another kind of service.
-fn next<'a>(
+fn next_reply<'a>(
     stream: &Stream,
     inbox: &'a mut Inbox,
     login: Option<&Credentials>,
     deadline: Instant,
 ) -> Result<Reply<'a>, ConnectionError> {
     let range = loop {
-        match inbox.next() {
+        match inbox.next_reply() {
             Ok(Some(range)) => break range,
             Ok(None) => {}
             Err(_) => {
-                let detail = format!("it replied {:?}", shown(inbox.rest(), login));
-                return Err(ServerError::found(ServerErrorKind::Foreign, detail).into());
+                let detail = format!("it replied {:?}", redacted_excerpt(inbox.unparsed(), login));
+                return Err(ServerError::new(ServerErrorKind::Foreign, detail).into());
             }
         }
+
         match inbox.fill(stream, deadline) {
             Ok(0) => return Err(ConnectionError::Lost(CLOSED.into())),
             Ok(_) => {}
             Err(error) => {
                 return Err(match error.kind() {
-                    ErrorKind::TimedOut => ConnectionError::Down(SILENT.into()),
+                    ErrorKind::TimedOut => ConnectionError::Down(NO_REPLY.into()),
                     ErrorKind::ConnectionReset => ConnectionError::Lost(CLOSED.into()),
                     // With TLS 1.3, a server rejects the client's certificate only after the TLS handshake.
-                    ErrorKind::InvalidData => explain(&error).into(),
-                    _ => ConnectionError::of(&error),
+                    ErrorKind::InvalidData => explain_tls_error(&error).into(),
+                    _ => ConnectionError::from_io(&error),
                 });
             }
         }
@@ -311,22 +323,23 @@ fn next<'a>(
     Ok(Reply::of(inbox.bytes(range)))
 }
 
-fn hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
+fn apply_hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
     let fields = match reply {
         Reply::Map(fields) => fields,
         Reply::List(_) => {
-            return Err(ServerError::found(
+            return Err(ServerError::new(
                 ServerErrorKind::TooOld,
                 "it answered HELLO 3 in RESP2",
             ));
         }
         _ => {
-            return Err(ServerError::found(
+            return Err(ServerError::new(
                 ServerErrorKind::Foreign,
                 "its reply to HELLO is not a RESP3 map",
             ));
         }
     };
+
     let mut mode = String::new();
     let mut role = String::new();
     for (key, value) in fields.pairs() {
@@ -339,11 +352,13 @@ fn hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<()
             _ => {}
         }
     }
+
     info.mode = match mode.as_str() {
         "cluster" => Mode::Cluster,
         "sentinel" => Mode::Sentinel,
         _ => Mode::Standalone,
     };
+
     let kind = match (accepts, info.mode) {
         (Accepts::Sentinel, Mode::Sentinel) | (Accepts::Deployment, Mode::Cluster) => return Ok(()),
         (Accepts::Sentinel, _) => ServerErrorKind::NotSentinel,
@@ -353,10 +368,8 @@ fn hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<()
         (Accepts::Standalone, _) if is_too_old_for_fleet(info) => ServerErrorKind::TooOld,
         _ => return Ok(()),
     };
-    Err(ServerError::found(
-        kind,
-        format!("{} {}, {mode}, {role}", info.software, info.version),
-    ))
+    let detail = format!("{} {}, {mode}, {role}", info.software, info.version);
+    Err(ServerError::new(kind, detail))
 }
 
 /// Other software has version numbers of its own, so only Redis is checked.
@@ -368,28 +381,32 @@ fn text(reply: Reply<'_>) -> String {
     String::from_utf8_lossy(reply.bytes().unwrap_or_default()).into_owned()
 }
 
-fn run_id(info: &[u8]) -> Option<String> {
+fn parse_run_id(info: &[u8]) -> Option<String> {
     let info = std::str::from_utf8(info).ok()?;
     info.lines()
         .find_map(|line| line.strip_prefix("run_id:"))
         .map(str::to_owned)
 }
 
-fn size_limit(reply: Reply<'_>) -> Option<u64> {
+fn parse_size_limit(reply: Reply<'_>) -> Option<u64> {
     let (Reply::Map(setting) | Reply::List(setting)) = reply else {
         return None;
     };
-    text(setting.pairs().next()?.1).parse().ok().filter(|&bytes| bytes > 0)
+    let (_, value) = setting.pairs().next()?;
+    text(value).parse().ok().filter(|&bytes| bytes > 0)
 }
 
 /// The start of another service's reply. It may echo the request, so it is cut before `AUTH`.
-fn shown(reply: &[u8], login: Option<&Credentials>) -> String {
-    let auth = reply
+fn redacted_excerpt(reply: &[u8], login: Option<&Credentials>) -> String {
+    let auth_offset = reply
         .windows(4)
         .position(|word| word.eq_ignore_ascii_case(b"AUTH"))
         .filter(|_| login.is_some());
-    let reply = String::from_utf8_lossy(&reply[..auth.unwrap_or(reply.len())]);
-    without_password(&reply, login).chars().take(SHOWN_CHARS_MAX).collect()
+    let reply = String::from_utf8_lossy(&reply[..auth_offset.unwrap_or(reply.len())]);
+    without_password(&reply, login)
+        .chars()
+        .take(EXCERPT_CHARS_MAX)
+        .collect()
 }
 
 /// Some servers echo the arguments of a command that they reject, with spaces in place of line ends.

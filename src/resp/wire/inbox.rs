@@ -1,7 +1,7 @@
 //! A connection's read buffer. Replies are parsed in place.
 //! ```text
 //!   [ consumed | a complete reply | a partial one .. | free ]
-//!               ^ from             ^ after next()     ^ to
+//!               ^ start            ^ after next_reply() ^ end
 //! ```
 //!
 //! Invariant: it grows with the bytes that arrive, to at most twice their size, never because of an announced length.
@@ -14,35 +14,35 @@ use super::stream::Stream;
 use crate::codec::{Malformed, Scanner};
 
 /// The initial size, which is the most that one read takes.
-const BYTES: usize = 64 * 1024;
+const INITIAL_BYTES: usize = 64 * 1024;
 
 /// A buffer that grew beyond this for a large reply is released afterwards.
 const KEPT_BYTES_MAX: usize = 1024 * 1024;
 
 pub(super) struct Inbox {
     buffer: Vec<u8>,
-    from: usize,
-    to: usize,
+    start: usize,
+    end: usize,
     scanner: Scanner,
 }
 
 impl Inbox {
     pub(super) fn new(reply_bytes_max: usize) -> Self {
         Self {
-            buffer: vec![0; BYTES],
-            from: 0,
-            to: 0,
+            buffer: vec![0; INITIAL_BYTES],
+            start: 0,
+            end: 0,
             scanner: Scanner::new(reply_bytes_max),
         }
     }
 
     /// The range of the next complete reply, if any. It stays valid until the next [`Inbox::fill`].
-    pub(super) fn next(&mut self) -> Result<Option<Range<usize>>, Malformed> {
-        let Some(len) = self.scanner.scan(&self.buffer[self.from..self.to])? else {
+    pub(super) fn next_reply(&mut self) -> Result<Option<Range<usize>>, Malformed> {
+        let Some(len) = self.scanner.scan(&self.buffer[self.start..self.end])? else {
             return Ok(None);
         };
-        let reply = self.from..self.from + len;
-        self.from = reply.end;
+        let reply = self.start..self.start + len;
+        self.start = reply.end;
         Ok(Some(reply))
     }
 
@@ -51,35 +51,37 @@ impl Inbox {
     }
 
     /// The bytes after the last complete reply.
-    pub(super) fn rest(&self) -> &[u8] {
-        &self.buffer[self.from..self.to]
+    pub(super) fn unparsed(&self) -> &[u8] {
+        &self.buffer[self.start..self.end]
     }
 
     /// Reads more bytes, and returns their number: 0 at the end of the connection.
     pub(super) fn fill(&mut self, stream: &Stream, deadline: Instant) -> io::Result<usize> {
-        self.make_room();
-        let read = stream.read(&mut self.buffer[self.to..], deadline)?;
-        self.to += read;
+        self.reserve();
+        let read = stream.read(&mut self.buffer[self.end..], deadline)?;
+        self.end += read;
         Ok(read)
     }
 
-    fn make_room(&mut self) {
-        if self.from == self.to {
-            self.from = 0;
-            self.to = 0;
+    fn reserve(&mut self) {
+        if self.start == self.end {
+            self.start = 0;
+            self.end = 0;
             if self.buffer.len() > KEPT_BYTES_MAX {
-                self.buffer = vec![0; BYTES];
+                self.buffer = vec![0; INITIAL_BYTES];
             }
         }
-        let arrived = self.to - self.from;
-        let missing = self.scanner.missing(arrived);
-        if self.from > 0 && self.buffer.len() - self.to < missing {
-            self.buffer.copy_within(self.from..self.to, 0);
-            self.from = 0;
-            self.to = arrived;
+
+        let buffered = self.end - self.start;
+        let missing = self.scanner.missing(buffered);
+        if self.start > 0 && self.buffer.len() - self.end < missing {
+            self.buffer.copy_within(self.start..self.end, 0);
+            self.start = 0;
+            self.end = buffered;
         }
-        if self.buffer.len() - self.to < missing {
-            let len = (arrived + missing).min(self.buffer.len() * 2);
+
+        if self.buffer.len() - self.end < missing {
+            let len = (buffered + missing).min(self.buffer.len() * 2);
             // Reserve exactly, so that the last step of a large reply is not another doubling.
             self.buffer.reserve_exact(len - self.buffer.len());
             self.buffer.resize(len, 0);

@@ -8,23 +8,23 @@
 //! Invariant: this sends nothing, not even a TLS `close_notify`.
 
 #[cfg(unix)]
-pub(super) use of_unix::{Entry, watch};
+pub(super) use unix::{Registration, register_fork_handler};
 
 #[cfg(not(unix))]
-pub(super) struct Entry;
+pub(super) struct Registration;
 
 #[cfg(not(unix))]
-pub(super) const fn watch() {}
+pub(super) const fn register_fork_handler() {}
 
 #[cfg(not(unix))]
-impl Entry {
+impl Registration {
     pub(super) fn new<T>(_socket: &T) -> Self {
         Self
     }
 }
 
 #[cfg(unix)]
-mod of_unix {
+mod unix {
     use std::os::fd::{AsRawFd, RawFd};
     use std::sync::{Arc, OnceLock, Weak};
 
@@ -41,22 +41,24 @@ mod of_unix {
             each(raw(&self.0));
         }
 
-        fn in_child(&self, is_whole: bool, _: &OnlyThread) {
-            if !is_whole {
+        fn in_child(&self, is_consistent: bool, _: &OnlyThread) {
+            if !is_consistent {
                 return;
             }
+
             let inherited = std::mem::take(&mut *self.0.lock());
             if inherited.is_empty() {
                 return;
             }
-            let Ok(nowhere) = Socket::new(Domain::UNIX, Type::STREAM, None) else {
+
+            let Ok(unconnected) = Socket::new(Domain::UNIX, Type::STREAM, None) else {
                 return;
             };
             for socket in inherited {
                 // Safety: both descriptors are open, and no thread of this process uses the second.
                 #[expect(unsafe_code, reason = "a thread of the parent may still own it")]
                 unsafe {
-                    libc::dup2(nowhere.as_raw_fd(), socket);
+                    libc::dup2(unconnected.as_raw_fd(), socket);
                 }
             }
         }
@@ -73,26 +75,26 @@ mod of_unix {
     }
 
     /// Registers the fork handler, even before there is a socket.
-    pub(in crate::wire) fn watch() {
+    pub(in crate::wire) fn register_fork_handler() {
         sockets();
     }
 
     /// A socket's registration. Drop it before closing the socket, because the descriptor may be reused at once.
-    pub(in crate::wire) struct Entry(RawFd);
+    pub(in crate::wire) struct Registration(RawFd);
 
-    impl Entry {
+    impl Registration {
         pub(in crate::wire) fn new(socket: &impl AsRawFd) -> Self {
-            let number = socket.as_raw_fd();
-            sockets().0.lock().push(number);
-            Self(number)
+            let descriptor = socket.as_raw_fd();
+            sockets().0.lock().push(descriptor);
+            Self(descriptor)
         }
     }
 
-    impl Drop for Entry {
+    impl Drop for Registration {
         fn drop(&mut self) {
-            let mut all = sockets().0.lock();
-            if let Some(at) = all.iter().position(|socket| *socket == self.0) {
-                all.swap_remove(at);
+            let mut descriptors = sockets().0.lock();
+            if let Some(index) = descriptors.iter().position(|socket| *socket == self.0) {
+                descriptors.swap_remove(index);
             }
         }
     }

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use super::connect::open;
 use super::connection::Connection;
 use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
-use super::opening::open;
 use super::permissions::Permissions;
 use super::probe::Probe;
-use super::server_error::Trouble;
+use super::server_error::ErrorEffect;
 use super::settings::{ServerInfo, Settings};
 use super::size_limit::SizeLimit;
 use super::suspension;
@@ -43,7 +43,7 @@ const PAUSE_MAX_REJECTED: Duration = Duration::from_secs(1);
 const WAIT_FACTOR: u32 = 4;
 
 /// What a forked child shares with its parent.
-pub(super) struct About {
+pub(super) struct ServerConfig {
     pub(super) endpoint: Endpoint,
     pub(super) settings: Settings,
     pub(super) permissions: Arc<Permissions>,
@@ -52,7 +52,7 @@ pub(super) struct About {
 }
 
 pub(super) struct Link {
-    about: Arc<About>,
+    config: Arc<ServerConfig>,
     state: Mutex<State>,
     changed: Condvar,
     /// Whether the phase is [`Phase::Down`], readable without the lock.
@@ -73,20 +73,20 @@ enum Phase {
     Live(Arc<Connection>),
     Down {
         since: Instant,
-        why: ConnectionError,
+        reason: ConnectionError,
         _probe: Probe,
     },
 }
 
 /// A snapshot of a link's state.
-pub(super) struct Known {
+pub(super) struct LinkStatus {
     pub(super) down: Option<(Instant, ConnectionError)>,
     pub(super) info: Option<Arc<ServerInfo>>,
     pub(super) connections: u64,
 }
 
 impl Link {
-    pub(super) fn new(about: Arc<About>) -> Arc<Self> {
+    pub(super) fn new(config: Arc<ServerConfig>) -> Arc<Self> {
         let state = Mutex::new(State {
             phase: Phase::Idle,
             info: None,
@@ -95,7 +95,7 @@ impl Link {
         let changed = Condvar::default();
         let is_down = AtomicBool::new(false);
         Arc::new(Self {
-            about,
+            config,
             state,
             changed,
             is_down,
@@ -106,7 +106,7 @@ impl Link {
     /// The shared connection, and whether the caller had to wait for it. A caller that finds an attempt under way gets its
     /// result: giving up earlier would fail the call while the breaker is closed and the cause is unknown.
     pub(super) fn connection(self: &Arc<Self>) -> Result<(Arc<Connection>, bool), ConnectionError> {
-        self.connection_within(self.about.settings.connect_timeout.saturating_mul(WAIT_FACTOR))
+        self.connection_within(self.config.settings.connect_timeout.saturating_mul(WAIT_FACTOR))
     }
 
     /// Like [`Link::connection`], but gives up after `limit`.
@@ -117,31 +117,36 @@ impl Link {
         let last_resume = suspension::last_resume();
         let mut state = self.state.lock();
         let mut waiting_since = None;
+
         loop {
             match &state.phase {
                 Phase::Live(connection) if connection.last_resume >= last_resume => {
                     return Ok((Arc::clone(connection), waiting_since.is_some()));
                 }
-                Phase::Down { why, .. } => return Err(why.before_sending()),
+                Phase::Down { reason, .. } => return Err(reason.before_sending()),
                 // A connection from before a suspension is replaced. It closes when its last caller is done.
                 Phase::Live(_) | Phase::Idle => break,
                 Phase::Connecting => {
-                    let left = limit.saturating_sub(waiting_since.get_or_insert_with(Instant::now).elapsed());
-                    if left.is_zero() {
+                    let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
+                    let remaining = limit.saturating_sub(waited);
+                    if remaining.is_zero() {
                         return Err(ConnectionError::Down("connecting timed out".into()));
                     }
-                    self.changed.wait_for(&mut state, left);
+                    self.changed.wait_for(&mut state, remaining);
                 }
             }
         }
-        let replaced = self.enter(&mut state, Phase::Connecting);
+
+        let replaced = self.set_phase(&mut state, Phase::Connecting);
         drop((state, replaced));
-        let opened = self.open(limit.min(self.about.settings.connect_timeout));
+
+        let opened = self.open(limit.min(self.config.settings.connect_timeout));
         // The attempt ends before it is logged, because a log handler may use the cache.
         self.end_attempt(&opened);
-        opened
-            .inspect_err(|why| self.warn(why))
-            .map(|connection| (connection, true))
+        if let Err(reason) = &opened {
+            self.warn(reason);
+        }
+        opened.map(|connection| (connection, true))
     }
 
     /// Starts to connect in a thread, if the next call would have to connect. That call then waits for the thread.
@@ -153,18 +158,20 @@ impl Link {
             Phase::Live(connection) if connection.last_resume < last_resume => {}
             _ => return,
         }
+
         let link = Arc::clone(self);
         // This thread only queues its log message, and does so before the waiting calls return.
         let connect = move || {
-            link.end_attempt(
-                &link
-                    .open(link.about.settings.connect_timeout)
-                    .inspect_err(|why| link.warn(why)),
-            )
+            let opened = link.open(link.config.settings.connect_timeout);
+            if let Err(reason) = &opened {
+                link.warn(reason);
+            }
+            link.end_attempt(&opened);
         };
+
         // The lock is held, so the thread cannot finish before the phase is set. Without a thread, the next call connects.
         if begin("cache-connect", connect).is_ok() {
-            let replaced = self.enter(&mut state, Phase::Connecting);
+            let replaced = self.set_phase(&mut state, Phase::Connecting);
             drop((state, replaced));
         }
     }
@@ -172,9 +179,9 @@ impl Link {
     /// Ends the phase [`Phase::Connecting`], and wakes the waiting calls.
     fn end_attempt(self: &Arc<Self>, opened: &Result<Arc<Connection>, ConnectionError>) {
         match opened {
-            Ok(connection) => self.go_live(connection),
-            Err(why) => {
-                self.enter(&mut self.state.lock(), self.down(why, false));
+            Ok(connection) => self.set_live(connection),
+            Err(reason) => {
+                self.set_phase(&mut self.state.lock(), self.start_probe(reason, false));
                 self.changed.notify_all();
             }
         }
@@ -182,38 +189,40 @@ impl Link {
 
     /// Opens a connection without making it the shared one.
     pub(super) fn open(&self, timeout: Duration) -> Result<Arc<Connection>, ConnectionError> {
-        let About {
+        let ServerConfig {
             endpoint,
             settings,
             permissions,
             ..
-        } = &*self.about;
+        } = &*self.config;
         let opened = open(endpoint, settings, permissions, timeout)?;
         Ok(Arc::new(Connection::new(opened, settings.on_push.clone())))
     }
 
     /// Changes the phase, and returns the previous one.
-    fn enter(&self, state: &mut State, phase: Phase) -> Phase {
+    fn set_phase(&self, state: &mut State, phase: Phase) -> Phase {
         let replaces = matches!(phase, Phase::Live(_)) && state.connections > 0;
-        if replaces || matches!(state.phase, Phase::Live(_)) || matches!(phase, Phase::Down { .. }) {
+        let was_live = matches!(state.phase, Phase::Live(_));
+        let is_down = matches!(phase, Phase::Down { .. });
+        if replaces || was_live || is_down {
             self.next_epoch();
         }
-        self.is_down
-            .store(matches!(phase, Phase::Down { .. }), Ordering::Release);
+
+        self.is_down.store(is_down, Ordering::Release);
         std::mem::replace(&mut state.phase, phase)
     }
 
     fn next_epoch(&self) {
-        self.about.epoch.fetch_add(1, Ordering::AcqRel);
+        self.config.epoch.fetch_add(1, Ordering::AcqRel);
         self.size_limit.reset();
     }
 
-    fn go_live(&self, connection: &Arc<Connection>) {
+    fn set_live(&self, connection: &Arc<Connection>) {
         let mut state = self.state.lock();
-        let before = self.enter(&mut state, Phase::Live(Arc::clone(connection)));
+        let previous = self.set_phase(&mut state, Phase::Live(Arc::clone(connection)));
         state.info = Some(Arc::clone(connection.info()));
         state.connections += 1;
-        drop((state, before));
+        drop((state, previous));
         self.changed.notify_all();
     }
 
@@ -223,64 +232,70 @@ impl Link {
         if !matches!(state.phase, Phase::Live(_)) {
             return self.next_epoch();
         }
-        let before = self.enter(&mut state, Phase::Idle);
+
+        let previous = self.set_phase(&mut state, Phase::Idle);
         drop(state);
-        if let Phase::Live(connection) = before {
-            connection.end(ConnectionError::Lost("the client is reconnecting".into()));
+        if let Phase::Live(connection) = previous {
+            connection.close(ConnectionError::Lost("the client is reconnecting".into()));
         }
     }
 
     /// Opens the breaker for a failure that was seen outside the shared connection. A live shared connection is ended if
-    /// `ends_live`; otherwise it proves that the server is up, and nothing changes.
-    pub(super) fn trip(self: &Arc<Self>, why: &ConnectionError, ends_live: bool) {
+    /// `closes_live`; otherwise it proves that the server is up, and nothing changes.
+    pub(super) fn trip_breaker(self: &Arc<Self>, reason: &ConnectionError, closes_live: bool) {
         let mut state = self.state.lock();
         match &state.phase {
-            Phase::Live(_) if ends_live => {}
+            Phase::Live(_) if closes_live => {}
             Phase::Idle => {}
             _ => return,
         }
-        let before = self.enter(&mut state, self.down(why, ends_live));
+
+        let previous = self.set_phase(&mut state, self.start_probe(reason, closes_live));
         drop(state);
-        if let Phase::Live(connection) = before {
-            connection.end(why.clone());
+        if let Phase::Live(connection) = previous {
+            connection.close(reason.clone());
         }
-        self.warn(why);
+        self.warn(reason);
     }
 
     /// Updates the phase if `connection` is the shared one and has ended.
-    pub(super) fn notice(self: &Arc<Self>, connection: &Arc<Connection>) {
-        let Some(why) = connection.ended() else { return };
+    pub(super) fn handle_closed(self: &Arc<Self>, connection: &Arc<Connection>) {
+        let Some(reason) = connection.close_reason() else {
+            return;
+        };
         let mut state = self.state.lock();
         if !matches!(&state.phase, Phase::Live(live) if Arc::ptr_eq(live, connection)) {
             return;
         }
-        let phase = match &why {
+
+        let phase = match &reason {
             // The next call can find out quickly whether the server is back.
             ConnectionError::Lost(_) => Phase::Idle,
             // The next call would have to wait as long as this one.
-            why => self.down(why, true),
+            reason => self.start_probe(reason, true),
         };
-        self.enter(&mut state, phase);
+
+        self.set_phase(&mut state, phase);
         drop(state);
-        self.warn(&why);
+        self.warn(&reason);
     }
 
     /// Never called under the lock: a log handler may be waiting for it.
-    fn warn(&self, why: &ConnectionError) {
-        if !self.about.settings.is_quiet {
-            log::warn!(target: LOG_TARGET, "{}: {}", self.about.endpoint, why.event());
+    fn warn(&self, reason: &ConnectionError) {
+        if !self.config.settings.is_quiet {
+            log::warn!(target: LOG_TARGET, "{}: {}", self.config.endpoint, reason.log_message());
         }
     }
 
     /// Starts the probe thread. The caller holds the lock, so the probe cannot succeed before the phase is set. If no thread
     /// can be started, the next call connects instead.
-    fn down(self: &Arc<Self>, why: &ConnectionError, at_once: bool) -> Phase {
+    fn start_probe(self: &Arc<Self>, reason: &ConnectionError, immediately: bool) -> Phase {
         let link = Arc::downgrade(self);
         let probe = move || link.upgrade().and_then(|link| link.probe());
-        match Probe::start(at_once, probe) {
+        match Probe::start(immediately, probe) {
             Ok(probe) => Phase::Down {
                 since: Instant::now(),
-                why: why.clone(),
+                reason: reason.clone(),
                 _probe: probe,
             },
             Err(_) => Phase::Idle,
@@ -289,27 +304,31 @@ impl Link {
 
     /// Tries to connect. After a failure, returns the longest pause before the next attempt.
     fn probe(&self) -> Option<Duration> {
-        let error = match self.open(self.about.settings.connect_timeout) {
+        let error = match self.open(self.config.settings.connect_timeout) {
             Ok(connection) => {
-                self.go_live(&connection);
-                if !self.about.settings.is_quiet {
-                    log::info!(target: LOG_TARGET, "{}: the server is up again", self.about.endpoint);
+                self.set_live(&connection);
+                if !self.config.settings.is_quiet {
+                    log::info!(target: LOG_TARGET, "{}: the server is up again", self.config.endpoint);
                 }
                 return None;
             }
             Err(error) => error,
         };
-        let has_provider = self.about.endpoint.provider.is_some();
+
+        let has_provider = self.config.endpoint.provider.is_some();
         let pause_max = match &error {
-            ConnectionError::Refused(why) if why.kind.is_authentication() && has_provider => PAUSE_MAX_REJECTED,
-            ConnectionError::Refused(why) if why.kind.trouble() != Trouble::Passing => PAUSE_MAX_MISCONFIGURED,
+            ConnectionError::Refused(reason) if reason.kind.is_authentication() && has_provider => PAUSE_MAX_REJECTED,
+            ConnectionError::Refused(reason) if reason.kind.effect() != ErrorEffect::Transient => {
+                PAUSE_MAX_MISCONFIGURED
+            }
             _ => PAUSE_MAX,
         };
-        let before = match &mut self.state.lock().phase {
-            Phase::Down { why, .. } => Some(std::mem::replace(why, error.clone())),
+
+        let previous = match &mut self.state.lock().phase {
+            Phase::Down { reason, .. } => Some(std::mem::replace(reason, error.clone())),
             _ => None,
         };
-        if before.is_some_and(|before| before != error) {
+        if previous.is_some_and(|previous| previous != error) {
             self.warn(&error);
         }
         Some(pause_max)
@@ -323,13 +342,13 @@ impl Link {
         matches!(self.state.lock().phase, Phase::Live(_))
     }
 
-    pub(super) fn known(&self) -> Known {
+    pub(super) fn status(&self) -> LinkStatus {
         let state = self.state.lock();
         let down = match &state.phase {
-            Phase::Down { since, why, .. } => Some((*since, why.before_sending())),
+            Phase::Down { since, reason, .. } => Some((*since, reason.before_sending())),
             _ => None,
         };
-        Known {
+        LinkStatus {
             down,
             info: state.info.clone(),
             connections: state.connections,

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+use super::connect::{NewConnection, open};
 use super::connection_error::ConnectionError;
-use super::handshake::auth;
-use super::opening::{Opened, open};
-use super::pending::Pending;
-use super::reading::{Own, Reading};
+use super::handshake::auth_commands;
+use super::pending::PendingRequest;
+use super::reader::{OwnRequest, Reader};
 use super::server::Server;
 use super::settings::{STEP_BYTES, ServerInfo, Settings, extra_timeouts};
 use super::stream::Stream;
@@ -24,7 +24,7 @@ use dcc_core::system::lock::Mutex;
 pub(super) struct LoopConnection {
     server: Arc<Server>,
     /// How long the server may stay silent while a reply is due.
-    patience: Duration,
+    timeout: Duration,
     /// [`Server::epoch`] and [`suspension::last_resume`] at its creation. It takes no new requests once either has changed.
     epoch: u64,
     last_resume: u64,
@@ -37,52 +37,59 @@ struct State {
     /// `None` until it is open.
     open: Option<(Arc<Stream>, Arc<ServerInfo>)>,
     /// `None` until it is open, and while it is being read.
-    reading: Option<Reading>,
+    reader: Option<Reader>,
     /// Requests that the reader has not yet seen.
-    sent: VecDeque<Arc<Pending>>,
+    sent: VecDeque<Arc<PendingRequest>>,
     /// Commands for the next turn.
     outbox: Vec<u8>,
-    leaving: Leaving,
+    outgoing: OutgoingWrite,
     /// The number of requests so far, and of those passed to the socket.
-    messages: u64,
-    given: u64,
+    request_count: u64,
+    written_requests: u64,
     /// Since when the server has made no progress, while a reply is due. After a long request, this is in the future.
-    quiet_since: Option<Instant>,
+    stalled_since: Option<Instant>,
     /// The version of the credentials that were sent last.
     credentials_version: u64,
-    ended: Option<ConnectionError>,
+    close_reason: Option<ConnectionError>,
+}
+
+impl State {
+    fn stream(&self) -> Option<Arc<Stream>> {
+        self.open.as_ref().map(|(stream, _)| Arc::clone(stream))
+    }
 }
 
 /// A write in progress.
 #[derive(Default)]
-struct Leaving {
+struct OutgoingWrite {
     bytes: Vec<u8>,
-    taken: usize,
-    /// `taken` when progress was last recorded.
-    noted: usize,
+    written: usize,
+    /// `written` when progress was last recorded.
+    written_at_last_progress: usize,
     /// The socket's buffer is full.
     is_blocked: bool,
 }
 
 impl LoopConnection {
-    pub(super) fn new(server: Arc<Server>, patience: Duration, is_trial: bool) -> Self {
+    pub(super) fn new(server: Arc<Server>, timeout: Duration, is_trial: bool) -> Self {
         let state = State {
             open: None,
-            reading: None,
+            reader: None,
             sent: VecDeque::new(),
             outbox: Vec::new(),
-            leaving: Leaving::default(),
-            messages: 0,
-            given: 0,
-            quiet_since: None,
+            outgoing: OutgoingWrite::default(),
+            request_count: 0,
+            written_requests: 0,
+            stalled_since: None,
             credentials_version: 0,
-            ended: None,
+            close_reason: None,
         };
+
         let epoch = server.epoch();
         let last_resume = suspension::last_resume();
         Self {
             server,
-            patience,
+            timeout,
             epoch,
             last_resume,
             is_trial,
@@ -96,59 +103,60 @@ impl LoopConnection {
 
     /// Connects. It blocks, so it runs on a thread of its own.
     pub(super) fn open(&self) {
-        let about = self.server.about();
+        let config = self.server.config();
         let began = Instant::now();
-        let timeout = about.settings.connect_timeout;
+        let timeout = config.settings.connect_timeout;
         // The shared connection loads the scripts.
         let settings = Settings {
             scripts: Vec::new(),
-            ..about.settings.clone()
+            ..config.settings.clone()
         };
-        let opened = open(&about.endpoint, &settings, &about.permissions, timeout).and_then(|opened| {
-            opened
-                .stream
-                .socket
-                .begin_not_to_wait()
-                .map_err(|error| ConnectionError::of(&error))?;
+
+        let opened = open(&config.endpoint, &settings, &config.permissions, timeout).and_then(|opened| {
+            let socket = &opened.stream.socket;
+            socket
+                .set_nonblocking()
+                .map_err(|error| ConnectionError::from_io(&error))?;
             Ok(opened)
         });
+
         match opened {
-            Ok(Opened {
+            Ok(NewConnection {
                 stream,
                 inbox,
                 info,
                 credentials_version,
             }) => {
                 let mut state = self.state.lock();
-                state.reading = Some(Reading::new(inbox));
+                state.reader = Some(Reader::new(inbox));
                 state.open = Some((Arc::new(stream), Arc::new(info)));
                 state.credentials_version = credentials_version;
             }
-            Err(why) => {
+            Err(error) => {
                 // A quick refusal, such as at maxclients, is no reason to end a working shared connection.
-                self.trip(&why, began.elapsed() >= timeout);
-                self.end(why.before_sending());
+                self.trip_breaker(&error, began.elapsed() >= timeout);
+                self.close(error.before_sending());
             }
         }
     }
 
     /// Its socket, once it is open.
     pub(super) fn stream(&self) -> Option<Arc<Stream>> {
-        self.state.lock().open.as_ref().map(|(stream, _)| Arc::clone(stream))
+        self.state.lock().stream()
     }
 
     /// The information from this connection's handshake.
     pub(super) fn info(&self) -> Arc<ServerInfo> {
-        self.state
-            .lock()
+        let state = self.state.lock();
+        state
             .open
             .as_ref()
             .map(|(_, info)| Arc::clone(info))
             .unwrap_or_default()
     }
 
-    pub(super) fn has_ended(&self) -> bool {
-        self.state.lock().ended.is_some()
+    pub(super) fn is_closed(&self) -> bool {
+        self.state.lock().close_reason.is_some()
     }
 
     /// Whether new requests may use it.
@@ -159,35 +167,34 @@ impl LoopConnection {
     /// Whether it is open and has no request queued or in flight.
     pub(super) fn is_drained(&self) -> bool {
         let state = self.state.lock();
-        state.sent.is_empty()
-            && state
-                .reading
-                .as_ref()
-                .is_some_and(|reading| reading.sent().next().is_none())
+        let is_idle = |reader: &Reader| reader.sent().next().is_none();
+        state.sent.is_empty() && state.reader.as_ref().is_some_and(is_idle)
     }
 
     /// Queues commands for the next turn.
     ///
     /// # Errors
     /// If the connection has ended. Nothing was sent.
-    pub(super) fn send(&self, commands: &Commands) -> Result<Arc<Pending>, ConnectionError> {
+    pub(super) fn send(&self, commands: &Commands) -> Result<Arc<PendingRequest>, ConnectionError> {
         let endpoint = self.server.endpoint();
         let version = endpoint.credentials_version();
         let mut state = self.state.lock();
-        if let Some(why) = &state.ended {
-            return Err(why.before_sending());
+        if let Some(error) = &state.close_reason {
+            return Err(error.before_sending());
         }
-        if state.open.is_some() && std::mem::replace(&mut state.credentials_version, version) != version {
+
+        if state.open.is_some() && state.credentials_version != version {
+            state.credentials_version = version;
             drop(state);
             // The reply is discarded. If AUTH fails, the connection stays authenticated as before.
-            endpoint
-                .credentials()
-                .map(|login| self.send(&auth(&login)))
-                .transpose()?;
+            if let Some(login) = endpoint.credentials() {
+                self.send(&auth_commands(&login))?;
+            }
             return self.send(commands);
         }
-        let pending = Arc::new(Pending::new(state.messages, commands.len()));
-        state.messages += 1;
+
+        let pending = Arc::new(PendingRequest::new(state.request_count, commands.len()));
+        state.request_count += 1;
         state.outbox.extend_from_slice(commands.bytes());
         if !commands.is_empty() {
             state.sent.push_back(Arc::clone(&pending));
@@ -196,170 +203,182 @@ impl LoopConnection {
     }
 
     /// Whether all replies to a request have arrived. If not, the task is woken when they have, or on failure.
-    pub(super) fn poll(&self, message: &Pending, waker: &Waker) -> Poll<Result<(), ConnectionError>> {
+    pub(super) fn poll(&self, request: &PendingRequest, waker: &Waker) -> Poll<Result<(), ConnectionError>> {
         let state = self.state.lock();
-        match &state.ended {
-            _ if message.is_whole() => Poll::Ready(Ok(())),
-            Some(why) => Poll::Ready(Err(why.clone())),
-            // Under the lock, so that `end` sees this waiter.
-            None if message.begin_to_wait(|| waker.clone()) => Poll::Pending,
+        match &state.close_reason {
+            _ if request.is_complete() => Poll::Ready(Ok(())),
+            Some(error) => Poll::Ready(Err(error.clone())),
+            // Under the lock, so that `close` sees this waiter.
+            None if request.register_waker(|| waker.clone()) => Poll::Pending,
             None => Poll::Ready(Ok(())),
         }
     }
 
     /// Whether any of a message may have reached the server.
-    pub(super) fn has_left(&self, message: &Pending) -> bool {
-        message.number < self.state.lock().given
+    pub(super) fn may_have_been_sent(&self, request: &PendingRequest) -> bool {
+        request.number < self.state.lock().written_requests
     }
 
-    /// Writes as much as the socket accepts. `may_take` reports that it is writable again.
-    pub(super) fn write(&self, now: Instant, may_take: bool) {
+    /// Writes as much as the socket accepts. `is_writable` reports that it is writable again.
+    pub(super) fn write(&self, now: Instant, is_writable: bool) {
         loop {
             let mut state = self.state.lock();
-            let Some(stream) = state.open.as_ref().map(|(stream, _)| Arc::clone(stream)) else {
-                return;
-            };
-            let mut leaving = std::mem::take(&mut state.leaving);
-            leaving.is_blocked &= !may_take;
-            let outbox = if leaving.bytes.is_empty() {
+            let Some(stream) = state.stream() else { return };
+
+            let mut outgoing = std::mem::take(&mut state.outgoing);
+            outgoing.is_blocked &= !is_writable;
+            let outbox = if outgoing.bytes.is_empty() {
                 std::mem::take(&mut state.outbox)
             } else {
                 Vec::new()
             };
-            if state.ended.is_some() || leaving.is_blocked || leaving.bytes.is_empty() && outbox.is_empty() {
-                state.leaving = leaving;
+            if state.close_reason.is_some() || outgoing.is_blocked || outgoing.bytes.is_empty() && outbox.is_empty() {
+                state.outgoing = outgoing;
                 return;
             }
-            if leaving.bytes.is_empty() {
-                state.given = state.messages;
-                state.quiet_since.get_or_insert(now);
+
+            if outgoing.bytes.is_empty() {
+                state.written_requests = state.request_count;
+                state.stalled_since.get_or_insert(now);
             }
             drop(state);
-            let len = leaving.bytes.len().max(outbox.len());
+
+            let len = outgoing.bytes.len().max(outbox.len());
             let is_new = !outbox.is_empty();
-            if let Err(why) = leaving.go_on(&stream, outbox, now) {
-                return self.lose(why);
+            if let Err(error) = outgoing.resume(&stream, outbox, now) {
+                return self.close_broken(error);
             }
+
             let mut state = self.state.lock();
             // Encrypting and writing a long request take time, so `now` has passed.
-            if len > STEP_BYTES && leaving.bytes.is_empty() {
-                state.quiet_since = Some(Instant::now() + self.patience.saturating_mul(extra_timeouts(len)));
-            } else if len > STEP_BYTES && is_new || leaving.taken - leaving.noted >= STEP_BYTES {
-                state.quiet_since = Some(Instant::now());
-                leaving.noted = leaving.taken;
+            if len > STEP_BYTES && outgoing.bytes.is_empty() {
+                state.stalled_since = Some(Instant::now() + self.timeout.saturating_mul(extra_timeouts(len)));
+            } else if len > STEP_BYTES && is_new || outgoing.written - outgoing.written_at_last_progress >= STEP_BYTES {
+                state.stalled_since = Some(Instant::now());
+                outgoing.written_at_last_progress = outgoing.written;
             }
-            state.leaving = leaving;
+            state.outgoing = outgoing;
         }
     }
 
     /// Delivers the replies that have arrived.
     pub(super) fn read(&self, now: Instant) {
         let mut state = self.state.lock();
-        let (Some(mut reading), Some((stream, _))) = (state.reading.take(), &state.open) else {
-            return;
-        };
-        let stream = Arc::clone(stream);
+        let Some(mut reader) = state.reader.take() else { return };
+        let Some(stream) = state.stream() else { return };
         drop(state);
-        let no_request = Arc::new(Pending::new(0, 0));
+
+        let no_request = Arc::new(PendingRequest::new(0, 0));
         let mut replies = 0;
-        let mut arrived = 0;
+        let mut received = 0;
         let mut read = || loop {
-            let mut own = Own {
-                message: &no_request,
-                lent: 0,
-                each: &mut |_, _| {},
+            let mut own = OwnRequest {
+                request: &no_request,
+                delivered: 0,
+                on_reply: &mut |_, _| {},
             };
-            let on_push = self.server.about().settings.on_push.as_ref();
-            replies += reading.hand_out(&mut own, on_push, || std::mem::take(&mut self.state.lock().sent))?;
-            match reading.inbox.fill(&stream, now) {
+            let on_push = self.server.config().settings.on_push.as_ref();
+            replies += reader.dispatch_replies(&mut own, on_push, || std::mem::take(&mut self.state.lock().sent))?;
+            match reader.inbox.fill(&stream, now) {
                 Ok(0) => return Err(ConnectionError::Lost("the server closed it".into())),
-                Ok(bytes) => arrived += bytes,
+                Ok(bytes) => received += bytes,
                 Err(error) if error.kind() == ErrorKind::TimedOut => return Ok(()),
-                Err(error) => return Err(ConnectionError::of(&error)),
+                Err(error) => return Err(ConnectionError::from_io(&error)),
             }
         };
-        let read = read();
+        let result = read();
+
         let mut state = self.state.lock();
-        if replies > 0 || arrived >= STEP_BYTES {
-            let owes =
-                reading.sent().next().is_some() || state.sent.front().is_some_and(|sent| sent.number < state.given);
-            state.quiet_since = owes.then(|| if arrived >= STEP_BYTES { Instant::now() } else { now });
+        if replies > 0 || received >= STEP_BYTES {
+            let is_reply_due = reader.sent().next().is_some()
+                || state
+                    .sent
+                    .front()
+                    .is_some_and(|sent| sent.number < state.written_requests);
+            state.stalled_since = is_reply_due.then(|| if received >= STEP_BYTES { Instant::now() } else { now });
         }
-        state.reading = Some(reading);
+        state.reader = Some(reader);
         drop(state);
-        if let Err(why) = read {
-            self.lose(why);
+
+        if let Err(error) = result {
+            self.close_broken(error);
         }
     }
 
     /// Ends the connection if it has timed out. Otherwise returns its deadline, if a reply is due.
-    pub(super) fn look_after(&self, now: Instant) -> Option<Instant> {
-        let until = self.state.lock().quiet_since? + self.patience;
-        if now < until {
-            return Some(until);
+    pub(super) fn check_timeout(&self, now: Instant) -> Option<Instant> {
+        let deadline = self.state.lock().stalled_since? + self.timeout;
+        if now < deadline {
+            return Some(deadline);
         }
+
         // A blocked event loop also oversleeps, but only a suspension excuses the server.
         let was_suspended = self.last_resume != suspension::last_resume();
-        let why = if was_suspended {
-            ConnectionError::timed_out(until)
+        let error = if was_suspended {
+            ConnectionError::timed_out(deadline)
         } else {
             ConnectionError::Timeout
         };
-        if why == ConnectionError::Timeout {
-            self.trip(&why, true);
+
+        if error == ConnectionError::Timeout {
+            self.trip_breaker(&error, true);
         }
-        self.end(why);
+        self.close(error);
         None
     }
 
     /// Opens the server's breaker, unless this connection belongs to an earlier epoch.
-    fn trip(&self, why: &ConnectionError, ends_live: bool) {
+    fn trip_breaker(&self, error: &ConnectionError, closes_live: bool) {
         if self.epoch == self.server.epoch() {
-            self.server.link().trip(why, ends_live);
+            self.server.link().trip_breaker(error, closes_live);
         }
     }
 
     /// Ends a connection that broke, perhaps on a request above a limit that was lowered.
-    fn lose(&self, why: ConnectionError) {
+    fn close_broken(&self, error: ConnectionError) {
         self.server.link().size_limit.reset();
-        self.end(why);
+        self.close(error);
     }
 
     /// Ends the connection for all tasks. The first reason is kept.
-    pub(super) fn end(&self, why: ConnectionError) {
+    pub(super) fn close(&self, error: ConnectionError) {
         let mut state = self.state.lock();
-        state.ended.get_or_insert(why);
-        state.quiet_since = None;
-        let waiting = state.reading.iter().flat_map(Reading::sent).chain(&state.sent);
-        let waiting: Vec<Waker> = waiting.filter_map(|pending| pending.sleeper()).collect();
+        state.close_reason.get_or_insert(error);
+        state.stalled_since = None;
+
+        let waiting = state.reader.iter().flat_map(Reader::sent).chain(&state.sent);
+        let waiting: Vec<Waker> = waiting.filter_map(|pending| pending.take_waker()).collect();
         state.sent.clear();
         state.outbox = Vec::new();
-        state.leaving = Leaving::default();
-        let ended = (
-            state.reading.take(),
-            state.open.as_ref().map(|(stream, _)| Arc::clone(stream)),
-        );
+        state.outgoing = OutgoingWrite::default();
+        // It is dropped after the lock is released.
+        let _reader = state.reader.take();
+        let stream = state.stream();
         drop(state);
-        if let Some(stream) = &ended.1 {
-            stream.socket.hang_up();
+
+        if let Some(stream) = &stream {
+            stream.socket.shut_down();
         }
         waiting.into_iter().for_each(Waker::wake);
     }
 }
 
-impl Leaving {
+impl OutgoingWrite {
     /// Continues the write in progress, or starts one with `outbox`.
-    fn go_on(&mut self, stream: &Stream, outbox: Vec<u8>, now: Instant) -> Result<(), ConnectionError> {
+    fn resume(&mut self, stream: &Stream, outbox: Vec<u8>, now: Instant) -> Result<(), ConnectionError> {
         if self.bytes.is_empty() {
-            self.bytes = stream.seal(outbox).map_err(|error| ConnectionError::of(&error))?;
+            self.bytes = stream
+                .encrypt(outbox)
+                .map_err(|error| ConnectionError::from_io(&error))?;
         }
-        match stream.socket.write(&self.bytes[self.taken..], now) {
+
+        match stream.socket.write(&self.bytes[self.written..], now) {
             Ok(()) => *self = Self::default(),
-            Err(cut) if cut.error.kind() == ErrorKind::TimedOut => {
-                self.taken += cut.written;
+            Err(partial) if partial.error.kind() == ErrorKind::TimedOut => {
+                self.written += partial.written;
                 self.is_blocked = true;
             }
-            Err(cut) => return Err(ConnectionError::of(&cut.error)),
+            Err(partial) => return Err(ConnectionError::from_io(&partial.error)),
         }
         Ok(())
     }

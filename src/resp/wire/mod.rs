@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!   threads  A  B  C ..        `send` writes at once; in `receive`, one waiting thread reads for all
-//!             \ | /                    (connection.rs, reading.rs, pending.rs)
+//!             \ | /                    (connection.rs, reader.rs, pending.rs)
 //!            Server            one shared connection per process, a circuit breaker, a probe thread
 //!               |                      (link.rs, probe.rs, suspension.rs, size_limit.rs)
-//!        TCP or a Unix socket, TLS, the handshake       (opening.rs, addresses.rs, socket.rs, tls.rs, certificates.rs,
-//!               |                                        system_cas.rs, handshake.rs, permissions.rs)
+//!        TCP or a Unix socket, TLS, the handshake       (connect.rs, addresses.rs, socket.rs, tls.rs, certificates.rs,
+//!               |                                        common_name.rs, system_cas.rs, handshake.rs, permissions.rs)
 //!        EventLoop             a non-blocking connection of its own    (event_loop.rs, loop_connection.rs, timers.rs)
 //!             / | \
 //!   tasks    A  B  C ..        their commands are written together in the loop's next turn
@@ -17,6 +17,8 @@
 
 mod addresses;
 mod certificates;
+mod common_name;
+mod connect;
 mod connection;
 mod connection_error;
 mod credentials;
@@ -27,11 +29,10 @@ mod inbox;
 mod inherited;
 mod link;
 mod loop_connection;
-mod opening;
 mod pending;
 mod permissions;
 mod probe;
-mod reading;
+mod reader;
 mod server;
 mod server_error;
 mod settings;
@@ -48,12 +49,15 @@ mod url_query;
 pub use connection_error::ConnectionError;
 pub use credentials::{CredentialProvider, Credentials};
 pub use endpoint::{Endpoint, Target};
-pub use event_loop::{EventLoop, SentByLoop};
+pub use event_loop::{EventLoop, QueuedRequest};
 pub use server::{Sent, Server};
-pub use server_error::{ACL_RULE, ServerError, ServerErrorKind, Trouble};
+pub use server_error::{ACL_RULE, ErrorEffect, ServerError, ServerErrorKind};
 pub use settings::{Accepts, Health, Mode, OnPush, STEP_BYTES, ServerInfo, Settings};
 pub use url::{WrongUrl, mask_urls, parse_urls, split_urls};
 
 // Released names.
 #[doc(hidden)]
-pub use {ConnectionError as Unreached, ServerError as Refusal, ServerErrorKind as RefusalKind, ServerInfo as Facts};
+pub use {
+    ConnectionError as Unreached, ErrorEffect as Trouble, ServerError as Refusal, ServerErrorKind as RefusalKind,
+    ServerInfo as Facts,
+};

@@ -10,81 +10,83 @@ use crate::codec::{Reply, Scanner};
 use dcc_core::system::lock::Mutex;
 
 /// A callback that borrows each reply, with its index.
-pub(super) type Each<'a> = &'a mut dyn FnMut(usize, Reply<'_>);
+pub(super) type OnReply<'a> = &'a mut dyn FnMut(usize, Reply<'_>);
 
 /// A request whose replies are due.
-pub(super) struct Pending {
+pub(super) struct PendingRequest {
     /// Its sequence number on its connection.
     pub(super) number: u64,
     /// The number of commands in it, and so of replies.
     pub(super) replies: usize,
-    kept: Mutex<Kept>,
+    buffered: Mutex<Buffered>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct Buffered {
     /// The replies that another thread has read, concatenated.
     bytes: Vec<u8>,
-    is_whole: bool,
-    waiting: Option<Waker>,
+    is_complete: bool,
+    waiter: Option<Waker>,
 }
 
-impl Pending {
+impl PendingRequest {
     pub(super) fn new(number: u64, replies: usize) -> Self {
         // A request without commands is complete at once.
         Self {
             number,
             replies,
-            kept: Mutex::new(Kept {
-                is_whole: replies == 0,
-                ..Kept::default()
+            buffered: Mutex::new(Buffered {
+                is_complete: replies == 0,
+                ..Buffered::default()
             }),
         }
     }
 
     /// Stores a reply for the sender, and wakes the sender after the last one.
-    pub(super) fn keep(&self, reply: &[u8], is_last: bool) {
-        let mut kept = self.kept.lock();
-        kept.bytes.extend_from_slice(reply);
-        kept.is_whole = is_last;
-        let waiting = if is_last { kept.waiting.take() } else { None };
-        drop(kept);
-        if let Some(waiting) = waiting {
-            waiting.wake();
+    pub(super) fn buffer_reply(&self, reply: &[u8], is_last: bool) {
+        let mut buffered = self.buffered.lock();
+        buffered.bytes.extend_from_slice(reply);
+        buffered.is_complete = is_last;
+        let waiter = if is_last { buffered.waiter.take() } else { None };
+        drop(buffered);
+
+        if let Some(waiter) = waiter {
+            waiter.wake();
         }
     }
 
-    pub(super) fn is_whole(&self) -> bool {
-        self.kept.lock().is_whole
+    pub(super) fn is_complete(&self) -> bool {
+        self.buffered.lock().is_complete
     }
 
     /// Registers the waker of a caller that is about to sleep. Returns false if all replies have arrived.
-    pub(super) fn begin_to_wait(&self, waker: impl FnOnce() -> Waker) -> bool {
-        let mut kept = self.kept.lock();
-        if !kept.is_whole {
-            kept.waiting = Some(waker());
+    pub(super) fn register_waker(&self, waker: impl FnOnce() -> Waker) -> bool {
+        let mut buffered = self.buffered.lock();
+        if !buffered.is_complete {
+            buffered.waiter = Some(waker());
         }
-        !kept.is_whole
+        !buffered.is_complete
     }
 
     /// Takes the waker of the sleeping caller, if any.
-    pub(super) fn sleeper(&self) -> Option<Waker> {
-        self.kept.lock().waiting.take()
+    pub(super) fn take_waker(&self) -> Option<Waker> {
+        self.buffered.lock().waiter.take()
     }
 
     /// Lends the stored replies, and returns their number.
-    pub(super) fn lend(&self, each: Each<'_>) -> usize {
-        let bytes = std::mem::take(&mut self.kept.lock().bytes);
+    pub(super) fn deliver_replies(&self, on_reply: OnReply<'_>) -> usize {
+        let bytes = std::mem::take(&mut self.buffered.lock().bytes);
         if bytes.is_empty() {
             return 0;
         }
-        let mut from = 0;
+
+        let mut start = 0;
         let mut count = 0;
         let mut scanner = Scanner::new(usize::MAX);
-        while let Ok(Some(len)) = scanner.scan(&bytes[from..]) {
-            each(count, Reply::of(&bytes[from..from + len]));
-            from = from + len;
-            count = count + 1;
+        while let Ok(Some(len)) = scanner.scan(&bytes[start..]) {
+            on_reply(count, Reply::of(&bytes[start..start + len]));
+            start += len;
+            count += 1;
         }
         count
     }

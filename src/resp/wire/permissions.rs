@@ -33,8 +33,8 @@ pub(super) struct Permissions {
 
 impl Permissions {
     pub(super) fn config(&self) -> ConfigAccess {
-        [ConfigAccess::Unknown, ConfigAccess::Allowed, ConfigAccess::Denied]
-            [usize::from(self.config.load(Ordering::Relaxed))]
+        let index = usize::from(self.config.load(Ordering::Relaxed));
+        [ConfigAccess::Unknown, ConfigAccess::Allowed, ConfigAccess::Denied][index]
     }
 
     pub(super) fn set_config(&self, access: ConfigAccess) {

@@ -14,33 +14,38 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 
 /// Dropping it ends the thread.
 pub(super) struct Probe {
-    _end: Sender<()>,
+    _stop: Sender<()>,
 }
 
 impl Probe {
     /// Starts probing, at once or after a first pause. `probe` returns the limit on the next pause, or `None` once it
     /// has connected.
     pub(super) fn start(
-        at_once: bool,
+        immediately: bool,
         mut probe: impl FnMut() -> Option<Duration> + Send + 'static,
     ) -> io::Result<Self> {
-        let (end, ended) = channel::<()>();
+        let (stop, stopped) = channel::<()>();
         let run = move || {
-            let mut pause = if at_once { Duration::ZERO } else { jittered(PAUSE_MIN) };
-            let mut next = PAUSE_MIN;
-            while matches!(ended.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
+            let mut pause = if immediately {
+                Duration::ZERO
+            } else {
+                jittered(PAUSE_MIN)
+            };
+            let mut backoff = PAUSE_MIN;
+            while matches!(stopped.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
                 let Some(pause_max) = probe() else { return };
-                pause = jittered(next.min(pause_max));
-                next = (next * 2).min(pause_max);
+                pause = jittered(backoff.min(pause_max));
+                backoff = (backoff * 2).min(pause_max);
             }
         };
+
         begin("cache-probe", run)?;
-        Ok(Self { _end: end })
+        Ok(Self { _stop: stop })
     }
 }
 
 /// Between half and all of `pause`, so that processes that lost a server together do not reconnect together.
 fn jittered(pause: Duration) -> Duration {
-    let chance = RandomState::new().hash_one(0) % 1024;
-    pause / 2 + pause / 2 * u32::try_from(chance).unwrap_or(0) / 1024
+    let random = RandomState::new().hash_one(0) % 1024;
+    pause / 2 + pause / 2 * u32::try_from(random).unwrap_or(0) / 1024
 }

@@ -13,19 +13,19 @@ use super::connection::Connection;
 use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
 use super::inherited;
-use super::link::{About, Known, Link};
-use super::pending::{Each, Pending};
+use super::link::{Link, LinkStatus, ServerConfig};
+use super::pending::{OnReply, PendingRequest};
 use super::server_error::{ServerError, ServerErrorKind};
 use super::settings::{Accepts, Health, ServerInfo, Settings};
-use super::size_limit::Trial;
+use super::size_limit::SizeTrial;
 use crate::codec::Commands;
 use dcc_core::system::fork::generation;
 
 /// The round-trip time is sampled once in this many requests.
-const MEASURED_EVERY: u64 = 64;
+const SAMPLE_EVERY: u64 = 64;
 
 /// How long [`Health::refused`] reports an error. An operator may have fixed it since.
-const REFUSED_FOR: Duration = Duration::from_secs(60);
+const ERROR_REPORTED_FOR: Duration = Duration::from_secs(60);
 
 /// One Valkey or Redis server, shared by all threads of a process. It connects at the first call.
 ///
@@ -43,12 +43,12 @@ const REFUSED_FOR: Duration = Duration::from_secs(60);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Server {
-    about: Arc<About>,
-    here: ArcSwap<Here>,
+    config: Arc<ServerConfig>,
+    process: ArcSwap<ProcessState>,
 }
 
 /// The state that belongs to one process.
-struct Here {
+struct ProcessState {
     generation: u32,
     link: Arc<Link>,
     round_trip_ns: AtomicU64,
@@ -60,27 +60,35 @@ struct Here {
 pub struct Sent {
     generation: u32,
     connection: Arc<Connection>,
-    message: Arc<Pending>,
-    at: Instant,
+    request: Arc<PendingRequest>,
+    sent_at: Instant,
     /// The call's deadline, postponed by the time spent connecting; `None` if there was a connection.
     postponed: Option<Instant>,
-    /// Set if the request has a connection of its own. Holds what [`Sent::facts`] returns.
-    trial: Option<Box<(Trial, Arc<ServerInfo>)>>,
+    /// Set if the request has a connection of its own.
+    trial: Option<Box<SentTrial>>,
+}
+
+struct SentTrial {
+    size: SizeTrial,
+    /// What [`Sent::facts`] returns.
+    info: Arc<ServerInfo>,
 }
 
 impl Sent {
     /// The handshake's information about the server process that will reply.
+    #[inline]
     pub fn facts(&self) -> &Arc<ServerInfo> {
-        self.trial
-            .as_ref()
-            .map_or_else(|| self.connection.info(), |trial| &trial.1)
+        match &self.trial {
+            Some(trial) => &trial.info,
+            None => self.connection.info(),
+        }
     }
 }
 
-impl Here {
-    fn new(about: &Arc<About>) -> Arc<Self> {
-        inherited::watch();
-        let link = Link::new(Arc::clone(about));
+impl ProcessState {
+    fn new(config: &Arc<ServerConfig>) -> Arc<Self> {
+        inherited::register_fork_handler();
+        let link = Link::new(Arc::clone(config));
         let refused = ArcSwapOption::empty();
         Arc::new(Self {
             generation: generation(),
@@ -94,21 +102,21 @@ impl Here {
 impl Server {
     /// A server that is not connected yet. Does no I/O.
     pub fn new(endpoint: Endpoint, settings: Settings) -> Self {
-        let about = Arc::new(About {
+        let config = Arc::new(ServerConfig {
             endpoint,
             settings,
             permissions: Arc::default(),
             epoch: AtomicU64::new(0),
         });
         Self {
-            here: ArcSwap::new(Here::new(&about)),
-            about,
+            process: ArcSwap::new(ProcessState::new(&config)),
+            config,
         }
     }
 
     /// Its address and options.
     pub fn endpoint(&self) -> &Endpoint {
-        &self.about.endpoint
+        &self.config.endpoint
     }
 
     /// Connects unless it is connected, until `deadline` or [`Settings::connect_timeout`], whichever comes first.
@@ -118,30 +126,26 @@ impl Server {
     pub fn connect(&self, deadline: Instant) -> Result<Arc<ServerInfo>, ConnectionError> {
         let timeout = deadline
             .saturating_duration_since(Instant::now())
-            .min(self.about.settings.connect_timeout);
-        self.here()
-            .link
-            .connection_within(timeout)
-            .map(|(connection, _)| Arc::clone(connection.info()))
+            .min(self.config.settings.connect_timeout);
+        let (connection, _) = self.process().link.connection_within(timeout)?;
+        Ok(Arc::clone(connection.info()))
     }
 
     /// Connects as [`Server::send`] does: an attempt that is under way is finished.
     pub fn ensure_connected(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
-        self.here()
-            .link
-            .connection()
-            .map(|(connection, _)| Arc::clone(connection.info()))
+        let (connection, _) = self.process().link.connection()?;
+        Ok(Arc::clone(connection.info()))
     }
 
     /// Starts to connect in a thread, unless it is connected or the breaker is open. Does not block. A caller that needs several
     /// servers calls this for each first, so that their connections open in parallel.
     pub fn start_connecting(&self) {
-        self.here().link.start_connecting();
+        self.process().link.start_connecting();
     }
 
     /// Opens the breaker of a server that is not connected, because another connection has just failed to reach it.
-    pub fn presume_down(&self, why: &ConnectionError) {
-        self.here().link.trip(why, false);
+    pub fn presume_down(&self, error: &ConnectionError) {
+        self.process().link.trip_breaker(error, false);
     }
 
     /// Sends commands without waiting for their replies.
@@ -152,49 +156,53 @@ impl Server {
     /// # Errors
     /// [`ConnectionError::Down`] and [`ConnectionError::Refused`]: nothing was sent.
     pub fn send(&self, commands: &Commands, deadline: Instant) -> Result<Sent, ConnectionError> {
-        let here = self.here();
+        let process = self.process();
         let began = Instant::now();
-        let connect_timeout = self.about.settings.connect_timeout;
-        let mut at = began;
+        let connect_timeout = self.config.settings.connect_timeout;
+        let mut sent_at = began;
         let mut postponed = None;
         let mut is_retry = false;
+
         loop {
-            let (mut connection, mut has_waited) = here.link.connection()?;
-            let mut trial = None;
+            let (mut connection, mut has_waited) = process.link.connection()?;
+            let shared_info = || Some(Arc::clone(connection.info()));
+            let unproven_size = process.link.size_limit.check(commands, shared_info)?;
+
             // If no second connection can be opened, the request takes its chance on the shared one.
-            if let Some(unproven) = here
-                .link
-                .size_limit
-                .check(commands, || Some(Arc::clone(connection.info())))?
-                && let Ok(own) = here.link.open(connect_timeout)
+            let mut trial = None;
+            if let Some(size) = unproven_size
+                && let Ok(own) = process.link.open(connect_timeout)
             {
-                trial = Some(Box::new((unproven, self.shared_info_or(own.info()))));
+                let info = self.shared_info_or(own.info());
+                trial = Some(Box::new(SentTrial { size, info }));
                 connection = own;
                 has_waited = true;
             }
+
             if has_waited {
-                at = Instant::now();
-                postponed = Some(at + deadline.saturating_duration_since(began));
+                sent_at = Instant::now();
+                postponed = Some(sent_at + deadline.saturating_duration_since(began));
             }
             let deadline = postponed.unwrap_or(deadline);
-            connection.check_if_idle(at);
-            connection.reauthenticate(&self.about.endpoint, deadline);
+
+            connection.check_if_idle(sent_at);
+            connection.reauthenticate(&self.config.endpoint, deadline);
             match connection.send(commands, deadline) {
-                Ok(message) => {
+                Ok(request) => {
                     return Ok(Sent {
-                        generation: here.generation,
+                        generation: process.generation,
                         connection,
-                        message,
-                        at,
+                        request,
+                        sent_at,
                         postponed,
                         trial,
                     });
                 }
-                Err(why) => {
-                    here.link.notice(&connection);
+                Err(error) => {
+                    process.link.handle_closed(&connection);
                     // The server had closed this connection earlier, so a new one may work.
                     if is_retry || Instant::now() >= deadline {
-                        return Err(why);
+                        return Err(error);
                     }
                     is_retry = true;
                 }
@@ -202,28 +210,30 @@ impl Server {
         }
     }
 
-    /// Waits for the replies, and lends each to `each` with its index, in order. The calling thread may be reading for all
-    /// threads, so `each` must be quick, must not block and must not use this server.
+    /// Waits for the replies, and lends each to `on_reply` with its index, in order. The calling thread may be reading for all
+    /// threads, so `on_reply` must be quick, must not block and must not use this server.
     ///
     /// # Errors
-    /// If not all replies arrived; `each` may have seen some. The connection has ended, for other threads too, unless the
+    /// If not all replies arrived; `on_reply` may have seen some. The connection has ended, for other threads too, unless the
     /// error is [`ServerErrorKind::TooLarge`].
-    pub fn receive(&self, sent: Sent, deadline: Instant, each: Each<'_>) -> Result<(), ConnectionError> {
+    pub fn receive(&self, sent: Sent, deadline: Instant, on_reply: OnReply<'_>) -> Result<(), ConnectionError> {
         if sent.generation != generation() {
             return Err(ConnectionError::Lost(
                 "the process forked before the reply arrived".into(),
             ));
         }
+
         let deadline = sent.postponed.map_or(deadline, |postponed| postponed.max(deadline));
         if let Some(trial) = &sent.trial {
-            return self.receive_trial(&sent, &trial.0, deadline, each);
+            return self.receive_trial(&sent, &trial.size, deadline, on_reply);
         }
-        let received = sent.connection.receive(&sent.message, sent.at, deadline, each);
+
+        let received = sent.connection.receive(&sent.request, sent.sent_at, deadline, on_reply);
         if received.is_err() {
-            self.here().link.notice(&sent.connection);
-        } else if sent.message.number.is_multiple_of(MEASURED_EVERY) {
-            let time_ns = u64::try_from(sent.at.elapsed().as_nanos()).unwrap_or(u64::MAX);
-            self.here().round_trip_ns.store(time_ns, Ordering::Relaxed);
+            self.process().link.handle_closed(&sent.connection);
+        } else if sent.request.number.is_multiple_of(SAMPLE_EVERY) {
+            let time_ns = u64::try_from(sent.sent_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
+            self.process().round_trip_ns.store(time_ns, Ordering::Relaxed);
         }
         received
     }
@@ -232,25 +242,26 @@ impl Server {
     fn receive_trial(
         &self,
         sent: &Sent,
-        trial: &Trial,
+        trial: &SizeTrial,
         deadline: Instant,
-        each: Each<'_>,
+        on_reply: OnReply<'_>,
     ) -> Result<(), ConnectionError> {
         let mut is_rejected = false;
         let received = sent
             .connection
-            .receive(&sent.message, sent.at, deadline, &mut |index, reply| {
-                is_rejected |= Trial::is_rejection(reply);
-                each(index, reply);
+            .receive(&sent.request, sent.sent_at, deadline, &mut |index, reply| {
+                is_rejected |= SizeTrial::is_rejection(reply);
+                on_reply(index, reply);
             });
+
         match received {
             Ok(()) if !is_rejected => trial.accepted(),
             Ok(()) => {}
-            Err(_) if sent.connection.ended() == Some(ConnectionError::Timeout) => {
-                self.here().link.trip(&ConnectionError::Timeout, true);
+            Err(_) if sent.connection.close_reason() == Some(ConnectionError::Timeout) => {
+                self.process().link.trip_breaker(&ConnectionError::Timeout, true);
                 return Err(ConnectionError::Timeout);
             }
-            Err(why) => return Err(trial.failed(why, sent.connection.info())),
+            Err(error) => return Err(trial.failed(error, sent.connection.info())),
         }
         Ok(())
     }
@@ -260,77 +271,75 @@ impl Server {
     /// # Errors
     /// If the connection has ended.
     pub fn listen(&self, until: Instant) -> Result<(), ConnectionError> {
-        let here = self.here();
-        let connect_timeout = self.about.settings.connect_timeout;
-        let (connection, _) = here.link.connection()?;
-        connection.reauthenticate(&self.about.endpoint, until.max(Instant::now() + connect_timeout));
-        let listened = connection.listen(until);
-        if listened.is_err() {
-            here.link.notice(&connection);
+        let process = self.process();
+        let connect_timeout = self.config.settings.connect_timeout;
+        let (connection, _) = process.link.connection()?;
+        connection.reauthenticate(&self.config.endpoint, until.max(Instant::now() + connect_timeout));
+
+        let result = connection.listen(until);
+        if result.is_err() {
+            process.link.handle_closed(&connection);
         }
-        listened
+        result
     }
 
     /// Reports an error reply. If the server became a replica, lost its primary or unexpectedly joined a cluster, the breaker
     /// opens until a new connection finds the server usable. With [`Accepts::Deployment`], cluster errors leave it closed.
-    pub fn refuse(&self, refusal: Arc<ServerError>) {
-        match refusal.kind {
+    pub fn refuse(&self, error: Arc<ServerError>) {
+        match error.kind {
             // A new connection would accept the node again, so the breaker would not stay open.
-            ServerErrorKind::Cluster if self.about.settings.accepts == Accepts::Deployment => self.remember(refusal),
+            ServerErrorKind::Cluster if self.config.settings.accepts == Accepts::Deployment => self.remember(error),
             ServerErrorKind::TooLarge => {}
             ServerErrorKind::Replica | ServerErrorKind::MasterDown | ServerErrorKind::Cluster => {
-                self.here().link.trip(&ConnectionError::Refused(refusal), true);
+                self.process().link.trip_breaker(&ConnectionError::Refused(error), true);
             }
             // The token has expired. The next handshake authenticates again, and reports it if that fails.
             kind if kind.is_authentication() => {
-                self.about
-                    .endpoint
-                    .provider
-                    .iter()
-                    .for_each(|provider| provider.0.refresh(Instant::now()));
+                if let Some(provider) = &self.config.endpoint.provider {
+                    provider.0.refresh(Instant::now());
+                }
                 self.reconnect();
             }
-            _ => self.remember(refusal),
+            _ => self.remember(error),
         }
     }
 
     /// Keeps an error for [`Health::refused`].
-    pub fn remember(&self, refusal: Arc<ServerError>) {
-        self.here().refused.store(Some(Arc::new((Instant::now(), refusal))));
+    pub fn remember(&self, error: Arc<ServerError>) {
+        self.process().refused.store(Some(Arc::new((Instant::now(), error))));
     }
 
     /// Ends the shared connection, so that the next call resolves the host name and connects again. Event loops send nothing
     /// more over their connections, and close them once the replies in flight have arrived. The breaker stays as it is.
     pub fn reconnect(&self) {
-        self.here().link.reconnect();
+        self.process().link.reconnect();
     }
 
     /// Has event loops close their connections once the replies in flight have arrived. For a server that is no longer used.
     pub fn retire(&self) {
-        self.about.epoch.fetch_add(1, Ordering::AcqRel);
+        self.config.epoch.fetch_add(1, Ordering::AcqRel);
     }
 
     /// A number that changes whenever the shared connection is lost or replaced, and in a forked child. Takes no lock.
+    #[inline]
     pub fn epoch(&self) -> u64 {
-        self.about
-            .epoch
-            .load(Ordering::Acquire)
-            .wrapping_add(u64::from(generation()) << 48)
+        let epoch = self.config.epoch.load(Ordering::Acquire);
+        epoch.wrapping_add(u64::from(generation()) << 48)
     }
 
     /// Whether the shared connection is open.
     pub fn is_connected(&self) -> bool {
-        self.here().link.is_live()
+        self.process().link.is_live()
     }
 
     /// Whether the breaker is open, so that calls fail at once. Takes no lock.
     pub fn is_down(&self) -> bool {
-        self.here().link.is_down()
+        self.process().link.is_down()
     }
 
     /// The information from the shared connection's last handshake; `None` if there was none. Does not block.
     pub fn facts(&self) -> Option<Arc<ServerInfo>> {
-        self.here().link.known().info
+        self.process().link.status().info
     }
 
     /// The shared connection's information if it reached the same server process as `own`, and otherwise `own`. Callers then
@@ -341,59 +350,62 @@ impl Server {
             .unwrap_or_else(|| Arc::clone(own))
     }
 
-    pub(super) const fn about(&self) -> &Arc<About> {
-        &self.about
+    pub(super) const fn config(&self) -> &Arc<ServerConfig> {
+        &self.config
     }
 
     pub(super) fn link(&self) -> Arc<Link> {
-        Arc::clone(&self.here().link)
+        Arc::clone(&self.process().link)
     }
 
     /// The server's state as this process knows it. Does not block.
     pub fn health(&self) -> Health {
-        let here = self.here();
-        let Known {
+        let process = self.process();
+        let LinkStatus {
             down,
             info: facts,
             connections,
-        } = here.link.known();
-        let round_trip_ns = here.round_trip_ns.load(Ordering::Relaxed);
+        } = process.link.status();
+
+        let round_trip_ns = process.round_trip_ns.load(Ordering::Relaxed);
         let round_trip = (round_trip_ns > 0).then(|| Duration::from_nanos(round_trip_ns));
-        let refused = here
-            .refused
-            .load_full()
-            .filter(|refused| refused.0.elapsed() < REFUSED_FOR);
+        let refused = match process.refused.load_full().as_deref() {
+            Some((refused_at, error)) if refused_at.elapsed() < ERROR_REPORTED_FOR => Some(Arc::clone(error)),
+            _ => None,
+        };
+
         Health {
             down,
-            refused: refused.map(|refused| Arc::clone(&refused.1)),
+            refused,
             facts,
             round_trip,
             connections,
         }
     }
 
-    fn here(&self) -> Guard<Arc<Here>> {
-        let here = self.here.load();
-        if here.generation == generation() {
-            return here;
+    fn process(&self) -> Guard<Arc<ProcessState>> {
+        let process = self.process.load();
+        if process.generation == generation() {
+            return process;
         }
-        leak(&here);
+
+        leak(&process);
         // If several threads of the child get here, the first one's state wins.
-        self.here.compare_and_swap(&here, Here::new(&self.about));
-        self.here.load()
+        self.process.compare_and_swap(&process, ProcessState::new(&self.config));
+        self.process.load()
     }
 }
 
 /// Keeps the parent's state from being dropped in a child: the parent's other threads may have been changing it.
-fn leak(here: &Arc<Here>) {
-    std::mem::forget(Arc::clone(here));
+fn leak(process: &Arc<ProcessState>) {
+    std::mem::forget(Arc::clone(process));
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let here = self.here.load();
-        if here.generation != generation() {
-            leak(&here);
+        let process = self.process.load();
+        if process.generation != generation() {
+            leak(&process);
         }
     }
 }

@@ -73,9 +73,9 @@ pub enum ServerErrorKind {
 
 /// What an error means for later commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum ErrorEffect {
     /// The server is unavailable for now, and recovers by itself.
-    Passing,
+    Transient,
     /// Writes fail, and reads work.
     Writes,
     /// An operator must change the configuration.
@@ -84,17 +84,32 @@ pub enum Trouble {
     Command,
 }
 
+impl ErrorEffect {
+    /// The released name of [`ErrorEffect::Transient`].
+    #[doc(hidden)]
+    #[expect(non_upper_case_globals, reason = "it stands for a variant")]
+    pub const Passing: Self = Self::Transient;
+}
+
 impl ServerErrorKind {
     /// What it means for later commands.
-    pub const fn trouble(self) -> Trouble {
+    pub const fn effect(self) -> ErrorEffect {
         match self {
             // A replica may be about to be promoted.
-            Self::Loading | Self::Busy | Self::MasterDown | Self::TooManyClients | Self::Replica => Trouble::Passing,
-            Self::OtherProcess => Trouble::Passing,
-            Self::OutOfMemory | Self::CannotSave | Self::NoReplicas => Trouble::Writes,
-            Self::NoScript | Self::TooLarge | Self::Other => Trouble::Command,
-            _ => Trouble::Setup,
+            Self::Loading | Self::Busy | Self::MasterDown | Self::TooManyClients | Self::Replica => {
+                ErrorEffect::Transient
+            }
+            Self::OtherProcess => ErrorEffect::Transient,
+            Self::OutOfMemory | Self::CannotSave | Self::NoReplicas => ErrorEffect::Writes,
+            Self::NoScript | Self::TooLarge | Self::Other => ErrorEffect::Command,
+            _ => ErrorEffect::Setup,
         }
+    }
+
+    /// The released name of [`ServerErrorKind::effect`].
+    #[doc(hidden)]
+    pub const fn trouble(self) -> ErrorEffect {
+        self.effect()
     }
 
     /// Whether other credentials could fix it.
@@ -158,9 +173,10 @@ impl ServerErrorKind {
         }
     }
 
-    fn of(error: &str) -> Self {
+    fn classify(error: &str) -> Self {
         let (code, rest) = error.split_once(' ').unwrap_or((error, ""));
-        let has = |text| rest.contains(text);
+        let mentions = |text| rest.contains(text);
+
         match code {
             "LOADING" => Self::Loading,
             "BUSY" => Self::Busy,
@@ -177,18 +193,23 @@ impl ServerErrorKind {
             "DENIED" => Self::Protected,
             "NOPROTO" => Self::TooOld,
             // Proxies.
-            _ if has("invalid password") || has("invalid username-password") => Self::WrongPassword,
+            _ if mentions("invalid password") || mentions("invalid username-password") => Self::WrongPassword,
             // Dragonfly and Upstash.
-            _ if error.contains("Out of memory") || has("capacity quota exceeded") => Self::OutOfMemory,
+            _ if error.contains("Out of memory") || mentions("capacity quota exceeded") => Self::OutOfMemory,
             _ if rest.starts_with("max number of clients") => Self::TooManyClients,
-            _ if has("invalid bulk length") || has("exceeds maximum allowed size") || has("max request size") => {
+            _ if mentions("invalid bulk length")
+                || mentions("exceeds maximum allowed size")
+                || mentions("max request size") =>
+            {
                 Self::TooLarge
             }
-            _ if has("ACL failure in script") || has("The user executing the script") => Self::NoPermission,
+            _ if mentions("ACL failure in script") || mentions("The user executing the script") => Self::NoPermission,
             _ if rest.starts_with("unknown command") || rest.starts_with("unknown subcommand") => Self::UnknownCommand,
-            _ if has("Unknown Redis command") || has("Unknown command") => Self::UnknownCommand,
+            _ if mentions("Unknown Redis command") || mentions("Unknown command") => Self::UnknownCommand,
             // Redis 6 wraps the error of a script's command: "@user_script: 1: -OOM command not allowed".
-            _ if has("@user_script") => rest.split_once(": -").map_or(Self::Other, |(_, inner)| Self::of(inner)),
+            _ if mentions("@user_script") => rest
+                .split_once(": -")
+                .map_or(Self::Other, |(_, inner)| Self::classify(inner)),
             _ => Self::Other,
         }
     }
@@ -204,16 +225,16 @@ pub struct ServerError {
 }
 
 /// After this text, an "unknown command" error echoes the arguments, which may include a password.
-const ECHO: &str = ", with args beginning with";
+const ECHOED_ARGUMENTS: &str = ", with args beginning with";
 
 impl ServerError {
     /// Classifies an error reply.
     pub fn of(error: &[u8]) -> Self {
         let text = String::from_utf8_lossy(error);
-        let said = text.split(ECHO).next().unwrap_or_default();
+        let message = text.split(ECHOED_ARGUMENTS).next().unwrap_or_default();
         Self {
-            kind: ServerErrorKind::of(said),
-            said: said.to_owned(),
+            kind: ServerErrorKind::classify(message),
+            said: message.to_owned(),
         }
     }
 
@@ -229,7 +250,7 @@ impl ServerError {
 
     /// The refusal of a connection that has reached another server process than it must.
     pub fn other_process() -> Self {
-        Self::found(ServerErrorKind::OtherProcess, "its run_id has changed")
+        Self::new(ServerErrorKind::OtherProcess, "its run_id has changed")
     }
 
     /// Whether the server is a replica.
@@ -242,10 +263,10 @@ impl ServerError {
         self.kind == ServerErrorKind::OtherProcess
     }
 
-    pub(super) fn found(kind: ServerErrorKind, said: impl Into<String>) -> Self {
+    pub(super) fn new(kind: ServerErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
-            said: said.into(),
+            said: message.into(),
         }
     }
 
@@ -262,12 +283,12 @@ impl ServerError {
 
     /// The rule is never built from the command in the error: on Redis 6, `+client` would also allow `CLIENT KILL`.
     fn missing_permission(&self) -> String {
-        let has = |text| self.said.contains(text);
-        if has("'sentinel") || has("'subscribe'") || has("channel") {
+        let mentions = |text| self.said.contains(text);
+        if mentions("'sentinel") || mentions("'subscribe'") || mentions("channel") {
             format!("the rule {SENTINEL_ACL_RULE}")
-        } else if !has("run the '") && has("key") {
+        } else if !mentions("run the '") && mentions("key") {
             "the rule ~<prefix>* (~dcc:* with the default prefix)".to_owned()
-        } else if !has("run the '") && has("database") {
+        } else if !mentions("run the '") && mentions("database") {
             "access to the database in the URL".to_owned()
         } else {
             format!("the rule {ACL_RULE}")
@@ -293,58 +314,58 @@ mod tests {
 
     #[test]
     fn errors_are_classified_by_their_text() {
-        for (error, kind, trouble) in [
+        for (error, kind, effect) in [
             (
                 "LOADING Valkey is loading the dataset in memory",
                 ServerErrorKind::Loading,
-                Trouble::Passing,
+                ErrorEffect::Transient,
             ),
             (
                 "OOM command not allowed when used memory > 'maxmemory'.",
                 ServerErrorKind::OutOfMemory,
-                Trouble::Writes,
+                ErrorEffect::Writes,
             ),
-            ("ERR Out of memory", ServerErrorKind::OutOfMemory, Trouble::Writes),
+            ("ERR Out of memory", ServerErrorKind::OutOfMemory, ErrorEffect::Writes),
             (
                 "ERR DB capacity quota exceeded. Threshold: 256MB",
                 ServerErrorKind::OutOfMemory,
-                Trouble::Writes,
+                ErrorEffect::Writes,
             ),
             (
                 "NOREPLICAS Not enough good replicas to write.",
                 ServerErrorKind::NoReplicas,
-                Trouble::Writes,
+                ErrorEffect::Writes,
             ),
             (
                 "ERR Error running script (call to f_1): @user_script:1: @user_script: 1: -READONLY You can't write",
                 ServerErrorKind::Replica,
-                Trouble::Passing,
+                ErrorEffect::Transient,
             ),
-            ("MOVED 866 127.0.0.1:7000", ServerErrorKind::Cluster, Trouble::Setup),
+            ("MOVED 866 127.0.0.1:7000", ServerErrorKind::Cluster, ErrorEffect::Setup),
             (
                 "ERR max number of clients reached",
                 ServerErrorKind::TooManyClients,
-                Trouble::Passing,
+                ErrorEffect::Transient,
             ),
             (
                 "ERR Protocol error: invalid bulk length",
                 ServerErrorKind::TooLarge,
-                Trouble::Command,
+                ErrorEffect::Command,
             ),
             (
                 "ERR unknown command 'HELLO', with args beginning with: '3' ",
                 ServerErrorKind::UnknownCommand,
-                Trouble::Setup,
+                ErrorEffect::Setup,
             ),
             (
                 "ERR wrong number of arguments",
                 ServerErrorKind::Other,
-                Trouble::Command,
+                ErrorEffect::Command,
             ),
-            ("", ServerErrorKind::Other, Trouble::Command),
+            ("", ServerErrorKind::Other, ErrorEffect::Command),
         ] {
-            let refusal = ServerError::of(error.as_bytes());
-            assert_eq!((refusal.kind, refusal.kind.trouble()), (kind, trouble), "{error}");
+            let parsed = ServerError::of(error.as_bytes());
+            assert_eq!((parsed.kind, parsed.kind.effect()), (kind, effect), "{error}");
         }
     }
 
@@ -373,19 +394,19 @@ mod tests {
             ),
             ("NOPERM No permissions to access a channel", SENTINEL_ACL_RULE),
         ] {
-            let refusal = ServerError::of(error.as_bytes());
-            assert_eq!(refusal.kind, ServerErrorKind::NoPermission);
+            let parsed = ServerError::of(error.as_bytes());
+            assert_eq!(parsed.kind, ServerErrorKind::NoPermission);
             assert!(
-                refusal.advice().contains(&format!("give it the rule {rule}")),
-                "{refusal}"
+                parsed.advice().contains(&format!("give it the rule {rule}")),
+                "{parsed}"
             );
         }
     }
 
     #[test]
     fn echoed_arguments_are_not_shown() {
-        let refusal =
+        let parsed =
             ServerError::of(b"ERR unknown command 'HELLO', with args beginning with: '3' 'AUTH' 'app' 'sesame'");
-        assert!(!format!("{refusal} {refusal:?}").contains("sesame"));
+        assert!(!format!("{parsed} {parsed:?}").contains("sesame"));
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct SizeLimit {
 }
 
 /// A request that may exceed the server's limit.
-pub(super) struct Trial {
+pub(super) struct SizeTrial {
     limit: Arc<SizeLimit>,
     command_bytes: usize,
     argument_bytes: usize,
@@ -39,15 +39,16 @@ impl SizeLimit {
         self: &Arc<Self>,
         commands: &Commands,
         info: impl FnOnce() -> Option<Arc<ServerInfo>>,
-    ) -> Result<Option<Trial>, ConnectionError> {
+    ) -> Result<Option<SizeTrial>, ConnectionError> {
         let command_bytes = commands.longest_command();
         let argument_bytes = commands.longest_argument();
         if command_bytes <= SAFE_BYTES || command_bytes <= self.accepted_bytes.load(Ordering::Relaxed) {
             return Ok(None);
         }
+
         match info().and_then(|info| info.value_bytes_max) {
             Some(max) if argument_bytes as u64 > max => Err(over_limit(argument_bytes, max)),
-            _ => Ok(Some(Trial {
+            _ => Ok(Some(SizeTrial {
                 limit: Arc::clone(self),
                 command_bytes,
                 argument_bytes,
@@ -61,7 +62,7 @@ impl SizeLimit {
     }
 }
 
-impl Trial {
+impl SizeTrial {
     /// Whether `reply` rejects a request for its size.
     pub(super) fn is_rejection(reply: Reply<'_>) -> bool {
         matches!(reply, Reply::Error(error) if ServerError::of(error).kind == ServerErrorKind::TooLarge)
@@ -76,14 +77,15 @@ impl Trial {
     }
 
     /// The error to report for a failed trial. `info` is from the trial's own handshake.
-    pub(super) fn failed(&self, why: ConnectionError, info: &ServerInfo) -> ConnectionError {
-        if !matches!(why, ConnectionError::Lost(_)) {
-            return why;
+    pub(super) fn failed(&self, error: ConnectionError, info: &ServerInfo) -> ConnectionError {
+        if !matches!(error, ConnectionError::Lost(_)) {
+            return error;
         }
+
         match info.value_bytes_max {
             Some(max) if self.argument_bytes as u64 > max => over_limit(self.argument_bytes, max),
             // Within the stated limit, one lost connection may be chance. A second one points to a proxy's lower limit.
-            Some(_) if !self.limit.was_closed.swap(true, Ordering::Relaxed) => why,
+            Some(_) if !self.limit.was_closed.swap(true, Ordering::Relaxed) => error,
             _ => too_large(format!(
                 "the server closed the connection on a request of {} bytes",
                 self.command_bytes
@@ -97,5 +99,5 @@ fn over_limit(bytes: usize, bytes_max: u64) -> ConnectionError {
 }
 
 fn too_large(detail: String) -> ConnectionError {
-    ServerError::found(ServerErrorKind::TooLarge, detail).into()
+    ServerError::new(ServerErrorKind::TooLarge, detail).into()
 }

@@ -12,11 +12,11 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use socket2::{SockAddr, Socket as Raw, TcpKeepalive, Type};
+use socket2::{SockAddr, Socket as RawSocket, TcpKeepalive, Type};
 #[cfg(windows)]
 use windows_sys::Win32::Networking::WinSock::{POLLRDNORM, POLLWRNORM, SOCKET, WSAPOLLFD, WSAPoll};
 
-use super::inherited::Entry;
+use super::inherited::Registration;
 
 /// TCP keepalive starts after this idle time. Some firewalls drop idle connections after a minute.
 const KEEPALIVE: Duration = Duration::from_secs(30);
@@ -36,17 +36,17 @@ const NO_SIGNAL: i32 = 0;
 /// A connected socket.
 pub(super) struct Socket {
     /// Before the socket, so that it is dropped first.
-    _entry: Entry,
-    raw: Raw,
+    _registration: Registration,
+    raw: RawSocket,
     #[cfg(unix)]
-    read_wait: Wait,
+    read_timeout: KernelTimeout,
     #[cfg(unix)]
-    write_wait: Wait,
+    write_timeout: KernelTimeout,
 }
 
 /// An incomplete write.
 #[derive(Debug)]
-pub(super) struct Cut {
+pub(super) struct PartialWrite {
     /// The number of bytes that the socket accepted.
     pub(super) written: usize,
     pub(super) error: io::Error,
@@ -54,102 +54,110 @@ pub(super) struct Cut {
 
 impl Socket {
     pub(super) fn open(address: &SockAddr, deadline: Instant) -> io::Result<Self> {
-        let raw = Raw::new(address.domain(), Type::STREAM, None)?;
-        raw.connect_timeout(
-            address,
-            deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN),
-        )?;
+        let raw = RawSocket::new(address.domain(), Type::STREAM, None)?;
+        let timeout = deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN);
+        raw.connect_timeout(address, timeout)?;
+
         if !address.is_unix() {
+            let keepalive = TcpKeepalive::new()
+                .with_time(KEEPALIVE)
+                .with_interval(KEEPALIVE_INTERVAL);
             raw.set_tcp_nodelay(true)?;
-            raw.set_tcp_keepalive(
-                &TcpKeepalive::new()
-                    .with_time(KEEPALIVE)
-                    .with_interval(KEEPALIVE_INTERVAL),
-            )?;
+            raw.set_tcp_keepalive(&keepalive)?;
         }
         #[cfg(windows)]
         raw.set_nonblocking(true)?;
+
         Ok(Self {
-            _entry: Entry::new(&raw),
+            _registration: Registration::new(&raw),
             raw,
             #[cfg(unix)]
-            read_wait: Wait::default(),
+            read_timeout: KernelTimeout::default(),
             #[cfg(unix)]
-            write_wait: Wait::default(),
+            write_timeout: KernelTimeout::default(),
         })
     }
 
     /// Reads available bytes, or waits for some. Returns 0 at the end of the connection. Available bytes are read even
     /// after the deadline, because this process may have been stopped.
-    pub(super) fn read(&self, into: &mut [u8], deadline: Instant) -> io::Result<usize> {
+    pub(super) fn read(&self, buffer: &mut [u8], deadline: Instant) -> io::Result<usize> {
         use std::io::Read;
         loop {
             #[cfg(windows)]
             self.wait_for(POLLRDNORM, deadline)?;
             #[cfg(unix)]
-            self.read_wait
-                .set(deadline, |wait| self.raw.set_read_timeout(Some(wait)))?;
-            match (&self.raw).read(into) {
-                Err(error) if is_early(&error) && !self.is_silent() => {}
-                Err(error) if is_early(&error) => in_time(deadline)?,
-                done => return done,
+            self.read_timeout
+                .set(deadline, |timeout| self.raw.set_read_timeout(Some(timeout)))?;
+
+            match (&self.raw).read(buffer) {
+                Err(error) if is_retryable(&error) && !self.has_no_input() => {}
+                Err(error) if is_retryable(&error) => check_deadline(deadline)?,
+                result => return result,
             }
         }
     }
 
-    pub(super) fn write(&self, bytes: &[u8], deadline: Instant) -> Result<(), Cut> {
+    pub(super) fn write(&self, bytes: &[u8], deadline: Instant) -> Result<(), PartialWrite> {
         let mut written = 0;
         let mut write = || {
             while written < bytes.len() {
                 #[cfg(windows)]
                 self.wait_for(POLLWRNORM, deadline)?;
                 #[cfg(unix)]
-                self.write_wait
-                    .set(deadline, |wait| self.raw.set_write_timeout(Some(wait)))?;
+                self.write_timeout
+                    .set(deadline, |timeout| self.raw.set_write_timeout(Some(timeout)))?;
+
                 match self.raw.send_with_flags(&bytes[written..], NO_SIGNAL) {
-                    Ok(more) => written += more,
-                    Err(error) if is_early(&error) => in_time(deadline)?,
+                    Ok(len) => written += len,
+                    Err(error) if is_retryable(&error) => check_deadline(deadline)?,
                     Err(error) => return Err(error),
                 }
             }
             Ok(())
         };
-        write().map_err(|error| Cut { written, error })
+        write().map_err(|error| PartialWrite { written, error })
     }
 
     /// Makes the socket non-blocking: an operation that would block times out.
-    pub(super) fn begin_not_to_wait(&self) -> io::Result<()> {
+    pub(super) fn set_nonblocking(&self) -> io::Result<()> {
         self.raw.set_nonblocking(true)
     }
 
     /// Whether nothing has arrived, not even the end of the connection. Does not block.
     #[cfg(unix)]
-    pub(super) fn is_silent(&self) -> bool {
+    pub(super) fn has_no_input(&self) -> bool {
         let mut byte = [std::mem::MaybeUninit::uninit()];
-        let seen = self.raw.recv_with_flags(&mut byte, libc::MSG_PEEK | libc::MSG_DONTWAIT);
-        seen.is_err_and(|error| is_early(&error))
+        let peeked = self.raw.recv_with_flags(&mut byte, libc::MSG_PEEK | libc::MSG_DONTWAIT);
+        peeked.is_err_and(|error| is_retryable(&error))
     }
 
     #[cfg(windows)]
-    pub(super) fn is_silent(&self) -> bool {
+    pub(super) fn has_no_input(&self) -> bool {
         self.raw
             .peek(&mut [std::mem::MaybeUninit::uninit()])
-            .is_err_and(|error| is_early(&error))
+            .is_err_and(|error| is_retryable(&error))
     }
 
     /// Waits for readiness, the end of the connection or the deadline. The next read or write finds out which.
     #[cfg(windows)]
     fn wait_for(&self, events: i16, deadline: Instant) -> io::Result<()> {
         use std::os::windows::io::AsRawSocket;
-        let left = deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN);
-        let mut asked = WSAPOLLFD {
+        let remaining = deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN);
+        let mut poll_fd = WSAPOLLFD {
             fd: self.raw.as_raw_socket() as SOCKET,
             events,
             revents: 0,
         };
-        // Safety: the call reads and writes one `WSAPOLLFD`, `asked`, whose socket is open.
+
+        // Safety: the call reads and writes one `WSAPOLLFD`, `poll_fd`, whose socket is open.
         #[expect(unsafe_code, reason = "the standard library has no poll")]
-        let ready = unsafe { WSAPoll(&raw mut asked, 1, i32::try_from(left.as_millis()).unwrap_or(i32::MAX)) };
+        let ready = unsafe {
+            WSAPoll(
+                &raw mut poll_fd,
+                1,
+                i32::try_from(remaining.as_millis()).unwrap_or(i32::MAX),
+            )
+        };
         if ready < 0 {
             Err(io::Error::last_os_error())
         } else {
@@ -158,7 +166,7 @@ impl Socket {
     }
 
     /// Shuts the connection down, which interrupts its reader and writer.
-    pub(super) fn hang_up(&self) {
+    pub(super) fn shut_down(&self) {
         // It may have ended by itself.
         let _ = self.raw.shutdown(std::net::Shutdown::Both);
     }
@@ -174,34 +182,35 @@ impl AsRawFd for Socket {
 /// The socket's current timeout, in nanoseconds.
 #[cfg(unix)]
 #[derive(Default)]
-struct Wait(AtomicU64);
+struct KernelTimeout(AtomicU64);
 
 #[cfg(unix)]
-impl Wait {
+impl KernelTimeout {
     /// Keeps the socket's timeout between half and all of the time left.
     fn set(&self, deadline: Instant, set: impl FnOnce(Duration) -> io::Result<()>) -> io::Result<()> {
-        let left = deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN);
-        let is = Duration::from_nanos(self.0.load(Ordering::Relaxed));
-        if is <= left && is >= left / 2 {
+        let remaining = deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN);
+        let current = Duration::from_nanos(self.0.load(Ordering::Relaxed));
+        if current <= remaining && current >= remaining / 2 {
             return Ok(());
         }
-        let wait = (left * 3 / 4).max(WAIT_MIN);
-        set(wait)?;
+
+        let timeout = (remaining * 3 / 4).max(WAIT_MIN);
+        set(timeout)?;
         self.0
-            .store(u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+            .store(u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
         Ok(())
     }
 }
 
 /// Whether a system call ended because of the socket's timeout or a signal.
-fn is_early(error: &io::Error) -> bool {
+fn is_retryable(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted
     )
 }
 
-pub(super) fn in_time(deadline: Instant) -> io::Result<()> {
+pub(super) fn check_deadline(deadline: Instant) -> io::Result<()> {
     if Instant::now() < deadline {
         Ok(())
     } else {

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Instant;
 
-use super::socket::{Cut, Socket};
+use super::socket::{PartialWrite, Socket};
 use super::tls::Session;
 
 /// One thread may read while another writes, but two may not do the same at once.
@@ -14,14 +14,14 @@ pub(super) struct Stream {
 
 impl Stream {
     /// Reads available bytes, or waits for some. Returns 0 at the end of the connection.
-    pub(super) fn read(&self, into: &mut [u8], deadline: Instant) -> io::Result<usize> {
+    pub(super) fn read(&self, buffer: &mut [u8], deadline: Instant) -> io::Result<usize> {
         match &self.session {
-            Some(session) => session.read(&self.socket, into, deadline),
-            None => self.socket.read(into, deadline),
+            Some(session) => session.read(&self.socket, buffer, deadline),
+            None => self.socket.read(buffer, deadline),
         }
     }
 
-    pub(super) fn write(&self, bytes: &[u8], deadline: Instant) -> Result<(), Cut> {
+    pub(super) fn write(&self, bytes: &[u8], deadline: Instant) -> Result<(), PartialWrite> {
         match &self.session {
             Some(session) => session.write(&self.socket, bytes, deadline),
             None => self.socket.write(bytes, deadline),
@@ -29,9 +29,9 @@ impl Stream {
     }
 
     /// The bytes to write to the socket for this plaintext: encrypted if there is a TLS session.
-    pub(super) fn seal(&self, bytes: Vec<u8>) -> io::Result<Vec<u8>> {
+    pub(super) fn encrypt(&self, bytes: Vec<u8>) -> io::Result<Vec<u8>> {
         match &self.session {
-            Some(session) => session.seal(&bytes),
+            Some(session) => session.encrypt(&bytes),
             None => Ok(bytes),
         }
     }

@@ -26,6 +26,7 @@ pub(super) fn last_resume() -> u64 {
     let now_us = steady_now_us();
     let active_us = ACTIVE_US.load(Ordering::Acquire);
     let gap_us = now_us.saturating_sub(active_us);
+
     if gap_us >= RESOLUTION_US {
         if gap_us >= GAP_MAX_US {
             // Threads that resume together store the same number, before any other thread can see the new activity.

@@ -15,12 +15,12 @@ use dcc_core::system::fork::generation;
 
 /// Certificates that are trusted, as issuers or as a server's own.
 #[derive(Debug)]
-pub(super) struct Trusted {
+pub(super) struct TrustStore {
     pub(super) roots: RootCertStore,
     pub(super) certificates: Vec<CertificateDer<'static>>,
 }
 
-impl Trusted {
+impl TrustStore {
     pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
@@ -29,39 +29,40 @@ impl Trusted {
 }
 
 /// One loading of the certificates. Connections that open in parallel wait for the same one.
-struct Loading {
+struct CaLoad {
     environment: [Option<OsString>; 2],
     began: Instant,
     generation: u32,
-    trusted: OnceLock<Arc<Trusted>>,
+    trusted: OnceLock<Arc<TrustStore>>,
 }
 
 /// The system's certificates, loaded at most `age_max` ago.
-pub(super) fn system_cas(age_max: Duration) -> Arc<Trusted> {
-    static LATEST: ArcSwapOption<Loading> = ArcSwapOption::const_empty();
+pub(super) fn system_cas(age_max: Duration) -> Arc<TrustStore> {
+    static LATEST: ArcSwapOption<CaLoad> = ArcSwapOption::const_empty();
     let environment = ["SSL_CERT_FILE", "SSL_CERT_DIR"].map(std::env::var_os);
-    let is_usable = |loading: &Loading| {
+    let is_usable = |ca_load: &CaLoad| {
         // A forked child must not wait for a thread of its parent.
-        let will_finish = loading.generation == generation() || loading.trusted.get().is_some();
-        will_finish && loading.environment == environment && loading.began.elapsed() <= age_max
+        let will_finish = ca_load.generation == generation() || ca_load.trusted.get().is_some();
+        will_finish && ca_load.environment == environment && ca_load.began.elapsed() <= age_max
     };
-    let known = LATEST.load_full();
-    let loading = known.clone().filter(|known| is_usable(known)).unwrap_or_else(|| {
+
+    let cached = LATEST.load_full();
+    let ca_load = cached.clone().filter(|cached| is_usable(cached)).unwrap_or_else(|| {
         let environment = environment.clone();
         let trusted = OnceLock::new();
-        let new = Arc::new(Loading {
+        let new = Arc::new(CaLoad {
             environment,
             began: Instant::now(),
             generation: generation(),
             trusted,
         });
         // Another thread may have been quicker.
-        let before = LATEST.compare_and_swap(&known, Some(Arc::clone(&new)));
-        Option::clone(&before).filter(|before| is_usable(before)).unwrap_or(new)
+        let previous = LATEST.compare_and_swap(&cached, Some(Arc::clone(&new)));
+        Option::clone(&previous)
+            .filter(|previous| is_usable(previous))
+            .unwrap_or(new)
     });
-    Arc::clone(
-        loading
-            .trusted
-            .get_or_init(|| Arc::new(Trusted::new(rustls_native_certs::load_native_certs().certs))),
-    )
+
+    let load = || Arc::new(TrustStore::new(rustls_native_certs::load_native_certs().certs));
+    Arc::clone(ca_load.trusted.get_or_init(load))
 }

@@ -41,9 +41,11 @@ impl Timers {
         loop {
             let mut waiting = self.waiting.lock();
             let first = waiting.first_entry()?;
-            if first.key().0 > now {
-                return Some(first.key().0);
+            let (deadline, _) = *first.key();
+            if deadline > now {
+                return Some(deadline);
             }
+
             let waker = first.remove();
             drop(waiting);
             waker.wake();
@@ -55,7 +57,8 @@ impl Future for Sleep {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if Instant::now() >= self.key.0 {
+        let (deadline, _) = self.key;
+        if Instant::now() >= deadline {
             return Poll::Ready(());
         }
         self.timers.waiting.lock().insert(self.key, context.waker().clone());

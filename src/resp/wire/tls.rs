@@ -12,7 +12,7 @@ use std::time::Instant;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
-use super::socket::{Cut, Socket};
+use super::socket::{PartialWrite, Socket};
 use dcc_core::system::lock::Mutex;
 
 /// The size of one read: the longest record, and the header of the next.
@@ -27,10 +27,10 @@ pub(super) struct Session(Mutex<Inner>);
 struct Inner {
     tls: ClientConnection,
     /// Received records. The reader takes the buffer while it waits for the socket.
-    arrived: Vec<u8>,
-    /// The range of `arrived` that is not yet processed.
-    from: usize,
-    to: usize,
+    incoming: Vec<u8>,
+    /// The range of `incoming` that is not yet processed.
+    start: usize,
+    end: usize,
 }
 
 impl Session {
@@ -41,62 +41,67 @@ impl Session {
         socket: &Socket,
         deadline: Instant,
     ) -> io::Result<Self> {
-        let tls = ClientConnection::new(config, name).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))?;
+        let tls = ClientConnection::new(config, name).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
         let mut inner = Inner {
             tls,
-            arrived: vec![0; RECORD_BYTES],
-            from: 0,
-            to: 0,
+            incoming: vec![0; RECORD_BYTES],
+            start: 0,
+            end: 0,
         };
+
         loop {
-            let records = inner.records()?;
-            socket.write(&records, deadline).map_err(|cut| cut.error)?;
+            let records = inner.take_records()?;
+            socket.write(&records, deadline).map_err(|partial| partial.error)?;
             if !inner.tls.is_handshaking() {
                 return Ok(Self(Mutex::new(inner)));
             }
-            if inner.from == inner.to {
-                (inner.from, inner.to) = (0, socket.read(&mut inner.arrived, deadline)?);
+
+            if inner.start == inner.end {
+                inner.end = socket.read(&mut inner.incoming, deadline)?;
+                inner.start = 0;
             }
             let processed = inner.process();
             if processed.is_err() {
                 // Send the alert, if the socket still works.
-                let _ = inner.records().map(|records| socket.write(&records, deadline));
+                let _ = inner.take_records().map(|records| socket.write(&records, deadline));
             }
             processed?;
         }
     }
 
-    pub(super) fn read(&self, socket: &Socket, into: &mut [u8], deadline: Instant) -> io::Result<usize> {
+    pub(super) fn read(&self, socket: &Socket, buffer: &mut [u8], deadline: Instant) -> io::Result<usize> {
         loop {
-            let mut arrived = {
+            let mut incoming = {
                 let mut inner = self.0.lock();
-                if let Some(len) = inner.plaintext(into)? {
+                if let Some(len) = inner.read_plaintext(buffer)? {
                     return Ok(len);
                 }
-                std::mem::take(&mut inner.arrived)
+                std::mem::take(&mut inner.incoming)
             };
-            let read = socket.read(&mut arrived, deadline);
+
+            let read = socket.read(&mut incoming, deadline);
             let mut inner = self.0.lock();
-            inner.arrived = arrived;
+            inner.incoming = incoming;
+
             let len = read?;
             if len == 0 {
                 return Ok(0);
             }
-            inner.from = 0;
-            inner.to = len;
+            inner.start = 0;
+            inner.end = len;
         }
     }
 
-    pub(super) fn write(&self, socket: &Socket, plaintext: &[u8], deadline: Instant) -> Result<(), Cut> {
+    pub(super) fn write(&self, socket: &Socket, plaintext: &[u8], deadline: Instant) -> Result<(), PartialWrite> {
         let mut written = 0;
         while written < plaintext.len() {
             let (len, records) = self
-                .seal_some(&plaintext[written..])
-                .map_err(|error| Cut { written, error })?;
+                .encrypt_chunk(&plaintext[written..])
+                .map_err(|error| PartialWrite { written, error })?;
             // Some records may have been sent. The count only tells whether any were.
-            socket.write(&records, deadline).map_err(|cut| Cut {
-                written: written + cut.written,
-                error: cut.error,
+            socket.write(&records, deadline).map_err(|partial| PartialWrite {
+                written: written + partial.written,
+                error: partial.error,
             })?;
             written += len;
         }
@@ -104,31 +109,29 @@ impl Session {
     }
 
     /// Encrypts `plaintext` for the caller to send.
-    pub(super) fn seal(&self, plaintext: &[u8]) -> io::Result<Vec<u8>> {
-        let mut sealed = 0;
-        let mut all = Vec::with_capacity(plaintext.len());
-        while sealed < plaintext.len() {
-            let (len, records) = self.seal_some(&plaintext[sealed..])?;
-            all.extend(records);
-            sealed += len;
+    pub(super) fn encrypt(&self, plaintext: &[u8]) -> io::Result<Vec<u8>> {
+        let mut consumed = 0;
+        let mut ciphertext = Vec::with_capacity(plaintext.len());
+        while consumed < plaintext.len() {
+            let (len, records) = self.encrypt_chunk(&plaintext[consumed..])?;
+            ciphertext.extend(records);
+            consumed += len;
         }
-        Ok(all)
+        Ok(ciphertext)
     }
 
     /// Encrypts the start of `plaintext`. Returns the number of bytes consumed, and the records.
-    fn seal_some(&self, plaintext: &[u8]) -> io::Result<(usize, Vec<u8>)> {
+    fn encrypt_chunk(&self, plaintext: &[u8]) -> io::Result<(usize, Vec<u8>)> {
         let mut inner = self.0.lock();
-        let len = inner
-            .tls
-            .writer()
-            .write(&plaintext[..plaintext.len().min(WRITE_BYTES)])?;
-        Ok((len, inner.records()?))
+        let chunk = &plaintext[..plaintext.len().min(WRITE_BYTES)];
+        let len = inner.tls.writer().write(chunk)?;
+        Ok((len, inner.take_records()?))
     }
 }
 
 impl Inner {
     /// The records that are ready to be sent.
-    fn records(&mut self) -> io::Result<Vec<u8>> {
+    fn take_records(&mut self) -> io::Result<Vec<u8>> {
         let mut records = Vec::new();
         while self.tls.wants_write() {
             self.tls.write_tls(&mut records)?;
@@ -138,25 +141,26 @@ impl Inner {
 
     /// Processes some of the received records.
     fn process(&mut self) -> io::Result<()> {
-        let len = self.tls.read_tls(&mut &self.arrived[self.from..self.to])?;
+        let len = self.tls.read_tls(&mut &self.incoming[self.start..self.end])?;
         if len == 0 {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        self.from += len;
+
+        self.start += len;
         self.tls
             .process_new_packets()
             .map(drop)
-            .map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
+            .map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
     }
 
     /// Reads decrypted bytes. Returns `Some(0)` at the end of the session, and `None` if more records are needed.
-    fn plaintext(&mut self, into: &mut [u8]) -> io::Result<Option<usize>> {
+    fn read_plaintext(&mut self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         loop {
-            match self.tls.reader().read(into) {
+            match self.tls.reader().read(buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                done => return done.map(Some),
+                result => return result.map(Some),
             }
-            if self.from == self.to {
+            if self.start == self.end {
                 return Ok(None);
             }
             self.process()?;

@@ -18,7 +18,7 @@ use super::endpoint::{Address, Endpoint, Target};
 use super::url_query::{Query, database, decode, has_option, is_secret};
 use dcc_core::model::text::BYTE_ORDER_MARK;
 
-const PORT: u16 = 6379;
+const DEFAULT_PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26379;
 const MASK: &str = "**";
 
@@ -29,41 +29,64 @@ enum Kind {
     Sentinel,
 }
 
-/// A scheme's name, what it addresses, and whether it uses TLS.
-type Scheme = (&'static str, Kind, bool);
+#[derive(Clone, Copy)]
+struct Scheme {
+    name: &'static str,
+    kind: Kind,
+    has_tls: bool,
+}
+
+impl Scheme {
+    const fn plain(name: &'static str, kind: Kind) -> Self {
+        Self {
+            name,
+            kind,
+            has_tls: false,
+        }
+    }
+
+    const fn tls(name: &'static str, kind: Kind) -> Self {
+        Self {
+            name,
+            kind,
+            has_tls: true,
+        }
+    }
+}
 
 const SCHEMES: [Scheme; 13] = [
-    ("valkey", Kind::Tcp, false),
-    ("redis", Kind::Tcp, false),
-    ("valkeys", Kind::Tcp, true),
-    ("rediss", Kind::Tcp, true),
-    ("unix", Kind::Unix, false),
-    ("valkey+socket", Kind::Unix, false),
-    ("redis+socket", Kind::Unix, false),
-    ("valkey+unix", Kind::Unix, false),
-    ("redis+unix", Kind::Unix, false),
-    ("valkey+sentinel", Kind::Sentinel, false),
-    ("redis+sentinel", Kind::Sentinel, false),
-    ("valkeys+sentinel", Kind::Sentinel, true),
-    ("rediss+sentinel", Kind::Sentinel, true),
+    Scheme::plain("valkey", Kind::Tcp),
+    Scheme::plain("redis", Kind::Tcp),
+    Scheme::tls("valkeys", Kind::Tcp),
+    Scheme::tls("rediss", Kind::Tcp),
+    Scheme::plain("unix", Kind::Unix),
+    Scheme::plain("valkey+socket", Kind::Unix),
+    Scheme::plain("redis+socket", Kind::Unix),
+    Scheme::plain("valkey+unix", Kind::Unix),
+    Scheme::plain("redis+unix", Kind::Unix),
+    Scheme::plain("valkey+sentinel", Kind::Sentinel),
+    Scheme::plain("redis+sentinel", Kind::Sentinel),
+    Scheme::tls("valkeys+sentinel", Kind::Sentinel),
+    Scheme::tls("rediss+sentinel", Kind::Sentinel),
 ];
 
 const UNKNOWN_SCHEME: &str = "it must start with valkey://, redis://, valkeys:// or rediss:// (TLS), unix:// or \
                               redis+sentinel://, as in valkey://localhost";
-const ENCODE: &str = "in a username or password, write / as %2F, ? as %3F, # as %23, @ as %40 and % as %25";
+const PERCENT_ENCODING_HINT: &str =
+    "in a username or password, write / as %2F, ? as %3F, # as %23, @ as %40 and % as %25";
 
 /// An invalid URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WrongUrl {
     scheme: Option<&'static str>,
-    why: String,
+    reason: String,
 }
 
 impl fmt::Display for WrongUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.scheme {
-            None => write!(f, "invalid URL: {}", self.why),
-            Some(scheme) => write!(f, "invalid URL ({scheme}://...): {}", self.why),
+            None => write!(f, "invalid URL: {}", self.reason),
+            Some(scheme) => write!(f, "invalid URL ({scheme}://...): {}", self.reason),
         }
     }
 }
@@ -79,9 +102,10 @@ pub fn parse_urls(text: &str) -> Result<Vec<Target>, WrongUrl> {
     if urls.is_empty() {
         return Err(WrongUrl {
             scheme: None,
-            why: UNKNOWN_SCHEME.to_owned(),
+            reason: UNKNOWN_SCHEME.to_owned(),
         });
     }
+
     urls.into_iter()
         .map(|url| parse(url).map(|(target, _)| target))
         .collect()
@@ -95,12 +119,11 @@ pub fn split_urls(text: &str) -> Vec<&str> {
         .map(|url| url.trim_matches(is_separator))
         .collect();
     urls.retain(|url| !url.is_empty());
+
     // A single URL that ends with `password=` keeps the punctuation at the end of that password.
     if let [url] = &mut urls[..]
-        && url
-            .split_once('?')
-            .and_then(|(_, query)| query.rsplit('&').next())
-            .is_some_and(is_secret)
+        && let Some((_, query)) = url.split_once('?')
+        && query.rsplit('&').next().is_some_and(is_secret)
     {
         *url = text.trim_start_matches(is_separator).trim_end();
     }
@@ -117,14 +140,14 @@ impl FromStr for Endpoint {
     type Err = WrongUrl;
 
     fn from_str(url: &str) -> Result<Self, WrongUrl> {
-        let why = match <[Target; 1]>::try_from(parse_urls(url)?) {
+        let reason = match <[Target; 1]>::try_from(parse_urls(url)?) {
             Ok([Target::Server(endpoint)]) => return Ok(endpoint),
             Ok(_) => "the URL of one server is needed here, not of Sentinels",
             Err(_) => "the URL of one server is needed here, not a list",
         };
         Err(WrongUrl {
             scheme: None,
-            why: why.to_owned(),
+            reason: reason.to_owned(),
         })
     }
 }
@@ -134,14 +157,11 @@ fn is_separator(c: char) -> bool {
 }
 
 /// The scheme that `text` starts with, and what follows its `://`.
-fn scheme_of(text: &str) -> Option<(Scheme, &str)> {
+fn split_scheme(text: &str) -> Option<(Scheme, &str)> {
     SCHEMES.into_iter().find_map(|scheme| {
-        let (name, rest) = text.split_at_checked(scheme.0.len())?;
-        Some((
-            scheme,
-            rest.strip_prefix("://")
-                .filter(|_| name.eq_ignore_ascii_case(scheme.0))?,
-        ))
+        let (name, rest) = text.split_at_checked(scheme.name.len())?;
+        let rest = rest.strip_prefix("://")?;
+        name.eq_ignore_ascii_case(scheme.name).then_some((scheme, rest))
     })
 }
 
@@ -151,7 +171,7 @@ fn segments(text: &str) -> Vec<&str> {
     let mut start = 0;
     for (at, separator) in text.match_indices(is_separator) {
         let next = at + separator.len();
-        if scheme_of(&text[next..]).is_some() {
+        if split_scheme(&text[next..]).is_some() {
             segments.push(&text[start..next]);
             start = next;
         }
@@ -174,25 +194,28 @@ fn unknown_scheme(url: &str) -> WrongUrl {
     } else {
         ""
     };
+
     WrongUrl {
         scheme: None,
-        why: format!("{UNKNOWN_SCHEME}{hint}"),
+        reason: format!("{UNKNOWN_SCHEME}{hint}"),
     }
 }
 
 /// Parses one URL. Also returns the offset, after `://`, of the `@` that ends its credentials.
 fn parse(url: &str) -> Result<(Target, Option<usize>), WrongUrl> {
-    let (scheme, rest) = scheme_of(url).ok_or_else(|| unknown_scheme(url))?;
-    let read = |at: Option<usize>| {
+    let (scheme, rest) = split_scheme(url).ok_or_else(|| unknown_scheme(url))?;
+    let parse_with_login_end = |at: Option<usize>| {
         let (login, location) = at.map_or(("", rest), |at| (&rest[..at], &rest[at + 1..]));
-        target(scheme, login, location).map(|target| (target, at))
+        parse_target(scheme, login, location).map(|target| (target, at))
     };
+
     // RFC 3986 comes first: the credentials end at the last @ before any / or ?.
     let authority_end = rest.find(['/', '?']).unwrap_or(rest.len());
-    let why = match read(rest[..authority_end].rfind('@')) {
+    let reason = match parse_with_login_end(rest[..authority_end].rfind('@')) {
         Ok(parsed) => return Ok(parsed),
-        Err(why) => why,
+        Err(reason) => reason,
     };
+
     // Otherwise the password may contain / or ?. An @ inside a query option is not taken for its end: a mistyped URL would
     // then send one part of the password to a host named by the other.
     let is_login = |login: &str| {
@@ -200,34 +223,38 @@ fn parse(url: &str) -> Result<(Target, Option<usize>), WrongUrl> {
             .split_once(':')
             .is_some_and(|(user, password)| !user.contains(['/', '?']) && !has_option(password))
     };
-    let later = rest
+    let later_login_ends = rest
         .match_indices('@')
         .map(|(at, _)| at)
         .filter(|&at| at > authority_end && is_login(&rest[..at]));
+
     let mut parsed = Vec::new();
     let mut errors = Vec::new();
-    for at in later {
-        match read(Some(at)) {
-            Ok(one) => parsed.push(one),
-            Err(why) => errors.push(why),
+    for at in later_login_ends {
+        match parse_with_login_end(Some(at)) {
+            Ok(candidate) => parsed.push(candidate),
+            Err(reason) => errors.push(reason),
         }
     }
-    let why = match (parsed.pop(), errors.pop()) {
+
+    let reason = match (parsed.pop(), errors.pop()) {
         (Some(only), _) if parsed.is_empty() => return Ok(only),
-        (Some(_), _) => format!("it is ambiguous where the password ends: {ENCODE}"),
-        (None, Some(why)) => format!("{why}; {ENCODE}"),
-        (None, None) => why,
+        (Some(_), _) => format!("it is ambiguous where the password ends: {PERCENT_ENCODING_HINT}"),
+        (None, Some(reason)) => format!("{reason}; {PERCENT_ENCODING_HINT}"),
+        (None, None) => reason,
     };
     Err(WrongUrl {
-        scheme: Some(scheme.0),
-        why,
+        scheme: Some(scheme.name),
+        reason,
     })
 }
 
-fn target((_, kind, has_tls): Scheme, login: &str, location: &str) -> Result<Target, String> {
+fn parse_target(scheme: Scheme, login: &str, location: &str) -> Result<Target, String> {
+    let Scheme { kind, has_tls, .. } = scheme;
     let (location, query) = location.split_once('?').unwrap_or((location, ""));
     let (hosts, path) = location.find('/').map_or((location, ""), |at| location.split_at(at));
     let query = Query::parse(query, kind == Kind::Sentinel)?;
+
     let (user, password) = login
         .split_once(':')
         .map_or((login, None), |(user, password)| (user, Some(password)));
@@ -239,6 +266,7 @@ fn target((_, kind, has_tls): Scheme, login: &str, location: &str) -> Result<Tar
         Some(password) if !password.is_empty() => Some(password),
         empty => query.password.clone().or(empty),
     };
+
     let endpoint = |address: Address, path_database: &str| -> Result<Endpoint, String> {
         let path_database = database(path_database.trim_end_matches('/'))?;
         Ok(Endpoint {
@@ -251,23 +279,26 @@ fn target((_, kind, has_tls): Scheme, login: &str, location: &str) -> Result<Tar
             connect_timeout: query.connect_timeout,
         })
     };
+
     let after_slash = path.strip_prefix('/').unwrap_or(path);
     match kind {
         Kind::Tcp if hosts.contains([',', ';']) => {
             Err("each server needs a whole URL, as in redis://one:6379,redis://two:6379".to_owned())
         }
-        Kind::Tcp => endpoint(tcp_address(hosts, PORT)?, after_slash).map(Target::Server),
-        Kind::Unix if !login.is_empty() && path.contains("@/") => Err(ENCODE.to_owned()),
+        Kind::Tcp => endpoint(tcp_address(hosts, DEFAULT_PORT)?, after_slash).map(Target::Server),
+        Kind::Unix if !login.is_empty() && path.contains("@/") => Err(PERCENT_ENCODING_HINT.to_owned()),
         Kind::Unix => endpoint(unix_address(hosts, path)?, "").map(Target::Server),
         Kind::Sentinel => {
             let (service, path_database) = after_slash.split_once('/').unwrap_or((after_slash, ""));
             if service.is_empty() || service.contains(['@', '#']) {
                 return Err("the service name must follow the Sentinels, as in redis+sentinel://host/mymaster".into());
             }
+
             let nodes = hosts
                 .split(',')
                 .map(|host| endpoint(tcp_address(host.trim(), SENTINEL_PORT)?, path_database));
             let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
+
             let login = credentials(query.sentinel_username.clone(), query.sentinel_password.clone());
             let sentinel = |node: &Endpoint| {
                 let tls = query.sentinel_tls(has_tls, &node.address)?;
@@ -279,6 +310,7 @@ fn target((_, kind, has_tls): Scheme, login: &str, location: &str) -> Result<Tar
                 })
             };
             let sentinels = nodes.iter().map(sentinel).collect::<Result<_, String>>()?;
+
             Ok(Target::Sentinel {
                 sentinels,
                 service: decode(service)?,
@@ -309,6 +341,7 @@ fn tcp_address(text: &str, default_port: u16) -> Result<Address, String> {
         }
         None => text.split_once(':').unwrap_or((text, "")),
     };
+
     let port = match port {
         "" => default_port,
         port => port
@@ -317,6 +350,7 @@ fn tcp_address(text: &str, default_port: u16) -> Result<Address, String> {
             .filter(|&port| port > 0)
             .ok_or("the port must be a number from 1 to 65535")?,
     };
+
     if host.is_empty() || !(host.parse::<IpAddr>().is_ok() || is_name(host)) {
         return Err("the host is missing, or is neither a host name nor an IP address".to_owned());
     }
@@ -335,6 +369,7 @@ fn unix_address(host: &str, path: &str) -> Result<Address, String> {
     if !host.is_empty() {
         return Err("a socket path starts with a third slash, as in unix:///run/valkey.sock".to_owned());
     }
+
     let path = decode(path)?;
     if path.len() < 2 || path.contains('\0') {
         return Err("the socket path is missing, as in unix:///run/valkey.sock".to_owned());
@@ -348,9 +383,13 @@ fn mask(segment: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else {
         return segment.to_owned();
     };
-    let parsed = parse(url).ok().map(|(_, at)| at);
-    let (login, location) = match parsed.unwrap_or_else(|| rest.rfind('@')) {
-        Some(at) if parsed.is_none() && has_option(&rest[..at]) => return format!("{scheme}://{MASK}"),
+
+    let (is_valid, login_end) = match parse(url) {
+        Ok((_, login_end)) => (true, login_end),
+        Err(_) => (false, rest.rfind('@')),
+    };
+    let (login, location) = match login_end {
+        Some(at) if !is_valid && has_option(&rest[..at]) => return format!("{scheme}://{MASK}"),
         Some(at) => match rest[..at].split_once(':') {
             Some((user, _)) if is_name(user) => (format!("{user}:{MASK}@"), &rest[at + 1..]),
             // Some clients read a lone word before the @ as the password.
@@ -358,22 +397,24 @@ fn mask(segment: &str) -> String {
         },
         None => (String::new(), rest),
     };
-    let (place, query) = location
+
+    let (address, query) = location
         .split_once('?')
-        .map_or((location, None), |(place, query)| (place, Some(query)));
+        .map_or((location, None), |(address, query)| (address, Some(query)));
     let mut masked = format!("{scheme}://{login}");
-    match place.split_once(':') {
+    match address.split_once(':') {
         // The host may be missing, so that what looks like a port is the password.
-        Some((user, _)) if parsed.is_none() && login.is_empty() && scheme_of(url).is_some() => {
+        Some((user, _)) if !is_valid && login.is_empty() && split_scheme(url).is_some() => {
             return format!("{masked}{user}:{MASK}");
         }
-        _ => masked.push_str(place),
+        _ => masked.push_str(address),
     }
+
     for (index, option) in query.into_iter().flat_map(|query| query.split('&')).enumerate() {
         masked.push(if index == 0 { '?' } else { '&' });
         match option.split_once('=').filter(|_| is_secret(option)) {
             // In an invalid URL, the password may go on after an &.
-            Some((name, _)) if parsed.is_none() => return format!("{masked}{name}={MASK}"),
+            Some((name, _)) if !is_valid => return format!("{masked}{name}={MASK}"),
             Some((name, _)) => masked.extend([name, "=", MASK]),
             None => masked.push_str(option),
         }

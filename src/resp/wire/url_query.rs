@@ -88,7 +88,7 @@ pub(super) struct Query {
     certificate: Option<PathBuf>,
     key: Option<PathBuf>,
     /// The `sentinel_ssl*` options. Without any, Sentinels have the TLS options of the data nodes.
-    of_sentinels: Option<Box<Self>>,
+    sentinel_options: Option<Box<Self>>,
 }
 
 impl Query {
@@ -102,6 +102,7 @@ impl Query {
                     SUPPORTED.join(", ")
                 ));
             }
+
             // redis-py reads + as a space. Our own file options never did.
             let is_ours = matches!(name, "cacert" | "cert" | "key");
             let value = if is_ours {
@@ -131,14 +132,14 @@ impl Query {
             }
             "sentinel_username" => self.sentinel_username = Some(value),
             "sentinel_password" => self.sentinel_password = Some(value),
-            "socket_timeout" => self.timeout = seconds(name, &value)?,
-            "socket_connect_timeout" => self.connect_timeout = seconds(name, &value)?,
-            "ssl" if self.ssl == Some(true) && !boolean(name, &value)? => {
+            "socket_timeout" => self.timeout = parse_seconds(name, &value)?,
+            "socket_connect_timeout" => self.connect_timeout = parse_seconds(name, &value)?,
+            "ssl" if self.ssl == Some(true) && !parse_boolean(name, &value)? => {
                 return Err("ssl=false contradicts another setting that asks for TLS: remove one".to_owned());
             }
-            "ssl" => self.ssl = Some(boolean(name, &value)?),
+            "ssl" => self.ssl = Some(parse_boolean(name, &value)?),
             "ssl_cert_reqs" => self.verifies = Some(requires_certificate(&value)?),
-            "ssl_check_hostname" => self.checks_hostname = Some(boolean(name, &value)?),
+            "ssl_check_hostname" => self.checks_hostname = Some(parse_boolean(name, &value)?),
             // Errors show paths, and this one may be a private key.
             "cacert" | "cert" | "key" | "ssl_ca_certs" | "ssl_certfile" | "ssl_keyfile"
                 if value.contains("-----BEGIN") =>
@@ -146,7 +147,8 @@ impl Query {
                 return Err(format!("{name} must be the path of a PEM file, not its content"));
             }
             "cacert" | "ssl_ca_certs" => {
-                (self.ca_file, self.replaces_system_cas) = (Some(value.into()), name == "cacert")
+                self.ca_file = Some(value.into());
+                self.replaces_system_cas = name == "cacert";
             }
             "ssl_ca_path" => self.ca_folder = Some(value.into()),
             "cert" | "ssl_certfile" => self.certificate = Some(value.into()),
@@ -154,10 +156,8 @@ impl Query {
             _ if UNSUPPORTED.contains(&name) => return Err(format!("the option {name} is not supported: remove it")),
             _ => {
                 if let Some(name) = sentinel_tls_option(name) {
-                    self.of_sentinels
-                        .get_or_insert_default()
-                        .set(name, value, false)
-                        .map_err(for_sentinels)?;
+                    let options = self.sentinel_options.get_or_insert_default();
+                    options.set(name, value, false).map_err(for_sentinels)?;
                 }
             }
         }
@@ -166,11 +166,12 @@ impl Query {
 
     /// The TLS options for the Sentinel at `address`, or `None` if it is reached without TLS.
     pub(super) fn sentinel_tls(&self, scheme_has_tls: bool, address: &Address) -> Result<Option<TlsOptions>, String> {
-        let of_nodes = self.tls(scheme_has_tls, address)?;
-        let Some(own) = &self.of_sentinels else {
-            return Ok(of_nodes);
+        let data_node_tls = self.tls(scheme_has_tls, address)?;
+        let Some(options) = &self.sentinel_options else {
+            return Ok(data_node_tls);
         };
-        own.tls(own.ssl.unwrap_or(of_nodes.is_some()), address)
+        options
+            .tls(options.ssl.unwrap_or(data_node_tls.is_some()), address)
             .map_err(for_sentinels)
     }
 
@@ -187,6 +188,7 @@ impl Query {
             (_, Some(false)) => Verification::ChainOnly,
             _ => Verification::Full,
         };
+
         let has_files = identity.is_some() || self.ca_file.is_some() || self.ca_folder.is_some();
         match address {
             _ if scheme_has_tls && self.ssl == Some(false) => Err("ssl=false contradicts the scheme".to_owned()),
@@ -212,8 +214,8 @@ fn sentinel_tls_option(name: &str) -> Option<&str> {
     name.strip_prefix("sentinel_").filter(|name| name.starts_with("ssl"))
 }
 
-fn for_sentinels(why: String) -> String {
-    format!("for the Sentinels, {why}")
+fn for_sentinels(reason: String) -> String {
+    format!("for the Sentinels, {reason}")
 }
 
 fn is_known(name: &str) -> bool {
@@ -241,9 +243,8 @@ pub(super) fn is_secret(option: &str) -> bool {
 
 pub(super) fn decode(text: &str) -> Result<String, String> {
     let text = percent_decode_str(text).decode_utf8();
-    Ok(text
-        .map_err(|_| "its percent-encoded bytes are not UTF-8 (write % as %25)")?
-        .into_owned())
+    let text = text.map_err(|_| "its percent-encoded bytes are not UTF-8 (write % as %25)")?;
+    Ok(text.into_owned())
 }
 
 /// A database number; `None` if `text` is empty.
@@ -251,16 +252,17 @@ pub(super) fn database(text: &str) -> Result<Option<u32>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    Ok(Some(
-        text.parse()
-            .map_err(|_| "the database must be a number, as in redis://host/1")?,
-    ))
+    let number = text
+        .parse()
+        .map_err(|_| "the database must be a number, as in redis://host/1")?;
+    Ok(Some(number))
 }
 
-fn seconds(name: &str, value: &str) -> Result<Option<Duration>, String> {
+fn parse_seconds(name: &str, value: &str) -> Result<Option<Duration>, String> {
     if value.eq_ignore_ascii_case("none") {
         return Ok(None);
     }
+
     let time = value
         .parse()
         .ok()
@@ -272,17 +274,14 @@ fn seconds(name: &str, value: &str) -> Result<Option<Duration>, String> {
     }
 }
 
-fn boolean(name: &str, value: &str) -> Result<bool, String> {
+fn parse_boolean(name: &str, value: &str) -> Result<bool, String> {
     parse_bool(value).ok_or_else(|| format!("{name} must be true or false"))
 }
 
 /// Reads `ssl_cert_reqs` as redis-py and Celery write it. For a client, `optional` means the same as `required`.
 fn requires_certificate(value: &str) -> Result<bool, String> {
-    match value
-        .to_ascii_lowercase()
-        .trim_start_matches("ssl.")
-        .trim_start_matches("cert_")
-    {
+    let value = value.to_ascii_lowercase();
+    match value.trim_start_matches("ssl.").trim_start_matches("cert_") {
         "none" | "0" => Ok(false),
         "optional" | "required" | "1" | "2" => Ok(true),
         _ => Err("ssl_cert_reqs must be required, optional or none".to_owned()),

@@ -18,7 +18,7 @@ fn login(endpoint: &Endpoint) -> Option<(&str, &str)> {
 
 #[test]
 fn url_gives_address_database_and_credentials() {
-    for (url, shown, expected) in [
+    for (url, displayed, expected) in [
         ("valkey://cache", "valkey://cache:6379", None),
         (" redis://10.0.0.1:7000/\n", "valkey://10.0.0.1:7000", None),
         (
@@ -86,11 +86,15 @@ fn url_gives_address_database_and_credentials() {
         let parsed = endpoint(url);
         assert_eq!(
             (parsed.to_string().as_str(), login(&parsed)),
-            (shown, expected),
+            (displayed, expected),
             "{url}"
         );
-        assert_eq!(format!("{parsed:?}"), format!("Endpoint({shown})"));
-        assert_eq!(endpoint(shown).to_string(), shown, "a stored address reads back");
+        assert_eq!(format!("{parsed:?}"), format!("Endpoint({displayed})"));
+        assert_eq!(
+            endpoint(displayed).to_string(),
+            displayed,
+            "a stored address reads back"
+        );
     }
 }
 
@@ -104,6 +108,7 @@ fn passwords_with_unencoded_punctuation_are_read_and_masked() {
         let [Target::Server(one), Target::Server(two)] = &targets[..] else {
             panic!("{text}")
         };
+
         assert_eq!(
             (one.to_string().as_str(), login(one)),
             ("valkey://one:1/2", Some(("app", &*password)))
@@ -147,6 +152,7 @@ fn sentinel_url_keeps_the_two_logins_apart() {
         (target.timeout(), target.connect_timeout()),
         (Some(Duration::from_millis(500)), None)
     );
+
     let Target::Sentinel {
         sentinels,
         service,
@@ -155,13 +161,15 @@ fn sentinel_url_keeps_the_two_logins_apart() {
     else {
         panic!("{url}")
     };
-    let shown: Vec<_> = sentinels.iter().map(Endpoint::to_string).collect();
-    assert_eq!(shown, ["valkeys://one:26379", "valkeys://[::1]:5000"]);
+
+    let displayed: Vec<_> = sentinels.iter().map(Endpoint::to_string).collect();
+    assert_eq!(displayed, ["valkeys://one:26379", "valkeys://[::1]:5000"]);
     assert!(
         sentinels
             .iter()
             .all(|sentinel| login(sentinel) == Some(("default", "other")))
     );
+
     assert_eq!(
         (service.as_str(), login(&primary)),
         ("my service", Some(("app", "p/w")))
@@ -190,7 +198,7 @@ fn tls_options_choose_what_is_verified() {
 
 #[test]
 fn invalid_url_is_refused_without_showing_it() {
-    for (url, why) in [
+    for (url, reason) in [
         ("", "must start with"),
         ("sesame", "must start with"),
         ("http://sesame", "must start with"),
@@ -223,7 +231,7 @@ fn invalid_url_is_refused_without_showing_it() {
         ("valkey://:%ff@cache", "UTF-8"),
     ] {
         let error = url.parse::<Endpoint>().expect_err(url);
-        assert!(error.to_string().contains(why), "{url}: {error}");
+        assert!(error.to_string().contains(reason), "{url}: {error}");
         assert!(!format!("{error} {error:?}").contains("same"), "{url}: {error}");
     }
 }
@@ -255,7 +263,7 @@ fn masking_hides_passwords_in_any_text() {
 fn stored_address_borrows_credentials_and_never_loses_tls() {
     let named = endpoint("valkeys://app:secret@a/1?cacert=/ca.pem");
     for stored in ["valkeys://10.0.0.2:7000/2", "valkey://10.0.0.2:7000/2"] {
-        let member = endpoint(stored).let_in_as(&named);
+        let member = endpoint(stored).with_credentials_of(&named);
         assert_eq!(
             (member.to_string().as_str(), login(&member)),
             ("valkeys://10.0.0.2:7000/2", login(&named))
@@ -263,5 +271,9 @@ fn stored_address_borrows_credentials_and_never_loses_tls() {
         assert_eq!(member.certificate_names(), ["10.0.0.2"]);
         assert_eq!(member.tls.and_then(|tls| tls.ca_file), Some("/ca.pem".into()));
     }
-    assert!(endpoint("valkeys://b").let_in_as(&endpoint("valkey://a")).has_tls());
+    assert!(
+        endpoint("valkeys://b")
+            .with_credentials_of(&endpoint("valkey://a"))
+            .has_tls()
+    );
 }

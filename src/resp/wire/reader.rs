@@ -9,84 +9,87 @@ use std::sync::Arc;
 
 use super::connection_error::ConnectionError;
 use super::inbox::Inbox;
-use super::pending::{Each, Pending};
+use super::pending::{OnReply, PendingRequest};
 use super::settings::OnPush;
-use crate::codec::Reply;
+use crate::codec::{Malformed, Reply};
 
 /// The received bytes, and the requests that wait for replies.
-pub(super) struct Reading {
+pub(super) struct Reader {
     pub(super) inbox: Inbox,
-    sent: VecDeque<Arc<Pending>>,
+    sent: VecDeque<Arc<PendingRequest>>,
     /// The number of replies that the first request has received.
-    had: usize,
+    received: usize,
 }
 
 /// The reader's own request, and how many of its replies were lent.
-pub(super) struct Own<'a> {
-    pub(super) message: &'a Arc<Pending>,
-    pub(super) lent: usize,
-    pub(super) each: Each<'a>,
+pub(super) struct OwnRequest<'a> {
+    pub(super) request: &'a Arc<PendingRequest>,
+    pub(super) delivered: usize,
+    pub(super) on_reply: OnReply<'a>,
 }
 
-impl Reading {
+impl Reader {
     pub(super) const fn new(inbox: Inbox) -> Self {
         Self {
             inbox,
             sent: VecDeque::new(),
-            had: 0,
+            received: 0,
         }
     }
 
     /// The requests that still lack replies.
-    pub(super) fn sent(&self) -> impl Iterator<Item = &Arc<Pending>> {
+    pub(super) fn sent(&self) -> impl Iterator<Item = &Arc<PendingRequest>> {
         self.sent.iter()
     }
 
-    /// Delivers each complete reply to its request, and returns their number. `sent_since` returns the requests that
+    /// Delivers each complete reply to its request, and returns their number. `take_new_requests` returns the requests that
     /// were sent since its last call.
-    pub(super) fn hand_out(
+    pub(super) fn dispatch_replies(
         &mut self,
-        own: &mut Own<'_>,
+        own: &mut OwnRequest<'_>,
         on_push: Option<&OnPush>,
-        sent_since: impl Fn() -> VecDeque<Arc<Pending>>,
+        take_new_requests: impl Fn() -> VecDeque<Arc<PendingRequest>>,
     ) -> Result<usize, ConnectionError> {
         let mut replies = 0;
-        while let Some(reply) = self
-            .inbox
-            .next()
-            .map_err(|why| ConnectionError::Lost(why.to_string().into()))?
-        {
+        let malformed = |error: Malformed| ConnectionError::Lost(error.to_string().into());
+
+        while let Some(reply) = self.inbox.next_reply().map_err(malformed)? {
             let bytes = self.inbox.bytes(reply);
             // Only a push message starts with `>`.
             if bytes.starts_with(b">") {
-                if let (Some(on_push), Reply::Push(said)) = (on_push, Reply::of(bytes)) {
-                    on_push(said);
+                if let Some(on_push) = on_push
+                    && let Reply::Push(push) = Reply::of(bytes)
+                {
+                    on_push(push);
                 }
                 continue;
             }
+
             if self.sent.is_empty() {
-                self.sent = sent_since();
+                self.sent = take_new_requests();
             }
-            let Some(message) = self.sent.front() else {
+            let Some(request) = self.sent.front() else {
                 return Err(ConnectionError::Lost(
                     "the server sent a reply without a request".into(),
                 ));
             };
-            let index = self.had;
-            let is_last = index + 1 == message.replies;
-            let is_own = Arc::ptr_eq(message, own.message);
+
+            let index = self.received;
+            let is_last = index + 1 == request.replies;
+            let is_own = Arc::ptr_eq(request, own.request);
             // Without another reference, the sender has stopped waiting, so the reply is discarded.
-            if !is_own && Arc::strong_count(message) > 1 {
-                message.keep(bytes, is_last);
+            if !is_own && Arc::strong_count(request) > 1 {
+                request.buffer_reply(bytes, is_last);
             }
+
             replies += 1;
-            self.had = if is_last { 0 } else { index + 1 };
+            self.received = if is_last { 0 } else { index + 1 };
             if is_last {
                 self.sent.pop_front();
             }
             if is_own {
-                own.lent += 1;
-                (own.each)(index, Reply::of(bytes));
+                own.delivered += 1;
+                (own.on_reply)(index, Reply::of(bytes));
             }
         }
         Ok(replies)

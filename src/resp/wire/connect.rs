@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use socket2::SockAddr;
 
-use super::addresses::{first_usable, resolve, unreachable};
-use super::certificates::{configure, explain};
+use super::addresses::{connect_error, first_usable, resolve};
+use super::certificates::{configure, explain_tls_error};
 use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
 use super::handshake::Handshake;
@@ -28,7 +28,7 @@ const TLS_CLOSED: &str =
     "it closed the connection during the TLS handshake: it is restarting, or this port does not use TLS";
 
 /// A connection that is ready for commands.
-pub(super) struct Opened {
+pub(super) struct NewConnection {
     pub(super) stream: Stream,
     pub(super) inbox: Inbox,
     pub(super) info: ServerInfo,
@@ -42,24 +42,28 @@ pub(super) fn open(
     settings: &Settings,
     permissions: &Arc<Permissions>,
     timeout: Duration,
-) -> Result<Opened, ConnectionError> {
+) -> Result<NewConnection, ConnectionError> {
     let deadline = Instant::now() + timeout;
     let version = endpoint.credentials_version();
     let attempt = |deadline| open_any_address(endpoint, settings, permissions, deadline);
+
     let opened = match (attempt(deadline), &endpoint.provider) {
-        (Err(ConnectionError::Refused(why)), Some(provider)) if why.kind.is_authentication() => {
+        (Err(ConnectionError::Refused(error)), Some(provider)) if error.kind.is_authentication() => {
             if provider.0.version() == version {
                 provider.0.refresh(deadline);
             }
             if provider.0.version() == version {
-                return Err(ConnectionError::Refused(why));
+                return Err(ConnectionError::Refused(error));
             }
             attempt(Instant::now() + timeout)
         }
         (Err(ConnectionError::Down(_)), _) if suspension::overslept(deadline) => attempt(Instant::now() + timeout),
         (result, _) => result,
     }?;
-    endpoint.provider.iter().for_each(|provider| provider.0.accepted());
+
+    if let Some(provider) = &endpoint.provider {
+        provider.0.accepted();
+    }
     Ok(opened)
 }
 
@@ -77,11 +81,12 @@ fn open_any_address(
     settings: &Settings,
     permissions: &Arc<Permissions>,
     deadline: Instant,
-) -> Result<Opened, ConnectionError> {
-    let addresses = resolve(&endpoint.address, deadline).map_err(|error| unreachable(&error))?;
+) -> Result<NewConnection, ConnectionError> {
+    let addresses = resolve(&endpoint.address, deadline).map_err(|error| connect_error(&error))?;
     if let [only] = &addresses[..] {
         return open_at(only, endpoint, settings, permissions, deadline);
     }
+
     let endpoint = endpoint.clone();
     let settings = settings.clone();
     let permissions = Arc::clone(permissions);
@@ -96,7 +101,7 @@ fn open_at(
     settings: &Settings,
     permissions: &Permissions,
     deadline: Instant,
-) -> Result<Opened, ConnectionError> {
+) -> Result<NewConnection, ConnectionError> {
     let log_in = |trims: bool, deadline| {
         let stream = open_stream(address, endpoint, deadline)?;
         let mut inbox = Inbox::new(settings.reply_bytes_max);
@@ -114,7 +119,7 @@ fn open_at(
         let info = handshake.run(&stream, &mut inbox, deadline)?;
 
         permissions.set_wants_trimmed_login(trims);
-        Ok(Opened {
+        Ok(NewConnection {
             stream,
             inbox,
             info,
@@ -137,23 +142,24 @@ fn open_at(
             (Err(ConnectionError::Lost(_)), Some(pause)) if Instant::now() + pause < deadline => {
                 std::thread::sleep(pause)
             }
-            (result, _) => return result.map_err(|why| why.before_sending()),
+            (result, _) => return result.map_err(|error| error.before_sending()),
         }
     }
 }
 
 fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: Instant) -> Result<Stream, ConnectionError> {
-    let connect = || Socket::open(address, deadline).map_err(|error| unreachable(&error));
+    let connect = || Socket::open(address, deadline).map_err(|error| connect_error(&error));
     let Some(options) = &endpoint.tls else {
         return Ok(Stream {
             socket: connect()?,
             session: None,
         });
     };
+
     let (config, name) = configure(options, &endpoint.certificate_names())?;
     let socket = connect()?;
     let session = Session::open(config, name, &socket, deadline).map_err(|error| match error.kind() {
-        ErrorKind::InvalidData => explain(&error).into(),
+        ErrorKind::InvalidData => explain_tls_error(&error).into(),
         ErrorKind::TimedOut => ConnectionError::Down(TLS_SILENT.into()),
         _ => ConnectionError::Lost(TLS_CLOSED.into()),
     })?;

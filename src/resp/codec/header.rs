@@ -7,9 +7,9 @@
 
 use super::limits::{LINE_BYTES_MAX, Malformed};
 
-/// A parsed header line. `Blob` and `Many` give the length of the content that follows it.
+/// A parsed header line. `Blob` and `Aggregate` give the length of the content that follows it.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Head<'a> {
+pub(super) enum Header<'a> {
     Text(&'a [u8]),
     Error(&'a [u8]),
     Number(i64),
@@ -18,7 +18,7 @@ pub(super) enum Head<'a> {
     Null,
     Blob(Blob, usize),
     /// An aggregate with this many elements.
-    Many(Many, usize),
+    Aggregate(Aggregate, usize),
 }
 
 /// The type of a length-prefixed string.
@@ -32,7 +32,7 @@ pub(super) enum Blob {
 
 /// The type of an aggregate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Many {
+pub(super) enum Aggregate {
     List,
     Map,
     Push,
@@ -41,56 +41,56 @@ pub(super) enum Many {
 }
 
 /// Terminates a line or a string.
-pub(super) const END: &[u8] = b"\r\n";
+pub(super) const CRLF: &[u8] = b"\r\n";
 
 /// The first line, and its length including the terminator. `None` until the terminator has arrived. Earlier calls have
 /// already searched the first `searched` bytes.
-pub(super) fn line(bytes: &[u8], searched: usize) -> Result<Option<(&[u8], usize)>, Malformed> {
-    let window = &bytes[..bytes.len().min(LINE_BYTES_MAX + END.len())];
+pub(super) fn find_line(bytes: &[u8], searched: usize) -> Result<Option<(&[u8], usize)>, Malformed> {
+    let window = &bytes[..bytes.len().min(LINE_BYTES_MAX + CRLF.len())];
     match window.iter().skip(searched).position(|&byte| byte == b'\n') {
-        Some(at) => {
-            let end = searched + at + 1;
+        Some(offset) => {
+            let end = searched + offset + 1;
             let [line @ .., b'\r', _] = &window[..end] else {
-                return Err(no_reply(window).unwrap_or(Malformed::Line));
+                return Err(invalid_type(window).unwrap_or(Malformed::Line));
             };
             Ok(Some((line, end)))
         }
         // Reject another protocol at once: its line may never end.
-        None => match no_reply(window) {
-            Some(why) => Err(why),
-            None if window.len() < LINE_BYTES_MAX + END.len() => Ok(None),
+        None => match invalid_type(window) {
+            Some(reason) => Err(reason),
+            None if window.len() < LINE_BYTES_MAX + CRLF.len() => Ok(None),
             None => Err(Malformed::LineTooLong),
         },
     }
 }
 
 /// The error, if the first byte is not a RESP type.
-fn no_reply(bytes: &[u8]) -> Option<Malformed> {
+fn invalid_type(bytes: &[u8]) -> Option<Malformed> {
     bytes
         .first()
         .filter(|kind| !b"+-:$!=*~%>|_#,(".contains(kind))
         .map(|&kind| Malformed::Type(kind))
 }
 
-impl<'a> Head<'a> {
-    pub(super) fn read(line: &'a [u8]) -> Result<Self, Malformed> {
-        let (&kind, rest) = line.split_first().ok_or(Malformed::Type(END[0]))?;
+impl<'a> Header<'a> {
+    pub(super) fn parse(line: &'a [u8]) -> Result<Self, Malformed> {
+        let (&kind, rest) = line.split_first().ok_or(Malformed::Type(CRLF[0]))?;
         match kind {
             b'+' => Ok(Self::Text(rest)),
             b'-' => Ok(Self::Error(rest)),
-            b':' => number(rest).map(Self::Number).ok_or(Malformed::Line),
-            b'$' => blob(Blob::Bytes, rest),
-            b'!' => blob(Blob::Error, rest),
-            b'=' => blob(Blob::Verbatim, rest),
-            b'*' | b'~' => many(Many::List, rest),
-            b'%' => many(Many::Map, rest),
-            b'>' => many(Many::Push, rest),
-            b'|' => many(Many::Attributes, rest),
+            b':' => parse_integer(rest).map(Self::Number).ok_or(Malformed::Line),
+            b'$' => parse_blob(Blob::Bytes, rest),
+            b'!' => parse_blob(Blob::Error, rest),
+            b'=' => parse_blob(Blob::Verbatim, rest),
+            b'*' | b'~' => parse_aggregate(Aggregate::List, rest),
+            b'%' => parse_aggregate(Aggregate::Map, rest),
+            b'>' => parse_aggregate(Aggregate::Push, rest),
+            b'|' => parse_aggregate(Aggregate::Attributes, rest),
             b'_' if rest.is_empty() => Ok(Self::Null),
             b'#' if rest == b"t" => Ok(Self::Bool(true)),
             b'#' if rest == b"f" => Ok(Self::Bool(false)),
-            b',' => double(rest).map(Self::Double).ok_or(Malformed::Line),
-            b'(' if is_whole_number(rest) => Ok(Self::Text(rest)),
+            b',' => parse_double(rest).map(Self::Double).ok_or(Malformed::Line),
+            b'(' if is_integer(rest) => Ok(Self::Text(rest)),
             b'_' | b'#' | b'(' => Err(Malformed::Line),
             other => Err(Malformed::Type(other)),
         }
@@ -98,35 +98,32 @@ impl<'a> Head<'a> {
 }
 
 /// RESP2 encodes null as the length -1.
-fn blob(blob: Blob, len: &[u8]) -> Result<Head<'_>, Malformed> {
-    match number(len) {
-        Some(-1) => Ok(Head::Null),
+fn parse_blob(blob: Blob, len: &[u8]) -> Result<Header<'_>, Malformed> {
+    match parse_integer(len) {
+        Some(-1) => Ok(Header::Null),
         Some(len) => usize::try_from(len)
-            .map(|len| Head::Blob(blob, len))
+            .map(|len| Header::Blob(blob, len))
             .map_err(|_| Malformed::Line),
         None => Err(Malformed::Line),
     }
 }
 
-fn many(many: Many, len: &[u8]) -> Result<Head<'_>, Malformed> {
-    match number(len) {
-        Some(-1) if many == Many::List => Ok(Head::Null),
+fn parse_aggregate(aggregate: Aggregate, len: &[u8]) -> Result<Header<'_>, Malformed> {
+    match parse_integer(len) {
+        Some(-1) if aggregate == Aggregate::List => Ok(Header::Null),
         Some(len) => {
-            let elements = if matches!(many, Many::Map | Many::Attributes) {
-                len.checked_mul(2)
-            } else {
-                Some(len)
-            };
+            let has_pairs = matches!(aggregate, Aggregate::Map | Aggregate::Attributes);
+            let elements = if has_pairs { len.checked_mul(2) } else { Some(len) };
             let elements = elements.and_then(|elements| usize::try_from(elements).ok());
             elements
-                .map(|elements| Head::Many(many, elements))
+                .map(|elements| Header::Aggregate(aggregate, elements))
                 .ok_or(Malformed::Line)
         }
         None => Err(Malformed::Line),
     }
 }
 
-fn is_whole_number(text: &[u8]) -> bool {
+fn is_integer(text: &[u8]) -> bool {
     let digits = text
         .strip_prefix(b"-")
         .or_else(|| text.strip_prefix(b"+"))
@@ -134,16 +131,18 @@ fn is_whole_number(text: &[u8]) -> bool {
     !digits.is_empty() && digits.iter().all(u8::is_ascii_digit)
 }
 
-fn number(text: &[u8]) -> Option<i64> {
+fn parse_integer(text: &[u8]) -> Option<i64> {
     // Most are the lengths of short strings and lists.
     match *text {
         [ones @ b'0'..=b'9'] => return Some(i64::from(ones - b'0')),
         [tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => return Some(i64::from((tens - b'0') * 10 + (ones - b'0'))),
         _ => {}
     }
-    if !is_whole_number(text) {
+
+    if !is_integer(text) {
         return None;
     }
+
     let is_negative = text[0] == b'-';
     let digits = text
         .iter()
@@ -160,7 +159,7 @@ fn number(text: &[u8]) -> Option<i64> {
     })
 }
 
-fn double(text: &[u8]) -> Option<f64> {
+fn parse_double(text: &[u8]) -> Option<f64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
@@ -169,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn number_parses_valid_integers_and_rejects_the_rest() {
+    fn parse_integer_accepts_only_valid_integers() {
         for text in [
             "0",
             "-0",
@@ -179,8 +178,9 @@ mod tests {
             "9223372036854775807",
             "-9223372036854775808",
         ] {
-            assert_eq!(number(text.as_bytes()), text.parse().ok(), "{text}");
+            assert_eq!(parse_integer(text.as_bytes()), text.parse().ok(), "{text}");
         }
+
         for text in [
             "",
             "-",
@@ -191,7 +191,7 @@ mod tests {
             "9223372036854775808",
             "-9223372036854775809",
         ] {
-            assert_eq!(number(text.as_bytes()), None, "{text}");
+            assert_eq!(parse_integer(text.as_bytes()), None, "{text}");
         }
     }
 }
