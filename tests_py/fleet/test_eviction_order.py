@@ -225,12 +225,16 @@ def test_repair_of_a_full_fleet_keeps_the_recent_keys_and_their_rank(start_fleet
     options = ("--maxmemory", "12mb", "--maxmemory-samples", "10")
     fleet = start_fleet(*options)
     cache = fleet.connect()
+    writer = fleet.connect()
     value = random.randbytes(3900)
     for name, count, idle_seconds in [("old", 3500, 2 * HOUR), ("recent", 800, HOUR)]:
         for start in range(0, count, 20):
-            cache.put_many({f"{name}:{number}": value for number in range(start, start + 20)})
+            writer.put_many({f"{name}:{number}": value for number in range(start, start + 20)})
         fleet.set_usage(f"{name}:*", idle_seconds)
     assert len(fleet.usages("old:*")) < 2 * 3500, "the servers are not full"
+
+    # After a restart, a writer checks its latest writes. Before Redis 7.2, that would undo their simulated age.
+    writer.close()
 
     if change == "add":
         fleet.servers.append(start_server(*options))
