@@ -6,7 +6,7 @@ use std::sync::Arc;
 use distributed_consistent_cache::Config;
 use distributed_consistent_cache::embedded::cluster::Cluster;
 use distributed_consistent_cache::embedded::runtime::embedded::Embedded;
-use distributed_consistent_cache::monitor::serve::say;
+use distributed_consistent_cache::monitor::serve::serve_in_memory;
 use distributed_consistent_cache::observe::Observe;
 use distributed_consistent_cache::values::ValueCodec;
 
@@ -16,7 +16,7 @@ fn answers(asked: &[u8]) -> Vec<String> {
     let packing = ValueCodec::new(&config);
     let cluster: Arc<dyn Observe> = Arc::new(Cluster::new(config, Embedded::default()));
     let at = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let said = say(&cluster, Arc::new(move || packing.stats()), at, asked).expect("a runtime");
+    let said = serve_in_memory(&cluster, Arc::new(move || packing.stats()), at, asked).expect("a runtime");
     let said = String::from_utf8(said).expect("text");
     let is_status = |line: &&str| line.starts_with("HTTP/1.1 ") || line.starts_with("HTTP/1.0 ");
     said.lines()

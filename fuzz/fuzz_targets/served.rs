@@ -17,7 +17,7 @@ use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::monitor::Values;
-use distributed_consistent_cache::monitor::serve::say;
+use distributed_consistent_cache::monitor::serve::serve_in_memory;
 use distributed_consistent_cache::observe::Observe;
 use distributed_consistent_cache::values::ValueCodec;
 use libfuzzer_sys::fuzz_target;
@@ -53,7 +53,7 @@ fuzz_target!(|bytes: &[u8]| {
     // Most servers are bound to loopback.
     let is_open = head % 8 == 0;
     let at = (!is_open).then_some(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let (said, taken) = measure(|| say(cluster, Arc::clone(values), at, asked).expect("a runtime"));
+    let (said, taken) = measure(|| serve_in_memory(cluster, Arc::clone(values), at, asked).expect("a runtime"));
     let answers = check(&said, asked.windows(5).any(|part| part == b"HEAD "));
     assert!(
         taken.peak <= (1 + answers.len()) * BYTES_AN_ANSWER + BYTES_A_BYTE * asked.len(),

@@ -4,7 +4,7 @@
 //!      put_value, get_value  ->  serde-pickle: typed values that Python reads and writes too
 //! ```
 
-mod depth;
+mod validate_pickle;
 
 use std::ops::Deref;
 use std::path::Path;
@@ -71,11 +71,13 @@ impl Cache {
     pub fn new(config: Config) -> Self {
         let codec = Arc::new(ValueCodec::new(&config));
         let cluster = Arc::new(Cluster::new(config, Embedded::default()));
+
         cluster.start_gossip();
         if codec.trains() {
             let codec = Arc::clone(&codec);
             cluster.start_training(move |cluster| codec.train_if_due(cluster, Instant::now()));
         }
+
         Self { store: cluster, codec }
     }
 
@@ -198,16 +200,16 @@ impl<S: Store> Cache<S> {
     /// # Errors
     /// Those of [`Cache::put`], and [`Error::Invalid`] for a TTL of 0 or above 100 years.
     pub fn put_with_ttl(&self, key: &str, value: &[u8], timestamp: u64, ttl: Option<Duration>) -> Result<bool, Error> {
-        self.put_expiring(key, value, timestamp, check_or_forever(ttl)?)
+        self.put_expiring(key, value, timestamp, parse_ttl(ttl)?)
     }
 
     fn put_expiring(&self, key: &str, value: &[u8], timestamp: u64, ttl: Ttl) -> Result<bool, Error> {
         let key = Key::new(key.as_bytes())?;
-        let timestamp = check(timestamp)?;
+        let timestamp = parse_timestamp(timestamp)?;
         let value = Value::new(value)?;
-        let packed = self
-            .codec
-            .pack(Write::put_expiring(key, timestamp, value, self.store.lifetime(ttl)))?;
+        let write = Write::put_expiring(key, timestamp, value, self.store.lifetime(ttl));
+
+        let packed = self.codec.pack(write)?;
         Ok(self.store.write(packed.write(), None)?.newest)
     }
 
@@ -217,7 +219,7 @@ impl<S: Store> Cache<S> {
     /// # Errors
     /// Those of [`Cache::put_with_ttl`] and of [`Cache::get`].
     pub fn touch(&self, key: &str, ttl: Option<Duration>) -> Result<bool, Error> {
-        self.store.touch(Key::new(key.as_bytes())?, check_or_forever(ttl)?)
+        self.store.touch(Key::new(key.as_bytes())?, parse_ttl(ttl)?)
     }
 
     /// A key's remaining TTL: `Some(None)` if it never expires, and `None` for a miss. Does not affect LRU order.
@@ -236,13 +238,15 @@ impl<S: Store> Cache<S> {
     /// corrupt or not signed as this cache requires. The cache is unchanged.
     pub fn get(&self, key: &str) -> Found {
         let key = Key::new(key.as_bytes())?;
-        let mut taken = None;
-        let take = &mut |read: Read, lent: BorrowedValue<'_>| taken = Some((lent.keep(), read.known.version()));
-        let answer = self.store.read(key, true, None, take);
-        let (Some(timestamp), Some((kept, Some(version)))) = (answer?, taken) else {
+
+        let mut hit = None;
+        let visit = &mut |read: Read, value: BorrowedValue<'_>| hit = Some((value.keep(), read.known.version()));
+        let found = self.store.read(key, true, None, visit)?;
+        let (Some(timestamp), Some((stored, Some(version)))) = (found, hit) else {
             return Ok(None);
         };
-        let (bytes, form) = self.codec.unpack(key, version, kept.value(), &*self.store)?;
+
+        let (bytes, form) = self.codec.unpack(key, version, stored.value(), &*self.store)?;
         let bytes = match Value::stored(&bytes, form).envelope() {
             Some(envelope) => [&envelope, &bytes[..]].concat(),
             None => bytes.into_owned(),
@@ -255,9 +259,10 @@ impl<S: Store> Cache<S> {
     /// # Errors
     /// Those of [`Cache::put`].
     pub fn remove(&self, key: &str, timestamp: u64) -> Result<bool, Error> {
-        let outcome = self
-            .store
-            .write(Write::remove(Key::new(key.as_bytes())?, check(timestamp)?), None)?;
+        let key = Key::new(key.as_bytes())?;
+        let timestamp = parse_timestamp(timestamp)?;
+
+        let outcome = self.store.write(Write::remove(key, timestamp), None)?;
         Ok(outcome.newest && outcome.was_live)
     }
 
@@ -293,12 +298,15 @@ impl<S: Store> Cache<S> {
         let Some((pickle, timestamp)) = self.get(key)? else {
             return Ok(None);
         };
-        let wrong = |why: String| Error::Serialization(format!("the value of {} cannot be read: {why}", Quoted(key)));
-        depth::check(&pickle).map_err(|why| wrong(why.to_owned()))?;
-        let value = serde_pickle::from_slice(&pickle, serde_pickle::DeOptions::new());
-        value
-            .map(|value| Some((value, timestamp)))
-            .map_err(|why| wrong(why.to_string()))
+
+        let unreadable =
+            |why: String| Error::Serialization(format!("the value of {} cannot be read: {why}", Quoted(key)));
+        validate_pickle::check(&pickle).map_err(|why| unreadable(why.to_owned()))?;
+
+        match serde_pickle::from_slice(&pickle, serde_pickle::DeOptions::new()) {
+            Ok(value) => Ok(Some((value, timestamp))),
+            Err(why) => Err(unreadable(why.to_string())),
+        }
     }
 
     /// Calls [`Cache::put`] for each item, in parallel on all cores. The results are in the order of the items.
@@ -325,11 +333,11 @@ impl<S: Store> Deref for Cache<S> {
     }
 }
 
-fn check_or_forever(ttl: Option<Duration>) -> Result<Ttl, Error> {
+fn parse_ttl(ttl: Option<Duration>) -> Result<Ttl, Error> {
     ttl.map_or(Ok(Ttl::Forever), |ttl| check_ttl("ttl", ttl).map(Ttl::For))
 }
 
-fn check(timestamp: u64) -> Result<Timestamp, Error> {
+fn parse_timestamp(timestamp: u64) -> Result<Timestamp, Error> {
     Timestamp::new(timestamp).ok_or_else(|| Error::Invalid {
         argument: "timestamp",
         value: timestamp.to_string(),

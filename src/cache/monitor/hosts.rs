@@ -7,8 +7,8 @@ use std::net::IpAddr;
 
 /// Whether a Host header names this machine: "localhost", a name below it, a loopback address, or the listening address.
 /// Names below "localhost" are reserved (RFC 6761).
-pub(super) fn is_own(host: &str, listening_at: IpAddr) -> bool {
-    let Some(name) = name_of(host) else { return false };
+pub(super) fn is_local(host: &str, listening_at: IpAddr) -> bool {
+    let Some(name) = host_name(host) else { return false };
     match name.parse::<IpAddr>() {
         Ok(ip) => ip.to_canonical().is_loopback() || ip == listening_at,
         Err(_) => is_localhost(name.strip_suffix('.').unwrap_or(name)),
@@ -16,14 +16,14 @@ pub(super) fn is_own(host: &str, listening_at: IpAddr) -> bool {
 }
 
 fn is_localhost(name: &str) -> bool {
-    let (below, last) = name.rsplit_once('.').unwrap_or(("x", name));
+    let (subdomains, top_level) = name.rsplit_once('.').unwrap_or(("x", name));
     let is_label =
         |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    last.eq_ignore_ascii_case("localhost") && below.split('.').all(is_label)
+    top_level.eq_ignore_ascii_case("localhost") && subdomains.split('.').all(is_label)
 }
 
 /// The name in a Host header, without the port and an address's brackets; `None` for a malformed header.
-fn name_of(host: &str) -> Option<&str> {
+fn host_name(host: &str) -> Option<&str> {
     let (name, rest) = match host.strip_prefix('[') {
         Some(bracketed) => {
             let (name, rest) = bracketed.split_once(']')?;
@@ -32,8 +32,10 @@ fn name_of(host: &str) -> Option<&str> {
         }
         None => host.split_at(host.find(':').unwrap_or(host.len())),
     };
+
     let is_port = |port: &str| port.bytes().all(|digit| digit.is_ascii_digit()) && port.parse::<u16>().is_ok();
-    (rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port)).then_some(name)
+    let is_well_formed = rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port);
+    is_well_formed.then_some(name)
 }
 
 #[cfg(test)]
@@ -42,11 +44,11 @@ mod tests {
 
     fn check(host: &str, listening_at: &str, expected: bool) {
         let ip = listening_at.parse().expect("an address");
-        assert_eq!(is_own(host, ip), expected, "{host:?} at {listening_at}");
+        assert_eq!(is_local(host, ip), expected, "{host:?} at {listening_at}");
     }
 
     #[test]
-    fn the_names_of_this_machine_are_its_own_at_any_port() {
+    fn local_names_are_accepted_with_any_port() {
         for name in [
             "localhost",
             "LocalHost",
@@ -67,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_another_machine_or_is_no_name_is_foreign() {
+    fn remote_and_malformed_hosts_are_rejected() {
         for host in [
             "",
             " ",

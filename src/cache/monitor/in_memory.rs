@@ -7,23 +7,23 @@ use std::task::{Context, Poll};
 use hyper::rt::{Read, ReadBufCursor, Write};
 
 /// The remaining request bytes, and the response bytes so far.
-pub(super) struct Talk<'a> {
-    pub(super) asked: &'a [u8],
-    pub(super) said: &'a mut Vec<u8>,
+pub(super) struct MemoryStream<'a> {
+    pub(super) requests: &'a [u8],
+    pub(super) responses: &'a mut Vec<u8>,
 }
 
-impl Read for Talk<'_> {
-    fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, mut to: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
-        let (some, rest) = self.asked.split_at(self.asked.len().min(to.remaining()));
-        to.put_slice(some);
-        self.asked = rest;
+impl Read for MemoryStream<'_> {
+    fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, mut buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+        let (chunk, rest) = self.requests.split_at(self.requests.len().min(buffer.remaining()));
+        buffer.put_slice(chunk);
+        self.requests = rest;
         Poll::Ready(Ok(()))
     }
 }
 
-impl Write for Talk<'_> {
+impl Write for MemoryStream<'_> {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.get_mut().said.extend_from_slice(bytes);
+        self.get_mut().responses.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 

@@ -12,7 +12,8 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::servers;
+use super::encode::{counter, gauge};
+use super::server_metrics;
 use dcc_core::model::hybrid_clock::age;
 use dcc_core::observe::Observe;
 use dcc_core::telemetry::counters::Call;
@@ -25,7 +26,7 @@ pub const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; char
 pub const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Bounds of the histograms, in nanoseconds. A read takes hundreds, and a call that waits takes thousands or more.
-const BOUNDS: [u64; 16] = [
+const LATENCY_BOUNDS_NS: [u64; 16] = [
     100,
     250,
     500,
@@ -46,27 +47,41 @@ const BOUNDS: [u64; 16] = [
 
 /// A snapshot of all metrics.
 #[derive(Debug)]
-struct Moment {
+struct MetricsSnapshot {
     report: Statistics,
     replicas: u8,
     gauges: Option<(Gauges, Duration)>,
     values: ValueStats,
-    times: Vec<(Call, Vec<u64>, f64)>,
+    latencies: Vec<CallLatency>,
 }
 
-impl Moment {
-    fn of(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: ValueStats) -> Self {
-        let bounds: Vec<u64> = BOUNDS.into_iter().chain([u64::MAX]).collect();
-        let times = |call| {
-            let (below, sum) = engine.counters().latency_below(call, &bounds);
-            (call, below, sum)
+/// The sampled latencies of one kind of call.
+#[derive(Debug)]
+struct CallLatency {
+    call: Call,
+    /// The number of calls within each of [`LATENCY_BOUNDS_NS`], and then the total.
+    cumulative_counts: Vec<u64>,
+    sum_seconds: f64,
+}
+
+impl MetricsSnapshot {
+    fn new(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: ValueStats) -> Self {
+        let bounds: Vec<u64> = LATENCY_BOUNDS_NS.into_iter().chain([u64::MAX]).collect();
+        let latency = |call| {
+            let (cumulative_counts, sum_seconds) = engine.counters().latency_below(call, &bounds);
+            CallLatency {
+                call,
+                cumulative_counts,
+                sum_seconds,
+            }
         };
+
         Self {
             report: engine.statistics(),
             replicas: engine.replicas(),
             gauges,
             values,
-            times: Call::ALL.map(times).into(),
+            latencies: Call::ALL.map(latency).into(),
         }
     }
 }
@@ -74,7 +89,8 @@ impl Moment {
 /// The metrics of a cache as OpenMetrics text. The caller passes the gauges, which are slow because they scan every key.
 pub fn openmetrics(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: ValueStats) -> String {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Moment::of(engine, gauges, values)));
+    registry.register_collector(Box::new(MetricsSnapshot::new(engine, gauges, values)));
+
     let mut text = String::new();
     // Writing to a string cannot fail.
     let _ = encode(&mut text, &registry);
@@ -85,167 +101,162 @@ pub fn openmetrics(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, val
 pub fn prometheus(openmetrics: &str) -> String {
     let mut text = String::with_capacity(openmetrics.len() + 1024);
     let mut lines = openmetrics.lines().peekable();
+
     while let Some(line) = lines.next() {
         if line.starts_with("# UNIT ") || line == "# EOF" {
             continue;
         }
-        let described = line
-            .strip_prefix("# HELP ")
-            .and_then(|rest| rest.split_once(' ').map(|rest| ("HELP", rest)));
-        let typed = line
-            .strip_prefix("# TYPE ")
-            .and_then(|rest| rest.split_once(' ').map(|rest| ("TYPE", rest)));
-        let written = match described.or(typed) {
-            Some((what, (name, rest))) => {
-                // The type follows its help.
-                let kind = if what == "HELP" {
-                    lines.peek().copied().unwrap_or("")
-                } else {
-                    line
-                };
-                let total = if kind.ends_with(" counter") { "_total" } else { "" };
-                let rest = if rest == "info" { "gauge" } else { rest };
-                let info = if kind.ends_with(" info") { "_info" } else { "" };
-                writeln!(text, "# {what} {name}{total}{info} {rest}")
-            }
-            None => writeln!(text, "{line}"),
+
+        let description = |prefix| line.strip_prefix::<&str>(prefix)?.split_once(' ');
+        let (keyword, (name, rest), type_line) = if let Some(parts) = description("# HELP ") {
+            // The type follows its help.
+            ("HELP", parts, lines.peek().copied().unwrap_or(""))
+        } else if let Some(parts) = description("# TYPE ") {
+            ("TYPE", parts, line)
+        } else {
+            text.extend([line, "\n"]);
+            continue;
         };
-        // As above.
-        let _ = written;
+
+        let total = if type_line.ends_with(" counter") { "_total" } else { "" };
+        let info = if type_line.ends_with(" info") { "_info" } else { "" };
+        let rest = if rest == "info" { "gauge" } else { rest };
+        // Writing to a string cannot fail.
+        let _ = writeln!(text, "# {keyword} {name}{total}{info} {rest}");
     }
+
     text
 }
 
-impl Collector for Moment {
+impl Collector for MetricsSnapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let to = &mut encoder;
-        version(to)?;
-        self.calls(to)?;
-        self.nodes(to)?;
-        servers::encode(&self.report, to)?;
-        self.cache(to)
+        let encoder = &mut encoder;
+        encode_version(encoder)?;
+
+        self.encode_calls(encoder)?;
+        self.encode_misses(encoder)?;
+        self.encode_values(encoder)?;
+        if self.is_in_process() {
+            self.encode_gossip(encoder)?;
+        }
+        self.encode_latencies(encoder)?;
+
+        self.encode_nodes(encoder)?;
+        if self.is_in_process() {
+            self.encode_node_metadata(encoder)?;
+        }
+        self.encode_memory(encoder)?;
+        server_metrics::encode(&self.report, encoder)?;
+
+        self.encode_membership(encoder)?;
+        self.encode_replication(encoder)
     }
 }
 
-fn version(to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
-    let mut info = to.encode_descriptor(
-        "dcc_build",
-        "The version of distributed-consistent-cache",
-        None,
-        MetricType::Info,
-    )?;
+fn encode_version(encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+    let help = "The version of distributed-consistent-cache";
+    let mut info = encoder.encode_descriptor("dcc_build", help, None, MetricType::Info)?;
     info.encode_info(&[("version", env!("CARGO_PKG_VERSION"))])
 }
 
 /// Reads one figure of a node.
-type Read<T> = fn(&T) -> u64;
+type Getter<T> = fn(&T) -> u64;
 
 /// A node's label: its number, or a server's address.
-fn label(node: &NodeReport) -> String {
+fn node_label(node: &NodeReport) -> String {
     node.server
         .as_ref()
         .map_or_else(|| node.node.to_string(), |server| server.address.clone())
 }
 
-impl Moment {
-    /// The metrics of calls.
-    fn calls(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
-        self.count(to, "hits", "Reads that found a value on this node", |done| done.hits)?;
-        let are_nodes = self.report.fleet.is_none();
-        let is_known = |counter: &&Counter| counter.of_calls || are_nodes || counter.name == "evictions";
-        for Counter { name, help, read, .. } in Activity::COUNTERS.iter().filter(is_known) {
-            self.count(to, name, help, *read)?;
+impl MetricsSnapshot {
+    fn is_in_process(&self) -> bool {
+        self.report.fleet.is_none()
+    }
+
+    fn encode_calls(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+        let help = "Reads that found a value on this node";
+        self.counter_per_node(encoder, "hits", help, |activity| activity.hits)?;
+
+        let is_counted = |counter: &&Counter| counter.of_calls || self.is_in_process() || counter.name == "evictions";
+        for Counter { name, help, read, .. } in Activity::COUNTERS.iter().filter(is_counted) {
+            self.counter_per_node(encoder, name, help, *read)?;
         }
-        self.misses(to)?;
+        Ok(())
+    }
+
+    fn encode_values(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let values = &self.values;
-        let bytes = Some(Unit::Bytes);
-        let of_values: [(&str, &str, Option<Unit>, u64); 6] = [
-            (
-                "dcc_values_tried",
-                "Values that were large enough to compress",
-                None,
-                values.tried,
-            ),
-            (
-                "dcc_values_packed",
-                "Values that were stored compressed",
-                None,
-                values.packed,
-            ),
-            (
-                "dcc_values_in",
-                "Bytes of values before compression",
-                bytes.clone(),
-                values.bytes_in,
-            ),
-            (
-                "dcc_values_out",
-                "Bytes of the same values as stored",
-                bytes,
-                values.bytes_out,
-            ),
-            (
-                "dcc_values_corrupt",
-                "Values that could not be decompressed",
-                None,
-                values.corrupt,
-            ),
-            (
-                "dcc_values_refused",
-                "Values that failed signature verification",
-                None,
-                values.refused,
-            ),
-        ];
-        let of_gossip = [
-            ("dcc_gossip_rounds", "Gossip rounds", None, self.report.gossip_rounds),
-            (
-                "dcc_gossip_items",
-                "Entries and markers transferred by gossip",
-                None,
-                self.report.gossip_items,
-            ),
-            (
-                "dcc_gossip",
-                "Bytes transferred by gossip",
-                Some(Unit::Bytes),
-                self.report.gossip_bytes,
-            ),
-        ];
-        for (name, help, unit, count) in of_values.into_iter().chain(of_gossip.into_iter().filter(|_| are_nodes)) {
-            let mut counter = to.encode_descriptor(name, help, unit.as_ref(), MetricType::Counter)?;
-            counter.encode_counter::<NoLabelSet, u64, u64>(&count, None)?;
-        }
+
+        let help = "Values that were large enough to compress";
+        counter(encoder, "dcc_values_tried", help, None, values.tried)?;
+
+        let help = "Values that were stored compressed";
+        counter(encoder, "dcc_values_packed", help, None, values.packed)?;
+
+        let help = "Bytes of values before compression";
+        counter(encoder, "dcc_values_in", help, Some(Unit::Bytes), values.bytes_in)?;
+
+        let help = "Bytes of the same values as stored";
+        counter(encoder, "dcc_values_out", help, Some(Unit::Bytes), values.bytes_out)?;
+
+        let help = "Values that could not be decompressed";
+        counter(encoder, "dcc_values_corrupt", help, None, values.corrupt)?;
+
+        let help = "Values that failed signature verification";
+        counter(encoder, "dcc_values_refused", help, None, values.refused)
+    }
+
+    fn encode_gossip(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+        let report = &self.report;
+
+        let help = "Gossip rounds";
+        counter(encoder, "dcc_gossip_rounds", help, None, report.gossip_rounds)?;
+
+        let help = "Entries and markers transferred by gossip";
+        counter(encoder, "dcc_gossip_items", help, None, report.gossip_items)?;
+
+        let help = "Bytes transferred by gossip";
+        counter(encoder, "dcc_gossip", help, Some(Unit::Bytes), report.gossip_bytes)
+    }
+
+    fn encode_latencies(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let help = "Call latency, sampled from about one call in 64";
-        let mut times = to.encode_descriptor("dcc_call_duration", help, Some(&Unit::Seconds), MetricType::Histogram)?;
-        for (call, below, sum) in &self.times {
-            let bounds = BOUNDS.iter().map(|&bound| bound as f64 * 1e-9).chain([f64::INFINITY]);
-            let mut before = 0;
-            let buckets: Vec<(f64, u64)> = bounds
-                .zip(below)
-                .map(|(bound, &below)| {
-                    let within = below.saturating_sub(before);
-                    before = below;
-                    (bound, within)
-                })
-                .collect();
-            let labels = [("call", call.name())];
-            times
-                .encode_family(&labels)?
-                .encode_histogram::<NoLabelSet>(*sum, before, &buckets, None)?;
+        let mut family =
+            encoder.encode_descriptor("dcc_call_duration", help, Some(&Unit::Seconds), MetricType::Histogram)?;
+
+        for latency in &self.latencies {
+            let bounds = LATENCY_BOUNDS_NS.iter().map(|&bound| bound as f64 * 1e-9);
+            let mut buckets = Vec::new();
+            let mut count = 0;
+            for (bound, &cumulative) in bounds.chain([f64::INFINITY]).zip(&latency.cumulative_counts) {
+                buckets.push((bound, cumulative.saturating_sub(count)));
+                count = cumulative;
+            }
+
+            let labels = [("call", latency.call.name())];
+            let mut histogram = family.encode_family(&labels)?;
+            histogram.encode_histogram::<NoLabelSet>(latency.sum_seconds, count, &buckets, None)?;
         }
         Ok(())
     }
 
     /// One counter for each node. The name of a byte counter ends with its unit.
-    fn count(&self, to: &mut DescriptorEncoder<'_>, name: &str, help: &str, read: Read<Activity>) -> Result<(), Error> {
+    fn counter_per_node(
+        &self,
+        encoder: &mut DescriptorEncoder<'_>,
+        name: &str,
+        help: &str,
+        read: Getter<Activity>,
+    ) -> Result<(), Error> {
         let (name, unit) = name
             .strip_suffix("_bytes")
             .map_or((name, None), |name| (name, Some(&Unit::Bytes)));
         let name = format!("dcc_{name}");
-        let mut family = to.encode_descriptor(&name, help, unit, MetricType::Counter)?;
+        let mut family = encoder.encode_descriptor(&name, help, unit, MetricType::Counter)?;
+
         for node in &self.report.nodes {
-            let labels = [("node", label(node))];
+            let labels = [("node", node_label(node))];
             let count = read(&node.activity);
             family
                 .encode_family(&labels)?
@@ -254,12 +265,13 @@ impl Moment {
         Ok(())
     }
 
-    fn misses(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+    fn encode_misses(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let help = "Misses by reason, counted on the node that was asked first";
-        let mut misses = to.encode_descriptor("dcc_misses", help, None, MetricType::Counter)?;
+        let mut misses = encoder.encode_descriptor("dcc_misses", help, None, MetricType::Counter)?;
+
         for node in &self.report.nodes {
             for reason in node.reasons() {
-                let labels = ([("node", label(node))], [("reason", reason.name())]);
+                let labels = ([("node", node_label(node))], [("reason", reason.name())]);
                 misses
                     .encode_family(&labels)?
                     .encode_counter::<NoLabelSet, u64, u64>(&node.activity.missed(*reason), None)?;
@@ -268,147 +280,142 @@ impl Moment {
         Ok(())
     }
 
-    /// The metrics of the nodes' contents.
-    fn nodes(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
-        let gauges: [(&str, &str, Read<NodeStats>); 4] = [
-            ("dcc_markers", "Markers of removed or evicted keys", |holds| {
-                holds.markers
-            }),
-            ("dcc_partitions", "Partitions that the node holds", |holds| {
-                holds.partitions
-            }),
-            (
-                "dcc_unsynced_partitions",
-                "Partitions in which the node has not yet pulled the writes that it missed",
-                |holds| holds.unsynced_partitions,
-            ),
-            (
-                "dcc_lost_partitions",
-                "Partitions in which markers were dropped before every owner had seen them",
-                |holds| holds.lost_partitions,
-            ),
-        ];
+    fn encode_nodes(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let nodes = &self.report.nodes;
-        let bytes = Some(&Unit::Bytes);
+
+        let help = "1 if the node answers, 0 if it is down";
         let live = nodes.iter().map(|node| (node, u64::from(node.is_live)));
-        each_node(
-            to,
-            "dcc_node_live",
-            "1 if the node answers, 0 if it is down",
-            None,
-            live,
-        )?;
+        gauge_per_node(encoder, "dcc_node_live", help, None, live)?;
+
         // A server may have no limit, or not say what it is.
-        let limited = nodes
-            .iter()
-            .filter(|node| node.server.is_none() || node.holds.bytes_max > 0);
-        let capacity = limited.map(|node| (node, node.holds.bytes_max));
-        each_node(
-            to,
-            "dcc_capacity",
-            "Capacity of the node, 0 while it has failed",
-            bytes,
-            capacity,
-        )?;
+        let has_limit = |node: &&NodeReport| node.server.is_none() || node.holds.bytes_max > 0;
+        let help = "Capacity of the node, 0 while it has failed";
+        let capacities = nodes.iter().filter(has_limit).map(|node| (node, node.holds.bytes_max));
+        gauge_per_node(encoder, "dcc_capacity", help, Some(&Unit::Bytes), capacities)?;
+
         // The entries of servers are known once the keys have been counted.
-        if self.report.fleet.is_none() || self.gauges.is_some() {
+        if self.is_in_process() || self.gauges.is_some() {
+            let help = "Live entries, counting each replica";
             let entries = nodes.iter().map(|node| (node, node.holds.entries));
-            each_node(to, "dcc_entries", "Live entries, counting each replica", None, entries)?;
+            gauge_per_node(encoder, "dcc_entries", help, None, entries)?;
         }
-        for (name, help, read) in gauges.into_iter().filter(|_| self.report.fleet.is_none()) {
-            each_node(to, name, help, None, nodes.iter().map(|node| (node, read(&node.holds))))?;
-        }
-        let mut used = to.encode_descriptor("dcc_used", "Memory in use, by kind", bytes, MetricType::Gauge)?;
-        for node in nodes {
+        Ok(())
+    }
+
+    fn encode_node_metadata(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+        let mut per_node = |name: &str, help: &str, read: Getter<NodeStats>| {
+            let values = self.report.nodes.iter().map(|node| (node, read(&node.holds)));
+            gauge_per_node(encoder, name, help, None, values)
+        };
+
+        let help = "Markers of removed or evicted keys";
+        per_node("dcc_markers", help, |stats| stats.markers)?;
+
+        let help = "Partitions that the node holds";
+        per_node("dcc_partitions", help, |stats| stats.partitions)?;
+
+        let help = "Partitions in which the node has not yet pulled the writes that it missed";
+        per_node("dcc_unsynced_partitions", help, |stats| stats.unsynced_partitions)?;
+
+        let help = "Partitions in which markers were dropped before every owner had seen them";
+        per_node("dcc_lost_partitions", help, |stats| stats.lost_partitions)
+    }
+
+    fn encode_memory(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+        let help = "Memory in use, by kind";
+        let mut used = encoder.encode_descriptor("dcc_used", help, Some(&Unit::Bytes), MetricType::Gauge)?;
+
+        for node in &self.report.nodes {
             let by_kind = match node.server {
                 None => KINDS.into_iter().zip(node.holds.bytes_by_kind()).collect(),
                 // All of the server's memory, including other programs' keys.
                 Some(_) => vec![("all", node.holds.bytes_used)],
             };
+
             for (kind, bytes) in by_kind {
-                let labels = ([("node", label(node))], [("kind", kind)]);
+                let labels = ([("node", node_label(node))], [("kind", kind)]);
                 used.encode_family(&labels)?.encode_gauge(&bytes)?;
             }
         }
         Ok(())
     }
 
-    /// The metrics of the whole cache.
-    fn cache(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
-        let live = self.report.nodes.iter().filter(|node| node.is_live).count();
-        let mut one = |name: &str, help: &str, unit: Option<Unit>, value: f64| {
-            to.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?
-                .encode_gauge(&value)
-        };
-        one(
-            "dcc_nodes",
-            "Nodes that belong to the cache",
-            None,
-            self.report.nodes.len() as f64,
-        )?;
-        one("dcc_live_nodes", "Nodes that answer", None, live as f64)?;
-        one(
-            "dcc_replicas",
-            "Configured replicas per entry",
-            None,
-            self.replicas.into(),
-        )?;
+    fn encode_membership(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+        let nodes = &self.report.nodes;
+        let live = nodes.iter().filter(|node| node.is_live).count();
+
+        let help = "Nodes that belong to the cache";
+        gauge(encoder, "dcc_nodes", help, None, nodes.len() as f64)?;
+
+        let help = "Nodes that answer";
+        gauge(encoder, "dcc_live_nodes", help, None, live as f64)?;
+
+        let help = "Configured replicas per entry";
+        gauge(encoder, "dcc_replicas", help, None, f64::from(self.replicas))
+    }
+
+    fn encode_replication(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let Some((gauges, counted_ago)) = self.gauges else {
             return Ok(());
         };
-        one("dcc_keys", "Live keys", None, gauges.keys as f64)?;
-        one(
-            "dcc_copies",
-            "Replicas of the newest values on live owners",
-            None,
-            gauges.copies as f64,
-        )?;
+
+        gauge(encoder, "dcc_keys", "Live keys", None, gauges.keys as f64)?;
+
+        let help = "Replicas of the newest values on live owners";
+        gauge(encoder, "dcc_copies", help, None, gauges.copies as f64)?;
+
         if let Some(mean) = gauges.in_use.mean() {
-            one(
-                "dcc_copies_in_use",
-                "Mean replicas of the most recently used third of the keys",
-                None,
-                mean,
-            )?;
+            let help = "Mean replicas of the most recently used third of the keys";
+            gauge(encoder, "dcc_copies_in_use", help, None, mean)?;
         }
-        one(
-            "dcc_unseen_writes",
-            "Entries and markers that not every live owner has seen",
-            None,
-            gauges.unseen_writes as f64,
-        )?;
-        one(
+
+        let help = "Entries and markers that not every live owner has seen";
+        gauge(encoder, "dcc_unseen_writes", help, None, gauges.unseen_writes as f64)?;
+
+        let help = "Markers that must be kept";
+        gauge(
+            encoder,
             "dcc_unstable_markers",
-            "Markers that must be kept",
+            help,
             None,
             gauges.unstable_markers as f64,
         )?;
-        let oldest = gauges.oldest_unseen.map_or(Some(Duration::ZERO), age);
-        if let Some(age) = oldest {
+
+        if let Some(age) = gauges.oldest_unseen.map_or(Some(Duration::ZERO), age) {
             let help = "Age of the oldest write that not every live owner has seen, 0 when there is none";
-            one(
+            gauge(
+                encoder,
                 "dcc_oldest_unseen_write_age",
                 help,
                 Some(Unit::Seconds),
                 age.as_secs_f64(),
             )?;
         }
+
         let help = "Age of the counts of keys, replicas, markers and unseen writes, which are taken at most once a second and \
          at most 5 % of the time";
-        one("dcc_counted_ago", help, Some(Unit::Seconds), counted_ago.as_secs_f64())
+        gauge(
+            encoder,
+            "dcc_counted_ago",
+            help,
+            Some(Unit::Seconds),
+            counted_ago.as_secs_f64(),
+        )
     }
 }
 
-fn each_node<'a>(
-    to: &mut DescriptorEncoder<'_>,
+fn gauge_per_node<'a>(
+    encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
     unit: Option<&Unit>,
     values: impl Iterator<Item = (&'a NodeReport, u64)>,
 ) -> Result<(), Error> {
-    let mut family = to.encode_descriptor(name, help, unit, MetricType::Gauge)?;
+    let mut family = encoder.encode_descriptor(name, help, unit, MetricType::Gauge)?;
     for (node, value) in values {
-        family.encode_family(&[("node", label(node))])?.encode_gauge(&value)?;
+        family
+            .encode_family(&[("node", node_label(node))])?
+            .encode_gauge(&value)?;
     }
     Ok(())
 }

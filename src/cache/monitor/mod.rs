@@ -1,24 +1,28 @@
+//! The monitoring endpoint: metrics for scrapers, JSON for programs, and the dashboard.
+//!
 //! ```text
 //!   Observe: statistics, gauges, explain, ring          any engine
 //!        |                 |
 //!        v                 v
 //!   metrics.rs: text    report.rs: JSON    page.html: the dashboard
 //!        |                 |                   |
-//!        +-------> serve.rs: HTTP, one thread, read only <-------+  places.rs: connection limit; hosts.rs: Host check
+//!        +------------> routes.rs <------------+        hosts.rs: the Host check
+//!                          |
+//!                       serve.rs: HTTP on one thread    connection_limit.rs
 //! ```
-//! The monitoring endpoint: metrics for scrapers, JSON for programs, and the dashboard.
 //!
 //! Invariant: nothing here changes a cache, affects LRU order, or needs Python's GIL.
 
+mod connection_limit;
+mod encode;
 mod hosts;
 mod in_memory;
-mod inherited;
 pub mod metrics;
-mod places;
 mod process;
-pub mod report;
+mod report;
+mod routes;
 pub mod serve;
-mod servers;
+mod server_metrics;
 
 use std::sync::Arc;
 

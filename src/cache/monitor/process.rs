@@ -19,7 +19,7 @@ pub(super) struct Process {
 
 impl Process {
     /// The current process.
-    pub(super) fn this() -> Self {
+    pub(super) fn current() -> Self {
         let arguments: Vec<_> = std::env::args_os()
             .take(3)
             .map(|word| word.to_string_lossy().into_owned())
@@ -33,17 +33,17 @@ impl Process {
 
 /// The interpreter and its script or module, without folders and arguments.
 fn program(arguments: &[String]) -> String {
-    let said = match arguments {
-        [program, option, module, ..] if option == "-m" => format!("{} -m {module}", base(program)),
+    let command = match arguments {
+        [program, option, module, ..] if option == "-m" => format!("{} -m {module}", base_name(program)),
         // The argument of an option may be anything, including a whole program.
-        [program, script, ..] if !script.starts_with('-') => format!("{} {}", base(program), base(script)),
-        [program, ..] => base(program).to_owned(),
+        [program, script, ..] if !script.starts_with('-') => format!("{} {}", base_name(program), base_name(script)),
+        [program, ..] => base_name(program).to_owned(),
         [] => String::new(),
     };
-    said.chars().take(NAME_CHARACTERS_MAX).collect()
+    command.chars().take(NAME_CHARACTERS_MAX).collect()
 }
 
-fn base(path: &str) -> &str {
+fn base_name(path: &str) -> &str {
     Path::new(path)
         .file_name()
         .and_then(|name| name.to_str())

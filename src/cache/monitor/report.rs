@@ -26,13 +26,13 @@ struct Figures(Vec<(&'static str, Figure)>);
 
 impl Serialize for Figures {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.0.iter().map(|(name, figure)| (name, Plain(figure))))
+        serializer.collect_map(self.0.iter().map(|(name, figure)| (name, UntaggedFigure(figure))))
     }
 }
 
-struct Plain<'a>(&'a Figure);
+struct UntaggedFigure<'a>(&'a Figure);
 
-impl Serialize for Plain<'_> {
+impl Serialize for UntaggedFigure<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
             Figure::Count(count) => serializer.serialize_u64(*count),
@@ -44,7 +44,7 @@ impl Serialize for Plain<'_> {
 }
 
 #[derive(Serialize)]
-struct Node {
+struct NodeJson {
     id: NodeId,
     live: bool,
     state: &'static str,
@@ -63,18 +63,18 @@ struct ByCall<T> {
 }
 
 impl<T> ByCall<T> {
-    fn new(of: impl Fn(Call) -> T) -> Self {
+    fn new(value_for: impl Fn(Call) -> T) -> Self {
         Self {
-            get: of(Call::Get),
-            put: of(Call::Put),
-            remove: of(Call::Remove),
+            get: value_for(Call::Get),
+            put: value_for(Call::Put),
+            remove: value_for(Call::Remove),
         }
     }
 }
 
 #[derive(Serialize)]
-struct Stats {
-    nodes: Vec<Node>,
+struct StatsJson {
+    nodes: Vec<NodeJson>,
     #[serde(flatten)]
     figures: Figures,
     bytes_to_free: u64,
@@ -109,20 +109,21 @@ struct Stats {
 }
 
 /// Bucket bounds for the dashboard's latency chart, in nanoseconds: from 50 ns to a minute, each a quarter above the last.
-fn bounds() -> Vec<u64> {
-    let mut bounds: Vec<u64> =
-        std::iter::successors(Some(50.0_f64), |bound| Some(bound * 1.25).filter(|bound| *bound < 6e10))
-            .map(|bound| bound as u64)
-            .collect();
-    bounds.push(u64::MAX);
-    bounds
+fn latency_bounds_ns() -> Vec<u64> {
+    let bounds = std::iter::successors(Some(50.0_f64), |bound| Some(bound * 1.25));
+    let finite = bounds.take_while(|&bound| bound < 6e10).map(|bound| bound as u64);
+    finite.chain([u64::MAX]).collect()
 }
 
 /// The cache's counters and contents.
-pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &ValueStats) -> impl Serialize + use<> {
+pub(super) fn stats(
+    engine: &dyn Observe,
+    gauges: Option<(Gauges, Duration)>,
+    values: &ValueStats,
+) -> impl Serialize + use<> {
     let report = engine.statistics();
-    let bounds = bounds();
-    let node = |node: &NodeReport| Node {
+    let bounds = latency_bounds_ns();
+    let node = |node: &NodeReport| NodeJson {
         id: node.node,
         live: node.is_live,
         state: node.state,
@@ -131,7 +132,8 @@ pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &
     };
     let counted = gauges.map(|(gauges, _)| gauges);
     let ago = gauges.map(|(_, ago)| ago);
-    Stats {
+
+    StatsJson {
         nodes: report.nodes.iter().map(node).collect(),
         figures: Figures(figures(&report.total, &report.holds, report.reasons())),
         bytes_to_free: report.bytes_to_free,
@@ -152,7 +154,7 @@ pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &
         latency_below: ByCall::new(|call| engine.counters().latency_below(call, &bounds).0),
         epoch: report.epoch,
         replicas: engine.replicas(),
-        process: Process::this(),
+        process: Process::current(),
         journal: report.fleet.as_ref().map(|fleet| fleet.journal),
         fleet: report.fleet,
         near: report.near,
@@ -162,7 +164,7 @@ pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &
 }
 
 #[derive(Serialize)]
-struct Explained {
+struct ExplanationJson {
     key: String,
     partition: u16,
     owners: Vec<OwnerReport>,
@@ -177,7 +179,7 @@ struct Explained {
 ///
 /// # Errors
 /// [`Error::KeyTooLarge`] and [`Error::Closed`].
-pub fn explain(engine: &dyn Observe, key: &str) -> Result<impl Serialize + use<>, Error> {
+pub(super) fn explain(engine: &dyn Observe, key: &str) -> Result<impl Serialize + use<>, Error> {
     let Explanation {
         partition,
         owners,
@@ -187,7 +189,8 @@ pub fn explain(engine: &dyn Observe, key: &str) -> Result<impl Serialize + use<>
         near,
     } = engine.explain(Key::new(key.as_bytes())?)?;
     let timestamp = answer.ok().flatten().map(|timestamp| timestamp.get());
-    Ok(Explained {
+
+    Ok(ExplanationJson {
         key: key.to_owned(),
         partition,
         owners,

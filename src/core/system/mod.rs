@@ -8,6 +8,7 @@
 //! ```
 
 pub mod block_on;
+pub mod close_on_fork;
 pub mod fork;
 pub mod heap;
 pub mod lock;

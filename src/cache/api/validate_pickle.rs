@@ -9,112 +9,133 @@
 const DEPTH_MAX: u32 = 128;
 
 /// The decoder copies a memoized string at each use. The copies may total this many times the pickle's size, plus
-/// `COPIED_FREE`. A table with 100-letter column names and one-digit values stays below that.
-const COPIES_MAX: usize = 64;
-const COPIED_FREE: usize = 1 << 20;
+/// `COPY_ALLOWANCE_BYTES`. A table with 100-letter column names and one-digit values stays below that.
+const EXPANSION_MAX: usize = 64;
+const COPY_ALLOWANCE_BYTES: usize = 1 << 20;
 
 /// The properties of a value that the check tracks.
 #[derive(Clone, Copy)]
-struct Seen {
+struct Shape {
     /// Its nesting depth; 0 for a scalar.
     depth: u32,
     /// Bytes of a string.
     bytes: usize,
     /// It is in the pickle's memo, so the decoder copies it on every use.
-    is_named: bool,
+    is_memoized: bool,
 }
 
-impl Seen {
+impl Shape {
     /// A number, or another small scalar.
-    const SMALL: Self = Self {
+    const SCALAR: Self = Self {
         depth: 0,
         bytes: 0,
-        is_named: false,
+        is_memoized: false,
     };
 
     const fn container(depth: u32) -> Self {
         Self {
             depth,
             bytes: 0,
-            is_named: false,
+            is_memoized: false,
         }
     }
 }
 
 /// Fails with a reason unless the pickle is plain data of bounded depth.
 pub(super) fn check(pickle: &[u8]) -> Result<(), &'static str> {
-    let copied_max = pickle.len().saturating_mul(COPIES_MAX).saturating_add(COPIED_FREE);
-    let mut scan = Scan {
+    let copied_bytes_max = pickle
+        .len()
+        .saturating_mul(EXPANSION_MAX)
+        .saturating_add(COPY_ALLOWANCE_BYTES);
+    let mut validator = Validator {
         rest: pickle,
         stack: Vec::new(),
         marks: Vec::new(),
         memo: Vec::new(),
-        copied: 0,
-        copied_max,
+        copied_bytes: 0,
+        copied_bytes_max,
     };
-    while let Some(opcode) = scan.byte() {
+
+    while let Some(opcode) = validator.byte() {
         if opcode == b'.' {
-            return if scan.stack.len() == 1 { Ok(()) } else { Err(BROKEN) };
+            return if validator.stack.len() == 1 {
+                Ok(())
+            } else {
+                Err(INCOMPLETE)
+            };
         }
-        scan.step(opcode).ok_or(BROKEN)??;
+        validator.step(opcode).ok_or(INCOMPLETE)??;
+
         // Each mark is an open container, for which the decoder allocates four kilobytes.
-        let begun = u32::try_from(scan.marks.len()).unwrap_or(u32::MAX);
-        if begun > DEPTH_MAX || scan.stack.last().is_some_and(|seen| seen.depth > DEPTH_MAX) {
+        let open_containers = u32::try_from(validator.marks.len()).unwrap_or(u32::MAX);
+        if open_containers > DEPTH_MAX || validator.stack.last().is_some_and(|shape| shape.depth > DEPTH_MAX) {
             return Err("it is nested too deeply");
         }
     }
-    Err(BROKEN)
+
+    Err(INCOMPLETE)
 }
 
-const BROKEN: &str = "it is not a complete pickle";
+const INCOMPLETE: &str = "it is not a complete pickle";
 const NOT_PLAIN: &str = "it is not plain data";
-const SHARED: &str = "it references a container more than once";
-const GROWS: &str = "decoding it would take many times its size in memory";
+const SHARED_CONTAINER: &str = "it references a container more than once";
+const EXPANDS_TOO_MUCH: &str = "decoding it would take many times its size in memory";
 
-struct Scan<'a> {
+struct Validator<'a> {
     rest: &'a [u8],
     /// The pickle's stack.
-    stack: Vec<Seen>,
+    stack: Vec<Shape>,
     marks: Vec<usize>,
-    memo: Vec<Seen>,
+    memo: Vec<Shape>,
     /// The total bytes of reused strings.
-    copied: usize,
-    copied_max: usize,
+    copied_bytes: usize,
+    copied_bytes_max: usize,
 }
 
-impl Scan<'_> {
+impl Validator<'_> {
     /// Processes one opcode; `None` if the pickle ends within it, or it refers to a missing value.
     fn step(&mut self, opcode: u8) -> Option<Result<(), &'static str>> {
         match opcode {
-            b'N' | 0x88 | 0x89 => self.stack.push(Seen::SMALL),
+            // NONE, NEWTRUE, NEWFALSE, and numbers of a fixed size.
+            b'N' | 0x88 | 0x89 => self.stack.push(Shape::SCALAR),
             b'K' => self.skip_and_push(1)?,
             b'M' => self.skip_and_push(2)?,
             b'J' => self.skip_and_push(4)?,
             b'G' => self.skip_and_push(8)?,
-            b'C' | b'U' | 0x8c | 0x8a => self.string(1)?,
-            b'B' | b'T' | b'X' | 0x8b => self.string(4)?,
-            0x8d | 0x8e | 0x96 => self.string(8)?,
-            b']' | b'}' | b')' | 0x8f => self.stack.push(Seen::container(1)),
+
+            // Strings, bytes and long integers, by the size of their length prefix.
+            b'C' | b'U' | 0x8c | 0x8a => self.skip_string(1)?,
+            b'B' | b'T' | b'X' | 0x8b => self.skip_string(4)?,
+            0x8d | 0x8e | 0x96 => self.skip_string(8)?,
+
+            // Empty containers, MARK, and containers of everything since the mark.
+            b']' | b'}' | b')' | 0x8f => self.stack.push(Shape::container(1)),
             b'(' => self.marks.push(self.stack.len()),
             b't' | b'l' | b'd' | 0x91 => {
                 let depth = self.pop_to_mark()?;
-                self.stack.push(Seen::container(depth + 1));
+                self.stack.push(Shape::container(depth + 1));
             }
-            b'a' => self.put_in(1)?,
-            b's' => self.put_in(2)?,
+
+            // APPEND and SETITEM; APPENDS, SETITEMS and ADDITEMS; TUPLE1 to TUPLE3.
+            b'a' => self.add_to_container(1)?,
+            b's' => self.add_to_container(2)?,
             b'e' | b'u' | 0x90 => {
                 let depth = self.pop_to_mark()?;
                 self.deepen(depth + 1)?;
             }
             0x85..=0x87 => {
                 let depth = self.pop(usize::from(opcode - 0x84))?;
-                self.stack.push(Seen::container(depth + 1));
+                self.stack.push(Shape::container(depth + 1));
             }
-            0x94 => return self.name(self.memo.len()),
+
+            // MEMOIZE, BINPUT and LONG_BINPUT; BINGET and LONG_BINGET.
+            0x94 => return self.memoize_at(self.memo.len()),
             b'q' => return self.memoize(1),
             b'r' => return self.memoize(4),
-            b'h' => return self.recall(1),
-            b'j' => return self.recall(4),
+            b'h' => return self.push_memoized(1),
+            b'j' => return self.push_memoized(4),
+
+            // PROTO and FRAME.
             0x80 => drop(self.take(1)?),
             0x95 => drop(self.take(8)?),
             _ => return Some(Err(NOT_PLAIN)),
@@ -134,45 +155,37 @@ impl Scan<'_> {
         Some(taken)
     }
 
-    fn number(&mut self, bytes: usize) -> Option<usize> {
-        let little = self
-            .take(bytes)?
-            .iter()
-            .rev()
-            .fold(0u64, |sum, &byte| sum << 8 | u64::from(byte));
-        usize::try_from(little).ok()
+    fn read_number(&mut self, bytes: usize) -> Option<usize> {
+        let highest_first = self.take(bytes)?.iter().rev();
+        let number = highest_first.fold(0u64, |sum, &byte| sum << 8 | u64::from(byte));
+        usize::try_from(number).ok()
     }
 
     fn skip_and_push(&mut self, bytes: usize) -> Option<()> {
         self.take(bytes)?;
-        self.stack.push(Seen { bytes, ..Seen::SMALL });
+        self.stack.push(Shape { bytes, ..Shape::SCALAR });
         Some(())
     }
 
     /// Skips a string with a length prefix of `length_bytes` bytes.
-    fn string(&mut self, length_bytes: usize) -> Option<()> {
-        let bytes = self.number(length_bytes)?;
+    fn skip_string(&mut self, length_bytes: usize) -> Option<()> {
+        let bytes = self.read_number(length_bytes)?;
         self.skip_and_push(bytes)
     }
 
     /// Pops `count` values and returns their greatest depth.
     fn pop(&mut self, count: usize) -> Option<u32> {
         let start = self.stack.len().checked_sub(count)?;
-        self.stack.drain(start..).map(|seen| seen.depth).max()
+        self.stack.drain(start..).map(|shape| shape.depth).max()
     }
 
     fn pop_to_mark(&mut self) -> Option<u32> {
         let start = self.marks.pop().filter(|&start| start <= self.stack.len())?;
-        Some(
-            self.stack
-                .drain(start..)
-                .map(|seen| seen.depth)
-                .max()
-                .unwrap_or_default(),
-        )
+        let depths = self.stack.drain(start..).map(|shape| shape.depth);
+        Some(depths.max().unwrap_or_default())
     }
 
-    fn put_in(&mut self, count: usize) -> Option<()> {
+    fn add_to_container(&mut self, count: usize) -> Option<()> {
         let depth = self.pop(count)?;
         self.deepen(depth + 1)
     }
@@ -185,39 +198,48 @@ impl Scan<'_> {
     }
 
     fn memoize(&mut self, bytes: usize) -> Option<Result<(), &'static str>> {
-        let at = self.number(bytes)?;
+        let index = self.read_number(bytes)?;
         // Picklers number in order; a gap could ask for any amount of memory.
-        if at > self.memo.len() {
+        if index > self.memo.len() {
             return Some(Err(NOT_PLAIN));
         }
-        self.name(at)
+        self.memoize_at(index)
     }
 
     /// Memoizes the value on top of the stack. Memoizing it again counts as a copy.
-    fn name(&mut self, at: usize) -> Option<Result<(), &'static str>> {
-        let seen = *self.stack.last()?;
-        self.memo.truncate(at);
-        self.memo.push(Seen { is_named: true, ..seen });
-        self.stack.last_mut()?.is_named = true;
-        Some(if seen.is_named { self.copy(seen) } else { Ok(()) })
+    fn memoize_at(&mut self, index: usize) -> Option<Result<(), &'static str>> {
+        let shape = *self.stack.last()?;
+
+        self.memo.truncate(index);
+        self.memo.push(Shape {
+            is_memoized: true,
+            ..shape
+        });
+        self.stack.last_mut()?.is_memoized = true;
+        Some(if shape.is_memoized {
+            self.count_copy(shape)
+        } else {
+            Ok(())
+        })
     }
 
     /// Pushes a value from the memo.
-    fn recall(&mut self, bytes: usize) -> Option<Result<(), &'static str>> {
-        let at = self.number(bytes)?;
-        let seen = *self.memo.get(at)?;
-        self.stack.push(seen);
-        Some(self.copy(seen))
+    fn push_memoized(&mut self, bytes: usize) -> Option<Result<(), &'static str>> {
+        let index = self.read_number(bytes)?;
+        let shape = *self.memo.get(index)?;
+        self.stack.push(shape);
+        Some(self.count_copy(shape))
     }
 
     /// Counts the copy of a string. Rejects a container, which would be copied with all its contents.
-    fn copy(&mut self, seen: Seen) -> Result<(), &'static str> {
-        if seen.depth > 0 {
-            return Err(SHARED);
+    fn count_copy(&mut self, shape: Shape) -> Result<(), &'static str> {
+        if shape.depth > 0 {
+            return Err(SHARED_CONTAINER);
         }
-        self.copied = self.copied.saturating_add(seen.bytes);
-        if self.copied > self.copied_max {
-            Err(GROWS)
+
+        self.copied_bytes = self.copied_bytes.saturating_add(shape.bytes);
+        if self.copied_bytes > self.copied_bytes_max {
+            Err(EXPANDS_TOO_MUCH)
         } else {
             Ok(())
         }
@@ -237,9 +259,9 @@ mod tests {
             b"\x80\x03}q\x00(X\x01\x00\x00\x00aq\x01K\x01u.",
             b"\x80\x05\x8c\x01a\x94h\x00\x86\x94.",
         ];
-        plain
-            .iter()
-            .for_each(|pickle| assert_eq!(check(pickle), Ok(()), "{pickle:?}"));
+        for pickle in plain {
+            assert_eq!(check(pickle), Ok(()), "{pickle:?}");
+        }
     }
 
     #[test]
@@ -255,25 +277,26 @@ mod tests {
         };
         assert_eq!(check(&uses(100, 10_000)), Ok(()));
         assert_eq!(check(&uses(10_000, 150)), Ok(()));
-        assert_eq!(check(&uses(10_000, 20_000)), Err(GROWS));
+        assert_eq!(check(&uses(10_000, 20_000)), Err(EXPANDS_TOO_MUCH));
     }
 
     #[test]
     fn memoizing_a_value_again_counts_as_a_copy() {
         let nested = |name: &[u8]| [&b"\x80\x05)"[..], &b"\x85".repeat(40), &name.repeat(400), b"."].concat();
         assert_eq!(check(&nested(b"")), Ok(()));
-        assert_eq!(check(&nested(b"\x94")), Err(SHARED));
-        assert_eq!(check(&nested(b"q\x00")), Err(SHARED));
+        assert_eq!(check(&nested(b"\x94")), Err(SHARED_CONTAINER));
+        assert_eq!(check(&nested(b"q\x00")), Err(SHARED_CONTAINER));
         let string = |times: usize| [&b"\x80\x05U\xff"[..], &[b'a'; 255], &b"\x94".repeat(times), b"."].concat();
         assert_eq!(check(&string(400)), Ok(()));
-        assert_eq!(check(&string(10_000)), Err(GROWS));
+        assert_eq!(check(&string(10_000)), Err(EXPANDS_TOO_MUCH));
     }
 
     #[test]
     fn too_many_open_containers_are_rejected() {
-        let begun = |times: usize| [&b"\x80\x05"[..], &b"(".repeat(times), b"N", &b"t".repeat(times), b"."].concat();
-        assert_eq!(check(&begun(100)), Ok(()));
-        assert_eq!(check(&begun(10_000)), Err("it is nested too deeply"));
+        let open_containers =
+            |times: usize| [&b"\x80\x05"[..], &b"(".repeat(times), b"N", &b"t".repeat(times), b"."].concat();
+        assert_eq!(check(&open_containers(100)), Ok(()));
+        assert_eq!(check(&open_containers(10_000)), Err("it is nested too deeply"));
         assert_eq!(check(&b"(".repeat(10_000)), Err("it is nested too deeply"));
     }
 
@@ -282,7 +305,7 @@ mod tests {
         let deep: Vec<u8> = [&b"\x80\x05"[..], &b"]".repeat(200_000), &b"a".repeat(199_999), b"."].concat();
         assert_eq!(check(&deep), Err("it is nested too deeply"));
         assert_eq!(check(b"\x80\x05\x8c\x02os\x94\x8c\x06system\x94\x93."), Err(NOT_PLAIN));
-        assert_eq!(check(b"\x80\x05]\x94h\x00h\x00\x86."), Err(SHARED));
+        assert_eq!(check(b"\x80\x05]\x94h\x00h\x00\x86."), Err(SHARED_CONTAINER));
         for broken in [
             &b""[..],
             b"\x80",
@@ -295,7 +318,7 @@ mod tests {
             b"NN.",
             b"h\x05.",
         ] {
-            assert_eq!(check(broken), Err(BROKEN), "{broken:?}");
+            assert_eq!(check(broken), Err(INCOMPLETE), "{broken:?}");
         }
     }
 }
