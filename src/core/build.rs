@@ -1,4 +1,5 @@
-//! Sets `cfg(Py_GIL_DISABLED)` when the extension is built for a free-threaded Python. See `src/core/system/stripes.rs`.
+//! Sets `cfg(Py_GIL_DISABLED)` when the extension is built for a free-threaded Python. See
+//! `src/core/system/stripes.rs`.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

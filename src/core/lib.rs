@@ -1,5 +1,8 @@
 //! What both engines are built from: keys and versions, the hash ring, value encoding, snapshots, statistics, and the
-//! `Store` and `Observe` traits that they implement.
+//! [`Store`](store::Store) and [`Observe`](observe::Observe) traits that they implement.
+//!
+//! Start at [`model::version`], which decides which write wins. Unsafe code is confined to [`system`] and to two clock
+//! readings in [`model::hybrid_clock`].
 
 pub mod model;
 pub mod observe;

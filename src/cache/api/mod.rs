@@ -17,12 +17,12 @@ use serde::de::DeserializeOwned;
 
 use dcc_core::model::config::Config;
 use dcc_core::model::error::Error;
+use dcc_core::model::escape::Quoted;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
 use dcc_core::model::lifetime::{Ttl, check_ttl};
-use dcc_core::model::shown::Quoted;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
@@ -31,7 +31,7 @@ use dcc_core::store::Store;
 use dcc_core::system::workers;
 use dcc_core::telemetry::stats::{RestoreReport, ValueStats};
 use dcc_core::values::ValueCodec;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 #[cfg(feature = "fleet")]
@@ -180,7 +180,7 @@ impl<S: Store> Cache<S> {
     /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`], [`Error::NoLiveNode`], [`Error::Invalid`] for the timestamp
     /// and [`Error::Closed`]: nothing was written. [`Error::Quorum`]: too few replicas have it; it still spreads.
     pub fn put(&self, key: &str, value: &[u8], timestamp: u64) -> Result<bool, Error> {
-        self.put_expiring(key, value, timestamp, Ttl::OfCache)
+        self.put_expiring(key, value, timestamp, Ttl::CacheDefault)
     }
 
     /// Like [`Cache::put`], with a TTL: the value is found until it expires, and never after. With `None` it never
@@ -227,7 +227,7 @@ impl<S: Store> Cache<S> {
     /// # Errors
     /// Those of [`Cache::get`].
     pub fn ttl(&self, key: &str) -> Result<Option<Option<Duration>>, Error> {
-        self.store.time_left(Key::new(key.as_bytes())?)
+        self.store.remaining_ttl(Key::new(key.as_bytes())?).map(Into::into)
     }
 
     /// The bytes and timestamp of a key's newest known write, or `None` for a miss. The entry becomes its node's most
@@ -311,7 +311,7 @@ impl<S: Store> Cache<S> {
 
     /// Calls [`Cache::put`] for each item, in parallel on all cores. The results are in the order of the items.
     pub fn put_many(&self, items: &[(&str, &[u8], u64)]) -> Vec<Result<bool, Error>> {
-        workers::divide(|| {
+        workers::run_parallel(|| {
             items
                 .par_iter()
                 .map(|(key, value, timestamp)| self.put(key, value, *timestamp))
@@ -321,7 +321,7 @@ impl<S: Store> Cache<S> {
 
     /// Calls [`Cache::get`] for each key, in parallel on all cores. The results are in the order of the keys.
     pub fn get_many(&self, keys: &[&str]) -> Vec<Found> {
-        workers::divide(|| keys.par_iter().map(|key| self.get(key)).collect())
+        workers::run_parallel(|| keys.par_iter().map(|key| self.get(key)).collect())
     }
 }
 

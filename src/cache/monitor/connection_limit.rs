@@ -1,8 +1,8 @@
-//! Limits the number of concurrent connections. When all slots are taken, a new connection evicts the one that has been idle
-//! longest.
+//! Limits the number of concurrent connections. When all slots are taken, a new connection evicts the one that has been
+//! idle longest.
 //!
-//! Invariant: a new connection is admitted at once, so slow or idle clients block no other. There are never more connections
-//! than slots.
+//! Invariant: a new connection is admitted at once, so slow or idle clients block no other. There are never more
+//! connections than slots.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A new connection is protected from eviction for this long. Otherwise clients that send requests repeatedly and read nothing
-/// would evict a health probe before its first request.
+/// A new connection is protected from eviction for this long. Otherwise clients that send requests repeatedly and read
+/// nothing would evict a health probe before its first request.
 const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 
 /// What a connection waits for.

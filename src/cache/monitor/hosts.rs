@@ -1,12 +1,12 @@
 //! The Host header check of a server that is only for its own machine.
 //!
-//! The name decides, not the port: behind a forwarded port (ssh -L, kubectl port-forward) a browser names the port that it
-//! sees. DNS rebinding cannot use an accepted name, because "localhost" and addresses are not looked up.
+//! The name decides, not the port: behind a forwarded port (ssh -L, kubectl port-forward) a browser names the port that
+//! it sees. DNS rebinding cannot use an accepted name, because "localhost" and addresses are not looked up.
 
 use std::net::IpAddr;
 
-/// Whether a Host header names this machine: "localhost", a name below it, a loopback address, or the listening address.
-/// Names below "localhost" are reserved (RFC 6761).
+/// Whether a Host header names this machine: "localhost", a name below it, a loopback address, or the listening
+/// address. Names below "localhost" are reserved (RFC 6761).
 pub(super) fn is_local(host: &str, listening_at: IpAddr) -> bool {
     let Some(name) = host_name(host) else { return false };
     match name.parse::<IpAddr>() {

@@ -1,7 +1,8 @@
 //! A cache's metrics, as [OpenMetrics](https://prometheus.io/docs/specs/om/open_metrics_spec/) text and in the older
 //! Prometheus text format.
 //!
-//! Invariant: names begin with `dcc_`, units are seconds and bytes, and counters only grow while a node belongs to the cache.
+//! Invariant: names begin with `dcc_`, units are seconds and bytes, and counters only grow while a node belongs to the
+//! cache.
 
 use std::fmt::{Error, Write};
 use std::time::Duration;
@@ -17,7 +18,9 @@ use super::server_metrics;
 use dcc_core::model::hybrid_clock::age;
 use dcc_core::observe::Observe;
 use dcc_core::telemetry::counters::Call;
-use dcc_core::telemetry::stats::{Activity, Counter, Gauges, KINDS, NodeReport, NodeStats, Statistics, ValueStats};
+use dcc_core::telemetry::stats::{
+    Activity, Counter, Gauges, MEMORY_KINDS, NodeReport, NodeStats, Statistics, ValueStats,
+};
 
 /// The content type of [`openmetrics`].
 pub const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -86,7 +89,8 @@ impl MetricsSnapshot {
     }
 }
 
-/// The metrics of a cache as OpenMetrics text. The caller passes the gauges, which are slow because they scan every key.
+/// The metrics of a cache as OpenMetrics text. The caller passes the gauges, which are slow because they scan every
+/// key.
 pub fn openmetrics(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: ValueStats) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(MetricsSnapshot::new(engine, gauges, values)));
@@ -178,7 +182,8 @@ impl MetricsSnapshot {
         let help = "Reads that found a value on this node";
         self.counter_per_node(encoder, "hits", help, |activity| activity.hits)?;
 
-        let is_counted = |counter: &&Counter| counter.of_calls || self.is_in_process() || counter.name == "evictions";
+        let is_counted =
+            |counter: &&Counter| counter.is_counted_by_calls || self.is_in_process() || counter.name == "evictions";
         for Counter { name, help, read, .. } in Activity::COUNTERS.iter().filter(is_counted) {
             self.counter_per_node(encoder, name, help, *read)?;
         }
@@ -327,7 +332,7 @@ impl MetricsSnapshot {
 
         for node in &self.report.nodes {
             let by_kind = match node.server {
-                None => KINDS.into_iter().zip(node.holds.bytes_by_kind()).collect(),
+                None => MEMORY_KINDS.into_iter().zip(node.holds.bytes_by_kind()).collect(),
                 // All of the server's memory, including other programs' keys.
                 Some(_) => vec![("all", node.holds.bytes_used)],
             };

@@ -1,5 +1,5 @@
-//! Identifies the process whose cache is served. Each worker has its own cache, so without this one worker's figures could be
-//! taken for the total.
+//! Identifies the process whose cache is served. Each worker has its own cache, so without this one worker's figures
+//! could be taken for the total.
 
 use std::path::Path;
 

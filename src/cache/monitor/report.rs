@@ -108,7 +108,8 @@ struct StatsJson {
     staleness: Option<Staleness>,
 }
 
-/// Bucket bounds for the dashboard's latency chart, in nanoseconds: from 50 ns to a minute, each a quarter above the last.
+/// Bucket bounds for the dashboard's latency chart, in nanoseconds: from 50 ns to a minute, each a quarter above the
+/// last.
 fn latency_bounds_ns() -> Vec<u64> {
     let bounds = std::iter::successors(Some(50.0_f64), |bound| Some(bound * 1.25));
     let finite = bounds.take_while(|&bound| bound < 6e10).map(|bound| bound as u64);

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::{Values, hosts, metrics, report};
 use dcc_core::model::error::Error;
 use dcc_core::observe::Observe;
-use dcc_core::system::signals::begin;
+use dcc_core::system::signals::spawn;
 use dcc_core::telemetry::stats::Gauges;
 
 /// Metrics wait this long for gauges that are being computed, and then use the previous ones.
@@ -116,8 +116,8 @@ impl Router {
         authority.is_none_or(|authority| is_allowed(authority.as_str())) && host.to_str().is_ok_and(is_allowed)
     }
 
-    /// The gauges. If they are due, another thread computes them, because that scans every key. One thread computes at a time.
-    /// If no thread can be started, this one computes.
+    /// The gauges. If they are due, another thread computes them, because that scans every key. One thread computes at
+    /// a time. If no thread can be started, this one computes.
     async fn gauges(&self, engine: &Arc<dyn Observe>, wait_max: Duration) -> Option<(Gauges, Duration)> {
         let fresh = || engine.recent().last().filter(|(_, _, is_due)| !is_due);
         let refresh = async {
@@ -136,7 +136,7 @@ impl Router {
                 }
             };
 
-            match begin("cache-gauges", compute) {
+            match spawn("cache-gauges", compute) {
                 // The panic hook has already reported a panic.
                 Ok(_) => drop(receiver.await),
                 Err(_) => drop(engine.recent_gauges(&mut || true)),

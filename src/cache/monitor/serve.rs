@@ -1,8 +1,9 @@
-//! The monitoring server: read-only HTTP/1.1 on one thread of its own, with one task per connection. When it or the cache is
-//! closed, it accepts no new connection, answers the requests in progress, and the thread ends.
+//! The monitoring server: read-only HTTP/1.1 on one thread of its own, with one task per connection. When it or the
+//! cache is closed, it accepts no new connection, answers the requests in progress, and the thread ends.
 //!
-//! Invariant: it needs no GIL, logs nothing, and survives any request. Unless remote access is allowed, it accepts only its own
-//! machine's names, which prevents DNS rebinding. It holds the cache only during a response, so a served cache can be dropped.
+//! Invariant: it needs no GIL, logs nothing, and survives any request. Unless remote access is allowed, it accepts only
+//! its own machine's names, which prevents DNS rebinding. It holds the cache only during a response, so a served cache
+//! can be dropped.
 
 use std::convert::Infallible;
 use std::io;
@@ -30,7 +31,7 @@ use dcc_core::observe::Observe;
 use dcc_core::observe::services::Service;
 use dcc_core::system::close_on_fork::CloseOnFork;
 use dcc_core::system::lock::Mutex;
-use dcc_core::system::signals::{begin, join};
+use dcc_core::system::signals::{join, spawn};
 
 /// The limit on concurrent connections. One more evicts the connection that has been idle longest.
 const CONNECTIONS_MAX: usize = 64;
@@ -63,7 +64,7 @@ impl Server {
 }
 
 impl Service for Server {
-    fn end(&self) {
+    fn stop(&self) {
         let running = self.running.lock().take();
         if let Some((stop_sender, thread)) = running {
             drop(stop_sender);
@@ -71,13 +72,13 @@ impl Service for Server {
         }
     }
 
-    fn has_ended(&self) -> bool {
+    fn has_stopped(&self) -> bool {
         self.is_stopped.load(Ordering::Relaxed)
     }
 }
 
-/// Serves a cache from a new thread, until the cache is closed or dropped. With `allows_any_host`, every Host header is accepted;
-/// otherwise only this machine's names.
+/// Serves a cache from a new thread, until the cache is closed or dropped. With `allows_any_host`, every Host header is
+/// accepted; otherwise only this machine's names.
 ///
 /// # Errors
 /// If the address cannot be bound, or the thread cannot be started.
@@ -112,7 +113,7 @@ pub fn serve(
         }
     };
 
-    let thread = begin("cache-server", run)?;
+    let thread = spawn("cache-server", run)?;
     if let Ok(error) = failure.recv() {
         join(thread);
         return Err(error);
@@ -227,8 +228,8 @@ fn http() -> http1::Builder {
     http
 }
 
-/// The responses to a client that sends these bytes and then closes its side. `listening_at`: `None` accepts every Host header.
-/// It uses no socket, and is for tests and fuzzing.
+/// The responses to a client that sends these bytes and then closes its side. `listening_at`: `None` accepts every Host
+/// header. It uses no socket, and is for tests and fuzzing.
 ///
 /// # Errors
 /// If no runtime can be created.

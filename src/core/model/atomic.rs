@@ -1,6 +1,7 @@
 //! A compare-and-swap loop for atomic integers.
 //!
-//! It stands in for the standard `try_update`, which needs Rust 1.95. New compilers deprecate that method's earlier name.
+//! It stands in for the standard `try_update`, which needs Rust 1.95. New compilers deprecate that method's earlier
+//! name.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 

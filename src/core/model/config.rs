@@ -21,8 +21,8 @@ pub enum Quorum {
     One,
     /// More than half of the replicas.
     Majority,
-    /// Every reachable replica. It succeeds with one of three, where [`Quorum::Majority`] fails. To require all three, use
-    /// [`Quorum::Count`].
+    /// Every reachable replica. It succeeds with one of three, where [`Quorum::Majority`] fails. To require all three,
+    /// use [`Quorum::Count`].
     All,
     /// This many, from 1 to the number of replicas. With fewer replies, the call fails.
     Count(u8),
@@ -85,6 +85,7 @@ impl SigningKey {
         if Self::BYTES.contains(&secret.len()) {
             return Ok(Self(secret.into()));
         }
+
         // The error reveals only the secret's length and encoding.
         let value = match file_artifact(secret) {
             Some(artifact) => format!("a key of {} bytes that {artifact}", secret.len()),
@@ -110,7 +111,7 @@ impl fmt::Debug for SigningKey {
 }
 
 /// The most signing keys of a cache: the current one, and the previous or next one during a rotation.
-pub const SIGNING_KEYS_MAX: usize = 2;
+pub(crate) const SIGNING_KEYS_MAX: usize = 2;
 
 /// Rejects more than [`SIGNING_KEYS_MAX`] keys.
 pub fn check_signing_key_count(count: usize) -> Result<(), Error> {
@@ -147,10 +148,11 @@ impl Config {
     /// # Errors
     /// [`Error::Invalid`] when a number is out of its range.
     pub fn new(nodes: usize, replicas: Option<usize>) -> Result<Self, Error> {
-        let nodes_known = within("nodes", nodes, 1, usize::from(NODES_MAX))?;
-        let replicas = within("replicas", replicas.unwrap_or_else(|| nodes.min(3)), 1, nodes)?;
+        let node_count = check_range("nodes", nodes, 1, usize::from(NODES_MAX))?;
+        let replicas = check_range("replicas", replicas.unwrap_or_else(|| nodes.min(3)), 1, nodes)?;
+
         Ok(Self {
-            nodes: nodes_known as u8,
+            nodes: node_count as u8,
             replicas: replicas as u8,
             node_bytes: 1 << 20,
             write_quorum: Quorum::All,
@@ -171,8 +173,8 @@ impl Config {
         Ok(self)
     }
 
-    /// How many replicas must acknowledge a write. Defaults to [`Quorum::All`]: every reachable replica, even if only one
-    /// is left. [`Quorum::Count`] requires a number.
+    /// How many replicas must acknowledge a write. Defaults to [`Quorum::All`]: every reachable replica, even if only
+    /// one is left. [`Quorum::Count`] requires a number.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a count that is 0 or above the replicas.
@@ -181,8 +183,8 @@ impl Config {
         Ok(self)
     }
 
-    /// How many replicas a read queries for the newest version. Defaults to [`Quorum::One`]. [`Quorum::All`] means every
-    /// reachable replica, and [`Quorum::Count`] requires a number.
+    /// How many replicas a read queries for the newest version. Defaults to [`Quorum::One`]. [`Quorum::All`] means
+    /// every reachable replica, and [`Quorum::Count`] requires a number.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a count that is 0 or above the replicas.
@@ -196,9 +198,9 @@ impl Config {
     /// # Errors
     /// [`Error::Invalid`] below a millisecond or above an hour.
     pub fn gossip_interval(mut self, interval: Option<Duration>) -> Result<Self, Error> {
-        let least = Duration::from_millis(1);
-        let most = Duration::from_secs(3600);
-        if let Some(interval) = interval.filter(|interval| !(least..=most).contains(interval)) {
+        let min = Duration::from_millis(1);
+        let max = Duration::from_secs(3600);
+        if let Some(interval) = interval.filter(|interval| !(min..=max).contains(interval)) {
             let value = format!("{} s", interval.as_secs_f64());
             let expected = "from 0.001 s to 3600 s, or None".to_owned();
             return Err(Error::Invalid {
@@ -207,6 +209,7 @@ impl Config {
                 expected,
             });
         }
+
         self.gossip_interval = interval;
         Ok(self)
     }
@@ -244,7 +247,7 @@ impl Config {
     /// [`Error::Invalid`] for a count that is 0 or above the replicas.
     pub fn check_quorum(&self, argument: &'static str, quorum: Quorum) -> Result<Quorum, Error> {
         if let Quorum::Count(count) = quorum {
-            within(argument, usize::from(count), 1, usize::from(self.replicas))?;
+            check_range(argument, usize::from(count), 1, usize::from(self.replicas))?;
         }
         Ok(quorum)
     }
@@ -312,14 +315,14 @@ pub fn check_node_bytes(argument: &'static str, bytes: u64) -> Result<u64, Error
     Ok(bytes)
 }
 
-fn within(argument: &'static str, value: usize, least: usize, most: usize) -> Result<usize, Error> {
-    if (least..=most).contains(&value) {
+fn check_range(argument: &'static str, value: usize, min: usize, max: usize) -> Result<usize, Error> {
+    if (min..=max).contains(&value) {
         return Ok(value);
     }
     Err(Error::Invalid {
         argument,
         value: value.to_string(),
-        expected: format!("from {least} to {most}"),
+        expected: format!("from {min} to {max}"),
     })
 }
 
@@ -328,10 +331,11 @@ fn within(argument: &'static str, value: usize, least: usize, most: usize) -> Re
 /// tools. `kB`, `MB`, `GB` and `TB` are powers of 1000. `None` if the text is not a size.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
-    let split = text
+    let unit_start = text
         .find(|c: char| !c.is_ascii_digit() && c != '.')
         .unwrap_or(text.len());
-    let (number, unit) = text.split_at(split);
+    let (number, unit) = text.split_at(unit_start);
+
     let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 1,
         "kb" => 1000,
@@ -344,8 +348,9 @@ pub fn parse_bytes(text: &str) -> Option<u64> {
         "t" | "ti" | "tib" => 1 << 40,
         _ => return None,
     };
-    if let Ok(whole) = number.parse::<u64>() {
-        return whole.checked_mul(factor);
+
+    if let Ok(integer) = number.parse::<u64>() {
+        return integer.checked_mul(factor);
     }
     let bytes = number.parse::<f64>().ok()? * factor as f64;
     (bytes < u64::MAX as f64).then_some(bytes as u64)

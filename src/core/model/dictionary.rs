@@ -3,7 +3,7 @@
 //!   samples of values -> a dictionary: bytes, and an id derived from them
 //!                            |  registered with every node before a value needs it
 //!                            v
-//!   Library:  find  <- readers of such a value     register, claim, forget  <- the trainer
+//!   registry:  find  <- readers of such a value     register, claim, forget  <- the trainer
 //! ```
 //! Invariant: a dictionary is identified by its bytes or their 256-bit hash. Its id is only a short name: the same
 //! bytes have the same id everywhere, but an attacker can forge a collision, so the id is never trusted.
@@ -28,7 +28,7 @@ pub struct Dictionary {
 
 impl Dictionary {
     /// The overhead of a dictionary in a node: its list element, its reference counts and its allocation.
-    const BESIDE_BYTES: usize = size_of::<Self>() + 2 * size_of::<usize>() + 16;
+    const OVERHEAD_BYTES: usize = size_of::<Self>() + 2 * size_of::<usize>() + 16;
 
     /// A dictionary of these bytes.
     pub fn new(bytes: &[u8]) -> Self {
@@ -56,12 +56,13 @@ impl Dictionary {
 
     /// The bytes that it takes in a node.
     pub fn bytes_held(&self) -> usize {
-        self.bytes.len() + Self::BESIDE_BYTES
+        self.bytes.len() + Self::OVERHEAD_BYTES
     }
 }
 
-/// A registry of dictionaries, stored with the values that need them. The defaults are those of a store that accepts none.
-pub trait Library: Sync {
+/// A registry of dictionaries, stored with the values that need them. The defaults are those of a store that accepts
+/// none.
+pub trait DictionaryRegistry: Sync {
     /// The dictionary with this id.
     fn find(&self, id: DictionaryId) -> Option<Dictionary>;
 

@@ -3,11 +3,11 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use crate::model::escape::{Escaped, Quoted};
 use crate::model::ids::NodeId;
-use crate::model::shown::{Quoted, Shown};
 
 /// Formats a key for an error message.
-pub fn short(key: &[u8]) -> String {
+pub fn quote_key(key: &[u8]) -> String {
     Quoted(&String::from_utf8_lossy(key)).to_string()
 }
 
@@ -217,16 +217,16 @@ impl fmt::Display for Error {
             }
             Self::Serialization(why) => write!(f, "{why}; the cache is unchanged"),
             Self::Snapshot { path, at, why } => {
-                write!(f, "{}: at byte {at}: {why}; nothing was changed", shown(path))
+                write!(f, "{}: at byte {at}: {why}; nothing was changed", display_path(path))
             }
-            Self::File { path, why, .. } => write!(f, "{}: {why}; nothing was changed", shown(path)),
-            Self::FileReplaced { path, why, .. } => write!(f, "{}: {why}; {IS_REPLACED}", shown(path)),
+            Self::File { path, why, .. } => write!(f, "{}: {why}; nothing was changed", display_path(path)),
+            Self::FileReplaced { path, why, .. } => write!(f, "{}: {why}; {IS_REPLACED}", display_path(path)),
             Self::BrokenOff { done, of, cause } => {
                 match &**cause {
                     Self::Closed => write!(f, "the cache was closed")?,
                     Self::NoLiveNode => write!(f, "every node is down")?,
-                    Self::Snapshot { path, at, why } => write!(f, "{}: at byte {at}: {why}", shown(path))?,
-                    Self::File { path, why, .. } => write!(f, "{}: {why}", shown(path))?,
+                    Self::Snapshot { path, at, why } => write!(f, "{}: at byte {at}: {why}", display_path(path))?,
+                    Self::File { path, why, .. } => write!(f, "{}: {why}", display_path(path))?,
                     other => write!(f, "{other}")?,
                 }
                 write!(
@@ -248,6 +248,6 @@ impl std::error::Error for Error {}
 pub const IS_REPLACED: &str = "the file was written, but a power failure may undo that";
 
 /// Formats a path for an error message.
-fn shown(path: &Path) -> String {
-    Shown(&path.to_string_lossy()).to_string()
+fn display_path(path: &Path) -> String {
+    Escaped(&path.to_string_lossy()).to_string()
 }

@@ -9,7 +9,7 @@
 //! only raw bytes are hashed: Rust's `Hash for str` appends a byte, and Python's `hash` is salted.
 //!
 //! Keys can collide: the seed is public, and finding a collision takes half a minute. A hash only says where to look. A
-//! key is identified by its bytes or, where those are too long, by another 128-bit hash ([`KeyPrint`]).
+//! key is identified by its bytes or, where those are too long, by another 128-bit hash ([`KeyFingerprint`]).
 //!
 //! The feature `few-hashes` is for tests: a hash has three bits, so keys collide everywhere.
 
@@ -42,7 +42,7 @@ impl KeyHash {
 
     /// The low half, which distinguishes the keys of one partition.
     #[inline]
-    pub const fn half(self) -> u32 {
+    pub const fn low_half(self) -> u32 {
         self.0 as u32
     }
 
@@ -59,16 +59,13 @@ const FEW_BITS: u64 = 0xC000_0000_0000_0001;
 /// A 128-bit fingerprint of a key, used where its bytes are too long. Finding a collision is infeasible. It has its own
 /// seed, so that keys with the same [`KeyHash`] have different fingerprints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct KeyPrint(pub u128);
+pub struct KeyFingerprint(pub u128);
 
-impl KeyPrint {
+impl KeyFingerprint {
     /// The fingerprint of a key.
     pub fn of(key: &[u8]) -> Self {
-        Self(
-            sip128::SipHasher24::new_with_keys(KEY_SEED.1, KEY_SEED.0)
-                .hash(key)
-                .as_u128(),
-        )
+        let hasher = sip128::SipHasher24::new_with_keys(KEY_SEED.1, KEY_SEED.0);
+        Self(hasher.hash(key).as_u128())
     }
 }
 

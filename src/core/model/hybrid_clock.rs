@@ -14,19 +14,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::model::atomic::UpdateIf;
 use crate::model::version::Timestamp;
 
-static LAST: AtomicU64 = AtomicU64::new(0);
+static LAST_TIMESTAMP_US: AtomicU64 = AtomicU64::new(0);
 
 /// The next timestamp, in microseconds since 1970.
+#[inline]
 pub fn now() -> Timestamp {
     let wall = wall_us();
     let next = |last: u64| wall.max(last + 1);
-    let last = LAST
+    let last = LAST_TIMESTAMP_US
         .update_if(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)))
         .unwrap_or_default();
     Timestamp::new(next(last)).unwrap_or(Timestamp::MAX)
 }
 
 /// Microseconds since 1970 by the system's clock.
+#[inline]
 fn wall_us() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -35,36 +37,38 @@ fn wall_us() -> u64 {
 
 /// The current reading of [`now`], in microseconds since 1970, without consuming a timestamp.
 pub fn reading_us() -> u64 {
-    wall_us().max(LAST.load(Ordering::Relaxed))
+    wall_us().max(LAST_TIMESTAMP_US.load(Ordering::Relaxed))
 }
 
 /// The lowest value that counts as a clock timestamp: September 2001. Seconds and milliseconds since 1970 stay far
 /// below it for thousands of years, and so do version numbers.
-pub const OF_CLOCK_FROM_US: u64 = 1_000_000_000_000_000;
+pub const CLOCK_TIMESTAMP_MIN_US: u64 = 1_000_000_000_000_000;
 
 /// A clock that is up to ten years ahead may be the correct one.
 const AHEAD_MAX_US: u64 = 10 * 365 * 24 * 3600 * 1_000_000;
 
 /// A lower bound for the real time, the start of 2026, because a machine without a set clock reports 1970.
-const KNOWN_US: u64 = 1_767_225_600_000_000;
+const REAL_TIME_MIN_US: u64 = 1_767_225_600_000_000;
 
 /// Whether a timestamp can come from this clock, in any process: microseconds between 2001 and ten years from now. Any
 /// other is in a unit that the user chose: seconds, milliseconds, nanoseconds or version numbers.
-pub fn is_of_clock(timestamp: Timestamp) -> bool {
-    (OF_CLOCK_FROM_US..=reading_us().max(KNOWN_US) + AHEAD_MAX_US).contains(&timestamp.get())
+pub fn is_clock_timestamp(timestamp: Timestamp) -> bool {
+    (CLOCK_TIMESTAMP_MIN_US..=reading_us().max(REAL_TIME_MIN_US) + AHEAD_MAX_US).contains(&timestamp.get())
 }
 
-/// [`is_of_clock`] for a timestamp that is known not to be in the future. Reads no clock.
-pub const fn was_of_clock(timestamp: Timestamp) -> bool {
-    timestamp.get() >= OF_CLOCK_FROM_US
+/// [`is_clock_timestamp`] for a timestamp that is known not to be in the future. Reads no clock.
+#[inline]
+pub const fn is_past_clock_timestamp(timestamp: Timestamp) -> bool {
+    timestamp.get() >= CLOCK_TIMESTAMP_MIN_US
 }
 
 /// The age of a write, if its timestamp can come from this clock: microseconds from the year 2000 until now.
 pub fn age(timestamp: Timestamp) -> Option<Duration> {
-    const CENTURY_US: u64 = 946_684_800_000_000;
+    const YEAR_2000_US: u64 = 946_684_800_000_000;
+
     let then = timestamp.get();
     let now = reading_us();
-    (CENTURY_US..=now)
+    (YEAR_2000_US..=now)
         .contains(&then)
         .then(|| Duration::from_micros(now - then))
 }
@@ -73,8 +77,11 @@ pub fn age(timestamp: Timestamp) -> Option<Duration> {
 /// cannot come from a clock. Returns how far it is ahead of the system clock; `None` if it is not ahead, or was
 /// ignored.
 pub fn observe(other: Timestamp) -> Option<Duration> {
-    let ahead_us = other.get().checked_sub(wall_us()).filter(|_| is_of_clock(other))?;
-    LAST.fetch_max(other.get(), Ordering::Relaxed);
+    let ahead_us = other
+        .get()
+        .checked_sub(wall_us())
+        .filter(|_| is_clock_timestamp(other))?;
+    LAST_TIMESTAMP_US.fetch_max(other.get(), Ordering::Relaxed);
     (ahead_us > AHEAD_MIN_US).then(|| Duration::from_micros(ahead_us))
 }
 
@@ -88,8 +95,8 @@ pub fn now_ms() -> u64 {
     steady_now_us() / 1000
 }
 
-/// A time that is not before [`now_ms`], and at most a second after it. It costs a quarter as much, and is enough to show that an
-/// entry has not expired.
+/// A time that is not before [`now_ms`], and at most a second after it. It costs a quarter as much, and is enough to
+/// show that an entry has not expired.
 ///
 /// The exact clock is read once for each tick of the kernel's coarse one, which is every 10 ms or sooner.
 #[cfg(target_os = "linux")]
@@ -100,11 +107,13 @@ pub fn now_ms_at_most() -> u64 {
     const SLACK_MS: u64 = 1000;
     static TICK: AtomicU64 = AtomicU64::new(u64::MAX);
     static BOUND_MS: AtomicU64 = AtomicU64::new(0);
+
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: it writes one `timespec`, which `time` is; any thread may call it at any time.
     if unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_COARSE, &raw mut time) } != 0 {
         return now_ms();
     }
+
     // About milliseconds, for systems whose coarse clock is exact.
     let tick = ((time.tv_sec as u64) << 10) | (time.tv_nsec as u64 >> 20);
     if TICK.load(Ordering::Acquire) != tick {
@@ -119,10 +128,11 @@ pub use now_ms as now_ms_at_most;
 
 /// The clock of [`now_ms`], in microseconds.
 pub fn steady_now_us() -> u64 {
-    static BEGAN: OnceLock<(u64, u64)> = OnceLock::new();
+    static ORIGIN: OnceLock<(u64, u64)> = OnceLock::new();
+
     let steady = steady_us();
-    let &(wall, began) = BEGAN.get_or_init(|| (wall_us(), steady));
-    wall + steady.saturating_sub(began)
+    let &(wall, started) = ORIGIN.get_or_init(|| (wall_us(), steady));
+    wall + steady.saturating_sub(started)
 }
 
 /// Microseconds since an arbitrary moment, by a monotonic clock that keeps running during suspend.
@@ -133,11 +143,13 @@ fn steady_us() -> u64 {
     const STEADY: libc::clockid_t = libc::CLOCK_BOOTTIME;
     #[cfg(target_vendor = "apple")]
     const STEADY: libc::clockid_t = libc::CLOCK_MONOTONIC_RAW;
+
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: it writes one `timespec`, which `time` is; any thread may call it at any time.
-    let answer = unsafe { libc::clock_gettime(STEADY, &raw mut time) };
+    let status = unsafe { libc::clock_gettime(STEADY, &raw mut time) };
+
     // Fall back, on a system too old for this clock, to one that stops during suspend.
-    if answer == 0 {
+    if status == 0 {
         time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000
     } else {
         awake_us()
@@ -153,8 +165,8 @@ use awake_us as steady_us;
     inline
 )]
 fn awake_us() -> u64 {
-    static BEGAN: OnceLock<std::time::Instant> = OnceLock::new();
-    BEGAN.get_or_init(std::time::Instant::now).elapsed().as_micros() as u64
+    static ORIGIN: OnceLock<std::time::Instant> = OnceLock::new();
+    ORIGIN.get_or_init(std::time::Instant::now).elapsed().as_micros() as u64
 }
 
 /// A clock that only advances on request, for tests of expiry. It starts at the current time.
@@ -192,8 +204,8 @@ mod tests {
 
     #[test]
     fn cheap_bound_is_never_behind_the_exact_clock() {
-        let began = now_ms();
-        while now_ms() < began + 1100 {
+        let started = now_ms();
+        while now_ms() < started + 1100 {
             let before = now_ms();
             let bound = now_ms_at_most();
             assert!((before..=now_ms() + 1000).contains(&bound), "{bound} at {before}");
@@ -208,37 +220,39 @@ mod tests {
             assert!(observe(other).is_some_and(|ahead| ahead.as_micros() as u64 > ahead_us / 2));
             assert!(now() > other, "ahead by {ahead_us}");
         }
+
         let before = now();
         let [seconds, milliseconds, version] = [1_767_225_600, 1_767_225_600_000, 5].map(at);
         let nanoseconds = at(1_767_225_600_000_000_000);
         for other in [seconds, milliseconds, version, nanoseconds, Timestamp::MAX] {
-            assert!(observe(other).is_none() && !is_of_clock(other), "{other}");
+            assert!(observe(other).is_none() && !is_clock_timestamp(other), "{other}");
         }
         assert_eq!(observe(at(wall_us())), None, "it is not ahead");
         assert!(
             now().get() < before.get() + 3_600_000_000,
             "the clock followed a timestamp in another unit"
         );
+
         let times: Vec<_> = (0..1000).map(|_| now()).collect();
-        assert!(times.is_sorted_by(|a, b| a < b) && times.iter().all(|&time| is_of_clock(time)));
+        assert!(times.is_sorted_by(|a, b| a < b) && times.iter().all(|&time| is_clock_timestamp(time)));
     }
 
     #[test]
     fn ttl_clock_is_monotonic_and_advances() {
         let times: Vec<_> = (0..1000).map(|_| now_ms()).collect();
         assert!(times.is_sorted() && times[0] > 1_700_000_000_000);
-        let began = now_ms();
+        let started = now_ms();
         std::thread::sleep(Duration::from_millis(20));
-        assert!((20..10_000).contains(&(now_ms() - began)));
+        assert!((20..10_000).contains(&(now_ms() - started)));
     }
 
     #[test]
     fn manual_clock_advances_on_request() {
         let clock = ManualClock::default();
-        let began = clock.now_ms();
+        let started = clock.now_ms();
         let same = clock.clone();
         clock.advance(Duration::from_micros(1_500_000));
-        assert_eq!(same.now_ms(), began + 1500);
+        assert_eq!(same.now_ms(), started + 1500);
         clock.advance(Duration::MAX);
         assert_eq!(same.now_ms(), u64::MAX / 1000);
     }

@@ -22,13 +22,13 @@ use crate::model::error::Error;
 pub const LIFETIME_BYTES: usize = size_of::<Lifetime>();
 
 /// The low bits are the expiry time. They last until the year 2248; the highest value means never.
-const ENDS_BITS: u32 = 43;
-const NEVER_MS: u64 = (1 << ENDS_BITS) - 1;
+const EXPIRY_BITS: u32 = 43;
+const NEVER_MS: u64 = (1 << EXPIRY_BITS) - 1;
 /// The high bits count how often the TTL was shortened: up to two million times for one write.
-const SHORTENED_MAX: u64 = (1 << (u64::BITS - ENDS_BITS)) - 1;
+const SHORTENED_MAX: u64 = (1 << (u64::BITS - EXPIRY_BITS)) - 1;
 
 /// A computed result on a server starts its count here. That marks it in a way that every release reads and keeps.
-const RESULT_FROM: u64 = SHORTENED_MAX.div_ceil(2);
+const RESULT_MARK: u64 = SHORTENED_MAX.div_ceil(2);
 
 /// The longest TTL: 100 years of 365 days.
 pub const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -52,48 +52,50 @@ impl Lifetime {
     pub const NONE: Self = Self(NonZeroU64::new(NEVER_MS).expect("not 0"));
 
     /// A lifetime of `ttl` from `now_ms`; with `None`, it never expires.
+    #[inline]
     pub fn new(now_ms: u64, ttl: Option<Duration>) -> Self {
         let Some(ttl) = ttl else { return Self::NONE };
         // Round up, so that the value never expires early.
         let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(NEVER_MS);
-        Self::of(0, now_ms.saturating_add(ttl_ms))
+        Self::from_parts(0, now_ms.saturating_add(ttl_ms))
     }
 
-    fn of(shortened: u64, expires_at_ms: u64) -> Self {
+    #[inline]
+    fn from_parts(shortened: u64, expires_at_ms: u64) -> Self {
         let expires_at_ms = expires_at_ms.clamp(1, NEVER_MS);
-        NonZeroU64::new(shortened << ENDS_BITS | expires_at_ms).map_or(Self::NONE, Self)
+        NonZeroU64::new(shortened << EXPIRY_BITS | expires_at_ms).map_or(Self::NONE, Self)
     }
 
     /// This expiry time, adjusted to win over `other`, the lifetime of an earlier put with the same timestamp. `None`
     /// when the count of shortenings would overflow.
     pub fn after(self, other: Self) -> Option<Self> {
         let shortened = other.shortened() + u64::from(self.expires_at_ms() < other.expires_at_ms());
-        (shortened <= SHORTENED_MAX).then(|| Self::of(shortened, self.expires_at_ms()))
+        (shortened <= SHORTENED_MAX).then(|| Self::from_parts(shortened, self.expires_at_ms()))
     }
 
     /// This expiry time for a computed result, which recovery may drop.
     #[must_use]
-    pub fn of_result(self) -> Self {
-        Self::of(RESULT_FROM, self.expires_at_ms())
+    pub fn marked_as_result(self) -> Self {
+        Self::from_parts(RESULT_MARK, self.expires_at_ms())
     }
 
-    /// This lifetime without the mark of [`Lifetime::of_result`].
+    /// This lifetime without the mark of [`Lifetime::marked_as_result`].
     #[must_use]
-    pub fn of_stored_value(self) -> Self {
-        Self::of(self.shortened() % RESULT_FROM, self.expires_at_ms())
+    pub fn without_result_mark(self) -> Self {
+        Self::from_parts(self.shortened() % RESULT_MARK, self.expires_at_ms())
     }
 
-    /// Whether it comes from [`Lifetime::of_result`].
+    /// Whether it comes from [`Lifetime::marked_as_result`].
     #[inline]
-    pub const fn is_of_result(self) -> bool {
-        self.shortened() >= RESULT_FROM
+    pub const fn is_result(self) -> bool {
+        self.shortened() >= RESULT_MARK
     }
 
     /// This lifetime with an expiry `ms` earlier, as if it had been set by a clock that is this far behind.
     #[must_use]
-    pub fn sooner_by(self, ms: u64) -> Self {
+    pub(crate) fn sooner_by(self, ms: u64) -> Self {
         if self.expires() {
-            Self::of(self.shortened(), self.expires_at_ms().saturating_sub(ms))
+            Self::from_parts(self.shortened(), self.expires_at_ms().saturating_sub(ms))
         } else {
             self
         }
@@ -120,7 +122,7 @@ impl Lifetime {
     /// How often the TTL was shortened, by this put and by those that it superseded.
     #[inline]
     pub const fn shortened(self) -> u64 {
-        self.0.get() >> ENDS_BITS
+        self.0.get() >> EXPIRY_BITS
     }
 
     /// Whether it has expired at this time.
@@ -130,7 +132,7 @@ impl Lifetime {
     }
 
     /// The remaining TTL at this time; `None` if it never expires.
-    pub const fn left(self, now_ms: u64) -> Option<Duration> {
+    pub const fn remaining(self, now_ms: u64) -> Option<Duration> {
         if self.expires() {
             Some(Duration::from_millis(self.expires_at_ms().saturating_sub(now_ms)))
         } else {
@@ -139,10 +141,13 @@ impl Lifetime {
     }
 
     /// The encoding for storage and messages.
+    #[inline]
     pub const fn to_bytes(self) -> [u8; LIFETIME_BYTES] {
         self.0.get().to_le_bytes()
     }
 
+    /// Decodes the result of [`Lifetime::to_bytes`].
+    #[inline]
     pub fn from_bytes(bytes: [u8; LIFETIME_BYTES]) -> Self {
         NonZeroU64::new(u64::from_le_bytes(bytes)).map_or(Self::NONE, Self)
     }
@@ -153,11 +158,49 @@ impl Lifetime {
 pub enum Ttl {
     /// The cache's default TTL.
     #[default]
-    OfCache,
+    CacheDefault,
     /// No expiry, whatever the cache's default is.
     Forever,
     /// This duration, above 0 and at most [`TTL_MAX`].
     For(Duration),
+}
+
+/// How long a key's value has until it expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RemainingTtl {
+    /// The key has no value.
+    Missing,
+    /// The value never expires.
+    NoExpiry,
+    /// The value expires after this time.
+    ExpiresIn(Duration),
+}
+
+impl RemainingTtl {
+    /// The remaining TTL of a value with this lifetime. It is zero if the value has expired since it was read.
+    pub fn of_value(lifetime: Lifetime, now_ms: u64) -> Self {
+        lifetime.remaining(now_ms).map_or(Self::NoExpiry, Self::ExpiresIn)
+    }
+
+    /// Whether the value is certain to last for `ttl`. Only one without an expiry does for [`Ttl::CacheDefault`].
+    pub fn is_at_least(self, ttl: Ttl) -> bool {
+        match (self, ttl) {
+            (Self::NoExpiry, _) => true,
+            (Self::ExpiresIn(remaining), Ttl::For(wanted)) => remaining >= wanted,
+            _ => false,
+        }
+    }
+}
+
+/// The form that released signatures return: `None` for a miss, and `Some(None)` without an expiry.
+impl From<RemainingTtl> for Option<Option<Duration>> {
+    fn from(ttl: RemainingTtl) -> Self {
+        match ttl {
+            RemainingTtl::Missing => None,
+            RemainingTtl::NoExpiry => Some(None),
+            RemainingTtl::ExpiresIn(remaining) => Some(Some(remaining)),
+        }
+    }
 }
 
 /// Checks that a TTL is in range.
@@ -184,20 +227,20 @@ mod tests {
 
     #[test]
     fn result_is_marked_by_the_top_bit_and_stays_one_after_a_touch() {
-        let result = Lifetime::new(0, Some(9 * SECOND)).of_result();
+        let result = Lifetime::new(0, Some(9 * SECOND)).marked_as_result();
         assert_eq!(u64::from_le_bytes(result.to_bytes()), 1 << 63 | 9_000);
         assert!(
             Lifetime::new(0, Some(SECOND))
                 .after(result)
-                .is_some_and(Lifetime::is_of_result)
+                .is_some_and(Lifetime::is_result)
         );
-        assert!(!Lifetime::NONE.is_of_result() && !Lifetime::NONE.of_result().expires());
+        assert!(!Lifetime::NONE.is_result() && !Lifetime::NONE.marked_as_result().expires());
     }
 
     #[test]
     fn ttl_set_last_wins_over_any_earlier_one() {
-        let ends = |seconds: u32| Lifetime::new(5, Some(seconds * SECOND));
-        let all = [Lifetime::NONE, ends(1), ends(2), ends(9)];
+        let expiring_in = |seconds: u32| Lifetime::new(5, Some(seconds * SECOND));
+        let all = [Lifetime::NONE, expiring_in(1), expiring_in(2), expiring_in(9)];
         for first in all {
             for second in all.map(|later| later.after(first).expect("shortened once at most")) {
                 for third in all.map(|later| later.after(second).expect("shortened twice at most")) {
@@ -206,17 +249,20 @@ mod tests {
             }
         }
         assert!(
-            ends(1) < ends(2) && ends(2) < Lifetime::NONE,
+            expiring_in(1) < expiring_in(2) && expiring_in(2) < Lifetime::NONE,
             "a later expiry wins without adjustment"
         );
-        assert_eq!(ends(2).after(ends(1)), Some(ends(2)));
+        assert_eq!(expiring_in(2).after(expiring_in(1)), Some(expiring_in(2)));
     }
 
     #[test]
     fn ttl_can_only_be_extended_once_the_shortening_count_is_full() {
-        let often = Lifetime::of(SHORTENED_MAX, 1000);
-        assert_eq!(Lifetime::new(0, Some(Duration::from_millis(999))).after(often), None);
-        assert_eq!(Lifetime::NONE.after(often).map(Lifetime::expires), Some(false));
+        let saturated = Lifetime::from_parts(SHORTENED_MAX, 1000);
+        assert_eq!(
+            Lifetime::new(0, Some(Duration::from_millis(999))).after(saturated),
+            None
+        );
+        assert_eq!(Lifetime::NONE.after(saturated).map(Lifetime::expires), Some(false));
     }
 
     #[test]
@@ -233,14 +279,25 @@ mod tests {
     fn lifetime_expires_on_time_and_never_early() {
         let short = Lifetime::new(1000, Some(Duration::from_micros(1500)));
         assert!(!short.is_expired(1001) && short.is_expired(1002));
-        assert_eq!(short.left(1001), Some(Duration::from_millis(1)));
+        assert_eq!(short.remaining(1001), Some(Duration::from_millis(1)));
         assert!(!Lifetime::new(1000, None).is_expired(u64::MAX) && !Lifetime::NONE.is_expired(u64::MAX));
         assert_eq!(
             short.sooner_by(2),
             Lifetime::new(998, Some(Duration::from_micros(1500)))
         );
         assert!(short.sooner_by(u64::MAX).is_expired(1) && Lifetime::NONE.sooner_by(5).is_none());
-        assert!(Lifetime::new(0, None).is_none() && !short.is_none() && !Lifetime::of(1, NEVER_MS).is_none());
+        assert!(Lifetime::new(0, None).is_none() && !short.is_none() && !Lifetime::from_parts(1, NEVER_MS).is_none());
+    }
+
+    #[test]
+    fn remaining_ttl_is_at_least_only_what_the_value_outlasts() {
+        let one_second = RemainingTtl::of_value(Lifetime::new(0, Some(3 * SECOND)), 2000);
+        assert!(one_second.is_at_least(Ttl::For(SECOND)));
+        assert!(!one_second.is_at_least(Ttl::For(2 * SECOND)));
+        assert!(!one_second.is_at_least(Ttl::Forever));
+
+        assert!(RemainingTtl::of_value(Lifetime::NONE, 2000).is_at_least(Ttl::Forever));
+        assert!(!RemainingTtl::Missing.is_at_least(Ttl::For(SECOND)));
     }
 
     #[test]

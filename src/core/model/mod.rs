@@ -1,6 +1,6 @@
 //! The basic types that all other modules use. Each file imports only those above it here.
 //! ```text
-//!   ids  shown          node and partition ids; escaping of untrusted text
+//!   ids  escape         node and partition ids; escaping of untrusted text
 //!    |-> error          what went wrong, and what happened to the data
 //!    |-> hash  node_set  lifetime  version  hybrid_clock  config  dictionary
 //!          |-> key  value
@@ -11,15 +11,15 @@ pub mod atomic;
 pub mod config;
 pub mod dictionary;
 pub mod error;
+pub mod escape;
+pub mod generation_key;
 pub mod hash;
 pub mod hybrid_clock;
 pub mod ids;
 pub mod key;
 pub mod known;
 pub mod lifetime;
-pub mod marker;
 pub mod node_set;
-pub mod shown;
 pub mod text;
 pub mod tokens;
 pub mod value;

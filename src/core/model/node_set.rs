@@ -41,11 +41,11 @@ impl NodeSet {
     /// Removes a node; true if it was in the set.
     #[inline]
     pub fn remove(&mut self, node: NodeId) -> bool {
-        let held = self.contains(node);
-        if held {
+        let was_present = self.contains(node);
+        if was_present {
             self.0 &= !(1 << node);
         }
-        held
+        was_present
     }
 
     /// Whether the node is in the set. An id that is too large never is.
@@ -105,6 +105,7 @@ impl IntoIterator for NodeSet {
     type Item = NodeId;
     type IntoIter = Iter;
 
+    #[inline]
     fn into_iter(self) -> Iter {
         self.iter()
     }
@@ -134,8 +135,8 @@ impl Iterator for Iter {
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let left = self.0.count_ones() as usize;
-        (left, Some(left))
+        let remaining = self.0.count_ones() as usize;
+        (remaining, Some(remaining))
     }
 }
 

@@ -1,5 +1,7 @@
-//! Text as editors and shells save it: with a line end, with a byte order mark, or in UTF-16. Used for settings and secrets.
+//! Text as editors and shells save it: with a line end, with a byte order mark, or in UTF-16. Used for settings and
+//! secrets.
 
+/// The character that some editors put at the start of a file.
 pub const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// UTF-8's byte order mark, as Python decodes it by default on Windows.

@@ -1,4 +1,5 @@
-//! Masks session ids and other long random tokens in keys. Messages, summaries, reports, events and traces all use this rule.
+//! Masks session ids and other long random tokens in keys. Messages, summaries, reports, events and traces all use this
+//! rule.
 //!
 //! ```text
 //!   :1:django.contrib.sessions.cache8kq0x3n5v7b2m9c4z1l6j8h3g5f7d2s0    :1:django.contrib.sessions.cache<token#1a2b3c>
@@ -6,9 +7,10 @@
 //!   product_1234_reviews_page2                                          unchanged
 //! ```
 //!
-//! A token may contain punctuation, so text is read in runs of the characters of Base64, UUIDs and percent-encoding. The
-//! punctuation splits a run into pieces, and long words split it into stretches. A stretch is a token if it is long, and enough
-//! of its pieces are neither words nor numbers. In doubt it is masked: a hidden name costs less than a leaked session.
+//! A token may contain punctuation, so text is read in runs of the characters of Base64, UUIDs and percent-encoding.
+//! The punctuation splits a run into pieces, and long words split it into stretches. A stretch is a token if it is
+//! long, and enough of its pieces are neither words nor numbers. In doubt it is masked: a hidden name costs less than a
+//! leaked session.
 //!
 //! Invariant: masked text stays the same when it is masked again.
 
@@ -47,6 +49,7 @@ pub fn mask(text: &str) -> Cow<'_, str> {
         masked.extend([&text[end..token.start], &format!("<token#{hash:06x}>")]);
         end = token.end;
     }
+
     if masked.is_empty() {
         Cow::Borrowed(text)
     } else {
@@ -65,11 +68,13 @@ pub fn find(text: &[u8]) -> Vec<Range<usize>> {
     tokens
 }
 
-/// The first `bytes_max` bytes of `text`, without a last part that may be the start of a token but is too short to tell.
-pub fn cut(text: &[u8], bytes_max: usize) -> &[u8] {
+/// The first `bytes_max` bytes of `text`, without a last part that may be the start of a token but is too short to
+/// tell.
+pub fn truncate(text: &[u8], bytes_max: usize) -> &[u8] {
     let Some((head, [next, ..])) = text.split_at_checked(bytes_max) else {
         return text;
     };
+
     let last_run = head
         .iter()
         .rev()
@@ -102,25 +107,24 @@ fn token_in(text: &[u8], stretch: &[Range<usize>]) -> Option<Range<usize>> {
     let bytes = |piece: &Range<usize>| &text[piece.clone()];
     let first = stretch.iter().find(|piece| !is_word(bytes(piece)))?;
     let last = stretch.iter().rfind(|piece| !is_word(bytes(piece)))?;
-    let random: usize = stretch
+
+    let random_bytes: usize = stretch
         .iter()
         .map(bytes)
         .filter(|piece| looks_random(piece))
         .map(<[u8]>::len)
         .sum();
+
     let label = &bytes(first)[..first.len().saturating_sub(SESSION_ID_BYTES)];
-    let start = first.start
-        + if is_word(label) && label[0].is_ascii_lowercase() {
-            label.len()
-        } else {
-            0
-        };
+    let has_label = is_word(label) && label[0].is_ascii_lowercase();
+    let start = first.start + if has_label { label.len() } else { 0 };
+
     let random_min = if last.end - start >= TOKEN_BYTES_MIN {
         RANDOM_BYTES_MIN
     } else {
         SURELY_RANDOM_BYTES
     };
-    (random >= random_min).then_some(start..last.end)
+    (random_bytes >= random_min).then_some(start..last.end)
 }
 
 /// Whether it is one word, in lower case, in upper case or capitalized.
@@ -131,10 +135,8 @@ fn is_word(piece: &[u8]) -> bool {
 }
 
 fn is_pronounceable(word: &[u8]) -> bool {
-    word.len() < UNREADABLE_BYTES
-        && word
-            .split(is_vowel)
-            .all(|consonants| consonants.len() < CONSONANTS_UNREADABLE)
+    let mut consonant_runs = word.split(is_vowel);
+    word.len() < UNREADABLE_BYTES && consonant_runs.all(|run| run.len() < CONSONANTS_UNREADABLE)
 }
 
 fn is_vowel(letter: &u8) -> bool {
@@ -143,29 +145,30 @@ fn is_vowel(letter: &u8) -> bool {
 
 /// False for a name, a number, a name with a number after it, a date with a time, and padding.
 fn looks_random(piece: &[u8]) -> bool {
-    let (name, rest) = piece.split_at(piece.iter().take_while(|byte| byte.is_ascii_alphabetic()).count());
+    let letters = piece.iter().take_while(|byte| byte.is_ascii_alphabetic()).count();
+    let (name, rest) = piece.split_at(letters);
+    let without_zone = rest.strip_suffix(b"Z").unwrap_or(rest);
+
     let is_number = |digits: &[u8]| digits.len() < UNREADABLE_BYTES && digits.iter().all(u8::is_ascii_digit);
-    let is_time = name.is_empty()
-        && rest
-            .strip_suffix(b"Z")
-            .unwrap_or(rest)
-            .splitn(2, |&at| at == b'T')
-            .all(is_number);
+    let is_time = name.is_empty() && without_zone.splitn(2, |&byte| byte == b'T').all(is_number);
     let is_hex = !name.is_empty() && !rest.is_empty() && piece.len() >= 4 && piece.iter().all(u8::is_ascii_hexdigit);
     let is_padding = piece.len() >= TOKEN_BYTES_MIN && piece.iter().all(|byte| *byte == piece[0]);
+
     !is_padding && !is_time && (is_hex || !is_name(name) || !is_number(rest))
 }
 
 /// Whether letters read as one word or as camel case, in which one word may be an abbreviation.
 fn is_name(letters: &[u8]) -> bool {
+    if letters.len() <= 1 || is_word(letters) {
+        return true;
+    }
+
     let words = || letters.chunk_by(|one, next| one.is_ascii_uppercase() || next.is_ascii_lowercase());
     let capitals = letters.iter().filter(|letter| letter.is_ascii_uppercase()).count();
-    letters.len() <= 1
-        || is_word(letters)
-        || 3 * capitals <= letters.len()
-            && 4 * letters.iter().filter(|letter| is_vowel(letter)).count() >= letters.len()
-            && words().all(is_pronounceable)
-            && words().filter(|word| !word.iter().any(is_vowel)).count() <= 1
+    let vowels = letters.iter().filter(|letter| is_vowel(letter)).count();
+    let abbreviations = words().filter(|word| !word.iter().any(is_vowel)).count();
+
+    3 * capitals <= letters.len() && 4 * vowels >= letters.len() && words().all(is_pronounceable) && abbreviations <= 1
 }
 
 #[cfg(test)]
@@ -201,10 +204,10 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_leaves_no_start_of_a_token() {
-        assert_eq!(cut(b"session:8kq0x3n5v7b2m9c4", 20), b"session:");
-        assert_eq!(cut(b"user:1234:cart", 9), b"user:1234");
-        assert_eq!(cut(b"user:1234", 9), b"user:1234");
-        assert_eq!(cut(&[b'k'; 100], 40), [b'k'; 40]);
+    fn truncation_leaves_no_start_of_a_token() {
+        assert_eq!(truncate(b"session:8kq0x3n5v7b2m9c4", 20), b"session:");
+        assert_eq!(truncate(b"user:1234:cart", 9), b"user:1234");
+        assert_eq!(truncate(b"user:1234", 9), b"user:1234");
+        assert_eq!(truncate(&[b'k'; 100], 40), [b'k'; 40]);
     }
 }

@@ -14,7 +14,7 @@ use crate::model::version::digest_of;
 pub const VALUE_BYTES_MAX: usize = u32::MAX as usize - 2 * KEY_BYTES_MAX;
 
 /// `PROTO 5` and `FRAME`, with which nearly every pickle begins; the frame's length, 8 bytes, follows.
-const FRAMED: [u8; 3] = [0x80, 5, 0x95];
+const ENVELOPE_OPCODES: [u8; 3] = [0x80, 5, 0x95];
 /// Bytes of the envelope: three opcodes and the length.
 pub const ENVELOPE_BYTES: usize = 11;
 
@@ -34,7 +34,7 @@ pub enum Form {
 impl Form {
     /// Decodes a form from its two bits.
     #[inline]
-    pub const fn of(number: u16) -> Self {
+    pub const fn from_bits(number: u16) -> Self {
         match number {
             0 => Self::Raw,
             1 => Self::Unframed,
@@ -46,7 +46,7 @@ impl Form {
 /// A value's bytes as a node stores them.
 ///
 /// A single-frame protocol 5 pickle starts with 11 bytes that follow from its length. They are not stored, and
-/// [`Value::whole`] restores them: with values of 100 bytes, 5 % more entries fit in a node.
+/// [`Value::original_bytes`] restores them: with values of 100 bytes, 5 % more entries fit in a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Value<'a> {
     bytes: &'a [u8],
@@ -57,6 +57,7 @@ pub struct Value<'a> {
 
 impl<'a> Value<'a> {
     /// A value of any bytes. The envelope of a single-frame protocol 5 pickle is stripped.
+    #[inline]
     pub fn new(bytes: &'a [u8]) -> Result<Self, Error> {
         if let Some((envelope, body)) = bytes.split_first_chunk::<ENVELOPE_BYTES>()
             && *envelope == envelope_of(body.len())
@@ -80,7 +81,7 @@ impl<'a> Value<'a> {
 
     /// A value that is already packed, with the digest from its version.
     #[inline]
-    pub fn packed_before(bytes: &'a [u8], digest: u64) -> Result<Self, Error> {
+    pub fn already_packed(bytes: &'a [u8], digest: u64) -> Result<Self, Error> {
         Self::checked(bytes, Form::Packed, digest)
     }
 
@@ -135,7 +136,7 @@ impl<'a> Value<'a> {
     }
 
     /// The bytes as they were given, of a value that is not packed.
-    pub fn whole(self) -> Cow<'a, [u8]> {
+    pub fn original_bytes(self) -> Cow<'a, [u8]> {
         match self.envelope() {
             Some(envelope) => Cow::Owned([&envelope, self.bytes].concat()),
             None => Cow::Borrowed(self.bytes),
@@ -154,9 +155,10 @@ impl<'a> Value<'a> {
     }
 }
 
+#[inline]
 fn envelope_of(body_bytes: usize) -> [u8; ENVELOPE_BYTES] {
     let mut envelope = [0; ENVELOPE_BYTES];
-    envelope[..3].copy_from_slice(&FRAMED);
+    envelope[..3].copy_from_slice(&ENVELOPE_OPCODES);
     envelope[3..].copy_from_slice(&(body_bytes as u64).to_le_bytes());
     envelope
 }
@@ -170,7 +172,7 @@ mod tests {
         let pickle = b"\x80\x05\x95\x04\0\0\0\0\0\0\0K\x01K."; // a frame of four bytes
         let value = Value::new(pickle).expect("short");
         assert_eq!((value.bytes(), value.is_unframed()), (&b"K\x01K."[..], true));
-        assert_eq!(&*value.whole(), pickle);
+        assert_eq!(&*value.original_bytes(), pickle);
     }
 
     #[test]
@@ -182,7 +184,7 @@ mod tests {
             b"any bytes that are no pickle",
         ] {
             let value = Value::new(bytes).expect("short");
-            assert_eq!((&*value.whole(), value.is_unframed()), (bytes, false));
+            assert_eq!((&*value.original_bytes(), value.is_unframed()), (bytes, false));
         }
     }
 }

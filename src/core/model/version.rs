@@ -55,7 +55,7 @@ pub enum Kind {
 pub const DIGEST_BITS: u32 = 48;
 
 /// The digest of a remove: higher than that of any value.
-const REMOVED: u64 = (1 << DIGEST_BITS) - 1;
+const REMOVE_DIGEST: u64 = (1 << DIGEST_BITS) - 1;
 
 /// Derives a value's digest from a uniform 64-bit hash.
 #[inline]
@@ -66,7 +66,11 @@ pub const fn digest_of(hash: u64) -> u64 {
 /// Caps a digest at the highest that a value can have.
 #[inline]
 const fn capped(digest: u64) -> u64 {
-    if digest < REMOVED { digest } else { REMOVED - 1 }
+    if digest < REMOVE_DIGEST {
+        digest
+    } else {
+        REMOVE_DIGEST - 1
+    }
 }
 
 /// The version that orders the writes of one key. Kept at three words, because the read path copies it.
@@ -84,9 +88,7 @@ pub struct Version {
 impl Ord for Version {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
-        self.timestamp
-            .cmp(&other.timestamp)
-            .then_with(|| self.cmp_at_one_time(other))
+        self.timestamp.cmp(&other.timestamp).then_with(|| self.break_tie(other))
     }
 }
 
@@ -115,7 +117,7 @@ impl Version {
     pub const fn remove(timestamp: Timestamp) -> Self {
         Self {
             timestamp,
-            digest: REMOVED,
+            digest: REMOVE_DIGEST,
             lifetime: Lifetime::NONE,
         }
     }
@@ -123,7 +125,7 @@ impl Version {
     /// What the write does.
     #[inline]
     pub const fn kind(self) -> Kind {
-        if self.digest == REMOVED {
+        if self.digest == REMOVE_DIGEST {
             Kind::Remove
         } else {
             Kind::Put
@@ -138,7 +140,7 @@ impl Version {
     }
 
     #[inline]
-    fn cmp_at_one_time(&self, other: &Self) -> Ordering {
+    fn break_tie(&self, other: &Self) -> Ordering {
         let by_kind = self.kind().cmp(&other.kind());
         by_kind
             .then(self.lifetime.cmp(&other.lifetime))
@@ -171,23 +173,23 @@ mod tests {
     #[test]
     fn newer_wins_then_remove_wins_then_the_later_lifetime_then_the_larger_digest() {
         let at = |t| Timestamp::new(t).expect("small");
-        let ends = |seconds| Lifetime::new(1, Some(Duration::from_secs(seconds)));
-        let shortened = |seconds| ends(seconds).after(Lifetime::NONE).expect("shortened once");
-        let rising = [
+        let expiring_in = |seconds| Lifetime::new(1, Some(Duration::from_secs(seconds)));
+        let shortened = |seconds| expiring_in(seconds).after(Lifetime::NONE).expect("shortened once");
+        let ascending = [
             Version::put(at(1), 9).with_expiry(shortened(9)),
             Version::remove(at(1)),
-            Version::put(at(2), u64::MAX).with_expiry(ends(1)),
-            Version::put(at(2), 3).with_expiry(ends(2)),
-            Version::put(at(2), 4).with_expiry(ends(2)),
-            Version::put(at(2), u64::MAX).with_expiry(ends(2)),
-            Version::put(at(2), 4).with_expiry(ends(9)),
+            Version::put(at(2), u64::MAX).with_expiry(expiring_in(1)),
+            Version::put(at(2), 3).with_expiry(expiring_in(2)),
+            Version::put(at(2), 4).with_expiry(expiring_in(2)),
+            Version::put(at(2), u64::MAX).with_expiry(expiring_in(2)),
+            Version::put(at(2), 4).with_expiry(expiring_in(9)),
             Version::put(at(2), 3),
             Version::put(at(2), u64::MAX),
             Version::put(at(2), 4).with_expiry(shortened(2)),
             Version::put(at(2), 3).with_expiry(shortened(9)),
             Version::remove(at(2)),
         ];
-        assert!(rising.is_sorted_by(|a, b| a < b));
+        assert!(ascending.is_sorted_by(|a, b| a < b));
     }
 
     #[test]
@@ -201,6 +203,7 @@ mod tests {
             };
             Version::put(Timestamp::default(), digest).with_expiry(lifetime)
         };
+
         for (known, expires_at_ms) in [(put(9, 5, false), 6), (put(9, 5, true), 6), (put(9, 5, true), 600)] {
             let later = put(1, expires_at_ms, false);
             let wins = later.with_expiry(later.lifetime.after(known.lifetime).expect("it does not shorten"));
@@ -210,6 +213,7 @@ mod tests {
                 "{known:?}"
             );
         }
+
         assert!(
             put(9, 5, false).may_supersede(put(9, 60, false)),
             "the same value again"

@@ -1,6 +1,6 @@
 //! A write request: a key, a version, and the value of a put.
 
-use crate::model::hybrid_clock::is_of_clock;
+use crate::model::hybrid_clock::is_clock_timestamp;
 use crate::model::key::Key;
 use crate::model::known::Known;
 use crate::model::lifetime::{LIFETIME_BYTES, Lifetime};
@@ -32,7 +32,7 @@ pub use Condition as Only;
 impl Condition {
     /// Whether it depends on the key's state.
     #[inline]
-    pub const fn is_condition(self) -> bool {
+    pub const fn is_conditional(self) -> bool {
         !matches!(self, Self::Always | Self::Copy)
     }
 
@@ -51,12 +51,12 @@ impl Condition {
     pub fn may_be_cleared(self, last_clear: Option<Timestamp>) -> bool {
         self.seen()
             .zip(last_clear)
-            .is_some_and(|(seen, cleared)| seen <= cleared || !is_of_clock(seen))
+            .is_some_and(|(seen, cleared)| seen <= cleared || !is_clock_timestamp(seen))
     }
 
     /// The condition for a retry of a write whose outcome is unknown.
     #[must_use]
-    pub const fn again(self) -> Self {
+    pub const fn for_retry(self) -> Self {
         match self {
             Self::IfAbsent => Self::IfAbsentAgain,
             Self::IfNothingSince(seen) => Self::IfNothingSinceAgain(seen),
@@ -127,6 +127,7 @@ impl<'a> Write<'a> {
 
     /// This write with a precondition.
     #[must_use]
+    #[inline]
     pub const fn only(self, only: Condition) -> Self {
         Self { only, ..self }
     }
@@ -160,11 +161,11 @@ mod tests {
         let mine = Version::put(at(8), 1);
         let seen = Condition::IfNothingSince(at(7));
         assert!(seen.holds(mine, Known::Live(Version::put(at(7), 5))));
-        assert!(!seen.holds(mine, Known::Live(mine)) && seen.again().holds(mine, Known::Live(mine)));
+        assert!(!seen.holds(mine, Known::Live(mine)) && seen.for_retry().holds(mine, Known::Live(mine)));
         assert!(
             !Condition::IfAbsent.holds(mine, Known::Live(mine))
-                && Condition::IfAbsent.again().holds(mine, Known::Live(mine))
+                && Condition::IfAbsent.for_retry().holds(mine, Known::Live(mine))
         );
-        assert!(!seen.again().holds(mine, Known::Live(Version::put(at(8), 2))));
+        assert!(!seen.for_retry().holds(mine, Known::Live(Version::put(at(8), 2))));
     }
 }

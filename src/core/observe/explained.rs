@@ -1,4 +1,5 @@
-//! The result of `explain`: a key's state on each replica, and what a read would return. Nodes and servers share these types.
+//! The result of `explain`: a key's state on each replica, and what a read would return. Nodes and servers share these
+//! types.
 
 #[cfg(feature = "monitor")]
 use serde::Serialize;
@@ -14,8 +15,8 @@ pub const INVALIDATED: &str = "invalidated";
 pub struct Explanation {
     /// The slice of the hash space that the key is in.
     pub partition: PartitionId,
-    /// The owners in read order, then previous owners that serve the key until rebalancing ends, then its home nodes that are
-    /// down.
+    /// The owners in read order, then previous owners that serve the key until rebalancing ends, then its home nodes
+    /// that are down.
     pub owners: Vec<OwnerReport>,
     /// What a read returns now.
     pub answer: Found,
@@ -23,7 +24,8 @@ pub struct Explanation {
     pub reason: Option<&'static str>,
     /// The result and its reason, as a sentence.
     pub sentence: String,
-    /// The key's state in this process's near cache, and whether that may be served, as text; `None` without a near cache.
+    /// The key's state in this process's near cache, and whether that may be served, as text; `None` without a near
+    /// cache.
     pub near: Option<String>,
 }
 

@@ -1,10 +1,10 @@
-//! The read-only view of an engine: statistics, the ring, gauges and `explain`. Both engines implement it, and `py/` and
-//! `monitor/` use it. `services.rs` stops the monitoring servers when the cache closes.
+//! The read-only view of an engine: statistics, the ring, gauges and `explain`. Both engines implement it, and `py/`
+//! and `monitor/` use it. `services.rs` stops the monitoring servers when the cache closes.
 //!
 //! Invariant: nothing here changes a cache or affects LRU order.
 
 pub mod explained;
-pub mod recent;
+pub mod gauge_cache;
 pub mod services;
 
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::model::key::Key;
 use crate::store::{ShouldContinue, Store};
 use crate::telemetry::stats::{Gauges, Statistics};
 use explained::Explanation;
-use recent::Recent;
+use gauge_cache::GaugeCache;
 use services::{Service, Services};
 
 /// An engine that can be monitored.
@@ -43,18 +43,18 @@ pub trait Observe: Store {
     ///
     /// # Errors
     /// [`Error::Closed`].
-    fn gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error>;
+    fn gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error>;
 
     /// The last computed gauges.
-    fn recent(&self) -> &Recent;
+    fn recent(&self) -> &GaugeCache;
 
     /// The gauges for frequent callers, and their age.
     ///
     /// # Errors
     /// [`Error::Closed`].
-    fn recent_gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
+    fn recent_gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
         self.check_open()?;
-        self.recent().or_count(|| self.gauges(go_on))
+        self.recent().get_or_compute(|| self.gauges(should_continue))
     }
 
     /// The services that stop with the engine.
@@ -65,7 +65,7 @@ pub trait Observe: Store {
         self.services().add(service);
         // It was closed meanwhile, and the closing thread may have missed this service.
         if self.is_closed() {
-            self.services().end();
+            self.services().stop();
         }
     }
 }
@@ -73,7 +73,7 @@ pub trait Observe: Store {
 /// A node or a server on the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "monitor", derive(Serialize))]
-pub struct OnRing {
+pub struct RingMember {
     /// Its id.
     pub id: NodeId,
     /// Its state.
@@ -101,19 +101,26 @@ pub struct RingReport {
     /// The configured number of replicas.
     pub replicas: u8,
     /// All members.
-    pub nodes: Vec<OnRing>,
+    pub nodes: Vec<RingMember>,
 }
 
 impl RingReport {
     /// Counts a partition for its home nodes, and for its current owners in their order.
     pub fn count(&mut self, homes: impl IntoIterator<Item = NodeId>, owners: &[NodeId]) {
-        let mut add = |id: NodeId, counter: fn(&mut OnRing) -> &mut u32| {
+        let mut add = |id: NodeId, counter: fn(&mut RingMember) -> &mut u32| {
             if let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) {
                 *counter(node) += 1;
             }
         };
-        homes.into_iter().for_each(|id| add(id, |node| &mut node.homes));
-        owners.iter().for_each(|&id| add(id, |node| &mut node.owned));
-        owners.iter().take(1).for_each(|&id| add(id, |node| &mut node.first));
+
+        for id in homes {
+            add(id, |node| &mut node.homes);
+        }
+        for &id in owners {
+            add(id, |node| &mut node.owned);
+        }
+        if let Some(&primary) = owners.first() {
+            add(primary, |node| &mut node.first);
+        }
     }
 }

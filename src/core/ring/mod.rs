@@ -36,28 +36,30 @@ pub fn partition_count(nodes: u8, replicas: u8, node_bytes: u64) -> u16 {
     );
     let nodes = u64::from(nodes);
     let replicas = u64::from(replicas);
-    let with_many = VECTOR_BYTES + REPLICA_BYTES * replicas.saturating_sub(3);
-    let fitting = node_bytes / VECTOR_PART_MAX / with_many;
-    let vectors_max = (node_bytes / 100 * VECTOR_PERCENT_MAX / VECTOR_BYTES).min(fitting);
-    let of_small = SMALL_NODE_VECTORS.min(fitting);
-    let affordable = (vectors_max / replicas).max((of_small / replicas).min(4));
-    let wished = PER_NODE.max(IN_ALL_MIN.div_ceil(nodes));
-    let per_node = wished.min(affordable).min(IN_ALL_MAX / nodes);
+
+    let vector_bytes = VECTOR_BYTES + REPLICA_BYTES * replicas.saturating_sub(3);
+    let vectors_fitting = node_bytes / VECTOR_PART_MAX / vector_bytes;
+    let vectors_max = (node_bytes / 100 * VECTOR_PERCENT_MAX / VECTOR_BYTES).min(vectors_fitting);
+    let small_node_vectors = SMALL_NODE_VECTORS.min(vectors_fitting);
+
+    let affordable = (vectors_max / replicas).max((small_node_vectors / replicas).min(4));
+    let target = PARTITIONS_PER_NODE.max(PARTITIONS_MIN.div_ceil(nodes));
+    let per_node = target.min(affordable).min(PARTITIONS_MAX / nodes);
     if per_node == 0 {
         // Small nodes that each hold nearly everything: fewer partitions than nodes.
-        return (vectors_max.max(of_small) * nodes / replicas).clamp(1, nodes) as u16;
+        return (vectors_max.max(small_node_vectors) * nodes / replicas).clamp(1, nodes) as u16;
     }
     (nodes * per_node) as u16
 }
 
 /// 16 per node: one partition more or less than the mean is 6 % of a node's share.
-const PER_NODE: u64 = 16;
+const PARTITIONS_PER_NODE: u64 = 16;
 
 /// At least 64 in total, so that a cache that starts with one to three nodes can grow to ten with 6 or 7 on each.
-const IN_ALL_MIN: u64 = 64;
+const PARTITIONS_MIN: u64 = 64;
 
 /// Partition numbers fit into 11 bits.
-const IN_ALL_MAX: u64 = 2000;
+const PARTITIONS_MAX: u64 = 2000;
 
 /// A node's overhead for one partition with three replicas: version vectors and the head of a small table, about 150
 /// bytes.
@@ -116,12 +118,14 @@ impl Ring {
             partitions > 0 && replicas > 0 && !members.is_empty(),
             "a ring needs partitions, replicas and members"
         );
+
         let mut ids = NodeSet::new();
         for &(node, weight) in members {
             assert!(node <= Self::ID_MAX, "node id {node} is above {}", Self::ID_MAX);
             assert!(weight > 0, "node {node} has no weight");
             assert!(ids.insert(node), "node {node} is there twice");
         }
+
         let lists = placement::place(usize::from(partitions), usize::from(replicas), members);
         let ring = Ring {
             replicas: usize::from(replicas),
@@ -172,9 +176,9 @@ impl Ring {
     pub fn check(&self) {
         for partition in 0..self.partitions() {
             let list = self.preference_list(partition);
-            let named: NodeSet = list.iter().copied().collect();
+            let listed: NodeSet = list.iter().copied().collect();
             assert_eq!(
-                (named, list.len()),
+                (listed, list.len()),
                 (self.members, self.members.len()),
                 "the list of partition {partition}"
             );

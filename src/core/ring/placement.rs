@@ -12,20 +12,22 @@
 //! share rounded up, if that is more), and at least 9/10, rounded down. When one of equal nodes joins or leaves, almost
 //! only its own replicas move (`src/core/tests/placement.rs` measures this for all N).
 
-use super::preference::{PreferenceLists, order_of};
+use super::preference::{PreferenceLists, partition_order};
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
 
 /// The preference lists of all partitions, one after the other. The first `replicas` nodes on each own the partition.
 pub(super) fn place(partitions: usize, replicas: usize, members: &[(NodeId, u64)]) -> Vec<NodeId> {
-    let copies = replicas.min(members.len());
-    let shares = Shares::new(partitions, copies, members);
+    let owner_count = replicas.min(members.len());
+    let shares = Shares::new(partitions, owner_count, members);
+
     // Include absent nodes, so that no node's position depends on which others have left.
-    let everybody = PreferenceLists::of_all(partitions, replicas, shares.ids());
-    let mut lists = bound(&everybody, copies, &shares);
-    level_copies(&mut lists, &shares);
-    level_primaries(&mut lists, &Shares::new(partitions, 1, members));
-    lists.mix_seconds();
+    let all_nodes = PreferenceLists::build(partitions, replicas, shares.ids());
+    let mut lists = apply_load_bounds(&all_nodes, owner_count, &shares);
+
+    balance_replicas(&mut lists, &shares);
+    balance_primaries(&mut lists, &Shares::new(partitions, 1, members));
+    lists.shuffle_secondaries();
     lists.into_nodes()
 }
 
@@ -33,12 +35,12 @@ pub(super) fn place(partitions: usize, replicas: usize, members: &[(NodeId, u64)
 #[derive(Clone, Default)]
 struct Share {
     /// The share, rounded down.
-    whole: u32,
+    fair: u32,
     /// 9/10 of it, rounded down.
-    least: u32,
+    min: u32,
     /// 9/8 of it, rounded down, or the share rounded up. For 16 replicas that is 18: with a slack of two, a departed
     /// node's replicas fit on their first choice, and displace no others.
-    most: u32,
+    max: u32,
 }
 
 struct Shares {
@@ -50,33 +52,35 @@ struct Shares {
 impl Shares {
     /// Computes shares in proportion to the weights. A share is capped at one replica of each partition, and the excess
     /// goes to the other nodes.
-    fn new(partitions: usize, copies: usize, weights: &[(NodeId, u64)]) -> Self {
+    fn new(partitions: usize, owner_count: usize, weights: &[(NodeId, u64)]) -> Self {
         let members: NodeSet = weights.iter().map(|&(node, _)| node).collect();
         let mut by_node = vec![Share::default(); members.iter().last().map_or(0, usize::from) + 1];
         let mut heaviest_first = weights.to_vec();
         heaviest_first.sort_unstable_by_key(|&(node, weight)| (core::cmp::Reverse(weight), node));
 
-        let each = partitions as u128;
-        let mut copies_left = each * copies as u128;
+        let share_max = partitions as u128;
+        let mut replicas_left = share_max * owner_count as u128;
         let mut weight_left: u128 = weights.iter().map(|&(_, weight)| u128::from(weight)).sum();
         for (node, weight) in heaviest_first {
             let weight = u128::from(weight);
-            let part = copies_left * weight; // over weight_left
-            by_node[usize::from(node)] = if part >= each * weight_left {
-                copies_left -= each;
+            let scaled_share = replicas_left * weight; // The share, times `weight_left`.
+            by_node[usize::from(node)] = if scaled_share >= share_max * weight_left {
+                replicas_left -= share_max;
                 weight_left -= weight;
                 Share {
-                    whole: each as u32,
-                    least: each as u32,
-                    most: each as u32,
+                    fair: share_max as u32,
+                    min: share_max as u32,
+                    max: share_max as u32,
                 }
             } else {
-                let most = (part * 9 / (weight_left * 8)).max(part.div_ceil(weight_left)).min(each);
-                let least = part * 9 / (weight_left * 10);
+                let max = (scaled_share * 9 / (weight_left * 8))
+                    .max(scaled_share.div_ceil(weight_left))
+                    .min(share_max);
+                let min = scaled_share * 9 / (weight_left * 10);
                 Share {
-                    whole: (part / weight_left) as u32,
-                    least: least as u32,
-                    most: most as u32,
+                    fair: (scaled_share / weight_left) as u32,
+                    min: min as u32,
+                    max: max as u32,
                 }
             };
         }
@@ -94,78 +98,80 @@ impl Shares {
 }
 
 /// The preference lists of the members alone. A node that is at its bound is skipped, and becomes a fallback.
-fn bound(everybody: &PreferenceLists, copies: usize, shares: &Shares) -> PreferenceLists {
-    let partitions = everybody.partitions();
+fn apply_load_bounds(all_nodes: &PreferenceLists, owner_count: usize, shares: &Shares) -> PreferenceLists {
+    let partitions = all_nodes.partitions();
     let mut held = vec![0; shares.ids()];
     let mut owners = vec![Vec::new(); partitions];
+
     // Go position by position, not partition by partition, so that the node that finds no room is one far back on a
     // list, such as after a hole. The nodes that were in front without the hole then keep their places.
     for place in 0..shares.ids() {
         for (partition, owners) in owners.iter_mut().enumerate() {
-            let node = everybody.list(partition)[place];
+            let node = all_nodes.list(partition)[place];
             let held = &mut held[usize::from(node)];
-            if owners.len() < copies && shares.members.contains(node) && *held < shares.of(node).most {
+            if owners.len() < owner_count && shares.members.contains(node) && *held < shares.of(node).max {
                 owners.push(node);
                 *held += 1;
             }
         }
     }
+
     let mut nodes = Vec::with_capacity(partitions * shares.members.len());
     for (partition, mut owners) in owners.into_iter().enumerate() {
         let mut fallbacks = shares.members.difference(owners.iter().copied().collect());
-        while owners.len() < copies {
+        while owners.len() < owner_count {
             // Every node below its bound already owns it, so pick the node that is least above its share.
-            let above = |node: &NodeId| i64::from(held[usize::from(*node)]) - i64::from(shares.of(*node).whole);
+            let excess = |node: &NodeId| i64::from(held[usize::from(*node)]) - i64::from(shares.of(*node).fair);
             let node = fallbacks
                 .iter()
-                .min_by_key(above)
+                .min_by_key(excess)
                 .expect("there are at least as many members as replicas");
             fallbacks.remove(node);
             held[usize::from(node)] += 1;
             owners.push(node);
         }
+
         nodes.extend(owners);
-        nodes.extend(
-            everybody
-                .list(partition)
-                .iter()
-                .filter(|&&node| fallbacks.contains(node)),
-        );
+        let preferred = all_nodes.list(partition).iter();
+        nodes.extend(preferred.filter(|&&node| fallbacks.contains(node)));
     }
-    PreferenceLists::given(nodes, shares.members.len(), copies, shares.ids())
+    PreferenceLists::from_lists(nodes, shares.members.len(), owner_count, shares.ids())
 }
 
 /// Nodes below their share relieve those above their bound; then nodes below the least take from those above it.
 /// Of equal nodes without holes, none is either.
-fn level_copies(lists: &mut PreferenceLists, shares: &Shares) {
-    let mut level = |wants: fn(&Share) -> u32, keeps: fn(&Share) -> u32| {
+fn balance_replicas(lists: &mut PreferenceLists, shares: &Shares) {
+    let mut balance = |target: fn(&Share) -> u32, quota: fn(&Share) -> u32| {
         for node in shares.members {
-            let wanted = wants(shares.of(node)).saturating_sub(lists.held[usize::from(node)]);
-            let can_give = |other| lists.held[usize::from(other)] > keeps(shares.of(other));
+            let wanted = target(shares.of(node)).saturating_sub(lists.held[usize::from(node)]);
+            let can_give = |other| lists.held[usize::from(other)] > quota(shares.of(other));
             if wanted > 0 && shares.members.iter().any(can_give) {
-                lists.take(node, wanted, &order_of(node, lists.partitions()), |other| {
-                    keeps(shares.of(other))
+                lists.take_replicas(node, wanted, &partition_order(node, lists.partitions()), |other| {
+                    quota(shares.of(other))
                 });
             }
         }
     };
-    level(|share| share.whole, |share| share.most);
-    level(|share| share.least, |share| share.least);
+
+    balance(|share| share.fair, |share| share.max);
+    balance(|share| share.min, |share| share.min);
 }
 
-/// Balances the primaries as `level_copies` balances replicas, by only reordering the owners.
-fn level_primaries(lists: &mut PreferenceLists, shares: &Shares) {
+/// Balances the primaries as `balance_replicas` balances replicas, by only reordering the owners.
+fn balance_primaries(lists: &mut PreferenceLists, shares: &Shares) {
     for node in shares.members {
-        let wanted = shares.of(node).least.saturating_sub(lists.primaries[usize::from(node)]);
+        let wanted = shares.of(node).min.saturating_sub(lists.primaries[usize::from(node)]);
         if wanted > 0 {
-            lists.lead(node, wanted, &order_of(node, lists.partitions()), |other| {
-                shares.of(other).least
+            lists.take_primaries(node, wanted, &partition_order(node, lists.partitions()), |other| {
+                shares.of(other).min
             });
         }
     }
+
     for node in shares.members {
-        let has_room = |primaries: &[u32], heir: NodeId| primaries[usize::from(heir)] < shares.of(heir).most;
+        let has_room =
+            |primaries: &[u32], successor: NodeId| primaries[usize::from(successor)] < shares.of(successor).max;
         // The weights may make this impossible. A node that is primary too often is only a little busier.
-        while lists.primaries[usize::from(node)] > shares.of(node).most && lists.leave_lead(node, has_room) {}
+        while lists.primaries[usize::from(node)] > shares.of(node).max && lists.shed_primary(node, has_room) {}
     }
 }

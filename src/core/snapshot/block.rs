@@ -7,7 +7,7 @@
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Fault, Totals, half, record, word};
+use super::{SnapshotError, Totals, read_u32, read_u64, record};
 use crate::model::dictionary::{DICTIONARY_BYTES_MAX, Dictionary};
 use crate::model::value::Value;
 use crate::model::version::Version;
@@ -27,11 +27,11 @@ const COMPRESSED_BYTES_MAX: usize = 64 << 20;
 const EXPANSION_MAX: u64 = 255;
 
 /// The kind of a block of records.
-pub const RECORDS: u8 = 1;
+pub(crate) const RECORDS: u8 = 1;
 /// The kind of a block with one dictionary that values in later blocks may need. The id is derived from its bytes.
 pub const DICTIONARY: u8 = 2;
 /// The kind of the last block, which holds the totals.
-pub const FOOTER: u8 = 0xff;
+pub(crate) const FOOTER: u8 = 0xff;
 
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
@@ -75,59 +75,55 @@ impl Builder {
     /// Reserves room for a record with this many bytes of key and value.
     ///
     /// # Errors
-    /// [`Fault::NoMemory`].
-    pub fn reserve(&mut self, bytes: usize) -> Result<(), Fault> {
-        let more = record::HEAD_BYTES_MAX + bytes;
+    /// [`SnapshotError::NoMemory`].
+    pub fn reserve(&mut self, bytes: usize) -> Result<(), SnapshotError> {
+        let additional = record::HEAD_BYTES_MAX + bytes;
         // A long record is alone in its block, so do not double the capacity.
         let reserved = if bytes > BLOCK_BYTES {
-            self.body.try_reserve_exact(more)
+            self.body.try_reserve_exact(additional)
         } else {
-            self.body.try_reserve(more)
+            self.body.try_reserve(additional)
         };
-        reserved.map_err(|_| Fault::NoMemory(bytes as u64))
+        reserved.map_err(|_| SnapshotError::NoMemory(bytes as u64))
     }
 
     /// The block, ready to be written.
     ///
     /// # Errors
-    /// [`Fault::NoMemory`].
-    pub fn seal(&self) -> Result<Sealed, Fault> {
+    /// [`SnapshotError::NoMemory`].
+    pub fn seal(&self) -> Result<SealedBlock, SnapshotError> {
         let totals = Totals {
             blocks: 1,
             entries: self.entries.into(),
             removes: self.removes.into(),
             record_bytes: self.body.len() as u64,
         };
-        Sealed::new(RECORDS, &self.body, self.entries + self.removes, totals)
+        SealedBlock::new(RECORDS, &self.body, self.entries + self.removes, totals)
     }
 }
 
 /// A block with a dictionary, ready to be written.
 ///
 /// # Errors
-/// [`Fault::NoMemory`].
-pub fn seal_dictionary(dictionary: &Dictionary) -> Result<Sealed, Fault> {
-    Sealed::new(
-        DICTIONARY,
-        dictionary.bytes(),
-        0,
-        Totals {
-            blocks: 1,
-            ..Totals::default()
-        },
-    )
+/// [`SnapshotError::NoMemory`].
+pub fn seal_dictionary(dictionary: &Dictionary) -> Result<SealedBlock, SnapshotError> {
+    let totals = Totals {
+        blocks: 1,
+        ..Totals::default()
+    };
+    SealedBlock::new(DICTIONARY, dictionary.bytes(), 0, totals)
 }
 
 /// An encoded block, ready to be written.
 #[derive(Debug)]
-pub struct Sealed {
+pub struct SealedBlock {
     pub(super) bytes: Vec<u8>,
     pub(super) checksum: u64,
     pub(super) totals: Totals,
 }
 
-impl Sealed {
-    pub(super) fn new(kind: u8, body: &[u8], records: u32, totals: Totals) -> Result<Self, Fault> {
+impl SealedBlock {
+    pub(super) fn new(kind: u8, body: &[u8], records: u32, totals: Totals) -> Result<Self, SnapshotError> {
         let mut bytes = vec![0; HEAD_BYTES];
         let mut compression = LZ4;
         if kind == FOOTER || !compress(body, &mut bytes) {
@@ -135,9 +131,10 @@ impl Sealed {
             bytes.truncate(HEAD_BYTES);
             bytes
                 .try_reserve_exact(body.len())
-                .map_err(|_| Fault::NoMemory(body.len() as u64))?;
+                .map_err(|_| SnapshotError::NoMemory(body.len() as u64))?;
             bytes.extend_from_slice(body);
         }
+
         bytes[0] = kind;
         bytes[1] = compression;
         // A record's lengths fit 32 bits together, and a longer body has one record.
@@ -145,6 +142,7 @@ impl Sealed {
         for (at, number) in [(4, stored), (8, body.len() as u32), (12, records)] {
             bytes[at..at + 4].copy_from_slice(&number.to_le_bytes());
         }
+
         let checksum = checksum(&bytes[..16], &bytes[HEAD_BYTES..]);
         bytes[16..HEAD_BYTES].copy_from_slice(&checksum.to_le_bytes());
         Ok(Self {
@@ -156,19 +154,21 @@ impl Sealed {
 }
 
 /// Appends the body, compressed, if an eighth is saved.
-fn compress(body: &[u8], to: &mut Vec<u8>) -> bool {
+fn compress(body: &[u8], output: &mut Vec<u8>) -> bool {
     if body.len() > COMPRESSED_BYTES_MAX {
         return false;
     }
-    let start = to.len();
-    let most = lz4_flex::block::get_maximum_output_size(body.len());
-    if to.try_reserve(most).is_err() {
+
+    let start = output.len();
+    let bytes_max = lz4_flex::block::get_maximum_output_size(body.len());
+    if output.try_reserve(bytes_max).is_err() {
         return false;
     }
-    to.resize(start + most, 0);
-    match lz4_flex::block::compress_into(body, &mut to[start..]) {
+    output.resize(start + bytes_max, 0);
+
+    match lz4_flex::block::compress_into(body, &mut output[start..]) {
         Ok(length) if length <= body.len() - body.len() / 8 => {
-            to.truncate(start + length);
+            output.truncate(start + length);
             true
         }
         _ => false,
@@ -184,11 +184,11 @@ fn checksum(head: &[u8], stored: &[u8]) -> u64 {
 
 /// A block's header.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Head {
+pub(super) struct BlockHeader {
     bytes: [u8; HEAD_BYTES],
 }
 
-impl Head {
+impl BlockHeader {
     pub(super) const fn new(bytes: [u8; HEAD_BYTES]) -> Self {
         Self { bytes }
     }
@@ -198,25 +198,25 @@ impl Head {
     }
 
     pub(super) fn stored_bytes(self) -> u64 {
-        half(&self.bytes, 4).into()
+        read_u32(&self.bytes, 4).into()
     }
 
     pub(super) fn unpacked_bytes(self) -> u64 {
-        half(&self.bytes, 8).into()
+        read_u32(&self.bytes, 8).into()
     }
 
     fn records(self) -> u32 {
-        half(&self.bytes, 12)
+        read_u32(&self.bytes, 12)
     }
 
     pub(super) fn checksum(self) -> u64 {
-        word(&self.bytes, 16)
+        read_u64(&self.bytes, 16)
     }
 
     /// Validates the header, as far as that is possible without the body.
     pub(super) fn check(self) -> Result<(), String> {
         let [kind, compression, reserved @ ..] = self.bytes;
-        let is_sane = match compression {
+        let is_valid = match compression {
             PLAIN => self.unpacked_bytes() == self.stored_bytes(),
             LZ4 => {
                 kind != FOOTER
@@ -225,74 +225,77 @@ impl Head {
             }
             _ => false,
         };
+
         if ![RECORDS, DICTIONARY, FOOTER].contains(&kind) {
             return Err(format!("unknown block kind {kind}"));
         }
-        let is_sane = is_sane && (kind != DICTIONARY || self.is_sane_dictionary());
-        if !is_sane || reserved[..2] != [0, 0] {
+
+        let is_valid = is_valid && (kind != DICTIONARY || self.is_valid_dictionary());
+        if !is_valid || reserved[..2] != [0, 0] {
             return Err("the header of a block is damaged".to_owned());
         }
         Ok(())
     }
-}
 
-impl Head {
-    fn is_sane_dictionary(self) -> bool {
+    fn is_valid_dictionary(self) -> bool {
         (1..=DICTIONARY_BYTES_MAX as u64).contains(&self.unpacked_bytes()) && self.records() == 0
     }
 }
 
 /// A block as it was read, not yet checked.
 #[derive(Debug)]
-pub struct Packed {
-    pub(super) at: u64,
-    pub(super) head: Head,
+pub struct StoredBlock {
+    pub(super) offset: u64,
+    pub(super) header: BlockHeader,
     pub(super) stored: Vec<u8>,
 }
 
-impl Packed {
+impl StoredBlock {
     /// Its offset in the file.
-    pub const fn at(&self) -> u64 {
-        self.at
+    pub const fn offset(&self) -> u64 {
+        self.offset
     }
 
     /// Its declared checksum.
     pub fn checksum(&self) -> u64 {
-        self.head.checksum()
+        self.header.checksum()
     }
 
     /// Its declared decompressed size.
     pub fn unpacked_bytes(&self) -> u64 {
-        self.head.unpacked_bytes()
+        self.header.unpacked_bytes()
     }
 
     /// Checks it against its checksum, and unpacks it.
     ///
     /// # Errors
-    /// [`Fault::Format`].
-    pub fn unpack(self) -> Result<Block, Fault> {
-        let Self { at, head, stored } = self;
-        if checksum(&head.bytes[..16], &stored) != head.checksum() {
-            return Err(Fault::format(at, "the checksum of a block is wrong"));
+    /// [`SnapshotError::Format`].
+    pub fn unpack(self) -> Result<Block, SnapshotError> {
+        let Self { offset, header, stored } = self;
+        if checksum(&header.bytes[..16], &stored) != header.checksum() {
+            return Err(SnapshotError::format(offset, "the checksum of a block is wrong"));
         }
-        let body = match head.bytes[1] {
+
+        let body = match header.bytes[1] {
             LZ4 => {
-                let len = head.unpacked_bytes() as usize;
+                let len = header.unpacked_bytes() as usize;
                 let mut body = Vec::new();
-                body.try_reserve_exact(len).map_err(|_| Fault::NoMemory(len as u64))?;
+                body.try_reserve_exact(len)
+                    .map_err(|_| SnapshotError::NoMemory(len as u64))?;
                 body.resize(len, 0);
                 match lz4_flex::block::decompress_into(&stored, &mut body) {
                     Ok(written) if written == len => body,
-                    _ => return Err(Fault::format(at, "a block cannot be decompressed")),
+                    _ => return Err(SnapshotError::format(offset, "a block cannot be decompressed")),
                 }
             }
             _ => stored,
         };
+
         Ok(Block {
-            at,
-            kind: head.kind(),
+            offset,
+            kind: header.kind(),
             body,
-            records: head.records(),
+            records: header.records(),
         })
     }
 }
@@ -300,7 +303,7 @@ impl Packed {
 /// A decompressed block whose checksum is valid.
 #[derive(Debug)]
 pub struct Block {
-    at: u64,
+    offset: u64,
     kind: u8,
     pub(super) body: Vec<u8>,
     records: u32,
@@ -318,7 +321,7 @@ impl Block {
     }
 
     /// Its writes, in their order; none when it holds a dictionary.
-    pub fn writes(&self) -> impl Iterator<Item = Result<Write<'_>, Fault>> {
+    pub fn writes(&self) -> impl Iterator<Item = Result<Write<'_>, SnapshotError>> {
         let body = if self.kind == DICTIONARY {
             &[][..]
         } else {
@@ -326,10 +329,12 @@ impl Block {
         };
         let mut rest = body;
         let mut number = 0_u32;
+
         std::iter::from_fn(move || {
             if rest.is_empty() && number == self.records {
                 return None;
             }
+
             number = number.saturating_add(1);
             let write = record::decode(&mut rest);
             if write.is_err() {
@@ -337,8 +342,14 @@ impl Block {
                 rest = &[];
                 number = self.records;
             }
-            let wrong = |why| Fault::format(self.at, format!("record {number} of this block cannot be read: {why}"));
-            Some(write.map_err(wrong))
+
+            let malformed = |why| {
+                SnapshotError::format(
+                    self.offset,
+                    format!("record {number} of this block cannot be read: {why}"),
+                )
+            };
+            Some(write.map_err(malformed))
         })
     }
 
@@ -346,14 +357,15 @@ impl Block {
     /// checksum, because its id is derived from its bytes.
     ///
     /// # Errors
-    /// [`Fault::Format`] for the first invalid record.
-    pub fn check(&self) -> Result<Totals, Fault> {
+    /// [`SnapshotError::Format`] for the first invalid record.
+    pub fn check(&self) -> Result<Totals, SnapshotError> {
         if self.kind == DICTIONARY {
             return Ok(Totals {
                 blocks: 1,
                 ..Totals::default()
             });
         }
+
         let mut totals = Totals {
             blocks: 1,
             record_bytes: self.body.len() as u64,
@@ -361,14 +373,21 @@ impl Block {
         };
         for write in self.writes() {
             let write = write?;
-            if !record::is_true(&write) {
-                return Err(Fault::format(self.at, "the digest of a value in this block is wrong"));
+            if !record::has_valid_digest(&write) {
+                return Err(SnapshotError::format(
+                    self.offset,
+                    "the digest of a value in this block is wrong",
+                ));
             }
             totals.entries += u64::from(write.value.is_some());
             totals.removes += u64::from(write.value.is_none());
         }
+
         if totals.entries + totals.removes != u64::from(self.records) {
-            return Err(Fault::format(self.at, "this block has more records than it declares"));
+            return Err(SnapshotError::format(
+                self.offset,
+                "this block has more records than it declares",
+            ));
         }
         Ok(totals)
     }

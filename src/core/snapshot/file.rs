@@ -16,29 +16,29 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::reader::{FOOTER_BYTES_ALL, Reader, read_footer, read_header};
-use super::{ENDS_HERE, Fault, Info};
+use super::reader::{FOOTER_BLOCK_BYTES, Reader, read_footer, read_header};
+use super::{Info, SnapshotError, TRUNCATED};
 
 /// A younger temporary file may not have been locked yet.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 /// A file that is being written under a temporary name.
 #[derive(Debug)]
-pub struct NewFile {
+pub(crate) struct AtomicFile {
     path: PathBuf,
     temporary: PathBuf,
     file: File,
-    is_kept: bool,
+    is_committed: bool,
 }
 
-impl NewFile {
+impl AtomicFile {
     /// Starts a file that will be created at `path` or replace the one there. Follows a symbolic link. A new file is
     /// readable only by its owner; a replaced one keeps its permissions and, if the system allows, owner and group.
     ///
     /// # Errors
     /// OS errors, and [`io::ErrorKind::InvalidInput`] if the path is not a regular file.
-    pub fn create(path: &Path) -> io::Result<Self> {
-        let path = followed(path)?;
+    pub(crate) fn create(path: &Path) -> io::Result<Self> {
+        let path = resolve_links(path)?;
         let old = match fs::metadata(&path) {
             Ok(old) if old.is_dir() => return Err(io::Error::from_raw_os_error(IS_A_DIRECTORY)),
             Ok(old) if !old.is_file() => {
@@ -51,20 +51,23 @@ impl NewFile {
         let Some(name) = path.file_name() else {
             return Err(io::Error::from_raw_os_error(NO_SUCH_FILE));
         };
+
         let folder = folder_of(&path);
-        remove_abandoned(folder, &prefix_of(name));
-        let (temporary, file) = create_temporary(folder, &prefix_of(name))?;
+        remove_abandoned(folder, &temporary_prefix(name));
+        let (temporary, file) = create_temporary(folder, &temporary_prefix(name))?;
+
         // From here on, any failure removes the temporary file.
         let new = Self {
             path: path.clone(),
             temporary,
             file,
-            is_kept: false,
+            is_committed: false,
         };
+
         // Where files cannot be locked, an abandoned one stays.
         let _ = new.file.try_lock();
         if let Some(old) = old {
-            take_after(&new.file, &old)?;
+            copy_ownership(&new.file, &old)?;
         }
         Ok(new)
     }
@@ -73,7 +76,7 @@ impl NewFile {
     ///
     /// # Errors
     /// OS errors.
-    pub fn sync(&self) -> io::Result<()> {
+    pub(crate) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 
@@ -81,15 +84,15 @@ impl NewFile {
     ///
     /// # Errors
     /// OS errors; the old file is unchanged.
-    pub fn finish(mut self) -> io::Result<Option<io::Error>> {
+    pub(crate) fn finish(mut self) -> io::Result<Option<io::Error>> {
         self.file.sync_all()?;
         fs::rename(&self.temporary, &self.path)?;
-        self.is_kept = true;
+        self.is_committed = true;
         Ok(sync_folder(folder_of(&self.path)).err())
     }
 }
 
-impl Write for NewFile {
+impl Write for AtomicFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write(bytes)
     }
@@ -99,9 +102,9 @@ impl Write for NewFile {
     }
 }
 
-impl Drop for NewFile {
+impl Drop for AtomicFile {
     fn drop(&mut self) {
-        if !self.is_kept {
+        if !self.is_committed {
             // A destructor cannot report this error, and the operation has already failed with its own.
             let _ = fs::remove_file(&self.temporary);
         }
@@ -118,13 +121,13 @@ const NO_SUCH_FILE: i32 = 2;
 const LINKS_MAX: usize = 40;
 
 /// Resolves a chain of symbolic links. The target need not exist.
-fn followed(path: &Path) -> io::Result<PathBuf> {
-    let mut found = path.to_owned();
+fn resolve_links(path: &Path) -> io::Result<PathBuf> {
+    let mut resolved = path.to_owned();
     for _ in 0..LINKS_MAX {
-        match fs::read_link(&found) {
-            Ok(to) => found = folder_of(&found).join(to),
+        match fs::read_link(&resolved) {
+            Ok(target) => resolved = folder_of(&resolved).join(target),
             // It is not a link, or does not exist.
-            Err(_) => return Ok(found),
+            Err(_) => return Ok(resolved),
         }
     }
     // Let the OS report the loop.
@@ -134,22 +137,23 @@ fn followed(path: &Path) -> io::Result<PathBuf> {
 /// Gives a new file the owner, group and permissions of the one that it will replace. If the group cannot be kept, the
 /// group permissions are cleared.
 #[cfg(unix)]
-fn take_after(new: &File, old: &fs::Metadata) -> io::Result<()> {
+fn copy_ownership(new: &File, old: &fs::Metadata) -> io::Result<()> {
     use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
-    let is = new.metadata()?;
+    let actual = new.metadata()?;
     let mut mode = old.mode() & 0o777;
-    if (is.uid(), is.gid()) != (old.uid(), old.gid())
-        && fchown(new, Some(old.uid()), Some(old.gid())).is_err()
-        && is.gid() != old.gid()
-        && fchown(new, None, Some(old.gid())).is_err()
-    {
+
+    let is_same_owner = (actual.uid(), actual.gid()) == (old.uid(), old.gid());
+    let keeps_both = is_same_owner || fchown(new, Some(old.uid()), Some(old.gid())).is_ok();
+    let keeps_group = keeps_both || actual.gid() == old.gid() || fchown(new, None, Some(old.gid())).is_ok();
+    if !keeps_group {
         mode &= !0o070;
     }
+
     new.set_permissions(fs::Permissions::from_mode(mode))
 }
 
 #[cfg(not(unix))]
-fn take_after(new: &File, old: &fs::Metadata) -> io::Result<()> {
+fn copy_ownership(new: &File, old: &fs::Metadata) -> io::Result<()> {
     new.set_permissions(old.permissions())
 }
 
@@ -160,7 +164,7 @@ fn folder_of(path: &Path) -> &Path {
 }
 
 /// The prefix of temporary file names.
-fn prefix_of(name: &OsStr) -> String {
+fn temporary_prefix(name: &OsStr) -> String {
     // A file name may have 255 bytes, and a character up to four.
     let name: String = name.to_string_lossy().chars().take(48).collect();
     format!(".{name}.")
@@ -168,13 +172,16 @@ fn prefix_of(name: &OsStr) -> String {
 
 fn create_temporary(folder: &Path, prefix: &str) -> io::Result<(PathBuf, File)> {
     static NUMBER: AtomicU64 = AtomicU64::new(0);
+
     loop {
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let temporary = folder.join(format!("{prefix}{}-{number}.dccache", std::process::id()));
+
         let mut options = OpenOptions::new();
         options.write(true).create_new(true);
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+
         match options.open(&temporary) {
             Ok(file) => return Ok((temporary, file)),
             // An earlier process with the same id left it.
@@ -186,28 +193,26 @@ fn create_temporary(folder: &Path, prefix: &str) -> io::Result<(PathBuf, File)> 
 
 /// Removes the temporary files of killed processes. Best effort: errors are ignored.
 fn remove_abandoned(folder: &Path, prefix: &str) {
-    let Ok(found) = fs::read_dir(folder) else { return };
-    for entry in found.flatten() {
+    let Ok(entries) = fs::read_dir(folder) else { return };
+
+    for entry in entries.flatten() {
         let is_temporary = is_temporary(entry.file_name().as_encoded_bytes(), prefix)
             && entry.file_type().is_ok_and(|kind| kind.is_file());
-        let is_old = || {
-            let age = entry
-                .metadata()
-                .and_then(|found| found.modified())
-                .ok()
-                .and_then(|then| then.elapsed().ok());
-            age.is_some_and(|age| age > ABANDONED_AFTER)
-        };
-        if is_temporary
-            && is_old()
-            && OpenOptions::new()
-                .write(true)
-                .open(entry.path())
-                .is_ok_and(|file| file.try_lock().is_ok())
-        {
+        if is_temporary && is_old(&entry) && is_unlocked(&entry.path()) {
             let _ = fs::remove_file(entry.path());
         }
     }
+}
+
+fn is_old(entry: &fs::DirEntry) -> bool {
+    let modified = entry.metadata().and_then(|metadata| metadata.modified());
+    let age = modified.ok().and_then(|modified| modified.elapsed().ok());
+    age.is_some_and(|age| age > ABANDONED_AFTER)
+}
+
+fn is_unlocked(path: &Path) -> bool {
+    let file = OpenOptions::new().write(true).open(path);
+    file.is_ok_and(|file| file.try_lock().is_ok())
 }
 
 /// Whether a file is named as `create_temporary` names them: `<process>-<number>.dccache` after the prefix, in digits.
@@ -216,6 +221,7 @@ fn is_temporary(name: &[u8], prefix: &str) -> bool {
         .strip_prefix(prefix.as_bytes())
         .and_then(|rest| rest.strip_suffix(b".dccache"))
         .unwrap_or_default();
+
     let mut parts = numbers.split(|&byte| byte == b'-');
     let mut is_number = || {
         parts
@@ -237,7 +243,7 @@ fn sync_folder(_: &Path) -> io::Result<()> {
 
 /// An open snapshot. It keeps reading the same file, even if another is renamed over it.
 #[derive(Debug)]
-pub struct Source {
+pub(crate) struct Source {
     file: File,
     length: u64,
 }
@@ -246,48 +252,48 @@ impl Source {
     /// Opens it.
     ///
     /// # Errors
-    /// [`Fault::File`], also if the path is not a regular file.
-    pub fn open(path: &Path) -> Result<Self, Fault> {
+    /// [`SnapshotError::File`], also if the path is not a regular file.
+    pub(super) fn open(path: &Path) -> Result<Self, SnapshotError> {
         // Opening a pipe would block until it has a writer.
-        let found = fs::metadata(path)?;
-        if found.is_dir() {
+        let metadata = fs::metadata(path)?;
+        if metadata.is_dir() {
             return Err(io::Error::from_raw_os_error(IS_A_DIRECTORY).into());
         }
-        if !found.is_file() {
+        if !metadata.is_file() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file").into());
         }
+
         let file = File::open(path)?;
         let length = file.metadata()?.len();
         Ok(Self { file, length })
     }
 
     /// The file's length in bytes.
-    pub const fn length(&self) -> u64 {
+    pub(super) const fn length(&self) -> u64 {
         self.length
     }
 
     /// Reads it from the start. Use one reader at a time, because they share the file position.
     ///
     /// # Errors
-    /// [`Fault`].
-    pub fn read(&self) -> Result<Reader<BufReader<File>>, Fault> {
-        Reader::new(self.from(0)?, self.length)
+    /// [`SnapshotError`].
+    pub(super) fn read(&self) -> Result<Reader<BufReader<File>>, SnapshotError> {
+        Reader::new(self.reader_at(0)?, self.length)
     }
 
     /// Reads its header and footer, but none of its blocks.
     ///
     /// # Errors
-    /// [`Fault`].
-    pub fn info(&self) -> Result<Info, Fault> {
-        let (header, bytes) = read_header(&mut self.from(0)?, self.length)?;
-        let Some(at) = self
-            .length
-            .checked_sub(FOOTER_BYTES_ALL as u64)
-            .filter(|&at| at >= bytes.len() as u64)
-        else {
-            return Err(Fault::format(self.length, ENDS_HERE));
+    /// [`SnapshotError`].
+    pub(super) fn info(&self) -> Result<Info, SnapshotError> {
+        let (header, bytes) = read_header(&mut self.reader_at(0)?, self.length)?;
+
+        let footer_offset = self.length.checked_sub(FOOTER_BLOCK_BYTES as u64);
+        let Some(offset) = footer_offset.filter(|&offset| offset >= bytes.len() as u64) else {
+            return Err(SnapshotError::format(self.length, TRUNCATED));
         };
-        let totals = read_footer(&mut self.from(at)?, at)?;
+        let totals = read_footer(&mut self.reader_at(offset)?, offset)?;
+
         Ok(Info {
             header,
             totals,
@@ -295,9 +301,9 @@ impl Source {
         })
     }
 
-    fn from(&self, at: u64) -> Result<BufReader<File>, Fault> {
+    fn reader_at(&self, offset: u64) -> Result<BufReader<File>, SnapshotError> {
         let mut file = self.file.try_clone()?;
-        file.seek(SeekFrom::Start(at))?;
+        file.seek(SeekFrom::Start(offset))?;
         Ok(BufReader::with_capacity(64 * 1024, file))
     }
 }

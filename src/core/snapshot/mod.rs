@@ -7,13 +7,13 @@
 //!   block ..                           each with its length, its count and its checksum, compressed if that helps
 //!   footer                             how many blocks and records, and a checksum over all checksums
 //! ```
-//! Invariant: for any input, reading returns the original data or a [`Fault`]. Every byte is covered by a checksum, no
-//! length is trusted beyond the size of the file, and nothing panics.
+//! Invariant: for any input, reading returns the original data or a [`SnapshotError`]. Every byte is covered by a
+//! checksum, no length is trusted beyond the size of the file, and nothing panics.
 //!
 //! Checksums detect corruption, not tampering: values are pickles, so write access to the file allows code execution.
 
 pub mod block;
-pub mod file;
+mod file;
 pub mod output;
 pub mod reader;
 pub mod record;
@@ -46,7 +46,7 @@ const BODY_BYTES_MAX: usize = u16::MAX as usize;
 
 /// An error in a snapshot, or in reading or writing it.
 #[derive(Debug)]
-pub enum Fault {
+pub enum SnapshotError {
     /// The file is not a snapshot, is corrupt, or is in another format.
     Format {
         /// The byte offset in the file.
@@ -60,13 +60,13 @@ pub enum Fault {
     NoMemory(u64),
 }
 
-impl Fault {
+impl SnapshotError {
     pub(crate) fn format(at: u64, why: impl Into<String>) -> Self {
         Self::Format { at, why: why.into() }
     }
 
     /// Converts it to the public error for the file at this path.
-    pub fn of(self, path: &Path) -> Error {
+    pub fn at_path(self, path: &Path) -> Error {
         match self {
             Self::NoMemory(bytes) => Error::OutOfMemory {
                 what: Need::File,
@@ -86,7 +86,7 @@ impl Fault {
     }
 }
 
-impl From<io::Error> for Fault {
+impl From<io::Error> for SnapshotError {
     fn from(error: io::Error) -> Self {
         Self::File(error)
     }
@@ -105,20 +105,19 @@ impl Header {
     /// The first bytes of a snapshot.
     pub fn encode(&self) -> Vec<u8> {
         let config = &self.config;
+        let interval_ns = config.interval().map_or(0, |interval| interval.as_nanos() as u64);
+        let ttl_ns = config.ttl().map_or(0, |ttl| ttl.as_nanos() as u64);
+
         let mut bytes = MAGIC.to_vec();
         bytes.extend(FORMAT.to_le_bytes());
         bytes.extend((BODY_BYTES as u16).to_le_bytes());
+
         bytes.extend(self.saved_at_us.to_le_bytes());
         bytes.extend(config.bytes_of_a_node().to_le_bytes());
-        bytes.extend(
-            config
-                .interval()
-                .map_or(0, |interval| interval.as_nanos() as u64)
-                .to_le_bytes(),
-        );
+        bytes.extend(interval_ns.to_le_bytes());
         bytes.extend([config.nodes(), config.replicas()]);
-        bytes.extend(quorum_bytes(config.writes()));
-        bytes.extend(quorum_bytes(config.reads()));
+        bytes.extend(encode_quorum(config.writes()));
+        bytes.extend(encode_quorum(config.reads()));
         bytes.push(match config.compression_wanted() {
             Compression::None => 0,
             Compression::Lz4 => 1,
@@ -126,9 +125,10 @@ impl Header {
             Compression::ZstdDict => 3,
         });
         bytes.push(0);
-        bytes.extend(config.ttl().map_or(0, |ttl| ttl.as_nanos() as u64).to_le_bytes());
+        bytes.extend(ttl_ns.to_le_bytes());
         // Reserved for fields of later releases.
         bytes.resize(PREFIX_BYTES + BODY_BYTES, 0);
+
         bytes.extend(xxh3_64(&bytes).to_le_bytes());
         bytes
     }
@@ -136,24 +136,29 @@ impl Header {
     /// The total size of the header, read from its first [`PREFIX_BYTES`].
     ///
     /// # Errors
-    /// [`Fault::Format`] if the file is not a snapshot, or is in another format.
-    pub fn length(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, Fault> {
+    /// [`SnapshotError::Format`] if the file is not a snapshot, or is in another format.
+    pub fn length(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, SnapshotError> {
         if prefix[..8] != MAGIC {
             let at = prefix
                 .iter()
                 .zip(MAGIC)
-                .position(|(is, should)| *is != should)
+                .position(|(actual, expected)| *actual != expected)
                 .unwrap_or_default();
-            return Err(Fault::format(at as u64, "it is not a snapshot"));
+            return Err(SnapshotError::format(at as u64, "it is not a snapshot"));
         }
+
         let format = u16::from_le_bytes([prefix[8], prefix[9]]);
         if format != FORMAT {
             let why = format!("it is in format {format}, and this release reads format {FORMAT} only");
-            return Err(Fault::format(8, why));
+            return Err(SnapshotError::format(8, why));
         }
+
         let body = usize::from(u16::from_le_bytes([prefix[10], prefix[11]]));
         if !(BODY_BYTES..=BODY_BYTES_MAX).contains(&body) {
-            return Err(Fault::format(10, format!("a header of {body} bytes is too short")));
+            return Err(SnapshotError::format(
+                10,
+                format!("a header of {body} bytes is too short"),
+            ));
         }
         Ok(PREFIX_BYTES + body + 8)
     }
@@ -161,37 +166,27 @@ impl Header {
     /// Decodes a complete header.
     ///
     /// # Errors
-    /// [`Fault::Format`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
-        let Some((before, checksum)) = bytes.split_last_chunk::<8>().filter(|(before, _)| before.len() >= 52) else {
-            return Err(Fault::format(bytes.len() as u64, ENDS_HERE));
+    /// [`SnapshotError::Format`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
+        let Some((covered, checksum)) = bytes.split_last_chunk::<8>().filter(|(covered, _)| covered.len() >= 52) else {
+            return Err(SnapshotError::format(bytes.len() as u64, TRUNCATED));
         };
-        if xxh3_64(before) != u64::from_le_bytes(*checksum) {
-            return Err(Fault::format(0, "the checksum of the header is wrong"));
+        if xxh3_64(covered) != u64::from_le_bytes(*checksum) {
+            return Err(SnapshotError::format(0, "the checksum of the header is wrong"));
         }
-        let body = &before[PREFIX_BYTES..];
-        let nodes = usize::from(body[24]);
-        let replicas = usize::from(body[25]);
-        let interval = word(body, 16);
-        let config = Config::new(nodes, Some(replicas))
-            .and_then(|config| config.node_bytes(word(body, 8)))
-            .and_then(|config| config.gossip_interval((interval > 0).then(|| Duration::from_nanos(interval))));
-        let config = config.and_then(|config| config.write_quorum(quorum([body[26], body[27]])?));
-        let config = config.and_then(|config| config.read_quorum(quorum([body[28], body[29]])?));
-        let config = config.and_then(|config| Ok(config.compression(compression(body[30])?)));
-        let ttl = word(body, 32);
-        let config = config.and_then(|config| config.default_ttl((ttl > 0).then(|| Duration::from_nanos(ttl))));
-        let config =
-            config.map_err(|_| Fault::format(PREFIX_BYTES as u64, "the saved configuration is out of range"))?;
+
+        let body = &covered[PREFIX_BYTES..];
+        let config = decode_config(body)
+            .map_err(|_| SnapshotError::format(PREFIX_BYTES as u64, "the saved configuration is out of range"))?;
         Ok(Self {
             config,
-            saved_at_us: word(body, 0),
+            saved_at_us: read_u64(body, 0),
         })
     }
 }
 
 /// The error message for a file that is shorter than it declares.
-pub(crate) const ENDS_HERE: &str = "the file is truncated";
+pub(crate) const TRUNCATED: &str = "the file is truncated";
 
 /// The total counts of a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -217,7 +212,25 @@ pub struct Info {
     pub file_bytes: u64,
 }
 
-fn quorum_bytes(quorum: Quorum) -> [u8; 2] {
+/// Reads the configuration from the body of a header.
+fn decode_config(body: &[u8]) -> Result<Config, Error> {
+    let nodes = usize::from(body[24]);
+    let replicas = usize::from(body[25]);
+    let duration_at = |offset| {
+        let nanoseconds = read_u64(body, offset);
+        (nanoseconds > 0).then(|| Duration::from_nanos(nanoseconds))
+    };
+
+    Config::new(nodes, Some(replicas))?
+        .node_bytes(read_u64(body, 8))?
+        .gossip_interval(duration_at(16))?
+        .write_quorum(decode_quorum(body[26], body[27])?)?
+        .read_quorum(decode_quorum(body[28], body[29])?)?
+        .compression(decode_compression(body[30])?)
+        .default_ttl(duration_at(32))
+}
+
+fn encode_quorum(quorum: Quorum) -> [u8; 2] {
     match quorum {
         Quorum::One => [0, 0],
         Quorum::Majority => [1, 0],
@@ -226,7 +239,7 @@ fn quorum_bytes(quorum: Quorum) -> [u8; 2] {
     }
 }
 
-fn quorum([kind, count]: [u8; 2]) -> Result<Quorum, Error> {
+fn decode_quorum(kind: u8, count: u8) -> Result<Quorum, Error> {
     match kind {
         0 => Ok(Quorum::One),
         1 => Ok(Quorum::Majority),
@@ -240,7 +253,7 @@ fn quorum([kind, count]: [u8; 2]) -> Result<Quorum, Error> {
     }
 }
 
-fn compression(number: u8) -> Result<Compression, Error> {
+fn decode_compression(number: u8) -> Result<Compression, Error> {
     match number {
         0 => Ok(Compression::None),
         1 => Ok(Compression::Lz4),
@@ -255,13 +268,13 @@ fn compression(number: u8) -> Result<Compression, Error> {
 }
 
 /// The little-endian `u64` at an offset; 0 if it is out of bounds.
-pub(crate) fn word(bytes: &[u8], at: usize) -> u64 {
-    let word = bytes.get(at..).and_then(<[u8]>::first_chunk::<8>);
-    word.map_or(0, |word| u64::from_le_bytes(*word))
+pub(crate) fn read_u64(bytes: &[u8], offset: usize) -> u64 {
+    let chunk = bytes.get(offset..).and_then(<[u8]>::first_chunk::<8>);
+    chunk.map_or(0, |chunk| u64::from_le_bytes(*chunk))
 }
 
 /// The little-endian `u32` at an offset; 0 if it is out of bounds.
-pub(crate) fn half(bytes: &[u8], at: usize) -> u32 {
-    let half = bytes.get(at..).and_then(<[u8]>::first_chunk::<4>);
-    half.map_or(0, |half| u32::from_le_bytes(*half))
+pub(crate) fn read_u32(bytes: &[u8], offset: usize) -> u32 {
+    let chunk = bytes.get(offset..).and_then(<[u8]>::first_chunk::<4>);
+    chunk.map_or(0, |chunk| u32::from_le_bytes(*chunk))
 }

@@ -8,12 +8,12 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::block::Sealed;
-use super::file::NewFile;
+use super::block::SealedBlock;
+use super::file::AtomicFile;
 use super::writer::Writer;
-use super::{Fault, Header};
+use super::{Header, SnapshotError};
 use crate::model::error::Error;
-use crate::model::shown::Shown;
+use crate::model::escape::Escaped;
 use crate::telemetry::stats::SaveReport;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::snapshot::output";
@@ -25,9 +25,9 @@ const SYNC_BYTES: u64 = 16 << 20;
 pub struct Output {
     path: PathBuf,
     started: Instant,
-    writer: Writer<NewFile>,
+    writer: Writer<AtomicFile>,
     /// The bytes that have been synced to disk.
-    synced: u64,
+    synced_bytes: u64,
 }
 
 impl Output {
@@ -37,33 +37,32 @@ impl Output {
     /// [`Error::File`].
     pub fn new(path: &Path, header: &Header) -> Result<Self, Error> {
         let started = Instant::now();
-        let file = NewFile::create(path).map_err(|error| Fault::from(error).of(path))?;
-        let writer = Writer::new(file, header).map_err(|fault| fault.of(path))?;
+        let file = AtomicFile::create(path).map_err(|error| SnapshotError::from(error).at_path(path))?;
+        let writer = Writer::new(file, header).map_err(|fault| fault.at_path(path))?;
         Ok(Self {
             path: path.to_owned(),
             started,
             writer,
-            synced: 0,
+            synced_bytes: 0,
         })
     }
 
     /// Converts a fault to the public error for this file.
-    pub fn error(&self, fault: Fault) -> Error {
-        fault.of(&self.path)
+    pub fn error(&self, fault: SnapshotError) -> Error {
+        fault.at_path(&self.path)
     }
 
     /// Writes a block.
     ///
     /// # Errors
     /// [`Error::File`].
-    pub fn write(&mut self, block: &Sealed) -> Result<(), Error> {
-        self.writer.write(block).map_err(|fault| fault.of(&self.path))?;
-        if self.writer.bytes() - self.synced > SYNC_BYTES {
-            self.writer
-                .to()
-                .sync()
-                .map_err(|error| Fault::from(error).of(&self.path))?;
-            self.synced = self.writer.bytes();
+    pub fn write(&mut self, block: &SealedBlock) -> Result<(), Error> {
+        self.writer.write(block).map_err(|fault| fault.at_path(&self.path))?;
+
+        if self.writer.bytes() - self.synced_bytes > SYNC_BYTES {
+            let file = self.writer.sink();
+            file.sync().map_err(|error| self.error(error.into()))?;
+            self.synced_bytes = self.writer.bytes();
         }
         Ok(())
     }
@@ -76,10 +75,14 @@ impl Output {
         let Self {
             path, started, writer, ..
         } = self;
-        let (file, totals, bytes) = writer.finish().map_err(|fault| fault.of(&path))?;
-        if let Some(error) = file.finish().map_err(|error| Fault::from(error).of(&path))? {
-            say_not_synced(&path, &error)?;
+        let (file, totals, bytes) = writer.finish().map_err(|fault| fault.at_path(&path))?;
+        if let Some(error) = file
+            .finish()
+            .map_err(|error| SnapshotError::from(error).at_path(&path))?
+        {
+            report_unsynced_folder(&path, &error)?;
         }
+
         let entries = totals.entries;
         let removes = totals.removes;
         let seconds = started.elapsed().as_secs_f64();
@@ -94,7 +97,7 @@ impl Output {
 }
 
 /// Reports that the folder could not be synced after the rename. Only a warning where syncing is not possible at all.
-fn say_not_synced(path: &Path, error: &io::Error) -> Result<(), Error> {
+fn report_unsynced_folder(path: &Path, error: &io::Error) -> Result<(), Error> {
     let why = error.to_string();
     if matches!(
         error.kind(),
@@ -103,10 +106,11 @@ fn say_not_synced(path: &Path, error: &io::Error) -> Result<(), Error> {
         let path = path.to_string_lossy();
         log::warn!(target: LOG_TARGET,
             "saved {}; its directory cannot be synced, so a power failure may undo the save: {why}",
-            Shown(&path)
+            Escaped(&path)
         );
         return Ok(());
     }
+
     Err(Error::FileReplaced {
         path: path.to_owned(),
         os_error: error.raw_os_error(),

@@ -8,36 +8,36 @@ use std::io::{ErrorKind, Read};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::block::{FOOTER, HEAD_BYTES, Head, Packed};
-use super::writer::{FOOTER_BYTES, footer_body};
-use super::{ENDS_HERE, Fault, Header, PREFIX_BYTES, Totals, word};
+use super::block::{BlockHeader, FOOTER, HEAD_BYTES, StoredBlock};
+use super::writer::{FOOTER_BODY_BYTES, footer_body};
+use super::{Header, PREFIX_BYTES, SnapshotError, TRUNCATED, Totals, read_u64};
 
 /// A snapshot that is being read.
 pub struct Reader<R> {
-    from: R,
+    source: R,
     header: Header,
-    at: u64,
+    offset: u64,
     length: u64,
     blocks: u64,
-    chain: Xxh3,
+    checksum_chain: Xxh3,
 }
 
 impl<R: Read> Reader<R> {
     /// Reads the header of a snapshot that has `length` bytes.
     ///
     /// # Errors
-    /// [`Fault`].
-    pub fn new(mut from: R, length: u64) -> Result<Self, Fault> {
-        let (header, bytes) = read_header(&mut from, length)?;
-        let mut chain = Xxh3::new();
-        chain.update(&bytes);
+    /// [`SnapshotError`].
+    pub fn new(mut source: R, length: u64) -> Result<Self, SnapshotError> {
+        let (header, bytes) = read_header(&mut source, length)?;
+        let mut checksum_chain = Xxh3::new();
+        checksum_chain.update(&bytes);
         Ok(Self {
-            from,
+            source,
             header,
-            at: bytes.len() as u64,
+            offset: bytes.len() as u64,
             length,
             blocks: 0,
-            chain,
+            checksum_chain,
         })
     }
 
@@ -50,49 +50,58 @@ impl<R: Read> Reader<R> {
     /// verify the record counts.
     ///
     /// # Errors
-    /// [`Fault`].
-    pub fn go_on(&mut self) -> Result<Next, Fault> {
-        let at = self.at;
-        let mut head = [0; HEAD_BYTES];
-        self.take(&mut head)?;
-        let head = Head::new(head);
-        head.check().map_err(|why| Fault::format(at, why))?;
-        if head.stored_bytes() > self.length - self.at {
-            return Err(Fault::format(self.length, ENDS_HERE));
+    /// [`SnapshotError`].
+    pub fn read_next(&mut self) -> Result<Next, SnapshotError> {
+        let offset = self.offset;
+        let mut header = [0; HEAD_BYTES];
+        self.consume(&mut header)?;
+        let header = BlockHeader::new(header);
+        header.check().map_err(|why| SnapshotError::format(offset, why))?;
+        if header.stored_bytes() > self.length - self.offset {
+            return Err(SnapshotError::format(self.length, TRUNCATED));
         }
-        let len = head.stored_bytes() as usize;
+
+        let len = header.stored_bytes() as usize;
         let mut stored = Vec::new();
-        stored.try_reserve_exact(len).map_err(|_| Fault::NoMemory(len as u64))?;
+        stored
+            .try_reserve_exact(len)
+            .map_err(|_| SnapshotError::NoMemory(len as u64))?;
         stored.resize(len, 0);
-        self.take(&mut stored)?;
-        let packed = Packed { at, head, stored };
-        if head.kind() == FOOTER {
-            return self.footer(packed).map(Next::Footer);
+        self.consume(&mut stored)?;
+
+        let block = StoredBlock { offset, header, stored };
+        if header.kind() == FOOTER {
+            return self.footer(block).map(Next::Footer);
         }
+
         self.blocks += 1;
-        self.chain.update(&head.checksum().to_le_bytes());
-        Ok(Next::Block(packed))
+        self.checksum_chain.update(&header.checksum().to_le_bytes());
+        Ok(Next::Block(block))
     }
 
-    fn footer(&mut self, packed: Packed) -> Result<Totals, Fault> {
-        let at = packed.at;
-        let body = packed.unpack()?.body;
-        let totals = totals_of(&body);
-        if body != footer_body(totals, self.chain.digest()) || totals.blocks != self.blocks {
-            return Err(Fault::format(at, "blocks are missing, duplicated or out of order"));
+    fn footer(&mut self, block: StoredBlock) -> Result<Totals, SnapshotError> {
+        let offset = block.offset;
+        let body = block.unpack()?.body;
+        let totals = decode_totals(&body);
+
+        if body != footer_body(totals, self.checksum_chain.digest()) || totals.blocks != self.blocks {
+            return Err(SnapshotError::format(
+                offset,
+                "blocks are missing, duplicated or out of order",
+            ));
         }
-        if self.at != self.length {
-            return Err(Fault::format(self.at, "there is data after the footer"));
+        if self.offset != self.length {
+            return Err(SnapshotError::format(self.offset, "there is data after the footer"));
         }
         Ok(totals)
     }
 
-    fn take(&mut self, to: &mut [u8]) -> Result<(), Fault> {
-        if to.len() as u64 > self.length - self.at {
-            return Err(Fault::format(self.length, ENDS_HERE));
+    fn consume(&mut self, buffer: &mut [u8]) -> Result<(), SnapshotError> {
+        if buffer.len() as u64 > self.length - self.offset {
+            return Err(SnapshotError::format(self.length, TRUNCATED));
         }
-        fill(&mut self.from, to, self.at)?;
-        self.at += to.len() as u64;
+        read_exactly(&mut self.source, buffer, self.offset)?;
+        self.offset += buffer.len() as u64;
         Ok(())
     }
 }
@@ -101,65 +110,76 @@ impl<R: Read> Reader<R> {
 #[derive(Debug)]
 pub enum Next {
     /// A block of records, or a dictionary.
-    Block(Packed),
+    Block(StoredBlock),
     /// The end of the file, with its totals.
     Footer(Totals),
 }
 
 /// Reads a header, and also returns its raw bytes.
-pub(super) fn read_header(from: &mut impl Read, length: u64) -> Result<(Header, Vec<u8>), Fault> {
+pub(super) fn read_header(source: &mut impl Read, length: u64) -> Result<(Header, Vec<u8>), SnapshotError> {
     let mut prefix = [0; PREFIX_BYTES];
     if length < PREFIX_BYTES as u64 {
         // Too short for a snapshot. The bytes that it has show whether it is a truncated one or another file.
-        let begun = &mut prefix[..length as usize];
-        fill(from, begun, 0)?;
-        let is_begun = begun.iter().zip(super::MAGIC).all(|(is, should)| *is == should) && length > 0;
-        let why = if is_begun { ENDS_HERE } else { "it is not a snapshot" };
-        return Err(Fault::format(if is_begun { length } else { 0 }, why));
+        let present = &mut prefix[..length as usize];
+        read_exactly(source, present, 0)?;
+
+        let starts_with_magic = present
+            .iter()
+            .zip(super::MAGIC)
+            .all(|(actual, expected)| *actual == expected);
+        if starts_with_magic && length > 0 {
+            return Err(SnapshotError::format(length, TRUNCATED));
+        }
+        return Err(SnapshotError::format(0, "it is not a snapshot"));
     }
-    fill(from, &mut prefix, 0)?;
-    let bytes_all = Header::length(&prefix)?;
-    if length < bytes_all as u64 {
-        return Err(Fault::format(length, ENDS_HERE));
+
+    read_exactly(source, &mut prefix, 0)?;
+    let header_bytes = Header::length(&prefix)?;
+    if length < header_bytes as u64 {
+        return Err(SnapshotError::format(length, TRUNCATED));
     }
+
     let mut bytes = prefix.to_vec();
-    bytes.resize(bytes_all, 0);
-    fill(from, &mut bytes[PREFIX_BYTES..], PREFIX_BYTES as u64)?;
+    bytes.resize(header_bytes, 0);
+    read_exactly(source, &mut bytes[PREFIX_BYTES..], PREFIX_BYTES as u64)?;
     Ok((Header::decode(&bytes)?, bytes))
 }
 
 /// The size of a footer, including its block header.
-pub(super) const FOOTER_BYTES_ALL: usize = HEAD_BYTES + FOOTER_BYTES;
+pub(super) const FOOTER_BLOCK_BYTES: usize = HEAD_BYTES + FOOTER_BODY_BYTES;
 
 /// Reads a footer at this offset, and validates it as far as that is possible without the preceding blocks.
-pub(super) fn read_footer(from: &mut impl Read, at: u64) -> Result<Totals, Fault> {
-    let mut head = [0; HEAD_BYTES];
-    let mut stored = vec![0; FOOTER_BYTES];
-    fill(from, &mut head, at)?;
-    fill(from, &mut stored, at + HEAD_BYTES as u64)?;
-    let head = Head::new(head);
-    if head.check().is_err() || head.kind() != FOOTER || head.stored_bytes() != FOOTER_BYTES as u64 {
-        return Err(Fault::format(
-            at,
+pub(super) fn read_footer(source: &mut impl Read, offset: u64) -> Result<Totals, SnapshotError> {
+    let mut header = [0; HEAD_BYTES];
+    let mut stored = vec![0; FOOTER_BODY_BYTES];
+    read_exactly(source, &mut header, offset)?;
+    read_exactly(source, &mut stored, offset + HEAD_BYTES as u64)?;
+
+    let header = BlockHeader::new(header);
+    if header.check().is_err() || header.kind() != FOOTER || header.stored_bytes() != FOOTER_BODY_BYTES as u64 {
+        return Err(SnapshotError::format(
+            offset,
             "the footer is missing: the file is damaged or truncated",
         ));
     }
-    Ok(totals_of(&Packed { at, head, stored }.unpack()?.body))
+
+    let footer = StoredBlock { offset, header, stored }.unpack()?;
+    Ok(decode_totals(&footer.body))
 }
 
-fn totals_of(body: &[u8]) -> Totals {
+fn decode_totals(body: &[u8]) -> Totals {
     Totals {
-        blocks: word(body, 0),
-        entries: word(body, 8),
-        removes: word(body, 16),
-        record_bytes: word(body, 24),
+        blocks: read_u64(body, 0),
+        entries: read_u64(body, 8),
+        removes: read_u64(body, 16),
+        record_bytes: read_u64(body, 24),
     }
 }
 
-fn fill(from: &mut impl Read, to: &mut [u8], at: u64) -> Result<(), Fault> {
-    from.read_exact(to).map_err(|error| match error.kind() {
+fn read_exactly(source: &mut impl Read, buffer: &mut [u8], offset: u64) -> Result<(), SnapshotError> {
+    source.read_exact(buffer).map_err(|error| match error.kind() {
         // The file shrank while it was being read.
-        ErrorKind::UnexpectedEof => Fault::format(at, ENDS_HERE),
-        _ => Fault::File(error),
+        ErrorKind::UnexpectedEof => SnapshotError::format(offset, TRUNCATED),
+        _ => SnapshotError::File(error),
     })
 }

@@ -16,13 +16,13 @@ use std::time::{Duration, Instant};
 
 use rayon::prelude::*;
 
-use super::block::{Block, Packed};
+use super::block::{Block, StoredBlock};
 use super::reader::Reader;
-use super::verify::{Verifying, read_some};
-use super::{Fault, Info};
+use super::verify::{Verifier, read_batch};
+use super::{Info, SnapshotError};
 use crate::model::dictionary::Dictionary;
 use crate::model::error::Error;
-use crate::model::shown::Quoted;
+use crate::model::escape::Quoted;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
 use crate::system::workers;
@@ -37,11 +37,11 @@ const AHEAD_MIN: Duration = Duration::from_secs(60);
 const AHEAD_MIN_MS: u64 = 1000;
 
 /// The records written in one step: a few milliseconds, even to servers.
-const RECORDS_A_STEP: usize = 1_000;
+const RECORDS_PER_STEP: usize = 1_000;
 
 /// The outcome of restoring a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum RestoreOutcome {
     /// It is the newest known version, or was already stored.
     Applied,
     /// It is the newest, but has expired. It is still written, so that it hides older versions.
@@ -67,28 +67,28 @@ pub trait Target {
     fn observe(&self, timestamp: Timestamp) -> Option<Duration>;
 
     /// Registers a dictionary that later values may need.
-    fn learn(&mut self, dictionary: &Dictionary);
+    fn register_dictionary(&mut self, dictionary: &Dictionary);
 
-    /// Applies these writes, each with its own version, and passes each outcome to `each`.
+    /// Applies these writes, each with its own version, and passes each outcome to `on_outcome`.
     ///
     /// # Errors
     /// Those of a write, and of `writes`. A write whose outcome was not reported may or may not have been applied.
-    fn write(&mut self, writes: Writes<'_, '_>, each: &mut dyn FnMut(Fate)) -> Result<(), Error>;
+    fn write(&mut self, writes: Writes<'_, '_>, on_outcome: &mut dyn FnMut(RestoreOutcome)) -> Result<(), Error>;
 }
 
 /// An iterator over decoded records.
 pub type Writes<'i, 'b> = &'i mut dyn Iterator<Item = Result<Write<'b>, Error>>;
 
 /// A restore in progress. Dropping it leaves the records written so far in the cache.
-pub struct Restoring<T> {
+pub struct Restorer<T> {
     target: T,
     started: Instant,
-    verifying: Verifying,
-    applying: Option<Applying>,
+    verifier: Verifier,
+    applying: Option<ApplyPass>,
     /// How far in the future the file's save time is, in milliseconds.
     ahead_ms: u64,
     /// The record whose timestamp is furthest in the future.
-    newest: Option<Ahead>,
+    furthest_ahead: Option<Ahead>,
     report: RestoreReport,
 }
 
@@ -102,33 +102,33 @@ pub struct Ahead {
 }
 
 /// The second pass over the file.
-struct Applying {
+struct ApplyPass {
     reader: Reader<BufReader<File>>,
-    /// The number of blocks read; `is_read` is set after the last.
+    /// The number of blocks read; `is_at_end` is set after the last.
     blocks: usize,
-    is_read: bool,
+    is_at_end: bool,
     /// The blocks waiting to be written; `written` counts the finished records of the first.
     ready: VecDeque<Block>,
     written: usize,
 }
 
-impl<T: Target> Restoring<T> {
+impl<T: Target> Restorer<T> {
     /// Begins a restore.
     ///
     /// # Errors
-    /// Those of [`Restoring::step`].
+    /// Those of [`Restorer::step`].
     pub fn new(target: T, path: impl AsRef<Path>) -> Result<Self, Error> {
         target.check_open()?;
         let started = Instant::now();
-        let verifying = Verifying::begin(path)?;
+        let verifier = Verifier::begin(path)?;
         let report = RestoreReport::default();
         Ok(Self {
             target,
             started,
-            verifying,
+            verifier,
             applying: None,
             ahead_ms: 0,
-            newest: None,
+            furthest_ahead: None,
             report,
         })
     }
@@ -136,7 +136,7 @@ impl<T: Target> Restoring<T> {
     /// Runs the restore to completion.
     ///
     /// # Errors
-    /// Those of [`Restoring::step`].
+    /// Those of [`Restorer::step`].
     pub fn finish(mut self) -> Result<RestoreReport, Error> {
         loop {
             if let Some(report) = self.step()? {
@@ -153,14 +153,15 @@ impl<T: Target> Restoring<T> {
     pub fn step(&mut self) -> Result<Option<RestoreReport>, Error> {
         if self.applying.is_none() {
             self.target.check_open()?;
-            if let Some(info) = self.verifying.step()? {
-                self.begin_to_apply(&info)
-                    .map_err(|fault| fault.of(&self.verifying.path))?;
+            if let Some(info) = self.verifier.step()? {
+                self.start_applying(&info)
+                    .map_err(|fault| fault.at_path(&self.verifier.path))?;
             }
             return Ok(None);
         }
-        let stepped = self.apply();
-        stepped.map_err(|cause| match self.done() {
+
+        let result = self.apply();
+        result.map_err(|cause| match self.done() {
             0 => cause,
             done => Error::BrokenOff {
                 done,
@@ -182,24 +183,27 @@ impl<T: Target> Restoring<T> {
 
     /// The record that is furthest ahead of this machine's clock, if any is more than a minute ahead.
     pub const fn ahead(&self) -> Option<&Ahead> {
-        self.newest.as_ref()
+        self.furthest_ahead.as_ref()
     }
 
-    fn begin_to_apply(&mut self, info: &Info) -> Result<(), Fault> {
+    fn start_applying(&mut self, info: &Info) -> Result<(), SnapshotError> {
         self.report.entries = info.totals.entries;
         self.report.removes = info.totals.removes;
         self.report.bytes = info.file_bytes;
-        self.applying = Some(Applying {
-            reader: self.verifying.source.read()?,
+
+        self.applying = Some(ApplyPass {
+            reader: self.verifier.source.read()?,
             blocks: 0,
-            is_read: false,
+            is_at_end: false,
             ready: VecDeque::new(),
             written: 0,
         });
+
         // This cache's next clock timestamps must be newer than those of the saved cache.
         if let Some(saved_at) = Timestamp::new(info.header.saved_at_us) {
             self.target.observe(saved_at);
         }
+
         // If the save time is in the future, the elapsed time is unknown. Assume that none has passed, so that no entry
         // has more TTL left now than it had at the save.
         let ahead_ms = (info.header.saved_at_us / 1000).saturating_sub(self.target.now_ms());
@@ -211,19 +215,22 @@ impl<T: Target> Restoring<T> {
         let Some(applying) = &mut self.applying else {
             return Ok(None);
         };
+
         if let Some(block) = applying.ready.pop_front() {
-            let from = applying.written;
-            let is_last = from + RECORDS_A_STEP >= block.records();
-            applying.written = if is_last { 0 } else { from + RECORDS_A_STEP };
-            self.write(&block, from)?;
-            if let (false, Some(applying)) = (is_last, &mut self.applying) {
+            let start = applying.written;
+            let is_last = start + RECORDS_PER_STEP >= block.records();
+            applying.written = if is_last { 0 } else { start + RECORDS_PER_STEP };
+
+            self.write(&block, start)?;
+            if !is_last && let Some(applying) = &mut self.applying {
                 applying.ready.push_front(block);
             }
             return Ok(None);
         }
-        if applying.is_read {
+
+        if applying.is_at_end {
             self.report.seconds = self.started.elapsed().as_secs_f64();
-            self.tell();
+            self.log_result();
             return Ok(Some(self.report));
         }
         self.read().map(|()| None)
@@ -234,62 +241,77 @@ impl<T: Target> Restoring<T> {
         let Some(applying) = &mut self.applying else {
             return Ok(());
         };
-        let path = &self.verifying.path;
-        let (packed, footer) = read_some(&mut applying.reader).map_err(|fault| fault.of(path))?;
-        let verified = self.verifying.checksums.get(applying.blocks..).unwrap_or_default();
-        if let Some((changed, _)) = packed.iter().zip(verified).find(|(now, then)| now.checksum() != **then) {
-            return Err(Fault::format(changed.at(), "the file was changed while it was read").of(path));
+        let path = &self.verifier.path;
+        let (stored, footer) = read_batch(&mut applying.reader).map_err(|fault| fault.at_path(path))?;
+
+        let verified = self.verifier.checksums.get(applying.blocks..).unwrap_or_default();
+        let mut pairs = stored.iter().zip(verified);
+        if let Some((changed, _)) = pairs.find(|(block, checksum)| block.checksum() != **checksum) {
+            return Err(
+                SnapshotError::format(changed.offset(), "the file was changed while it was read").at_path(path),
+            );
         }
-        applying.blocks += packed.len();
-        applying.is_read = footer.is_some();
-        let unpacked: Vec<Result<Block, Fault>> =
-            workers::divide(|| packed.into_par_iter().with_max_len(1).map(Packed::unpack).collect());
+        applying.blocks += stored.len();
+        applying.is_at_end = footer.is_some();
+
+        let unpacked: Vec<Result<Block, SnapshotError>> = workers::run_parallel(|| {
+            stored
+                .into_par_iter()
+                .with_max_len(1)
+                .map(StoredBlock::unpack)
+                .collect()
+        });
         for block in unpacked {
-            applying.ready.push_back(block.map_err(|fault| fault.of(path))?);
+            applying.ready.push_back(block.map_err(|fault| fault.at_path(path))?);
         }
         Ok(())
     }
 
-    /// Writes one batch of a block's records, starting at index `from`.
-    fn write(&mut self, block: &Block, from: usize) -> Result<(), Error> {
+    /// Writes one batch of a block's records, starting at index `start`.
+    fn write(&mut self, block: &Block, start: usize) -> Result<(), Error> {
         if let Some(dictionary) = block.dictionary() {
-            self.target.learn(&dictionary);
+            self.target.register_dictionary(&dictionary);
             return Ok(());
         }
+
         let Self {
             target,
-            verifying,
+            verifier,
             ahead_ms,
-            newest,
+            furthest_ahead,
             report,
             ..
         } = self;
-        let some = || block.writes().skip(from).take(RECORDS_A_STEP);
+        let batch = || block.writes().skip(start).take(RECORDS_PER_STEP);
+
         // Check for future timestamps first, because the target is borrowed while it writes.
-        for write in some().flatten() {
+        for write in batch().flatten() {
             if let Some(by) = target.observe(write.version.timestamp).filter(|&by| by > AHEAD_MIN)
-                && newest.as_ref().is_none_or(|newest| by > newest.by)
+                && furthest_ahead
+                    .as_ref()
+                    .is_none_or(|furthest_ahead| by > furthest_ahead.by)
             {
-                *newest = Some(Ahead {
+                *furthest_ahead = Some(Ahead {
                     key: String::from_utf8_lossy(write.key.bytes()).into_owned(),
                     by,
                 });
             }
         }
-        let mut writes = some().map(|write| {
-            let mut write = write.map_err(|fault| fault.of(&verifying.path))?;
+
+        let mut writes = batch().map(|write| {
+            let mut write = write.map_err(|fault| fault.at_path(&verifier.path))?;
             write.version.lifetime = write.version.lifetime.sooner_by(*ahead_ms);
             Ok(write)
         });
-        target.write(&mut writes, &mut |fate| match fate {
-            Fate::Applied => report.applied += 1,
-            Fate::Expired => report.expired += 1,
-            Fate::Superseded => report.superseded += 1,
-            Fate::TooLarge => report.too_large += 1,
+        target.write(&mut writes, &mut |outcome| match outcome {
+            RestoreOutcome::Applied => report.applied += 1,
+            RestoreOutcome::Expired => report.expired += 1,
+            RestoreOutcome::Superseded => report.superseded += 1,
+            RestoreOutcome::TooLarge => report.too_large += 1,
         })
     }
 
-    fn tell(&self) {
+    fn log_result(&self) {
         let RestoreReport {
             applied,
             expired,
@@ -297,7 +319,8 @@ impl<T: Target> Restoring<T> {
             too_large,
             ..
         } = self.report;
-        if let Some(Ahead { key, by }) = &self.newest {
+
+        if let Some(Ahead { key, by }) = &self.furthest_ahead {
             let key = Quoted(key);
             log::warn!(target: LOG_TARGET,
                 "timestamps continue from that of {key}, which was written {by:.0?} from now by this machine's clock"

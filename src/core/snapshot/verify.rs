@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 
 use rayon::prelude::*;
 
-use super::block::{BLOCK_BYTES, Packed};
+use super::block::{BLOCK_BYTES, StoredBlock};
 use super::file::Source;
 use super::reader::{Next, Reader};
-use super::{Fault, Info, Totals};
+use super::{Info, SnapshotError, Totals};
 use crate::model::error::Error;
 use crate::system::workers;
 
 /// The blocks read in one step and decompressed on all cores: a few milliseconds of work.
-const BLOCKS_A_STEP: usize = 16;
+const BLOCKS_PER_STEP: usize = 16;
 
 /// A snapshot that is being verified.
-pub struct Verifying {
+pub struct Verifier {
     pub(super) path: PathBuf,
     pub(super) source: Source,
     reader: Reader<BufReader<File>>,
@@ -30,7 +30,7 @@ pub struct Verifying {
     pub(super) checksums: Vec<u64>,
 }
 
-impl Verifying {
+impl Verifier {
     /// Opens a snapshot and reads its header.
     ///
     /// # Errors
@@ -38,7 +38,7 @@ impl Verifying {
     pub fn begin(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref().to_owned();
         let opened = Source::open(&path).and_then(|source| Ok((source.read()?, source)));
-        let (reader, source) = opened.map_err(|fault| fault.of(&path))?;
+        let (reader, source) = opened.map_err(|fault| fault.at_path(&path))?;
         Ok(Self {
             path,
             source,
@@ -58,24 +58,27 @@ impl Verifying {
     /// # Errors
     /// [`Error::File`] and [`Error::Snapshot`].
     pub fn step(&mut self) -> Result<Option<Info>, Error> {
-        self.verify().map_err(|fault| fault.of(&self.path))
+        self.verify().map_err(|fault| fault.at_path(&self.path))
     }
 
-    fn verify(&mut self) -> Result<Option<Info>, Fault> {
-        let (packed, footer) = read_some(&mut self.reader)?;
-        self.checksums.extend(packed.iter().map(Packed::checksum));
-        let check = |packed: Packed| packed.unpack()?.check();
-        let checked: Vec<_> = workers::divide(|| packed.into_par_iter().with_max_len(1).map(check).collect());
+    fn verify(&mut self) -> Result<Option<Info>, SnapshotError> {
+        let (stored, footer) = read_batch(&mut self.reader)?;
+        self.checksums.extend(stored.iter().map(StoredBlock::checksum));
+
+        let check = |stored: StoredBlock| stored.unpack()?.check();
+        let checked: Vec<_> = workers::run_parallel(|| stored.into_par_iter().with_max_len(1).map(check).collect());
         for totals in checked {
             self.totals.add(totals?);
         }
+
         let Some(footer) = footer else { return Ok(None) };
         if footer != self.totals {
-            return Err(Fault::format(
+            return Err(SnapshotError::format(
                 self.source.length(),
                 "the footer's record counts do not match the file",
             ));
         }
+
         let header = self.reader.header().clone();
         Ok(Some(Info {
             header,
@@ -93,21 +96,23 @@ pub fn info(path: impl AsRef<Path>) -> Result<Info, Error> {
     let path = path.as_ref();
     Source::open(path)
         .and_then(|source| source.info())
-        .map_err(|fault| fault.of(path))
+        .map_err(|fault| fault.at_path(path))
 }
 
 /// Reads a batch of blocks, and the footer if it is reached.
-pub(super) fn read_some(reader: &mut Reader<BufReader<File>>) -> Result<(Vec<Packed>, Option<Totals>), Fault> {
-    let mut packed = Vec::new();
+pub(super) fn read_batch(
+    reader: &mut Reader<BufReader<File>>,
+) -> Result<(Vec<StoredBlock>, Option<Totals>), SnapshotError> {
+    let mut stored = Vec::new();
     let mut bytes = 0;
-    while packed.len() < BLOCKS_A_STEP && bytes < (BLOCKS_A_STEP * BLOCK_BYTES) as u64 {
-        match reader.go_on()? {
+    while stored.len() < BLOCKS_PER_STEP && bytes < (BLOCKS_PER_STEP * BLOCK_BYTES) as u64 {
+        match reader.read_next()? {
             Next::Block(block) => {
                 bytes += block.unpacked_bytes();
-                packed.push(block);
+                stored.push(block);
             }
-            Next::Footer(totals) => return Ok((packed, Some(totals))),
+            Next::Footer(totals) => return Ok((stored, Some(totals))),
         }
     }
-    Ok((packed, None))
+    Ok((stored, None))
 }

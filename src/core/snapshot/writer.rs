@@ -7,17 +7,17 @@ use std::io::Write;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::block::{FOOTER, Sealed};
-use super::{Fault, Header, Totals};
+use super::block::{FOOTER, SealedBlock};
+use super::{Header, SnapshotError, Totals};
 
 /// Bytes of the footer's body: four totals, and the checksum over all checksums.
-pub(super) const FOOTER_BYTES: usize = 40;
+pub(super) const FOOTER_BODY_BYTES: usize = 40;
 
 /// A snapshot that is being written.
 pub struct Writer<W> {
-    to: W,
+    sink: W,
     totals: Totals,
-    chain: Xxh3,
+    checksum_chain: Xxh3,
     bytes: u64,
 }
 
@@ -25,16 +25,17 @@ impl<W: Write> Writer<W> {
     /// Writes the header.
     ///
     /// # Errors
-    /// [`Fault::File`].
-    pub fn new(mut to: W, header: &Header) -> Result<Self, Fault> {
+    /// [`SnapshotError::File`].
+    pub fn new(mut sink: W, header: &Header) -> Result<Self, SnapshotError> {
         let header = header.encode();
-        to.write_all(&header)?;
-        let mut chain = Xxh3::new();
-        chain.update(&header);
+        sink.write_all(&header)?;
+
+        let mut checksum_chain = Xxh3::new();
+        checksum_chain.update(&header);
         Ok(Self {
-            to,
+            sink,
             totals: Totals::default(),
-            chain,
+            checksum_chain,
             bytes: header.len() as u64,
         })
     }
@@ -42,10 +43,10 @@ impl<W: Write> Writer<W> {
     /// Writes a block.
     ///
     /// # Errors
-    /// [`Fault::File`].
-    pub fn write(&mut self, block: &Sealed) -> Result<(), Fault> {
-        self.to.write_all(&block.bytes)?;
-        self.chain.update(&block.checksum.to_le_bytes());
+    /// [`SnapshotError::File`].
+    pub fn write(&mut self, block: &SealedBlock) -> Result<(), SnapshotError> {
+        self.sink.write_all(&block.bytes)?;
+        self.checksum_chain.update(&block.checksum.to_le_bytes());
         self.bytes += block.bytes.len() as u64;
         self.totals.add(block.totals);
         Ok(())
@@ -57,24 +58,21 @@ impl<W: Write> Writer<W> {
     }
 
     /// The underlying sink.
-    pub const fn to(&self) -> &W {
-        &self.to
+    pub const fn sink(&self) -> &W {
+        &self.sink
     }
 
     /// Writes the footer, and returns the sink, the totals and the number of bytes written.
     ///
     /// # Errors
-    /// [`Fault::File`].
-    pub fn finish(mut self) -> Result<(W, Totals, u64), Fault> {
-        let footer = Sealed::new(
-            FOOTER,
-            &footer_body(self.totals, self.chain.digest()),
-            0,
-            Totals::default(),
-        )?;
-        self.to.write_all(&footer.bytes)?;
-        self.to.flush()?;
-        Ok((self.to, self.totals, self.bytes + footer.bytes.len() as u64))
+    /// [`SnapshotError::File`].
+    pub fn finish(mut self) -> Result<(W, Totals, u64), SnapshotError> {
+        let body = footer_body(self.totals, self.checksum_chain.digest());
+        let footer = SealedBlock::new(FOOTER, &body, 0, Totals::default())?;
+
+        self.sink.write_all(&footer.bytes)?;
+        self.sink.flush()?;
+        Ok((self.sink, self.totals, self.bytes + footer.bytes.len() as u64))
     }
 }
 
@@ -88,17 +86,17 @@ impl Totals {
     }
 }
 
-pub(super) fn footer_body(totals: Totals, chain: u64) -> [u8; FOOTER_BYTES] {
-    let mut body = [0; FOOTER_BYTES];
+pub(super) fn footer_body(totals: Totals, checksum_chain: u64) -> [u8; FOOTER_BODY_BYTES] {
+    let mut body = [0; FOOTER_BODY_BYTES];
     let words = [
         totals.blocks,
         totals.entries,
         totals.removes,
         totals.record_bytes,
-        chain,
+        checksum_chain,
     ];
-    for (place, word) in body.chunks_exact_mut(8).zip(words) {
-        place.copy_from_slice(&word.to_le_bytes());
+    for (chunk, word) in body.chunks_exact_mut(8).zip(words) {
+        chunk.copy_from_slice(&word.to_le_bytes());
     }
     body
 }

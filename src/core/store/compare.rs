@@ -1,26 +1,27 @@
 //! The timestamps of compare-and-swap, on every engine.
 
-use crate::model::hybrid_clock::is_of_clock;
+use crate::model::hybrid_clock::is_clock_timestamp;
 use crate::model::key::Key;
 use crate::model::version::Timestamp;
 use crate::model::write::{Condition, Write};
 
 /// Chooses the timestamp of a conditional put: the clock's, or the user's version plus one. Either is above the
 /// expected one. The flag says whether it is the clock's.
-pub fn of_put(only: Condition, now: impl FnOnce() -> Timestamp) -> (bool, Timestamp) {
-    let Condition::IfNothingSince(seen) = only else {
+pub fn put_timestamp(condition: Condition, now: impl FnOnce() -> Timestamp) -> (bool, Timestamp) {
+    let Condition::IfNothingSince(seen) = condition else {
         return (true, now());
     };
+
     let next = Timestamp::new(seen.get() + 1).unwrap_or(Timestamp::MAX);
-    let now = is_of_clock(seen).then(now).filter(|&now| now >= next);
+    let now = is_clock_timestamp(seen).then(now).filter(|&now| now >= next);
     (now.is_some(), now.unwrap_or(next))
 }
 
-/// The conditional remove of a key that is expected to have the timestamp `seen`. It takes the clock's timestamp, or the
-/// entry's own so that the user's next version is not rejected.
-pub fn remove(key: Key<'_>, only: Condition, seen: Option<Timestamp>, now: Timestamp) -> Write<'_> {
-    let own = seen.filter(|&seen| !is_of_clock(seen) || seen > now);
-    Write::remove(key, own.unwrap_or(now))
-        .only(only)
-        .by_clock(own.is_none())
+/// The conditional remove of a key that is expected to have the timestamp `seen`. It takes the clock's timestamp, or
+/// the entry's own so that the user's next version is not rejected.
+pub fn remove(key: Key<'_>, condition: Condition, seen: Option<Timestamp>, now: Timestamp) -> Write<'_> {
+    let entry_timestamp = seen.filter(|&seen| !is_clock_timestamp(seen) || seen > now);
+    Write::remove(key, entry_timestamp.unwrap_or(now))
+        .only(condition)
+        .by_clock(entry_timestamp.is_none())
 }

@@ -1,10 +1,8 @@
 //! The parts of a fill, the storing of a computed value, that are the same on every engine.
 
-use std::time::Duration;
-
 use crate::model::error::Error;
 use crate::model::key::Key;
-use crate::model::lifetime::Lifetime;
+use crate::model::lifetime::{Lifetime, RemainingTtl};
 use crate::model::value::{Form, Value};
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
@@ -15,8 +13,8 @@ use crate::values::{Packed, ValueCodec};
 pub struct FillStart {
     /// No other process is computing this key.
     pub is_granted: bool,
-    /// The TTL of the key's current value: `Some(None)` if it never expires, `None` if there is no value.
-    pub time_left: Option<Option<Duration>>,
+    /// The remaining TTL of the key's current value.
+    pub remaining_ttl: RemainingTtl,
     /// The timestamp for the value.
     pub timestamp: Timestamp,
 }
@@ -39,10 +37,8 @@ impl Computed {
     /// # Errors
     /// Those of [`ValueCodec::pack`].
     pub fn pack<'a>(&'a self, key: Key<'a>, codec: &ValueCodec) -> Result<Packed<'a>, Error> {
-        let value = Value::stored(&self.value.0, self.value.1);
-        codec.pack_with(
-            Write::put_expiring(key, self.timestamp, value, self.lifetime),
-            &self.tags,
-        )
+        let (bytes, form) = &self.value;
+        let write = Write::put_expiring(key, self.timestamp, Value::stored(bytes, *form), self.lifetime);
+        codec.pack_with(write, &self.tags)
     }
 }

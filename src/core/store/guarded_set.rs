@@ -1,17 +1,17 @@
-//! Guarded sets: a `set` or `add` that follows a miss loses to a delete since that miss, and to nothing else. Used by the Django
-//! and Flask backends and by `guard_sets`, on every engine and in the simulator.
+//! Guarded sets: a `set` or `add` that follows a miss loses to a delete since that miss, and to nothing else. Used by
+//! the Django and Flask backends and by `guard_sets`, on every engine and in the simulator.
 //!
-//! The value is written with the time of the miss as its timestamp. It then loses to every later write without a condition, also
-//! when that write is retried or replayed. Usually there is none, and the set takes one round trip.
+//! The value is written with the time of the miss as its timestamp. It then loses to every later write without a
+//! condition, also when that write is retried or replayed. Usually there is none, and the set takes one round trip.
 //!
-//! If it loses, the key's record does not say why, because a refill hides the delete before it. So a delete also leaves a *delete
-//! record*: the tombstone of a key of its own, which is written first and read last. If neither shows a delete, the value is
-//! written just above the one that won. Any delete after that check is newer still.
+//! If it loses, the key's record does not say why, because a refill hides the delete before it. So a delete also leaves
+//! a *delete record*: the tombstone of a key of its own, which is written first and read last. If neither shows a
+//! delete, the value is written just above the one that won. Any delete after that check is newer still.
 //!
 //! Invariant: a missing delete record never rejects a set. Without one, the set behaves as a plain put.
 
 use crate::model::error::Error;
-use crate::model::hash::KeyPrint;
+use crate::model::hash::KeyFingerprint;
 use crate::model::key::Key;
 use crate::model::version::{Kind, Timestamp, Version};
 use crate::model::write::{Condition, Write};
@@ -19,13 +19,13 @@ use crate::store::Outcome;
 use crate::values::{Packed, ValueCodec};
 
 /// A miss guards a set for this long.
-pub const MISS_AGE_MAX_US: u64 = 60_000_000;
+pub(crate) const MISS_AGE_MAX_US: u64 = 60_000_000;
 
 /// How long servers keep a delete record: longer than a miss counts, even if clocks differ.
 pub const RECORD_MS: u64 = MISS_AGE_MAX_US / 1000 + 10_000;
 
-/// Servers keep an expired value for at least a second. After a slower read, the refill that hides a delete may be gone too, so
-/// the delete records are read before the first write.
+/// Servers keep an expired value for at least a second. After a slower read, the refill that hides a delete may be gone
+/// too, so the delete records are read before the first write.
 const SLOW_READ_US: u64 = 1_000_000;
 
 /// No correct clock is further ahead. A key with a later timestamp is left to the plain put, which warns of it.
@@ -47,9 +47,9 @@ pub enum Deletion {
 
 /// The name of a key's delete record, before an engine adds what keeps the two together.
 pub fn record_name(key: Key<'_>, deletion: Deletion) -> Vec<u8> {
-    let KeyPrint(print) = KeyPrint::of(key.bytes());
+    let KeyFingerprint(fingerprint) = KeyFingerprint::of(key.bytes());
     let kind = if deletion == Deletion::Release { 'r' } else { 'i' };
-    format!("{RECORD_PREFIX}{kind}{:024x}", print >> 32).into_bytes()
+    format!("{RECORD_PREFIX}{kind}{:024x}", fingerprint >> 32).into_bytes()
 }
 
 /// Whether a key is the name of a delete record. Those are left out of statistics.
@@ -58,7 +58,8 @@ pub fn is_delete_record(key: &[u8]) -> bool {
     key.starts_with(RECORD_PREFIX.as_bytes())
 }
 
-/// The writes of delete records with these names. As copies, they cancel no fill and take no room in the invalidation journal.
+/// The writes of delete records with these names. As copies, they cancel no fill and take no room in the invalidation
+/// journal.
 ///
 /// # Errors
 /// Those of [`Key::new`].
@@ -86,7 +87,7 @@ pub enum Verdict {
 pub type Versions = (Vec<Option<Version>>, Option<Timestamp>);
 
 /// What guarded sets need from an engine.
-pub trait Guarding {
+pub trait GuardedStore {
     /// The cache's clock.
     fn clock(&self) -> Timestamp;
 
@@ -103,7 +104,7 @@ pub trait Guarding {
 }
 
 /// What has happened to a key.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct History {
     last: Option<Version>,
     /// The time of the last clear or recorded invalidation.
@@ -113,66 +114,69 @@ pub struct History {
 
 impl History {
     /// Whether a set or an add loses after a miss at this time.
-    pub fn beats(&self, missed: Timestamp, is_add: bool) -> bool {
+    pub fn beats(&self, missed_at: Timestamp, is_add: bool) -> bool {
         // A cache without guarded sets leaves only the key's own tombstone.
-        let is_removed = self
-            .last
-            .is_some_and(|last| last.kind() == Kind::Remove && last.timestamp >= missed);
+        let is_removal_since_miss = |last: Version| last.kind() == Kind::Remove && last.timestamp >= missed_at;
+        let is_removed = self.last.is_some_and(is_removal_since_miss);
+
         // A fleet dates the tombstone after the record, and the miss can fall in between.
-        let is_of_release = |at: Timestamp| {
-            self.last
-                .is_some_and(|last| last.timestamp.get() <= at.get() + SLOW_READ_US)
+        let is_released = self.released.is_some_and(|released_at| {
+            let is_its_tombstone = |last: Version| last.timestamp.get() <= released_at.get() + SLOW_READ_US;
+            released_at >= missed_at || is_add && self.last.is_some_and(is_its_tombstone)
+        });
+
+        let is_deleted = if is_add {
+            is_removed && !is_released
+        } else {
+            is_removed || is_released
         };
-        let is_released = self
-            .released
-            .is_some_and(|at| at >= missed || is_add && is_of_release(at));
-        self.invalidated >= Some(missed)
-            || if is_add {
-                is_removed && !is_released
-            } else {
-                is_removed || is_released
-            }
+        self.invalidated >= Some(missed_at) || is_deleted
     }
 }
 
 /// Reads the histories of keys.
 ///
 /// # Errors
-/// Those of [`Guarding::versions`].
-pub async fn histories(engine: &impl Guarding, keys: &[Key<'_>]) -> Result<Vec<History>, Error> {
+/// Those of [`GuardedStore::versions`].
+pub async fn histories(engine: &impl GuardedStore, keys: &[Key<'_>]) -> Result<Vec<History>, Error> {
     let mut names = Vec::with_capacity(2 * keys.len());
     for &key in keys {
         names.extend([Deletion::Invalidation, Deletion::Release].map(|deletion| engine.record_key(key, deletion)));
     }
     let records = names.iter().map(|name| Key::new(name)).collect::<Result<Vec<_>, _>>()?;
     let (versions, cleared) = engine.versions(keys, &records).await?;
-    let at = |index: usize| versions[keys.len() + index].map(|version| version.timestamp);
+
+    let record_time = |index: usize| versions[keys.len() + index].map(|version| version.timestamp);
     let history = |index| History {
         last: versions[index],
-        invalidated: at(2 * index).max(cleared),
-        released: at(2 * index + 1),
+        invalidated: record_time(2 * index).max(cleared),
+        released: record_time(2 * index + 1),
     };
     Ok((0..keys.len()).map(history).collect())
 }
 
-/// Whether a miss at this time still guards a set. One from the future was dated by a clock that has been corrected since.
-pub fn is_recent(missed: Timestamp, now: Timestamp) -> bool {
+/// Whether a miss at this time still guards a set. One from the future was dated by a clock that has been corrected
+/// since.
+pub fn is_recent(missed_at: Timestamp, now: Timestamp) -> bool {
     now.get()
-        .checked_sub(missed.get())
+        .checked_sub(missed_at.get())
         .is_some_and(|age_us| age_us <= MISS_AGE_MAX_US)
 }
 
 /// The next write of a put that has this history, or its verdict.
 fn after_check<'a>(put: Write<'a>, history: History, now: Timestamp) -> Result<Write<'a>, Verdict> {
-    let missed = put.version.timestamp;
+    let missed_at = put.version.timestamp;
     let is_add = put.only == Condition::IfAbsent;
-    if history.beats(missed, is_add) {
+    if history.beats(missed_at, is_add) {
         return Err(Verdict::Lost);
     }
-    let Some(held) = history.last.map(|last| last.timestamp).filter(|&held| held >= missed) else {
+
+    let last_timestamp = history.last.map(|last| last.timestamp);
+    let Some(current) = last_timestamp.filter(|&last| last >= missed_at) else {
         return Ok(put);
     };
-    let above = Timestamp::new(held.get() + 1).filter(|above| above.get() <= now.get() + AHEAD_MAX_US);
+
+    let above = Timestamp::new(current.get() + 1).filter(|above| above.get() <= now.get() + AHEAD_MAX_US);
     let version = Version {
         timestamp: above.ok_or(Verdict::Unguarded)?,
         ..put.version
@@ -181,7 +185,7 @@ fn after_check<'a>(put: Write<'a>, history: History, now: Timestamp) -> Result<W
     let only = if is_add {
         Condition::IfAbsent
     } else {
-        Condition::IfNothingSince(held)
+        Condition::IfNothingSince(current)
     };
     Ok(Write {
         version,
@@ -202,41 +206,39 @@ fn after_write(write: &Write<'_>, outcome: Outcome) -> Option<Verdict> {
     }
 }
 
-/// Stores values whose keys the caller has missed. Each put has the time of its miss as its timestamp, and `IfAbsent` for an add.
+/// Stores values whose keys the caller has missed. Each put has the time of its miss as its timestamp, and `IfAbsent`
+/// for an add.
 ///
 /// # Errors
 /// The first error of a write, or of the check after a write that lost. Other values may have been stored.
 pub async fn put_after_misses(
-    engine: &impl Guarding,
+    engine: &impl GuardedStore,
     codec: &ValueCodec,
     puts: &[Write<'_>],
 ) -> Result<Vec<Verdict>, Error> {
-    let (now, mut verdicts) = (engine.clock(), vec![Verdict::Unguarded; puts.len()]);
+    let now = engine.clock();
+    let mut verdicts = vec![Verdict::Unguarded; puts.len()];
     let mut to_write = Vec::with_capacity(puts.len());
     let mut to_check = Vec::new();
+
     for (index, put) in puts.iter().enumerate() {
         match put.version.timestamp {
-            missed if !is_recent(missed, now) => {}
-            missed if now.get() - missed.get() > SLOW_READ_US => to_check.push(index),
+            missed_at if !is_recent(missed_at, now) => {}
+            missed_at if now.get() - missed_at.get() > SLOW_READ_US => to_check.push(index),
             _ => to_write.push((index, *put)),
         }
     }
+
     for round in 0..ROUNDS_MAX {
         if !to_check.is_empty() {
             let keys: Vec<_> = to_check.iter().map(|&index| puts[index].key).collect();
-            let all = match histories(engine, &keys).await {
+            let key_histories = match histories(engine, &keys).await {
                 // The write fails too, and is retried as any put is.
-                Err(_) if round == 0 => vec![
-                    History {
-                        last: None,
-                        invalidated: None,
-                        released: None
-                    };
-                    keys.len()
-                ],
-                all => all?,
+                Err(_) if round == 0 => vec![History::default(); keys.len()],
+                result => result?,
             };
-            for (index, history) in std::mem::take(&mut to_check).into_iter().zip(all) {
+
+            for (index, history) in std::mem::take(&mut to_check).into_iter().zip(key_histories) {
                 match after_check(puts[index], history, now) {
                     Ok(write) => to_write.push((index, write)),
                     Err(verdict) => verdicts[index] = verdict,
@@ -246,12 +248,14 @@ pub async fn put_after_misses(
         if to_write.is_empty() {
             break;
         }
+
         let packed = to_write
             .iter()
             .map(|&(_, write)| codec.pack(write))
             .collect::<Result<Vec<_>, _>>()?;
         let writes: Vec<_> = packed.iter().map(Packed::write).collect();
         let outcomes = engine.write_each(&writes).await;
+
         for ((index, write), outcome) in std::mem::take(&mut to_write).into_iter().zip(outcomes) {
             match after_write(&write, outcome?) {
                 Some(verdict) => verdicts[index] = verdict,

@@ -14,19 +14,19 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::model::config::Quorum;
-use crate::model::dictionary::Library;
+use crate::model::dictionary::DictionaryRegistry;
 use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::known::Read;
-use crate::model::lifetime::{Lifetime, Ttl};
+use crate::model::lifetime::{Lifetime, RemainingTtl, Ttl};
 use crate::model::value::Value;
 use crate::model::version::{Timestamp, Version};
 use crate::model::write::Write;
 use crate::telemetry::counters::Counters;
-use crate::telemetry::events::{Events, What};
+use crate::telemetry::events::{EventKind, Events};
 use crate::telemetry::stats::SyncReport;
-use crate::values::lent::BorrowedValue;
+use crate::values::borrowed::BorrowedValue;
 
 /// Borrows the value that a read found, with its version. It runs while the value's owner is locked, so it must not
 /// block.
@@ -40,7 +40,7 @@ pub type VisitMany<'t> = &'t mut dyn FnMut(usize, Read, BorrowedValue<'_>);
 
 /// An engine that stores entries. Any thread may call any method. A call may wait for a node or a server, but never for
 /// the GIL.
-pub trait Store: Library + Send + Sync {
+pub trait Store: DictionaryRegistry + Send + Sync {
     /// Reads a key, and updates LRU order if `promote` is set. On a hit, the last call of `visit` received the value.
     ///
     /// # Errors
@@ -56,8 +56,10 @@ pub trait Store: Library + Send + Sync {
     /// Those of [`Store::read`].
     fn contains(&self, key: Key<'_>) -> Result<bool, Error> {
         let mut tagged = None;
-        let found = self.read(key, false, None, &mut |_, lent| tagged = lent.tagged())?;
-        Ok(found.is_some_and(|seen| tagged.is_none_or(|value| self.keep_current(key, seen, value.value()))))
+        let found = self.read(key, false, None, &mut |_, value| tagged = value.tagged())?;
+        let Some(seen) = found else { return Ok(false) };
+
+        Ok(tagged.is_none_or(|stored| self.keep_current(key, seen, stored.value())))
     }
 
     /// Whether a value that was read with timestamp `seen` still has valid tags. If not, it is removed, so that every
@@ -73,12 +75,13 @@ pub trait Store: Library + Send + Sync {
 
     /// Whether no tag of a value was invalidated since its computation began.
     fn is_current(&self, stored: Value<'_>) -> bool {
-        tags::all_markers_match(stored, |marker| self.marker_timestamp(marker, true))
+        tags::all_stamps_match(stored, |generation_key| self.marker_timestamp(generation_key, true))
     }
 
-    /// The timestamp of a marker, or `None` if it is missing or unreadable. `promote` counts the read as a use.
-    fn marker_timestamp(&self, marker: &[u8], promote: bool) -> Option<Timestamp> {
-        self.read(Key::new(marker).ok()?, promote, None, &mut |_, _| {}).ok()?
+    /// The timestamp of a generation key, or `None` if it is missing or unreadable. `promote` counts the read as a use.
+    fn marker_timestamp(&self, generation_key: &[u8], promote: bool) -> Option<Timestamp> {
+        let key = Key::new(generation_key).ok()?;
+        self.read(key, promote, None, &mut |_, _| {}).ok()?
     }
 
     /// Writes a key, unless a newer version is known.
@@ -115,11 +118,17 @@ pub trait Store: Library + Send + Sync {
     /// Those of a read and of a write.
     fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error>;
 
-    /// The remaining TTL of a key: `Some(None)` if it never expires, `None` for a miss. Does not affect LRU order.
+    /// The remaining TTL of a key. Does not affect LRU order.
     ///
     /// # Errors
     /// Those of a read.
-    fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error>;
+    fn remaining_ttl(&self, key: Key<'_>) -> Result<RemainingTtl, Error>;
+
+    /// The released form of [`Store::remaining_ttl`].
+    #[doc(hidden)]
+    fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
+        self.remaining_ttl(key).map(Into::into)
+    }
 
     /// The next page of live keys and the cursor after it, or `None` at the end. The first cursor is 0.
     ///
@@ -127,11 +136,11 @@ pub trait Store: Library + Send + Sync {
     /// [`Error::Closed`].
     fn some_keys(&self, from: u64) -> Result<Option<(Vec<Keys>, u64)>, Error>;
 
-    /// The number of live keys, or `None` if `go_on` stopped the count.
+    /// The number of live keys, or `None` if `should_continue` stopped the count.
     ///
     /// # Errors
     /// [`Error::Closed`].
-    fn count_keys(&self, go_on: ShouldContinue<'_>) -> Result<Option<usize>, Error>;
+    fn count_keys(&self, should_continue: ShouldContinue<'_>) -> Result<Option<usize>, Error>;
 
     /// Deletes everything written so far, in a time that does not depend on the amount.
     ///
@@ -140,13 +149,13 @@ pub trait Store: Library + Send + Sync {
     fn clear(&self) -> Result<(), Error>;
 
     /// Removes every key whose timestamp is not newer than this one, one by one.
-    fn clear_older(&self, timestamp: Timestamp, go_on: ShouldContinue<'_>) -> Cleared;
+    fn clear_older(&self, timestamp: Timestamp, should_continue: ShouldContinue<'_>) -> Cleared;
 
     /// Reconciles all replicas.
     ///
     /// # Errors
     /// [`Error::Closed`].
-    fn sync(&self, go_on: ShouldContinue<'_>) -> Result<SyncReport, Error>;
+    fn sync(&self, should_continue: ShouldContinue<'_>) -> Result<SyncReport, Error>;
 
     /// Checks that a put can fit before anything is written. Returns the bytes that it needs.
     ///
@@ -161,7 +170,7 @@ pub trait Store: Library + Send + Sync {
             error
         {
             let key = || String::from_utf8_lossy(key.bytes()).into_owned();
-            self.events().tell(|| What::ValueTooLarge {
+            self.events().emit(|| EventKind::ValueTooLarge {
                 key: key(),
                 bytes,
                 bytes_max,
@@ -276,8 +285,8 @@ pub struct WarnOnce(AtomicU8);
 
 impl WarnOnce {
     /// Whether this reason has not been reported yet. Marks it as reported.
-    pub fn is_first(&self, refused: RejectReason) -> bool {
-        let bit = Self::bit(refused);
+    pub fn is_first(&self, reason: RejectReason) -> bool {
+        let bit = Self::bit(reason);
         bit != 0 && self.0.fetch_or(bit, Ordering::Relaxed) & bit == 0
     }
 
@@ -288,13 +297,13 @@ impl WarnOnce {
     }
 
     /// Whether this reason has been reported.
-    pub fn was(&self, refused: RejectReason) -> bool {
-        let bit = Self::bit(refused);
+    pub fn was(&self, reason: RejectReason) -> bool {
+        let bit = Self::bit(reason);
         self.0.load(Ordering::Relaxed) & bit == bit
     }
 
-    const fn bit(refused: RejectReason) -> u8 {
-        match refused {
+    const fn bit(reason: RejectReason) -> u8 {
+        match reason {
             // Never reported.
             RejectReason::Older => 0,
             RejectReason::ByClockAhead(_) => 1,
@@ -313,15 +322,15 @@ pub type ShouldContinue<'a> = &'a mut (dyn FnMut() -> bool + Send);
 #[doc(hidden)]
 pub use {RejectReason as Refused, ShouldContinue as GoOn, WarnOnce as Told};
 
-/// Calls `go_on` at most every 50 ms, because it may wait for the GIL for longer than a round trip takes.
-pub fn throttled(go_on: ShouldContinue<'_>) -> impl FnMut() -> bool {
-    let mut asked = Instant::now();
+/// Calls `should_continue` at most every 50 ms, because it may wait for the GIL for longer than a round trip takes.
+pub fn throttled(should_continue: ShouldContinue<'_>) -> impl FnMut() -> bool {
+    let mut last_polled = Instant::now();
     move || {
-        if asked.elapsed() < Duration::from_millis(50) {
+        if last_polled.elapsed() < Duration::from_millis(50) {
             return true;
         }
-        asked = Instant::now();
-        go_on()
+        last_polled = Instant::now();
+        should_continue()
     }
 }
 
@@ -351,14 +360,14 @@ impl Keys {
     }
 
     /// The key at this index.
-    pub fn get(&self, number: usize) -> Option<&[u8]> {
-        let end = *self.ends.get(number)?;
-        let start = number.checked_sub(1).map_or(0, |before| self.ends[before]);
+    pub fn get(&self, index: usize) -> Option<&[u8]> {
+        let end = *self.ends.get(index)?;
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
         Some(&self.bytes[start..end])
     }
 
     /// Iterates over the keys.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        (0..self.len()).filter_map(|number| self.get(number))
+        (0..self.len()).filter_map(|index| self.get(index))
     }
 }

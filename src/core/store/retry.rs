@@ -51,14 +51,17 @@ where
     Again: Future<Output = Result<Attempt, E>>,
 {
     let mut retries = 0;
+
     // A condition that met a value has failed, whatever the clocks say. A tombstone from a fast clock is not a value.
-    while !(attempt.outcome.newest || condition.is_condition() && attempt.outcome.was_live) {
+    while !(attempt.outcome.newest || condition.is_conditional() && attempt.outcome.was_live) {
         let reason = why_rejected(attempt).await?;
-        if !attempt.by_clock || !matches!(reason, RejectReason::ByClockAhead(_)) || retries == TRIES_MAX {
+        let lost_to_skew = attempt.by_clock && matches!(reason, RejectReason::ByClockAhead(_));
+        if !lost_to_skew || retries == TRIES_MAX {
             return Ok((attempt, Some(reason)));
         }
+
         attempt = write_again().await?;
-        retries = retries + 1;
+        retries += 1;
     }
     Ok((attempt, None))
 }
@@ -85,6 +88,7 @@ mod tests {
                 reached: 0,
             },
         };
+
         let mut retries = 0;
         let again = || {
             retries += 1;

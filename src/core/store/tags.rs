@@ -1,7 +1,7 @@
-//! The check of a value's stamps, one marker after another. Reads from servers check them in one batch instead.
+//! The check of a value's stamps, one generation key after another. Reads from servers check them in one batch instead.
 
+use crate::model::generation_key::Dependency;
 use crate::model::key::Key;
-use crate::model::marker::Dependency;
 use crate::model::value::Value;
 use crate::model::version::Timestamp;
 use crate::model::write::{Condition, Write};
@@ -12,24 +12,28 @@ pub fn stale_value_removal(key: Key<'_>, seen: Timestamp) -> Write<'_> {
     Write::remove(key, seen).only(Condition::Copy)
 }
 
-/// Whether all markers of a value are as they were when it was computed. A marker that is missing or unreadable is not.
+/// Whether all generation keys of a value are as they were when it was computed. A generation key that is missing or
+/// unreadable is not.
 #[inline]
-pub fn all_markers_match(stored: Value<'_>, mut marker_timestamp: impl FnMut(&[u8]) -> Option<Timestamp>) -> bool {
-    let tags = tags::read(layout::tags_of(stored));
-    tags.is_some_and(|tags| {
-        tags.iter()
-            .all(|(marker, expected)| marker_timestamp(marker) == Some(*expected))
-    })
+pub fn all_stamps_match(stored: Value<'_>, mut timestamp_of: impl FnMut(&[u8]) -> Option<Timestamp>) -> bool {
+    let Some(stamps) = tags::read(layout::tags_of(stored)) else {
+        return false;
+    };
+    stamps
+        .iter()
+        .all(|(key, expected)| timestamp_of(key) == Some(*expected))
 }
 
-/// Why a value with these stamps is a miss, if its markers have these timestamps. `None` if it is valid.
+/// Why a value with these stamps is a miss, if its generation keys have these timestamps. `None` if it is valid.
 pub fn why_invalid(
     stamps: &[(Vec<u8>, Timestamp)],
     found: impl IntoIterator<Item = Option<Timestamp>>,
 ) -> Option<String> {
-    let at = stamps
+    let changed = stamps
         .iter()
         .zip(found)
         .position(|((_, expected), found)| found != Some(*expected))?;
-    Dependency::of_last(stamps[..=at].iter().map(|(marker, _)| &marker[..])).map(Dependency::sentence)
+
+    let generation_keys = stamps[..=changed].iter().map(|(key, _)| &key[..]);
+    Dependency::of_last(generation_keys).map(Dependency::sentence)
 }

@@ -1,8 +1,8 @@
 //! Runs a future on the calling thread, without an async runtime.
 //!
 //! Protocol code is written once, as `async` functions. Synchronous callers use it with a transport that blocks on its
-//! sockets, so the future never waits for a waker: it is pending only to give the caller a chance to cancel. Under a [`Scheduler`]
-//! the transport does not block, and the scheduler runs other work until the future is woken.
+//! sockets, so the future never waits for a waker: it is pending only to give the caller a chance to cancel. Under a
+//! [`Scheduler`] the transport does not block, and the scheduler runs other work until the future is woken.
 
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
@@ -29,13 +29,14 @@ thread_local! {
 
 /// Runs `run` under this scheduler, or under none.
 pub fn with_scheduler<T>(scheduler: Option<Rc<dyn Scheduler>>, run: impl FnOnce() -> T) -> T {
-    struct Before(Option<Rc<dyn Scheduler>>);
-    impl Drop for Before {
+    struct RestoreScheduler(Option<Rc<dyn Scheduler>>);
+    impl Drop for RestoreScheduler {
         fn drop(&mut self) {
             SCHEDULER.with(|current| current.replace(self.0.take()));
         }
     }
-    let _before = Before(SCHEDULER.with(|current| current.replace(scheduler)));
+
+    let _restore = RestoreScheduler(SCHEDULER.with(|current| current.replace(scheduler)));
     run()
 }
 
@@ -50,7 +51,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     let scheduler = current();
     loop {
-        if let Poll::Ready(output) = step(future.as_mut(), scheduler.as_deref()) {
+        if let Poll::Ready(output) = poll_once(future.as_mut(), scheduler.as_deref()) {
             return output;
         }
     }
@@ -63,7 +64,7 @@ pub fn block_on_while<T>(future: impl Future<Output = T>, mut should_continue: i
     let mut future = pin!(future);
     let scheduler = current();
     loop {
-        match step(future.as_mut(), scheduler.as_deref()) {
+        match poll_once(future.as_mut(), scheduler.as_deref()) {
             Poll::Ready(output) => return Some(output),
             Poll::Pending if !should_continue() => return None,
             Poll::Pending => {}
@@ -76,11 +77,13 @@ fn current() -> Option<Rc<dyn Scheduler>> {
 }
 
 #[inline]
-fn step<F: Future>(future: Pin<&mut F>, scheduler: Option<&dyn Scheduler>) -> Poll<F::Output> {
-    let polled = future.poll(&mut Context::from_waker(
-        scheduler.map_or(Waker::noop(), Scheduler::waker),
-    ));
-    if let (Poll::Pending, Some(scheduler)) = (&polled, scheduler) {
+fn poll_once<F: Future>(future: Pin<&mut F>, scheduler: Option<&dyn Scheduler>) -> Poll<F::Output> {
+    let waker = scheduler.map_or(Waker::noop(), Scheduler::waker);
+    let polled = future.poll(&mut Context::from_waker(waker));
+
+    if polled.is_pending()
+        && let Some(scheduler) = scheduler
+    {
         scheduler.wait();
     }
     polled

@@ -100,9 +100,11 @@ mod platform {
     #[derive(Default)]
     struct Registry(Mutex<Vec<RawFd>>);
 
-    impl Forked for Registry {
-        fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-            each(raw(&self.0));
+    // Safety: the lock is a field, and no thread is started.
+    #[expect(unsafe_code, reason = "the fork handlers keep the lock's address")]
+    unsafe impl Forked for Registry {
+        fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
+            visit(raw(&self.0));
         }
 
         fn in_child(&self, is_consistent: bool, _: &OnlyThread) {

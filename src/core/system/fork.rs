@@ -10,6 +10,10 @@
 //! Invariant: a fork waits at most [`LOCK_TIMEOUT`]. An object that is still locked then counts as inconsistent.
 
 #![cfg_attr(not(unix), expect(dead_code, unused_imports, reason = "no fork on this platform"))]
+#![expect(
+    unsafe_code,
+    reason = "the C library calls the handlers, which hold locks without guards"
+)]
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
@@ -22,20 +26,27 @@ use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
 const LOG_TARGET: &str = "distributed_consistent_cache::system::fork";
 
 /// An object that stays usable in a forked child.
-pub trait Forked: Send + Sync {
+///
+/// # Safety
+/// The handlers keep the address of each lock after [`Forked::locks`] has returned, and unlock or reset it after the
+/// fork. So each visited lock must stay alive and in place until then. That is true of a static, of a lock that the
+/// object owns for the rest of its life, and of one that can only be dropped under a lock that was visited before it.
+///
+/// [`Forked::in_child`] must not start a thread: the locks of other objects are reset after it.
+pub unsafe trait Forked: Send + Sync {
     /// Visits each of its locks, and finishes any work in progress that no lock protects.
-    fn locks(&self, each: &mut dyn FnMut(&RawLock));
+    fn locks(&self, visit: &mut dyn FnMut(&RawLock));
 
-    /// Called in the child, on its only thread, with every lock free. If `is_whole` is false, the locks are not free,
-    /// and no part of the object may be used or dropped.
-    fn in_child(&self, is_whole: bool, alone: &OnlyThread);
+    /// Called in the child, on its only thread, with every lock free. If `is_consistent` is false, the locks are not
+    /// free, and no part of the object may be used or dropped.
+    fn in_child(&self, is_consistent: bool, only_thread: &OnlyThread);
 }
 
 /// The total time that a fork waits for locks.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a fork waits for one lock while holding others. Then it releases them briefly.
-const TURN: Duration = Duration::from_millis(2);
+const LOCK_ATTEMPT: Duration = Duration::from_millis(2);
 
 /// The number of forks between the process that loaded the library and this one.
 static FORKS: AtomicU32 = AtomicU32::new(0);
@@ -44,29 +55,20 @@ static FORKS: AtomicU32 = AtomicU32::new(0);
 static REGISTERED: Mutex<Vec<Weak<dyn Forked>>> = Mutex::new(Vec::new());
 
 /// Held by the fork in progress.
-static UNDER_WAY: Mutex<Vec<Taken>> = Mutex::new(Vec::new());
+static LOCKED_OBJECTS: Mutex<Vec<LockedObject>> = Mutex::new(Vec::new());
 
 /// One registered object, and the locks that a fork holds on it.
-struct Taken {
-    of: Arc<dyn Forked>,
+struct LockedObject {
+    object: Arc<dyn Forked>,
     /// `None` if the fork could not take all of them.
-    locks: Option<Vec<Held>>,
+    locks: Option<Vec<HeldLock>>,
 }
 
-/// A lock that is held.
-struct Held(*const RawLock);
+/// A lock that this fork holds, without a guard.
+struct HeldLock(*const RawLock);
 
-// Safety: the lock belongs to the object that `Taken::of` keeps alive, and any thread may use a lock.
-#[expect(unsafe_code, reason = "a pointer stored next to its owner")]
-unsafe impl Send for Held {}
-
-impl Held {
-    #[expect(unsafe_code, reason = "a pointer stored next to its owner")]
-    fn lock(&self) -> &RawLock {
-        // Safety: the lock belongs to the object that `Taken::of` keeps alive, which is shared and so does not move.
-        unsafe { &*self.0 }
-    }
-}
+// Safety: it stands for a `&RawLock`, and any thread may use a lock.
+unsafe impl Send for HeldLock {}
 
 /// The fork generation: it differs from the parent's in each forked child.
 #[inline]
@@ -78,53 +80,56 @@ pub fn generation() -> u32 {
 pub fn register(forked: Weak<dyn Forked>) {
     #[cfg(unix)]
     {
-        static BEGUN: std::sync::Once = std::sync::Once::new();
-        BEGUN.call_once(|| {
+        static INSTALL: std::sync::Once = std::sync::Once::new();
+        INSTALL.call_once(|| {
             // Safety: the three functions live as long as the library, which is never unloaded.
-            #[expect(unsafe_code, reason = "the C library calls back")]
-            let failed = unsafe { libc::pthread_atfork(Some(prepare), Some(in_parent), Some(in_child)) };
-            if failed != 0 {
+            let status = unsafe { libc::pthread_atfork(Some(prepare), Some(in_parent), Some(in_child)) };
+            if status != 0 {
                 log::warn!(target: LOG_TARGET, "cannot register a fork handler: a cache must not be used in a forked child");
             }
         });
     }
+
     let mut registered = REGISTERED.lock();
     registered.retain(|forked| forked.strong_count() > 0);
     registered.push(forked);
 }
 
-/// Takes all locks of one object. Returns `None` if that is not possible before `until`.
+/// Takes all locks of one object. Returns `None` if that is not possible before `deadline`.
 #[cfg(unix)]
-fn take(of: &dyn Forked, until: Instant) -> Option<Vec<Held>> {
+fn lock_all(object: &dyn Forked, deadline: Instant) -> Option<Vec<HeldLock>> {
     loop {
         let mut locks = Vec::new();
-        let mut all = true;
-        of.locks(&mut |lock| {
-            if all && try_for(lock, TURN) {
-                locks.push(Held(lock));
+        let mut has_all = true;
+        object.locks(&mut |lock| {
+            if has_all && try_lock_for(lock, LOCK_ATTEMPT) {
+                locks.push(HeldLock(lock));
             } else {
-                all = false;
+                has_all = false;
             }
         });
-        if all {
+        if has_all {
             return Some(locks);
         }
-        let_go(&locks);
-        if Instant::now() >= until {
+
+        // Safety: this thread has just taken them, and the object is borrowed.
+        unsafe { unlock_all(&locks) };
+        if Instant::now() >= deadline {
             return None;
         }
         // Let the threads that wait for these locks run.
-        std::thread::sleep(TURN);
+        std::thread::sleep(LOCK_ATTEMPT);
     }
 }
 
 #[cfg(unix)]
-fn try_for(lock: &RawLock, time: Duration) -> bool {
+fn try_lock_for(lock: &RawLock, timeout: Duration) -> bool {
     if lock.try_lock() {
         return true;
     }
-    let began = Instant::now();
-    while began.elapsed() < time {
+
+    let started = Instant::now();
+    while started.elapsed() < timeout {
         std::thread::yield_now();
         if lock.try_lock() {
             return true;
@@ -133,83 +138,84 @@ fn try_for(lock: &RawLock, time: Duration) -> bool {
     false
 }
 
+/// # Safety
+/// This thread holds the locks, which are in the order of [`Forked::locks`], and their object is alive.
 #[cfg(unix)]
-fn let_go(locks: &[Held]) {
-    for held in locks {
-        // Safety: `take` locked it, and nothing else unlocks it.
-        #[expect(unsafe_code, reason = "locked without a guard")]
-        unsafe {
-            held.lock().unlock();
-        }
+unsafe fn unlock_all(locks: &[HeldLock]) {
+    // In reverse, because an earlier lock may be what keeps a later one alive.
+    for held in locks.iter().rev() {
+        // Safety: `Forked` keeps the address valid, and the caller holds the lock.
+        unsafe { (*held.0).unlock() };
     }
 }
 
 #[cfg(unix)]
 extern "C" fn prepare() {
-    // Serialize forks. The guards are leaked, because they cannot be passed to `in_parent` and `in_child`.
-    std::mem::forget(UNDER_WAY.lock());
+    // The first lock also serializes forks.
+    let mut locked_objects = LOCKED_OBJECTS.lock();
     let registered = REGISTERED.lock();
-    let until = Instant::now() + LOCK_TIMEOUT;
-    let all = registered.iter().filter_map(Weak::upgrade);
-    let taken = all.map(|of| {
-        let locks = take(&*of, until);
-        Taken { of, locks }
-    });
-    under_way(taken.collect());
+
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    for object in registered.iter().filter_map(Weak::upgrade) {
+        let locks = lock_all(&*object, deadline);
+        locked_objects.push(LockedObject { object, locks });
+    }
+
+    // The guards are leaked, because they cannot be passed to `in_parent` and `in_child`.
+    std::mem::forget(locked_objects);
     std::mem::forget(registered);
 }
 
-/// Stores the locks that the current fork holds, and returns the previous contents.
+/// # Safety
+/// It is called once after `prepare`, on the same thread.
 #[cfg(unix)]
-fn under_way(taken: Vec<Taken>) -> Vec<Taken> {
-    // Safety: `prepare` locked it for this fork, and only the same thread calls this until it is unlocked.
-    #[expect(unsafe_code, reason = "locked without a guard")]
-    unsafe {
-        std::mem::replace(&mut *UNDER_WAY.data_ptr(), taken)
-    }
-}
+unsafe extern "C" fn in_parent() {
+    // Safety: `prepare` locked it for this thread.
+    let objects = std::mem::take(unsafe { &mut *LOCKED_OBJECTS.data_ptr() });
 
-#[cfg(unix)]
-extern "C" fn in_parent() {
-    let taken = under_way(Vec::new());
-    taken
-        .iter()
-        .filter_map(|taken| taken.locks.as_ref())
-        .for_each(|locks| let_go(locks));
-    // Safety: `prepare` locked both, and leaked the guards.
-    #[expect(unsafe_code, reason = "locked without a guard")]
+    // Safety: `prepare` took all these locks and left no guard. `objects` keeps their owners alive.
     unsafe {
-        REGISTERED.force_unlock();
-        UNDER_WAY.force_unlock();
-    }
-    // Drop with no lock held: this may be the last reference to an object.
-    drop(taken);
-}
-
-#[cfg(unix)]
-extern "C" fn in_child() {
-    FORKS.fetch_add(1, Ordering::Relaxed);
-    let taken = under_way(Vec::new());
-    for Taken { of, locks } in &taken {
-        for held in locks.iter().flatten() {
-            // Safety: this is the only thread, and it held the lock, so the guarded data is consistent.
-            #[expect(unsafe_code, reason = "locked without a guard")]
-            unsafe {
-                held.lock().renew();
-            }
+        for locks in objects.iter().filter_map(|object| object.locks.as_ref()) {
+            unlock_all(locks);
         }
-        of.in_child(locks.is_some(), &OnlyThread::of_a_child());
+        REGISTERED.force_unlock();
+        LOCKED_OBJECTS.force_unlock();
     }
+
+    // Drop with no lock held: this may be the last reference to an object.
+    drop(objects);
+}
+
+/// # Safety
+/// It is called once after `prepare`, on the only thread of the child.
+#[cfg(unix)]
+unsafe extern "C" fn in_child() {
+    FORKS.fetch_add(1, Ordering::Relaxed);
+
+    // Safety: guaranteed by the caller, and `Forked::in_child` starts no thread.
+    let only_thread = unsafe { OnlyThread::new() };
+    // Safety: `prepare` locked it for this thread.
+    let objects = std::mem::take(unsafe { &mut *LOCKED_OBJECTS.data_ptr() });
+
+    for LockedObject { object, locks } in &objects {
+        for held in locks.iter().flatten() {
+            // Safety: `Forked` keeps the address valid. This is the only thread, and it held the lock, so the guarded
+            // data is consistent.
+            unsafe { (*held.0).reset() };
+        }
+        object.in_child(locks.is_some(), &only_thread);
+    }
+
     // Safety: this is the only thread, and it held both.
-    #[expect(unsafe_code, reason = "locked without a guard")]
     unsafe {
-        raw(&REGISTERED).renew();
-        raw(&UNDER_WAY).renew();
+        raw(&REGISTERED).reset();
+        raw(&LOCKED_OBJECTS).reset();
     }
+
     // Drop with no lock held: this may be the last reference to an object. Inconsistent objects are leaked.
-    let (whole, broken): (Vec<_>, Vec<_>) = taken.into_iter().partition(|taken| taken.locks.is_some());
-    std::mem::forget(broken);
-    drop(whole);
+    let (consistent, inconsistent): (Vec<_>, Vec<_>) = objects.into_iter().partition(|object| object.locks.is_some());
+    std::mem::forget(inconsistent);
+    drop(consistent);
 }
 
 #[cfg(all(test, unix))]
@@ -223,14 +229,15 @@ mod tests {
         right: Mutex<u64>,
     }
 
-    impl Forked for Pair {
-        fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-            each(raw(&self.left));
-            each(raw(&self.right));
+    // Safety: both locks are fields, and no thread is started.
+    unsafe impl Forked for Pair {
+        fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
+            visit(raw(&self.left));
+            visit(raw(&self.right));
         }
 
-        fn in_child(&self, is_whole: bool, _: &OnlyThread) {
-            assert!(is_whole);
+        fn in_child(&self, is_consistent: bool, _: &OnlyThread) {
+            assert!(is_consistent);
         }
     }
 
@@ -239,12 +246,13 @@ mod tests {
         let pair: Arc<Pair> = Arc::default();
         let weak: Weak<Pair> = Arc::downgrade(&pair);
         register(weak);
-        let is_over = Arc::new(AtomicBool::new(false));
+
+        let should_stop = Arc::new(AtomicBool::new(false));
         let work = |_| {
             let pair = Arc::clone(&pair);
-            let is_over = Arc::clone(&is_over);
+            let should_stop = Arc::clone(&should_stop);
             std::thread::spawn(move || {
-                while !is_over.load(Ordering::Relaxed) {
+                while !should_stop.load(Ordering::Relaxed) {
                     for half in [&pair.left, &pair.right] {
                         let mut held = half.lock();
                         *held += 1;
@@ -255,24 +263,26 @@ mod tests {
             })
         };
         let threads: Vec<_> = (0..4).map(work).collect();
+
         for _ in 0..200 {
             // Safety: the child only takes locks, and exits without running this process's cleanup code.
-            #[expect(unsafe_code, reason = "a fork")]
             unsafe {
                 let child = libc::fork();
                 if child == 0 {
                     libc::alarm(20);
-                    let whole = [&pair.left, &pair.right]
+                    let consistent = [&pair.left, &pair.right]
                         .iter()
                         .all(|half| half.lock().is_multiple_of(2));
-                    libc::_exit(i32::from(!(whole && generation() > 0)));
+                    libc::_exit(i32::from(!(consistent && generation() > 0)));
                 }
+
                 let mut status = 0;
                 assert_eq!(libc::waitpid(child, &raw mut status, 0), child);
                 assert_eq!(status, 0, "the child's exit status");
             }
         }
-        is_over.store(true, Ordering::Relaxed);
+
+        should_stop.store(true, Ordering::Relaxed);
         threads.into_iter().for_each(|thread| thread.join().expect("no panic"));
     }
 }

@@ -3,7 +3,7 @@
 //! guards and their guarantees are those of `parking_lot`.
 //! ```text
 //!   lock:    free -> held              one atomic operation if uncontended
-//!            held -> held, waited for  then sleep at the lock's own gate
+//!            held -> contended         then sleep in the lock's own wait queue
 //!   unlock:  -> free                   and wake one waiter, if there is any
 //! ```
 //!
@@ -21,8 +21,12 @@ pub struct OnlyThread(());
 
 impl OnlyThread {
     /// For the only thread of a forked child.
+    ///
+    /// # Safety
+    /// The process has no other thread for as long as the value is used.
     #[cfg(unix)]
-    pub(crate) const fn of_a_child() -> Self {
+    #[expect(unsafe_code, reason = "safe code relies on this proof")]
+    pub(super) const unsafe fn new() -> Self {
         Self(())
     }
 }
@@ -43,27 +47,27 @@ pub fn raw<T>(mutex: &Mutex<T>) -> &RawLock {
 }
 
 /// Resets a lock that guards no data.
-pub fn renew_turn(turn: &Mutex<()>, _: &OnlyThread) {
+pub(crate) fn reset_dataless(mutex: &Mutex<()>, _: &OnlyThread) {
     // Safety: there is no other thread, and no data that could be inconsistent.
     #[expect(unsafe_code, reason = "the holder is not in this process")]
     unsafe {
-        raw(turn).renew();
+        raw(mutex).reset();
     }
 }
 
 const FREE: u32 = 0;
 const HELD: u32 = 1;
-/// A thread sleeps at the gate, or is about to.
-const WAITED_FOR: u32 = 2;
+/// A thread sleeps in the wait queue, or is about to.
+const CONTENDED: u32 = 2;
 
-/// Retries before sleeping, since critical sections are short. The first `BUSY_TRIES` spin; the rest yield.
+/// Retries before sleeping, since critical sections are short. The first `SPIN_TRIES` spin; the rest yield.
 const TRIES: u32 = 10;
-const BUSY_TRIES: u32 = 3;
+const SPIN_TRIES: u32 = 3;
 
 /// A lock without the guarded data.
 pub struct RawLock {
     state: AtomicU32,
-    gate: Gate,
+    waiters: WaitQueue,
 }
 
 // Safety: only the thread that atomically replaced `FREE` holds the lock, until it stores `FREE` again.
@@ -71,7 +75,7 @@ pub struct RawLock {
 unsafe impl RawMutex for RawLock {
     const INIT: Self = Self {
         state: AtomicU32::new(FREE),
-        gate: Gate::new(),
+        waiters: WaitQueue::new(),
     };
 
     type GuardMarker = lock_api::GuardNoSend;
@@ -92,8 +96,8 @@ unsafe impl RawMutex for RawLock {
 
     #[inline]
     unsafe fn unlock(&self) {
-        if self.state.swap(FREE, Ordering::Release) == WAITED_FOR {
-            self.gate.wake_one();
+        if self.state.swap(FREE, Ordering::Release) == CONTENDED {
+            self.waiters.wake_one();
         }
     }
 
@@ -106,9 +110,9 @@ unsafe impl RawMutex for RawLock {
 impl RawLock {
     #[cold]
     fn wait(&self) {
-        for tried in 0..TRIES {
-            if tried < BUSY_TRIES {
-                (0..2 << tried).for_each(|_| std::hint::spin_loop());
+        for attempt in 0..TRIES {
+            if attempt < SPIN_TRIES {
+                (0..2 << attempt).for_each(|_| std::hint::spin_loop());
             } else {
                 std::thread::yield_now();
             }
@@ -116,10 +120,11 @@ impl RawLock {
                 return;
             }
         }
-        // From here on, an unlocking thread sees `WAITED_FOR`, and passes the gate before it wakes a waiter.
-        let mut passing = self.gate.pass();
-        while self.state.swap(WAITED_FOR, Ordering::Acquire) != FREE {
-            passing = self.gate.sleep(passing);
+
+        // From here on, an unlocking thread sees `CONTENDED`, and locks the queue before it wakes a waiter.
+        let mut queue_guard = self.waiters.lock();
+        while self.state.swap(CONTENDED, Ordering::Acquire) != FREE {
+            queue_guard = self.waiters.sleep(queue_guard);
         }
     }
 
@@ -128,65 +133,65 @@ impl RawLock {
     /// # Safety
     /// This is the process's only thread, no guard of the lock remains, and the guarded data is consistent.
     #[expect(unsafe_code, reason = "its waiters are not in this process")]
-    pub unsafe fn renew(&self) {
-        // Safety: the caller guarantees that no thread uses the gate.
-        unsafe { self.gate.renew() };
+    pub(crate) unsafe fn reset(&self) {
+        // Safety: the caller guarantees that no thread uses the queue.
+        unsafe { self.waiters.reset() };
         self.state.store(FREE, Ordering::Release);
     }
 }
 
 /// Where threads sleep.
-struct Gate(UnsafeCell<Sleepers>);
+struct WaitQueue(UnsafeCell<QueueState>);
 
-struct Sleepers {
-    passing: std::sync::Mutex<()>,
-    woken: std::sync::Condvar,
+struct QueueState {
+    mutex: std::sync::Mutex<()>,
+    condvar: std::sync::Condvar,
 }
 
-// Safety: both parts are `Sync`, and `renew` is called only when there is one thread.
-#[expect(unsafe_code, reason = "the contents are thread-safe, except for `renew`")]
-unsafe impl Sync for Gate {}
+// Safety: both parts are `Sync`, and `reset` is called only when there is one thread.
+#[expect(unsafe_code, reason = "the contents are thread-safe, except for `reset`")]
+unsafe impl Sync for WaitQueue {}
 
-type Passing<'a> = std::sync::MutexGuard<'a, ()>;
+type QueueGuard<'a> = std::sync::MutexGuard<'a, ()>;
 
-impl Gate {
+impl WaitQueue {
     const fn new() -> Self {
-        let passing = std::sync::Mutex::new(());
-        let woken = std::sync::Condvar::new();
-        Self(UnsafeCell::new(Sleepers { passing, woken }))
+        let mutex = std::sync::Mutex::new(());
+        let condvar = std::sync::Condvar::new();
+        Self(UnsafeCell::new(QueueState { mutex, condvar }))
     }
 
-    const fn sleepers(&self) -> &Sleepers {
-        // Safety: only `renew` writes to it, when there is no other thread.
-        #[expect(unsafe_code, reason = "the contents are shared, except in `renew`")]
+    const fn state(&self) -> &QueueState {
+        // Safety: only `reset` writes to it, when there is no other thread.
+        #[expect(unsafe_code, reason = "the contents are shared, except in `reset`")]
         unsafe {
             &*self.0.get()
         }
     }
 
-    fn pass(&self) -> Passing<'_> {
-        self.sleepers().passing.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> QueueGuard<'_> {
+        self.state().mutex.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn sleep<'a>(&'a self, passing: Passing<'a>) -> Passing<'a> {
-        self.sleepers()
-            .woken
-            .wait(passing)
+    fn sleep<'a>(&'a self, queue_guard: QueueGuard<'a>) -> QueueGuard<'a> {
+        self.state()
+            .condvar
+            .wait(queue_guard)
             .unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cold]
     fn wake_one(&self) {
-        drop(self.pass());
-        self.sleepers().woken.notify_one();
+        drop(self.lock());
+        self.state().condvar.notify_one();
     }
 
-    /// Resets the gate.
+    /// Resets the queue.
     ///
     /// # Safety
     /// This is the process's only thread.
     #[expect(unsafe_code, reason = "overwrites state left by the parent's threads")]
-    unsafe fn renew(&self) {
+    unsafe fn reset(&self) {
         // Safety: there is no other thread. The old value is not dropped: a thread of the parent may have held it.
         unsafe {
             let Self(fresh) = Self::new();
@@ -196,21 +201,21 @@ impl Gate {
 }
 
 /// A condition variable for [`Mutex`].
-pub struct Condvar(Gate);
+pub struct Condvar(WaitQueue);
 
 impl Default for Condvar {
     fn default() -> Self {
-        Self(Gate::new())
+        Self(WaitQueue::new())
     }
 }
 
 impl Condvar {
-    /// Unlocks, waits at most `time` for a notification, and locks again. Spurious wake-ups are possible.
-    pub fn wait_for<T>(&self, held: &mut MutexGuard<'_, T>, time: Duration) {
-        // From here on, a thread that changes the condition passes this gate before it wakes a waiter.
-        let passing = self.0.pass();
-        let sleep = || drop(self.0.sleepers().woken.wait_timeout(passing, time));
-        MutexGuard::unlocked(held, sleep);
+    /// Unlocks, waits at most `timeout` for a notification, and locks again. Spurious wake-ups are possible.
+    pub fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, timeout: Duration) {
+        // From here on, a thread that changes the condition locks this queue before it wakes a waiter.
+        let queue_guard = self.0.lock();
+        let sleep = || drop(self.0.state().condvar.wait_timeout(queue_guard, timeout));
+        MutexGuard::unlocked(guard, sleep);
     }
 
     /// Wakes one waiter. Call it without the lock.
@@ -220,16 +225,16 @@ impl Condvar {
 
     /// Wakes all waiters. Call it without the lock.
     pub fn notify_all(&self) {
-        drop(self.0.pass());
-        self.0.sleepers().woken.notify_all();
+        drop(self.0.lock());
+        self.0.state().condvar.notify_all();
     }
 
     /// Resets it in a forked child.
-    pub fn renew(&self, _: &OnlyThread) {
+    pub fn reset(&self, _: &OnlyThread) {
         // Safety: there is no other thread.
         #[expect(unsafe_code, reason = "its waiters are not in this process")]
         unsafe {
-            self.0.renew();
+            self.0.reset();
         }
     }
 }
@@ -246,13 +251,14 @@ mod tests {
             let sum = Arc::clone(&sum);
             std::thread::spawn(move || {
                 for _ in 0..20_000 {
-                    let mut held = sum.lock();
-                    let before = *held;
+                    let mut guard = sum.lock();
+                    let before = *guard;
                     std::hint::black_box(&before);
-                    *held = before + 1;
+                    *guard = before + 1;
                 }
             })
         };
+
         let threads: Vec<_> = (0..8).map(add).collect();
         threads.into_iter().for_each(|thread| thread.join().expect("no panic"));
         assert_eq!(*sum.lock(), 160_000);
@@ -264,17 +270,18 @@ mod tests {
         let lock = raw(&mutex);
         std::thread::scope(|scope| {
             // The steps of `wait`, with a long pause before the sleep.
-            let passing = lock.gate.pass();
+            let queue_guard = lock.waiters.lock();
             scope.spawn(|| {
-                let _held = mutex.lock();
-                lock.state.store(WAITED_FOR, Ordering::Relaxed);
+                let _guard = mutex.lock();
+                lock.state.store(CONTENDED, Ordering::Relaxed);
             });
+
             std::thread::sleep(Duration::from_millis(100));
-            let (_passing, slept) = lock
-                .gate
-                .sleepers()
-                .woken
-                .wait_timeout(passing, Duration::from_secs(10))
+            let (_queue_guard, slept) = lock
+                .waiters
+                .state()
+                .condvar
+                .wait_timeout(queue_guard, Duration::from_secs(10))
                 .expect("no panic");
             assert!(!slept.timed_out());
         });
@@ -282,28 +289,29 @@ mod tests {
 
     #[test]
     fn condvar_wakes_its_waiter() {
-        let told = Arc::new((Mutex::new(0), Condvar::default()));
-        let teller = Arc::clone(&told);
+        let shared = Arc::new((Mutex::new(0), Condvar::default()));
+        let notifier = Arc::clone(&shared);
         let thread = std::thread::spawn(move || {
             for _ in 0..1000 {
-                *teller.0.lock() += 1;
-                teller.1.notify_one();
+                *notifier.0.lock() += 1;
+                notifier.1.notify_one();
             }
         });
-        let mut held = told.0.lock();
-        while *held < 1000 {
-            told.1.wait_for(&mut held, Duration::from_secs(600));
+
+        let mut guard = shared.0.lock();
+        while *guard < 1000 {
+            shared.1.wait_for(&mut guard, Duration::from_secs(600));
         }
-        drop(held);
+        drop(guard);
         thread.join().expect("no panic");
     }
 
     #[test]
     fn panic_releases_the_lock() {
         let lock = Arc::new(Mutex::new(()));
-        let taken = Arc::clone(&lock);
+        let clone = Arc::clone(&lock);
         let thread = std::thread::spawn(move || {
-            let _held = taken.lock();
+            let _guard = clone.lock();
             panic!("expected");
         });
         assert!(thread.join().is_err());
@@ -314,11 +322,11 @@ mod tests {
     fn contended_lock_can_be_reset() {
         let lock = RawLock::INIT;
         lock.lock();
-        lock.state.store(WAITED_FOR, Ordering::Relaxed);
+        lock.state.store(CONTENDED, Ordering::Relaxed);
         // Safety: no other thread has access to it.
         #[expect(unsafe_code, reason = "what a forked child does")]
         unsafe {
-            lock.renew();
+            lock.reset();
         }
         assert!(lock.try_lock());
     }

@@ -8,13 +8,13 @@
 //! ever freed, at most 64 MiB, and `malloc_trim` does not release it. So the temporary buffers of a call with a large
 //! value would stay resident, once per thread.
 //!
-//! Invariants: a freed large allocation returns to the operating system, except for the four cached until `give_back`,
-//! and never makes the C library retain more. An allocation's layout determines where it came from.
+//! Invariants: a freed large allocation returns to the operating system, except for the four cached until
+//! `release_cached`, and never makes the C library retain more. An allocation's layout determines where it came from.
 
 use std::alloc::{GlobalAlloc, Layout};
 
 /// The system allocator, with mappings for large allocations.
-pub struct System;
+pub(crate) struct System;
 
 /// Whether an allocation with this layout is mapped.
 #[inline]
@@ -22,23 +22,23 @@ pub struct System;
     not(target_os = "linux"),
     expect(clippy::absurd_extreme_comparisons, reason = "nothing is mapped there")
 )]
-const fn is_long(layout: Layout) -> bool {
-    layout.size() >= mapping::LONG_BYTES && layout.align() <= mapping::ALIGN_BYTES
+const fn is_mapped(layout: Layout) -> bool {
+    layout.size() >= mapping::MAPPED_BYTES_MIN && layout.align() <= mapping::ALIGN_BYTES
 }
 
 /// Unmaps the cached mappings.
-pub fn give_back() {
-    mapping::give_back();
+pub(crate) fn release_cached() {
+    mapping::release_cached();
 }
 
-// Safety: `is_long` depends only on the layout. So mappings are unmapped, the system allocator's blocks return to it,
+// Safety: `is_mapped` depends only on the layout. So mappings are unmapped, the system allocator's blocks return to it,
 // and an allocation that changes its kind is copied.
 #[expect(unsafe_code, reason = "an allocator")]
 unsafe impl GlobalAlloc for System {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if is_long(layout) {
-            return mapping::take(layout.size());
+        if is_mapped(layout) {
+            return mapping::reuse_or_map(layout.size());
         }
         // Safety: the arguments are forwarded unchanged.
         unsafe { std::alloc::System.alloc(layout) }
@@ -46,7 +46,7 @@ unsafe impl GlobalAlloc for System {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        if is_long(layout) {
+        if is_mapped(layout) {
             return mapping::map(layout.size());
         }
         // Safety: the arguments are forwarded unchanged.
@@ -54,31 +54,31 @@ unsafe impl GlobalAlloc for System {
     }
 
     #[inline]
-    unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         // Safety: the arguments are forwarded to the source that serves this layout.
         unsafe {
-            if is_long(layout) {
-                mapping::free(piece, layout.size())
+            if is_mapped(layout) {
+                mapping::free(block, layout.size())
             } else {
-                std::alloc::System.dealloc(piece, layout)
+                std::alloc::System.dealloc(block, layout)
             }
         }
     }
 
     #[inline]
-    unsafe fn realloc(&self, piece: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         // Safety: the caller passes a valid size, and an allocation with the old layout. Both allocations hold the
         // copied bytes, and the old one is freed only if the new one exists.
         unsafe {
             let wanted = Layout::from_size_align_unchecked(size, layout.align());
-            match (is_long(layout), is_long(wanted)) {
-                (false, false) => std::alloc::System.realloc(piece, layout, size),
-                (true, true) => mapping::resize(piece, layout.size(), size),
+            match (is_mapped(layout), is_mapped(wanted)) {
+                (false, false) => std::alloc::System.realloc(block, layout, size),
+                (true, true) => mapping::resize(block, layout.size(), size),
                 _ => {
                     let fresh = self.alloc(wanted);
                     if !fresh.is_null() {
-                        std::ptr::copy_nonoverlapping(piece, fresh, layout.size().min(size));
-                        self.dealloc(piece, layout);
+                        std::ptr::copy_nonoverlapping(block, fresh, layout.size().min(size));
+                        self.dealloc(block, layout);
                     }
                     fresh
                 }
@@ -93,45 +93,46 @@ mod mapping {
     use std::sync::atomic::{AtomicPtr, Ordering};
 
     /// Allocations from this size up are mapped. The C library does the same until the first one is freed.
-    pub(super) const LONG_BYTES: usize = 128 * 1024;
+    pub(super) const MAPPED_BYTES_MIN: usize = 128 * 1024;
     /// Every mapping has at least this alignment, whatever the page size.
     pub(super) const ALIGN_BYTES: usize = 4096;
     /// Room for the overhead around a value whose length is a power of two.
     const SPARE_BYTES: usize = 64 * 1024;
-    const SHORTEST: usize = (512 << 10) + SPARE_BYTES;
-    const LONGEST: usize = (2 << 20) + SPARE_BYTES;
+    const SMALLEST_CLASS: usize = (512 << 10) + SPARE_BYTES;
+    const LARGEST_CLASS: usize = (2 << 20) + SPARE_BYTES;
     /// The sizes of the mappings that are cached for reuse, because faulting in fresh pages takes longer than the work
     /// done on them. Larger allocations request huge pages.
-    const KEPT: [usize; 4] = [SHORTEST, SHORTEST, (1 << 20) + SPARE_BYTES, LONGEST];
+    const CACHED_SIZES: [usize; 4] = [SMALLEST_CLASS, SMALLEST_CLASS, (1 << 20) + SPARE_BYTES, LARGEST_CLASS];
 
     /// The cache slots. The thread that swaps a slot with null owns its mapping, also after a fork.
-    static PLACES: [AtomicPtr<u8>; KEPT.len()] = [const { AtomicPtr::new(null_mut()) }; KEPT.len()];
+    static CACHE_SLOTS: [AtomicPtr<u8>; CACHED_SIZES.len()] =
+        [const { AtomicPtr::new(null_mut()) }; CACHED_SIZES.len()];
 
     /// The mapping length for an allocation: one of a few size classes, so that it can be reused. The operating system
     /// rounds larger ones up to whole pages. Untouched pages take address space but no memory.
-    const fn mapped(bytes: usize) -> usize {
-        if bytes > LONGEST {
+    const fn mapping_bytes(bytes: usize) -> usize {
+        if bytes > LARGEST_CLASS {
             bytes
-        } else if bytes > SHORTEST {
+        } else if bytes > SMALLEST_CLASS {
             (bytes - SPARE_BYTES).next_power_of_two() + SPARE_BYTES
         } else {
-            SHORTEST
+            SMALLEST_CLASS
         }
     }
 
     /// The cache slots for mappings of this length.
-    fn places(mapped: usize) -> impl Iterator<Item = &'static AtomicPtr<u8>> {
-        PLACES
+    fn cache_slots(mapping_bytes: usize) -> impl Iterator<Item = &'static AtomicPtr<u8>> {
+        CACHE_SLOTS
             .iter()
-            .zip(KEPT)
-            .filter(move |(_, kept)| *kept == mapped)
-            .map(|(place, _)| place)
+            .zip(CACHED_SIZES)
+            .filter(move |(_, cached)| *cached == mapping_bytes)
+            .map(|(slot, _)| slot)
     }
 
     #[cold]
-    pub(super) fn take(bytes: usize) -> *mut u8 {
-        let mut kept = places(mapped(bytes)).map(|place| place.swap(null_mut(), Ordering::Acquire));
-        kept.find(|piece| !piece.is_null()).unwrap_or_else(|| map(bytes))
+    pub(super) fn reuse_or_map(bytes: usize) -> *mut u8 {
+        let mut cached = cache_slots(mapping_bytes(bytes)).map(|slot| slot.swap(null_mut(), Ordering::Acquire));
+        cached.find(|block| !block.is_null()).unwrap_or_else(|| map(bytes))
     }
 
     /// A fresh mapping, which is zeroed.
@@ -141,8 +142,9 @@ mod mapping {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         // Safety: it requests fresh memory at any address.
         #[expect(unsafe_code, reason = "raw memory management")]
-        let start = given(unsafe { libc::mmap(null_mut(), mapped(bytes), protection, flags, -1, 0) });
-        if bytes > LONGEST && !start.is_null() {
+        let start = null_if_failed(unsafe { libc::mmap(null_mut(), mapping_bytes(bytes), protection, flags, -1, 0) });
+
+        if bytes > LARGEST_CLASS && !start.is_null() {
             // Safety: it was mapped with this length. The call is only advice, so its result does not matter.
             #[expect(unsafe_code, reason = "raw memory management")]
             unsafe {
@@ -156,15 +158,14 @@ mod mapping {
     /// It was allocated here with this length, and is no longer used.
     #[expect(unsafe_code, reason = "the caller must know that it is unused")]
     #[cold]
-    pub(super) unsafe fn free(piece: *mut u8, bytes: usize) {
-        let keep = |place: &AtomicPtr<u8>| {
-            place
-                .compare_exchange(null_mut(), piece, Ordering::Release, Ordering::Relaxed)
+    pub(super) unsafe fn free(block: *mut u8, bytes: usize) {
+        let try_cache = |slot: &AtomicPtr<u8>| {
+            slot.compare_exchange(null_mut(), block, Ordering::Release, Ordering::Relaxed)
                 .is_ok()
         };
-        if !places(mapped(bytes)).any(keep) {
+        if !cache_slots(mapping_bytes(bytes)).any(try_cache) {
             // Safety: guaranteed by the caller.
-            unsafe { libc::munmap(piece.cast(), mapped(bytes)) };
+            unsafe { libc::munmap(block.cast(), mapping_bytes(bytes)) };
         }
     }
 
@@ -174,30 +175,30 @@ mod mapping {
     /// It was allocated here with this length.
     #[expect(unsafe_code, reason = "the caller must know that it may move")]
     #[cold]
-    pub(super) unsafe fn resize(piece: *mut u8, bytes: usize, wanted: usize) -> *mut u8 {
-        let from = mapped(bytes);
-        let to = mapped(wanted);
+    pub(super) unsafe fn resize(block: *mut u8, bytes: usize, wanted: usize) -> *mut u8 {
+        let from = mapping_bytes(bytes);
+        let to = mapping_bytes(wanted);
         if from == to {
-            return piece;
+            return block;
         }
         // Safety: guaranteed by the caller.
-        given(unsafe { libc::mremap(piece.cast(), from, to, libc::MREMAP_MAYMOVE) })
+        null_if_failed(unsafe { libc::mremap(block.cast(), from, to, libc::MREMAP_MAYMOVE) })
     }
 
-    pub(super) fn give_back() {
-        for (place, bytes) in PLACES.iter().zip(KEPT) {
-            let piece = place.swap(null_mut(), Ordering::Acquire);
-            if !piece.is_null() {
+    pub(super) fn release_cached() {
+        for (slot, bytes) in CACHE_SLOTS.iter().zip(CACHED_SIZES) {
+            let block = slot.swap(null_mut(), Ordering::Acquire);
+            if !block.is_null() {
                 // Safety: a mapping in this slot has this length, and is no longer used.
                 #[expect(unsafe_code, reason = "raw memory management")]
                 unsafe {
-                    libc::munmap(piece.cast(), bytes);
+                    libc::munmap(block.cast(), bytes);
                 }
             }
         }
     }
 
-    fn given(start: *mut libc::c_void) -> *mut u8 {
+    fn null_if_failed(start: *mut libc::c_void) -> *mut u8 {
         if start == libc::MAP_FAILED {
             null_mut()
         } else {
@@ -209,10 +210,10 @@ mod mapping {
 /// Nothing is mapped on other platforms.
 #[cfg(not(target_os = "linux"))]
 mod mapping {
-    pub(super) const LONG_BYTES: usize = usize::MAX;
+    pub(super) const MAPPED_BYTES_MIN: usize = usize::MAX;
     pub(super) const ALIGN_BYTES: usize = 0;
 
-    pub(super) fn take(_: usize) -> *mut u8 {
+    pub(super) fn reuse_or_map(_: usize) -> *mut u8 {
         std::ptr::null_mut()
     }
 
@@ -228,7 +229,7 @@ mod mapping {
         std::ptr::null_mut()
     }
 
-    pub(super) fn give_back() {}
+    pub(super) fn release_cached() {}
 }
 
 #[cfg(test)]
@@ -237,17 +238,17 @@ mod tests {
     use proptest::prelude::*;
 
     /// A test pattern that depends on the offset.
-    fn byte(at: usize) -> u8 {
-        (at % 251) as u8
+    fn byte(offset: usize) -> u8 {
+        (offset % 251) as u8
     }
 
     /// A test allocation, freed on drop.
-    struct Piece {
+    struct Allocation {
         start: *mut u8,
         layout: Layout,
     }
 
-    impl Piece {
+    impl Allocation {
         fn new(size: usize, zeroed: bool) -> Self {
             let layout = Layout::from_size_align(size, 16).expect("a layout");
             // Safety: it is not empty.
@@ -260,9 +261,9 @@ mod tests {
                 }
             };
             assert!(!start.is_null() && start.addr().is_multiple_of(16));
-            let piece = Self { start, layout };
-            assert!(!zeroed || piece.bytes().iter().all(|byte| *byte == 0));
-            piece
+            let block = Self { start, layout };
+            assert!(!zeroed || block.bytes().iter().all(|byte| *byte == 0));
+            block
         }
 
         /// Its bytes, which are zeroed or filled.
@@ -275,11 +276,11 @@ mod tests {
         }
 
         fn fill(&mut self) {
-            for at in 0..self.layout.size() {
+            for offset in 0..self.layout.size() {
                 // Safety: it has this length.
                 #[expect(unsafe_code, reason = "an allocator")]
                 unsafe {
-                    self.start.add(at).write(byte(at));
+                    self.start.add(offset).write(byte(offset));
                 }
             }
         }
@@ -289,14 +290,19 @@ mod tests {
             #[expect(unsafe_code, reason = "an allocator")]
             let start = unsafe { System.realloc(self.start, self.layout, size) };
             assert!(!start.is_null());
-            let both = self.layout.size().min(size);
+            let common = self.layout.size().min(size);
             self.start = start;
             self.layout = Layout::from_size_align(size, 16).expect("a layout");
-            assert!(self.bytes()[..both].iter().enumerate().all(|(at, is)| *is == byte(at)));
+            assert!(
+                self.bytes()[..common]
+                    .iter()
+                    .enumerate()
+                    .all(|(offset, actual)| *actual == byte(offset))
+            );
         }
     }
 
-    impl Drop for Piece {
+    impl Drop for Allocation {
         fn drop(&mut self) {
             // Safety: it has this layout, and is no longer used.
             #[expect(unsafe_code, reason = "an allocator")]
@@ -328,17 +334,17 @@ mod tests {
         ) {
             let mut held = Vec::new();
             for (size, wanted, zeroed) in steps {
-                let mut piece = Piece::new(size, zeroed);
-                piece.fill();
-                piece.resize(wanted);
-                piece.fill();
+                let mut block = Allocation::new(size, zeroed);
+                block.fill();
+                block.resize(wanted);
+                block.fill();
                 if zeroed {
-                    held.push(piece);
+                    held.push(block);
                 } else {
-                    give_back();
+                    release_cached();
                 }
             }
-            prop_assert!(held.iter().all(|piece: &Piece| piece.bytes().iter().enumerate().all(|(at, is)| *is == byte(at))));
+            prop_assert!(held.iter().all(|block: &Allocation| block.bytes().iter().enumerate().all(|(offset, actual)| *actual == byte(offset))));
         }
     }
 
@@ -354,10 +360,10 @@ mod tests {
             let status = unsafe { libc::msync(page, 1, libc::MS_ASYNC) };
             status == 0
         };
-        let piece = Piece::new(77 << 20, false);
-        let last = piece.start.addr() + (77 << 20) - 1;
+        let block = Allocation::new(77 << 20, false);
+        let last = block.start.addr() + (77 << 20) - 1;
         assert!(mapped(last));
-        drop(piece);
+        drop(block);
         assert!(!mapped(last), "a large allocation is still mapped");
     }
 }

@@ -1,10 +1,11 @@
 //! Operating-system facilities for the cache: memory, locks, threads, signals and fork.
 //! ```text
 //!   memory     heap: a node's own allocator    shared: large values, read without the node's lock
-//!              mapped: large allocations by mmap    shortage: out-of-memory handling
-//!   threads    lock: fork-safe locks    fork: the fork handlers    workers: the pool for bulk work
+//!              mapped: large allocations by mmap    out_of_memory: the reserve, and fallible allocation
+//!   threads    lock: fork-safe locks    workers: the pool for bulk work    block_on: futures without a runtime
 //!              signals: blocked in the cache's threads    stack: a spare stack for small threads    parker: one wait
 //!              stripes: per-thread state    read_mostly: parallel reads of an LRU cache
+//!   fork       fork: the handlers    close_on_fork: sockets that a child must not keep
 //! ```
 
 pub mod block_on;
@@ -12,11 +13,11 @@ pub mod close_on_fork;
 pub mod fork;
 pub mod heap;
 pub mod lock;
-pub mod mapped;
+mod mapped;
+pub mod out_of_memory;
 pub mod parker;
 pub mod read_mostly;
 pub mod shared;
-pub mod shortage;
 pub mod signals;
 pub mod stack;
 pub mod stripes;

@@ -1,7 +1,7 @@
 //! Blocks a thread until a waker wakes it. Used by callers that share a connection.
 //!
-//! Unlike `std::thread::park`, it also works after the thread's thread-locals are destroyed. A parker serves one wait of one
-//! thread, which a forked child does not have, so `fork` does not need its lock.
+//! Unlike `std::thread::park`, it also works after the thread's thread-locals are destroyed. A parker serves one wait
+//! of one thread, which a forked child does not have, so `fork` does not need its lock.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::Wake;

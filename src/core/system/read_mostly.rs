@@ -7,11 +7,11 @@
 //!   shared      a read locks only its thread's stripe, and logs the entry and the time of the hit there
 //! ```
 //!
-//! The reader bias is that of BRAVO (Dice and Kogan, 2019), and the logs are those of BP-Wrapper (Ding, Jiang and Zhang,
-//! 2009). Only free-threaded builds enter the shared mode; in others this is a plain mutex.
+//! The reader bias is that of BRAVO (Dice and Kogan, 2019), and the logs are those of BP-Wrapper (Ding, Jiang and
+//! Zhang, 2009). Only free-threaded builds enter the shared mode; in others this is a plain mutex.
 //!
-//! Invariant: LRU order stays exact. No hit is dropped, and all are replayed in the order of their times before anything
-//! else can see or change the cache.
+//! Invariant: LRU order stays exact. No hit is dropped, and all are replayed in the order of their times before
+//! anything else can see or change the cache.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -64,40 +64,40 @@ impl<T: Replay> Replay for Option<T> {
     }
 }
 
-/// The last hit of an entry. The number orders a stripe's hits where the clock is too coarse.
-struct Logged {
+/// The last hit of an entry. `sequence` orders a stripe's hits where the clock is too coarse.
+struct LoggedHit {
     hit: Hit,
     at: Instant,
-    number: u64,
+    sequence: u64,
 }
 
 /// The hits of one stripe. Only an entry's last hit matters for LRU order, so a working set that fits never fills it.
 #[derive(Default)]
-struct Log {
-    last_hits: HashTable<Logged>,
+struct HitLog {
+    last_hits: HashTable<LoggedHit>,
     count: u64,
 }
 
-impl Log {
+impl HitLog {
     #[inline]
     fn has_room(&mut self, len_max: usize) -> bool {
         self.last_hits.len() < len_max && self.last_hits.try_reserve(1, |logged| logged.hit.hash.0).is_ok()
     }
 
     #[inline]
-    fn note(&mut self, hit: Hit) {
+    fn record(&mut self, hit: Hit) {
         self.count += 1;
-        let logged = Logged {
+        let logged = LoggedHit {
             hit,
             at: Instant::now(),
-            number: self.count,
+            sequence: self.count,
         };
+
         match self.last_hits.find_mut(hit.hash.0, |known| known.hit.slot == hit.slot) {
             Some(known) => *known = logged,
             None => {
-                _ = self
-                    .last_hits
-                    .insert_unique(hit.hash.0, logged, |logged| logged.hit.hash.0)
+                self.last_hits
+                    .insert_unique(hit.hash.0, logged, |logged| logged.hit.hash.0);
             }
         }
     }
@@ -108,9 +108,9 @@ pub struct ReadMostly<T> {
     cache: Mutex<T>,
     /// 0 in exclusive mode. See [`SHARED`].
     state: AtomicU64,
-    logs: OnceLock<Box<Striped<Mutex<Log>>>>,
+    logs: OnceLock<Box<Striped<Mutex<HitLog>>>>,
     /// The rest changes only under the mutex. How often it was taken since the last read.
-    locked: AtomicU32,
+    locks_since_read: AtomicU32,
     last_reader: AtomicUsize,
     handoffs: AtomicU32,
 }
@@ -122,7 +122,7 @@ impl<T: Replay + Sync> ReadMostly<T> {
             cache: Mutex::new(cache),
             state: AtomicU64::new(0),
             logs: OnceLock::new(),
-            locked: AtomicU32::new(0),
+            locks_since_read: AtomicU32::new(0),
             last_reader: AtomicUsize::new(0),
             handoffs: AtomicU32::new(0),
         }
@@ -143,8 +143,9 @@ impl<T: Replay + Sync> ReadMostly<T> {
     #[inline(always)]
     fn exclude_readers<'a>(&self, mut guard: MutexGuard<'a, T>) -> MutexGuard<'a, T> {
         if FREE_THREADED {
-            self.locked
-                .store(self.locked.load(Ordering::Relaxed).saturating_add(1), Ordering::Relaxed);
+            let locks = self.locks_since_read.load(Ordering::Relaxed);
+            self.locks_since_read.store(locks.saturating_add(1), Ordering::Relaxed);
+
             if self.state.load(Ordering::Relaxed) != 0 {
                 self.end_shared_mode(&mut guard);
             }
@@ -157,13 +158,15 @@ impl<T: Replay + Sync> ReadMostly<T> {
         let readers = self.state.swap(0, Ordering::AcqRel);
         let mut hits = Vec::new();
         let mut count = 0;
+
         let logs = self.logs.get().into_iter().flat_map(|logs| logs.all().enumerate());
         for (_, log) in logs.filter(|(stripe, _)| readers >> stripe & 1 == 1) {
             let mut log = log.lock();
             count += std::mem::take(&mut log.count);
             hits.extend(log.last_hits.drain());
         }
-        hits.sort_unstable_by_key(|logged| (logged.at, logged.number));
+
+        hits.sort_unstable_by_key(|logged| (logged.at, logged.sequence));
         guard.replay(hits.into_iter().map(|logged| logged.hit), count);
     }
 
@@ -173,15 +176,18 @@ impl<T: Replay + Sync> ReadMostly<T> {
         if FREE_THREADED {
             let reader = stripes::stripe();
             let relaxed = Ordering::Relaxed;
-            let before = if self.locked.load(relaxed) == 1 {
+            let earlier_handoffs = if self.locks_since_read.load(relaxed) == 1 {
                 self.handoffs.load(relaxed)
             } else {
                 0
             };
-            let handoffs = (before + u32::from(self.last_reader.load(relaxed) != reader)).min(HANDOFFS_TO_SHARE);
-            self.locked.store(0, relaxed);
+            let is_handoff = self.last_reader.load(relaxed) != reader;
+            let handoffs = (earlier_handoffs + u32::from(is_handoff)).min(HANDOFFS_TO_SHARE);
+
+            self.locks_since_read.store(0, relaxed);
             self.last_reader.store(reader, relaxed);
             self.handoffs.store(handoffs, relaxed);
+
             if handoffs == HANDOFFS_TO_SHARE {
                 self.logs.get_or_init(Box::default);
                 self.state.store(SHARED, Ordering::Release);
@@ -198,24 +204,27 @@ impl<T: Replay + Sync> ReadMostly<T> {
         if !FREE_THREADED {
             return None;
         }
+
         let mut log = self.join_readers()?;
-        // Safety: this thread holds a stripe whose bit it saw in the state. `end_shared_mode` locks each such stripe before
-        // anything is written, and a reader that locks it afterwards sees the bit cleared.
+        // Safety: this thread holds a stripe whose bit it saw in the state. `end_shared_mode` locks each such stripe
+        // before anything is written, and a reader that locks it afterwards sees the bit cleared.
         #[expect(unsafe_code, reason = "the read side of a reader-writer lock")]
         let cache = unsafe { &*self.cache.data_ptr() };
         if !log.has_room(cache.log_len_max()) {
             return None;
         }
+
         let (result, hit) = read(cache)?;
         if let Some(hit) = hit {
-            log.note(hit);
+            log.record(hit);
         }
         Some(result)
     }
 
-    /// Locks a stripe that is registered in shared mode. `None` if the mutex is free in exclusive mode, or stays locked.
+    /// Locks a stripe that is registered in shared mode. `None` if the mutex is free in exclusive mode, or stays
+    /// locked.
     #[inline(always)]
-    fn join_readers(&self) -> Option<MutexGuard<'_, Log>> {
+    fn join_readers(&self) -> Option<MutexGuard<'_, HitLog>> {
         for _ in 0..SPINS_MAX {
             if self.state.load(Ordering::Acquire) == 0 {
                 if !self.cache.is_locked() {
@@ -224,15 +233,18 @@ impl<T: Replay + Sync> ReadMostly<T> {
                 std::hint::spin_loop();
                 continue;
             }
+
             let stripe = stripes::stripe();
             let Some(log) = self.logs.get()?.at(stripe).try_lock() else {
                 if self.state.load(Ordering::Relaxed) != 0 {
-                    stripes::move_on();
+                    stripes::switch_stripe();
                 }
                 continue;
             };
+
             let register = |state| (state != 0).then_some(state | 1 << stripe);
-            if self.state.load(Ordering::Acquire) >> stripe & 1 == 1
+            let is_registered = self.state.load(Ordering::Acquire) >> stripe & 1 == 1;
+            if is_registered
                 || self
                     .state
                     .update_if(Ordering::AcqRel, Ordering::Acquire, register)
@@ -245,12 +257,12 @@ impl<T: Replay + Sync> ReadMostly<T> {
     }
 
     /// Visits its locks, for the fork handler. The mutex comes first, because the logs are created under it.
-    pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        each(raw(&self.cache));
-        self.logs
-            .get()
-            .into_iter()
-            .flat_map(|logs| logs.all())
-            .for_each(|log| each(raw(log)));
+    pub fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
+        visit(raw(&self.cache));
+        if let Some(logs) = self.logs.get() {
+            for log in logs.all() {
+                visit(raw(log));
+            }
+        }
     }
 }

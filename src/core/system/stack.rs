@@ -156,7 +156,8 @@ mod platform {
     }
 }
 
-/// Other platforms never switch. On Windows, a thread reserves at least the program's default stack, whatever Python asks for.
+/// Other platforms never switch. On Windows, a thread reserves at least the program's default stack, whatever Python
+/// asks for.
 #[cfg(not(all(
     any(target_os = "linux", target_os = "macos"),
     any(target_arch = "x86_64", target_arch = "aarch64")

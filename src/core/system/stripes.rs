@@ -1,5 +1,6 @@
-//! Striping: one copy of a counter or table for each thread, so that threads on free-threaded Python do not write to the
-//! same cache line. As in Java's `LongAdder`, threads may share a stripe, and one that finds its stripe locked moves on.
+//! Striping: one copy of a counter or table for each thread, so that threads on free-threaded Python do not write to
+//! the same cache line. As in Java's `LongAdder`, threads may share a stripe, and one that finds its stripe locked
+//! moves on.
 //!
 //! In other builds there is one stripe, and choosing it costs nothing.
 
@@ -27,9 +28,11 @@ thread_local! {
 #[inline(always)]
 pub fn stripe() -> usize {
     static THREADS: AtomicUsize = AtomicUsize::new(0);
+
     if !FREE_THREADED {
         return 0;
     }
+
     STRIPE.with(|stripe| {
         if stripe.get() == UNASSIGNED {
             stripe.set(THREADS.fetch_add(1, Ordering::Relaxed) & (STRIPES - 1));
@@ -40,7 +43,7 @@ pub fn stripe() -> usize {
 
 /// Moves the calling thread to the next stripe, because another thread uses its own.
 #[inline]
-pub fn move_on() {
+pub fn switch_stripe() {
     if FREE_THREADED {
         STRIPE.set((stripe() + 1) & (STRIPES - 1));
     }
@@ -123,13 +126,14 @@ impl Striped<AtomicU64> {
 }
 
 impl<T> Striped<Mutex<T>> {
-    /// Locks the calling thread's value without waiting. After a failure the thread has another stripe, so a stripe that a
-    /// fork has left locked costs each thread of the child one attempt.
+    /// Locks the calling thread's value without waiting. After a failure the thread has another stripe, so a stripe
+    /// that a fork has left locked costs each thread of the child one attempt.
     #[inline(always)]
     pub fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
-        self.own().try_lock().or_else(|| {
-            move_on();
-            None
-        })
+        let guard = self.own().try_lock();
+        if guard.is_none() {
+            switch_stripe();
+        }
+        guard
     }
 }

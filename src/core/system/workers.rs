@@ -1,6 +1,6 @@
 //! The thread pool for bulk work: bulk calls, sync and scans of all keys. A single get or put never uses it.
 //! ```text
-//!   bulk call -> divide -> [ worker ] [ worker ] .. -> collect          one worker per core
+//!   bulk call -> split  -> [ worker ] [ worker ] .. -> collect          one worker per core
 //! ```
 //! There is one pool per process, created on first use. A forked child creates its own: threads do not survive a fork,
 //! so work given to the parent's pool would never run. If no thread can be spawned, the caller does the work.
@@ -20,14 +20,14 @@ use rayon::{ThreadPool, ThreadPoolBuilder};
 
 use crate::model::atomic::UpdateIf;
 use crate::system::fork;
-use crate::system::signals::held_back;
+use crate::system::signals::block_signals;
 
 /// How often a caller that waits for the workers is asked whether to continue.
-const ASK_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The pool, and the fork generation that created it.
 struct Workers {
-    process: u32,
+    fork_generation: u32,
     pool: ThreadPool,
 }
 
@@ -35,12 +35,14 @@ static WORKERS: ArcSwapOption<Workers> = ArcSwapOption::const_empty();
 
 thread_local! {
     /// Whether this thread does its parallel work itself.
-    static IS_ALONE: Cell<bool> = const { Cell::new(false) };
+    static IS_SERIAL: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `run` with rayon's parallel iterators on the pool, or on the calling thread if no thread can be spawned.
-pub fn divide<T: Send>(run: impl FnOnce() -> T + Send) -> T {
-    let Some(workers) = workers() else { return alone(run) };
+pub fn run_parallel<T: Send>(run: impl FnOnce() -> T + Send) -> T {
+    let Some(workers) = workers() else {
+        return run_serially(run);
+    };
     if workers.pool.current_thread_index().is_some() {
         return run();
     }
@@ -54,36 +56,42 @@ pub fn divide<T: Send>(run: impl FnOnce() -> T + Send) -> T {
 }
 
 /// Runs `run` on a worker in the background, or on the calling thread if no thread can be spawned.
-pub fn beside(run: impl FnOnce() + Send + 'static) {
+pub fn spawn(run: impl FnOnce() + Send + 'static) {
     match workers() {
         Some(workers) => workers.pool.spawn(run),
         None => run(),
     }
 }
 
-/// Like `divide`, but cancellable. The calling thread polls `go_on` while it waits. Once that returns false, the flag
-/// passed to `run` is set, and `run` should return soon.
-pub fn divide_while<T: Send>(go_on: &mut (dyn FnMut() -> bool + Send), run: impl FnOnce(&AtomicBool) -> T + Send) -> T {
-    let is_over = AtomicBool::new(false);
+/// Like `run_parallel`, but cancellable. The calling thread polls `should_continue` while it waits. Once that returns
+/// false, the flag passed to `run` is set, and `run` should return soon.
+pub fn run_parallel_while<T: Send>(
+    should_continue: &mut (dyn FnMut() -> bool + Send),
+    run: impl FnOnce(&AtomicBool) -> T + Send,
+) -> T {
+    let is_cancelled = AtomicBool::new(false);
     let Some(workers) = workers() else {
-        return alone(|| run(&is_over));
+        return run_serially(|| run(&is_cancelled));
     };
-    let done = workers.pool.in_place_scope(|scope| {
-        let (tell, told) = channel();
-        let is_over = &is_over;
-        scope.spawn(move |_| drop(tell.send(run(is_over))));
+
+    let result = workers.pool.in_place_scope(|scope| {
+        let (sender, receiver) = channel();
+        let is_cancelled = &is_cancelled;
+        scope.spawn(move |_| drop(sender.send(run(is_cancelled))));
+
         loop {
-            match told.recv_timeout(ASK_INTERVAL) {
-                Ok(done) => return Some(done),
-                Err(RecvTimeoutError::Timeout) if go_on() => {}
-                Err(RecvTimeoutError::Timeout) => is_over.store(true, Ordering::Relaxed),
+            match receiver.recv_timeout(POLL_INTERVAL) {
+                Ok(result) => return Some(result),
+                Err(RecvTimeoutError::Timeout) if should_continue() => {}
+                Err(RecvTimeoutError::Timeout) => is_cancelled.store(true, Ordering::Relaxed),
                 // The task panicked, and the scope propagates the panic.
                 Err(RecvTimeoutError::Disconnected) => return None,
             }
         }
     });
-    match done {
-        Some(done) => done,
+
+    match result {
+        Some(result) => result,
         None => unreachable!("the scope propagates the panic"),
     }
 }
@@ -97,46 +105,50 @@ pub fn each_alone<T: Send>(
     mut on_result: impl FnMut(Option<T>) -> bool,
 ) {
     let next = AtomicU64::new(numbers.start);
-    let is_over = Arc::new(AtomicBool::new(false));
-    let take = || {
-        let is_next = |number| (number < numbers.end && !is_over.load(Ordering::Relaxed)).then(|| number + 1);
-        next.update_if(Ordering::Relaxed, Ordering::Relaxed, is_next).ok()
+    let is_cancelled = Arc::new(AtomicBool::new(false));
+    let claim_number = || {
+        let advance = |number| (number < numbers.end && !is_cancelled.load(Ordering::Relaxed)).then(|| number + 1);
+        next.update_if(Ordering::Relaxed, Ordering::Relaxed, advance).ok()
     };
+
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let (tell, told) = channel();
+    let (sender, receiver) = channel();
     std::thread::scope(|scope| {
         for _ in 0..cores {
-            let tell = tell.clone();
-            let take = &take;
+            let sender = sender.clone();
+            let claim_number = &claim_number;
             let run = &run;
-            let is_over = &is_over;
-            let apart = move || {
-                IS_ALONE.set(true);
-                while let Some(number) = take() {
-                    let _ = tell.send(run(number, is_over));
+            let is_cancelled = &is_cancelled;
+            let work = move || {
+                IS_SERIAL.set(true);
+                while let Some(number) = claim_number() {
+                    let _ = sender.send(run(number, is_cancelled));
                 }
             };
+
             let thread = std::thread::Builder::new().name("cache-simulation".to_owned());
-            let _signals = held_back();
-            if thread.spawn_scoped(scope, apart).is_err() {
+            let _signals = block_signals();
+            if thread.spawn_scoped(scope, work).is_err() {
                 break;
             }
         }
-        drop(tell);
+        drop(sender);
+
         loop {
-            let result = match told.recv_timeout(ASK_INTERVAL) {
+            let result = match receiver.recv_timeout(POLL_INTERVAL) {
                 Ok(result) => Some(result),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => break,
             };
             if !on_result(result) {
-                is_over.store(true, Ordering::Relaxed);
+                is_cancelled.store(true, Ordering::Relaxed);
                 break;
             }
         }
     });
-    while let Some(number) = take() {
-        if !on_result(Some(run(number, &is_over))) {
+
+    while let Some(number) = claim_number() {
+        if !on_result(Some(run(number, &is_cancelled))) {
             return;
         }
     }
@@ -145,7 +157,7 @@ pub fn each_alone<T: Send>(
 /// Runs `run` with rayon's parallel iterators on this thread. A thread outside any pool would use rayon's global pool,
 /// which panics if no thread can be spawned.
 #[cold]
-fn alone<T>(run: impl FnOnce() -> T) -> T {
+fn run_serially<T>(run: impl FnOnce() -> T) -> T {
     // A pool of only this thread, for the thread's lifetime. An error means that it is already in one.
     if let Ok(pool) = ThreadPoolBuilder::new().num_threads(1).use_current_thread().build() {
         std::mem::forget(pool);
@@ -154,28 +166,35 @@ fn alone<T>(run: impl FnOnce() -> T) -> T {
 }
 
 fn workers() -> Option<Arc<Workers>> {
-    if IS_ALONE.get() {
+    if IS_SERIAL.get() {
         return None;
     }
-    let process = fork::generation();
-    let present = WORKERS.load_full();
-    if let Some(workers) = present.as_ref().filter(|workers| workers.process == process) {
+
+    let fork_generation = fork::generation();
+    let current = WORKERS.load_full();
+    if let Some(workers) = current
+        .as_ref()
+        .filter(|workers| workers.fork_generation == fork_generation)
+    {
         return Some(Arc::clone(workers));
     }
-    let signals = held_back();
+
+    let signals = block_signals();
     let pool = ThreadPoolBuilder::new()
         .thread_name(|number| format!("cache-worker-{number}"))
         .build()
         .ok()?;
     drop(signals);
-    let workers = Arc::new(Workers { process, pool });
-    let before = WORKERS.compare_and_swap(&present, Some(Arc::clone(&workers)));
-    if before.as_ref().map(Arc::as_ptr) != present.as_ref().map(Arc::as_ptr) {
+
+    let workers = Arc::new(Workers { fork_generation, pool });
+    let previous = WORKERS.compare_and_swap(&current, Some(Arc::clone(&workers)));
+    if previous.as_ref().map(Arc::as_ptr) != current.as_ref().map(Arc::as_ptr) {
         // Another thread won the race.
-        return before.as_ref().map(Arc::clone);
+        return previous.as_ref().map(Arc::clone);
     }
+
     // Leak a parent's pool: its threads do not exist in this process, so they cannot be stopped.
-    std::mem::forget(present);
+    std::mem::forget(current);
     Some(workers)
 }
 
@@ -186,7 +205,7 @@ mod tests {
 
     #[test]
     fn work_is_done_by_the_workers() {
-        let names = divide(|| {
+        let names = run_parallel(|| {
             (0..100)
                 .into_par_iter()
                 .map(|_| std::thread::current().name().map(str::to_owned))
@@ -196,23 +215,23 @@ mod tests {
     }
 
     #[test]
-    fn divide_while_polls_the_caller_and_can_be_cancelled() {
-        let mut asked = 0;
-        let mut go_on = || {
-            asked += 1;
-            asked < 3
+    fn run_parallel_while_polls_the_caller_and_can_be_cancelled() {
+        let mut polls = 0;
+        let mut should_continue = || {
+            polls += 1;
+            polls < 3
         };
-        let steps = divide_while(&mut go_on, |is_over| {
+        let steps = run_parallel_while(&mut should_continue, |is_cancelled| {
             let mut steps = 0_u64;
-            while !is_over.load(Ordering::Relaxed) {
+            while !is_cancelled.load(Ordering::Relaxed) {
                 std::thread::sleep(Duration::from_millis(1));
                 steps += 1;
             }
             steps
         });
-        assert!(asked >= 3 && steps > 0);
+        assert!(polls >= 3 && steps > 0);
         assert_eq!(
-            divide_while(&mut || false, |_| (0..1000_u64).into_par_iter().sum::<u64>()),
+            run_parallel_while(&mut || false, |_| (0..1000_u64).into_par_iter().sum::<u64>()),
             499_500
         );
     }
@@ -220,9 +239,9 @@ mod tests {
     #[test]
     fn each_alone_runs_every_number_once_on_a_single_thread() {
         let run = |number, _: &_| {
-            let here = std::thread::current().id();
-            let is_here = |_| std::thread::current().id() == here;
-            (number, divide(|| (0..100).into_par_iter().all(is_here)))
+            let caller = std::thread::current().id();
+            let is_caller = |_| std::thread::current().id() == caller;
+            (number, run_parallel(|| (0..100).into_par_iter().all(is_caller)))
         };
         let mut done = Vec::new();
         let on_result = |result| {
@@ -232,24 +251,25 @@ mod tests {
         each_alone(5..500, run, on_result);
         done.sort_unstable();
         assert!(done.into_iter().eq((5..500).map(|number| (number, true))));
-        let mut heard = 0;
+
+        let mut received = 0;
         let on_result = |result: Option<_>| {
-            heard += usize::from(result.is_some());
-            heard < 3
+            received += usize::from(result.is_some());
+            received < 3
         };
         each_alone(0..u64::MAX, run, on_result);
-        assert_eq!(heard, 3);
+        assert_eq!(received, 3);
     }
 
     #[test]
     fn calling_thread_does_the_work_repeatedly_without_a_pool() {
-        let here = std::thread::current().id();
+        let caller = std::thread::current().id();
         for _ in 0..3 {
-            let sum = alone(|| {
+            let sum = run_serially(|| {
                 (0..1000_u64)
                     .into_par_iter()
                     .map(|number| {
-                        assert_eq!(std::thread::current().id(), here);
+                        assert_eq!(std::thread::current().id(), caller);
                         number
                     })
                     .sum::<u64>()
@@ -257,6 +277,6 @@ mod tests {
             assert_eq!(sum, 499_500);
         }
         // The pool still works from a thread that once ran without it.
-        assert_eq!(divide(|| (0..1000_u64).into_par_iter().sum::<u64>()), 499_500);
+        assert_eq!(run_parallel(|| (0..1000_u64).into_par_iter().sum::<u64>()), 499_500);
     }
 }

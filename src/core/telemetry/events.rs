@@ -1,5 +1,5 @@
-//! The event queue: node failures, oversized values and the like, for a subscriber. It holds at most 1024 events. Further ones
-//! are dropped and counted.
+//! The event queue: node failures, oversized values and the like, for a subscriber. It holds at most 1024 events.
+//! Further ones are dropped and counted.
 //!
 //! Invariant: a producer never waits for the subscriber, and nothing is queued without a subscriber.
 
@@ -7,17 +7,15 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use crate::system::lock::OnlyThread;
-use crate::system::lock::{Condvar, Mutex, RawLock, raw};
-
 use crate::model::ids::NodeId;
+use crate::system::lock::{Condvar, Mutex, OnlyThread, RawLock, raw};
 
 /// The capacity of the queue.
-const WAITING_MAX: usize = 1024;
+const QUEUED_MAX: usize = 1024;
 
 /// The kind of an event, and its details.
 #[derive(Clone, Debug, PartialEq)]
-pub enum What {
+pub enum EventKind {
     /// A node is down.
     NodeFailed {
         /// The node.
@@ -67,7 +65,7 @@ pub enum What {
         /// Its URL, without user and password.
         address: String,
         /// The change.
-        became: Became,
+        transition: ServerTransition,
         /// Why it is down, and what to do about it. Empty if it is up.
         trouble: String,
     },
@@ -91,7 +89,7 @@ pub enum What {
 
 /// A change of a server's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Became {
+pub enum ServerTransition {
     /// It does not answer.
     Down,
     /// It answers again, and is in sync unless another event says otherwise.
@@ -106,7 +104,7 @@ pub enum Became {
     CaughtUp,
 }
 
-impl Became {
+impl ServerTransition {
     /// The name of the event.
     pub const fn name(self) -> &'static str {
         match self {
@@ -124,7 +122,7 @@ impl Became {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
     /// The kind and the details.
-    pub what: What,
+    pub kind: EventKind,
     /// The time.
     pub at: SystemTime,
     /// The number of events that were dropped just before this one, because the queue was full.
@@ -134,14 +132,14 @@ pub struct Event {
 /// The queue of events.
 #[derive(Default)]
 pub struct Events {
-    is_heard: AtomicBool,
-    waiting: Mutex<Waiting>,
-    told: Condvar,
+    has_subscriber: AtomicBool,
+    queue: Mutex<Queue>,
+    changed: Condvar,
     dropped: AtomicU64,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct Queue {
     events: VecDeque<Event>,
     dropped: u64,
     closed: bool,
@@ -150,67 +148,70 @@ struct Waiting {
 impl Events {
     /// Starts queuing events.
     pub fn subscribe(&self) {
-        self.is_heard.store(true, Ordering::Relaxed);
+        self.has_subscriber.store(true, Ordering::Relaxed);
     }
 
     /// Whether there is a subscriber.
-    pub fn is_heard(&self) -> bool {
-        self.is_heard.load(Ordering::Relaxed)
+    pub(crate) fn has_subscriber(&self) -> bool {
+        self.has_subscriber.load(Ordering::Relaxed)
     }
 
     /// Queues an event, if there is a subscriber.
-    pub fn tell(&self, what: impl FnOnce() -> What) {
-        if !self.is_heard() {
+    pub fn emit(&self, kind: impl FnOnce() -> EventKind) {
+        if !self.has_subscriber() {
             return;
         }
-        let what = what();
-        let mut waiting = self.waiting.lock();
-        if waiting.events.len() < WAITING_MAX {
-            let dropped = std::mem::take(&mut waiting.dropped);
-            waiting.events.push_back(Event {
-                what,
+        let kind = kind();
+
+        let mut queue = self.queue.lock();
+        if queue.events.len() < QUEUED_MAX {
+            let dropped = std::mem::take(&mut queue.dropped);
+            queue.events.push_back(Event {
+                kind,
                 at: SystemTime::now(),
                 dropped,
             });
         } else {
-            waiting.dropped += 1;
+            queue.dropped += 1;
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
-        drop(waiting);
-        self.told.notify_one();
+        drop(queue);
+
+        self.changed.notify_one();
     }
 
-    /// Takes the queued events, and waits up to `wait` for the first. The result is empty after a timeout, and `None` once the
-    /// queue is closed and drained.
+    /// Takes the queued events, and waits up to `wait` for the first. The result is empty after a timeout, and `None`
+    /// once the queue is closed and drained.
     pub fn next(&self, wait: Duration) -> Option<Vec<Event>> {
-        let mut waiting = self.waiting.lock();
-        if waiting.events.is_empty() && !waiting.closed {
-            self.told.wait_for(&mut waiting, wait);
+        let mut queue = self.queue.lock();
+        if queue.events.is_empty() && !queue.closed {
+            self.changed.wait_for(&mut queue, wait);
         }
-        let events: Vec<_> = waiting.events.drain(..).collect();
-        (!events.is_empty() || !waiting.closed).then_some(events)
+
+        let events: Vec<_> = queue.events.drain(..).collect();
+        (!events.is_empty() || !queue.closed).then_some(events)
     }
 
     /// Closes the queue.
     pub fn close(&self) {
-        self.waiting.lock().closed = true;
-        self.told.notify_all();
+        self.queue.lock().closed = true;
+        self.changed.notify_all();
     }
 
     /// Drops the queued events in a forked child: the parent delivers them.
-    pub fn in_child(&self, alone: &OnlyThread) {
-        self.waiting.lock().events.clear();
-        self.told.renew(alone);
+    pub fn in_child(&self, only_thread: &OnlyThread) {
+        self.queue.lock().events.clear();
+        self.changed.reset(only_thread);
     }
 
     /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
-        self.waiting.lock().events.is_empty()
+        self.queue.lock().events.is_empty()
     }
 
     /// The lock that `fork` must hold.
-    pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        each(raw(&self.waiting));
+    pub fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
+        visit(raw(&self.queue));
     }
 
     /// The total number of dropped events.
@@ -223,37 +224,34 @@ impl Events {
 mod tests {
     use super::*;
 
-    fn left(node: NodeId) -> What {
-        What::NodeLeft { node }
+    fn node_left(node: NodeId) -> EventKind {
+        EventKind::NodeLeft { node }
     }
 
     #[test]
-    fn nothing_is_kept_while_nobody_listens() {
+    fn events_are_not_queued_without_a_subscriber() {
         let events = Events::default();
-        events.tell(|| left(1));
+        events.emit(|| node_left(1));
         events.subscribe();
         assert_eq!(events.next(Duration::ZERO), Some(vec![]));
-        events.tell(|| left(2));
+        events.emit(|| node_left(2));
         events.close();
         assert_eq!(
             events.next(Duration::MAX).map(|events| events.len()),
             Some(1),
-            "what was told is heard"
+            "a closed queue is still drained"
         );
         assert_eq!(events.next(Duration::MAX), None);
     }
 
     #[test]
-    fn what_is_not_heard_in_time_is_dropped_and_counted() {
+    fn full_queue_drops_and_counts_events() {
         let events = Events::default();
         events.subscribe();
-        (0..WAITING_MAX + 7).for_each(|_| events.tell(|| left(1)));
-        assert_eq!(
-            events.next(Duration::ZERO).map(|events| events.len()),
-            Some(WAITING_MAX)
-        );
-        events.tell(|| left(2));
-        let heard = events.next(Duration::ZERO).unwrap_or_default();
-        assert_eq!((heard[0].dropped, events.dropped()), (7, 7));
+        (0..QUEUED_MAX + 7).for_each(|_| events.emit(|| node_left(1)));
+        assert_eq!(events.next(Duration::ZERO).map(|events| events.len()), Some(QUEUED_MAX));
+        events.emit(|| node_left(2));
+        let received = events.next(Duration::ZERO).unwrap_or_default();
+        assert_eq!((received[0].dropped, events.dropped()), (7, 7));
     }
 }

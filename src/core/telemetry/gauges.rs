@@ -2,8 +2,8 @@
 
 use crate::model::version::Timestamp;
 
-/// How many of a node's entries count as in use: the most recently used third. A full cache is about to evict the oldest
-/// ones, so their replicas say little about the cost of a failure.
+/// How many of a node's entries count as in use: the most recently used third. A full cache is about to evict the
+/// oldest ones, so their replicas say little about the cost of a failure.
 pub const fn in_use_len(entries: usize) -> usize {
     entries.div_ceil(3)
 }

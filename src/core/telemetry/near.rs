@@ -61,17 +61,19 @@ impl ScopeReport {
             most_pushed,
             retry_ms,
         } = self;
-        let what = match prefixes.is_empty() {
+
+        let decision = match prefixes.is_empty() {
             true => "is paused".to_owned(),
             false => format!("keeps only keys that start with \"{}\"", prefixes.join("\", \"")),
         };
-        let most = if most_pushed.is_empty() {
+        let top_prefix = if most_pushed.is_empty() {
             String::new()
         } else {
             format!(", most for \"{most_pushed}\"")
         };
+
         format!(
-            "The near cache {what}: in {:.1} s it had {hits} hits and received {pushes} invalidations{most}. \
+            "The near cache {decision}: in {:.1} s it had {hits} hits and received {pushes} invalidations{top_prefix}. \
              It tries all keys again within {} s.",
             *window_ms as f64 / 1e3,
             retry_ms.div_ceil(1000)

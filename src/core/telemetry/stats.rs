@@ -1,4 +1,5 @@
-//! The statistics types. A node's are counted under its lock, and those of a gossip exchange by the caller that drives it.
+//! The statistics types. A node's are counted under its lock, and those of a gossip exchange by the caller that drives
+//! it.
 
 use std::fmt;
 
@@ -10,10 +11,10 @@ use crate::telemetry::near::{NearReport, ScopeReport};
 use crate::telemetry::servers::{FleetReport, ServerReport};
 
 /// The categories of memory use.
-pub const KINDS: [&str; 5] = ["values", "keys", "overhead", "markers", "clocks"];
+pub const MEMORY_KINDS: [&str; 5] = ["values", "keys", "overhead", "markers", "clocks"];
 
 macro_rules! node_stats {
-    ({} by_calls { $($calls:tt)* } by_nodes { $($(#[$about:meta])* $name:ident: $help:literal,)* } $($others:tt)*) => {
+    ({} by_calls { $($calls:tt)* } by_nodes { $($(#[$doc:meta])* $name:ident: $help:literal,)* } $($others:tt)*) => {
         /// What one node holds now, and what it has counted since its last restart.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct NodeStats {
@@ -47,12 +48,12 @@ macro_rules! node_stats {
             pub refused: u64,
             /// Markers dropped before they were stable.
             pub markers_lost: u64,
-            $($(#[$about])* pub $name: u64,)*
+            $($(#[$doc])* pub $name: u64,)*
         }
 
         impl NodeStats {
             /// Adds the counters from before a restart of the node, but not its contents.
-            pub const fn count(&mut self, other: &Self) {
+            pub const fn add_counters(&mut self, other: &Self) {
                 self.hits += other.hits;
                 self.evictions_for_clocks += other.evictions_for_clocks;
                 self.refused += other.refused;
@@ -71,7 +72,7 @@ each_counter! { node_stats! {} }
 
 impl NodeStats {
     /// Adds what another node holds.
-    pub const fn hold(&mut self, other: &Self) {
+    pub const fn add_contents(&mut self, other: &Self) {
         self.entries += other.entries;
         self.markers += other.markers;
         self.marker_bytes += other.marker_bytes;
@@ -85,8 +86,8 @@ impl NodeStats {
         self.lost_partitions += other.lost_partitions;
     }
 
-    /// Bytes used for each of [`KINDS`]. They add up to `bytes_used`.
-    pub const fn bytes_by_kind(&self) -> [u64; KINDS.len()] {
+    /// Bytes used for each of [`MEMORY_KINDS`]. They add up to `bytes_used`.
+    pub const fn bytes_by_kind(&self) -> [u64; MEMORY_KINDS.len()] {
         [
             self.value_bytes,
             self.key_bytes,
@@ -111,13 +112,13 @@ pub struct Counter {
     /// What it counts, in a few words.
     pub help: &'static str,
     /// Calls count it, in every engine. Otherwise in-process nodes count it.
-    pub of_calls: bool,
+    pub is_counted_by_calls: bool,
     /// Reads it.
     pub read: fn(&Activity) -> u64,
 }
 
 macro_rules! activity {
-    ({} $($by:ident { $($(#[$about:meta])* $name:ident: $help:literal,)* })*) => {
+    ({} $($by:ident { $($(#[$doc:meta])* $name:ident: $help:literal,)* })*) => {
         /// The counters of one node or of all, since the cache was created. They survive a node's restart.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Activity {
@@ -125,7 +126,7 @@ macro_rules! activity {
             pub hits: u64,
             /// Misses, for each [`Miss`]. For a node: misses of reads that asked it first.
             pub misses: [u64; Miss::ALL.len()],
-            $($($(#[$about])* pub $name: u64,)*)*
+            $($($(#[$doc])* pub $name: u64,)*)*
         }
 
         impl Activity {
@@ -134,8 +135,8 @@ macro_rules! activity {
                 $($(Counter {
                     name: stringify!($name),
                     help: $help,
-                    of_calls: matches!(stringify!($by).as_bytes(), b"by_calls"),
-                    read: |done| done.$name,
+                    is_counted_by_calls: matches!(stringify!($by).as_bytes(), b"by_calls"),
+                    read: |activity| activity.$name,
                 },)*)*
             ];
 
@@ -154,18 +155,18 @@ each_counter! { activity! {} }
 
 impl Activity {
     /// The number of misses.
-    pub fn misses_in_all(&self) -> u64 {
+    pub fn total_misses(&self) -> u64 {
         self.misses.iter().sum()
     }
 
     /// The number of misses with this reason.
-    pub const fn missed(&self, why: Miss) -> u64 {
-        self.misses[why as usize]
+    pub const fn missed(&self, reason: Miss) -> u64 {
+        self.misses[reason as usize]
     }
 
     /// The share of reads that found a value; 0 without reads.
     pub fn hit_rate(&self) -> f64 {
-        let reads = self.hits + self.misses_in_all();
+        let reads = self.hits + self.total_misses();
         if reads == 0 {
             0.0
         } else {
@@ -188,27 +189,29 @@ pub enum Figure {
 }
 
 /// The counters and contents of one node or of all, with their public names and in their public order.
-pub fn figures(done: &Activity, holds: &NodeStats, reasons: &[Miss]) -> Vec<(&'static str, Figure)> {
-    let by_reason = reasons.iter().map(|why| (why.name(), done.missed(*why))).collect();
-    let by_kind = KINDS.into_iter().zip(holds.bytes_by_kind()).collect();
+pub fn figures(activity: &Activity, contents: &NodeStats, reasons: &[Miss]) -> Vec<(&'static str, Figure)> {
+    let by_reason = reasons
+        .iter()
+        .map(|reason| (reason.name(), activity.missed(*reason)))
+        .collect();
+    let by_kind = MEMORY_KINDS.into_iter().zip(contents.bytes_by_kind()).collect();
+
     let mut figures = vec![
-        ("hits", Figure::Count(done.hits)),
-        ("misses", Figure::Count(done.misses_in_all())),
+        ("hits", Figure::Count(activity.hits)),
+        ("misses", Figure::Count(activity.total_misses())),
         ("misses_by_reason", Figure::Counts(by_reason)),
     ];
-    figures.extend(
-        Activity::COUNTERS
-            .iter()
-            .map(|counter| (counter.name, Figure::Count((counter.read)(done)))),
-    );
+    for counter in Activity::COUNTERS {
+        figures.push((counter.name, Figure::Count((counter.read)(activity))));
+    }
     figures.extend([
-        ("entries", Figure::Count(holds.entries)),
-        ("markers", Figure::Count(holds.markers)),
-        ("bytes_used", Figure::Count(holds.bytes_used)),
-        ("bytes_max", Figure::Count(holds.bytes_max)),
+        ("entries", Figure::Count(contents.entries)),
+        ("markers", Figure::Count(contents.markers)),
+        ("bytes_used", Figure::Count(contents.bytes_used)),
+        ("bytes_max", Figure::Count(contents.bytes_max)),
         ("bytes_by_kind", Figure::Counts(by_kind)),
-        ("unsynced_partitions", Figure::Count(holds.unsynced_partitions)),
-        ("hit_rate", Figure::Share(done.hit_rate())),
+        ("unsynced_partitions", Figure::Count(contents.unsynced_partitions)),
+        ("hit_rate", Figure::Share(activity.hit_rate())),
     ]);
     figures
 }
@@ -234,9 +237,9 @@ impl NodeReport {
     /// Why reads that ask this node first may miss.
     pub const fn reasons(&self) -> &'static [Miss] {
         if self.server.is_some() {
-            Miss::OF_SERVERS
+            Miss::ON_SERVERS
         } else {
-            Miss::OF_NODES
+            Miss::ON_NODES
         }
     }
 }
@@ -274,9 +277,9 @@ impl Statistics {
     /// Why reads may miss.
     pub const fn reasons(&self) -> &'static [Miss] {
         if self.fleet.is_some() {
-            Miss::OF_SERVERS
+            Miss::ON_SERVERS
         } else {
-            Miss::OF_NODES
+            Miss::ON_NODES
         }
     }
 }
@@ -368,7 +371,8 @@ pub enum DictionaryState {
     Training,
     /// A dictionary is in use.
     InUse,
-    /// A dictionary is in use, but its ratio has dropped. This percentage of the samples for the next has been collected.
+    /// A dictionary is in use, but its ratio has dropped. This percentage of the samples for the next has been
+    /// collected.
     Renewing(u8),
 }
 
@@ -427,8 +431,8 @@ pub struct RestoreReport {
     pub entries: u64,
     /// Removed keys in the snapshot.
     pub removes: u64,
-    /// Records that were written or already present, and are the newest known. The least recently used may since have been
-    /// evicted by the others.
+    /// Records that were written or already present, and are the newest known. The least recently used may since have
+    /// been evicted by the others.
     pub applied: u64,
     /// Records that are the newest known, but have expired.
     pub expired: u64,

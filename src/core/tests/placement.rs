@@ -51,15 +51,15 @@ fn weighted(partitions: u16, replicas: u8, members: &[(u8, u64)]) -> Ring {
 
 /// How many partitions each node owns, and of how many it is the primary.
 fn loads(ring: &Ring, live: NodeSet) -> ([u32; 100], [u32; 100]) {
-    let mut copies = [0; 100];
+    let mut replica_loads = [0; 100];
     let mut primaries = [0; 100];
     for partition in 0..ring.partitions() {
         for (rank, node) in ring.owners(partition, live).enumerate() {
-            copies[usize::from(node)] += 1;
+            replica_loads[usize::from(node)] += 1;
             primaries[usize::from(node)] += u32::from(rank == 0);
         }
     }
-    (copies, primaries)
+    (replica_loads, primaries)
 }
 
 fn fullest_over_mean(loads: &[u32; 100], nodes: usize) -> f64 {
@@ -68,15 +68,15 @@ fn fullest_over_mean(loads: &[u32; 100], nodes: usize) -> f64 {
 }
 
 /// The fullest node holds at most 9/8 of the mean, or the mean rounded up where that is more.
-fn check_even(ring: &Ring) {
+fn check_balance(ring: &Ring) {
     let nodes = ring.members().len();
-    let (copies, primaries) = loads(ring, ring.members());
-    for (what, loads) in [("copies", copies), ("primaries", primaries)] {
+    let (replica_loads, primaries) = loads(ring, ring.members());
+    for (kind, loads) in [("copies", replica_loads), ("primaries", primaries)] {
         let mean = f64::from(loads.iter().sum::<u32>()) / nodes as f64;
         let fullest = f64::from(loads.iter().copied().max().unwrap_or_default());
         assert!(
             fullest <= (FULLEST_MAX * mean).max(mean.ceil()),
-            "{what}: {nodes} nodes, {} replicas, mean {mean}, fullest {fullest}",
+            "{kind}: {nodes} nodes, {} replicas, mean {mean}, fullest {fullest}",
             ring.replicas()
         );
     }
@@ -89,22 +89,23 @@ fn moved(before: &Ring, after: &Ring, nodes: u8) -> f64 {
         (before.partitions(), before.replicas()),
         (after.partitions(), after.replicas())
     );
+
     let gained: usize = (0..before.partitions())
-        .map(|p| owners(after, p).difference(owners(before, p)).len())
+        .map(|partition| owners(after, partition).difference(owners(before, partition)).len())
         .sum();
     gained as f64 * f64::from(nodes) / (f64::from(before.partitions()) * f64::from(before.replicas()))
 }
 
 /// Removes one node, and checks the movement and the balance.
-fn check_removal(before: &Ring, nodes: u8, gone: u8) {
-    let after = ring(before.partitions(), before.replicas(), without(nodes, gone));
+fn check_removal(before: &Ring, nodes: u8, removed: u8) {
+    let after = ring(before.partitions(), before.replicas(), without(nodes, removed));
     let moved = moved(before, &after, nodes);
     assert!(
         moved <= MOVED_MAX,
-        "{nodes} nodes, {} replicas, without {gone}: moved {moved} / N",
+        "{nodes} nodes, {} replicas, without {removed}: moved {moved} / N",
         before.replicas()
     );
-    check_even(&after);
+    check_balance(&after);
 }
 
 #[test]
@@ -137,10 +138,10 @@ fn version_vectors_take_at_most_three_percent_of_a_mebibyte_or_an_eighth_with_ma
     for nodes in 1..=100u8 {
         for replicas in 1..=nodes {
             let partitions = u64::from(partition_count(nodes, replicas, MIB));
-            let clocks = partitions * u64::from(replicas) / u64::from(nodes);
-            let full = clocks * (150 + 48 * u64::from(replicas).saturating_sub(3));
+            let vectors = partitions * u64::from(replicas) / u64::from(nodes);
+            let full = vectors * (150 + 48 * u64::from(replicas).saturating_sub(3));
             assert!(
-                clocks * 150 <= 31_457 && full <= 131_072,
+                vectors * 150 <= 31_457 && full <= 131_072,
                 "{nodes} nodes, {replicas} replicas"
             );
             assert!((27..=2000).contains(&partitions), "{nodes} nodes, {replicas} replicas");
@@ -155,20 +156,21 @@ fn no_node_holds_much_more_than_its_share() {
     for nodes in 2..=100 {
         for replicas in replicas_of(nodes) {
             let ring = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
-            check_even(&ring);
-            let (copies, primaries) = loads(&ring, ring.members());
+            check_balance(&ring);
+            let (replica_loads, primaries) = loads(&ring, ring.members());
             if ring.partitions() < u16::from(nodes) {
                 // If each node holds nearly everything, there are too few partitions for each node to be a primary.
                 assert!(
-                    primaries.iter().all(|&of_node| of_node <= 1),
+                    primaries.iter().all(|&count| count <= 1),
                     "{nodes} nodes, {replicas} replicas"
                 );
                 continue;
             }
+
             assert!(fullest_over_mean(&primaries, usize::from(nodes)) <= FULLEST_MAX);
             // Consecutively numbered nodes hold exactly the same number of replicas.
             assert_eq!(
-                fullest_over_mean(&copies, usize::from(nodes)),
+                fullest_over_mean(&replica_loads, usize::from(nodes)),
                 1.0,
                 "{nodes} nodes, {replicas} replicas"
             );
@@ -188,12 +190,13 @@ fn adding_or_removing_a_node_moves_little_more_than_its_own_replicas() {
                     moved <= 1.0,
                     "{nodes} nodes, {replicas} replicas, one more: moved {moved} / N"
                 );
-                check_even(&after);
+                check_balance(&after);
             }
+
             // Every node of a small ring, and one varying node of a large one. The ignored test below tries all.
             let one = nodes % 7 * (nodes / 7);
-            for gone in if nodes <= 8 { 0..nodes } else { one..one + 1 } {
-                check_removal(&before, nodes, gone);
+            for removed in if nodes <= 8 { 0..nodes } else { one..one + 1 } {
+                check_removal(&before, nodes, removed);
             }
         }
     }
@@ -205,7 +208,7 @@ fn removing_any_node_moves_little_more_than_its_own_replicas() {
     for nodes in 2..=100 {
         for replicas in replicas_of(nodes) {
             let before = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
-            (0..nodes).for_each(|gone| check_removal(&before, nodes, gone));
+            (0..nodes).for_each(|removed| check_removal(&before, nodes, removed));
         }
     }
 }
@@ -216,10 +219,10 @@ fn cache_that_grows_from_three_nodes_to_ten_stays_balanced() {
         let partitions = partition_count(3, replicas, MIB);
         for nodes in 3..=10 {
             let ring = ring(partitions, replicas, ids(nodes));
-            let (copies, primaries) = loads(&ring, ring.members());
-            let even = |copies: u16| u32::from(copies.div_ceil(u16::from(nodes)));
+            let (replica_loads, primaries) = loads(&ring, ring.members());
+            let even = |total: u16| u32::from(total.div_ceil(u16::from(nodes)));
             assert_eq!(
-                copies.iter().copied().max(),
+                replica_loads.iter().copied().max(),
                 Some(even(partitions * u16::from(replicas))),
                 "{nodes} nodes"
             );
@@ -234,8 +237,8 @@ fn cache_that_grows_from_three_nodes_to_ten_stays_balanced() {
 #[test]
 fn every_node_owns_everything_if_there_are_fewer_nodes_than_replicas() {
     let before = ring(80, 5, ids(5));
-    for gone in 0..5 {
-        let after = ring(80, 5, without(5, gone));
+    for removed in 0..5 {
+        let after = ring(80, 5, without(5, removed));
         assert_eq!(moved(&before, &after, 5), 0.0);
         assert!((0..80).all(|partition| after.owners(partition, after.members()).count() == 4));
     }
@@ -249,22 +252,26 @@ fn gaps_in_node_ids_add_some_movement_but_keep_the_balance() {
         let partitions = partition_count(nodes, replicas, MIB);
         let mut members = ids(nodes);
         let mut before = ring(partitions, replicas, members);
-        let mut draw = 1u64;
+        let mut rng_state = 1u64;
         let mut sum = 0.0;
         let mut pick = |from: NodeSet| {
-            draw = draw
+            rng_state = rng_state
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
-            from.iter().nth((draw >> 33) as usize % from.len()).unwrap_or_default()
+            from.iter()
+                .nth((rng_state >> 33) as usize % from.len())
+                .unwrap_or_default()
         };
+
         for _ in 0..40 {
             members.remove(pick(members));
             members.insert(pick(ids(below).difference(members)));
             let after = ring(partitions, replicas, members);
-            check_even(&after);
+            check_balance(&after);
             sum += moved(&before, &after, nodes);
             before = after;
         }
+
         // One node left and one joined, so the minimum possible is 2.
         assert!(
             sum / 40.0 <= moved_mean_max,
@@ -272,6 +279,7 @@ fn gaps_in_node_ids_add_some_movement_but_keep_the_balance() {
             sum / 40.0
         );
     };
+
     check(5, 6, 3, 2.2);
     check(10, 12, 3, 2.2);
     check(30, 36, 3, 2.2);
@@ -325,10 +333,10 @@ fn load_of_a_failed_node_is_spread_over_many_nodes() {
         for replicas in replicas_of(nodes).filter(|&replicas| replicas <= 5 && replicas < nodes) {
             let ring = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
             for failed in 0..nodes {
-                let (copies, primaries) = loads(&ring, without(nodes, failed));
+                let (replica_loads, primaries) = loads(&ring, without(nodes, failed));
                 let others = usize::from(nodes) - 1;
                 let fullest = (
-                    fullest_over_mean(&copies, others),
+                    fullest_over_mean(&replica_loads, others),
                     fullest_over_mean(&primaries, others),
                 );
                 let (copies_max, primaries_max) = FULLEST_WHILE_ONE_IS_DOWN_MAX;
@@ -347,20 +355,22 @@ fn node_with_twice_the_weight_holds_about_twice_as_much() {
         let members: Vec<_> = (0..).zip(weights.iter().copied()).collect();
         let partitions = partition_count(weights.len() as u8, replicas, MIB);
         let ring = weighted(partitions, replicas, &members);
-        let (copies, primaries) = loads(&ring, ring.members());
+        let (replica_loads, primaries) = loads(&ring, ring.members());
         let total: f64 = weights.iter().map(|&weight| weight as f64).sum();
-        for (what, loads) in [("copies", copies), ("primaries", primaries)] {
+
+        for (kind, loads) in [("copies", replica_loads), ("primaries", primaries)] {
             let all = f64::from(loads.iter().sum::<u32>());
             for (&(node, weight), load) in members.iter().zip(loads) {
                 let share = all * weight as f64 / total;
                 let error = (f64::from(load) - share).abs();
                 assert!(
                     error <= (0.15 * share).max(1.0),
-                    "{weights:?}, {replicas} replicas: node {node} has {load} {what}, its share is {share}"
+                    "{weights:?}, {replicas} replicas: node {node} has {load} {kind}, its share is {share}"
                 );
             }
         }
     };
+
     for replicas in [1, 2, 3, 5] {
         check(&[1, 1, 1, 1, 2, 1, 1, 1, 1, 1], replicas);
         check(&[1, 2, 1, 2, 1, 2, 1, 2, 1, 2], replicas);
@@ -374,8 +384,8 @@ fn node_with_twice_the_weight_holds_about_twice_as_much() {
 #[test]
 fn node_heavier_than_all_others_together_holds_one_replica_of_everything() {
     let ring = weighted(80, 2, &[(0, 1), (1, 1), (2, 1), (3, 1), (4, 100)]);
-    let (copies, primaries) = loads(&ring, ring.members());
-    assert_eq!(copies[..5], [20, 20, 20, 20, 80]);
+    let (replica_loads, primaries) = loads(&ring, ring.members());
+    assert_eq!(replica_loads[..5], [20, 20, 20, 20, 80]);
     assert!(primaries[4] >= 68, "{}", primaries[4]);
 }
 
@@ -399,16 +409,16 @@ fn only_the_proportion_of_the_weights_matters() {
 
 #[test]
 fn invalid_ring_arguments_panic() {
-    let refuses = |partitions: u16, replicas: u8, members: &[(u8, u64)]| {
+    let panics = |partitions: u16, replicas: u8, members: &[(u8, u64)]| {
         let members = members.to_vec();
         assert!(std::panic::catch_unwind(move || Ring::new(partitions, replicas, &members)).is_err());
     };
-    refuses(80, 3, &[]);
-    refuses(80, 3, &[(1, 1), (1, 1)]);
-    refuses(80, 3, &[(100, 1)]);
-    refuses(80, 3, &[(1, 0)]);
-    refuses(0, 3, &[(1, 1)]);
-    refuses(80, 0, &[(1, 1)]);
+    panics(80, 3, &[]);
+    panics(80, 3, &[(1, 1), (1, 1)]);
+    panics(80, 3, &[(100, 1)]);
+    panics(80, 3, &[(1, 0)]);
+    panics(0, 3, &[(1, 1)]);
+    panics(80, 0, &[(1, 1)]);
 }
 
 /// The hash decides where data is stored, in every release and on every machine. These numbers must never change.
@@ -429,7 +439,7 @@ fn key_hashes_are_stable_across_releases() {
 #[test]
 fn key_owners_are_stable_across_releases() {
     let ring = ring(partition_count(5, 3, MIB), 3, ids(5));
-    let check = |key: &str, partition: u16, owners: [u8; 3], walk_end: [u8; 2]| {
+    let check = |key: &str, partition: u16, owners: [u8; 3], fallbacks: [u8; 2]| {
         assert_eq!(
             KeyHash::of(key.as_bytes()).partition(ring.partitions()),
             partition,
@@ -437,11 +447,12 @@ fn key_owners_are_stable_across_releases() {
         );
         assert_eq!(
             ring.preference_list(partition),
-            [&owners[..], &walk_end[..]].concat(),
+            [&owners[..], &fallbacks[..]].concat(),
             "{key:?}"
         );
         assert_eq!(ring.owners(partition, ids(5)).collect::<Vec<_>>(), owners, "{key:?}");
     };
+
     check("", 4, [2, 3, 4], [1, 0]);
     check("a", 38, [0, 2, 3], [1, 4]);
     check("user:1", 35, [0, 2, 4], [1, 3]);
@@ -456,17 +467,18 @@ fn key_owners_are_stable_across_releases() {
 #[test]
 fn placement_is_stable_across_releases() {
     let check = |ring: Ring, expected: u64| {
-        let walks: Vec<u8> = (0..ring.partitions())
+        let lists: Vec<u8> = (0..ring.partitions())
             .flat_map(|partition| ring.preference_list(partition).to_vec())
             .collect();
         assert_eq!(
-            KeyHash::of(&walks),
+            KeyHash::of(&lists),
             KeyHash(expected),
             "{:?}, {} replicas",
             ring.members(),
             ring.replicas()
         );
     };
+
     check(ring(64, 1, ids(1)), 0x27c4_2304_8f7d_cddc);
     check(ring(80, 3, ids(5)), 0x5907_c94d_3f63_750d);
     check(ring(80, 3, without(5, 2)), 0xb332_af42_08de_d4a8);

@@ -9,7 +9,7 @@ use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::stack;
 use zstd::zstd_safe::{CCtx, CDict, DCtx, DDict, SafeResult};
 
-use crate::values::layout::{BROKEN, Codec};
+use crate::values::layout::{CORRUPT, Codec};
 
 /// The Zstandard level: the fastest regular one. Level 3 saves 3 % more with a dictionary, but takes 360 KiB more for
 /// each dictionary.
@@ -54,60 +54,68 @@ pub(super) struct Contexts {
 }
 
 impl Contexts {
-    pub(super) fn lz4(&mut self, bytes: &[u8], room: usize) -> Option<&[u8]> {
-        let most = lz4_flex::block::get_maximum_output_size(bytes.len());
-        if self.scratch.len() < most {
+    pub(super) fn compress_lz4(&mut self, bytes: &[u8], bytes_max: usize) -> Option<&[u8]> {
+        let worst_case = lz4_flex::block::get_maximum_output_size(bytes.len());
+        if self.scratch.len() < worst_case {
             // If the allocation fails, leave the value uncompressed.
-            self.scratch.try_reserve(most - self.scratch.len()).ok()?;
-            self.scratch.resize(most, 0);
+            self.scratch.try_reserve(worst_case - self.scratch.len()).ok()?;
+            self.scratch.resize(worst_case, 0);
         }
+
         let len = lz4_flex::block::compress_into(bytes, &mut self.scratch).ok()?;
-        (len <= room).then(|| &self.scratch[..len])
+        (len <= bytes_max).then(|| &self.scratch[..len])
     }
 
-    pub(super) fn zstd(&mut self, dictionary: Option<&CDict<'_>>, bytes: &[u8], room: usize) -> Option<&[u8]> {
+    pub(super) fn compress_zstd(
+        &mut self,
+        dictionary: Option<&CDict<'_>>,
+        bytes: &[u8],
+        bytes_max: usize,
+    ) -> Option<&[u8]> {
         let encoder = match &mut self.encoder {
             Some(encoder) => encoder,
             none => none.insert(CCtx::try_create()?),
         };
         self.scratch.clear();
-        self.scratch.try_reserve(room + MAGIC.len()).ok()?;
-        // Output that exceeds `room` is an error, and means that compression does not pay.
+        self.scratch.try_reserve(bytes_max + MAGIC.len()).ok()?;
+
+        // Output that exceeds `bytes_max` is an error, and means that compression does not pay.
         match dictionary {
             Some(dictionary) => encoder
                 .compress_using_cdict(&mut self.scratch, bytes, dictionary)
                 .ok()?,
             None => encoder.compress(&mut self.scratch, bytes, LEVEL).ok()?,
         };
+
         let packed = self.scratch.strip_prefix(&MAGIC)?;
-        (packed.len() <= room).then_some(packed)
+        (packed.len() <= bytes_max).then_some(packed)
     }
 
-    pub(super) fn unzstd(
+    pub(super) fn decompress_zstd(
         &mut self,
         dictionary: Option<&DDict<'_>>,
         packed: &[u8],
-        to: &mut [u8],
+        output: &mut [u8],
     ) -> Result<(), &'static str> {
-        let room = to.len();
-        match self.run_zstd(dictionary, packed, to)? {
-            Ok(written) if written == room => Ok(()),
-            Err(code) if code == NO_ROOM_TO_WORK => Err(NO_MEMORY),
-            _ => Err(BROKEN),
+        let expected = output.len();
+        match self.run_zstd(dictionary, packed, output)? {
+            Ok(written) if written == expected => Ok(()),
+            Err(code) if code == ZSTD_ALLOCATION_FAILED => Err(NO_MEMORY),
+            _ => Err(CORRUPT),
         }
     }
 
-    /// Checks that the input decompresses cleanly until `to` is full, and has more output after that.
-    pub(super) fn zstd_begins(
+    /// Checks that the input decompresses cleanly until `output` is full, and has more output after that.
+    pub(super) fn check_zstd_prefix(
         &mut self,
         dictionary: Option<&DDict<'_>>,
         packed: &[u8],
-        to: &mut [u8],
+        output: &mut [u8],
     ) -> Result<(), &'static str> {
-        match self.run_zstd(dictionary, packed, to)? {
-            Err(code) if code == TOO_LITTLE_ROOM => Ok(()),
-            Err(code) if code == NO_ROOM_TO_WORK => Err(NO_MEMORY),
-            _ => Err(BROKEN),
+        match self.run_zstd(dictionary, packed, output)? {
+            Err(code) if code == ZSTD_OUTPUT_TOO_SMALL => Ok(()),
+            Err(code) if code == ZSTD_ALLOCATION_FAILED => Err(NO_MEMORY),
+            _ => Err(CORRUPT),
         }
     }
 
@@ -115,21 +123,23 @@ impl Contexts {
         &mut self,
         dictionary: Option<&DDict<'_>>,
         packed: &[u8],
-        to: &mut [u8],
+        output: &mut [u8],
     ) -> Result<SafeResult, &'static str> {
         let decoder = match &mut self.decoder {
             Some(decoder) => decoder,
             none => none.insert(DCtx::try_create().ok_or(NO_MEMORY)?),
         };
+
         self.scratch.clear();
         self.scratch
             .try_reserve(MAGIC.len() + packed.len())
             .map_err(|_| NO_MEMORY)?;
         self.scratch.extend_from_slice(&MAGIC);
         self.scratch.extend_from_slice(packed);
+
         Ok(match dictionary {
-            Some(dictionary) => decoder.decompress_using_ddict(to, &self.scratch, dictionary),
-            None => decoder.decompress(to, &self.scratch),
+            Some(dictionary) => decoder.decompress_using_ddict(output, &self.scratch, dictionary),
+            None => decoder.decompress(output, &self.scratch),
         })
     }
 }
@@ -137,42 +147,43 @@ impl Contexts {
 pub(super) const NO_MEMORY: &str = "there is not enough memory for it";
 
 /// Zstandard's error 70, "destination buffer is too small". Its error codes are negative.
-const TOO_LITTLE_ROOM: usize = 0_usize.wrapping_sub(70);
+const ZSTD_OUTPUT_TOO_SMALL: usize = 0_usize.wrapping_sub(70);
 
 /// Zstandard's error 64, "allocation failed".
-const NO_ROOM_TO_WORK: usize = 0_usize.wrapping_sub(64);
+const ZSTD_ALLOCATION_FAILED: usize = 0_usize.wrapping_sub(64);
 
-/// Checks that the input decompresses to more bytes than `to` holds.
-pub(super) fn lz4_begins(packed: &[u8], to: &mut [u8]) -> Result<(), &'static str> {
-    match lz4_flex::block::decompress_into(packed, to) {
+/// Checks that the input decompresses to more bytes than `output` holds.
+pub(super) fn check_lz4_prefix(packed: &[u8], output: &mut [u8]) -> Result<(), &'static str> {
+    match lz4_flex::block::decompress_into(packed, output) {
         Err(lz4_flex::block::DecompressError::OutputTooSmall { .. }) => Ok(()),
-        _ => Err(BROKEN),
+        _ => Err(CORRUPT),
     }
 }
 
-pub(super) fn unlz4(packed: &[u8], to: &mut [u8]) -> Result<(), &'static str> {
-    match lz4_flex::block::decompress_into(packed, to) {
-        Ok(written) if written == to.len() => Ok(()),
-        _ => Err(BROKEN),
+pub(super) fn decompress_lz4(packed: &[u8], output: &mut [u8]) -> Result<(), &'static str> {
+    match lz4_flex::block::decompress_into(packed, output) {
+        Ok(written) if written == output.len() => Ok(()),
+        _ => Err(CORRUPT),
     }
 }
 
 /// A pool of idle contexts.
 #[derive(Default)]
-pub(super) struct Pool {
+pub(super) struct ContextPool {
     idle: Mutex<Vec<Contexts>>,
 }
 
-impl Pool {
+impl ContextPool {
     /// Visits the pool's lock.
-    pub(super) fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        each(raw(&self.idle));
+    pub(super) fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
+        visit(raw(&self.idle));
     }
 
     /// Runs a closure with exclusive use of a context, and with enough stack for the codecs' tables.
     pub(super) fn with<T>(&self, run: impl FnOnce(&mut Contexts) -> T) -> T {
         let mut contexts = self.idle.lock().pop().unwrap_or_default();
         let result = stack::with_room(|| run(&mut contexts));
+
         if contexts.scratch.capacity() > SCRATCH_KEPT_BYTES {
             contexts.scratch = Vec::new();
         }
@@ -192,9 +203,12 @@ mod tests {
     fn decompressed_size_is_within_the_codec_bound() {
         let zeros = vec![0; 10 << 20];
         let mut contexts = Contexts::default();
-        let lz4 = contexts.lz4(&zeros, zeros.len()).expect("smaller").len();
+        let lz4 = contexts.compress_lz4(&zeros, zeros.len()).expect("smaller").len();
         assert!(Codec::Lz4.unpacked_bytes_max(lz4) >= zeros.len() as u64);
-        let zstd = contexts.zstd(None, &zeros, zeros.len()).expect("smaller").len();
+        let zstd = contexts
+            .compress_zstd(None, &zeros, zeros.len())
+            .expect("smaller")
+            .len();
         assert!(Codec::Zstd.unpacked_bytes_max(zstd) >= zeros.len() as u64);
     }
 }

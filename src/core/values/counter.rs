@@ -12,7 +12,7 @@
 
 use super::ValueCodec;
 use super::layout::{COUNTER, COUNTER_START, SIGNED};
-use super::sign::Signed;
+use super::sign::SignedFields;
 use crate::model::key::Key;
 use crate::model::value::Form;
 
@@ -23,37 +23,28 @@ impl ValueCodec {
     /// The stored form of a counter.
     pub fn counter(&self, key: Key<'_>, number: i64) -> (Vec<u8>, Form) {
         let pickle = [&COUNTER_START[..], &number.to_le_bytes(), &[STOP]].concat();
-        match &self.signer {
-            Some(signer) => (
-                [
-                    &[COUNTER | SIGNED][..],
-                    &signer.sign(&Signed::counter(key.bytes())),
-                    &pickle,
-                ]
-                .concat(),
-                Form::Packed,
-            ),
-            None => (pickle, Form::Raw),
-        }
+        let Some(signer) = &self.signer else {
+            return (pickle, Form::Raw);
+        };
+
+        let signature = signer.sign(&SignedFields::counter(key.bytes()));
+        let packed = [&[COUNTER | SIGNED][..], &signature, &pickle].concat();
+        (packed, Form::Packed)
     }
 }
 
 /// The number in the stored form of a counter.
 pub fn number_of(stored: &[u8]) -> Option<i64> {
-    stored
-        .strip_suffix(&[STOP])?
-        .last_chunk()
-        .copied()
-        .map(i64::from_le_bytes)
+    let number = stored.strip_suffix(&[STOP])?.last_chunk()?;
+    Some(i64::from_le_bytes(*number))
 }
 
 /// The number in a protocol 5 pickle without its frame, if that holds only an integer of at most 64 bits.
 pub fn integer_of(pickle: &[u8]) -> Option<i64> {
-    match pickle
-        .strip_prefix(&COUNTER_START[..2])
-        .unwrap_or(pickle)
-        .strip_suffix(&[STOP])?
-    {
+    let opcodes = pickle.strip_prefix(&COUNTER_START[..2]).unwrap_or(pickle);
+
+    // BININT1, BININT2, BININT and LONG1.
+    match opcodes.strip_suffix(&[STOP])? {
         [b'K', byte] => Some((*byte).into()),
         [b'M', bytes @ ..] => Some(u16::from_le_bytes(bytes.try_into().ok()?).into()),
         [b'J', bytes @ ..] => Some(i32::from_le_bytes(bytes.try_into().ok()?).into()),

@@ -19,16 +19,16 @@ pub const LENGTH_BYTES_MAX: usize = 5;
 
 const CODEC_BITS: u8 = 0b11;
 /// The pickle's envelope was stripped before packing.
-pub const UNFRAMED: u8 = 1 << 2;
+pub(crate) const UNFRAMED: u8 = 1 << 2;
 /// A signature follows.
-pub const SIGNED: u8 = 1 << 3;
+pub(crate) const SIGNED: u8 = 1 << 3;
 /// Tags follow, preceded by their length.
-pub const TAGGED: u8 = 1 << 4;
+pub(crate) const TAGGED: u8 = 1 << 4;
 /// A signed counter follows: see [`counter`](super::counter).
-pub const COUNTER: u8 = 1 << 5;
+pub(crate) const COUNTER: u8 = 1 << 5;
 
 /// How the pickle of a counter starts: `PROTO 5`, and `LONG1` of 8 bytes.
-pub const COUNTER_START: [u8; 4] = [0x80, 5, 0x8A, 8];
+pub(crate) const COUNTER_START: [u8; 4] = [0x80, 5, 0x8A, 8];
 
 /// The limit on a value's decompressed size, as a multiple of the largest node. It guards against decompression bombs:
 /// a few bytes can declare a gigabyte of zeros, which every reader would allocate.
@@ -48,7 +48,7 @@ pub fn unpacked_bytes(stored: Value<'_>) -> u64 {
 }
 
 /// The error message for malformed packed bytes.
-pub const BROKEN: &str = "its compressed bytes are corrupt";
+pub const CORRUPT: &str = "its compressed bytes are corrupt";
 
 /// A value's compression codec: the low bits of its flag byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +113,8 @@ impl<'a> Parts<'a> {
     /// # Errors
     /// The reason why it is malformed.
     pub fn read(stored: &'a [u8]) -> Result<Self, &'static str> {
-        let (&flag, mut rest) = stored.split_first().ok_or(BROKEN)?;
+        let (&flag, mut rest) = stored.split_first().ok_or(CORRUPT)?;
+
         // The signature of a counter does not cover its pickle, so that must hold a number and nothing else.
         let is_counter = || {
             let number = rest
@@ -125,21 +126,24 @@ impl<'a> Parts<'a> {
             return Err("it is compressed with an unknown codec");
         }
         let codec = Codec::from_bits(flag);
+
         let mut signature = None;
         if flag & SIGNED != 0 {
-            let (first, others) = rest.split_first_chunk().ok_or(BROKEN)?;
+            let (first, remainder) = rest.split_first_chunk().ok_or(CORRUPT)?;
             signature = Some(first);
-            rest = others;
+            rest = remainder;
         } else if codec == Codec::None && flag & TAGGED == 0 {
             // A value that is not compressed, signed or tagged has no flag byte.
-            return Err(BROKEN);
+            return Err(CORRUPT);
         }
         let body = rest;
+
         let mut tags = &[][..];
         if flag & TAGGED != 0 {
-            let (bytes, others) = read_length(rest).ok_or(BROKEN)?;
-            (tags, rest) = others.split_at_checked(bytes).ok_or(BROKEN)?;
+            let (bytes, remainder) = read_length(rest).ok_or(CORRUPT)?;
+            (tags, rest) = remainder.split_at_checked(bytes).ok_or(CORRUPT)?;
         }
+
         if codec == Codec::None {
             return Ok(Self {
                 flag,
@@ -152,17 +156,20 @@ impl<'a> Parts<'a> {
                 packed: rest,
             });
         }
-        let (bytes, mut rest) = read_length(rest).ok_or(BROKEN)?;
+
+        let (bytes, mut rest) = read_length(rest).ok_or(CORRUPT)?;
         let mut dictionary = None;
         if codec == Codec::ZstdDictionary {
-            let (id, others) = rest.split_first_chunk().ok_or(BROKEN)?;
+            let (id, remainder) = rest.split_first_chunk().ok_or(CORRUPT)?;
             dictionary = Some(DictionaryId::from_le_bytes(*id));
-            rest = others;
+            rest = remainder;
         }
+
         // Reject a size that the codec cannot produce, before memory is allocated for it.
         if bytes > VALUE_BYTES_MAX || bytes as u64 > codec.unpacked_bytes_max(rest.len()) {
             return Err("its compressed bytes are corrupt: the declared size is impossibly large");
         }
+
         Ok(Self {
             flag,
             codec,
@@ -205,26 +212,26 @@ pub fn dictionary_of(stored: Value<'_>) -> Option<DictionaryId> {
 }
 
 /// Writes a length as a varint, 7 bits per byte with the lowest first. Returns the number of bytes written.
-pub fn write_length(to: &mut [u8], length: usize) -> usize {
+pub fn write_length(output: &mut [u8], length: usize) -> usize {
     let mut rest = length;
-    let mut at = 0;
+    let mut index = 0;
     while rest >= 0x80 {
-        to[at] = rest as u8 | 0x80;
+        output[index] = rest as u8 | 0x80;
         rest >>= 7;
-        at += 1;
+        index += 1;
     }
-    to[at] = rest as u8;
-    at + 1
+    output[index] = rest as u8;
+    index + 1
 }
 
 /// Reads a varint length, and returns it with the rest. `None` if it is unterminated or not minimally encoded.
 fn read_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut length = 0u64;
-    for (at, &byte) in bytes.iter().take(LENGTH_BYTES_MAX).enumerate() {
-        length |= u64::from(byte & 0x7f) << (7 * at);
+    for (index, &byte) in bytes.iter().take(LENGTH_BYTES_MAX).enumerate() {
+        length |= u64::from(byte & 0x7f) << (7 * index);
         if byte < 0x80 {
-            let is_shortest = byte != 0 || at == 0;
-            return is_shortest.then_some((usize::try_from(length).ok()?, &bytes[at + 1..]));
+            let is_shortest = byte != 0 || index == 0;
+            return is_shortest.then_some((usize::try_from(length).ok()?, &bytes[index + 1..]));
         }
     }
     None

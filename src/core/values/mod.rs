@@ -9,11 +9,11 @@
 //! Invariant: unpacking returns exactly the original bytes, or an error that names the key. The signature is checked
 //! first, the declared length before any allocation, and the output against the version's digest of the original.
 
+pub mod borrowed;
 mod codec;
 pub mod counter;
 mod dictionaries;
 pub mod layout;
-pub mod lent;
 mod sign;
 pub mod tags;
 mod unpack;
@@ -23,38 +23,38 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use crate::model::config::{Compression, Config};
-use crate::model::dictionary::{DictionaryId, Library};
+use crate::model::dictionary::{DictionaryId, DictionaryRegistry};
 use crate::model::error::{Error, Need};
 use crate::model::value::{Form, Value};
 use crate::model::write::Write;
-use crate::system::lock::OnlyThread;
-use crate::system::lock::RawLock;
-use crate::system::shortage;
+use crate::system::lock::{OnlyThread, RawLock};
+use crate::system::out_of_memory;
 use crate::telemetry::stats::{DictionaryState, ValueStats};
 use crate::values::layout::{Codec, LENGTH_BYTES_MAX, Parts, SIGNATURE_BYTES, SIGNED, TAGGED, UNFRAMED, write_length};
 use codec::Contexts;
-use dictionaries::{Dictionaries, Prepared};
-use sign::{Signed, Signer};
+use dictionaries::{Dictionaries, PreparedDictionary};
+use sign::{SignedFields, Signer};
 
 pub use unpack::Opened;
 
 /// LZ4 and Zstandard without a dictionary gain little on shorter values.
-const COMPRESSED_FROM_BYTES: usize = 1024;
+const COMPRESSED_BYTES_MIN: usize = 1024;
 /// A dictionary makes shorter values smaller, too.
-const DICTIONARY_FROM_BYTES: usize = 64;
-/// A value is stored compressed only if that saves `1 / GAIN_PART`: a smaller gain is not worth a slower read.
-const GAIN_PART: usize = 8;
+const WITH_DICTIONARY_BYTES_MIN: usize = 64;
+/// A value is stored compressed only if that saves `1 / GAIN_DIVISOR`: a smaller gain is not worth a slower read.
+const GAIN_DIVISOR: usize = 8;
 
 /// Longer work runs without the GIL or a lock. Releasing the GIL costs about this much.
-const LONG_NS: u64 = 5_000;
+const SLOW_NS: u64 = 5_000;
 
 const NOT_SIGNED: &str = "it is not signed, and this cache has a signing key";
 
-const fn compressed_from(compression: Compression) -> usize {
+#[inline]
+const fn compressed_bytes_min(compression: Compression) -> usize {
     match compression {
         Compression::None => usize::MAX,
-        Compression::Lz4 | Compression::Zstd => COMPRESSED_FROM_BYTES,
-        Compression::ZstdDict => DICTIONARY_FROM_BYTES,
+        Compression::Lz4 | Compression::Zstd => COMPRESSED_BYTES_MIN,
+        Compression::ZstdDict => WITH_DICTIONARY_BYTES_MIN,
     }
 }
 
@@ -62,10 +62,10 @@ const fn compressed_from(compression: Compression) -> usize {
 pub struct ValueCodec {
     compression: Compression,
     /// Shorter values are left as they are.
-    packs_from: usize,
+    packed_bytes_min: usize,
     signer: Option<Signer>,
     dictionaries: Dictionaries,
-    contexts: codec::Pool,
+    contexts: codec::ContextPool,
     counts: Counts,
 }
 
@@ -81,36 +81,37 @@ struct Counts {
 
 /// A write whose value is ready to store. It keeps the value's dictionary from being dropped.
 pub struct Packed<'a> {
-    as_given: Write<'a>,
+    original: Write<'a>,
     /// The packed bytes, if the value was packed.
     packed: Option<Vec<u8>>,
-    _dictionary: Option<Arc<Prepared>>,
+    _dictionary: Option<Arc<PreparedDictionary>>,
 }
 
 impl Packed<'_> {
     /// The write.
+    #[inline]
     pub fn write(&self) -> Write<'_> {
         match &self.packed {
             // The version keeps the digest of the original value.
             Some(packed) => Write {
                 value: Some(Value::stored(packed, Form::Packed)),
-                ..self.as_given
+                ..self.original
             },
-            None => self.as_given,
+            None => self.original,
         }
     }
 }
 
 impl ValueCodec {
     /// Visits its locks.
-    pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        self.contexts.locks(each);
-        self.dictionaries.locks(each);
+    pub fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
+        self.contexts.locks(visit);
+        self.dictionaries.locks(visit);
     }
 
     /// Resets the state in a forked child, where other threads' work no longer runs.
-    pub fn in_child(&self, alone: &OnlyThread) {
-        self.dictionaries.in_child(alone);
+    pub fn in_child(&self, only_thread: &OnlyThread) {
+        self.dictionaries.in_child(only_thread);
     }
 
     /// A codec for this configuration.
@@ -122,16 +123,17 @@ impl ValueCodec {
             Compression::ZstdDict if dictionaries.bytes_max() == 0 => Compression::Zstd,
             compression => compression,
         };
+
         Self {
             compression,
-            packs_from: if signer.is_some() {
+            packed_bytes_min: if signer.is_some() {
                 0
             } else {
-                compressed_from(compression)
+                compressed_bytes_min(compression)
             },
             signer,
             dictionaries,
-            contexts: codec::Pool::default(),
+            contexts: codec::ContextPool::default(),
             counts: Counts::default(),
         }
     }
@@ -150,7 +152,7 @@ impl ValueCodec {
 
     #[inline]
     fn passes_value_through(&self, value: Value<'_>) -> bool {
-        value.bytes().len() < self.packs_from || value.form() == Form::Packed
+        value.bytes().len() < self.packed_bytes_min || value.form() == Form::Packed
     }
 
     /// Whether a stored value of this form needs no unpacking or verification.
@@ -166,10 +168,11 @@ impl ValueCodec {
             return false;
         }
         let bytes = value.bytes().len();
-        self.lasts_long(bytes, codec::pack_ns(self.codec_wanted(bytes), bytes))
+        self.is_slow(bytes, codec::pack_ns(self.configured_codec(bytes), bytes))
     }
 
     /// Whether unpacking this value takes too long to hold the GIL or a lock.
+    #[inline]
     pub fn unpacks_long(&self, stored: Value<'_>) -> bool {
         if self.is_raw(stored.form()) {
             return false;
@@ -177,17 +180,19 @@ impl ValueCodec {
         let Ok(parts) = Parts::read(stored.bytes()) else {
             return false;
         };
-        self.lasts_long(stored.bytes().len(), codec::unpack_ns(parts.codec, parts.bytes))
+        self.is_slow(stored.bytes().len(), codec::unpack_ns(parts.codec, parts.bytes))
     }
 
-    fn lasts_long(&self, signed_bytes: usize, codec_ns: u64) -> bool {
+    #[inline]
+    fn is_slow(&self, signed_bytes: usize, codec_ns: u64) -> bool {
         let sign_ns = if self.signs() { sign::sign_ns(signed_bytes) } else { 0 };
-        codec_ns + sign_ns > LONG_NS
+        codec_ns + sign_ns > SLOW_NS
     }
 
-    fn codec_wanted(&self, bytes: usize) -> Codec {
+    #[inline]
+    fn configured_codec(&self, bytes: usize) -> Codec {
         match self.compression {
-            _ if bytes < compressed_from(self.compression) => Codec::None,
+            _ if bytes < compressed_bytes_min(self.compression) => Codec::None,
             Compression::None => Codec::None,
             Compression::Lz4 => Codec::Lz4,
             Compression::Zstd => Codec::Zstd,
@@ -199,6 +204,7 @@ impl ValueCodec {
     ///
     /// # Errors
     /// [`Error::ValueTooLarge`] for a value that is too long once it is signed, [`Error::OutOfMemory`].
+    #[inline]
     pub fn pack<'a>(&self, write: Write<'a>) -> Result<Packed<'a>, Error> {
         self.pack_with(write, &[])
     }
@@ -208,71 +214,41 @@ impl ValueCodec {
     /// # Errors
     /// Those of [`ValueCodec::pack`].
     pub fn pack_with<'a>(&self, write: Write<'a>, tags: &[u8]) -> Result<Packed<'a>, Error> {
-        let as_it_is = Packed {
-            as_given: write,
+        let unchanged = Packed {
+            original: write,
             packed: None,
             _dictionary: None,
         };
         let is_packed = |value: &Value<'_>| !tags.is_empty() || !self.passes_value_through(*value);
         let Some(value) = write.value.filter(is_packed) else {
-            return Ok(as_it_is);
+            return Ok(unchanged);
         };
         let bytes = value.bytes();
-        let (codec, dictionary) = self.choose(bytes);
-        let mut flag = if value.is_unframed() { UNFRAMED } else { 0 };
-        let mut head = [0; 1 + SIGNATURE_BYTES + LENGTH_BYTES_MAX + size_of::<DictionaryId>()];
-        let mut head_len = 1;
-        if self.signs() {
-            flag |= SIGNED;
-            head_len += SIGNATURE_BYTES;
-        }
-        let body_start = head_len;
-        let mut tagged = Vec::new();
-        if !tags.is_empty() {
-            flag |= TAGGED;
-            tagged.resize(LENGTH_BYTES_MAX, 0);
-            let length_len = write_length(&mut tagged, tags.len());
-            tagged.truncate(length_len);
-            tagged.extend_from_slice(tags);
-        }
-        head_len += write_length(&mut head[head_len..], bytes.len());
-        if let Some(prepared) = &dictionary {
-            head[head_len..head_len + 4].copy_from_slice(&prepared.dictionary().id().to_le_bytes());
-            head_len += 4;
-        }
-        let mut compressed = None;
-        if codec != Codec::None {
-            // Compression must get below this size to be worthwhile.
-            let room =
-                (bytes.len() - bytes.len() / GAIN_PART).saturating_sub(head_len - (body_start - 1) + tagged.len());
-            compressed = self.contexts.with(|contexts| {
-                let packed = contexts.compress(codec, dictionary.as_deref(), bytes, room)?;
-                shortage::joined(
-                    Need::Value,
-                    &[&head[..body_start], &tagged, &head[body_start..head_len], packed],
-                )
-                .ok()
-            });
-            let bytes_out = compressed.as_ref().map_or(bytes.len(), Vec::len);
-            self.count(bytes.len(), bytes_out, compressed.is_some());
-            if let Some(prepared) = &dictionary {
-                self.dictionaries.note(prepared, bytes.len(), bytes_out);
+        let (codec, dictionary) = self.choose_codec(bytes);
+
+        // The flag and the signature are filled in last.
+        let body_start = if self.signs() { 1 + SIGNATURE_BYTES } else { 1 };
+        let prefix = &[0; 1 + SIGNATURE_BYTES][..body_start];
+        let tag_section = encode_tag_section(tags);
+
+        let compressed = self.compress(codec, dictionary.as_deref(), prefix, &tag_section, bytes);
+        let (mut packed, codec, dictionary) = match compressed {
+            Some(packed) => (packed, codec, dictionary),
+            None if self.signs() || !tags.is_empty() => {
+                let packed = out_of_memory::concat(Need::Value, &[prefix, &tag_section, bytes])?;
+                (packed, Codec::None, None)
             }
-        }
-        let (mut packed, dictionary) = match compressed {
-            Some(packed) => {
-                flag |= codec as u8;
-                (packed, dictionary)
-            }
-            None if self.signs() || !tags.is_empty() => (
-                shortage::joined(Need::Value, &[&head[..body_start], &tagged, bytes])?,
-                None,
-            ),
-            None => return Ok(as_it_is),
+            None => return Ok(unchanged),
         };
+
+        let mut flag = codec as u8;
+        flag |= if value.is_unframed() { UNFRAMED } else { 0 };
+        flag |= if self.signs() { SIGNED } else { 0 };
+        flag |= if tags.is_empty() { 0 } else { TAGGED };
         packed[0] = flag;
+
         if let Some(signer) = &self.signer {
-            let signed = Signed {
+            let signed = SignedFields {
                 key: write.key.bytes(),
                 version: write.version,
                 flag,
@@ -282,23 +258,64 @@ impl ValueCodec {
             let signature = signer.sign(&signed);
             packed[1..=SIGNATURE_BYTES].copy_from_slice(&signature);
         }
+
         // The signature may have pushed the value over the length limit.
-        Value::packed_before(&packed, write.version.digest)?;
+        Value::already_packed(&packed, write.version.digest)?;
         Ok(Packed {
-            as_given: write,
+            original: write,
             packed: Some(packed),
             _dictionary: dictionary,
         })
     }
 
+    /// The compressed form of a value, after `prefix` and `tag_section`. `None` without a codec, if the gain is too
+    /// small, or if there is no memory.
+    fn compress(
+        &self,
+        codec: Codec,
+        dictionary: Option<&PreparedDictionary>,
+        prefix: &[u8],
+        tag_section: &[u8],
+        bytes: &[u8],
+    ) -> Option<Vec<u8>> {
+        if codec == Codec::None {
+            return None;
+        }
+
+        let mut header = [0; LENGTH_BYTES_MAX + size_of::<DictionaryId>()];
+        let mut header_len = write_length(&mut header, bytes.len());
+        if let Some(prepared) = dictionary {
+            let id = prepared.dictionary().id().to_le_bytes();
+            header[header_len..][..id.len()].copy_from_slice(&id);
+            header_len += id.len();
+        }
+        let header = &header[..header_len];
+
+        // Compression must get below this size to be worthwhile. The flag counts, but a signature is stored in any
+        // case.
+        let overhead = 1 + tag_section.len() + header.len();
+        let bytes_max = (bytes.len() - bytes.len() / GAIN_DIVISOR).saturating_sub(overhead);
+        let packed = self.contexts.with(|contexts| {
+            let compressed = contexts.compress(codec, dictionary, bytes, bytes_max)?;
+            out_of_memory::concat(Need::Value, &[prefix, tag_section, header, compressed]).ok()
+        });
+
+        let bytes_out = packed.as_ref().map_or(bytes.len(), Vec::len);
+        self.count(bytes.len(), bytes_out, packed.is_some());
+        if let Some(prepared) = dictionary {
+            self.dictionaries.record_compression(prepared, bytes.len(), bytes_out);
+        }
+        packed
+    }
+
     /// Chooses the codec and dictionary for a value, and offers the value as a training sample.
-    fn choose(&self, bytes: &[u8]) -> (Codec, Option<Arc<Prepared>>) {
-        match self.codec_wanted(bytes.len()) {
+    fn choose_codec(&self, bytes: &[u8]) -> (Codec, Option<Arc<PreparedDictionary>>) {
+        match self.configured_codec(bytes.len()) {
             Codec::ZstdDictionary => {
                 self.dictionaries.offer(bytes);
                 match self.dictionaries.current() {
                     Some(prepared) => (Codec::ZstdDictionary, Some(prepared)),
-                    None if bytes.len() >= COMPRESSED_FROM_BYTES => (Codec::Zstd, None),
+                    None if bytes.len() >= COMPRESSED_BYTES_MIN => (Codec::Zstd, None),
                     None => (Codec::None, None),
                 }
             }
@@ -315,9 +332,9 @@ impl ValueCodec {
 
     /// Runs one background step, which can take a few tenths of a second. With enough samples it trains a dictionary,
     /// and registers it with every node before using it. It also drops dictionaries that no value needs.
-    pub fn train_if_due(&self, library: &dyn Library, now: Instant) {
+    pub fn train_if_due(&self, registry: &dyn DictionaryRegistry, now: Instant) {
         if self.compression == Compression::ZstdDict {
-            self.dictionaries.train_if_due(library, now);
+            self.dictionaries.train_if_due(registry, now);
         }
     }
 
@@ -329,7 +346,8 @@ impl ValueCodec {
     /// The compression and signing statistics so far.
     pub fn stats(&self) -> ValueStats {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let learned = self.dictionaries.stats();
+        let training = self.dictionaries.stats();
+
         ValueStats {
             compression: self.compression,
             tried: get(&self.counts.tried),
@@ -337,25 +355,44 @@ impl ValueCodec {
             bytes_in: get(&self.counts.bytes_in),
             bytes_out: get(&self.counts.bytes_out),
             dictionary: match self.compression {
-                Compression::ZstdDict => learned.state,
+                Compression::ZstdDict => training.state,
                 Compression::None | Compression::Lz4 | Compression::Zstd => DictionaryState::Off,
             },
-            samples: learned.samples,
-            dictionaries: learned.dictionaries,
-            trainings: learned.trainings,
+            samples: training.samples,
+            dictionaries: training.dictionaries,
+            trainings: training.trainings,
             corrupt: get(&self.counts.corrupt),
             refused: get(&self.counts.refused),
         }
     }
 }
 
+/// The tags after their length. Empty without tags.
+fn encode_tag_section(tags: &[u8]) -> Vec<u8> {
+    if tags.is_empty() {
+        return Vec::new();
+    }
+
+    let mut length = [0; LENGTH_BYTES_MAX];
+    let length_bytes = write_length(&mut length, tags.len());
+    [&length[..length_bytes], tags].concat()
+}
+
 impl Contexts {
-    /// Compresses into at most `room` bytes; `None` when that is not enough.
-    fn compress(&mut self, codec: Codec, prepared: Option<&Prepared>, bytes: &[u8], room: usize) -> Option<&[u8]> {
+    /// Compresses into at most `bytes_max` bytes; `None` when that is not enough.
+    fn compress(
+        &mut self,
+        codec: Codec,
+        prepared: Option<&PreparedDictionary>,
+        bytes: &[u8],
+        bytes_max: usize,
+    ) -> Option<&[u8]> {
         match codec {
             Codec::None => None,
-            Codec::Lz4 => self.lz4(bytes, room),
-            Codec::Zstd | Codec::ZstdDictionary => self.zstd(prepared.map(Prepared::encoder), bytes, room),
+            Codec::Lz4 => self.compress_lz4(bytes, bytes_max),
+            Codec::Zstd | Codec::ZstdDictionary => {
+                self.compress_zstd(prepared.map(PreparedDictionary::encoder), bytes, bytes_max)
+            }
         }
     }
 }

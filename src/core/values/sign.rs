@@ -24,7 +24,7 @@ pub(super) const fn sign_ns(bytes: usize) -> u64 {
 }
 
 /// The fields that a signature covers.
-pub(super) struct Signed<'a> {
+pub(super) struct SignedFields<'a> {
     pub(super) key: &'a [u8],
     pub(super) version: Version,
     pub(super) flag: u8,
@@ -33,7 +33,7 @@ pub(super) struct Signed<'a> {
     pub(super) body: &'a [u8],
 }
 
-impl<'a> Signed<'a> {
+impl<'a> SignedFields<'a> {
     /// The signed fields of a counter. No other value has its flag.
     pub(super) fn counter(key: &'a [u8]) -> Self {
         Self {
@@ -61,21 +61,23 @@ impl Signer {
         (!keys.is_empty()).then_some(Self { keys })
     }
 
-    pub(super) fn sign(&self, signed: &Signed<'_>) -> [u8; SIGNATURE_BYTES] {
+    pub(super) fn sign(&self, signed: &SignedFields<'_>) -> [u8; SIGNATURE_BYTES] {
         sign(&self.keys[0], signed)
     }
 
-    pub(super) fn verifies(&self, signed: &Signed<'_>, signature: &[u8; SIGNATURE_BYTES]) -> bool {
-        self.keys.iter().any(|key| is_same(&sign(key, signed), signature))
+    pub(super) fn verifies(&self, signed: &SignedFields<'_>, signature: &[u8; SIGNATURE_BYTES]) -> bool {
+        self.keys
+            .iter()
+            .any(|key| constant_time_eq(&sign(key, signed), signature))
     }
 }
 
-fn sign(key: &[u8; 32], signed: &Signed<'_>) -> [u8; SIGNATURE_BYTES] {
+fn sign(key: &[u8; 32], signed: &SignedFields<'_>) -> [u8; SIGNATURE_BYTES] {
     // BLAKE3 has a large state, and recurses over a long body.
     stack::with_room(|| keyed_hash(key, signed))
 }
 
-fn keyed_hash(key: &[u8; 32], signed: &Signed<'_>) -> [u8; SIGNATURE_BYTES] {
+fn keyed_hash(key: &[u8; 32], signed: &SignedFields<'_>) -> [u8; SIGNATURE_BYTES] {
     let mut hasher = blake3::Hasher::new_keyed(key);
     hasher.update(&(signed.key.len() as u32).to_le_bytes());
     hasher.update(signed.key);
@@ -85,12 +87,13 @@ fn keyed_hash(key: &[u8; 32], signed: &Signed<'_>) -> [u8; SIGNATURE_BYTES] {
         hasher.update(dictionary);
     }
     hasher.update(signed.body);
+
     let mut signature = [0; SIGNATURE_BYTES];
     signature.copy_from_slice(&hasher.finalize().as_bytes()[..SIGNATURE_BYTES]);
     signature
 }
 
 /// Compares in constant time.
-fn is_same(a: &[u8; SIGNATURE_BYTES], b: &[u8; SIGNATURE_BYTES]) -> bool {
+fn constant_time_eq(a: &[u8; SIGNATURE_BYTES], b: &[u8; SIGNATURE_BYTES]) -> bool {
     std::hint::black_box(a.iter().zip(b).fold(0, |differs, (a, b)| differs | (a ^ b))) == 0
 }

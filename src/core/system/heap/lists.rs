@@ -4,16 +4,18 @@
 //!                 bitmaps mark the non-empty rows and columns, so the next longer block is found in two steps
 //! ```
 
-use super::{Block, COLUMNS, FREE_BEFORE, HEADER_BYTES, Heap, LOOKED_AT, PURGED, ROWS, UNIT};
+use super::{
+    Block, COLUMNS, FREE_BEFORE, HEADER_BYTES, Heap, NEXT_LINK, PREVIOUS_LINK, PROBES_MAX, PURGED, ROWS, UNIT,
+};
 
 /// Free blocks by length.
-pub(super) struct Lists {
+pub(super) struct FreeLists {
     pub(super) heads: [[Block; COLUMNS]; ROWS],
     pub(super) rows: u32,
     pub(super) columns: [u8; ROWS],
 }
 
-impl Lists {
+impl FreeLists {
     pub(super) fn new() -> Option<Box<Self>> {
         let mut list = Vec::new();
         list.try_reserve_exact(1).ok()?;
@@ -22,6 +24,7 @@ impl Lists {
             rows: 0,
             columns: [0; ROWS],
         });
+
         // Convert the one-element slice to a box of its element.
         let list: Box<[Self; 1]> = list.into_boxed_slice().try_into().ok()?;
         // Safety: an array of one has the layout of its only element.
@@ -33,30 +36,33 @@ impl Lists {
 }
 
 impl<const MOVES: bool> Heap<MOVES> {
-    /// Finds a free block of at least `need` bytes.
+    /// Finds a free block of at least `needed` bytes.
     #[inline]
-    pub(super) fn find(&mut self, need: usize) -> Option<Block> {
+    pub(super) fn find(&mut self, needed: usize) -> Option<Block> {
         let lists = self.lists.as_deref()?;
-        let (row, column) = place(need);
+        let (row, column) = size_class(needed);
+
         // Blocks in the same row and column may be long enough.
         let mut block = lists.heads[row][column];
         let is_last = row == ROWS - 1 && column == COLUMNS - 1;
-        let mut left = if is_last { usize::MAX } else { LOOKED_AT };
+        let mut probes_left = if is_last { usize::MAX } else { PROBES_MAX };
         // Safety: every block in a list is free and has links.
         #[expect(unsafe_code, reason = "blocks are raw memory")]
         unsafe {
-            while !block.is_null() && left > 0 {
-                if Self::length(block) >= need {
+            while !block.is_null() && probes_left > 0 {
+                if Self::length(block) >= needed {
                     return Some(block);
                 }
-                block = *block.add(1) as Block;
-                left -= 1;
+                block = *block.add(NEXT_LINK) as Block;
+                probes_left -= 1;
             }
         }
-        let longer = u32::from(lists.columns[row]) & (!1_u32 << column);
-        if longer != 0 {
-            return Some(lists.heads[row][longer.trailing_zeros() as usize]);
+
+        let longer_columns = u32::from(lists.columns[row]) & (!1_u32 << column);
+        if longer_columns != 0 {
+            return Some(lists.heads[row][longer_columns.trailing_zeros() as usize]);
         }
+
         let rows = lists.rows & (!1_u32 << row);
         if rows == 0 {
             return None;
@@ -70,27 +76,31 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// # Safety
     /// The block's header has its length and the `FREE` flag.
     #[expect(unsafe_code, reason = "blocks are raw memory")]
-    pub(super) unsafe fn list(&mut self, block: Block, length: usize) {
-        let (row, column) = place(length);
+    pub(super) unsafe fn link(&mut self, block: Block, length: usize) {
+        let (row, column) = size_class(length);
+
         // Safety: a free block has room for its links and its length.
         unsafe {
             let resident = if *block & PURGED == 0 { length } else { 0 };
-            let number = Self::pool_of(block);
-            let pool = self.pool(number);
+            let pool_index = Self::pool_of(block);
+            let pool = self.pool(pool_index);
             pool.free_bytes += length;
             pool.resident_bytes += resident;
             self.free_bytes += length;
             self.resident_bytes += resident;
+
             let lists = self.lists.as_deref_mut().expect("there is a pool");
             let head = lists.heads[row][column];
-            *block.add(1) = head as u64;
-            *block.add(2) = 0;
+            *block.add(NEXT_LINK) = head as u64;
+            *block.add(PREVIOUS_LINK) = 0;
             if !head.is_null() {
-                *head.add(2) = block as u64;
+                *head.add(PREVIOUS_LINK) = block as u64;
             }
+
             lists.heads[row][column] = block;
             lists.rows |= 1 << row;
             lists.columns[row] |= 1 << column;
+
             *block.byte_add(length - HEADER_BYTES) = length as u64;
             *Self::after(block, length) |= FREE_BEFORE;
         }
@@ -101,27 +111,29 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// # Safety
     /// The block is in a list.
     #[expect(unsafe_code, reason = "blocks are raw memory")]
-    pub(super) unsafe fn unlist(&mut self, block: Block) {
+    pub(super) unsafe fn unlink(&mut self, block: Block) {
         // Safety: its links are null or point to free blocks.
         unsafe {
             let length = Self::length(block);
             let resident = if *block & PURGED == 0 { length } else { 0 };
-            let number = Self::pool_of(block);
-            let pool = self.pool(number);
+            let pool_index = Self::pool_of(block);
+            let pool = self.pool(pool_index);
             pool.free_bytes -= length;
             pool.resident_bytes -= resident;
             self.free_bytes -= length;
             self.resident_bytes -= resident;
-            let next = *block.add(1) as Block;
-            let before = *block.add(2) as Block;
+
+            let next = *block.add(NEXT_LINK) as Block;
+            let previous = *block.add(PREVIOUS_LINK) as Block;
             if !next.is_null() {
-                *next.add(2) = before as u64;
+                *next.add(PREVIOUS_LINK) = previous as u64;
             }
-            if !before.is_null() {
-                *before.add(1) = next as u64;
+            if !previous.is_null() {
+                *previous.add(NEXT_LINK) = next as u64;
                 return;
             }
-            let (row, column) = place(length);
+
+            let (row, column) = size_class(length);
             let lists = self.lists.as_deref_mut().expect("there is a pool");
             lists.heads[row][column] = next;
             if next.is_null() {
@@ -137,11 +149,12 @@ impl<const MOVES: bool> Heap<MOVES> {
 /// The row and column for a length. Lengths in one list differ by at most an eighth, except in the last, which holds
 /// all longer ones.
 #[inline]
-const fn place(length: usize) -> (usize, usize) {
+const fn size_class(length: usize) -> (usize, usize) {
     let units = length / UNIT;
     if units < COLUMNS {
         return (0, units);
     }
+
     let log = units.ilog2();
     let row = log as usize - 2;
     if row >= ROWS {

@@ -8,7 +8,8 @@
 //!           its length, its pool, its owner's id
 //! ```
 //! Invariants: any allocation can fail, and then changes nothing. A block's only overhead is its header. Free memory is
-//! counted exactly, so the owner can bound it: with `slide` if blocks may move, and otherwise by releasing pages.
+//! counted exactly, so the owner can bound it: with `compact_pool` if blocks may move, and otherwise by releasing
+//! pages.
 //!
 //! A heap is not thread-safe: only its owner uses it.
 
@@ -18,7 +19,7 @@ mod pools;
 
 use std::ptr::NonNull;
 
-use lists::Lists;
+use lists::FreeLists;
 
 /// The granularity of block lengths and offsets.
 const UNIT: usize = 16;
@@ -27,29 +28,49 @@ pub const HEADER_BYTES: usize = 8;
 /// A free block has room for its header, two links and its length.
 const BLOCK_BYTES_MIN: usize = 32;
 /// A pool starts with 8 bytes of padding, and ends with the header of a sentinel block that is never free.
-const POOL_EXTRA_BYTES: usize = 16;
+const POOL_OVERHEAD_BYTES: usize = 16;
 /// How many blocks are tried in a list whose blocks may be too short.
-const LOOKED_AT: usize = 4;
+const PROBES_MAX: usize = 4;
 
+// A header, from its lowest bit: three flags, the pool's index, the length in units and, if blocks move, the owner's
+// id.
 const FREE: u64 = 1;
 const FREE_BEFORE: u64 = 2;
 /// The whole pages within the block were released.
 const PURGED: u64 = 4;
 const POOL_SHIFT: u32 = 3;
 const POOL_BITS: u32 = 18;
+const POOL_MASK: u64 = ((1 << POOL_BITS) - 1) << POOL_SHIFT;
 const LENGTH_SHIFT: u32 = POOL_SHIFT + POOL_BITS;
 /// The width of a used block's length field, in heaps whose blocks carry an owner id.
-const SHORT_BITS: u32 = 11;
-const OWNER_SHIFT: u32 = LENGTH_SHIFT + SHORT_BITS;
+const MOVABLE_LENGTH_BITS: u32 = 11;
+const OWNER_SHIFT: u32 = LENGTH_SHIFT + MOVABLE_LENGTH_BITS;
 
-/// The longest allocation of a heap whose blocks move.
-pub const MOVING_BYTES_MAX: usize = ((1 << SHORT_BITS) - 1) * UNIT - HEADER_BYTES;
+/// The longest allocation of a heap whose blocks move. Its block may be one unit longer than needed, because such a
+/// remainder is too short to be split off.
+pub const MOVING_BYTES_MAX: usize = ((1 << MOVABLE_LENGTH_BITS) - 2) * UNIT - HEADER_BYTES;
+
+/// The offsets of a free block's links, in words from its header.
+const NEXT_LINK: usize = 1;
+const PREVIOUS_LINK: usize = 2;
 
 const ROWS: usize = 16;
 const COLUMNS: usize = 8;
 
 /// A pointer to a block's header.
 type Block = *mut u64;
+
+/// The length field of a header.
+#[inline]
+const fn length_bits(length: usize) -> u64 {
+    ((length / UNIT) as u64) << LENGTH_SHIFT
+}
+
+/// The header of a free block.
+#[inline]
+const fn free_header(pool_index: usize, length: usize) -> u64 {
+    FREE | (pool_index as u64) << POOL_SHIFT | length_bits(length)
+}
 
 struct Pool {
     start: *mut u8,
@@ -59,13 +80,13 @@ struct Pool {
     /// The bytes in free blocks whose pages were not released.
     resident_bytes: usize,
     /// All free memory is in one block at the end.
-    is_dense: bool,
+    is_compact: bool,
 }
 
-/// The heap. With `MOVES`, each block carries its owner's id, and `slide` compacts the blocks.
+/// The heap. With `MOVES`, each block carries its owner's id, and `compact_pool` compacts the blocks.
 pub struct Heap<const MOVES: bool> {
     pools: Vec<Option<Pool>>,
-    lists: Option<Box<Lists>>,
+    lists: Option<Box<FreeLists>>,
     pool_bytes: usize,
     /// The total size of all pools.
     bytes: usize,
@@ -78,17 +99,22 @@ pub struct Heap<const MOVES: bool> {
 unsafe impl<const MOVES: bool> Send for Heap<MOVES> {}
 
 impl<const MOVES: bool> Heap<MOVES> {
+    /// A longer allocation fails, because its block's length would overflow.
+    const ALLOCATION_BYTES_MAX: usize = if MOVES { MOVING_BYTES_MAX } else { isize::MAX as usize };
+
     /// An empty heap for an owner of `bytes_max` bytes. A pool is 1/64 of that, clamped to 32 KiB..1 MiB and to at most
     /// an eighth. Pools are larger if there would otherwise be too many, or to fill a page of 64 KiB.
     pub fn new(bytes_max: usize) -> Self {
-        let pool_bytes = (bytes_max / 64).min(1 << 20).max(pages::mapped_from_bytes());
+        let pool_bytes = (bytes_max / 64).min(1 << 20).max(pages::mapped_bytes_min());
         let pool_bytes = pool_bytes.min(bytes_max / 8).max(pages::PAGE_BYTES_MIN);
         let pool_bytes = pool_bytes.max(bytes_max >> (POOL_BITS - 1)).next_power_of_two();
-        Self::in_pools_of(pool_bytes)
+        Self::with_pool_bytes(pool_bytes)
     }
 
-    /// An empty heap with pools of `pool_bytes` bytes.
-    pub fn in_pools_of(pool_bytes: usize) -> Self {
+    /// An empty heap with pools of `pool_bytes` bytes, which is a multiple of 4 KiB.
+    pub(crate) fn with_pool_bytes(pool_bytes: usize) -> Self {
+        assert!(pool_bytes.is_multiple_of(pages::PAGE_BYTES_MIN));
+
         Self {
             pools: Vec::new(),
             lists: None,
@@ -100,7 +126,7 @@ impl<const MOVES: bool> Heap<MOVES> {
     }
 
     /// The address of the first pool.
-    pub fn first_pool(&self) -> Option<usize> {
+    pub(crate) fn first_pool(&self) -> Option<usize> {
         self.pools.first()?.as_ref().map(|pool| pool.start as usize)
     }
 
@@ -113,12 +139,14 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// because releasing their pages copies nothing.
     #[inline]
     fn free_bytes_max(&self) -> usize {
-        (self.bytes - self.free_bytes) / if MOVES { 8 } else { 16 } + self.pool_bytes
+        let used_bytes = self.bytes - self.free_bytes;
+        let divisor = if MOVES { 8 } else { 16 };
+        used_bytes / divisor + self.pool_bytes
     }
 
     /// Whether the resident free memory exceeds the limit.
     #[inline]
-    pub fn is_loose(&self) -> bool {
+    pub fn has_excess_free_memory(&self) -> bool {
         self.resident_bytes > self.free_bytes_max()
     }
 
@@ -128,7 +156,7 @@ impl<const MOVES: bool> Heap<MOVES> {
     }
 
     /// Whether the heap is so fragmented that a new pool should be the last resort.
-    pub fn is_full_of_holes(&self) -> bool {
+    pub fn is_fragmented(&self) -> bool {
         self.free_bytes > self.free_bytes_max()
     }
 
@@ -146,20 +174,25 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// Allocates `len` bytes, aligned to 16. Returns `None` if no free block is long enough.
     #[inline]
     pub fn allocate(&mut self, len: usize) -> Option<NonNull<u8>> {
-        let need = Self::block_bytes(len);
-        let block = self.find(need)?;
+        if len > Self::ALLOCATION_BYTES_MAX {
+            return None;
+        }
+        let needed = Self::block_bytes(len);
+        let block = self.find(needed)?;
+
         // Safety: `find` returns a free, listed block that is long enough.
         #[expect(unsafe_code, reason = "blocks are raw memory")]
         unsafe {
-            self.unlist(block);
+            self.unlink(block);
             let length = Self::length(block);
-            let left = length - need;
-            if left >= BLOCK_BYTES_MIN {
-                let pool_and_purged = *block & (PURGED | ((1 << POOL_BITS) - 1) << POOL_SHIFT);
-                let rest = Self::after(block, need);
-                *rest = FREE | pool_and_purged | ((left / UNIT) as u64) << LENGTH_SHIFT;
-                self.list(rest, left);
-                Self::set_in_use(block, need);
+            let rest_bytes = length - needed;
+
+            if rest_bytes >= BLOCK_BYTES_MIN {
+                let pool_and_purged = *block & (PURGED | POOL_MASK);
+                let rest = Self::after(block, needed);
+                *rest = FREE | pool_and_purged | length_bits(rest_bytes);
+                self.link(rest, rest_bytes);
+                Self::set_in_use(block, needed);
             } else {
                 *Self::after(block, length) &= !FREE_BEFORE;
                 Self::set_in_use(block, length);
@@ -181,23 +214,27 @@ impl<const MOVES: bool> Heap<MOVES> {
             let mut block: Block = bytes.as_ptr().cast::<u64>().sub(1);
             let mut length = Self::length(block);
             let pool = Self::pool_of(block);
-            self.pool(pool).is_dense = false;
+            self.pool(pool).is_compact = false;
+
+            // Coalesce it with its free neighbours.
             let next = Self::after(block, length);
             if *next & FREE != 0 {
-                self.unlist(next);
+                self.unlink(next);
                 length += Self::length(next);
             }
             if *block & FREE_BEFORE != 0 {
-                let before = *block.sub(1) as usize;
-                block = block.byte_sub(before);
-                self.unlist(block);
-                length += before;
+                let previous_length = *block.sub(1) as usize;
+                block = block.byte_sub(previous_length);
+                self.unlink(block);
+                length += previous_length;
             }
-            *block = FREE | (pool as u64) << POOL_SHIFT | ((length / UNIT) as u64) << LENGTH_SHIFT;
-            self.list(block, length);
-            if length + POOL_EXTRA_BYTES == self.pool(pool).bytes && self.is_loose() {
+
+            *block = free_header(pool, length);
+            self.link(block, length);
+
+            if length + POOL_OVERHEAD_BYTES == self.pool(pool).bytes && self.has_excess_free_memory() {
                 // No block of the pool is in use.
-                self.unlist(block);
+                self.unlink(block);
                 self.unmap(pool);
             }
         }
@@ -208,20 +245,22 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// # Safety
     /// It was allocated by this heap, and has at least `len` bytes.
     #[expect(unsafe_code, reason = "the caller must know that the rest is unused")]
-    pub unsafe fn shorten(&mut self, bytes: NonNull<u8>, len: usize) {
-        let need = Self::block_bytes(len);
+    pub unsafe fn shrink(&mut self, bytes: NonNull<u8>, len: usize) {
+        let needed = Self::block_bytes(len);
+
         // Safety: as in `free`; both parts have at least the minimum block size.
         unsafe {
             let block: Block = bytes.as_ptr().cast::<u64>().sub(1);
             let length = Self::length(block);
-            if length - need < BLOCK_BYTES_MIN {
+            if length - needed < BLOCK_BYTES_MIN {
                 return;
             }
+
             let pool = Self::pool_of(block);
-            Self::set_length(block, need);
-            let rest = Self::after(block, need);
+            Self::set_length(block, needed);
+            let rest = Self::after(block, needed);
             *rest = (pool as u64) << POOL_SHIFT;
-            Self::set_length(rest, length - need);
+            Self::set_length(rest, length - needed);
             self.free(NonNull::new_unchecked(rest.add(1).cast()));
         }
     }
@@ -232,7 +271,7 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// It was allocated by this heap.
     #[expect(unsafe_code, reason = "the header precedes the bytes")]
     #[inline]
-    pub unsafe fn room_of(&self, bytes: NonNull<u8>) -> usize {
+    pub unsafe fn capacity_of(&self, bytes: NonNull<u8>) -> usize {
         // Safety: an allocation is preceded by its header.
         unsafe { Self::length(bytes.as_ptr().cast::<u64>().sub(1)) - HEADER_BYTES }
     }
@@ -240,7 +279,7 @@ impl<const MOVES: bool> Heap<MOVES> {
     /// Sets a block's owner id.
     ///
     /// # Safety
-    /// It was allocated by this heap.
+    /// It was allocated by a heap whose blocks move.
     #[expect(unsafe_code, reason = "the header precedes the bytes")]
     #[inline]
     pub unsafe fn set_owner(bytes: NonNull<u8>, owner: u32) {
@@ -251,8 +290,8 @@ impl<const MOVES: bool> Heap<MOVES> {
         }
     }
 
-    fn pool(&mut self, number: usize) -> &mut Pool {
-        self.pools[number].as_mut().expect("a block is in a pool")
+    fn pool(&mut self, pool_index: usize) -> &mut Pool {
+        self.pools[pool_index].as_mut().expect("a block is in a pool")
     }
 
     /// # Safety
@@ -264,7 +303,7 @@ impl<const MOVES: bool> Heap<MOVES> {
         let header = unsafe { *block };
         let units = header >> LENGTH_SHIFT;
         let units = if MOVES && header & FREE == 0 {
-            units & ((1 << SHORT_BITS) - 1)
+            units & ((1 << MOVABLE_LENGTH_BITS) - 1)
         } else {
             units
         };
@@ -288,12 +327,12 @@ impl<const MOVES: bool> Heap<MOVES> {
     #[inline]
     unsafe fn set_length(block: Block, length: usize) {
         let mask = if MOVES {
-            ((1 << SHORT_BITS) - 1) << LENGTH_SHIFT
+            ((1 << MOVABLE_LENGTH_BITS) - 1) << LENGTH_SHIFT
         } else {
             u64::MAX << LENGTH_SHIFT
         };
         // Safety: guaranteed by the caller.
-        unsafe { *block = *block & !mask | ((length / UNIT) as u64) << LENGTH_SHIFT };
+        unsafe { *block = *block & !mask | length_bits(length) };
     }
 
     /// Marks a free block as used, with this length and no owner. Its predecessor is in use, as free blocks coalesce.
@@ -305,8 +344,8 @@ impl<const MOVES: bool> Heap<MOVES> {
     unsafe fn set_in_use(block: Block, length: usize) {
         // Safety: guaranteed by the caller.
         unsafe {
-            let pool = *block & (((1 << POOL_BITS) - 1) << POOL_SHIFT);
-            *block = pool | ((length / UNIT) as u64) << LENGTH_SHIFT;
+            let pool = *block & POOL_MASK;
+            *block = pool | length_bits(length);
         }
     }
 
@@ -319,19 +358,17 @@ impl<const MOVES: bool> Heap<MOVES> {
         unsafe { block.byte_add(length) }
     }
 
-    /// Panics unless headers, lists and counts agree. Calls `each` with the owner and address of each used block.
-    pub fn check(&self, mut each: impl FnMut(u32, NonNull<u8>)) {
+    /// Panics unless headers, lists and counts agree. Calls `visit` with the owner and address of each used block.
+    pub fn check(&self, mut visit: impl FnMut(u32, NonNull<u8>)) {
         let mut free_bytes = 0;
-        let mut listed = 0;
+        let mut listed_bytes = 0;
         let mut bytes = 0;
-        for (number, pool) in self
-            .pools
-            .iter()
-            .enumerate()
-            .filter_map(|(number, pool)| Some((number, pool.as_ref()?)))
-        {
+
+        for (pool_index, pool) in self.pools.iter().enumerate() {
+            let Some(pool) = pool else { continue };
             bytes += pool.bytes;
-            let mut free_of_pool = 0;
+            let mut pool_free_bytes = 0;
+
             // Safety: headers lead from the first block to the end of the pool.
             #[expect(unsafe_code, reason = "blocks are raw memory")]
             unsafe {
@@ -341,18 +378,19 @@ impl<const MOVES: bool> Heap<MOVES> {
                 while block < end {
                     let length = Self::length(block);
                     assert!(length >= BLOCK_BYTES_MIN, "a block is too short");
-                    assert_eq!(Self::pool_of(block), number, "a block is in another pool");
+                    assert_eq!(Self::pool_of(block), pool_index, "a block is in another pool");
                     assert_eq!(
                         *block & FREE_BEFORE != 0,
                         was_free,
                         "a block's FREE_BEFORE flag is wrong"
                     );
                     assert!(!(was_free && *block & FREE != 0), "two free blocks were not coalesced");
+
                     was_free = *block & FREE != 0;
                     if was_free {
-                        free_of_pool += length;
+                        pool_free_bytes += length;
                     } else {
-                        each(
+                        visit(
                             (*block >> OWNER_SHIFT) as u32,
                             NonNull::new_unchecked(block.add(1).cast()),
                         );
@@ -361,25 +399,28 @@ impl<const MOVES: bool> Heap<MOVES> {
                 }
                 assert_eq!(block, end, "blocks do not fill their pool");
             }
+
             assert_eq!(
-                free_of_pool, pool.free_bytes,
+                pool_free_bytes, pool.free_bytes,
                 "the count of a pool's free bytes is wrong"
             );
-            free_bytes += free_of_pool;
+            free_bytes += pool_free_bytes;
         }
+
         for list in self.lists.iter().flat_map(|lists| lists.heads.iter().flatten()) {
             let mut block = *list;
             while !block.is_null() {
                 // Safety: every block in a list is free and has links.
                 #[expect(unsafe_code, reason = "blocks are raw memory")]
                 unsafe {
-                    listed += Self::length(block);
-                    block = *block.add(1) as Block;
+                    listed_bytes += Self::length(block);
+                    block = *block.add(NEXT_LINK) as Block;
                 }
             }
         }
+
         assert_eq!(
-            (free_bytes, listed, bytes),
+            (free_bytes, listed_bytes, bytes),
             (self.free_bytes, self.free_bytes, self.bytes),
             "the counts are wrong"
         );
@@ -388,10 +429,13 @@ impl<const MOVES: bool> Heap<MOVES> {
 
 impl<const MOVES: bool> Drop for Heap<MOVES> {
     fn drop(&mut self) {
-        self.pools
-            .drain(..)
-            .flatten()
-            .for_each(|pool| pages::unmap(pool.start, pool.bytes));
+        for pool in self.pools.drain(..).flatten() {
+            // Safety: `grow` mapped the pool with this size, and its blocks end with the heap.
+            #[expect(unsafe_code, reason = "the pools are owned")]
+            unsafe {
+                pages::unmap(pool.start, pool.bytes);
+            }
+        }
     }
 }
 
@@ -403,17 +447,31 @@ mod tests {
     use std::collections::HashMap;
 
     /// Checks that each owner's block is at its known address, and filled with that owner's byte.
-    fn check(heap: &Heap<true>, held: &HashMap<u32, (NonNull<u8>, usize)>) {
-        let mut met = 0;
+    fn check(heap: &Heap<true>, allocations: &HashMap<u32, (NonNull<u8>, usize)>) {
+        let mut visited = 0;
         heap.check(|owner, bytes| {
-            let (known, len) = held[&owner];
+            let (known, len) = allocations[&owner];
             assert_eq!(bytes, known, "a block is not at its owner's address");
             // Safety: the block is in use and has `len` bytes.
             let bytes = unsafe { std::slice::from_raw_parts(bytes.as_ptr(), len) };
             assert!(bytes.iter().all(|&byte| byte == owner as u8), "a block was overwritten");
-            met += 1;
+            visited += 1;
         });
-        assert_eq!(met, held.len(), "a block was lost");
+        assert_eq!(visited, allocations.len(), "a block was lost");
+    }
+
+    #[test]
+    fn allocation_whose_length_would_overflow_fails() {
+        let mut movable = Heap::<true>::new(1 << 26);
+        assert!(movable.grow(1));
+        assert!(movable.allocate(MOVING_BYTES_MAX + 1).is_none());
+        assert!(movable.allocate(MOVING_BYTES_MAX).is_some());
+        movable.check(|_, _| {});
+
+        let mut fixed = Heap::<false>::new(1 << 26);
+        assert!(fixed.grow(1));
+        assert!(fixed.allocate(usize::MAX).is_none());
+        assert!(!fixed.grow(usize::MAX));
     }
 
     proptest! {
@@ -423,9 +481,10 @@ mod tests {
             steps in prop::collection::vec((0..8_u8, any::<u32>(), 0..14_u32), 1..400),
         ) {
             let mut heap = Heap::<true>::new(bytes_max);
-            let mut held: HashMap<u32, (NonNull<u8>, usize)> = HashMap::new();
+            let mut allocations: HashMap<u32, (NonNull<u8>, usize)> = HashMap::new();
+
             for (number, (step, pick, bits)) in steps.into_iter().enumerate() {
-                let owner = held.keys().copied().min_by_key(|owner| owner.wrapping_mul(0x9E37_79B9) ^ pick);
+                let owner = allocations.keys().copied().min_by_key(|owner| owner.wrapping_mul(0x9E37_79B9) ^ pick);
                 match (step, owner) {
                     (0..=3, _) | (_, None) => {
                         let len = pick as usize % (1 << bits).min(MOVING_BYTES_MAX);
@@ -435,32 +494,38 @@ mod tests {
                         // Safety: the block is new and has `len` bytes.
                         unsafe {
                             Heap::<true>::set_owner(bytes, number as u32);
-                            assert!(heap.room_of(bytes) >= len);
+                            assert!(heap.capacity_of(bytes) >= len);
                             bytes.as_ptr().write_bytes(number as u8, len);
                         }
-                        held.insert(number as u32, (bytes, len));
+                        allocations.insert(number as u32, (bytes, len));
                     }
                     (4 | 5, Some(owner)) => {
-                        let (bytes, _) = held.remove(&owner).expect("known");
+                        let (bytes, _) = allocations.remove(&owner).expect("known");
                         // Safety: it was allocated here.
                         unsafe { heap.free(bytes) };
                     }
                     (6, Some(owner)) => {
-                        let (bytes, len) = held[&owner];
+                        let (bytes, len) = allocations[&owner];
                         // Safety: it was allocated here, and has `len` bytes.
-                        unsafe { heap.shorten(bytes, len / 2) };
-                        held.insert(owner, (bytes, len / 2));
+                        unsafe { heap.shrink(bytes, len / 2) };
+                        allocations.insert(owner, (bytes, len / 2));
                     }
                     (_, Some(_)) => {
                         for pool in 0..heap.pools.len() {
-                            heap.slide(pool, |owner, bytes| held.get_mut(&owner).expect("known").0 = bytes);
+                            let mut moves = Vec::new();
+                            // Safety: the callback only collects the new addresses, which replace the old ones.
+                            unsafe { heap.compact_pool(pool, |owner, bytes| moves.push((owner, bytes))) };
+                            for (owner, bytes) in moves {
+                                allocations.get_mut(&owner).expect("known").0 = bytes;
+                            }
                         }
-                        heap.tighten();
+                        heap.trim();
                     }
                 }
-                check(&heap, &held);
+                check(&heap, &allocations);
             }
-            for (bytes, _) in held.into_values() {
+
+            for (bytes, _) in allocations.into_values() {
                 // Safety: it was allocated here.
                 unsafe { heap.free(bytes) };
             }

@@ -10,7 +10,8 @@ use std::alloc::{Layout, alloc, dealloc};
 /// The smallest page size of any platform.
 pub(super) const PAGE_BYTES_MIN: usize = 4096;
 
-/// The unit in which the operating system gives and takes memory. On ARM it may be 4, 16 or 64 KiB, depending on the kernel.
+/// The unit in which the operating system gives and takes memory. On ARM it may be 4, 16 or 64 KiB, depending on the
+/// kernel.
 pub(super) fn page_bytes() -> usize {
     #[cfg(unix)]
     {
@@ -27,14 +28,14 @@ pub(super) fn page_bytes() -> usize {
 }
 
 /// Smaller pools come from the process allocator, because a mapping takes whole pages.
-pub(super) fn mapped_from_bytes() -> usize {
+pub(super) fn mapped_bytes_min() -> usize {
     page_bytes().max(32 * 1024)
 }
 
 /// Allocates `bytes` bytes, or returns `None`.
 pub(super) fn map(bytes: usize) -> Option<*mut u8> {
     #[cfg(unix)]
-    if bytes >= mapped_from_bytes() {
+    if bytes >= mapped_bytes_min() {
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANON;
         // Safety: it requests fresh memory at any address.
@@ -42,27 +43,31 @@ pub(super) fn map(bytes: usize) -> Option<*mut u8> {
         let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, flags, -1, 0) };
         return (start != libc::MAP_FAILED).then_some(start.cast());
     }
-    let layout = Layout::from_size_align(bytes, 16).ok()?;
-    // Safety: a pool's size is never zero.
+
+    let layout = Layout::from_size_align(bytes, 16).ok().filter(|_| bytes > 0)?;
+    // Safety: the size is not zero.
     #[expect(unsafe_code, reason = "a fallible allocation")]
     let start = unsafe { alloc(layout) };
     (!start.is_null()).then_some(start)
 }
 
 /// Releases a whole allocation of `map`.
-pub(super) fn unmap(start: *mut u8, bytes: usize) {
+///
+/// # Safety
+/// `map` returned `start` for this size, and the memory is no longer used.
+#[expect(unsafe_code, reason = "raw memory management")]
+pub(super) unsafe fn unmap(start: *mut u8, bytes: usize) {
     #[cfg(unix)]
-    if bytes >= mapped_from_bytes() {
+    if bytes >= mapped_bytes_min() {
         // Safety: it was mapped with this length, and is no longer used.
-        #[expect(unsafe_code, reason = "raw memory management")]
         unsafe {
             libc::munmap(start.cast(), bytes);
         }
         return;
     }
+
     if let Ok(layout) = Layout::from_size_align(bytes, 16) {
         // Safety: it was allocated with this layout, and is no longer used.
-        #[expect(unsafe_code, reason = "raw memory management")]
         unsafe {
             dealloc(start, layout);
         }

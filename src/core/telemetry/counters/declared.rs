@@ -1,24 +1,25 @@
+//! The declarations of the counters, the miss reasons and the kinds of calls. Each is declared once.
+//!
 //! ```text
 //!   one line here  ->  the number that is counted, its sum over nodes, dcc_NAME_total, the key in JSON and in `as_dict`,
 //!                      the row of a printed table, and Python's attribute with its docstring
 //! ```
-//! What is counted of a cache: each counter, each reason of a miss and each kind of call is declared once.
 //!
 //! A new counter takes a line here, the line that counts it, and its type in `_core.pyi`.
 
 /// Whether calls are counted.
 pub const ON: bool = cfg!(feature = "statistics");
 
-/// Hands the counters to a macro: `each_counter! { name! { what else it wants } }`.
+/// Passes the counters to a macro: `each_counter! { name! { its other arguments } }`.
 ///
-/// The comment is what Python says of a counter, the text is what Prometheus says. A name that ends in `_bytes` counts bytes.
-/// Hits and misses are not here: what they are made of is said in [`Counters`](super::Counters).
+/// The doc comment becomes Python's docstring, and the string is Prometheus's help. A name that ends in `_bytes` counts
+/// bytes. Hits and misses are not here, because [`Counters`](super::Counters) derives them from several counts.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! each_counter {
-    ($to:ident! { $($more:tt)* }) => {
-        $to! {
-            { $($more)* }
+    ($callback:ident! { $($arguments:tt)* }) => {
+        $callback! {
+            { $($arguments)* }
 
             // Counted by calls, with `Counters::count`.
             by_calls {
@@ -69,7 +70,7 @@ macro_rules! each_counter {
                 fixes: "Entries and markers updated in reply to an older version",
             }
 
-            // Counted by what carries messages to nodes.
+            // Counted by the runtime that delivers messages to nodes.
             by_runtime {
                 /// Times that a call waited for a node's lock.
                 lock_waits: "Messages that waited for the node's lock",
@@ -80,13 +81,13 @@ macro_rules! each_counter {
 pub use each_counter;
 
 /// An enum whose variants have names that people and programs read.
-macro_rules! named {
-    ($(#[$about:meta])* $Enum:ident { $($(#[$meaning:meta])* $Variant:ident = $name:literal,)* }) => {
-        $(#[$about])*
+macro_rules! named_enum {
+    ($(#[$doc:meta])* $Enum:ident { $($(#[$variant_doc:meta])* $Variant:ident = $name:literal,)* }) => {
+        $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u8)]
         pub enum $Enum {
-            $($(#[$meaning])* $Variant,)*
+            $($(#[$variant_doc])* $Variant,)*
         }
 
         impl $Enum {
@@ -103,26 +104,26 @@ macro_rules! named {
     };
 }
 
-named! {
+named_enum! {
     /// Why a read found nothing.
     Miss {
-        /// No live owner knows anything of the key, nor is it among those that were forgotten lately.
+        /// No live owner knows the key, and it is not in the removal log.
         NeverSeen = "never_seen",
         /// It was removed.
         Removed = "removed",
-        /// Its lifetime has ended.
+        /// Its TTL has passed.
         Expired = "expired",
-        /// It fell off the end of the nodes that had it.
+        /// It was evicted from the nodes that had it.
         Evicted = "evicted",
-        /// Something newer is known, and only older copies are left, which are not served.
+        /// A newer version is known, and only older replicas are left, which are not served.
         Superseded = "superseded",
         /// No owner answered, or every node that the key belongs on is down.
         OwnerDown = "owner_down",
-        /// An owner that knows nothing of it has yet to pull what it missed.
+        /// An owner that lacks the key has yet to pull the writes that it missed.
         NotSynced = "not_synced",
         /// No server that owns it answered.
         ServerDown = "server_down",
-        /// The servers that answered lost their memory, and are yet to be filled.
+        /// The servers that answered lost their data, and need a resync.
         Cold = "cold",
         /// The servers that answered missed writes.
         Behind = "behind",
@@ -130,8 +131,8 @@ named! {
 }
 
 impl Miss {
-    /// The reasons that nodes in this process have.
-    pub const OF_NODES: &[Self] = &[
+    /// The reasons for a miss on in-process nodes.
+    pub(crate) const ON_NODES: &[Self] = &[
         Self::NeverSeen,
         Self::Removed,
         Self::Expired,
@@ -141,8 +142,8 @@ impl Miss {
         Self::NotSynced,
     ];
 
-    /// The reasons that servers have. What one evicted it does not know any more.
-    pub const OF_SERVERS: &[Self] = &[
+    /// The reasons for a miss on servers. A server keeps no record of its evictions.
+    pub(crate) const ON_SERVERS: &[Self] = &[
         Self::NeverSeen,
         Self::Removed,
         Self::Expired,
@@ -153,8 +154,8 @@ impl Miss {
     ];
 }
 
-named! {
-    /// The kinds of calls whose time is taken.
+named_enum! {
+    /// The kinds of calls whose latency is sampled.
     Call {
         /// A read of one key.
         Get = "get",

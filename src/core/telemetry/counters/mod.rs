@@ -7,8 +7,9 @@
 //!   recent removals         key -> reason                    a table of marks, in which the newest stay
 //! ```
 //!
-//! Invariant: a hit on the first node changes only a countdown here, and no call waits. Without the feature `statistics`,
-//! neither calls nor gossip are counted. What nodes count under their locks is kept, because events need it.
+//! Invariant: a hit on the first node changes only a countdown here, and no call waits. Without the feature
+//! `statistics`, neither calls nor gossip are counted. What nodes count under their locks is kept, because events need
+//! it.
 //!
 //! Latencies are kept in histograms of two significant digits (Tene, HdrHistogram, 2012).
 
@@ -30,45 +31,46 @@ use declared::each_counter;
 pub use declared::{Call, Miss, ON};
 pub use removal_log::{RemovalLog, RemovalReason};
 
-macro_rules! of_node {
-    ({} by_calls { $($(#[$about:meta])* $name:ident: $help:literal,)* } $($others:tt)*) => {
+macro_rules! node_counters {
+    ({} by_calls { $($(#[$doc:meta])* $name:ident: $help:literal,)* } $($others:tt)*) => {
         /// One node's counters that are outside its lock.
         #[derive(Default)]
         #[repr(align(128))]
-        pub struct OfNode {
-            /// Corrections for reads that asked several nodes: those that returned this node's value, and those that did not.
-            hits_more: AtomicU64,
-            hits_less: AtomicU64,
+        pub struct NodeCounters {
+            /// Corrections for reads that asked several nodes: those that returned this node's value, and those that
+            /// did not.
+            hits_added: AtomicU64,
+            hits_undone: AtomicU64,
             misses: [AtomicU64; Miss::ALL.len()],
-            $($(#[$about])* pub $name: AtomicU64,)*
+            $($(#[$doc])* pub $name: AtomicU64,)*
         }
 
-        impl OfNode {
-            fn add_to(&self, done: &mut Activity) {
+        impl NodeCounters {
+            fn add_to(&self, activity: &mut Activity) {
                 let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
                 // Read the subtrahend first, so that it never includes a hit that the other counts lack.
-                let less = load(&self.hits_less);
-                done.hits = done.hits.wrapping_add(load(&self.hits_more)).wrapping_sub(less);
-                done.misses = std::array::from_fn(|why| load(&self.misses[why]));
-                $(done.$name = load(&self.$name);)*
+                let undone = load(&self.hits_undone);
+                activity.hits = activity.hits.wrapping_add(load(&self.hits_added)).wrapping_sub(undone);
+                activity.misses = std::array::from_fn(|reason| load(&self.misses[reason]));
+                $(activity.$name = load(&self.$name);)*
             }
         }
     };
 }
-each_counter! { of_node! {} }
+each_counter! { node_counters! {} }
 
 /// What gossip moved since the cache was made.
 #[derive(Default)]
-struct Gossip {
+struct GossipCounters {
     rounds: AtomicU64,
     items: AtomicU64,
     bytes: AtomicU64,
 }
 
 /// A countdown to the next timed call, and the latencies.
-struct Clocked {
-    left: Striped<AtomicU32>,
-    times: Mutex<Histogram<u32>>,
+struct LatencySampler {
+    countdown: Striped<AtomicU32>,
+    latencies: Mutex<Histogram<u32>>,
 }
 
 /// On average, one call in this many is timed. The gap is random, so that no periodic workload falls in step with it.
@@ -79,10 +81,10 @@ const NANOSECONDS_MAX: u64 = 3_600_000_000_000;
 
 /// The counters of a cache.
 pub struct Counters {
-    nodes: Box<[OfNode]>,
-    gossip: Gossip,
-    clocked: [Clocked; Call::ALL.len()],
-    forgotten: Arc<RemovalLog>,
+    nodes: Box<[NodeCounters]>,
+    gossip: GossipCounters,
+    samplers: [LatencySampler; Call::ALL.len()],
+    removal_log: Arc<RemovalLog>,
     /// What nodes counted before their last restart.
     past: Mutex<Box<[NodeStats]>>,
 }
@@ -90,78 +92,81 @@ pub struct Counters {
 impl Counters {
     /// Zeroed counters, for nodes with this total capacity.
     pub fn new(bytes: u64) -> Self {
-        let clocked = || Clocked {
-            left: Striped::from_fn(|| AtomicU32::new(TIMED_EVERY / 2)),
-            times: Mutex::new(histogram()),
+        let sampler = || LatencySampler {
+            countdown: Striped::from_fn(|| AtomicU32::new(TIMED_EVERY / 2)),
+            latencies: Mutex::new(histogram()),
         };
         Self {
-            nodes: (0..NODES_MAX).map(|_| OfNode::default()).collect(),
-            gossip: Gossip::default(),
-            clocked: [clocked(), clocked(), clocked()],
-            forgotten: Arc::new(RemovalLog::new(bytes)),
+            nodes: (0..NODES_MAX).map(|_| NodeCounters::default()).collect(),
+            gossip: GossipCounters::default(),
+            samplers: [sampler(), sampler(), sampler()],
+            removal_log: Arc::new(RemovalLog::new(bytes)),
             past: Mutex::new(vec![NodeStats::default(); usize::from(NODES_MAX)].into()),
         }
     }
 
     /// The locks that `fork` must hold.
-    pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        self.clocked.iter().for_each(|clocked| each(raw(&clocked.times)));
-        each(raw(&self.past));
+    pub fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
+        for sampler in &self.samplers {
+            visit(raw(&sampler.latencies));
+        }
+        visit(raw(&self.past));
     }
 
     /// The log in which nodes record their removals.
-    pub const fn forgotten(&self) -> &Arc<RemovalLog> {
-        &self.forgotten
+    pub const fn removal_log(&self) -> &Arc<RemovalLog> {
+        &self.removal_log
     }
 
-    fn of(&self, node: NodeId) -> &OfNode {
+    #[inline]
+    fn node(&self, node: NodeId) -> &NodeCounters {
         &self.nodes[usize::from(node).min(self.nodes.len() - 1)]
     }
 
-    /// Increments a node's counter, such as `|of| &of.puts`.
+    /// Increments a node's counter, such as `|counters| &counters.puts`.
     #[inline]
-    pub fn count(&self, node: NodeId, counter: impl FnOnce(&OfNode) -> &AtomicU64) {
+    pub fn count(&self, node: NodeId, counter: impl FnOnce(&NodeCounters) -> &AtomicU64) {
         if ON {
-            counter(self.of(node)).fetch_add(1, Ordering::Relaxed);
+            counter(self.node(node)).fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// A node counted a hit, and the read goes on.
+    /// Undoes the hit that a node has counted, because the read continues on other nodes.
     #[inline]
-    pub fn not_yet_a_hit(&self, node: NodeId) {
-        self.count(node, |of| &of.hits_less);
+    pub fn undo_hit(&self, node: NodeId) {
+        self.count(node, |counters| &counters.hits_undone);
     }
 
     /// A read that asked several nodes found its value on this one.
     #[inline]
     pub fn hit(&self, node: NodeId) {
-        self.count(node, |of| &of.hits_more);
+        self.count(node, |counters| &counters.hits_added);
     }
 
     /// Counts a miss for the node that was asked first.
     #[inline]
-    pub fn miss(&self, node: NodeId, why: Miss) {
-        self.count(node, |of| &of.misses[why as usize]);
+    pub fn miss(&self, node: NodeId, reason: Miss) {
+        self.count(node, |counters| &counters.misses[reason as usize]);
     }
 
     /// Counts a read that missed its quorum.
     pub fn unanswered(&self, node: NodeId) {
-        self.count(node, |of| &of.unanswered);
+        self.count(node, |counters| &counters.unanswered);
     }
 
-    /// A write ended; the node is the first owner of its key.
+    /// Counts a finished write for the first owner of its key.
     #[inline]
-    pub fn wrote(&self, node: NodeId, is_put: bool, newest: bool) {
-        self.count(node, |of| match (is_put, newest) {
-            (true, true) => &of.puts,
-            (true, false) => &of.puts_refused,
-            (false, true) => &of.removes,
-            (false, false) => &of.removes_refused,
+    pub fn count_write(&self, node: NodeId, is_put: bool, newest: bool) {
+        self.count(node, |counters| match (is_put, newest) {
+            (true, true) => &counters.puts,
+            (true, false) => &counters.puts_refused,
+            (false, true) => &counters.removes,
+            (false, false) => &counters.removes_refused,
         });
     }
 
     /// Adds to the gossip counters.
-    pub fn gossiped(&self, rounds: u64, items: u64, bytes: u64) {
+    pub fn count_gossip(&self, rounds: u64, items: u64, bytes: u64) {
         if ON {
             self.gossip.rounds.fetch_add(rounds, Ordering::Relaxed);
             self.gossip.items.fetch_add(items, Ordering::Relaxed);
@@ -175,9 +180,9 @@ impl Counters {
     }
 
     /// Keeps the counts of a node that has failed or left.
-    pub fn ended(&self, node: NodeId, stats: &NodeStats) {
+    pub fn retire_node(&self, node: NodeId, stats: &NodeStats) {
         if let Some(past) = self.past.lock().get_mut(usize::from(node)) {
-            past.count(stats);
+            past.add_counters(stats);
         }
     }
 
@@ -187,12 +192,13 @@ impl Counters {
     }
 
     /// A node's counters across restarts, given its current ones.
-    pub fn activity(&self, node: NodeId, now: &NodeStats) -> Activity {
+    pub fn activity(&self, node: NodeId, current: &NodeStats) -> Activity {
         let mut counted = self.past(node);
-        counted.count(now);
-        let mut done = counted.activity();
-        self.of(node).add_to(&mut done);
-        done
+        counted.add_counters(current);
+
+        let mut activity = counted.activity();
+        self.node(node).add_to(&mut activity);
+        activity
     }
 
     /// Whether the starting call is to be timed, by [`Counters::timed`].
@@ -201,63 +207,63 @@ impl Counters {
         if !ON {
             return false;
         }
-        let left = self.clocked[call as usize].left.own();
+
+        let countdown = self.samplers[call as usize].countdown.own();
         // Two concurrent calls may be counted as one. The rate is then one in 65.
-        let now = left.load(Ordering::Relaxed);
-        left.store(now.wrapping_sub(1), Ordering::Relaxed);
-        now == 0
+        let remaining = countdown.load(Ordering::Relaxed);
+        countdown.store(remaining.wrapping_sub(1), Ordering::Relaxed);
+        remaining == 0
     }
 
     /// Times a call.
     #[cold]
     #[inline(never)]
     pub fn timed<T>(&self, call: Call, run: impl FnOnce() -> T) -> T {
-        let began = Instant::now();
-        let done = run();
-        self.took(call, began.elapsed());
-        done
+        let started = Instant::now();
+        let result = run();
+        self.record_latency(call, started.elapsed());
+        result
     }
 
     /// Records the latency of a call that was chosen for timing. It must be called whatever the call's outcome.
     #[cold]
-    pub fn took(&self, call: Call, time: Duration) {
-        let clocked = &self.clocked[call as usize];
+    pub fn record_latency(&self, call: Call, time: Duration) {
+        let sampler = &self.samplers[call as usize];
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(NANOSECONDS_MAX);
-        let mut times = clocked.times.lock();
-        times.saturating_record(nanoseconds.min(NANOSECONDS_MAX));
+        let mut latencies = sampler.latencies.lock();
+        latencies.saturating_record(nanoseconds.min(NANOSECONDS_MAX));
+
         // The lowest bits of a clock are random enough here.
-        let chance = crate::model::hash::point(&[nanoseconds, times.len()]);
-        clocked
-            .left
-            .own()
-            .store(chance as u32 % (2 * TIMED_EVERY - 1), Ordering::Relaxed);
+        let random = crate::model::hash::point(&[nanoseconds, latencies.len()]);
+        let gap = random as u32 % (2 * TIMED_EVERY - 1);
+        sampler.countdown.own().store(gap, Ordering::Relaxed);
     }
 
     /// A copy of the histogram. Calls wait only for the copying, which is quick.
-    fn times(&self, call: Call) -> Histogram<u32> {
-        self.clocked[call as usize].times.lock().clone()
+    fn latencies(&self, call: Call) -> Histogram<u32> {
+        self.samplers[call as usize].latencies.lock().clone()
     }
 
     /// How long calls took.
     pub fn latency(&self, call: Call) -> Latency {
-        let times = self.times(call);
-        let at = |quantile| times.value_at_quantile(quantile) as f64 * 1e-9;
+        let latencies = self.latencies(call);
+        let at = |quantile| latencies.value_at_quantile(quantile) as f64 * 1e-9;
         Latency {
-            count: times.len(),
-            mean: times.mean() * 1e-9,
+            count: latencies.len(),
+            mean: latencies.mean() * 1e-9,
             p50: at(0.5),
             p90: at(0.9),
             p99: at(0.99),
             p999: at(0.999),
-            max: times.max() as f64 * 1e-9,
+            max: latencies.max() as f64 * 1e-9,
         }
     }
 
     /// For each bound in nanoseconds, the number of timed calls within it; and the sum of all latencies.
     pub fn latency_below(&self, call: Call, bounds: &[u64]) -> (Vec<u64>, f64) {
-        let times = self.times(call);
-        let below = bounds.iter().map(|&bound| times.count_between(0, bound)).collect();
-        (below, times.mean() * times.len() as f64 * 1e-9)
+        let latencies = self.latencies(call);
+        let below = bounds.iter().map(|&bound| latencies.count_between(0, bound)).collect();
+        (below, latencies.mean() * latencies.len() as f64 * 1e-9)
     }
 }
 
@@ -271,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_call_in_sixty_four_is_timed_whatever_its_rhythm() {
+    fn one_call_in_64_is_timed_also_in_a_periodic_workload() {
         let counters = Counters::new(1 << 20);
         let mut timed = [0; 2];
         for number in 0..64_000 {

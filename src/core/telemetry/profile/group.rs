@@ -10,8 +10,8 @@ use std::collections::HashSet;
 
 use smallvec::SmallVec;
 
+use crate::model::generation_key::Dependency;
 use crate::model::hash::{digest, point};
-use crate::model::marker::Dependency;
 use crate::model::tokens;
 
 /// What follows "dcc:" in the keys that the library itself makes. They belong to no group.
@@ -57,8 +57,8 @@ pub(super) struct Group<'k> {
 
 impl Group<'_> {
     pub(super) fn id(&self) -> u64 {
-        let of = |text: &[u8]| if text.is_empty() { 0 } else { digest(text) };
-        of(&self.namespace) ^ of(self.function).rotate_left(1) ^ of(&self.prefix).rotate_left(2)
+        let hash = |text: &[u8]| if text.is_empty() { 0 } else { digest(text) };
+        hash(&self.namespace) ^ hash(self.function).rotate_left(1) ^ hash(&self.prefix).rotate_left(2)
     }
 }
 
@@ -83,34 +83,35 @@ impl Names {
         }
     }
 
-    /// `None` for the cache's own keys, such as the markers of tags and namespaces.
+    /// `None` for the cache's own keys, such as the generation keys of tags and namespaces.
     pub(super) fn group_of<'k>(&self, key: &'k [u8], key_hash: u64) -> Option<Group<'k>> {
         let mut group = Group {
             key_id: key_hash,
             ..Group::default()
         };
+
         let mut rest = key;
-        let mut path = 0;
+        let mut path_hash = 0;
         while let Some((name, generation, inner)) = self.split_namespace(rest) {
             if !group.namespace.is_empty() {
                 group.namespace.push(b'/');
             }
             group.namespace.extend_from_slice(&without_ids(name));
-            path = point(&[path, digest(name)]);
-            group.generation = group.generation ^ digest(generation) as u16;
+            path_hash = point(&[path_hash, digest(name)]);
+            group.generation ^= digest(generation) as u16;
             rest = inner;
         }
-        if rest
-            .strip_prefix(b"dcc:")
-            .is_some_and(|name| INTERNAL_KINDS.iter().any(|kind| name.starts_with(kind)))
-        {
+
+        let is_internal = |name: &[u8]| INTERNAL_KINDS.iter().any(|kind| name.starts_with(kind));
+        if rest.strip_prefix(b"dcc:").is_some_and(is_internal) {
             return None;
         }
+
         group.function = function_name(rest)
             .filter(|name| self.functions.contains(&digest(name)))
             .unwrap_or_default();
         if rest.len() < key.len() {
-            group.key_id = point(&[path, digest(rest)]);
+            group.key_id = point(&[path_hash, digest(rest)]);
         } else if group.function.is_empty() {
             group.prefix = prefix_of(key);
         }
@@ -126,7 +127,7 @@ impl Names {
             Dependency::Key(key) | Dependency::Function(Some(key)) => match self.group_of(key, 0)? {
                 group if !group.function.is_empty() => ("function", group.function.into()),
                 group if !group.namespace.is_empty() => ("namespace", group.namespace),
-                _ => ("key", without_ids(head(key))),
+                _ => ("key", without_ids(parsed_part(key))),
             },
         };
         Some((kind, name.to_vec()))
@@ -137,28 +138,27 @@ impl Names {
         if self.namespaces.is_empty() {
             return None;
         }
-        let colons = head(key).iter().enumerate().filter(|(_, byte)| **byte == b':');
-        colons
-            .map(|(at, _)| (&key[..at], &key[at + 1..]))
-            .find_map(|(name, after)| {
-                let (generation, rest) = after.split_at_checked(GENERATION_BYTES)?;
-                let rest = rest
-                    .strip_prefix(b":")
-                    .filter(|_| generation[1..].iter().all(u8::is_ascii_hexdigit))?;
-                self.namespaces
-                    .contains(&digest(&without_ids(name)))
-                    .then_some((name, generation, rest))
-            })
+
+        let mut colons = parsed_part(key).iter().enumerate().filter(|(_, byte)| **byte == b':');
+        colons.find_map(|(index, _)| {
+            let name = &key[..index];
+            let (generation, rest) = key[index + 1..].split_at_checked(GENERATION_BYTES)?;
+            let rest = rest.strip_prefix(b":")?;
+
+            let is_generation = generation[1..].iter().all(u8::is_ascii_hexdigit);
+            let is_namespace = is_generation && self.namespaces.contains(&digest(&without_ids(name)));
+            is_namespace.then_some((name, generation, rest))
+        })
     }
 }
 
-fn head(key: &[u8]) -> &[u8] {
+fn parsed_part(key: &[u8]) -> &[u8] {
     &key[..key.len().min(PARSED_BYTES_MAX)]
 }
 
 /// The text before the arguments, or before the object that a method is bound to.
 fn function_name(key: &[u8]) -> Option<&[u8]> {
-    head(key)
+    parsed_part(key)
         .iter()
         .position(|byte| matches!(byte, b'(' | b'['))
         .map(|end| &key[..end])
@@ -170,11 +170,12 @@ fn is_id(word: &[u8]) -> bool {
 
 /// Replaces each id and each random token with a star, so that `user:7` and `user:8` are one group.
 fn without_ids(name: &[u8]) -> Text {
-    let mut name = Text::from_slice(head(name));
+    let mut name = Text::from_slice(parsed_part(name));
     for token in tokens::find(&name).into_iter().rev() {
         name[token.start] = b'*';
         name.drain(token.start + 1..token.end);
     }
+
     let runs = name.chunk_by(|one, other| one.is_ascii_alphanumeric() == other.is_ascii_alphanumeric());
     runs.flat_map(|run| if is_id(run) { b"*" } else { run })
         .copied()
@@ -186,20 +187,21 @@ fn prefix_of(key: &[u8]) -> Text {
     let mut prefix = Text::new();
     let mut end = 0;
     let mut follows_id = true;
-    for segment in head(key)
-        .split_inclusive(|&byte| byte == b':')
-        .filter(|segment| segment.ends_with(b":"))
-    {
+
+    let segments = parsed_part(key).split_inclusive(|&byte| byte == b':');
+    for segment in segments.filter(|segment| segment.ends_with(b":")) {
         if is_id(segment) && !segment.contains(&b'.') || segment[0].is_ascii_digit() {
             prefix.extend_from_slice(b"*:");
             follows_id = true;
-        } else if std::mem::replace(&mut follows_id, false) {
+        } else if follows_id {
+            follows_id = false;
             prefix.extend_from_slice(&without_ids(segment));
             end = prefix.len();
         } else {
             break;
         }
     }
+
     prefix.truncate(end);
     prefix
 }
@@ -222,6 +224,7 @@ mod tests {
                     .join("|"),
             )
         };
+
         for (key, expected) in [
             ("shop.price(7)", Some("|shop.price|")),
             ("mail:ada.example(7)", Some("||mail:")),

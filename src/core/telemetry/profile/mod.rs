@@ -1,8 +1,8 @@
-//! A process's profile of a cache on servers: calls by function, namespace and key prefix, the hottest and largest keys, and
-//! traces that explain misses. `remote/summaries.rs` publishes it for `dccache report`.
+//! A process's profile of a cache on servers: calls by function, namespace and key prefix, the hottest and largest
+//! keys, and traces that explain misses. `remote/summaries.rs` publishes it for `dccache report`.
 //!
-//! Invariant: a hit that is not sampled costs one comparison, and no hit waits for the lock. Each stripe of threads has its own
-//! samplers, so only samples write to shared memory.
+//! Invariant: a hit that is not sampled costs one comparison, and no hit waits for the lock. Each stripe of threads has
+//! its own samplers, so only samples write to shared memory.
 
 mod group;
 mod sampler;
@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::counters::Miss;
+use crate::model::generation_key::Dependency;
 use crate::model::key::Key;
-use crate::model::marker::Dependency;
 use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::stripes::{STRIPES, Striped, stripe};
 use group::{Group, Names};
@@ -91,7 +91,7 @@ impl Profile {
         let sampler = self.near_hits.at(stripe);
         let hits = hits(stripe);
         if sampler.is_due(hits) {
-            self.sample(key, (sampler, hits), "near_hits", 0);
+            self.sample(key, sampler, hits, "near_hits", 0);
         }
     }
 
@@ -102,36 +102,40 @@ impl Profile {
         let reads = self.other_read_count.increment() + 1;
         if sampler.is_due(reads) {
             match result {
-                Sampled::ServerHit(bytes) => self.sample(key, (sampler, reads), "server_hits", bytes),
-                Sampled::NearMiss(why) => self.sample(key, (sampler, reads), why.name(), 0),
+                Sampled::ServerHit(bytes) => self.sample(key, sampler, reads, "server_hits", bytes),
+                Sampled::NearMiss(reason) => self.sample(key, sampler, reads, reason.name(), 0),
             }
         }
     }
 
     #[cold]
-    fn sample(&self, key: Key<'_>, (sampler, calls): (&Sampler, u64), name: &'static str, bytes: usize) {
+    fn sample(&self, key: Key<'_>, sampler: &Sampler, calls: u64, name: &'static str, bytes: usize) {
         // The next call takes the sample instead.
         let Some(mut state) = self.state.try_lock() else { return };
         let weight = sampler.take(calls);
+
         self.record(&mut state, key, |tally, group| {
             tally.group(group).add(name, weight);
-            tally.note_reads(key.bytes(), key.hash().0, weight);
-            tally.note_size(key.bytes(), key.hash().0, bytes as u64);
+            tally.record_reads(key.bytes(), key.hash().0, weight);
+            tally.record_size(key.bytes(), key.hash().0, bytes as u64);
         });
     }
 
     /// Records a miss on a server.
-    pub fn miss(&self, key: Key<'_>, why: Miss, now_ms: impl FnOnce() -> u64) {
+    pub fn miss(&self, key: Key<'_>, reason: Miss, now_ms: impl FnOnce() -> u64) {
         self.record_exactly(key, |tally, group| {
-            tally.note_reads(key.bytes(), key.hash().0, 1);
-            let counted = tally.group(group);
-            counted.add(why.name(), 1);
+            tally.record_reads(key.bytes(), key.hash().0, 1);
+            let group_tally = tally.group(group);
+            group_tally.add(reason.name(), 1);
+
             // A key that is being computed looks expired, so the trace decides that too.
-            if matches!(why, Miss::NeverSeen | Miss::Expired) {
-                counted.set_missed(key.bytes());
-                counted
-                    .trace
-                    .note(group.key_id, || (now_ms(), trace::MISS, group.generation));
+            if matches!(reason, Miss::NeverSeen | Miss::Expired) {
+                group_tally.set_missed(key.bytes());
+                group_tally.trace.record(group.key_id, || trace::Event {
+                    at_ms: now_ms(),
+                    code: trace::MISS,
+                    generation: group.generation,
+                });
             }
         });
     }
@@ -139,22 +143,26 @@ impl Profile {
     /// Records a put with the size and TTL of its value, or a remove.
     pub fn write(&self, key: Key<'_>, value: Option<(usize, Option<Duration>)>, now_ms: impl FnOnce() -> u64) {
         self.record_exactly(key, |tally, group| {
-            let counted = tally.group(group);
-            counted.trace.note(group.key_id, || {
-                let put =
-                    |ttl: Option<Duration>| ttl.map_or(trace::WRITE_WITHOUT_TTL, |ttl| ttl.as_millis().max(1) as i64);
-                (
-                    now_ms(),
-                    value.map_or(trace::REMOVE, |(_, ttl)| put(ttl)),
-                    group.generation,
-                )
+            let group_tally = tally.group(group);
+            group_tally.trace.record(group.key_id, || {
+                let code = match value {
+                    None => trace::REMOVE,
+                    Some((_, None)) => trace::WRITE_WITHOUT_TTL,
+                    Some((_, Some(ttl))) => ttl.as_millis().max(1) as i64,
+                };
+                trace::Event {
+                    at_ms: now_ms(),
+                    code,
+                    generation: group.generation,
+                }
             });
+
             let Some((bytes, _)) = value else {
-                return counted.add("removes", 1);
+                return group_tally.add("removes", 1);
             };
-            counted.add("writes", 1);
-            counted.add("bytes", bytes as u64);
-            tally.note_size(key.bytes(), key.hash().0, bytes as u64);
+            group_tally.add("writes", 1);
+            group_tally.add("bytes", bytes as u64);
+            tally.record_size(key.bytes(), key.hash().0, bytes as u64);
         });
     }
 
@@ -164,11 +172,11 @@ impl Profile {
     }
 
     /// Records a value that was found invalid, and which kind of dependency did that.
-    pub fn invalidated(&self, key: Key<'_>, by: Option<Dependency<'_>>) {
+    pub fn invalidated(&self, key: Key<'_>, cause: Option<Dependency<'_>>) {
         if self.is_enabled {
             let state = &mut *self.state.lock();
-            let by = by.and_then(|by| state.names.label_of(by));
-            self.record(state, key, |tally, group| tally.group(group).add_invalidated(by));
+            let cause = cause.and_then(|cause| state.names.label_of(cause));
+            self.record(state, key, |tally, group| tally.group(group).add_invalidated(cause));
         }
     }
 
@@ -193,9 +201,8 @@ impl Profile {
         self.is_dirty.store(false, Relaxed);
         for stripe in 0..STRIPES {
             self.near_hits.at(stripe).restart(near_hits(stripe));
-            self.other_reads
-                .at(stripe)
-                .restart(self.other_read_count.at(stripe).load(Relaxed));
+            let other_reads = self.other_read_count.at(stripe).load(Relaxed);
+            self.other_reads.at(stripe).restart(other_reads);
         }
     }
 

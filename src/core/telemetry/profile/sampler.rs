@@ -1,5 +1,5 @@
-//! Chooses which of a stream of cheap calls are recorded: all of the first thousand, then fewer and fewer. Each sample has the
-//! weight of the calls since the last one, so the weights add up to the number of calls.
+//! Chooses which of a stream of cheap calls are recorded: all of the first thousand, then fewer and fewer. Each sample
+//! has the weight of the calls since the last one, so the weights add up to the number of calls.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -36,18 +36,22 @@ impl Sampler {
 
     /// Takes a sample, and returns its weight.
     pub(super) fn take(&self, calls: u64) -> u64 {
-        let mean = (self.taken.fetch_add(1, Relaxed).saturating_sub(EXACT_CALLS) / 4).clamp(1, GAP_MAX);
+        let taken = self.taken.fetch_add(1, Relaxed);
+        let mean_gap = (taken.saturating_sub(EXACT_CALLS) / 4).clamp(1, GAP_MAX);
+
         // A fixed gap would always pick the same key of a loop.
-        self.next.store(calls + 1 + point(&[calls]) % (2 * mean - 1), Relaxed);
+        let gap = 1 + point(&[calls]) % (2 * mean_gap - 1);
+        self.next.store(calls + gap, Relaxed);
+
         calls.saturating_sub(self.last.fetch_max(calls, Relaxed))
     }
 
     /// Records every call again. The calls since the last sample are dropped.
     pub(super) fn restart(&self, calls: u64) {
         if self.next.load(Relaxed) != u64::MAX {
-            [(&self.next, 0), (&self.last, calls), (&self.taken, 0)]
-                .iter()
-                .for_each(|(at, to)| at.store(*to, Relaxed));
+            self.next.store(0, Relaxed);
+            self.last.store(calls, Relaxed);
+            self.taken.store(0, Relaxed);
         }
     }
 }

@@ -54,21 +54,22 @@ impl GroupTally {
         }
     }
 
-    pub(super) fn add_invalidated(&mut self, by: Option<Label>) {
+    pub(super) fn add_invalidated(&mut self, cause: Option<Label>) {
         self.add("invalidated", 1);
-        let Some(by) = by.map(|(kind, name)| (kind, cut(&name).to_vec())) else {
+        let Some(cause) = cause.map(|(kind, name)| (kind, truncate(&name).to_vec())) else {
             return;
         };
-        match self.invalidated_by.iter().position(|(known, _)| *known == by) {
-            Some(at) => self.invalidated_by[at].1 += 1,
-            None if self.invalidated_by.len() < DEPENDENCIES_MAX => self.invalidated_by.push((by, 1)),
+
+        match self.invalidated_by.iter().position(|(known, _)| *known == cause) {
+            Some(index) => self.invalidated_by[index].1 += 1,
+            None if self.invalidated_by.len() < DEPENDENCIES_MAX => self.invalidated_by.push((cause, 1)),
             None => {}
         }
     }
 
     pub(super) fn set_missed(&mut self, key: &[u8]) {
         self.missed.clear();
-        self.missed.extend_from_slice(cut(key));
+        self.missed.extend_from_slice(truncate(key));
     }
 
     fn sum(&self, is_chosen: impl Fn(&str) -> bool) -> u64 {
@@ -85,6 +86,16 @@ struct TopKey {
     hash: u64,
     text: Box<[u8]>,
     amount: u64,
+}
+
+impl TopKey {
+    fn new(key: &[u8], hash: u64, amount: u64) -> Self {
+        Self {
+            hash,
+            text: truncate(key).into(),
+            amount,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -126,23 +137,19 @@ impl Tally {
         if self.groups.len() >= limit && !self.groups.contains_key(&id) {
             return self.groups.entry(Group::default().id()).or_default();
         }
+
         self.groups.entry(id).or_insert_with(|| GroupTally {
-            namespace: cut(&group.namespace).into(),
-            function: cut(group.function).into(),
-            prefix: cut(&group.prefix).into(),
+            namespace: truncate(&group.namespace).into(),
+            function: truncate(group.function).into(),
+            prefix: truncate(&group.prefix).into(),
             ..GroupTally::default()
         })
     }
 
-    pub(super) fn note_reads(&mut self, key: &[u8], hash: u64, reads: u64) {
-        self.hot
-            .entry(hash)
-            .or_insert_with(|| TopKey {
-                hash,
-                text: cut(key).into(),
-                amount: 0,
-            })
-            .amount += reads;
+    pub(super) fn record_reads(&mut self, key: &[u8], hash: u64, reads: u64) {
+        let candidate = self.hot.entry(hash).or_insert_with(|| TopKey::new(key, hash, 0));
+        candidate.amount += reads;
+
         if self.hot.len() > HOT_CANDIDATES_MAX {
             let mut amounts: Vec<_> = self.hot.values().map(|key| (key.amount, key.hash)).collect();
             let median = *amounts.select_nth_unstable(HOT_CANDIDATES_MAX / 2).1;
@@ -150,25 +157,15 @@ impl Tally {
         }
     }
 
-    pub(super) fn note_size(&mut self, key: &[u8], hash: u64, bytes: u64) {
-        if self
-            .largest
-            .get(TOP_KEYS - 1)
-            .is_some_and(|smallest| smallest.amount >= bytes)
-            || bytes == 0
-        {
+    pub(super) fn record_size(&mut self, key: &[u8], hash: u64, bytes: u64) {
+        let threshold = self.largest.get(TOP_KEYS - 1).map_or(0, |smallest| smallest.amount);
+        if bytes <= threshold {
             return;
         }
+
         self.largest.retain(|known| known.hash != hash);
-        let at = self.largest.partition_point(|known| known.amount >= bytes);
-        self.largest.insert(
-            at,
-            TopKey {
-                hash,
-                text: cut(key).into(),
-                amount: bytes,
-            },
-        );
+        let index = self.largest.partition_point(|known| known.amount >= bytes);
+        self.largest.insert(index, TopKey::new(key, hash, bytes));
         self.largest.truncate(TOP_KEYS);
     }
 
@@ -181,6 +178,7 @@ impl Tally {
             let was_used = !std::mem::take(&mut group.counts).is_empty();
             (group.trace.roll_over(now_ms) || was_used) && !(is_crowded && is_minor)
         });
+
         self.hot.clear();
         self.largest.clear();
     }
@@ -191,10 +189,15 @@ impl Tally {
             true => tokens::mask(&String::from_utf8_lossy(text)).into_owned(),
             false => format!("#{:08x}", hash as u32),
         };
+
         let mut used: Vec<_> = self.groups.values().filter(|group| !group.counts.is_empty()).collect();
         let is_call = |name: &str| !matches!(name, "bytes" | "compute_us");
-        used.sort_by_cached_key(|group| Reverse((group.sum(|name| name == "mismatches") > 0, group.sum(is_call))));
+        used.sort_by_cached_key(|group| {
+            let has_mismatches = group.sum(|name| name == "mismatches") > 0;
+            Reverse((has_mismatches, group.sum(is_call)))
+        });
         let rest = used.split_off(used.len().min(PUBLISHED_GROUPS_MAX));
+
         // The groups with the most misses and writes get the most traced keys.
         let changes = |group: &GroupTally| group.sum(|name| matches!(name, "never_seen" | "expired" | "writes"));
         let all_changes = used.iter().map(|group| changes(group)).sum::<u64>().max(1);
@@ -218,6 +221,7 @@ impl Tally {
                 trace: (keys > 0).then(|| group.trace.summary(keys.max(4), now_ms)),
             }
         };
+
         let mut groups: Vec<_> = used.iter().map(summary).collect();
         if !rest.is_empty() {
             let mut other = GroupSummary::default();
@@ -226,6 +230,7 @@ impl Tally {
             }
             groups.push(other);
         }
+
         let mut hot: Vec<_> = self.hot.values().collect();
         hot.sort_by_key(|key| Reverse(key.amount));
         let top = |key: &TopKey| (text(&key.text, key.hash), key.amount);
@@ -238,6 +243,6 @@ impl Tally {
     }
 }
 
-fn cut(text: &[u8]) -> &[u8] {
-    tokens::cut(text, TEXT_BYTES_MAX)
+fn truncate(text: &[u8]) -> &[u8] {
+    tokens::truncate(text, TEXT_BYTES_MAX)
 }

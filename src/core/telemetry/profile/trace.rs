@@ -1,5 +1,5 @@
-//! The latest misses and writes of a few keys of a group. A server does not say why it lacks a key, so the report merges the
-//! traces of all processes: a miss after a write whose TTL had not passed was an eviction.
+//! The latest misses and writes of a few keys of a group. A server does not say why it lacks a key, so the report
+//! merges the traces of all processes: a miss after a write whose TTL had not passed was an eviction.
 //!
 //! Keys are chosen by their hash (bottom-k sampling), so every process follows the same ones.
 //!
@@ -23,8 +23,16 @@ pub(super) const MISS: i64 = 0;
 pub(super) const REMOVE: i64 = -1;
 pub(super) const WRITE_WITHOUT_TTL: i64 = -2;
 
-/// A time in milliseconds, a code, and a fingerprint of the namespace's generation.
-pub(super) type Event = (u64, i64, u16);
+#[derive(Clone, Copy)]
+pub(super) struct Event {
+    pub(super) at_ms: u64,
+    pub(super) code: i64,
+    /// A fingerprint of the namespace's generation.
+    pub(super) generation: u16,
+}
+
+/// An event as it is published: its age in milliseconds, its code and its generation.
+type EventSummary = (u64, i64, u16);
 
 #[derive(Default)]
 struct History {
@@ -40,9 +48,9 @@ pub(super) struct Trace {
 }
 
 /// A key's hash, its misses in this period, whether older events were dropped, and its events.
-type KeySummary = (u32, u64, bool, Vec<Event>);
+type KeySummary = (u32, u64, bool, Vec<EventSummary>);
 
-/// A trace as it is published. The time of an event is its age.
+/// A trace as it is published.
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
 pub(super) struct TraceSummary {
     threshold: u32,
@@ -60,19 +68,21 @@ impl Default for Trace {
 
 impl Trace {
     /// Records an event if the key is followed. Only then is `event` called.
-    pub(super) fn note(&mut self, key_id: u64, event: impl FnOnce() -> Event) {
+    pub(super) fn record(&mut self, key_id: u64, event: impl FnOnce() -> Event) {
         let hash = (key_id >> 16) as u32;
         if hash > self.threshold {
             return;
         }
+
         let history = self.keys.entry(hash).or_default();
         let event = event();
-        history.misses += u64::from(event.1 == MISS);
+        history.misses += u64::from(event.code == MISS);
         if history.events.len() == EVENTS_MAX {
             history.events.remove(0);
             history.is_truncated = true;
         }
         history.events.push(event);
+
         if self.keys.len() > KEYS_MAX
             && let Some((highest, _)) = self.keys.pop_last()
         {
@@ -87,8 +97,9 @@ impl Trace {
             history
                 .events
                 .last()
-                .is_some_and(|event| now_ms.saturating_sub(event.0) < IDLE_MS_MAX)
+                .is_some_and(|event| now_ms.saturating_sub(event.at_ms) < IDLE_MS_MAX)
         });
+
         if self.keys.len() < KEYS_MAX / 4 {
             self.threshold = self.threshold.saturating_mul(2).max(1);
         }
@@ -97,21 +108,17 @@ impl Trace {
 
     /// The keys with the lowest hashes, at most `keys_max`.
     pub(super) fn summary(&self, keys_max: usize, now_ms: u64) -> TraceSummary {
-        let key = |(&hash, history): (&u32, &History)| {
-            let events = history
-                .events
-                .iter()
-                .map(|&(at, code, of)| (now_ms.saturating_sub(at), code, of));
-            (hash, history.misses, history.is_truncated, events.collect())
-        };
-        let threshold = self
-            .keys
-            .keys()
-            .nth(keys_max)
-            .map_or(self.threshold, |hash| hash.saturating_sub(1));
+        let summarize = |event: &Event| (now_ms.saturating_sub(event.at_ms), event.code, event.generation);
+        let keys = self.keys.iter().take(keys_max).map(|(&hash, history)| {
+            let events = history.events.iter().map(summarize).collect();
+            (hash, history.misses, history.is_truncated, events)
+        });
+
+        let first_omitted = self.keys.keys().nth(keys_max);
+        let threshold = first_omitted.map_or(self.threshold, |hash| hash.saturating_sub(1));
         TraceSummary {
             threshold,
-            keys: self.keys.iter().take(keys_max).map(key).collect(),
+            keys: keys.collect(),
         }
     }
 }

@@ -25,46 +25,47 @@ use crate::system::mapped::{self, System};
 /// The size of the reserve. It takes address space, but no memory until it is used.
 const RESERVE_BYTES: usize = 16 << 20;
 /// Larger allocations do not use the reserve: their callers can handle a failure.
-const PIECE_BYTES_MAX: usize = 4 << 20;
+const FALLBACK_BYTES_MAX: usize = 4 << 20;
 /// The natural alignment of the reserve's heap, and the largest alignment that it serves.
 const HEAP_ALIGN: usize = 16;
 const ALIGN_MAX: usize = 4096;
-/// The shortage ends when an allocation this much larger than `PIECE_BYTES_MAX` succeeds.
-const ROOM_BYTES: usize = 1 << 20;
+/// The shortage ends when an allocation this much larger than `FALLBACK_BYTES_MAX` succeeds.
+const HEADROOM_BYTES: usize = 1 << 20;
 /// Bounds the spin. The reserve is held for under a microsecond, unless a fork left it locked.
 const SPINS_MAX: u32 = 1 << 20;
 
-static SHORT: AtomicBool = AtomicBool::new(false);
-/// The address of the reserve. The initial value is far from every real address.
-static START: AtomicUsize = AtomicUsize::new(usize::MAX / 2);
+static IS_SHORT: AtomicBool = AtomicBool::new(false);
+/// The address of the reserve, or `NO_RESERVE`, which is far from every real address.
+static RESERVE_START: AtomicUsize = AtomicUsize::new(NO_RESERVE);
+const NO_RESERVE: usize = usize::MAX / 2;
 static RESERVE: Reserve = Reserve {
-    is_taken: AtomicBool::new(false),
+    is_locked: AtomicBool::new(false),
     heap: UnsafeCell::new(None),
 };
 
 struct Reserve {
-    is_taken: AtomicBool,
+    is_locked: AtomicBool,
     heap: UnsafeCell<Option<Heap<false>>>,
 }
 
-// Safety: only the thread that has set `is_taken` touches the heap, and there is one such thread at a time.
+// Safety: only the thread that has set `is_locked` touches the heap, and there is one such thread at a time.
 #[expect(unsafe_code, reason = "a spin lock, which allocates nothing")]
 unsafe impl Sync for Reserve {}
 
 impl Reserve {
-    fn with<T>(&self, run: impl FnOnce(&mut Option<Heap<false>>) -> T) -> Option<T> {
+    fn with_heap<T>(&self, run: impl FnOnce(&mut Option<Heap<false>>) -> T) -> Option<T> {
         for _ in 0..SPINS_MAX {
             if self
-                .is_taken
+                .is_locked
                 .compare_exchange_weak(false, true, Ordering::Acquire, Ordering::Relaxed)
                 .is_ok()
             {
-                // Safety: this thread has set `is_taken`, and `run` does not re-enter: a heap that has a pool allocates
-                // nothing.
+                // Safety: this thread has set `is_locked`, and `run` does not re-enter: a heap that has a pool
+                // allocates nothing.
                 #[expect(unsafe_code, reason = "a spin lock, which allocates nothing")]
-                let done = run(unsafe { &mut *self.heap.get() });
-                self.is_taken.store(false, Ordering::Release);
-                return Some(done);
+                let result = run(unsafe { &mut *self.heap.get() });
+                self.is_locked.store(false, Ordering::Release);
+                return Some(result);
             }
             std::hint::spin_loop();
         }
@@ -73,32 +74,32 @@ impl Reserve {
 
     #[cold]
     fn allocate(&self, layout: Layout) -> *mut u8 {
-        if layout.size() > PIECE_BYTES_MAX || layout.align() > ALIGN_MAX {
+        if layout.size() > FALLBACK_BYTES_MAX || layout.align() > ALIGN_MAX {
             return std::ptr::null_mut();
         }
-        SHORT.store(true, Ordering::Relaxed);
-        let before = Self::before(layout.align());
-        let piece = self
-            .with(|heap| heap.as_mut().and_then(|heap| heap.allocate(layout.size() + before)))
-            .flatten();
-        let Some(piece) = piece.map(NonNull::as_ptr) else {
+        IS_SHORT.store(true, Ordering::Relaxed);
+
+        let padding = Self::padding(layout.align());
+        let block = self.with_heap(|heap| heap.as_mut()?.allocate(layout.size() + padding));
+        let Some(block) = block.flatten().map(NonNull::as_ptr) else {
             return std::ptr::null_mut();
         };
-        if before == 0 {
-            return piece;
+        if padding == 0 {
+            return block;
         }
-        // Safety: there is an aligned address within `before` bytes, with at least one word before it. That word stores
-        // the start of the allocation.
+
+        // Safety: there is an aligned address within `padding` bytes, with at least one word before it. That word
+        // stores the start of the allocation.
         #[expect(unsafe_code, reason = "an aligned allocation inside a larger one")]
         unsafe {
-            let aligned = piece.add(before - (piece as usize + before) % layout.align());
-            aligned.cast::<usize>().sub(1).write(piece as usize);
+            let aligned = block.add(padding - (block as usize + padding) % layout.align());
+            aligned.cast::<usize>().sub(1).write(block as usize);
             aligned
         }
     }
 
     /// The extra bytes needed for an alignment above the heap's own.
-    const fn before(align: usize) -> usize {
+    const fn padding(align: usize) -> usize {
         if align <= HEAP_ALIGN {
             0
         } else {
@@ -106,21 +107,23 @@ impl Reserve {
         }
     }
 
+    /// # Safety
+    /// `allocate` returned the block for this layout, and it is no longer used.
     #[cold]
-    fn free(&self, piece: *mut u8, layout: Layout) {
-        let piece = match Self::before(layout.align()) {
-            0 => piece,
+    #[expect(unsafe_code, reason = "frees into the reserve")]
+    unsafe fn free(&self, block: *mut u8, layout: Layout) {
+        let block = match Self::padding(layout.align()) {
+            0 => block,
             // Safety: it was allocated with this layout, so the word before it holds the real start.
-            #[expect(unsafe_code, reason = "an aligned allocation inside a larger one")]
-            _ => unsafe { *piece.cast::<usize>().sub(1) as *mut u8 },
+            _ => unsafe { *block.cast::<usize>().sub(1) as *mut u8 },
         };
-        self.with(|heap| {
-            if let (Some(heap), Some(piece)) = (heap, NonNull::new(piece)) {
-                // Safety: it lies within the reserve, so it was allocated there.
-                #[expect(unsafe_code, reason = "frees into the reserve")]
-                unsafe {
-                    heap.free(piece);
-                }
+
+        self.with_heap(|heap| {
+            if let Some(heap) = heap
+                && let Some(block) = NonNull::new(block)
+            {
+                // Safety: guaranteed by the caller.
+                unsafe { heap.free(block) };
             }
         });
     }
@@ -128,13 +131,13 @@ impl Reserve {
 
 /// Sets the reserve aside, once. If that fails, the process runs without one.
 pub fn prepare() {
-    let mut heap = Heap::<false>::in_pools_of(RESERVE_BYTES);
-    if START.load(Ordering::Relaxed) == usize::MAX / 2
+    let mut heap = Heap::<false>::with_pool_bytes(RESERVE_BYTES);
+    if RESERVE_START.load(Ordering::Relaxed) == NO_RESERVE
         && let Some(start) = heap.grow(1).then(|| heap.first_pool()).flatten()
     {
-        RESERVE.with(|reserve| {
+        RESERVE.with_heap(|reserve| {
             if reserve.is_none() {
-                START.store(start, Ordering::Relaxed);
+                RESERVE_START.store(start, Ordering::Relaxed);
                 *reserve = Some(heap);
             }
         });
@@ -147,24 +150,25 @@ pub fn prepare() {
 /// [`Error::OutOfMemory`].
 #[inline]
 pub fn check(what: Need) -> Result<(), Error> {
-    if SHORT.load(Ordering::Relaxed) {
-        check_again(what)
+    if IS_SHORT.load(Ordering::Relaxed) {
+        check_recovered(what)
     } else {
         Ok(())
     }
 }
 
 #[cold]
-fn check_again(what: Need) -> Result<(), Error> {
-    let mut room = Vec::<u8>::new();
+fn check_recovered(what: Need) -> Result<(), Error> {
+    let mut probe = Vec::<u8>::new();
     // This tests the system allocator, because the size is above what the reserve serves.
-    if room.try_reserve_exact(PIECE_BYTES_MAX + ROOM_BYTES).is_err() {
+    if probe.try_reserve_exact(FALLBACK_BYTES_MAX + HEADROOM_BYTES).is_err() {
         return Err(Error::OutOfMemory {
             what,
-            bytes: (PIECE_BYTES_MAX + ROOM_BYTES) as u64,
+            bytes: (FALLBACK_BYTES_MAX + HEADROOM_BYTES) as u64,
         });
     }
-    SHORT.store(false, Ordering::Relaxed);
+
+    IS_SHORT.store(false, Ordering::Relaxed);
     Ok(())
 }
 
@@ -172,20 +176,20 @@ fn check_again(what: Need) -> Result<(), Error> {
 ///
 /// # Errors
 /// [`Error::OutOfMemory`].
-pub fn vector<T>(what: Need, len: usize) -> Result<Vec<T>, Error> {
+pub fn vec_with_capacity<T>(what: Need, len: usize) -> Result<Vec<T>, Error> {
     let mut vector = Vec::new();
     reserve(what, &mut vector, len)?;
     Ok(vector)
 }
 
-/// Reserves capacity for `more` further elements.
+/// Reserves capacity for `additional` further elements.
 ///
 /// # Errors
 /// [`Error::OutOfMemory`]; the vector is unchanged.
-pub fn reserve<T>(what: Need, vector: &mut Vec<T>, more: usize) -> Result<(), Error> {
-    let bytes = || (more as u64).saturating_mul(size_of::<T>() as u64);
+pub fn reserve<T>(what: Need, vector: &mut Vec<T>, additional: usize) -> Result<(), Error> {
+    let bytes = || (additional as u64).saturating_mul(size_of::<T>() as u64);
     vector
-        .try_reserve(more)
+        .try_reserve(additional)
         .map_err(|_| Error::OutOfMemory { what, bytes: bytes() })
 }
 
@@ -193,14 +197,17 @@ pub fn reserve<T>(what: Need, vector: &mut Vec<T>, more: usize) -> Result<(), Er
 ///
 /// # Errors
 /// [`Error::OutOfMemory`].
-pub fn joined(what: Need, parts: &[&[u8]]) -> Result<Vec<u8>, Error> {
+pub fn concat(what: Need, parts: &[&[u8]]) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
     let len = parts.iter().map(|part| part.len()).sum();
     bytes.try_reserve_exact(len).map_err(|_| Error::OutOfMemory {
         what,
         bytes: len as u64,
     })?;
-    parts.iter().for_each(|part| bytes.extend_from_slice(part));
+
+    for part in parts {
+        bytes.extend_from_slice(part);
+    }
     Ok(bytes)
 }
 
@@ -208,8 +215,8 @@ pub fn joined(what: Need, parts: &[&[u8]]) -> Result<Vec<u8>, Error> {
 pub struct WithReserve;
 
 #[inline]
-fn is_of_reserve(piece: *mut u8) -> bool {
-    (piece as usize).wrapping_sub(START.load(Ordering::Relaxed)) < RESERVE_BYTES
+fn is_in_reserve(block: *mut u8) -> bool {
+    (block as usize).wrapping_sub(RESERVE_START.load(Ordering::Relaxed)) < RESERVE_BYTES
 }
 
 // Safety: each allocation returns to its source, the system allocator or the reserve, which its address identifies.
@@ -218,53 +225,55 @@ unsafe impl GlobalAlloc for WithReserve {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // Safety: the arguments are forwarded unchanged.
-        let piece = unsafe { System.alloc(layout) };
-        if piece.is_null() {
+        let block = unsafe { System.alloc(layout) };
+        if block.is_null() {
             RESERVE.allocate(layout)
         } else {
-            piece
+            block
         }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // Safety: the arguments are forwarded unchanged.
-        let mut piece = unsafe { System.alloc_zeroed(layout) };
-        if piece.is_null() {
-            piece = RESERVE.allocate(layout);
-            if !piece.is_null() {
+        let mut block = unsafe { System.alloc_zeroed(layout) };
+        if block.is_null() {
+            block = RESERVE.allocate(layout);
+            if !block.is_null() {
                 // Safety: it has this length.
-                unsafe { piece.write_bytes(0, layout.size()) };
+                unsafe { block.write_bytes(0, layout.size()) };
             }
         }
-        piece
+        block
     }
 
     #[inline]
-    unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
-        if is_of_reserve(piece) {
-            return RESERVE.free(piece, layout);
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        if is_in_reserve(block) {
+            // Safety: it lies within the reserve, so it was allocated there. The caller passes its layout.
+            return unsafe { RESERVE.free(block, layout) };
         }
         // Safety: it came from the system allocator, and the arguments are forwarded unchanged.
-        unsafe { System.dealloc(piece, layout) }
+        unsafe { System.dealloc(block, layout) }
     }
 
     #[inline]
-    unsafe fn realloc(&self, piece: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        if !is_of_reserve(piece) {
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        if !is_in_reserve(block) {
             // Safety: it came from the system allocator, and the arguments are forwarded unchanged.
-            let longer = unsafe { System.realloc(piece, layout, size) };
-            if !longer.is_null() {
-                return longer;
+            let resized = unsafe { System.realloc(block, layout, size) };
+            if !resized.is_null() {
+                return resized;
             }
         }
+
         // Safety: the caller passes a valid size. Both allocations hold the copied bytes, and the old one is freed only
         // if the new one exists.
         unsafe {
             let fresh = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
             if !fresh.is_null() {
-                std::ptr::copy_nonoverlapping(piece, fresh, layout.size().min(size));
-                self.dealloc(piece, layout);
+                std::ptr::copy_nonoverlapping(block, fresh, layout.size().min(size));
+                self.dealloc(block, layout);
             }
             fresh
         }
@@ -273,8 +282,9 @@ unsafe impl GlobalAlloc for WithReserve {
 
 /// Returns freed memory to the operating system: the cached mappings, and what the C library retains. Call it after
 /// freeing a lot at once.
-pub fn give_back() {
-    mapped::give_back();
+pub fn release_freed_memory() {
+    mapped::release_cached();
+
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     // Safety: it may be called at any time, by any thread.
     #[expect(unsafe_code, reason = "a C library call")]

@@ -14,7 +14,7 @@ use crate::values::layout::tags_of;
 #[derive(Clone)]
 pub enum BorrowedValue<'a> {
     /// A value to copy or decode at once, while the node is locked.
-    Now(Value<'a>),
+    Locked(Value<'a>),
     /// A counted reference to a large value, which can be copied after the lock is released.
     Shared(SharedValue),
 }
@@ -24,12 +24,13 @@ impl BorrowedValue<'_> {
     #[inline]
     pub fn value(&self) -> Value<'_> {
         match self {
-            Self::Now(value) => *value,
+            Self::Locked(value) => *value,
             Self::Shared(share) => share.value(),
         }
     }
 
     /// Bytes of the value, as they are stored.
+    #[inline]
     pub fn bytes(&self) -> usize {
         self.value().bytes().len()
     }
@@ -42,9 +43,10 @@ impl BorrowedValue<'_> {
     }
 
     /// Converts it to an owned value, which outlives the node's lock.
+    #[inline]
     pub fn keep(self) -> OwnedValue {
         match self {
-            Self::Now(value) => OwnedValue::Copy(value.bytes().to_vec(), value.form()),
+            Self::Locked(value) => OwnedValue::Copy(value.bytes().to_vec(), value.form()),
             Self::Shared(share) => OwnedValue::Shared(share),
         }
     }
@@ -61,6 +63,7 @@ pub enum OwnedValue {
 
 impl OwnedValue {
     /// The value.
+    #[inline]
     pub fn value(&self) -> Value<'_> {
         match self {
             Self::Copy(bytes, form) => Value::stored(bytes, *form),
@@ -72,7 +75,7 @@ impl OwnedValue {
 /// What a reader keeps of a borrowed value.
 pub trait Kept {
     /// Keeps a hit. It runs while the value's owner is locked, so it must not block.
-    fn keep(read: Read, lent: BorrowedValue<'_>) -> Self;
+    fn keep(read: Read, borrowed: BorrowedValue<'_>) -> Self;
 
     /// The value as it is stored, if it has tags.
     fn tagged(&self) -> Option<Value<'_>>;
@@ -82,15 +85,17 @@ pub trait Kept {
 pub type Entry<K> = Option<(Version, K)>;
 
 /// Keeps a hit with its version.
-pub fn entry<K: Kept>(read: Read, lent: BorrowedValue<'_>) -> Entry<K> {
-    read.known.version().map(|version| (version, K::keep(read, lent)))
+pub fn entry<K: Kept>(read: Read, borrowed: BorrowedValue<'_>) -> Entry<K> {
+    read.known.version().map(|version| (version, K::keep(read, borrowed)))
 }
 
 impl Kept for OwnedValue {
-    fn keep(_: Read, lent: BorrowedValue<'_>) -> Self {
-        lent.keep()
+    #[inline]
+    fn keep(_: Read, borrowed: BorrowedValue<'_>) -> Self {
+        borrowed.keep()
     }
 
+    #[inline]
     fn tagged(&self) -> Option<Value<'_>> {
         Some(self.value()).filter(|&value| !tags_of(value).is_empty())
     }
@@ -105,11 +110,14 @@ pub struct SharedValue {
 }
 
 impl SharedValue {
+    /// The value that begins at offset `start` of a shared block.
+    #[inline]
     pub fn new(bytes: SharedBytes, start: usize, form: Form) -> Self {
         Self { bytes, start, form }
     }
 
     /// The value.
+    #[inline]
     pub fn value(&self) -> Value<'_> {
         Value::stored(&self.bytes.bytes()[self.start..], self.form)
     }
