@@ -108,6 +108,7 @@ pub(super) struct Tally {
 /// One group of a summary. All three names are empty for the keys of no group.
 #[derive(Default)]
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
+#[cfg_attr(not(feature = "monitor"), allow(dead_code, reason = "only serde reads the fields"))]
 struct GroupSummary {
     namespace: String,
     function: String,
@@ -120,6 +121,7 @@ struct GroupSummary {
 
 /// The part of a summary that is about keys.
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
+#[cfg_attr(not(feature = "monitor"), allow(dead_code, reason = "only serde reads the fields"))]
 pub struct KeysSummary {
     groups: Vec<GroupSummary>,
     hottest: Vec<(String, u64)>,

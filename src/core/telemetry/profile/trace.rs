@@ -52,6 +52,7 @@ type KeySummary = (u32, u64, bool, Vec<EventSummary>);
 
 /// A trace as it is published.
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
+#[cfg_attr(not(feature = "monitor"), allow(dead_code, reason = "only serde reads the fields"))]
 pub(super) struct TraceSummary {
     threshold: u32,
     keys: Vec<KeySummary>,
