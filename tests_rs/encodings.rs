@@ -7,7 +7,7 @@ use distributed_consistent_cache::embedded::runtime::simulated::Chance;
 use distributed_consistent_cache::model::hash::KeyPrint;
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::lifetime::Lifetime;
-use distributed_consistent_cache::model::marker;
+use distributed_consistent_cache::model::generation_key;
 use distributed_consistent_cache::model::value::Form;
 use distributed_consistent_cache::model::version::{Timestamp, Version};
 use distributed_consistent_cache::model::write::Condition;

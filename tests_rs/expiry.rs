@@ -21,7 +21,7 @@ use distributed_consistent_cache::model::lifetime::{LIFETIME_BYTES, Lifetime, TT
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::Write;
-use distributed_consistent_cache::values::lent::BorrowedValue;
+use distributed_consistent_cache::values::borrowed::BorrowedValue;
 use distributed_consistent_cache::{Cache, Config, Error, Quorum};
 use proptest::prelude::*;
 

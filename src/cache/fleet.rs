@@ -9,7 +9,7 @@ pub mod servers {
     #[doc(inline)]
     pub use dcc_remote::engine::{ServerStatus, Servers};
     #[doc(inline)]
-    pub use dcc_remote::publisher::Reporting;
+    pub use dcc_remote::reports::publisher::Reporting;
 }
 
 /// The result of [`Servers::check`](servers::Servers::check).

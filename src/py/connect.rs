@@ -29,7 +29,7 @@ use dcc_remote::backend::OnDataLoss;
 use dcc_remote::connect::Options;
 use dcc_remote::engine::Servers;
 use dcc_remote::near;
-use dcc_remote::publisher::Reporting;
+use dcc_remote::reports::publisher::Reporting;
 use dcc_remote::targets::{Target, parse_urls};
 
 /// An empty server uses 1 to 2 MiB, and each connected process adds to that.

@@ -16,7 +16,7 @@ use super::handle::Cache;
 use super::runtime::once::Once;
 use super::runtime::unwinding::call;
 use dcc_core::model::key::Key;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::store::Store;
 use dcc_core::values::layout::tags_of;

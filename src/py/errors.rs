@@ -28,7 +28,7 @@ use super::given::text_of;
 use super::runtime::native::WithoutGil;
 use super::runtime::unwinding::Run;
 use dcc_core::model::error::{Error, IS_REPLACED};
-use dcc_core::model::shown::{Shown, ShownWhole};
+use dcc_core::model::escape::{Shown, ShownWhole};
 
 /// The module that users see.
 const MODULE: &str = "distributed_consistent_cache";

@@ -14,7 +14,7 @@ use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::{KEY_BYTES_MAX, Key};
 use dcc_core::model::known::Read;
 use dcc_core::model::version::{Timestamp, Version};
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::get::Answer;
 
 /// The 16 bytes of a generation, as two little-endian words, which stay in registers.

@@ -12,7 +12,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PySlice, PyString, PyTuple, PyType};
 
 use super::runtime::unwinding::Run;
-use dcc_core::model::shown::Shown;
+use dcc_core::model::escape::Shown;
 use dcc_core::model::tokens;
 
 /// An int of more bits is not written out: that takes time with the square of its length, and Python refuses it.

@@ -26,7 +26,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
 use dcc_core::store::Store;
 use dcc_core::values::ValueCodec;
-use dcc_core::values::lent::Entry;
+use dcc_core::values::borrowed::Entry;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 use dcc_remote::engine::Servers;

@@ -44,7 +44,7 @@ mod timestamps;
 mod urls;
 mod views;
 
-use dcc_core::system::shortage::WithReserve;
+use dcc_core::system::out_of_memory::WithReserve;
 use dcc_core::system::stripes::FREE_THREADED;
 use pyo3::prelude::*;
 use pyo3::type_object::PyTypeInfo;
@@ -62,7 +62,7 @@ const _: () = assert!(FREE_THREADED == cfg!(Py_GIL_DISABLED));
 fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     // This must come before any process-wide object is created.
     runtime::process::claim(module.py())?;
-    dcc_core::system::shortage::prepare();
+    dcc_core::system::out_of_memory::prepare();
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     errors::add_to(module)?;
     module.add_class::<asyncio::answer::PendingCall>()?;

@@ -17,7 +17,7 @@ use super::errors::{closed, raise};
 use super::runtime::interrupts::interruptible;
 use super::runtime::native::WithoutGil;
 use super::runtime::process;
-use dcc_core::model::shown::Quoted;
+use dcc_core::model::escape::Quoted;
 use dcc_core::observe::Observe;
 use dcc_core::observe::services::Service;
 use dcc_core::values::ValueCodec;

@@ -13,7 +13,7 @@ use super::handle::{Cache, miss};
 use super::pickle::decode::{FetchedValue, hit};
 use super::runtime::native::WithoutGil;
 use dcc_core::model::ids::NodeId;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 
 /// A client of one node of a cache. Its reads return that node's current state.
 /// On servers, `put` and `remove` raise CacheError.

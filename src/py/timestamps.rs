@@ -13,7 +13,7 @@ use super::green::wait_and_catch;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
-use dcc_core::model::shown::Quoted;
+use dcc_core::model::escape::Quoted;
 use dcc_core::model::version::{Kind, Timestamp};
 use dcc_core::model::write::Condition;
 use dcc_core::snapshot::restore::Ahead;

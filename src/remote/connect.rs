@@ -18,7 +18,7 @@ use crate::near;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::ManualClock;
-use dcc_core::model::shown::Shown;
+use dcc_core::model::escape::Shown;
 use dcc_core::store::{ShouldContinue, throttled};
 use dcc_core::system::block_on::block_on;
 use dcc_resp::wire::{self, Accepts, Endpoint, Target, parse_urls};

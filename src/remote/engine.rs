@@ -24,7 +24,7 @@ use crate::near::Near;
 use dcc_core::model::dictionary::Dictionary;
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
-use dcc_core::observe::recent::Recent;
+use dcc_core::observe::gauge_cache::Recent;
 use dcc_core::observe::services::Services;
 use dcc_core::store::{ShouldContinue, WarnOnce, throttled};
 use dcc_core::system::block_on::{block_on, block_on_while};

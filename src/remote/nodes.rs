@@ -17,7 +17,7 @@ use dcc_core::store::{Found, ShouldContinue, Visit, throttled};
 use dcc_core::system::block_on::{block_on, block_on_while};
 use dcc_core::telemetry::events::What;
 use dcc_core::telemetry::stats::SyncReport;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 
 impl Servers {
     /// The reachable servers that own a key, in read order.

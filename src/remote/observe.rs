@@ -10,7 +10,7 @@ use super::status::ServerStatus;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::observe::explained::Explanation;
-use dcc_core::observe::recent::Recent;
+use dcc_core::observe::gauge_cache::Recent;
 use dcc_core::observe::services::Services;
 use dcc_core::observe::{Observe, OnRing, RingReport};
 use dcc_core::store::{ShouldContinue, Store, throttled};

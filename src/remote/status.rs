@@ -4,7 +4,7 @@ use super::backend::Problem;
 use super::protocol::member::State;
 use super::protocol::request::{AHEAD_MAX_MS, Memory};
 use dcc_core::model::ids::NodeId;
-use dcc_core::model::shown::Shown;
+use dcc_core::model::escape::Shown;
 use dcc_core::system::warn_once::log_once;
 use dcc_resp::wire::{ConnectionError, Health, ServerError, ServerErrorKind, Trouble};
 

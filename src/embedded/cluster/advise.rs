@@ -11,7 +11,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::write::Write;
 use dcc_core::ring::partition_count;
 use dcc_core::store::ShouldContinue;
-use dcc_core::telemetry::miss_ratio::Use;
+use dcc_core::telemetry::miss_ratio::Access;
 
 /// The sizes to predict, as multiples of the current size.
 pub const SIZES: [f64; 5] = [0.25, 0.5, 1.0, 2.0, 4.0];
@@ -66,7 +66,7 @@ impl<R: Runtime> Cluster<R> {
         let report = self.statistics();
         let activity = report.total;
         let stored = report.holds;
-        let gets = activity.hits + activity.misses_in_all();
+        let gets = activity.hits + activity.total_misses();
         let curve = self.sample.curve(activity.hits + activity.puts, gets);
 
         // Estimate the bytes of distinct entries, without their replicas, that the nodes hold when they are full.
@@ -114,8 +114,8 @@ impl<R: Runtime> Cluster<R> {
         let sample = &self.sample;
         let bytes = || entry_bytes(write.key.bytes().len(), write.value_bytes());
         match write.value {
-            Some(_) if sample.uses(key) => sample.tell(key, Use::Put, bytes),
-            None if sample.watches(key) => sample.tell(key, Use::RemovalReason, bytes),
+            Some(_) if sample.count_use(key) => sample.record(key, Access::Put, bytes),
+            None if sample.watches(key) => sample.record(key, Access::Removal, bytes),
             _ => {}
         }
     }

@@ -1,13 +1,19 @@
 //! Released names of methods that have been renamed since.
 
+use std::time::Duration;
+
 use super::Cluster;
 use super::generation_keys::GenerationKeys;
 use crate::runtime::Runtime;
+use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
 
 impl<R: Runtime> Cluster<R> {
+#[doc(hidden)]
+pub fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> { self.remaining_ttl(key).map(Into::into) }
+
     #[doc(hidden)]
     pub fn mind_outgrown(&self) -> bool {
         self.handle_metadata_overflow()

@@ -14,8 +14,8 @@ use std::time::Duration;
 use super::Cluster;
 use crate::runtime::Runtime;
 use dcc_core::model::ids::NodeId;
-use dcc_core::system::shortage;
-use dcc_core::system::signals::{begin, join};
+use dcc_core::system::out_of_memory;
+use dcc_core::system::signals::{spawn, join};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::background";
 
@@ -70,7 +70,7 @@ impl<R: Runtime + 'static> Cluster<R> {
             }
         };
 
-        match begin(format!("cache-{name}"), run) {
+        match spawn(format!("cache-{name}"), run) {
             Ok(thread) => {
                 self.background.lock().push(BackgroundThread { shutdown, thread });
                 // A thread that ticks this often keeps the time current for all nodes.
@@ -97,20 +97,20 @@ impl<R: Runtime> Cluster<R> {
         for thread in self.signal_shutdown() {
             join(thread);
         }
-        self.services.end();
+        self.services.stop();
 
         // Free the memory now, even if references to the cache remain.
         let nodes: Vec<NodeId> = self.view().members().map(|member| member.peer.node).collect();
         for node in nodes {
             self.stop(node);
         }
-        shortage::give_back();
+        out_of_memory::release_freed_memory();
     }
 
     /// Like [`Cluster::close`], but does not wait for the background threads.
     pub fn close_soon(&self) {
         drop(self.signal_shutdown());
-        self.services.end();
+        self.services.stop();
     }
 
     /// Signals all threads to stop, before any is joined.

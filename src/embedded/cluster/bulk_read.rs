@@ -14,7 +14,7 @@ use dcc_core::model::config::Quorum;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 
 /// The end of a chain of keys.
 const END: u32 = u32::MAX;

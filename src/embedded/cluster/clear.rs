@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::runtime::Runtime;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock;
-use dcc_core::system::{shortage, workers};
+use dcc_core::system::{out_of_memory, workers};
 
 impl<R: Runtime> Cluster<R> {
     /// Deletes everything that was written until now.
@@ -75,9 +75,9 @@ impl<R: Runtime> Cluster<R> {
         let bytes_to_free = Arc::clone(&self.bytes_to_free);
         bytes_to_free.fetch_add(bytes, Ordering::Relaxed);
 
-        workers::beside(move || {
+        workers::spawn(move || {
             drop(node);
-            shortage::give_back();
+            out_of_memory::release_freed_memory();
             bytes_to_free.fetch_sub(bytes, Ordering::Relaxed);
         });
     }

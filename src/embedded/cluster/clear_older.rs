@@ -15,7 +15,7 @@ use dcc_core::model::write::Write;
 use dcc_core::store::Cleared;
 use dcc_core::store::RejectReason;
 use dcc_core::store::{Keys, ShouldContinue};
-use dcc_core::system::shortage;
+use dcc_core::system::out_of_memory;
 use dcc_core::system::workers;
 
 /// Removes per step: a few milliseconds of work.
@@ -52,7 +52,7 @@ impl<R: Runtime> Cluster<R> {
             }
             from = next;
         }
-        shortage::give_back();
+        out_of_memory::release_freed_memory();
         cleared
     }
 
@@ -63,7 +63,7 @@ impl<R: Runtime> Cluster<R> {
             return keys.iter().map(remove).fold(Cleared::NOTHING, Cleared::and);
         }
         let removes = keys.par_iter().with_min_len(REMOVES_PER_TASK_MIN).map(remove);
-        workers::divide(|| removes.reduce(|| Cleared::NOTHING, Cleared::and))
+        workers::run_parallel(|| removes.reduce(|| Cleared::NOTHING, Cleared::and))
     }
 
     fn remove_one(&self, key: &[u8], timestamp: Timestamp) -> Cleared {

@@ -40,8 +40,8 @@ impl<R: Runtime> Cluster<R> {
             return RejectReason::Tied;
         }
 
-        let tried_is_of_clock = hybrid_clock::is_of_clock(tried);
-        let known_is_of_clock = hybrid_clock::is_of_clock(known.timestamp);
+        let tried_is_of_clock = hybrid_clock::is_clock_timestamp(tried);
+        let known_is_of_clock = hybrid_clock::is_clock_timestamp(known.timestamp);
         match [tried_is_of_clock || by_clock, known_is_of_clock] {
             [true, true] if known.timestamp >= tried => {
                 hybrid_clock::observe(known.timestamp).map_or(RejectReason::Older, RejectReason::ByClockAhead)
@@ -77,7 +77,7 @@ impl<R: Runtime> Cluster<R> {
         loop {
             let known = self.newest_known(key).map(|known| known.timestamp);
             let timestamp = match known {
-                Some(known) if !hybrid_clock::is_of_clock(known) => known,
+                Some(known) if !hybrid_clock::is_clock_timestamp(known) => known,
                 Some(known) if known > stamp && hybrid_clock::observe(known).is_some() => hybrid_clock::now(),
                 _ => stamp,
             };
@@ -86,7 +86,7 @@ impl<R: Runtime> Cluster<R> {
             // Also remove a concurrent write whose timestamp is not from this clock. But stop once an owner has
             // accepted the remove: a newer write may then have been made because the key was gone.
             let is_foreign =
-                |known: Timestamp| !hybrid_clock::is_of_clock(known) || hybrid_clock::observe(known).is_some();
+                |known: Timestamp| !hybrid_clock::is_clock_timestamp(known) || hybrid_clock::observe(known).is_some();
             let needs_retry = |known: Version| known.timestamp > timestamp && is_foreign(known.timestamp);
             if outcome.reached > 0 || tries == TRIES_MAX || !self.newest_known(key).is_some_and(needs_retry) {
                 return Ok(outcome);

@@ -16,7 +16,7 @@ use super::view::{State, View};
 use crate::protocol::{Reply, Request};
 use crate::runtime::{Runtime, Wait};
 use dcc_core::model::atomic::UpdateIf;
-use dcc_core::model::dictionary::{Dictionary, DictionaryId, Library};
+use dcc_core::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
 use dcc_core::model::ids::NodeId;
 use dcc_core::values::layout;
 
@@ -126,7 +126,7 @@ impl<R: Runtime> Cluster<R> {
     }
 }
 
-impl<R: Runtime> Library for Cluster<R> {
+impl<R: Runtime> DictionaryRegistry for Cluster<R> {
     fn find(&self, id: DictionaryId) -> Option<Dictionary> {
         self.dictionaries.load().iter().find(|known| known.id() == id).cloned()
     }

@@ -1,4 +1,4 @@
-//! TTLs and expiry: `touch`, `time_left`, and how nodes learn the time.
+//! TTLs and expiry: `touch`, `remaining_ttl`, and how nodes learn the time.
 //! ```text
 //!   put, ttl  ->  an expiry time  ->  part of the version
 //!   touch     ->  read the value  ->  write it again, with another TTL
@@ -16,10 +16,10 @@ use crate::runtime::{Runtime, Wait};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
-use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::lifetime::{Lifetime, Ttl, RemainingTtl};
 use dcc_core::model::version::Version;
 use dcc_core::model::write::{Condition, Write};
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 
 /// How often `touch` retries when it keeps losing to newer writes.
 const TOUCH_ATTEMPTS_MAX: u32 = 40;
@@ -29,8 +29,8 @@ impl<R: Runtime> Cluster<R> {
     #[inline]
     pub fn lifetime(&self, ttl: Ttl) -> Lifetime {
         match ttl {
-            Ttl::OfCache if self.config.ttl().is_none() => Lifetime::NONE,
-            Ttl::OfCache => Lifetime::new(self.runtime.now_ms(), self.config.ttl()),
+            Ttl::CacheDefault if self.config.ttl().is_none() => Lifetime::NONE,
+            Ttl::CacheDefault => Lifetime::new(self.runtime.now_ms(), self.config.ttl()),
             Ttl::Forever => Lifetime::NONE,
             Ttl::For(ttl) => Lifetime::new(self.runtime.now_ms(), Some(ttl)),
         }
@@ -78,15 +78,15 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// A key's remaining TTL: `Some(None)` if it never expires, and `None` for a miss. Does not affect LRU order.
+    /// A key's remaining TTL. Does not affect LRU order.
     ///
     /// # Errors
     /// [`Error::Quorum`] and [`Error::Closed`].
-    pub fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
-        let version = self.read_newest(key, &mut |_| ())?;
-        let left = |version: Version| version.lifetime.left(self.runtime.now_ms());
-        // If it has expired since the read, the remaining time is zero.
-        Ok(version.map(left))
+    pub fn remaining_ttl(&self, key: Key<'_>) -> Result<RemainingTtl, Error> {
+        Ok(match self.read_newest(key, &mut |_| ())? {
+            Some(version) => RemainingTtl::of_value(version.lifetime, self.runtime.now_ms()),
+            None => RemainingTtl::Missing,
+        })
     }
 
     /// Resets a key's TTL, counted from now, by rewriting the same value with the same timestamp. True if the key was

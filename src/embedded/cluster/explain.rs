@@ -23,7 +23,7 @@ use dcc_core::store::tags::why_invalid;
 use dcc_core::store::{Found, Store};
 use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::layout::tags_of;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::tags;
 
 /// Nodes receive the time at least this often, in milliseconds, which limits the precision of last-use times.
@@ -113,7 +113,7 @@ fn owner_report(
     let live = description.filter(|_| known.is_live());
     let remaining = version
         .filter(|_| known.is_live())
-        .and_then(|version| version.lifetime.left(now_ms));
+        .and_then(|version| version.lifetime.remaining(now_ms));
     let idle =
         |used_ms| Duration::from_millis(now_ms.saturating_sub(used_ms) / TIME_RESOLUTION_MS * TIME_RESOLUTION_MS);
 

@@ -142,7 +142,7 @@ impl<R: Runtime> Cluster<R> {
         };
         let start = FillStart {
             is_granted: true,
-            time_left: self.time_left(key)?,
+            remaining_ttl: self.remaining_ttl(key)?,
             timestamp: self.now(),
         };
         Ok((fill, start))

@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::protocol::version_vector::{Dot, VersionVector};
 use crate::runtime::{Runtime, Wait};
 use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
@@ -31,7 +31,7 @@ struct ReplicaState {
     /// The node has pulled the writes that it missed.
     is_synced: bool,
     vector: VersionVector,
-    entries: Vec<(KeyPrint, Known, Dot)>,
+    entries: Vec<(KeyFingerprint, Known, Dot)>,
 }
 
 impl<R: Runtime> Cluster<R> {
@@ -165,8 +165,8 @@ impl<R: Runtime> Cluster<R> {
 
         let has_authority = replicas.iter().any(|replica: &ReplicaState| replica.is_synced);
         let owners = || replicas.iter().filter(|replica| replica.owns);
-        let mut newest: HashMap<KeyPrint, (Known, u64)> = HashMap::new();
-        let mut unseen: HashMap<(KeyPrint, Version), Timestamp> = HashMap::new();
+        let mut newest: HashMap<KeyFingerprint, (Known, u64)> = HashMap::new();
+        let mut unseen: HashMap<(KeyFingerprint, Version), Timestamp> = HashMap::new();
 
         for replica in &replicas {
             for &(key, known, dot) in &replica.entries {

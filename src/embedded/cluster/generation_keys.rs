@@ -13,7 +13,7 @@ use crate::runtime::Runtime;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::version::{Kind, Timestamp};
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::system::lock::{Mutex, RawLock, raw};
@@ -53,7 +53,7 @@ impl GenerationKeys {
     /// Records a write that has ended, and is not a fill.
     #[inline]
     pub(super) fn record_write(&self, write: &Write<'_>) {
-        if self.is_used.load(SeqCst) && marker::is_invalidation(write) {
+        if self.is_used.load(SeqCst) && generation_key::is_invalidation(write) {
             self.remove(write.key.hash());
         }
     }
@@ -61,7 +61,7 @@ impl GenerationKeys {
     /// Records a write that begins.
     #[inline]
     pub(super) fn record_tag_clear(&self, write: &Write<'_>) {
-        if write.key.bytes().starts_with(marker::TAG) && write.only == Condition::Always {
+        if write.key.bytes().starts_with(generation_key::TAG) && write.only == Condition::Always {
             self.tag_cleared_us.fetch_max(write.version.timestamp.get(), SeqCst);
         }
     }

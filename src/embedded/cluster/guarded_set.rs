@@ -6,10 +6,10 @@ use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
-use dcc_core::store::guarded_set::{Deletion, Guarding, Versions, record_writes};
+use dcc_core::store::guarded_set::{Deletion, GuardedStore, Versions, record_writes};
 use dcc_core::store::{Outcome, Store};
 
-impl<R: Runtime> Guarding for Cluster<R> {
+impl<R: Runtime> GuardedStore for Cluster<R> {
     fn clock(&self) -> Timestamp {
         self.now()
     }

@@ -25,8 +25,8 @@ use dcc_core::model::error::{Error, Need};
 use dcc_core::model::ids::{NODES_MAX, NodeId, PartitionId};
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::store::ShouldContinue;
-use dcc_core::system::shortage;
-use dcc_core::telemetry::events::What;
+use dcc_core::system::out_of_memory;
+use dcc_core::telemetry::events::EventKind;
 use dcc_core::telemetry::stats::SyncReport;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::membership";
@@ -73,7 +73,7 @@ impl<R: Runtime> Cluster<R> {
             "node {id} {}",
             if state == State::Failed { "failed" } else { "is cut off" }
         );
-        self.events().tell(|| What::NodeFailed {
+        self.events().emit(|| EventKind::NodeFailed {
             node: id,
             memory_lost: state == State::Failed,
         });
@@ -103,7 +103,7 @@ impl<R: Runtime> Cluster<R> {
         if self.readmit_node(node)? {
             transferred = self.pull_missing(missed_since, &mut rate_limited(should_continue));
             log::info!(target: LOG_TARGET, "node {node} recovered and pulled {} items", transferred.items);
-            self.events().tell(|| What::NodeRecovered {
+            self.events().emit(|| EventKind::NodeRecovered {
                 node: node as NodeId,
                 items: transferred.items,
             });
@@ -156,7 +156,7 @@ impl<R: Runtime> Cluster<R> {
         let transferred = self.pull_missing(UseTime::MAX, &mut rate_limited(should_continue));
 
         log::info!(target: LOG_TARGET, "node {id} joined and pulled {} items", transferred.items);
-        self.events().tell(|| What::NodeJoined {
+        self.events().emit(|| EventKind::NodeJoined {
             node: id,
             items: transferred.items,
         });
@@ -169,7 +169,7 @@ impl<R: Runtime> Cluster<R> {
     /// Those of [`Cluster::add_node`].
     pub fn admit_node(&self, bytes_max: Option<u64>) -> Result<NodeId, Error> {
         let bytes_max = check_node_bytes("capacity", bytes_max.unwrap_or(self.config().bytes_of_a_node()))?;
-        shortage::check(Need::Node)?;
+        out_of_memory::check(Need::Node)?;
 
         let _membership_guard = self.membership_lock.lock();
         self.check_open()?;
@@ -274,7 +274,7 @@ impl<R: Runtime> Cluster<R> {
         drop(membership_guard);
 
         log::info!(target: LOG_TARGET, "node {id} left");
-        self.events().tell(|| What::NodeLeft { node: id });
+        self.events().emit(|| EventKind::NodeLeft { node: id });
         Ok(())
     }
 

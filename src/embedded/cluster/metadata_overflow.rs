@@ -7,7 +7,7 @@ use crate::node::partition_bytes;
 use crate::protocol::Peer;
 use crate::runtime::{Runtime, Wait};
 use dcc_core::model::ids::PartitionId;
-use dcc_core::telemetry::events::What;
+use dcc_core::telemetry::events::EventKind;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::membership";
 
@@ -37,7 +37,7 @@ impl<R: Runtime> Cluster<R> {
             if member.state == State::Live {
                 self.stop(id);
                 log::warn!(target: LOG_TARGET, "node {id} dropped all its entries: its version vectors no longer fit in its capacity");
-                self.events().tell(|| What::NodeFailed {
+                self.events().emit(|| EventKind::NodeFailed {
                     node: id,
                     memory_lost: true,
                 });

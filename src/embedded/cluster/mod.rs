@@ -64,12 +64,12 @@ use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
-use dcc_core::observe::recent::Recent;
+use dcc_core::observe::gauge_cache::GaugeCache;
 use dcc_core::observe::services::Services;
 use dcc_core::ring::partition_count;
 use dcc_core::telemetry::counters::{self, Counters};
 use dcc_core::telemetry::events::Events;
-use dcc_core::telemetry::miss_ratio::Sample;
+use dcc_core::telemetry::miss_ratio::ReuseSampler;
 use dcc_core::telemetry::stats::NodeStats;
 use routes::Routes;
 use view::{Member, State, View};
@@ -125,10 +125,10 @@ pub struct Cluster<R: Runtime> {
     /// No background thread updates the time, so each call must.
     has_no_ticker: AtomicBool,
     counters: Counters,
-    recent: Recent,
+    recent: GaugeCache,
     services: Services,
     /// The requests for a sample of the keys, for sizing advice.
-    sample: Sample,
+    sample: ReuseSampler,
     events: Arc<Events>,
     warned: dcc_core::store::WarnOnce,
     fills: fills::Fills,
@@ -170,9 +170,9 @@ impl<R: Runtime> Cluster<R> {
             bytes_to_free: Arc::default(),
             has_no_ticker: AtomicBool::new(true),
             counters,
-            recent: Recent::default(),
+            recent: GaugeCache::default(),
             services: Services::default(),
-            sample: Sample::default(),
+            sample: ReuseSampler::default(),
             events: Arc::default(),
             warned: dcc_core::store::WarnOnce::default(),
             fills: fills::Fills::new(),
@@ -205,7 +205,7 @@ impl<R: Runtime> Cluster<R> {
     /// Ends a node's incarnation and returns the node. Its counters are preserved.
     fn stop(&self, node: NodeId) -> Option<Node> {
         let old = self.runtime.stop(node)?;
-        self.counters.ended(node, &old.stats());
+        self.counters.retire_node(node, &old.stats());
         Some(old)
     }
 
@@ -320,7 +320,7 @@ fn set_removal_log(runtime: &impl Runtime, node: Peer, counters: &Counters) {
     if counters::ON {
         // A node that has just failed needs no log.
         let _ = runtime.visit(node, Wait::Blocking, &mut |node| {
-            node.set_removal_log(counters.forgotten())
+            node.set_removal_log(counters.removal_log())
         });
     }
 }

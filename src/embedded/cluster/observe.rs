@@ -6,9 +6,9 @@ use crate::runtime::Runtime;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::observe::explained::Explanation;
-use dcc_core::observe::recent::Recent;
+use dcc_core::observe::gauge_cache::GaugeCache;
 use dcc_core::observe::services::Services;
-use dcc_core::observe::{Observe, OnRing, RingReport};
+use dcc_core::observe::{Observe, RingMember, RingReport};
 use dcc_core::store::ShouldContinue;
 use dcc_core::telemetry::stats::{Gauges, Statistics};
 
@@ -23,7 +23,7 @@ impl<R: Runtime> Observe for Cluster<R> {
 
     fn ring(&self) -> RingReport {
         let view = self.view();
-        let on_ring = |member: Member| OnRing {
+        let on_ring = |member: Member| RingMember {
             id: member.peer.node,
             state: member.state.name(),
             leaving: member.leaving,
@@ -55,7 +55,7 @@ impl<R: Runtime> Observe for Cluster<R> {
         self.gauges_while(should_continue)
     }
 
-    fn recent(&self) -> &Recent {
+    fn recent(&self) -> &GaugeCache {
         &self.recent
     }
 

@@ -21,7 +21,7 @@ use crate::protocol::{Peer, Reply, Request, WriteReply};
 use crate::runtime::SendError;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
-use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::known::Known;
 use dcc_core::model::node_set::NodeSet;
@@ -163,7 +163,7 @@ impl<'a> Put<'a> {
     /// Restarts in a newer view. It remembers the key's previous state, and that a node may have accepted the write.
     pub fn restart(&mut self, routes: &Routes) {
         if !self.seen_by.is_empty() {
-            self.write.only = self.write.only.again();
+            self.write.only = self.write.only.for_retry();
         }
 
         self.epoch = routes.epoch();
@@ -336,7 +336,7 @@ impl<'a> Put<'a> {
             self.before = before;
         }
         self.outcome.was_live = self.before.is_live();
-        self.outcome.was_numbered = matches!(self.before, Known::Live(version) if !was_of_clock(version.timestamp));
+        self.outcome.was_numbered = matches!(self.before, Known::Live(version) if !is_past_clock_timestamp(version.timestamp));
     }
 
     /// Handles a newer version that an owner returned, and that the other owners need.
@@ -350,7 +350,7 @@ impl<'a> Put<'a> {
             Some(known) => self.supersede(known),
             None => {
                 // The coordinator decided that the condition held, so the newer version was written afterwards.
-                self.outcome.newest = self.write.only.is_condition();
+                self.outcome.newest = self.write.only.is_conditional();
                 self.newer = Some(newer);
             }
         }
@@ -512,7 +512,7 @@ impl<'a> Put<'a> {
             // Try the next owner. The write is idempotent, so it does not matter whether this one applied it.
             (Stage::Accept { .. }, Err(SendError::Timeout)) => {
                 self.has_timed_out = true;
-                self.write.only = self.write.only.again();
+                self.write.only = self.write.only.for_retry();
                 self.next += 1;
             }
             // The owner does not count towards the quorum. If it has the write, gossip will find out.

@@ -19,8 +19,8 @@ use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::model::version::Timestamp;
 use dcc_core::telemetry::counters::{self, Miss, RemovalReason};
-use dcc_core::telemetry::miss_ratio::Use;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::telemetry::miss_ratio::Access;
+use dcc_core::values::borrowed::BorrowedValue;
 
 impl<R: Runtime> Cluster<R> {
     /// Reads a key. On a hit, the last call of `visit` received the value. `promote` updates the LRU order.
@@ -66,7 +66,7 @@ impl<R: Runtime> Cluster<R> {
                 }) if quorum == Quorum::One
                     && !(version.lifetime.expires() && version.lifetime.is_expired(now_ms())) =>
                 {
-                    if promote && self.sample.uses(key.hash()) {
+                    if promote && self.sample.count_use(key.hash()) {
                         self.sample_hit(key);
                     }
                     return ReadResult::Hit(version.timestamp);
@@ -97,7 +97,7 @@ impl<R: Runtime> Cluster<R> {
                 && get.is_quorum_one()
                 && !self.is_expired(version.lifetime)
             {
-                if promote && self.sample.uses(key.hash()) {
+                if promote && self.sample.count_use(key.hash()) {
                     self.sample_hit(key);
                 }
                 return ReadResult::Hit(version.timestamp);
@@ -129,8 +129,8 @@ impl<R: Runtime> Cluster<R> {
                 self.counters.miss(first_owner(), reason);
                 if self.sample.watches(key.hash()) {
                     let depends_on_size = matches!(reason, Miss::NeverSeen | Miss::Evicted | Miss::Superseded);
-                    let usage = if depends_on_size { Use::Miss } else { Use::RemovalReason };
-                    self.sample.tell(key.hash(), usage, || 0);
+                    let usage = if depends_on_size { Access::Miss } else { Access::Removal };
+                    self.sample.record(key.hash(), usage, || 0);
                 }
             }
             ReadResult::TooFew { .. } => self.counters.unanswered(first_owner()),
@@ -140,7 +140,7 @@ impl<R: Runtime> Cluster<R> {
 
     #[inline]
     pub(super) fn sample_if_hit(&self, key: Key<'_>) {
-        if self.sample.uses(key.hash()) {
+        if self.sample.count_use(key.hash()) {
             self.sample_hit(key);
         }
     }
@@ -161,7 +161,7 @@ impl<R: Runtime> Cluster<R> {
             }
             entry_bytes(key.bytes().len(), bytes)
         };
-        self.sample.tell(key.hash(), Use::Hit, bytes);
+        self.sample.record(key.hash(), Access::Hit, bytes);
     }
 
     /// The reason for a miss.
@@ -171,7 +171,7 @@ impl<R: Runtime> Cluster<R> {
             if self.routes.is_orphaned(partition) {
                 return Miss::OwnerDown;
             }
-            match self.counters.forgotten().why(key.hash()) {
+            match self.counters.removal_log().reason(key.hash()) {
                 Some(RemovalReason::Evicted) => Miss::Evicted,
                 Some(RemovalReason::Expired) => Miss::Expired,
                 Some(RemovalReason::Removed) => Miss::Removed,
@@ -225,7 +225,7 @@ impl<R: Runtime> Cluster<R> {
     #[inline]
     fn record_reply(&self, get: &mut Get, from: NodeId, read: Read, promote: bool) {
         if promote && read.known.is_live() {
-            self.counters.not_yet_a_hit(from);
+            self.counters.undo_hit(from);
         }
         if read.known.expires() {
             get.record_reply(from, self.as_of_now(read))

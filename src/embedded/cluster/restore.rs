@@ -14,7 +14,7 @@ use dcc_core::model::dictionary::{Dictionary, DictionaryId};
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::version::Timestamp;
-use dcc_core::snapshot::restore::{Fate, Restoring, Target, Writes};
+use dcc_core::snapshot::restore::{RestoreOutcome, Restorer, Target, Writes};
 use dcc_core::telemetry::stats::RestoreReport;
 use dcc_core::values::layout;
 
@@ -41,13 +41,13 @@ impl<R: Runtime> Cluster<R> {
     ///
     /// # Errors
     /// Those of [`Cluster::restore`].
-    pub fn begin_restore(&self, path: impl AsRef<Path>) -> Result<Restoring<ClusterTarget<'_, R>>, Error> {
+    pub fn begin_restore(&self, path: impl AsRef<Path>) -> Result<Restorer<ClusterTarget<'_, R>>, Error> {
         let target = ClusterTarget {
             cluster: self,
             _pin: self.pin_dictionaries(),
             rejected_dictionaries: Vec::new(),
         };
-        Restoring::new(target, path)
+        Restorer::new(target, path)
     }
 }
 
@@ -64,30 +64,30 @@ impl<R: Runtime> Target for ClusterTarget<'_, R> {
         hybrid_clock::observe(timestamp)
     }
 
-    fn learn(&mut self, dictionary: &Dictionary) {
+    fn register_dictionary(&mut self, dictionary: &Dictionary) {
         if !self.cluster.restore_dictionary(dictionary) {
             self.rejected_dictionaries.push(dictionary.id());
         }
     }
 
-    fn write(&mut self, writes: Writes<'_, '_>, each: &mut dyn FnMut(Fate)) -> Result<(), Error> {
+    fn write(&mut self, writes: Writes<'_, '_>, each: &mut dyn FnMut(RestoreOutcome)) -> Result<(), Error> {
         for write in writes {
             let write = write?;
             let needed_dictionary = || write.value.and_then(layout::dictionary_of);
             if !self.rejected_dictionaries.is_empty()
                 && needed_dictionary().is_some_and(|id| self.rejected_dictionaries.contains(&id))
             {
-                each(Fate::TooLarge);
+                each(RestoreOutcome::TooLarge);
                 continue;
             }
 
             // Write to all reachable replicas, whatever the write quorum.
             let lifetime = write.version.lifetime;
             each(match self.cluster.write_copy(write, Quorum::All) {
-                Ok(outcome) if outcome.newest && self.cluster.is_expired(lifetime) => Fate::Expired,
-                Ok(outcome) if outcome.newest => Fate::Applied,
-                Ok(_) => Fate::Superseded,
-                Err(Error::ValueTooLarge { .. } | Error::UnpacksTooLarge { .. }) => Fate::TooLarge,
+                Ok(outcome) if outcome.newest && self.cluster.is_expired(lifetime) => RestoreOutcome::Expired,
+                Ok(outcome) if outcome.newest => RestoreOutcome::Applied,
+                Ok(_) => RestoreOutcome::Superseded,
+                Err(Error::ValueTooLarge { .. } | Error::UnpacksTooLarge { .. }) => RestoreOutcome::TooLarge,
                 Err(error) => return Err(error),
             });
         }

@@ -24,7 +24,7 @@ use crate::runtime::{Runtime, SendError, Wait};
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::store::ShouldContinue;
 use dcc_core::system::workers;
-use dcc_core::telemetry::events::What;
+use dcc_core::telemetry::events::EventKind;
 use dcc_core::telemetry::stats::SyncReport;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::rounds";
@@ -72,7 +72,7 @@ impl<R: Runtime> Cluster<R> {
         }
 
         self.release_handed_over();
-        self.counters().gossiped(1, 0, 0);
+        self.counters().count_gossip(1, 0, 0);
         report
     }
 
@@ -144,7 +144,7 @@ impl<R: Runtime> Cluster<R> {
                     if report.converged { "converged" } else { "not converged" }
                 );
                 let SyncReport { items, converged, .. } = report;
-                self.events().tell(|| What::SyncFinished { items, converged });
+                self.events().emit(|| EventKind::SyncFinished { items, converged });
                 return report;
             }
         }
@@ -159,14 +159,14 @@ impl<R: Runtime> Cluster<R> {
             sum
         };
 
-        let mut transferred = workers::divide_while(should_continue, |is_cancelled| {
+        let mut transferred = workers::run_parallel_while(should_continue, |is_cancelled| {
             let sync_node =
                 |&node: &NodeId| self.pull_all(&view, node, true, &mut || !is_cancelled.load(Ordering::Relaxed));
             live.par_iter().map(sync_node).reduce(SyncReport::default, sum)
         });
 
         self.release_handed_over();
-        self.counters().gossiped(1, 0, 0);
+        self.counters().count_gossip(1, 0, 0);
         transferred.rounds = 1;
         transferred
     }
@@ -218,7 +218,7 @@ impl<R: Runtime> Cluster<R> {
         }
 
         let transferred = exchange.transferred();
-        self.counters().gossiped(0, transferred.items, transferred.bytes);
+        self.counters().count_gossip(0, transferred.items, transferred.bytes);
         transferred
     }
 

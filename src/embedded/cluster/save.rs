@@ -31,13 +31,13 @@ use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::known::Known;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::version::Kind;
-use dcc_core::snapshot::block::{BLOCK_BYTES, Builder, Sealed, seal_dictionary};
+use dcc_core::snapshot::block::{BLOCK_BYTES, Builder, SealedBlock, seal_dictionary};
 use dcc_core::snapshot::output::Output;
-use dcc_core::snapshot::{Fault, Header, record};
-use dcc_core::system::shortage;
+use dcc_core::snapshot::{SnapshotError, Header, record};
+use dcc_core::system::out_of_memory;
 use dcc_core::system::workers;
 use dcc_core::telemetry::stats::SaveReport;
-use dcc_core::values::lent::{BorrowedValue, SharedValue};
+use dcc_core::values::borrowed::{BorrowedValue, SharedValue};
 
 /// The steps of a walk per lock of a node. Each follows one link: some tens of microseconds in all.
 const WALK_STEPS: usize = 1024;
@@ -150,7 +150,7 @@ impl<R: Runtime> PendingSave<'_, R> {
             false
         };
 
-        let all_done = workers::divide(|| {
+        let all_done = workers::run_parallel(|| {
             self.walks
                 .par_iter_mut()
                 .map(advance_walk)
@@ -166,16 +166,16 @@ impl<R: Runtime> PendingSave<'_, R> {
         // Enough partitions at a time to keep the cores busy.
         let to = from.saturating_add(8).min(partitions);
         let survey_partition = |id| self.cluster.survey(id, &self.walks);
-        let found: Vec<Row> = workers::divide(|| (from..to).into_par_iter().flat_map_iter(survey_partition).collect());
+        let found: Vec<Row> = workers::run_parallel(|| (from..to).into_par_iter().flat_map_iter(survey_partition).collect());
 
-        shortage::check(Need::Keys)?;
-        shortage::reserve(Need::Keys, &mut self.rows, found.len())?;
+        out_of_memory::check(Need::Keys)?;
+        out_of_memory::reserve(Need::Keys, &mut self.rows, found.len())?;
         self.rows.extend(found);
 
         self.stage = Stage::Survey(to);
         if to == partitions {
             self.walks = Vec::new();
-            workers::divide(|| self.rows.par_sort_unstable());
+            workers::run_parallel(|| self.rows.par_sort_unstable());
             self.stage = Stage::Write(0);
         }
         Ok(())
@@ -206,8 +206,8 @@ impl<R: Runtime> PendingSave<'_, R> {
         let end = ranges.last().map_or(from, |range| range.end);
 
         let seal = |range: &std::ops::Range<usize>| self.cluster.gather(&self.rows[range.clone()]);
-        let sealed: Result<Vec<Vec<Sealed>>, Fault> =
-            workers::divide(|| ranges.par_iter().with_max_len(1).map(seal).collect());
+        let sealed: Result<Vec<Vec<SealedBlock>>, SnapshotError> =
+            workers::run_parallel(|| ranges.par_iter().with_max_len(1).map(seal).collect());
         let Some(output) = &mut self.output else { return Ok(()) };
         let blocks = sealed.map_err(|fault| output.error(fault))?;
 
@@ -294,7 +294,7 @@ impl Gathered {
         let start = buffer.len();
         match stored.value() {
             Some(BorrowedValue::Shared(share)) => found.large = Some(share),
-            Some(BorrowedValue::Now(value)) => record::encode(buffer, key, version, Some(value)),
+            Some(BorrowedValue::Locked(value)) => record::encode(buffer, key, version, Some(value)),
             None if version.kind() == Kind::Remove => record::encode(buffer, key, version, None),
             None => {}
         }
@@ -338,7 +338,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// Encodes the newest version of each key of these hashes into blocks, in order.
-    fn gather(&self, rows: &[Row]) -> Result<Vec<Sealed>, Fault> {
+    fn gather(&self, rows: &[Row]) -> Result<Vec<SealedBlock>, SnapshotError> {
         let mut gathered = Gathered::for_rows(rows);
         // Repeat after a view change: a rebalanced key may have been missed on both its old and its new owner.
         self.with_stable_view(|view| ((), self.find(view, rows, &mut gathered)));

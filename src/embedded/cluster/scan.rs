@@ -130,7 +130,7 @@ impl<R: Runtime> Cluster<R> {
     /// appears exactly once.
     pub fn keys(&self) -> Vec<Vec<u8>> {
         let scan_partition = |id| self.live_keys(id).iter().map(<[u8]>::to_vec).collect::<Vec<_>>();
-        workers::divide(|| {
+        workers::run_parallel(|| {
             (0..self.view().partitions())
                 .into_par_iter()
                 .flat_map_iter(scan_partition)
@@ -213,7 +213,7 @@ impl<R: Runtime> Cluster<R> {
                 (from..to).for_each(|id| consume(scan_partition(id)));
             } else {
                 let batch = || (from..to).into_par_iter().map(&scan_partition).collect::<Vec<_>>();
-                workers::divide(batch).into_iter().for_each(&mut consume);
+                workers::run_parallel(batch).into_iter().for_each(&mut consume);
             }
 
             time_per_partition = started.elapsed() / u32::from(to - from);

@@ -35,7 +35,7 @@ impl<R: Runtime> Cluster<R> {
                 if member.state == State::Failed {
                     holds.bytes_max = 0;
                 }
-                report.holds.hold(&holds);
+                report.holds.add_contents(&holds);
 
                 let state = member.state.name();
                 let is_live = member.state == State::Live;
@@ -60,7 +60,7 @@ impl<R: Runtime> Cluster<R> {
         let mut evicted = Vec::new();
         for (member, stats) in self.nodes() {
             let mut total = self.counters().past(member.peer.node);
-            total.count(&stats);
+            total.add_counters(&stats);
             evicted.push((member.peer.node, total.evictions, total.evicted_bytes));
         }
         evicted

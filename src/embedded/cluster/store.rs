@@ -11,8 +11,8 @@ use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::{Lifetime, Ttl};
-use dcc_core::model::marker;
+use dcc_core::model::lifetime::{Lifetime, Ttl, RemainingTtl};
+use dcc_core::model::generation_key;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::{Cleared, Found, Keys, Outcome, RejectReason, ShouldContinue, Store, Visit, VisitMany, WarnOnce};
@@ -31,7 +31,7 @@ impl<R: Runtime> Store for Cluster<R> {
     }
 
     fn marker_timestamp(&self, generation_key: &[u8], promote: bool) -> Option<Timestamp> {
-        match marker::key_hash_of(generation_key) {
+        match generation_key::key_hash_of(generation_key) {
             Some(hash) => self.key_generation(hash, None),
             None => Store::read(self, Key::new(generation_key).ok()?, promote, None, &mut |_, _| {}).ok()?,
         }
@@ -81,11 +81,11 @@ impl<R: Runtime> Store for Cluster<R> {
         Ok(self.contains(key)? && self.touch(key, ttl)?)
     }
 
-    fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
+    fn remaining_ttl(&self, key: Key<'_>) -> Result<RemainingTtl, Error> {
         if self.contains(key)? {
-            self.time_left(key)
+            self.remaining_ttl(key)
         } else {
-            Ok(None)
+            Ok(RemainingTtl::Missing)
         }
     }
 

@@ -13,7 +13,7 @@ use crate::node::{entry_bytes, entry_bytes_max};
 use crate::protocol::{Peer, Reply, Request};
 use crate::runtime::{Runtime, SendError, Wait};
 use dcc_core::model::config::{NODE_BYTES_MIN, Quorum};
-use dcc_core::model::dictionary::Library;
+use dcc_core::model::dictionary::DictionaryRegistry;
 use dcc_core::model::error::{self, Error, Need};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
@@ -22,7 +22,7 @@ use dcc_core::model::version::{Kind, Version};
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::guarded_set::is_delete_record;
 use dcc_core::store::{Outcome, Store};
-use dcc_core::system::shortage;
+use dcc_core::system::out_of_memory;
 use dcc_core::values::layout;
 
 /// The restart limit of a non-blocking call, which cannot block membership changes. It then reports the replicas that
@@ -90,7 +90,7 @@ impl<R: Runtime> Cluster<R> {
         self.check_open()?;
         // A remove frees memory, so it is allowed during a shortage.
         if write.value.is_some() {
-            shortage::check(Need::Entry)?;
+            out_of_memory::check(Need::Entry)?;
         }
         if let Err(error) = self.check_fits(&write).and_then(|_| self.check_unpacked(&write)) {
             self.tell_refused(write.key, &error);
@@ -154,7 +154,7 @@ impl<R: Runtime> Cluster<R> {
         }
 
         Err(Error::ValueTooLarge {
-            key: Some(error::short(key.bytes())),
+            key: Some(error::quote_key(key.bytes())),
             bytes,
             bytes_max,
         })
@@ -182,7 +182,7 @@ impl<R: Runtime> Cluster<R> {
             return Ok(());
         }
         Err(Error::UnpacksTooLarge {
-            key: error::short(key.bytes()),
+            key: error::quote_key(key.bytes()),
             bytes,
             bytes_max,
         })
@@ -315,7 +315,7 @@ impl<R: Runtime> Cluster<R> {
             Ok(_) if put.write().only == Condition::Copy && is_delete_record(put.write().key.bytes()) => {}
             Ok(outcome) => {
                 let is_put = put.version().kind() == Kind::Put;
-                self.counters.wrote(first_owner, is_put, outcome.newest);
+                self.counters.count_write(first_owner, is_put, outcome.newest);
                 if outcome.newest {
                     self.sample_write(put.write());
                 }

@@ -12,7 +12,7 @@ use hashbrown::HashTable;
 use super::payload::{Block, Parts};
 use super::slot::Slot;
 use dcc_core::system::heap::Heap;
-use dcc_core::system::shared::Vault;
+use dcc_core::system::shared::LargeValueHeap;
 
 /// Slots per page: unused slots take at most 1.5 KiB, and a page's allocation overhead is one byte per slot.
 pub(super) const PAGE_SLOTS: usize = 32;
@@ -59,7 +59,7 @@ pub(super) struct Allocators {
     /// Small payloads.
     pub(super) heap: Heap<true>,
     /// Large payloads. Most nodes have none.
-    pub(super) large_heap: Option<Vault>,
+    pub(super) large_heap: Option<LargeValueHeap>,
     /// Pages of slots.
     pub(super) slots: Heap<false>,
     bytes_max: usize,
@@ -97,7 +97,7 @@ impl Allocators {
 
     /// Bytes taken from the operating system.
     pub(super) fn bytes_held(&self) -> usize {
-        self.heap.bytes_held() + self.slots.bytes_held() + self.large_heap.as_ref().map_or(0, Vault::bytes_held)
+        self.heap.bytes_held() + self.slots.bytes_held() + self.large_heap.as_ref().map_or(0, LargeValueHeap::bytes_held)
     }
 
     /// The page that was reserved.
@@ -118,8 +118,8 @@ impl Allocators {
 
         // Safety: it was allocated here, and this was its only handle.
         unsafe { self.slots.free(page.0.cast()) };
-        if self.slots.is_loose() {
-            self.slots.tighten();
+        if self.slots.has_excess_free_memory() {
+            self.slots.trim();
         }
     }
 
@@ -154,7 +154,7 @@ impl Allocators {
     pub(super) fn allocate_large(&mut self, len: usize) -> Option<NonNull<u8>> {
         let bytes_max = self.bytes_max;
         self.large_heap
-            .get_or_insert_with(|| Vault::new(bytes_max))
+            .get_or_insert_with(|| LargeValueHeap::new(bytes_max))
             .allocate(len)
     }
 
@@ -168,8 +168,8 @@ impl Allocators {
         // Safety: guaranteed by the caller.
         unsafe {
             match (block.is_large, parts.is_large()) {
-                (false, false) => self.heap.room_of(block.bytes) >= parts.len(),
-                (true, true) => Vault::len_of(block.bytes) == parts.len(),
+                (false, false) => self.heap.capacity_of(block.bytes) >= parts.len(),
+                (true, true) => LargeValueHeap::len_of(block.bytes) == parts.len(),
                 _ => false,
             }
         }

@@ -134,8 +134,8 @@ impl Memory {
 
     #[cold]
     fn allocate_slow(&mut self, len: usize) -> Option<NonNull<u8>> {
-        while self.allocators.heap.is_full_of_holes()
-            && let Some(pool) = self.allocators.heap.loosest(len + 64)
+        while self.allocators.heap.is_fragmented()
+            && let Some(pool) = self.allocators.heap.most_fragmented_pool(len + 64)
         {
             self.compact(pool);
             if let Some(bytes) = self.allocators.heap.allocate(len) {
@@ -145,7 +145,7 @@ impl Memory {
 
         if !self.allocators.heap.grow(len) {
             // The heap cannot grow: compact a pool as the last resort before failing.
-            let pool = self.allocators.heap.loosest(len + 64)?;
+            let pool = self.allocators.heap.most_fragmented_pool(len + 64)?;
             self.compact(pool);
         }
         self.allocators.heap.allocate(len)
@@ -155,7 +155,7 @@ impl Memory {
     fn compact(&mut self, pool: usize) {
         let Allocators { heap, reserved, .. } = &mut self.allocators;
 
-        heap.slide(pool, |owner, bytes| match owner {
+        heap.compact_pool(pool, |owner, bytes| match owner {
             NONE => *reserved = reserved.map(|_| Block::small(bytes)),
             slot_id => {
                 let slot = &mut self.pages[slot_id as usize / PAGE_SLOTS][slot_id as usize % PAGE_SLOTS];
@@ -218,7 +218,7 @@ impl Memory {
             payload.truncate(has_lifetime);
             let len = payload.len();
             // Safety: the heap allocated the block, and the payload now uses only this many bytes of it.
-            unsafe { self.allocators.heap.shorten(block.bytes, len) };
+            unsafe { self.allocators.heap.shrink(block.bytes, len) };
         }
 
         self.slot_mut(slot_id)
@@ -243,7 +243,7 @@ impl Memory {
 
         if reserved.is_none() {
             // Safety: the block belongs to a small payload, which uses only this many bytes of it.
-            unsafe { self.allocators.heap.shorten(block.bytes, parts.len()) };
+            unsafe { self.allocators.heap.shrink(block.bytes, parts.len()) };
         } else if let Some(old) = old {
             // Safety: the old block belonged to this slot, which no longer refers to it.
             unsafe { self.allocators.free(old) };
@@ -254,7 +254,7 @@ impl Memory {
     /// Keeps the heap's free space within its bound.
     #[inline]
     fn bound_free_space(&mut self) {
-        if self.allocators.heap.is_loose() {
+        if self.allocators.heap.has_excess_free_memory() {
             self.release_free_space();
         }
     }
@@ -266,9 +266,9 @@ impl Memory {
             return;
         }
 
-        match self.allocators.heap.loosest(0) {
+        match self.allocators.heap.most_fragmented_pool(0) {
             Some(pool) => self.compact(pool),
-            None => self.allocators.heap.tighten(),
+            None => self.allocators.heap.trim(),
         }
 
         let remaining_bytes = self.allocators.heap.resident_free_bytes();

@@ -58,7 +58,7 @@ impl Node {
         let bytes = entry_bytes(write.key.bytes().len(), write.value_bytes()) + expiry_bytes;
 
         if bytes > self.entry_bytes_limit {
-            let key = Some(error::short(write.key.bytes()));
+            let key = Some(error::quote_key(write.key.bytes()));
             return Err(Error::ValueTooLarge {
                 key,
                 bytes,
@@ -267,7 +267,7 @@ impl Node {
                 _ if self.memory.version(slot_id).lifetime.is_expired(self.now_ms()) => RemovalReason::Expired,
                 _ => RemovalReason::Evicted,
             };
-            removal_log.note(KeyHash::of(self.memory.key(slot_id)), reason);
+            removal_log.record(KeyHash::of(self.memory.key(slot_id)), reason);
         }
     }
 

@@ -14,7 +14,7 @@ use crate::protocol::WriteReply;
 use crate::protocol::item::{Content, Item};
 use crate::protocol::version_vector::Dot;
 use dcc_core::model::error::{Error, Need};
-use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::lifetime::LIFETIME_BYTES;
@@ -44,7 +44,7 @@ impl Node {
         }
 
         let timestamp = write.version.timestamp;
-        if timestamp <= self.last_clear && was_of_clock(timestamp) && write.only != Condition::Copy {
+        if timestamp <= self.last_clear && is_past_clock_timestamp(timestamp) && write.only != Condition::Copy {
             return Ok(WriteReply::Superseded);
         }
 
@@ -107,7 +107,7 @@ impl Node {
         let (Known::Live(known) | Known::Marker(known)) = before else {
             return None;
         };
-        if write.only.is_condition() && !write.only.holds(write.version, before.at(self.now_ms())) {
+        if write.only.is_conditional() && !write.only.holds(write.version, before.at(self.now_ms())) {
             return Some(WriteReply::Superseded);
         }
 

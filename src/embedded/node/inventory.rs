@@ -12,12 +12,12 @@ use super::slot::{SlotId, State};
 use super::{Node, Tally};
 use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::Dot;
-use dcc_core::model::hash::{KeyHash, KeyPrint};
+use dcc_core::model::hash::{KeyHash, KeyFingerprint};
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::telemetry::gauges::in_use_len;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 
 /// The number of keys prefetched at a time.
 const PREFETCH_BATCH: usize = 16;
@@ -135,8 +135,8 @@ impl Node {
     }
 
     /// Visits the fingerprint of every key of a partition with its state and dot, in no order.
-    pub fn for_each_fingerprint(&self, partition: PartitionId, mut each: impl FnMut(KeyPrint, Known, Dot)) {
-        self.keys(partition, |key, known, dot| each(KeyPrint::of(key), known, dot));
+    pub fn for_each_fingerprint(&self, partition: PartitionId, mut each: impl FnMut(KeyFingerprint, Known, Dot)) {
+        self.keys(partition, |key, known, dot| each(KeyFingerprint::of(key), known, dot));
     }
 
     /// The tally of a partition's unexpired entries. `None` when the partition is not held, or when so many entries

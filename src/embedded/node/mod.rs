@@ -47,7 +47,7 @@ use dcc_core::model::known::{Known, Read};
 use dcc_core::model::version::Timestamp;
 use dcc_core::telemetry::counters::RemovalLog;
 use dcc_core::telemetry::stats::NodeStats;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use membership::ReleasedCounters;
 use memory::Memory;
 use partition::{Partition, PartitionIndex};
@@ -223,7 +223,7 @@ impl Node {
         };
         match slot.share(ttl_bytes) {
             Some(share) => visit(read, BorrowedValue::Shared(share)),
-            None => visit(read, BorrowedValue::Now(slot.value(ttl_bytes))),
+            None => visit(read, BorrowedValue::Locked(slot.value(ttl_bytes))),
         }
         read
     }

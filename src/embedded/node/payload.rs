@@ -14,8 +14,8 @@ use std::ptr::NonNull;
 use dcc_core::model::key::KEY_BYTES_MAX;
 use dcc_core::model::lifetime::{LIFETIME_BYTES, Lifetime};
 use dcc_core::model::value::{Form, Value};
-use dcc_core::system::shared::{HEAD_BYTES, Vault};
-use dcc_core::values::lent::SharedValue;
+use dcc_core::system::shared::{HEAD_BYTES, LargeValueHeap};
+use dcc_core::values::borrowed::SharedValue;
 
 /// From this size of key plus value, a reader takes a counted reference instead of copying under the node's lock.
 pub(super) const SHARED_FROM_BYTES: usize = 16 * 1024;
@@ -157,7 +157,7 @@ impl Payload {
         // Safety: a large payload's bytes are a block of the large-value heap, to which the node holds a reference.
         #[expect(unsafe_code, reason = "the length is in the block's header")]
         unsafe {
-            Vault::len_of(self.bytes)
+            LargeValueHeap::len_of(self.bytes)
         }
     }
 
@@ -226,7 +226,7 @@ impl Payload {
         }
         // Safety: the bytes are a filled block of the large-value heap, to which the node holds a reference.
         #[expect(unsafe_code, reason = "one more share of a block")]
-        let bytes = unsafe { Vault::share(self.bytes) };
+        let bytes = unsafe { LargeValueHeap::share(self.bytes) };
         Some(SharedValue::new(bytes, self.key_len() + ttl_bytes, form))
     }
 

@@ -19,7 +19,7 @@ use crate::protocol::anti_entropy::{Delta, LossReport, PullStart};
 use crate::protocol::item::{Item, Items};
 use crate::protocol::version_vector::{Dot, VersionVector};
 use dcc_core::model::error::Error;
-use dcc_core::model::hash::{KeyHash, KeyPrint};
+use dcc_core::model::hash::{KeyHash, KeyFingerprint};
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::key::Key;
 
@@ -87,7 +87,7 @@ impl Node {
                 .table
                 .iter()
                 .filter(|&&slot_id| self.memory.state(slot_id) == State::Live);
-            let confirm = |&slot_id: &SlotId| (KeyPrint::of(self.memory.key(slot_id)), self.memory.version(slot_id));
+            let confirm = |&slot_id: &SlotId| (KeyFingerprint::of(self.memory.key(slot_id)), self.memory.version(slot_id));
             delta.lost = Some(LossReport {
                 lost,
                 confirmed: live.map(confirm).collect(),
@@ -209,7 +209,7 @@ impl Node {
     /// Drops the live entries that the responder does not confirm. The responder lost markers that this node has not
     /// seen, so each of those entries may have been removed.
     pub(super) fn drop_unconfirmed(&mut self, index: PartitionIndex, loss: &LossReport) {
-        let hash = |key: KeyPrint| key.0 as u64;
+        let hash = |key: KeyFingerprint| key.0 as u64;
         let mut confirmed = hashbrown::HashTable::with_capacity(loss.confirmed.len());
         for entry @ (key, _) in &loss.confirmed {
             confirmed.insert_unique(hash(*key), entry, |(key, _)| hash(*key));
@@ -221,7 +221,7 @@ impl Node {
             let version = self.memory.version(slot_id);
             self.memory.state(slot_id) == State::Live
                 && version.timestamp <= loss.lost.lost_watermark
-                && !is_confirmed(KeyPrint::of(self.memory.key(slot_id)), version)
+                && !is_confirmed(KeyFingerprint::of(self.memory.key(slot_id)), version)
         });
         let unconfirmed: Vec<Vec<u8>> = unconfirmed.map(|&slot_id| self.memory.key(slot_id).to_vec()).collect();
 

@@ -18,6 +18,7 @@ impl Node {
         reply
     }
 
+    /// One match, so that the compiler finds a request without a handler.
     #[inline]
     fn handle_request(&mut self, request: &Request<'_>) -> Result<Reply, Error> {
         Ok(match request {
@@ -77,13 +78,6 @@ impl Node {
             },
             Request::Release { partition, vector } => Reply::Released(self.release(*partition, vector)),
 
-            _ => self.handle_anti_entropy(request)?,
-        })
-    }
-
-    /// Handles the requests of comparisons, pulls and audits.
-    fn handle_anti_entropy(&mut self, request: &Request<'_>) -> Result<Reply, Error> {
-        Ok(match request {
             Request::Digest { partitions } => Reply::Digests {
                 vectors: self.refresh_digests(partitions),
                 epoch: self.epoch,
@@ -134,8 +128,6 @@ impl Node {
                 self.record_audit(*with, done);
                 Reply::Done
             }
-
-            _ => unreachable!("a request has no handler"),
         })
     }
 }

@@ -8,7 +8,7 @@ use super::{Node, Visit};
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::system::read_mostly::{Hit, Replay};
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 
 /// A thread's log has an entry for every so many bytes of the node, so it takes less than a hundredth of them.
 const BYTES_PER_LOGGED_HIT: usize = 16 << 10;
@@ -44,7 +44,7 @@ impl Node {
         };
         match slot.share(ttl_bytes) {
             Some(share) => visit(read, BorrowedValue::Shared(share)),
-            None => visit(read, BorrowedValue::Now(slot.value(ttl_bytes))),
+            None => visit(read, BorrowedValue::Locked(slot.value(ttl_bytes))),
         }
 
         let hit = Hit {

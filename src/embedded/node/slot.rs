@@ -14,7 +14,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::{LIFETIME_BYTES, Lifetime};
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{DIGEST_BITS, Timestamp, Version};
-use dcc_core::values::lent::{BorrowedValue, SharedValue};
+use dcc_core::values::borrowed::{BorrowedValue, SharedValue};
 
 pub(super) const SLOT_BYTES: usize = size_of::<Slot>();
 const _: () = assert!(SLOT_BYTES == 48);
@@ -252,7 +252,7 @@ impl Slot {
     pub(super) fn borrow_value(&self, ttl_bytes: usize) -> BorrowedValue<'_> {
         match self.share(ttl_bytes) {
             Some(share) => BorrowedValue::Shared(share),
-            None => BorrowedValue::Now(self.value(ttl_bytes)),
+            None => BorrowedValue::Locked(self.value(ttl_bytes)),
         }
     }
 
@@ -320,7 +320,7 @@ impl Slot {
 
     #[inline]
     const fn form(&self) -> Form {
-        Form::of(self.payload.label() >> FORM_SHIFT)
+        Form::from_bits(self.payload.label() >> FORM_SHIFT)
     }
 }
 

@@ -145,5 +145,5 @@ impl Memory {
 /// top bits. So half of the hash is spread over all bits.
 #[inline]
 const fn spread(hash: KeyHash) -> u64 {
-    (hash.half() as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15)
+    (hash.low_half() as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }

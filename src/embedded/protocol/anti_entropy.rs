@@ -7,7 +7,7 @@
 use super::Peer;
 use super::item::Items;
 use crate::protocol::version_vector::VersionVector;
-use dcc_core::model::hash::{KeyHash, KeyPrint};
+use dcc_core::model::hash::{KeyHash, KeyFingerprint};
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::lifetime::LIFETIME_BYTES;
 use dcc_core::model::version::{Timestamp, Version};
@@ -137,7 +137,7 @@ pub struct LossReport {
     /// The dropped markers.
     pub lost: LostMarkers,
     /// The key and version of each live entry that the responder confirms.
-    pub confirmed: Vec<(KeyPrint, Version)>,
+    pub confirmed: Vec<(KeyFingerprint, Version)>,
 }
 
 /// Markers that were dropped before every replica had seen them: their dots and their highest timestamp.

@@ -16,7 +16,7 @@ use dcc_core::model::lifetime::LIFETIME_BYTES;
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::Version;
 use dcc_core::model::write::Write;
-use dcc_core::system::shortage;
+use dcc_core::system::out_of_memory;
 
 /// The state of a key: a value or a marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,8 +111,8 @@ impl Items {
     /// [`Error::OutOfMemory`]; the items are unchanged.
     pub fn try_push(&mut self, item: Item<'_>, last_use: UseTime) -> Result<(), Error> {
         let bytes = item.key.bytes().len() + item.content.value_bytes().len();
-        shortage::reserve(Need::Value, &mut self.bytes, bytes)?;
-        shortage::reserve(Need::Keys, &mut self.rows, 1)?;
+        out_of_memory::reserve(Need::Value, &mut self.bytes, bytes)?;
+        out_of_memory::reserve(Need::Keys, &mut self.rows, 1)?;
 
         self.push_with_last_use(item, last_use);
         Ok(())
@@ -123,8 +123,8 @@ impl Items {
     /// # Errors
     /// [`Error::OutOfMemory`].
     pub(crate) fn try_clone(&self) -> Result<Self, Error> {
-        let bytes = shortage::joined(Need::Value, &[&self.bytes])?;
-        let mut rows = shortage::vector(Need::Keys, self.rows.len())?;
+        let bytes = out_of_memory::concat(Need::Value, &[&self.bytes])?;
+        let mut rows = out_of_memory::vec_with_capacity(Need::Keys, self.rows.len())?;
         rows.extend_from_slice(&self.rows);
 
         Ok(Self {

@@ -6,7 +6,7 @@ use dcc_core::model::known::Known;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::node::{Node, entry_bytes, entry_bytes_max};
 use dcc_embedded::protocol::recency::UseTime;
 use dcc_embedded::protocol::version_vector::Incarnation;

@@ -23,7 +23,7 @@ use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::Write;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::anti_entropy::AntiEntropy;
 use dcc_embedded::node::Node;
 use dcc_embedded::protocol::anti_entropy::{Delta, Listing, OutdatedKeys};

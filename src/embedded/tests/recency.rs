@@ -6,7 +6,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::Wait;

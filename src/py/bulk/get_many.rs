@@ -20,7 +20,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::store::{Found, Store};
 use dcc_core::system::block_on::block_on;
-use dcc_core::values::lent::{BorrowedValue, Entry};
+use dcc_core::values::borrowed::{BorrowedValue, Entry};
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::cluster::get::Answer;
 use dcc_embedded::runtime::Wait;

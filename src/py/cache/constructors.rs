@@ -17,7 +17,7 @@ use crate::timestamps::{self};
 use dcc_core::model::config::Config;
 use dcc_core::model::error::Need;
 use dcc_core::model::lifetime::Ttl;
-use dcc_core::system::shortage;
+use dcc_core::system::out_of_memory;
 use dcc_core::system::stack;
 use dcc_core::values::ValueCodec;
 use dcc_embedded::cluster::Cluster;

@@ -10,7 +10,7 @@ use crate::errors::raise;
 use crate::handle::Cache;
 use crate::lookup::{Lookup, Options, Reader};
 use dcc_core::model::known::Read;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::get::Answer;
 use dcc_embedded::runtime::Wait;
 

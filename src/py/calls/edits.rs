@@ -23,7 +23,7 @@ use dcc_core::model::value::Value;
 use dcc_core::model::version::{Kind, Timestamp, Version};
 use dcc_core::store::Store;
 use dcc_core::telemetry::counters::Call;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_remote::client::edits::{Met, Verb};
 use dcc_remote::engine::Servers;
 use dcc_remote::protocol::record::Record;

@@ -11,7 +11,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::Timestamp;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::get::Answer;
 
 /// Writes the cache key of a call to an empty text. Returns false if it cannot.

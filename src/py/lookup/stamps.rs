@@ -7,7 +7,7 @@ use crate::engine::Engine;
 use crate::hot::{Stamps, TagMarker};
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::key::Key;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::version::Timestamp;
 use dcc_embedded::cluster::get::Answer;
 

@@ -27,7 +27,7 @@ use super::objects::LARGE_BYTES;
 use crate::errors::raise;
 use crate::runtime::unwinding::{Run, call};
 use dcc_core::model::error::Need;
-use dcc_core::system::shortage;
+use dcc_core::system::out_of_memory;
 
 /// The first byte of a pickle with out-of-band buffers. No pickle begins with it.
 pub(super) const TAG: u8 = 0;

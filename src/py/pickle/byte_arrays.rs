@@ -14,7 +14,7 @@ use crate::errors::raise;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::error::Need;
 use dcc_core::system::lock::Mutex;
-use dcc_core::system::shortage;
+use dcc_core::system::out_of_memory;
 
 const BINPERSID: u8 = b'Q';
 const FRAME: u8 = 0x95;

@@ -30,10 +30,10 @@ use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{Timestamp, Version};
-use dcc_core::system::shortage;
+use dcc_core::system::out_of_memory;
 use dcc_core::system::workers;
 use dcc_core::values::layout::{Parts, tags_of};
-use dcc_core::values::lent::{BorrowedValue, Kept, OwnedValue};
+use dcc_core::values::borrowed::{BorrowedValue, Kept, OwnedValue};
 use dcc_core::values::{Opened, ValueCodec};
 
 /// A value that was lent by a node. Small, because it is moved in the middle of every read.

@@ -26,7 +26,7 @@ use crate::given::type_name;
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::error::{Error, Need};
 use dcc_core::model::value::{Form, Value};
-use dcc_core::system::shortage;
+use dcc_core::system::out_of_memory;
 use dcc_core::system::stripes::FREE_THREADED;
 
 /// From this length on pickle writes a string outside of its frames.

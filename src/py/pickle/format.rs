@@ -24,10 +24,10 @@ use crate::runtime::native::serializing;
 use crate::runtime::unwinding::call;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
-use dcc_core::model::shown::Quoted;
+use dcc_core::model::escape::Quoted;
 use dcc_core::model::value::{Form, Value};
 use dcc_core::values::ValueCodec;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 
 /// How a cache's values become bytes and values again.
 pub(crate) enum Format {

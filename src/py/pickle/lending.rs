@@ -9,7 +9,7 @@ use super::plain;
 use crate::runtime::native::serializing;
 use crate::runtime::once::Once;
 use crate::runtime::unwinding::Run;
-use dcc_core::values::lent::OwnedValue;
+use dcc_core::values::borrowed::OwnedValue;
 use pyo3::exceptions::PyValueError;
 use pyo3::ffi;
 use pyo3::prelude::*;

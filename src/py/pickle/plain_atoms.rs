@@ -7,7 +7,7 @@ use super::objects::bytes_object;
 use crate::errors::raise;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::error::Need;
-use dcc_core::system::shortage;
+use dcc_core::system::out_of_memory;
 use pyo3::exceptions::PyMemoryError;
 use pyo3::ffi;
 use pyo3::prelude::*;

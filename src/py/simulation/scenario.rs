@@ -22,7 +22,7 @@ use dcc_core::model::ids::{self, NodeId};
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::model::value::Value;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::runtime::Wait;
 use dcc_embedded::runtime::simulated::Weather;
 use dcc_simulation::{Fault, Operation, World};

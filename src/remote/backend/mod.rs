@@ -34,7 +34,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use leases::{LeaseRequest, Leased};

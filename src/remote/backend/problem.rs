@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use dcc_core::model::shown::Shown;
+use dcc_core::model::escape::Shown;
 use dcc_resp::wire::ServerError;
 
 /// A problem with a server. `Display` says what is wrong and what to do.

@@ -7,7 +7,7 @@ use crate::protocol::request::Request;
 use dcc_core::model::error::{Error, short};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::value::Form;
 use dcc_core::model::write::Write;
 use dcc_core::store::guarded_set::{RECORD_MS, is_delete_record};

@@ -6,12 +6,12 @@ use crate::near::{Here, Usage};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::value::Value;
 use dcc_core::model::write::Write;
 use dcc_core::store::{Found, Outcome, Visit};
 use dcc_core::telemetry::profile::Sampled;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 
 impl<B: Backend> Client<B> {
     /// Answers a read from the near cache, or returns `None` if the servers must be asked. A hit is lent to `visit`.

@@ -18,7 +18,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::is_of_clock;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
-use dcc_core::model::marker::{self, Dependency};
+use dcc_core::model::generation_key::{self, Dependency};
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
@@ -284,7 +284,7 @@ impl<B: Backend> Client<B> {
 mod tests {
     use crate::protocol::slot::{SLOTS, slot_of};
     use dcc_core::model::key::Key;
-    use dcc_core::model::marker;
+    use dcc_core::model::generation_key;
 
     #[test]
     fn key_marker_is_in_the_given_slot() {

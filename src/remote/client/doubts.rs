@@ -11,7 +11,7 @@ use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::was_of_clock;
 use dcc_core::model::key::Key;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::store::tags::stale_value_removal;
 use dcc_core::telemetry::counters::Miss;
 

@@ -12,7 +12,7 @@ use dcc_core::model::known::{Known, Read};
 use dcc_core::model::value::Value;
 use dcc_core::store::Found;
 use dcc_core::telemetry::counters::Miss;
-use dcc_core::values::lent::{BorrowedValue, Entry, Kept, OwnedValue, entry};
+use dcc_core::values::borrowed::{BorrowedValue, Entry, Kept, OwnedValue, entry};
 
 /// Keeps a value only if it has tags to check.
 struct OnlyTagged(Option<OwnedValue>);

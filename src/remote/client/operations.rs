@@ -13,7 +13,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyPrint;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::version::{Kind, Timestamp, Version};
 use dcc_core::store::RejectReason;
 

@@ -32,7 +32,7 @@ use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::was_of_clock;
 use dcc_core::model::key::Key;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::Timestamp;

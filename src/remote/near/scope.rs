@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 
 /// The markers that values of any family may depend on. Without them, a near hit would still need a round trip.
 const MARKERS: [&[u8]; 2] = [marker::TAG, marker::NAMESPACE.as_bytes()];

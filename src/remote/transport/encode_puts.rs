@@ -7,7 +7,7 @@ use super::plan::Encoding;
 use crate::protocol::record::{DIGEST, MARK, STAMP};
 use crate::protocol::request::{PutRequest, Request};
 use crate::protocol::script::Script;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Condition;
 

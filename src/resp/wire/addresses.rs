@@ -13,7 +13,7 @@ use socket2::SockAddr;
 
 use super::connection_error::ConnectionError;
 use super::endpoint::Address;
-use dcc_core::system::signals::begin;
+use dcc_core::system::signals::spawn;
 
 /// The longest head start of an address before the next one is tried too. RFC 8305 recommends this value.
 const HEAD_START_MAX: Duration = Duration::from_millis(250);
@@ -35,7 +35,7 @@ pub(super) fn resolve(address: &Address, deadline: Instant) -> io::Result<Vec<So
         // The caller may have given up.
         let _ = sender.send(addresses);
     };
-    begin("cache-resolve", look_up)?;
+    spawn("cache-resolve", look_up)?;
 
     let remaining = deadline.saturating_duration_since(Instant::now());
     resolved
@@ -61,7 +61,7 @@ pub(super) fn first_usable<T: Send + 'static>(
         let sender = sender.clone();
         // A success that comes too late is dropped, which closes its connection.
         let connect = move || drop(sender.send(attempt(&address)));
-        begin("cache-connect", connect).map_err(|error| connect_error(&error))?;
+        spawn("cache-connect", connect).map_err(|error| connect_error(&error))?;
 
         match results.recv_timeout(head_start) {
             Ok(Ok(opened)) => return Ok(opened),

@@ -32,7 +32,7 @@ use super::timers::Timers;
 use crate::codec::Commands;
 use dcc_core::system::fork::generation;
 use dcc_core::system::lock::Mutex;
-use dcc_core::system::signals::begin;
+use dcc_core::system::signals::spawn;
 
 /// A connecting thread has finished.
 const OPENED: Token = Token(0);
@@ -247,7 +247,7 @@ impl EventLoop {
             // If the wake-up fails, the loop notices in its next turn.
             let _ = waker.wake();
         };
-        begin("cache-connect", open).map_err(|error| ConnectionError::Down(error.to_string().into()))?;
+        spawn("cache-connect", open).map_err(|error| ConnectionError::Down(error.to_string().into()))?;
 
         let token = Token(self.inner.last_token.fetch_add(1, Ordering::Relaxed) + 1);
         let registration = Registration {

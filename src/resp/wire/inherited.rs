@@ -36,7 +36,9 @@ mod unix {
     /// The descriptors of this process's sockets.
     struct Sockets(Mutex<Vec<RawFd>>);
 
-    impl Forked for Sockets {
+    // Safety: it owns its only lock, and starts no thread.
+    #[expect(unsafe_code, reason = "the fork handlers keep the lock's address")]
+    unsafe impl Forked for Sockets {
         fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
             each(raw(&self.0));
         }

@@ -24,7 +24,7 @@ use super::settings::{ServerInfo, Settings};
 use super::size_limit::SizeLimit;
 use super::suspension;
 use dcc_core::system::lock::{Condvar, Mutex};
-use dcc_core::system::signals::begin;
+use dcc_core::system::signals::spawn;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::wire::link";
 
@@ -170,7 +170,7 @@ impl Link {
         };
 
         // The lock is held, so the thread cannot finish before the phase is set. Without a thread, the next call connects.
-        if begin("cache-connect", connect).is_ok() {
+        if spawn("cache-connect", connect).is_ok() {
             let replaced = self.set_phase(&mut state, Phase::Connecting);
             drop((state, replaced));
         }

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use dcc_core::system::signals::begin;
+use dcc_core::system::signals::spawn;
 
 /// The first pause. Each is twice the one before.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -39,7 +39,7 @@ impl Probe {
             }
         };
 
-        begin("cache-probe", run)?;
+        spawn("cache-probe", run)?;
         Ok(Self { _stop: stop })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use dcc_core::model::shown::Shown;
+use dcc_core::model::escape::Escaped;
 use dcc_core::model::tokens;
 
 /// The ACL rule that allows every command a cache needs. Order matters: `-@dangerous` removes `FLUSHALL`, `KEYS`, `CLIENT KILL`
@@ -276,7 +276,7 @@ impl ServerError {
         match self.kind {
             ServerErrorKind::NoPermission => format!("{advice}: give it {} (ACL SETUSER)", self.missing_permission()),
             // The details name the cause and the option to change.
-            ServerErrorKind::Certificate => format!("{advice}: {}", Shown(&self.said)),
+            ServerErrorKind::Certificate => format!("{advice}: {}", Escaped(&self.said)),
             _ => advice.to_owned(),
         }
     }
@@ -301,7 +301,7 @@ impl fmt::Display for ServerError {
         match self.kind {
             ServerErrorKind::Certificate => f.write_str(&self.advice()),
             // An ACL error may name the key.
-            _ => write!(f, "{} ({})", self.advice(), Shown(&tokens::mask(&self.said))),
+            _ => write!(f, "{} ({})", self.advice(), Escaped(&tokens::mask(&self.said))),
         }
     }
 }

@@ -15,7 +15,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::value::Value;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::guarded_set::{Deletion, Verdict, put_after_misses};
-use dcc_core::values::lent::OwnedValue;
+use dcc_core::values::borrowed::OwnedValue;
 use dcc_remote::backend::Backend;
 use dcc_remote::client::edits::Verb;
 

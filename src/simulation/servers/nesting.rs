@@ -11,7 +11,7 @@ use dcc_core::model::value::Form;
 use dcc_core::model::version::Timestamp;
 use dcc_core::store::fill::Computed;
 use dcc_core::values::layout::tags_of;
-use dcc_core::values::lent::OwnedValue;
+use dcc_core::values::borrowed::OwnedValue;
 use dcc_core::values::tags;
 use dcc_remote::client::dependencies::NewMarker;
 

@@ -15,7 +15,7 @@ use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::fill::Computed;
 use dcc_core::telemetry::counters::Miss;
-use dcc_core::values::lent::OwnedValue;
+use dcc_core::values::borrowed::OwnedValue;
 use dcc_core::values::tags;
 use dcc_remote::backend::Backend;
 use dcc_remote::client::edits::Verb;

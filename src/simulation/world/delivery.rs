@@ -7,7 +7,7 @@ use crate::oracle::Cause;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::protocol::{Peer, Reply, Request, Written};
 use dcc_embedded::runtime::{Runtime, Unreached, Wait};
 

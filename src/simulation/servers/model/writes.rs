@@ -4,7 +4,7 @@ use super::{LOST, Server, record_newest};
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::Condition;
 use dcc_remote::protocol::member::MemberId;
