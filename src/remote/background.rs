@@ -1,4 +1,5 @@
-//! The background thread of a cache on servers: heartbeats, recovery, lease renewal, repair, advice and events. One per cache and process.
+//! The background thread of a cache on servers: heartbeats, recovery, lease renewal, repair, advice and events. One per
+//! cache and process.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Weak};
@@ -6,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use super::backend::{Backend, HEARTBEAT_MS, Settings};
 use super::engine::Servers;
-use super::events::ServerEvents;
 use super::protocol::member::State;
-use super::status::log_advice;
+use super::reports::events::ServerEvents;
+use super::reports::status::log_advice;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::block_on::block_on;
 use dcc_core::system::signals::begin;
@@ -20,7 +21,8 @@ const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 /// The shortest time between two heartbeats when failing calls ask for early ones.
 pub const EARLY_HEARTBEAT: Duration = Duration::from_millis(200);
 
-/// How often a fleet's touches are sent. A server's LRU clock counts seconds, and each message costs it as much as a read.
+/// How often a fleet's touches are sent. A server's LRU clock counts seconds, and each message costs it as much as a
+/// read.
 const TOUCH_EVERY: Duration = Duration::from_millis(250);
 
 const AUDIT_EVERY: Duration = Duration::from_secs(3);
@@ -29,14 +31,15 @@ const AUDIT_EVERY: Duration = Duration::from_secs(3);
 const CLOSE_GRACE: Duration = Duration::from_millis(100);
 
 impl Servers {
-    /// Starts the background thread unless it is running. If no thread can be started, a warning is logged and calls send
-    /// heartbeats themselves.
+    /// Starts the background thread unless it is running. If no thread can be started, a warning is logged and calls
+    /// send heartbeats themselves.
     pub fn start(self: &Arc<Self>) {
         let initial: Vec<_> = self.status().iter().map(|server| (server.id, server.state)).collect();
         let mut background = self.backend().shared().background.lock();
         if background.is_some() || self.backend().shared().settings.read_only {
             return;
         }
+
         let (wake, woken) = channel();
         let servers = Arc::downgrade(self);
         match begin("cache-fleet", move || run(&servers, &initial, &woken)) {
@@ -63,12 +66,14 @@ impl Servers {
                 reported.report(&backend.roster(), status, &self.events);
             }
         };
+
         block_on(self.client.tick(last_repair_us, listen, report));
         if last_audit.elapsed() >= AUDIT_EVERY {
             block_on(self.audit());
             *last_audit = Instant::now();
         }
         block_on(self.publish_if_due());
+
         let roster = backend.roster();
         let status = self.status();
         let mut reported = reported.unwrap_or_else(|| ServerEvents::new(&roster, initial, &status));
@@ -79,7 +84,11 @@ impl Servers {
     /// Starts a listener for each server that has none for the near cache's scope.
     fn track_invalidations(self: &Arc<Self>) {
         let servers = Arc::downgrade(self);
-        let on_progress = move || open(&servers).inspect(|servers| servers.trust_near()).is_some();
+        let on_progress = move || {
+            let Some(servers) = open(&servers) else { return false };
+            servers.trust_near();
+            true
+        };
         self.trackers.follow(self.backend(), &(Arc::new(on_progress) as _));
     }
 
@@ -97,7 +106,8 @@ fn open(servers: &Weak<Servers>) -> Option<Arc<Servers>> {
         .filter(|servers| !servers.backend().shared().is_closed())
 }
 
-/// The pause between two heartbeats. A lagging server must be noticed before near-cache entries exceed their staleness bound.
+/// The pause between two heartbeats. A lagging server must be noticed before near-cache entries exceed their staleness
+/// bound.
 pub fn heartbeat_pause(settings: &Settings) -> Duration {
     settings
         .near
@@ -135,7 +145,9 @@ fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) 
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
+
     std::thread::sleep(CLOSE_GRACE);
-    weak.upgrade()
-        .inspect(|servers| servers.backend().transport().disconnect());
+    if let Some(servers) = weak.upgrade() {
+        servers.backend().transport().disconnect();
+    }
 }

@@ -10,9 +10,9 @@ use super::fleet::Fleet;
 use super::fleet::topology::Topology;
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::State;
-use super::publisher::Reporting;
-use super::selection::Selection;
-use super::status::warn_if_unused;
+use super::reports::publisher::Reporting;
+use super::reports::status::warn_if_unused;
+use super::selection::SelectedBackend;
 use super::transport::RespTransport;
 use crate::near;
 use dcc_core::model::config::Quorum;
@@ -35,8 +35,8 @@ pub struct Options {
     pub timeout: Duration,
     /// How long `connect` tries to reach a server. With `None` it succeeds without one.
     pub connect_timeout: Option<Duration>,
-    /// How many replicas must have a write before it is acknowledged. [`Quorum::All`] means every reachable replica, and
-    /// [`Quorum::Count`] requires a number.
+    /// How many replicas must have a write before it is acknowledged. [`Quorum::All`] means every reachable replica,
+    /// and [`Quorum::Count`] requires a number.
     pub write_quorum: Quorum,
     /// How many replicas must answer a read. [`Quorum::All`] means every reachable replica, and
     /// [`Quorum::Count`] requires a number.
@@ -47,8 +47,8 @@ pub struct Options {
     pub default_ttl: Option<Duration>,
     /// For inspection: creates no cache where there is none, and runs no background repair.
     pub only_looks: bool,
-    /// Refuses servers that are reached over a network, even if the member list names them. For unsigned pickles, which are
-    /// safe only while just this machine's users can write them.
+    /// Refuses servers that are reached over a network, even if the member list names them. For unsigned pickles, which
+    /// are safe only while just this machine's users can write them.
     pub only_local: bool,
     /// Replaces the servers' time for TTLs, in tests.
     pub clock: Option<ManualClock>,
@@ -81,13 +81,63 @@ impl Default for Options {
     }
 }
 
-/// One attempt to connect, with TLS and the handshake, may take four timeouts but at least this long, unless `connect_timeout`
-/// is shorter. It is enough for a TLS server 200 ms away.
+/// One attempt to connect, with TLS and the handshake, may take four timeouts but at least this long, unless
+/// `connect_timeout` is shorter. It is enough for a TLS server 200 ms away.
 const ATTEMPT_MIN: Duration = Duration::from_secs(1);
 
-/// Both backends for these targets. Neither is connected yet.
-fn backends(targets: &[Target], replicas: u8, options: &Options, near_adaptive: bool) -> Result<Selection, Error> {
+/// Where a deployment looks for its servers, and how it reaches them.
+struct EntryPoints<'a> {
+    seeds: Seeds,
+    /// Has the credentials for the servers that are discovered.
+    template: &'a Endpoint,
+    sentinels: Vec<Endpoint>,
+}
+
+/// The entry points of these targets. `given` are those of them that name a single server.
+fn entry_points<'a>(targets: &'a [Target], given: &'a [Endpoint]) -> Result<EntryPoints<'a>, Error> {
     let address = |endpoint: &Endpoint| Arc::<str>::from(endpoint.to_string());
+
+    if let [target] = targets
+        && let Target::Sentinel {
+            sentinels,
+            service,
+            primary,
+        } = target
+    {
+        let seeds = Seeds::Sentinel {
+            service: service.as_str().into(),
+            sentinels: sentinels.iter().map(address).collect(),
+        };
+        return Ok(EntryPoints {
+            seeds,
+            template: primary,
+            sentinels: sentinels.clone(),
+        });
+    }
+
+    let Some(first) = given.first().filter(|_| given.len() == targets.len()) else {
+        let why = "a Sentinel URL cannot be combined with other URLs: list all Sentinels in it, as in \
+                 redis+sentinel://host1,host2/service";
+        return Err(Error::Url { why: why.to_owned() });
+    };
+    let seeds = match given {
+        [server] => Seeds::Server(address(server)),
+        _ => Seeds::Cluster(given.iter().map(address).collect()),
+    };
+    Ok(EntryPoints {
+        seeds,
+        template: first,
+        sentinels: Vec::new(),
+    })
+}
+
+/// Both backends for these targets. Neither is connected yet.
+fn backends(
+    targets: &[Target],
+    replicas: u8,
+    options: &Options,
+    near_adaptive: bool,
+) -> Result<SelectedBackend, Error> {
     let servers = targets.iter().filter_map(|target| {
         if let Target::Server(server) = target {
             Some(server)
@@ -96,33 +146,12 @@ fn backends(targets: &[Target], replicas: u8, options: &Options, near_adaptive: 
         }
     });
     let given: Vec<Endpoint> = servers.cloned().collect();
-    let (seeds, template, sentinels) = match (targets, &given[..]) {
-        (
-            [
-                Target::Sentinel {
-                    sentinels,
-                    service,
-                    primary,
-                },
-            ],
-            _,
-        ) => {
-            let seeds = Seeds::Sentinel {
-                service: service.as_str().into(),
-                sentinels: sentinels.iter().map(address).collect(),
-            };
-            (seeds, primary, sentinels.clone())
-        }
-        ([_], [server]) => (Seeds::Server(address(server)), server, Vec::new()),
-        (_, [first, ..]) if given.len() == targets.len() => {
-            (Seeds::Cluster(given.iter().map(address).collect()), first, Vec::new())
-        }
-        _ => {
-            let why = "a Sentinel URL cannot be combined with other URLs: list all Sentinels in it, as in \
-                 redis+sentinel://host1,host2/service";
-            return Err(Error::Url { why: why.to_owned() });
-        }
-    };
+    let EntryPoints {
+        seeds,
+        template,
+        sentinels,
+    } = entry_points(targets, &given)?;
+
     let tombstone_ms = u64::try_from(options.remember_removes.as_millis()).unwrap_or(u64::MAX);
     let addresses: Vec<String> = given
         .iter()
@@ -141,6 +170,7 @@ fn backends(targets: &[Target], replicas: u8, options: &Options, near_adaptive: 
         };
         RespTransport::new(given.clone(), &options.prefix, options.timeout, settings).only_local(options.only_local)
     };
+
     let shared = Shared::new(Settings {
         write_quorum: options.write_quorum,
         read_quorum: options.read_quorum,
@@ -150,6 +180,7 @@ fn backends(targets: &[Target], replicas: u8, options: &Options, near_adaptive: 
         near_pace: near_adaptive.then(near::Pace::default),
         on_data_loss: options.on_data_loss,
     });
+
     let timeout_ms = u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX / 2000);
     let config = Config {
         seeds,
@@ -163,7 +194,7 @@ fn backends(targets: &[Target], replicas: u8, options: &Options, near_adaptive: 
         config,
     );
     let fleet = Fleet::new(transport(), Arc::clone(&shared), topology);
-    Ok(Selection::new(shared, deployment, fleet, given.len() > 1))
+    Ok(SelectedBackend::new(shared, deployment, fleet, given.len() > 1))
 }
 
 fn invalid(argument: &'static str, value: impl ToString, expected: impl Into<String>) -> Error {
@@ -175,8 +206,8 @@ fn invalid(argument: &'static str, value: impl ToString, expected: impl Into<Str
 }
 
 impl Servers {
-    /// Connects to a single server, a Sentinel service, a cluster, or a fleet of independent servers. Each string holds one or
-    /// more URLs.
+    /// Connects to a single server, a Sentinel service, a cluster, or a fleet of independent servers. Each string holds
+    /// one or more URLs.
     ///
     /// # Errors
     /// [`Error::Url`] or [`Error::Invalid`] for a bad URL or option. [`Error::Unreachable`] if no server answers within
@@ -211,8 +242,8 @@ impl Servers {
         Self::connect_with(targets, options, true, should_continue)
     }
 
-    /// Connects like [`Servers::connect_to`]. Without `near_adaptive`, the near cache also keeps the keys whose invalidations
-    /// cost more than their hits save.
+    /// Connects like [`Servers::connect_to`]. Without `near_adaptive`, the near cache also keeps the keys whose
+    /// invalidations cost more than their hits save.
     ///
     /// # Errors
     /// Those of [`Servers::connect_while`].
@@ -234,22 +265,23 @@ impl Servers {
                 "at least a millisecond",
             ));
         }
+
         let reporting = options.reporting.filter(|_| !options.only_looks);
-        let servers = Arc::new(Self::new(
-            backends(&targets, replicas, &options, near_adaptive)?,
-            options.default_ttl,
-            reporting,
-        ));
+        let backend = backends(&targets, replicas, &options, near_adaptive)?;
+        let servers = Arc::new(Self::new(backend, options.default_ttl, reporting));
         let read_only = options.only_looks;
+
         let began = Instant::now();
         block_on(servers.backend().heartbeat());
         block_on(servers.client.recover());
-        if let Some(patience) = options.connect_timeout {
-            servers.wait_for_a_server((began, patience), should_continue)?;
+        if let Some(timeout) = options.connect_timeout {
+            servers.wait_for_a_server(began, timeout, should_continue)?;
         }
+
         // No invalidations arrive yet, so near-cache entries expire quickly.
         servers.backend().trust_near(|_| None);
         block_on(servers.audit());
+
         if !read_only {
             if let Some(fleet) = servers.backend().fleet().filter(|_| servers.backend().is_fleet()) {
                 warn_if_unused(&fleet.unused_addresses(), fleet.replicas(), replicas);
@@ -270,7 +302,8 @@ impl Servers {
     /// Scans the servers for caches, and returns their prefixes.
     ///
     /// # Errors
-    /// [`Error::Url`], [`Error::Unreachable`] if no server can be scanned, and [`Error::Closed`] if `should_continue` stopped it.
+    /// [`Error::Url`], [`Error::Unreachable`] if no server can be scanned, and [`Error::Closed`] if `should_continue`
+    /// stopped it.
     pub fn list_caches(targets: &[Target], should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
         let options = Options {
             only_looks: true,
@@ -285,16 +318,18 @@ impl Servers {
     /// Sends heartbeats until a server answers.
     fn wait_for_a_server(
         &self,
-        (began, patience): (Instant, Duration),
+        began: Instant,
+        timeout: Duration,
         should_continue: ShouldContinue<'_>,
     ) -> Result<(), Error> {
         loop {
-            let all = self.status();
-            if all.iter().any(|server| server.state > State::Unheard) {
+            let statuses = self.status();
+            if statuses.iter().any(|server| server.state > State::Unheard) {
                 return Ok(());
             }
-            if all.iter().all(|server| server.is_misconfigured()) || began.elapsed() >= patience {
-                let why = all
+
+            if statuses.iter().all(|server| server.is_misconfigured()) || began.elapsed() >= timeout {
+                let why = statuses
                     .iter()
                     .map(|server| format!("{}: {}", server.address, server.trouble()));
                 return Err(Error::Unreachable {
@@ -304,24 +339,23 @@ impl Servers {
             if !should_continue() {
                 return Err(Error::Closed);
             }
+
             std::thread::sleep(Duration::from_millis(50));
             block_on(self.backend().heartbeat());
             block_on(self.client.recover());
         }
     }
 
-    /// The servers of a new fleet count as in sync after the first repair, which is quick because they are empty. Waits for
-    /// that, for at most one heartbeat interval.
+    /// The servers of a new fleet count as in sync after the first repair, which is quick because they are empty. Waits
+    /// for that, for at most one heartbeat interval.
     fn wait_until_in_sync(&self, should_continue: ShouldContinue<'_>) -> Result<(), Error> {
         let began = Instant::now();
         let mut should_continue = throttled(should_continue);
         let all_need_resync = || {
-            self.backend()
-                .roster()
-                .servers
-                .iter()
-                .all(|server| server.state < State::Behind)
+            let roster = self.backend().roster();
+            roster.servers.iter().all(|server| server.state < State::Behind)
         };
+
         while self.backend().is_fleet() && all_need_resync() && began.elapsed() < Duration::from_millis(HEARTBEAT_MS) {
             std::thread::sleep(Duration::from_millis(1));
             if !should_continue() {

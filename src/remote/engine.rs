@@ -1,8 +1,10 @@
 //! `Servers`: a cache on Valkey or Redis servers, shared by all threads of a process.
 //!
-//! It holds the client, which has every operation on keys, and what a process adds to it: events, reports and background threads.
+//! It holds the client, which has every operation on keys, and what a process adds to it: events, reports and
+//! background threads.
 //!
-//! Invariant: a forked child continues with its own connections and threads, and closing waits only for pending invalidations and touches.
+//! Invariant: a forked child continues with its own connections and threads, and closing waits only for pending
+//! invalidations and touches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +14,13 @@ use arc_swap::ArcSwap;
 use super::backend::{Backend, ServerState};
 use super::client::Client;
 use super::client::check::Checked;
-use super::events::ServerEvents;
-use super::invalidation::Trackers;
 use super::protocol::member::State;
-use super::publisher::{Publisher, Reporting};
-use super::selection::Selection;
-pub use super::status::ServerStatus;
-use super::status::same_as;
+use super::reports::events::ServerEvents;
+use super::reports::publisher::{Publisher, Reporting};
+pub use super::reports::status::ServerStatus;
+use super::reports::status::same_as;
+use super::selection::SelectedBackend;
+use super::tracking::Trackers;
 use super::transport::endpoint;
 use crate::near::Near;
 use dcc_core::model::dictionary::Dictionary;
@@ -35,7 +37,8 @@ use dcc_resp::wire::ConnectionError;
 
 /// A cache on Valkey or Redis servers. Any number of threads may share it.
 pub struct Servers {
-    pub client: Client<Selection>,
+    /// Has every operation on keys.
+    pub client: Client<SelectedBackend>,
     pub(super) events: Arc<Events>,
     pub(super) warned: WarnOnce,
     pub(super) recent: Recent,
@@ -54,7 +57,7 @@ pub struct Servers {
 }
 
 impl Servers {
-    pub(super) fn new(backend: Selection, default_ttl: Option<Duration>, reporting: Option<Reporting>) -> Self {
+    pub(super) fn new(backend: SelectedBackend, default_ttl: Option<Duration>, reporting: Option<Reporting>) -> Self {
         Self {
             client: Client {
                 default_ttl,
@@ -76,17 +79,19 @@ impl Servers {
     }
 
     #[inline]
-    pub(super) const fn backend(&self) -> &Selection {
+    pub(super) const fn backend(&self) -> &SelectedBackend {
         &self.client.backend
     }
 
-    /// Whether the servers place keys by hash slot: a Cluster, or a proxy that enforces slots. False until one has answered.
+    /// Whether the servers place keys by hash slot: a Cluster, or a proxy that enforces slots. False until one has
+    /// answered.
     #[inline]
     pub fn has_slots(&self) -> bool {
         self.backend().transport().enforces_slots()
     }
 
     /// The near cache, if it is enabled.
+    #[inline]
     pub fn near(&self) -> Option<&Near> {
         self.client.near().map(|near| &**near)
     }
@@ -104,6 +109,7 @@ impl Servers {
     }
 
     /// Whether the clients replicate the entries, over independent servers.
+    #[inline]
     pub fn is_fleet(&self) -> bool {
         self.backend().is_fleet()
     }
@@ -116,14 +122,12 @@ impl Servers {
     /// Each server's state, as this process last saw it. Sends nothing.
     pub fn status(&self) -> Vec<ServerStatus> {
         let roster = self.backend().roster();
+        let evictions = self.evictions.load();
+        let evictions_of = |server| evictions.iter().find(|(id, _)| *id == server).map(|&(_, count)| count);
+
         let status = |server: &ServerState| ServerStatus {
             findings: self.findings(server),
-            evictions: self
-                .evictions
-                .load()
-                .iter()
-                .find(|of| of.0 == server.id())
-                .map(|of| of.1),
+            evictions: evictions_of(server.id()),
             ..self.backend().status(&roster, server)
         };
         roster.servers.iter().map(status).collect()
@@ -132,23 +136,23 @@ impl Servers {
     /// Adds a server and returns its number. A single server becomes a fleet.
     ///
     /// # Errors
-    /// [`Error::Url`], [`Error::Unreachable`] if it does not answer or cannot be used, [`Error::Invalid`] under Sentinel or in a
-    /// cluster, and [`Error::Quorum`] if too few servers stored the change. The change may then still take effect.
+    /// [`Error::Url`], [`Error::Unreachable`] if it does not answer or cannot be used, [`Error::Invalid`] under
+    /// Sentinel or in a cluster, and [`Error::Quorum`] if too few servers stored the change. The change may then still
+    /// take effect.
     pub fn add(&self, url: &str) -> Result<NodeId, Error> {
         let endpoint = endpoint(url)?;
         let backend = self.backend();
         let shown = endpoint.to_string();
         block_on(backend.ready())?;
         let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&shown))?;
+
         let unreachable = |why: ConnectionError| Error::Unreachable {
             why: format!("{shown}: {why}"),
         };
-        let (address, run) = fleet.transport().introduce(endpoint).map_err(unreachable)?;
-        let same = backend
-            .roster()
-            .servers
-            .into_iter()
-            .find(|server| run != 0 && server.run == run);
+        let (address, run) = fleet.transport().connect_new_server(endpoint).map_err(unreachable)?;
+
+        let roster = backend.roster();
+        let same = roster.servers.iter().find(|server| run != 0 && server.run == run);
         match same {
             Some(same) if same.member.address == address && !backend.is_fleet() => return Ok(same.id()),
             Some(same) if same.member.address != address => {
@@ -158,20 +162,20 @@ impl Servers {
             }
             _ => {}
         }
+
+        let is_unusable = |server: &&ServerState| server.state != State::Live || server.run == 0;
         if !backend.is_fleet()
-            && let Some(single) = backend
-                .roster()
-                .servers
-                .iter()
-                .find(|of| of.state != State::Live || of.run == 0)
+            && let Some(single) = backend.roster().servers.iter().find(is_unusable)
         {
             let why = "a fleet can only start from a server that is up and reports its run_id in INFO";
             return Err(Error::Unreachable {
                 why: format!("{}: {why}", single.member.address),
             });
         }
-        block_on(backend.found_fleet());
+
+        block_on(backend.convert_to_fleet());
         block_on(fleet.add_server(&address, 1))?;
+
         let joined = self
             .status()
             .into_iter()
@@ -218,6 +222,7 @@ impl Servers {
     pub fn cut_off(&self, is_cut_off: bool) -> bool {
         let was_cut_off = self.backend().cut_off(is_cut_off);
         block_on(self.backend().heartbeat());
+
         // Users' tests expect their entries back at once.
         block_on(self.client.recover());
         self.backend().shared().history.end_quarantines();
@@ -235,8 +240,11 @@ impl Servers {
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(self.trackers.lock());
         each(self.backend().lock());
-        self.client.near().inspect(|near| near.locks(each));
+        if let Some(near) = self.near() {
+            near.locks(each);
+        }
         each(self.backend().shared().recency.lock());
+
         self.services.locks(each);
         self.recent.locks(each);
         self.client.counters.locks(each);
@@ -244,34 +252,36 @@ impl Servers {
         each(raw(&self.backend().shared().background));
         each(raw(&self.reported));
         each(self.client.profile.lock());
+
         let shared = self.backend().shared();
-        [
-            shared.journal.lock(),
-            shared.history.lock(),
-            shared.epoch.lock(),
-            shared.leases.lock(),
-        ]
-        .into_iter()
-        .for_each(each);
+        each(shared.journal.lock());
+        each(shared.history.lock());
+        each(shared.epoch.lock());
+        each(shared.leases.lock());
     }
 
     /// Drops what refers to the parent's threads, in a forked child.
-    pub fn in_child(&self, alone: &OnlyThread) {
+    pub fn in_child(&self, only_thread: &OnlyThread) {
         self.backend().in_child();
         self.trackers.in_child();
         self.backend().shared().leases.in_child();
+
         // The parent waits for its own invalidations when it ends.
         self.backend().shared().journal.give_up();
         // The parent's request would keep this process from waking its own thread.
         self.backend().shared().take_heartbeat_request();
-        self.client.near().inspect(|near| near.in_child());
+
+        if let Some(near) = self.near() {
+            near.in_child();
+        }
         // The parent sends these touches.
         self.backend().shared().recency.take(usize::MAX);
+
         self.client.profile.in_child(self.client.near_hits());
         self.publisher.in_child();
         self.services.in_child();
-        self.recent.in_child(alone);
-        self.events.in_child(alone);
+        self.recent.in_child(only_thread);
+        self.events.in_child(only_thread);
         *self.backend().shared().background.lock() = None;
     }
 }

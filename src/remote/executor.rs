@@ -1,7 +1,7 @@
 //! A minimal executor for the server calls of an asyncio event loop. The loop is the only runtime: it watches one
 //! descriptor, and calls `turn` when that is readable, when a task has started, and when a timeout is due.
 //!
-//! Invariants: `begin` and `turn` never block. A cancelled task that writes still runs to completion, so that all
+//! Invariants: `spawn` and `turn` never block. A cancelled task that writes still runs to completion, so that all
 //! replicas agree.
 
 use std::collections::HashMap;
@@ -73,34 +73,28 @@ impl LocalExecutor {
     }
 
     /// Whether this process created the executor. False in a forked child.
-    pub fn are_here(&self) -> bool {
+    pub fn belongs_to_this_process(&self) -> bool {
         self.0.connections.is_here()
     }
 
     /// Starts a task and polls it once. Returns its id if it is still pending; a turn is then due.
-    pub fn begin(&self, future: Task, is_write: bool) -> Option<u64> {
+    pub fn spawn(&self, future: Task, is_write: bool) -> Option<u64> {
         let (id, waker) = self.new_waker();
-        self.poll(
-            id,
-            PendingTask {
-                future,
-                waker,
-                is_write,
-            },
-        )
+        let task = PendingTask {
+            future,
+            waker,
+            is_write,
+        };
+        self.poll(id, task)
     }
 
-    /// An id and its waker. For a future that its caller polls itself, in [`LocalExecutor::during`], each turn after a wake-up
-    /// reports the id.
+    /// An id and its waker. For a future that its caller polls itself, in [`LocalExecutor::during`], each turn after a
+    /// wake-up reports the id.
     pub fn new_waker(&self) -> (u64, Waker) {
         let id = self.0.next_id.fetch_add(1, Ordering::Relaxed);
-        (
-            id,
-            Waker::from(Arc::new(TaskWaker {
-                id,
-                woken: Arc::clone(&self.0.woken),
-            })),
-        )
+        let woken = Arc::clone(&self.0.woken);
+        let waker = Waker::from(Arc::new(TaskWaker { id, woken }));
+        (id, waker)
     }
 
     /// Runs code whose requests use this executor's connections.
@@ -114,7 +108,7 @@ impl LocalExecutor {
     }
 
     /// Cancels a task, unless it writes.
-    pub fn leave(&self, id: u64) {
+    pub fn cancel(&self, id: u64) {
         let mut pending = self.0.pending.lock();
         let cancelled = if pending.get(&id).is_some_and(|task| !task.is_write) {
             pending.remove(&id)
@@ -131,17 +125,20 @@ impl LocalExecutor {
         let mut finished = Vec::new();
         self.0.connections.read();
         let mut due = self.0.connections.write();
+
         loop {
             let woken = std::mem::take(&mut *self.0.woken.lock());
             if woken.is_empty() {
                 return (finished, due);
             }
+
             for id in woken {
                 let task = self.0.pending.lock().remove(&id);
                 if task.and_then(|task| self.poll(id, task)).is_none() {
                     finished.push(id);
                 }
             }
+
             // Flush the requests that the tasks queued.
             due = self.0.connections.write();
         }
@@ -162,7 +159,7 @@ impl LocalExecutor {
 
 impl Drop for LocalExecutor {
     fn drop(&mut self) {
-        if !self.are_here() {
+        if !self.belongs_to_this_process() {
             // Another thread of the parent may have been changing this state during the fork.
             std::mem::forget(Arc::clone(&self.0));
         }

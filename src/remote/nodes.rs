@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::time::Instant;
 
-use super::backend::{Backend, Repaired, ServerState};
+use super::backend::{Backend, RepairReport, ServerState};
 use super::engine::Servers;
 use super::protocol::member::State;
 use super::protocol::request::{Request, Response};
@@ -74,23 +74,21 @@ impl Servers {
         };
 
         let header = record.header;
-        let is_cleared = backend.last_clear().is_some_and(|clear| clear.clears(&header));
-        if is_cleared || header.is_over(backend.now_ms()) {
+        if header.is_cleared_by(backend.last_clear()) || header.is_miss_at(backend.now_ms()) {
             return Ok(None);
         }
 
         let value = Value::stored(&record.value, header.form);
-        visit(
-            Read {
-                known: Known::Live(header.version),
-                synced: true,
-            },
-            BorrowedValue::Now(value),
-        );
+        let read = Read {
+            known: Known::Live(header.version),
+            synced: true,
+        };
+        visit(read, BorrowedValue::Now(value));
         Ok(Some(header.version.timestamp))
     }
 
-    /// Updates the servers' states now, and flushes the near cache. For a caller that has just stopped or started a server.
+    /// Updates the servers' states now, and flushes the near cache. For a caller that has just stopped or started a
+    /// server.
     pub fn refresh(&self) {
         block_on(self.backend().heartbeat());
         block_on(self.client.recover());
@@ -116,7 +114,7 @@ impl Servers {
     pub(super) fn sync_and_report(
         &self,
         should_continue: ShouldContinue<'_>,
-        is_converged: impl FnOnce(&Repaired) -> bool,
+        is_converged: impl FnOnce(&RepairReport) -> bool,
     ) -> Result<SyncReport, Error> {
         let began = Instant::now();
         // The caller ignores the result of a cancelled sync.

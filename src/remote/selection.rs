@@ -6,16 +6,16 @@
 //! | several URLs | fleet; deployment if the first server to answer is a cluster node |
 //! | a Sentinel URL | deployment |
 //!
-//! The choice can only be made once a server answers, which may be long after `connect`. So both backends exist from the start.
-//! Neither connects until it is used, and they share the clock and the near cache.
+//! The choice can only be made once a server answers, which may be long after `connect`. So both backends exist from
+//! the start. Neither connects until it is used, and they share the clock and the near cache.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::backend::leases::{LeaseRequest, Leased};
+use super::backend::leases::{LeaseOutcome, LeaseRequest};
 use super::backend::{
-    Backend, Fetch, ReadOutcome, Reads, Repaired, Replica, Roster, ServerState, Shared, Unsettled, WriteOptions,
-    WriteOutcome,
+    Backend, Fetch, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, Roster, ServerState, Shared,
+    WriteOptions, WriteOutcome,
 };
 use super::deployment::Deployment;
 use super::fleet::Fleet;
@@ -24,7 +24,7 @@ use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::{ServerBatch, Transport};
-use super::status::ServerStatus;
+use super::reports::status::ServerStatus;
 use super::transport::RespTransport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
@@ -36,7 +36,7 @@ use dcc_core::system::lock::RawLock;
 use dcc_resp::wire::ConnectionError;
 
 /// The backend of a cache on real servers.
-pub struct Selection {
+pub struct SelectedBackend {
     shared: Arc<Shared>,
     deployment: Deployment<RespTransport>,
     fleet: Fleet<RespTransport>,
@@ -58,20 +58,19 @@ macro_rules! chosen {
     };
 }
 
-impl Selection {
+impl SelectedBackend {
     pub(super) fn new(
         shared: Arc<Shared>,
         deployment: Deployment<RespTransport>,
         fleet: Fleet<RespTransport>,
         has_several_urls: bool,
     ) -> Self {
-        let [is_fleet, is_undecided] = [has_several_urls; 2].map(AtomicBool::new);
         Self {
             shared,
             deployment,
             fleet,
-            is_fleet,
-            is_undecided,
+            is_fleet: AtomicBool::new(has_several_urls),
+            is_undecided: AtomicBool::new(has_several_urls),
         }
     }
 
@@ -80,7 +79,8 @@ impl Selection {
         self.is_fleet.load(Ordering::Acquire)
     }
 
-    /// The fleet, for changing its members. `None` under Sentinel and in a cluster, where the servers manage themselves.
+    /// The fleet, for changing its members. `None` under Sentinel and in a cluster, where the servers manage
+    /// themselves.
     pub(super) fn fleet(&self) -> Option<&Fleet<RespTransport>> {
         (self.is_fleet() || self.deployment.is_single_server()).then_some(&self.fleet)
     }
@@ -93,7 +93,8 @@ impl Selection {
         let health = self.transport().health(server.id());
         let is_refusing = health
             .as_ref()
-            .is_some_and(|of| matches!(of.down, Some((_, ConnectionError::Refused(_)))));
+            .is_some_and(|health| matches!(health.down, Some((_, ConnectionError::Refused(_)))));
+
         ServerStatus {
             is_quarantined,
             id: server.id(),
@@ -128,19 +129,20 @@ impl Selection {
     }
 
     /// Turns a single server into a fleet of one, so that another server can join it.
-    pub(super) async fn found_fleet(&self) {
+    pub(super) async fn convert_to_fleet(&self) {
         if !self.is_fleet() {
-            self.fleet.found().await;
+            self.fleet.prepare_single_server().await;
             self.switch_to_fleet().await;
         }
     }
 
     async fn switch_to_fleet(&self) {
-        // The server may have lost the marker.
-        self.deployment
-            .last_clear()
-            .inspect(|&cleared| self.fleet.note_clear(cleared));
+        // The server may have lost the clear record.
+        if let Some(cleared) = self.deployment.last_clear() {
+            self.fleet.note_clear(cleared);
+        }
         self.fleet.join().await;
+
         self.is_fleet.store(true, Ordering::Release);
         self.shared.flush_near();
         self.deployment.transport().disconnect();
@@ -154,21 +156,15 @@ impl Selection {
             .iter()
             .map(|server| ServerBatch::new(server.id(), vec![Request::Hello]))
             .collect();
-        let replies = self
-            .fleet
-            .transport()
-            .execute(batches)
-            .await
-            .into_iter()
-            .filter_map(|batch| batch.reply.ok());
+        let batches = self.fleet.transport().execute(batches).await;
+        let replies = batches.into_iter().filter_map(|batch| batch.reply.ok());
         let hellos: Vec<_> = replies.flat_map(|reply| reply.responses).collect();
         if hellos.is_empty() {
             return;
         }
-        if hellos
-            .iter()
-            .all(|hello| matches!(hello, Response::Hello(hello) if hello.is_cluster))
-        {
+
+        let is_cluster_node = |response: &Response| matches!(response, Response::Hello(hello) if hello.is_cluster);
+        if hellos.iter().all(is_cluster_node) {
             self.deployment.transport().copy_failures(self.fleet.transport());
             self.deployment.heartbeat().await;
             self.is_fleet.store(false, Ordering::Release);
@@ -191,7 +187,7 @@ impl Selection {
     }
 }
 
-impl Backend for Selection {
+impl Backend for SelectedBackend {
     type Transport = RespTransport;
 
     #[inline]
@@ -221,6 +217,7 @@ impl Backend for Selection {
         !self.is_fleet() && self.deployment.may_have_two_primaries()
     }
 
+    #[inline]
     fn decides_on_server(&self) -> bool {
         !self.is_fleet()
     }
@@ -252,6 +249,7 @@ impl Backend for Selection {
         if error != Error::NoLiveNode {
             return error;
         }
+
         let roster = self.roster();
         let causes: Vec<_> = roster
             .servers
@@ -297,20 +295,20 @@ impl Backend for Selection {
         chosen!(self, backend => backend.write_many(writes, options).await)
     }
 
-    async fn write_and_find_markers(
+    async fn write_and_find_dependents(
         &self,
         writes: &[Write<'_>],
         options: &WriteOptions,
-        unsettled: &mut Unsettled,
+        dependents: &mut PendingDependents,
     ) -> Vec<Result<WriteOutcome, Error>> {
-        chosen!(self, backend => backend.write_and_find_markers(writes, options, unsettled).await)
+        chosen!(self, backend => backend.write_and_find_dependents(writes, options, dependents).await)
     }
 
     async fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> bool {
         chosen!(self, backend => backend.touch(key, held, renewed).await)
     }
 
-    async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, Leased)> {
+    async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)> {
         self.deployment.read_and_claim(keys, lease).await
     }
 
@@ -337,7 +335,7 @@ impl Backend for Selection {
         chosen!(self, backend => backend.increment(counter, creates, verified, quorum).await)
     }
 
-    async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<Leased> {
+    async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<LeaseOutcome> {
         chosen!(self, backend => backend.lease(requests).await)
     }
 
@@ -353,6 +351,7 @@ impl Backend for Selection {
         if self.is_undecided.load(Ordering::Relaxed) {
             self.decide().await;
         }
+
         chosen!(self, backend => backend.heartbeat().await);
         if !self.is_fleet() && self.deployment.is_fleet_member() {
             self.switch_to_fleet().await;
@@ -367,7 +366,7 @@ impl Backend for Selection {
         chosen!(self, backend => backend.refresh_replicas().await);
     }
 
-    async fn sync(&self) -> Repaired {
+    async fn sync(&self) -> RepairReport {
         chosen!(self, backend => backend.sync().await)
     }
 

@@ -1,4 +1,5 @@
-//! The synchronous methods of `Servers`: the [`Store`] trait. Each runs an operation of the client on the calling thread.
+//! The synchronous methods of `Servers`: the [`Store`] trait. Each runs an operation of the client on the calling
+//! thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +22,8 @@ use dcc_core::telemetry::counters::Counters;
 use dcc_core::telemetry::events::Events;
 use dcc_core::telemetry::stats::SyncReport;
 
-/// Values on servers use no compression dictionaries, because every process would need the same ones. Only a snapshot that is
-/// being restored has some.
+/// Values on servers use no compression dictionaries, because every process would need the same ones. Only a snapshot
+/// that is being restored has some.
 impl Library for Servers {
     fn find(&self, id: DictionaryId) -> Option<Dictionary> {
         self.snapshot_dictionaries
@@ -59,8 +60,8 @@ impl Store for Servers {
     }
 
     fn remove_by_clock(&self, key: Key<'_>, stamp: Timestamp, quorum: Option<Quorum>) -> Result<Outcome, Error> {
-        let ended = block_on(self.client.remove_by_clock(key, quorum));
-        self.client.count_write(&Write::remove(key, stamp), ended)
+        let result = block_on(self.client.remove_by_clock(key, quorum));
+        self.client.count_write(&Write::remove(key, stamp), result)
     }
 
     fn newest_timestamp(&self, key: Key<'_>) -> Option<Timestamp> {
@@ -89,23 +90,27 @@ impl Store for Servers {
         if from > 0 {
             return Ok(None);
         }
-        let mut all = Keys::default();
+
+        let mut keys = Keys::default();
         block_on(self.client.keys(async |live| {
-            live.iter().for_each(|(key, _)| all.push(key.bytes()));
+            for (key, _) in live {
+                keys.push(key.bytes());
+            }
             Ok(())
         }))?;
-        Ok(Some((vec![all], 1)))
+        Ok(Some((vec![keys], 1)))
     }
 
-    fn count_keys(&self, go_on: ShouldContinue<'_>) -> Result<Option<usize>, Error> {
+    fn count_keys(&self, should_continue: ShouldContinue<'_>) -> Result<Option<usize>, Error> {
         let mut count = 0;
-        let mut goes_on = true;
+        let mut is_running = true;
         let counted = block_on(self.client.keys(async |live| {
             count += live.len();
-            goes_on = go_on();
-            if goes_on { Ok(()) } else { Err(Error::Closed) }
+            is_running = should_continue();
+            if is_running { Ok(()) } else { Err(Error::Closed) }
         }));
-        if goes_on {
+
+        if is_running {
             counted.map(|()| Some(count))
         } else {
             Ok(None)
@@ -116,19 +121,18 @@ impl Store for Servers {
         block_on(self.client.clear())
     }
 
-    fn clear_older(&self, timestamp: Timestamp, go_on: ShouldContinue<'_>) -> Cleared {
+    fn clear_older(&self, timestamp: Timestamp, should_continue: ShouldContinue<'_>) -> Cleared {
         let mut cleared = Cleared::NOTHING;
-        let ended = block_on(self.client.keys(async |live| {
-            cleared.is_over = go_on();
+        let result = block_on(self.client.keys(async |live| {
+            cleared.is_over = should_continue();
             if !cleared.is_over {
                 return Err(Error::Closed);
             }
+
             let removes: Vec<_> = live.iter().map(|(key, _)| Write::remove(*key, timestamp)).collect();
-            for (write, ended) in removes
-                .iter()
-                .zip(self.client.write_many(&removes, &WriteOptions::default()).await?)
-            {
-                let outcome = self.client.count_write(write, ended)?;
+            let results = self.client.write_many(&removes, &WriteOptions::default()).await?;
+            for (write, result) in removes.iter().zip(results) {
+                let outcome = self.client.count_write(write, result)?;
                 cleared.removed += usize::from(outcome.newest && outcome.was_live);
                 if !outcome.newest && cleared.of_other_unit.is_none() {
                     cleared.of_other_unit = Some(write.key.bytes().into());
@@ -136,14 +140,15 @@ impl Store for Servers {
             }
             Ok(())
         }));
+
         if cleared.is_over {
-            cleared.error = ended.err();
+            cleared.error = result.err();
         }
         cleared
     }
 
-    fn sync(&self, go_on: ShouldContinue<'_>) -> Result<SyncReport, Error> {
-        self.sync_and_report(go_on, |repaired| repaired.complete)
+    fn sync(&self, should_continue: ShouldContinue<'_>) -> Result<SyncReport, Error> {
+        self.sync_and_report(should_continue, |repaired| repaired.complete)
     }
 
     fn check_fits(&self, key: Key<'_>, value_bytes: usize) -> Result<u64, Error> {
@@ -155,7 +160,7 @@ impl Store for Servers {
     }
 
     fn now(&self) -> Timestamp {
-        self.backend().stamp()
+        self.backend().next_timestamp()
     }
 
     fn replicas(&self) -> u8 {
@@ -177,6 +182,7 @@ impl Store for Servers {
     fn close(&self) {
         self.deliver_pending(self.now_us());
         self.publish_last();
+
         self.backend().shared().close();
         self.events.close();
         drop(self.backend().shared().background.lock().take());

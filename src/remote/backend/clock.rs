@@ -7,7 +7,7 @@
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use super::skew::{ClockOffset, Spread, common_offset_us};
+use super::skew::{ClockOffset, ClockSpread, common_offset_us};
 use crate::protocol::request::AHEAD_MAX_MS;
 use dcc_core::model::atomic::UpdateIf;
 use dcc_core::model::hybrid_clock::{ManualClock, OF_CLOCK_FROM_US};
@@ -25,12 +25,12 @@ pub(crate) struct Clock {
     ahead_us: AtomicI64,
     /// `ahead_us` without jitter, for TTLs.
     steady_ahead_us: AtomicI64,
-    spread: Spread,
+    spread: ClockSpread,
     /// How far the estimate may be behind.
     error_us: AtomicU64,
     last_us: AtomicU64,
-    /// The lowest timestamp that can have been made after a server told its time. 0 until one has.
-    set_from_us: AtomicU64,
+    /// The lowest timestamp that can have been made after a server reported its time. 0 until one has.
+    synchronized_from_us: AtomicU64,
 }
 
 impl Clock {
@@ -54,7 +54,7 @@ impl Clock {
     /// Sets the clock from each server's offset. If none is known, as right after a failover, the last estimate stays.
     pub(crate) fn update(&self, offsets: impl Iterator<Item = ClockOffset> + Clone, now_us: u64) {
         if offsets.clone().any(|offset| offset.ahead_us.is_some()) {
-            self.set(common_offset_us(offsets.clone()));
+            self.set_offset(common_offset_us(offsets.clone()));
             let error_us = offsets.clone().map(|offset| offset.error_us).max().unwrap_or(0);
             self.error_us
                 .store(error_us.min(AHEAD_MAX_MS * 1000), Ordering::Relaxed);
@@ -62,29 +62,30 @@ impl Clock {
         }
     }
 
-    fn set(&self, ahead_us: i64) {
+    fn set_offset(&self, ahead_us: i64) {
         self.ahead_us.store(ahead_us, Ordering::Relaxed);
+
         let from_us = if ahead_us > 0 {
             self.last_us.load(Ordering::Relaxed) + 1
         } else {
             1
         };
-        if self
-            .set_from_us
+        let is_first = self
+            .synchronized_from_us
             .compare_exchange(0, from_us, Ordering::Relaxed, Ordering::Relaxed)
-            .is_ok()
-            && ahead_us < 0
-        {
+            .is_ok();
+        if is_first && ahead_us < 0 {
             // Timestamps from this process's fast clock must not keep the next ones ahead.
             self.last_us.store(0, Ordering::Relaxed);
         }
+
         if self.steady_ahead_us.load(Ordering::Relaxed).abs_diff(ahead_us) > OFFSET_JITTER_US {
             self.steady_ahead_us.store(ahead_us, Ordering::Relaxed);
         }
     }
 
-    /// How far an earlier write can be dated ahead of a later one, because their clients followed different servers: other
-    /// shards or members, or the primaries before and after a failover.
+    /// How far an earlier write can be dated ahead of a later one, because their clients followed different servers:
+    /// other shards or members, or the primaries before and after a failover.
     pub(crate) fn spread_us(&self) -> u64 {
         self.spread.us()
     }
@@ -94,25 +95,29 @@ impl Clock {
         self.spread_us() + self.error_us.load(Ordering::Relaxed)
     }
 
-    /// Whether a timestamp from this clock is likely to be server time: it is not from before a server told its time, and not far ahead.
+    /// Whether a timestamp from this clock is likely to be server time: it is not from before a server reported its
+    /// time, and not far ahead.
     pub(crate) fn is_plausible(&self, timestamp: Timestamp, now_us: u64) -> bool {
-        let from_us = self.set_from_us.load(Ordering::Relaxed);
+        let from_us = self.synchronized_from_us.load(Ordering::Relaxed);
         from_us > 0 && (from_us..=self.time_us(now_us) + AHEAD_MAX_MS * 1000).contains(&timestamp.get())
     }
 
     /// Server time when this process's clock reads `now_us`.
+    #[inline]
     pub(crate) fn time_us(&self, now_us: u64) -> u64 {
         now_us.saturating_add_signed(self.ahead_us.load(Ordering::Relaxed))
     }
 
     /// How far the servers' clocks are ahead of this process's.
+    #[inline]
     pub(crate) fn ahead_us(&self) -> i64 {
         self.ahead_us.load(Ordering::Relaxed)
     }
 
     /// The next timestamp.
-    pub(super) fn stamp(&self, now_us: u64) -> Timestamp {
+    pub(super) fn next_timestamp(&self, now_us: u64) -> Timestamp {
         let time_us = self.time_us(now_us);
+
         // Drop an earlier timestamp that turns out to be far ahead of server time.
         let next = |last: u64| {
             if last > time_us + AHEAD_MAX_MS * 1000 {
@@ -121,6 +126,7 @@ impl Clock {
                 time_us.max(last + 1)
             }
         };
+
         let last = self
             .last_us
             .update_if(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
@@ -128,15 +134,15 @@ impl Clock {
     }
 
     /// Whether `other` is a plausible clock reading. If so, all later timestamps are above it.
-    pub(super) fn follows(&self, other: Timestamp, now_us: u64) -> bool {
+    pub(super) fn observe_timestamp(&self, other: Timestamp, now_us: u64) -> bool {
         let limit_us = self.time_us(now_us) + AHEAD_MAX_MS * 1000;
-        let follows = (OF_CLOCK_FROM_US..=limit_us).contains(&other.get());
-        if follows {
+        let is_plausible = (OF_CLOCK_FROM_US..=limit_us).contains(&other.get());
+        if is_plausible {
             // The next stamp drops an earlier timestamp that is beyond the limit.
             let next = |last: u64| (last < other.get() || last > limit_us).then_some(other.get());
             let _ = self.last_us.update_if(Ordering::Relaxed, Ordering::Relaxed, next);
         }
-        follows
+        is_plausible
     }
 }
 
@@ -147,30 +153,31 @@ mod tests {
     const NOW: u64 = 1_800_000_000_000_000;
 
     #[test]
-    fn timestamps_are_not_trusted_before_a_server_has_told_its_time() {
+    fn timestamps_are_not_trusted_before_the_first_server_time() {
         for ahead_us in [-3_600_000_000, 3_600_000_000, 300_000] {
             let clock = Clock::default();
-            let early = clock.stamp(NOW);
+            let early = clock.next_timestamp(NOW);
             assert!(!clock.is_plausible(early, NOW));
-            clock.set(ahead_us);
+            clock.set_offset(ahead_us);
             assert!(!clock.is_plausible(early, NOW));
-            assert!(clock.is_plausible(clock.stamp(NOW), NOW));
+            assert!(clock.is_plausible(clock.next_timestamp(NOW), NOW));
         }
     }
 
     #[test]
-    fn first_heartbeat_takes_back_a_fast_clock() {
+    fn first_heartbeat_corrects_a_fast_clock() {
         let clock = Clock::default();
-        clock.stamp(NOW + 300_000);
-        clock.set(-300_000);
-        assert_eq!(clock.stamp(NOW + 300_001).get(), NOW + 1);
+        clock.next_timestamp(NOW + 300_000);
+        clock.set_offset(-300_000);
+        assert_eq!(clock.next_timestamp(NOW + 300_001).get(), NOW + 1);
     }
 
     #[test]
-    fn clock_keeps_its_offset_while_no_server_has_told_its_time() {
+    fn clock_keeps_its_offset_while_no_server_reports_its_time() {
         let clock = Clock::default();
         clock.update([ClockOffset::default()].into_iter(), NOW);
-        assert!(!clock.is_plausible(clock.stamp(NOW), NOW));
+        assert!(!clock.is_plausible(clock.next_timestamp(NOW), NOW));
+
         clock.update(
             [ClockOffset {
                 ahead_us: Some(7_000_000),
@@ -186,41 +193,45 @@ mod tests {
     #[test]
     fn timestamps_increase_and_exceed_observed_ones() {
         let clock = Clock::default();
-        let first = clock.stamp(NOW);
+        let first = clock.next_timestamp(NOW);
         assert!(
-            clock.stamp(NOW) > first && clock.stamp(NOW - 1_000_000) > first,
+            clock.next_timestamp(NOW) > first && clock.next_timestamp(NOW - 1_000_000) > first,
             "even if the clock goes back"
         );
+
         let ahead = Timestamp::new(NOW + 4_000_000).expect("in range");
-        assert!(clock.follows(ahead, NOW) && clock.stamp(NOW) > ahead);
+        assert!(clock.observe_timestamp(ahead, NOW) && clock.next_timestamp(NOW) > ahead);
     }
 
     #[test]
     fn timestamp_is_followed_right_after_the_clock_was_corrected() {
         let clock = Clock::default();
         let ahead = Timestamp::new(NOW + 1_000_000).expect("in range");
-        clock.stamp(NOW + 3_600_000_000);
-        clock.set(-3_600_000_000);
-        assert!(clock.follows(ahead, NOW + 3_600_000_000) && clock.stamp(NOW + 3_600_000_000) > ahead);
+        clock.next_timestamp(NOW + 3_600_000_000);
+        clock.set_offset(-3_600_000_000);
+        assert!(
+            clock.observe_timestamp(ahead, NOW + 3_600_000_000) && clock.next_timestamp(NOW + 3_600_000_000) > ahead
+        );
     }
 
     #[test]
     fn wrong_clocks_and_version_numbers_are_not_followed() {
         let clock = Clock::default();
         for other in [7, NOW + 3_600_000_000, Timestamp::MAX.get()] {
-            assert!(!clock.follows(Timestamp::new(other).expect("in range"), NOW));
+            assert!(!clock.observe_timestamp(Timestamp::new(other).expect("in range"), NOW));
         }
-        assert_eq!(clock.stamp(NOW).get(), NOW);
+        assert_eq!(clock.next_timestamp(NOW).get(), NOW);
     }
 
     #[test]
     fn clock_follows_server_time_and_ttls_ignore_jitter() {
         let clock = Clock::default();
-        let wrong = clock.stamp(NOW + 3_600_000_000);
-        clock.set(-3_600_000_000);
-        assert!(clock.stamp(NOW + 3_600_000_000) < wrong);
+        let wrong = clock.next_timestamp(NOW + 3_600_000_000);
+        clock.set_offset(-3_600_000_000);
+        assert!(clock.next_timestamp(NOW + 3_600_000_000) < wrong);
         assert_eq!(clock.time_us(NOW), NOW - 3_600_000_000);
-        clock.set(-3_600_003_000);
+
+        clock.set_offset(-3_600_003_000);
         assert_eq!(clock.time_us(NOW), NOW - 3_600_003_000);
         assert_eq!(
             clock.lifetime_ms(NOW),

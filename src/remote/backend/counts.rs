@@ -16,7 +16,8 @@ pub struct Counts {
 
 impl Counts {
     /// Counts reads or writes that were sent again.
-    pub(crate) fn retried(&self, calls: u64) {
+    #[inline]
+    pub(crate) fn add_retries(&self, calls: u64) {
         // Usually zero: skip the write to a shared cache line.
         if calls > 0 {
             self.retries.fetch_add(calls, Ordering::Relaxed);
@@ -24,14 +25,14 @@ impl Counts {
     }
 
     /// Counts keys whose replicas were compared, and the replicas that changed as a result.
-    pub(crate) fn repaired(&self, keys: usize, replicas: usize) {
+    pub(crate) fn add_repairs(&self, keys: usize, replicas: usize) {
         self.compared.fetch_add(keys as u64, Ordering::Relaxed);
         self.repaired.fetch_add(replicas as u64, Ordering::Relaxed);
     }
 
     pub(crate) fn set_progress(&self, progress: f64) {
-        self.remaining_permille
-            .store(1000_u64.saturating_sub((progress * 1000.0) as u64), Ordering::Relaxed);
+        let remaining = 1000_u64.saturating_sub((progress * 1000.0) as u64);
+        self.remaining_permille.store(remaining, Ordering::Relaxed);
     }
 
     /// The progress of the running repair or check, from 0 to 1.
@@ -41,12 +42,10 @@ impl Counts {
 
     /// The current values.
     pub fn report(&self, journal: JournalReport) -> FleetReport {
-        let [retries, compared, mended] =
-            [&self.retries, &self.compared, &self.repaired].map(|count| count.load(Ordering::Relaxed));
         FleetReport {
-            retries,
-            compared,
-            mended,
+            retries: self.retries.load(Ordering::Relaxed),
+            compared: self.compared.load(Ordering::Relaxed),
+            mended: self.repaired.load(Ordering::Relaxed),
             progress: self.progress(),
             journal,
         }

@@ -1,5 +1,5 @@
-//! Fill leases: the requests and answers of [`Backend::lease`](super::Backend::lease), and the list of the leases that this
-//! process holds, which its background thread renews.
+//! Fill leases: the requests and answers of [`Backend::lease`](super::Backend::lease), and the list of the leases that
+//! this process holds, which its background thread renews.
 
 use std::collections::BTreeMap;
 
@@ -18,18 +18,18 @@ const RENEW_EVERY_US: u64 = FILL_LEASE_MS * 1000 / 4;
 /// A computation that hangs keeps other processes waiting for at most this long. Its guard is still renewed.
 const EXCLUSIVE_US_MAX: u64 = 600_000_000;
 
-/// The most leases that one tick renews, so that a huge batch does not hold up heartbeats. The guards of half a million fills
-/// are still renewed before they expire.
+/// The most leases that one tick renews, so that a huge batch does not hold up heartbeats. The guards of half a million
+/// fills are still renewed before they expire.
 const RENEWALS_MAX: usize = 10_000;
 
-/// The header that a key had on each of its servers when a fill began. The fill is stored only if they are unchanged. A put, a
-/// remove and an eviction all change them.
+/// The header that a key had on each of its servers when a fill began. The fill is stored only if they are unchanged. A
+/// put, a remove and an eviction all change them.
 pub type Guard = SmallVec<[(NodeId, Header); 2]>;
 
-/// A longer TTL for the marker of a tag or namespace, sent along with a fill's value.
+/// A longer TTL for the generation key of a tag or namespace, sent along with a fill's value.
 #[derive(Clone, Debug)]
-pub struct Extension {
-    /// The marker's key.
+pub struct TtlExtension {
+    /// The generation key.
     pub key: Vec<u8>,
     /// It is extended only if it expires before this time.
     pub before_ms: u64,
@@ -50,9 +50,50 @@ pub struct LeaseRequest<'a> {
     pub guards: bool,
 }
 
+impl<'a> LeaseRequest<'a> {
+    /// Takes the lease and the guard of a fill.
+    pub(crate) const fn for_fill(key: Key<'a>, holder: u64) -> Self {
+        Self {
+            key,
+            holder,
+            ms: FILL_LEASE_MS,
+            guards: true,
+        }
+    }
+
+    /// Releases a lease.
+    pub(crate) const fn release(key: Key<'a>, holder: u64) -> Self {
+        Self {
+            key,
+            holder,
+            ms: 0,
+            guards: false,
+        }
+    }
+}
+
+/// A lease that must be renewed or released now: a [`LeaseRequest`] that owns its key.
+pub(crate) struct DueLease {
+    key: Box<[u8]>,
+    holder: u64,
+    ms: u64,
+    guards: bool,
+}
+
+impl DueLease {
+    pub(crate) fn request(&self) -> Option<LeaseRequest<'_>> {
+        Some(LeaseRequest {
+            key: Key::new(&self.key).ok()?,
+            holder: self.holder,
+            ms: self.ms,
+            guards: self.guards,
+        })
+    }
+}
+
 /// The answer to a [`LeaseRequest`].
 #[derive(Clone, Debug, Default)]
-pub struct Leased {
+pub struct LeaseOutcome {
     /// Another holder has the lease. False if no server answered.
     pub is_taken: bool,
     /// The key's newest header, read after the lease.
@@ -61,7 +102,7 @@ pub struct Leased {
     pub guard: Guard,
 }
 
-struct Held {
+struct HeldLease {
     key: Box<[u8]>,
     began_us: u64,
     renewed_us: u64,
@@ -70,78 +111,84 @@ struct Held {
 
 /// The leases of this process's running computations, by holder.
 #[derive(Default)]
-pub struct Leases(Mutex<BTreeMap<u64, Held>>);
+pub(crate) struct Leases(Mutex<BTreeMap<u64, HeldLease>>);
 
 impl Leases {
     /// Starts renewing a lease.
-    pub fn insert(&self, holder: u64, key: &[u8], now_us: u64) {
-        self.0.lock().insert(
-            holder,
-            Held {
-                key: key.into(),
-                began_us: now_us,
-                renewed_us: now_us,
-                is_abandoned: false,
-            },
-        );
+    pub(crate) fn insert(&self, holder: u64, key: &[u8], now_us: u64) {
+        let lease = HeldLease {
+            key: key.into(),
+            began_us: now_us,
+            renewed_us: now_us,
+            is_abandoned: false,
+        };
+        self.0.lock().insert(holder, lease);
     }
 
     /// Stops renewing a lease.
-    pub fn remove(&self, holder: u64) {
+    pub(crate) fn remove(&self, holder: u64) {
         self.0.lock().remove(&holder);
     }
 
     /// Whether a lease is being renewed.
-    pub fn contains(&self, holder: u64) -> bool {
+    pub(crate) fn contains(&self, holder: u64) -> bool {
         self.0.lock().contains_key(&holder)
     }
 
     /// Leaves the release of a lease to the background thread. Returns whether it was held.
-    pub fn abandon(&self, holder: u64) -> bool {
-        self.0
-            .lock()
-            .get_mut(&holder)
-            .map(|held| held.is_abandoned = true)
-            .is_some()
+    pub(crate) fn abandon(&self, holder: u64) -> bool {
+        let mut leases = self.0.lock();
+        let Some(lease) = leases.get_mut(&holder) else {
+            return false;
+        };
+        lease.is_abandoned = true;
+        true
     }
 
-    /// The leases to renew or release now, those that have waited longest if there are too many: key, holder, duration, and whether the guard is renewed too.
-    pub fn take_due(&self, now_us: u64) -> Vec<(Box<[u8]>, u64, u64, bool)> {
-        let mut all = self.0.lock();
-        let is_due = |held: &Held| held.is_abandoned || now_us >= held.renewed_us + RENEW_EVERY_US;
-        let mut due: Vec<_> = all
+    /// The leases to renew or release now. If there are too many, those that have waited longest.
+    pub(crate) fn take_due(&self, now_us: u64) -> Vec<DueLease> {
+        let mut leases = self.0.lock();
+        let is_due = |lease: &HeldLease| lease.is_abandoned || now_us >= lease.renewed_us + RENEW_EVERY_US;
+        let mut due: Vec<_> = leases
             .iter()
-            .filter(|of| is_due(of.1))
-            .map(|(&holder, held)| (held.renewed_us, holder))
+            .filter(|(_, lease)| is_due(lease))
+            .map(|(&holder, lease)| (lease.renewed_us, holder))
             .collect();
         if due.len() > RENEWALS_MAX {
             due.select_nth_unstable(RENEWALS_MAX);
             due.truncate(RENEWALS_MAX);
         }
+
         let take = |(_, holder)| {
-            let held = all.get_mut(&holder)?;
-            if held.is_abandoned {
-                return Some((all.remove(&holder)?.key, holder, 0, false));
+            let lease = leases.get_mut(&holder)?;
+            if lease.is_abandoned {
+                return Some(DueLease {
+                    key: leases.remove(&holder)?.key,
+                    holder,
+                    ms: 0,
+                    guards: false,
+                });
             }
-            held.renewed_us = now_us;
-            let is_exclusive = now_us < held.began_us + EXCLUSIVE_US_MAX;
-            Some((
-                held.key.clone(),
+
+            lease.renewed_us = now_us;
+            let is_exclusive = now_us < lease.began_us + EXCLUSIVE_US_MAX;
+            Some(DueLease {
+                key: lease.key.clone(),
                 holder,
-                if is_exclusive { FILL_LEASE_MS } else { 0 },
-                true,
-            ))
+                ms: if is_exclusive { FILL_LEASE_MS } else { 0 },
+                guards: true,
+            })
         };
         due.into_iter().filter_map(take).collect()
     }
 
     /// Forgets the parent's computations, in a forked child.
-    pub fn in_child(&self) {
+    pub(crate) fn in_child(&self) {
         self.0.lock().clear();
     }
 
     /// The lock that `fork` must hold.
-    pub fn lock(&self) -> &RawLock {
+    pub(crate) fn lock(&self) -> &RawLock {
         raw(&self.0)
     }
 }

@@ -1,26 +1,21 @@
 //! The interface between the remote engine and a replication scheme.
 //!
-//! A backend knows which servers hold a key and how to read and write it there. The client above it adds the near cache and
-//! the operations that are built from these.
+//! A backend knows which servers hold a key and how to read and write it there. The client above it adds the near cache
+//! and the operations that are built from these.
 //!
 //! Invariant: every method may be called from any thread, and finishes after a bounded number of round trips.
 
 mod clock;
-pub mod counts;
-mod echoes;
-pub mod epoch;
-pub mod history;
-pub mod invalidation;
-pub mod journal;
+mod counts;
 pub mod leases;
-pub mod observation;
 mod outcome;
+mod own_writes;
 mod problem;
 mod roster;
-pub mod scan;
+pub(crate) mod scan;
 mod shared;
-pub mod skew;
-pub mod writes;
+pub(crate) mod skew;
+pub(crate) mod writes;
 
 use std::sync::Arc;
 
@@ -37,9 +32,11 @@ use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::marker;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
-use leases::{LeaseRequest, Leased};
+use leases::{LeaseOutcome, LeaseRequest};
+pub(crate) use outcome::foreign_key;
 pub use outcome::{
-    Fetch, Lookup, Other, ReadOutcome, Reads, Repaired, Replica, Unsettled, WriteOptions, WriteOutcome, foreign_key,
+    Fetch, Lookup, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, ReplicaContent, WriteOptions,
+    WriteOutcome,
 };
 pub use problem::Problem;
 pub use roster::{Roster, ServerState};
@@ -48,14 +45,14 @@ pub use shared::{OnDataLoss, Settings, Shared};
 /// The interval between two heartbeats of a client.
 pub const HEARTBEAT_MS: u64 = 1_000;
 
-/// A call first sends a heartbeat itself if the last one is older than this, for example after the process was suspended.
-/// The extra half interval allows for a late background thread.
+/// A call first sends a heartbeat itself if the last one is older than this, for example after the process was
+/// suspended. The extra half interval allows for a late background thread.
 pub const HEARTBEAT_AGE_MAX_MS: u64 = HEARTBEAT_MS + HEARTBEAT_MS / 2;
 
 /// Stores records on a set of servers.
 ///
-/// Call [`Backend::ready`] before each operation on keys. A backend flushes the near cache when any entry may have changed.
-/// It never fills the near cache or invalidates single keys: the client does.
+/// Call [`Backend::ready`] before each operation on keys. A backend flushes the near cache when any entry may have
+/// changed. It never fills the near cache or invalidates single keys: the client does.
 pub trait Backend {
     /// How requests reach the servers.
     type Transport: Transport;
@@ -91,7 +88,7 @@ pub trait Backend {
     /// The server that a read of this key tries first. Statistics count the call there.
     fn first_owner(&self, key: Key<'_>) -> NodeId;
 
-    /// The marker of the latest `clear` that this client knows of.
+    /// The record of the latest `clear` that this client knows of.
     fn last_clear(&self) -> Option<Header>;
 
     /// The largest argument that a server accepts, if it has said so.
@@ -138,26 +135,25 @@ pub trait Backend {
         options: &WriteOptions,
     ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>>;
 
-    /// [`Backend::write_many`] for a backend that cannot delete key markers along with its writes, and reports them instead.
-    fn write_and_find_markers(
+    /// [`Backend::write_many`] for a backend that cannot delete generation keys along with its writes, and reports them
+    /// instead.
+    fn write_and_find_dependents(
         &self,
         writes: &[Write<'_>],
         options: &WriteOptions,
-        _unsettled: &mut Unsettled,
+        _unsettled: &mut PendingDependents,
     ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
         self.write_many(writes, options)
     }
 
-    /// The marker through which results depend on a key.
-    fn key_marker(&self, key: Key<'_>) -> Vec<u8> {
-        marker::of_key(
-            key,
-            if self.decides_on_server() {
-                self.partition_of(key)
-            } else {
-                0
-            },
-        )
+    /// The generation key through which results depend on a key.
+    fn generation_key(&self, key: Key<'_>) -> Vec<u8> {
+        let slot = if self.decides_on_server() {
+            self.partition_of(key)
+        } else {
+            0
+        };
+        marker::of_key(key, slot)
     }
 
     /// Replaces the header `held` with `renewed` without sending the value. True if every replica did so.
@@ -168,7 +164,7 @@ pub trait Backend {
         &self,
         _keys: &[Key<'_>],
         _lease: LeaseRequest<'_>,
-    ) -> impl Future<Output = Option<(Reads, Leased)>> {
+    ) -> impl Future<Output = Option<(Reads, LeaseOutcome)>> {
         async { None }
     }
 
@@ -190,14 +186,13 @@ pub trait Backend {
         options: &'a WriteOptions,
     ) -> impl Future<Output = (Reads, Vec<Result<WriteOutcome, Error>>)> {
         async {
-            (
-                self.read_many(keys, Fetch::Value, None).await,
-                self.write_many(writes, options).await,
-            )
+            let reads = self.read_many(keys, Fetch::Value, None).await;
+            let outcomes = self.write_many(writes, options).await;
+            (reads, outcomes)
         }
     }
 
-    /// Adds to a counter on its server: see [`writes::increment`]. `None` if the caller must read the key and write on a
+    /// Adds to a counter on its server: see `writes::increment`. `None` if the caller must read the key and write on a
     /// condition; nothing has changed then.
     ///
     /// # Errors
@@ -211,16 +206,17 @@ pub trait Backend {
     ) -> impl Future<Output = Result<Option<Edited>, Error>>;
 
     /// Takes or releases stampede-protection leases, and reads the keys' headers after that.
-    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<Leased>>;
+    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<LeaseOutcome>>;
 
-    /// One page of a server's keys and the next cursor, which is 0 after the last page. `None` if the server does not answer.
+    /// One page of a server's keys and the next cursor, which is 0 after the last page. `None` if the server does not
+    /// answer.
     fn scan(&self, server: NodeId, cursor: u64) -> impl Future<Output = Option<(Vec<Vec<u8>>, u64)>>;
 
-    /// Invalidates everything written so far by storing a marker.
+    /// Invalidates everything written so far by storing a clear record.
     ///
     /// # Errors
-    /// [`Error::NoLiveNode`] if no server stored the marker, so nothing was cleared. [`Error::Quorum`] if other clients may
-    /// not see it yet.
+    /// [`Error::NoLiveNode`] if no server stored the clear record, so nothing was cleared. [`Error::Quorum`] if other
+    /// clients may not see it yet.
     fn clear(&self) -> impl Future<Output = Result<(), Error>>;
 
     /// Asks every server for its state. Call it every [`HEARTBEAT_MS`].
@@ -235,10 +231,10 @@ pub trait Backend {
     }
 
     /// Brings all reachable replicas in sync now.
-    fn sync(&self) -> impl Future<Output = Repaired>;
+    fn sync(&self) -> impl Future<Output = RepairReport>;
 
-    /// Sets how long the near cache may serve hits. `tracked_us` gives the time up to which all invalidations of a server have
-    /// arrived. Call it when that changes, and several times per `staleness`.
+    /// Sets how long the near cache may serve hits. `tracked_us` gives the time up to which all invalidations of a
+    /// server have arrived. Call it when that changes, and several times per `staleness`.
     fn trust_near(&self, tracked_us: impl Fn(MemberId) -> Option<u64>);
 
     /// Resets per-process state in a forked child.
@@ -261,16 +257,17 @@ pub trait Backend {
     }
 
     /// A timestamp newer than any clock timestamp that this process has seen.
-    fn stamp(&self) -> Timestamp {
+    fn next_timestamp(&self) -> Timestamp {
         // The clear may have looked too far ahead when it arrived, by the clock of another server.
-        self.last_clear()
-            .inspect(|cleared| _ = self.follows(cleared.version.timestamp));
-        self.shared().clock.stamp(self.now_us())
+        if let Some(cleared) = self.last_clear() {
+            self.observe_timestamp(cleared.version.timestamp);
+        }
+        self.shared().clock.next_timestamp(self.now_us())
     }
 
     /// Whether a correct clock could have made this timestamp. If so, later stamps are above it.
-    fn follows(&self, timestamp: Timestamp) -> bool {
-        self.shared().clock.follows(timestamp, self.now_us())
+    fn observe_timestamp(&self, timestamp: Timestamp) -> bool {
+        self.shared().clock.observe_timestamp(timestamp, self.now_us())
     }
 
     /// Whether a timestamp is further ahead of the servers' time than a correct clock can be.
@@ -280,13 +277,12 @@ pub trait Backend {
 
     /// A placeholder for a fill that begins now, after this clear.
     fn placeholder(&self, token: u64, cleared: Option<Header>) -> Header {
-        Header::placeholder(
-            token,
-            writes::written_ms(self.now_ms(), cleared, &WriteOptions::default()),
-        )
+        let written_ms = writes::written_ms(self.now_ms(), cleared, &WriteOptions::default());
+        Header::placeholder(token, written_ms)
     }
 
-    /// The request that reads a key's header for a lease. With `guards`, it stores a placeholder if the key has no record.
+    /// The request that reads a key's header for a lease. With `guards`, it stores a placeholder if the key has no
+    /// record.
     fn header_request<'a>(&self, key: Key<'a>, guards: bool, token: u64) -> Request<'a> {
         let key = key.bytes().into();
         let cleared = self.last_clear();
@@ -297,26 +293,28 @@ pub trait Backend {
         }
     }
 
-    /// The marker for a `clear` that starts now.
+    /// The clear record for a `clear` that starts now.
     fn next_clear(&self) -> Header {
-        // Dated ahead, so that it also covers earlier writes of clients whose clocks run fast. Those may be dated after an earlier
-        // clear from a faster server, whose marker a failover has lost.
-        let written_ms = ((self.time_us() + self.shared().clock.spread_us()) / 1000 + AHEAD_MAX_MS).max(self.now_ms());
-        let mut at = self.stamp();
-        if at.get() > self.time_us() + 1_000 {
-            // The clock has gone back, so all clients count up from the same timestamp. Two clears must not get one marker.
-            at = Timestamp::new(at.get() + self.transport().ticket() % 1_000).unwrap_or(at);
+        // Dated ahead, so that it also covers earlier writes of clients whose clocks run fast. Those may be dated after
+        // an earlier clear from a faster server, whose clear record a failover has lost.
+        let fastest_ms = (self.time_us() + self.shared().clock.spread_us()) / 1000;
+        let written_ms = (fastest_ms + AHEAD_MAX_MS).max(self.now_ms());
+
+        let mut timestamp = self.next_timestamp();
+        if timestamp.get() > self.time_us() + 1_000 {
+            // The clock has gone back, so all clients count up from the same timestamp. Two clears must not get one
+            // clear record.
+            timestamp = Timestamp::new(timestamp.get() + self.transport().ticket() % 1_000).unwrap_or(timestamp);
         }
-        Header::clear(
-            at,
-            written_ms.max(self.last_clear().map_or(0, |known| known.written_ms + 1)),
-        )
+
+        let after_last_clear_ms = self.last_clear().map_or(0, |known| known.written_ms + 1);
+        Header::clear(timestamp, written_ms.max(after_last_clear_ms))
     }
 
     /// Flushes the near cache and advances the clock if the latest clear is no longer `before`.
     fn after_clear(&self, before: Option<Header>) {
         if let Some(cleared) = self.last_clear().filter(|cleared| Some(*cleared) != before) {
-            self.follows(cleared.version.timestamp);
+            self.observe_timestamp(cleared.version.timestamp);
             self.shared().flush_near();
         }
     }

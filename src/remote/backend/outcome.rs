@@ -1,8 +1,8 @@
 //! The arguments and results of a backend's operations.
 
-use super::leases::{Extension, Guard};
+use super::leases::{Guard, TtlExtension};
 use crate::protocol::member::State;
-use crate::protocol::record::{Header, NotOurs, Record};
+use crate::protocol::record::{ForeignData, Header, Record};
 use crate::protocol::request::Response;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::{Error, short};
@@ -31,6 +31,17 @@ pub enum Lookup {
     Miss(Miss),
 }
 
+impl Lookup {
+    /// The header of a hit.
+    #[inline]
+    pub(crate) const fn header(&self) -> Option<Header> {
+        match self {
+            Self::Hit(record) => Some(record.header),
+            Self::Miss(_) => None,
+        }
+    }
+}
+
 /// A backend's answer to a read.
 #[derive(Clone, Debug)]
 pub struct ReadOutcome {
@@ -50,25 +61,19 @@ pub struct Replica {
     pub server: NodeId,
     /// The server's state.
     pub state: State,
-    /// `None` if the server did not answer, `Some(None)` if it has no record.
-    pub held: Option<Option<Header>>,
-    /// What it holds instead of a record.
-    pub other: Option<Other>,
+    /// What it holds.
+    pub content: ReplicaContent,
 }
 
-impl Replica {
-    /// The newest record among these replicas.
-    pub fn newest(replicas: &[Self]) -> Option<Header> {
-        replicas
-            .iter()
-            .filter_map(|replica| replica.held.flatten())
-            .max_by_key(|held| held.version)
-    }
-}
-
-/// Something under a key that is not a value or a tombstone.
+/// What a server holds under a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Other {
+pub enum ReplicaContent {
+    /// The server did not answer.
+    NoAnswer,
+    /// No record, or one that was cleared.
+    Missing,
+    /// A value or a tombstone.
+    Record(Header),
     /// The placeholder of a fill.
     Placeholder,
     /// Another program's data.
@@ -78,21 +83,35 @@ pub enum Other {
 impl Replica {
     /// A replica from its response to [`Request::Head`](crate::protocol::request::Request::Head), if it gave one.
     pub fn new(server: NodeId, state: State, response: Option<&Response>, cleared: Option<Header>) -> Self {
-        let (held, other) = match response {
-            Some(Response::Head(Some(header))) if header.is_placeholder() => (Some(None), Some(Other::Placeholder)),
-            Some(Response::Head(header)) => (
-                Some(header.filter(|of| !cleared.is_some_and(|clear| clear.clears(of)))),
-                None,
-            ),
-            Some(Response::NotOurs) => (None, Some(Other::Foreign)),
-            _ => (None, None),
+        let content = match response {
+            Some(Response::Head(Some(header))) if header.is_placeholder() => ReplicaContent::Placeholder,
+            Some(Response::Head(Some(header))) if !header.is_cleared_by(cleared) => ReplicaContent::Record(*header),
+            Some(Response::Head(_)) => ReplicaContent::Missing,
+            Some(Response::ForeignData) => ReplicaContent::Foreign,
+            _ => ReplicaContent::NoAnswer,
         };
-        Self {
-            server,
-            state,
-            held,
-            other,
+        Self { server, state, content }
+    }
+
+    /// The header of its value or tombstone.
+    pub const fn header(&self) -> Option<Header> {
+        match self.content {
+            ReplicaContent::Record(header) => Some(header),
+            _ => None,
         }
+    }
+
+    /// Whether it says nothing about the entry: the server did not answer, or another program uses the key.
+    pub const fn is_unknown(&self) -> bool {
+        matches!(self.content, ReplicaContent::NoAnswer | ReplicaContent::Foreign)
+    }
+
+    /// The newest record among these replicas.
+    pub fn newest(replicas: &[Self]) -> Option<Header> {
+        replicas
+            .iter()
+            .filter_map(Self::header)
+            .max_by_key(|header| header.version)
     }
 }
 
@@ -107,23 +126,36 @@ pub struct WriteOptions {
     pub since_ms: Option<u64>,
     /// For fills, the guard of each write. Otherwise empty.
     pub guards: Vec<Guard>,
-    /// For fills, the holder of each write's lease. Needs [`Backend::decides_on_server`](super::Backend::decides_on_server).
+    /// For fills, the holder of each write's lease. Needs
+    /// [`Backend::decides_on_server`](super::Backend::decides_on_server).
     pub releases: Vec<u64>,
-    /// For fills, the markers that must outlive their values. Needs the same.
-    pub extensions: Vec<Extension>,
-    /// The writes are removes of whatever their keys hold. Needs the same.
+    /// For fills, the generation keys that must outlive their values. Needs `decides_on_server`.
+    pub extensions: Vec<TtlExtension>,
+    /// The writes are removes of whatever their keys hold. Needs `decides_on_server`.
     pub removes_current: bool,
     /// The write adds to a counter, so it must not be repeated.
     pub is_increment: bool,
 }
 
+impl WriteOptions {
+    /// The options of a plain put or remove.
+    #[inline]
+    pub(crate) fn with_quorum(quorum: Option<Quorum>) -> Self {
+        Self {
+            quorum,
+            ..Self::default()
+        }
+    }
+}
+
 /// What a fleet's writes leave to do for the results that depend on their keys.
 #[derive(Debug, Default)]
-pub struct Unsettled {
-    /// The key markers to remove.
-    pub markers: Vec<Vec<u8>>,
-    /// The indexes of the writes that replaced a computed result and found no marker. One may have been created meanwhile.
-    pub results: Vec<usize>,
+pub struct PendingDependents {
+    /// The generation keys to remove.
+    pub generation_keys: Vec<Vec<u8>>,
+    /// The indexes of the writes that replaced a computed result and found no generation key. One may have been created
+    /// meanwhile.
+    pub replaced_results: Vec<usize>,
 }
 
 /// The result of a write.
@@ -141,28 +173,34 @@ pub struct WriteOutcome {
     pub reached: u8,
 }
 
-impl From<WriteOutcome> for Outcome {
-    fn from(
-        WriteOutcome {
-            newest,
-            was_live,
-            was_numbered,
-            reached,
-            ..
-        }: WriteOutcome,
-    ) -> Self {
+impl WriteOutcome {
+    /// A write that no server has stored.
+    pub(crate) const fn rejected(version: Version, was_live: bool) -> Self {
         Self {
-            newest,
+            version,
+            newest: false,
             was_live,
-            was_numbered,
-            reached,
+            was_numbered: false,
+            reached: 0,
+        }
+    }
+}
+
+impl From<WriteOutcome> for Outcome {
+    #[inline]
+    fn from(outcome: WriteOutcome) -> Self {
+        Self {
+            newest: outcome.newest,
+            was_live: outcome.was_live,
+            was_numbered: outcome.was_numbered,
+            reached: outcome.reached,
         }
     }
 }
 
 /// What a repair did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Repaired {
+pub struct RepairReport {
     /// Keys compared.
     pub keys: u64,
     /// Missed writes delivered from hints.
@@ -178,9 +216,9 @@ pub struct Repaired {
 }
 
 /// The error for a key under this cache's prefix that another program uses.
-pub fn foreign_key(server: NodeId, key: Key<'_>) -> Error {
+pub(crate) fn foreign_key(server: NodeId, key: Key<'_>) -> Error {
     Error::Server {
         server,
-        why: format!("{NotOurs}, under {}: choose another prefix", short(key.bytes())),
+        why: format!("{ForeignData}, under {}: choose another prefix", short(key.bytes())),
     }
 }

@@ -1,7 +1,7 @@
 //! A snapshot of a backend's servers, for status reports, scans and invalidation listeners. Not for the hot path.
 
 use super::Problem;
-use crate::protocol::member::{Member, Part, State};
+use crate::protocol::member::{Member, RebalanceRole, State};
 use crate::protocol::request::{Memory, MetadataKey};
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
@@ -56,26 +56,30 @@ impl Roster {
         self.servers.iter().filter(|server| server.state > State::Down)
     }
 
-    /// The servers that have answered their last heartbeat. Any other address may lead to another cluster, and gets no write.
-    pub fn confirmed(&self) -> impl Iterator<Item = &ServerState> {
+    /// The servers that have answered their last heartbeat. Any other address may lead to another cluster, and gets no
+    /// write.
+    pub(crate) fn confirmed(&self) -> impl Iterator<Item = &ServerState> {
         self.servers.iter().filter(|server| server.state > State::Unheard)
     }
 
     /// Whether keys are being moved between servers.
     pub fn is_rebalancing(&self) -> bool {
-        self.servers.iter().any(|server| server.member.part != Part::Stays)
+        self.servers
+            .iter()
+            .any(|server| server.member.role != RebalanceRole::Stays)
     }
 
     /// Checks that every key has a replica on one of the `scanned` servers.
     ///
     /// # Errors
     /// [`Error::Server`] with the text `why`, for a server that was not scanned.
-    pub fn check_covered(&self, scanned: NodeSet, why: &str) -> Result<(), Error> {
+    pub(crate) fn check_covered(&self, scanned: NodeSet, why: &str) -> Result<(), Error> {
         let mut missing = self
             .servers
             .iter()
             .map(ServerState::id)
             .filter(|id| !scanned.contains(*id));
+
         match (missing.next(), missing.count()) {
             (Some(server), more) if more + 1 >= usize::from(self.replicas) => Err(Error::Server {
                 server,

@@ -8,10 +8,10 @@ use dcc_core::model::node_set::NodeSet;
 
 /// The position of a scan.
 #[derive(Debug)]
-pub struct Scan {
+pub(crate) struct Scan {
     servers: Vec<NodeId>,
     /// The index of the server being scanned.
-    at: usize,
+    index: usize,
     cursor: u64,
     /// The servers that were scanned to the end.
     pub scanned: NodeSet,
@@ -19,35 +19,36 @@ pub struct Scan {
 
 impl Scan {
     /// A scan of the servers that are up.
-    pub fn new(roster: &Roster) -> Self {
+    pub(crate) fn new(roster: &Roster) -> Self {
         Self::beginning_with(NodeSet::new(), roster)
     }
 
     /// A scan of the servers that are up, which visits those in `first` before the others.
-    pub fn beginning_with(first: NodeSet, roster: &Roster) -> Self {
+    pub(crate) fn beginning_with(first: NodeSet, roster: &Roster) -> Self {
         let mut servers: Vec<NodeId> = roster.up().map(ServerState::id).collect();
         servers.sort_by_key(|id| !first.contains(*id));
         Self {
             servers,
-            at: 0,
+            index: 0,
             cursor: 0,
             scanned: NodeSet::new(),
         }
     }
 
     /// The part that is done, from 0 to 1.
-    pub fn progress(&self) -> f64 {
-        (self.at as f64 + cursor_progress(self.cursor)) / self.servers.len().max(1) as f64
+    pub(crate) fn progress(&self) -> f64 {
+        (self.index as f64 + cursor_progress(self.cursor)) / self.servers.len().max(1) as f64
     }
 
     /// The next page and the server that it is from. A server that stops answering is skipped.
-    pub async fn scan_next(&mut self, backend: &impl Backend) -> Option<(NodeId, Vec<Vec<u8>>)> {
-        while let Some(&server) = self.servers.get(self.at) {
+    pub(crate) async fn next_page(&mut self, backend: &impl Backend) -> Option<(NodeId, Vec<Vec<u8>>)> {
+        while let Some(&server) = self.servers.get(self.index) {
             let page = backend.scan(server, self.cursor).await;
             self.cursor = page.as_ref().map_or(0, |(_, next)| *next);
             if self.cursor == 0 {
-                self.at += 1;
+                self.index += 1;
             }
+
             if let Some((keys, next)) = page {
                 if next == 0 {
                     self.scanned.insert(server);
@@ -60,7 +61,7 @@ impl Scan {
 }
 
 /// The part of a server's keys that comes before a `SCAN` cursor, from 0 to 1. Cursors count with their bits reversed.
-pub fn cursor_progress(cursor: u64) -> f64 {
+pub(crate) fn cursor_progress(cursor: u64) -> f64 {
     cursor.reverse_bits() as f64 / u64::MAX as f64
 }
 
@@ -72,8 +73,8 @@ mod tests {
     fn cursor_gives_the_share_of_keys_before_it() {
         // The cursors of a Valkey server with 130,000 keys after 1, 10 and 50 pages of a thousand.
         for (cursor, keys) in [(26_496, 1002.0), (32_200, 10_021.0), (1_862, 50_081.0)] {
-            let all = keys / cursor_progress(cursor);
-            assert!((125_000.0..136_000.0).contains(&all), "{all}");
+            let estimate = keys / cursor_progress(cursor);
+            assert!((125_000.0..136_000.0).contains(&estimate), "{estimate}");
         }
     }
 }

@@ -6,13 +6,13 @@ use std::sync::mpsc::Sender;
 
 use super::clock::Clock;
 use super::counts::Counts;
-use super::echoes::Echoes;
-use super::epoch::{Epoch, Verdict};
-use super::history::History;
-use super::journal::Journal;
 use super::leases::Leases;
-use super::observation::Observation;
+use super::own_writes::OwnWriteCounter;
 use crate::near::{self, Near, Recency};
+use crate::recovery::epoch::{Epoch, LossVerdict};
+use crate::recovery::history::{ClockReading, History};
+use crate::recovery::journal::Journal;
+use crate::recovery::observation::Observation;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::ManualClock;
@@ -70,21 +70,21 @@ pub struct Shared {
     /// The near cache, if it is enabled.
     pub near: Option<Arc<Near>>,
     /// The keys to touch on their servers.
-    pub recency: Arc<Recency>,
+    pub(crate) recency: Arc<Recency>,
     /// This client's recent and pending invalidations.
     pub journal: Journal,
     /// Which servers may hold stale records.
     pub history: History,
     /// The time before which computed results are misses.
-    pub epoch: Epoch,
+    pub(crate) epoch: Epoch,
     /// The leases of running computations.
-    pub leases: Leases,
-    pub(crate) echoes: Arc<Echoes>,
+    pub(crate) leases: Leases,
+    pub(crate) own_writes: Arc<OwnWriteCounter>,
     has_written_without_ttl: AtomicBool,
     pub(crate) clock: Clock,
     is_closed: AtomicBool,
     /// Wakes the background thread. Dropping it stops the thread.
-    pub background: Mutex<Option<Sender<()>>>,
+    pub(crate) background: Mutex<Option<Sender<()>>>,
     wants_heartbeat: AtomicBool,
 }
 
@@ -104,7 +104,7 @@ impl Shared {
             history: History::default(),
             epoch: Epoch::default(),
             leases: Leases::default(),
-            echoes: Arc::default(),
+            own_writes: Arc::default(),
             has_written_without_ttl: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             background: Mutex::new(None),
@@ -116,32 +116,39 @@ impl Shared {
     /// Takes note of a primary's heartbeat. Call it before the server is read. Returns whether it may have lost writes.
     pub fn observe(&self, observation: &Observation, now_us: u64) -> bool {
         let verifies = self.settings.on_data_loss == OnDataLoss::Clear && !self.settings.read_only;
-        let latest_us = self.clock.time_us(now_us) + self.clock.spread_us();
+        let time = ClockReading {
+            monotonic_us: now_us,
+            server_us: self.clock.time_us(now_us) + self.clock.spread_us(),
+        };
+
         let stored = observation.stored_epoch();
         let verdict = self.history.verdict(observation);
         self.advance_epoch(stored.map_or(0, |stored| stored.began_us));
-        if verdict == Verdict::Swapped {
+        if verdict == LossVerdict::Swapped {
             // The server sends no invalidations for a swap.
             self.flush_near();
         }
+
         // A server that did not show its epoch would be written to with every heartbeat.
-        if observation.epoch.is_some() || verdict == Verdict::Replaced {
+        if observation.epoch.is_some() || verdict == LossVerdict::Replaced {
             self.epoch
                 .observe(observation.server, observation.as_outdated(), stored, verdict, now_us);
         }
-        let loss = self.history.observe(observation, (now_us, latest_us), verifies);
+
+        let loss = self.history.observe(observation, time, verifies);
         if let Some(loss) = loss {
             self.journal.replay(loss.replay_from_us);
             let has_dropped = loss
                 .intact_until_us
                 .is_some_and(|until_us| self.journal.has_dropped_since(until_us));
-            if has_dropped || verdict == Verdict::Lost {
+            if has_dropped || verdict == LossVerdict::Lost {
                 self.journal.request_epoch();
             }
             self.flush_near();
         }
+
         if self.journal.has_work()
-            || self.epoch.is_undecided() && verdict != Verdict::Intact
+            || self.epoch.is_undecided() && verdict != LossVerdict::Intact
             || self.history.has_suspects(now_us)
         {
             self.request_heartbeat();
@@ -150,7 +157,7 @@ impl Shared {
     }
 
     /// Makes the computed results up to this time misses.
-    pub fn advance_epoch(&self, began_us: u64) {
+    pub(crate) fn advance_epoch(&self, began_us: u64) {
         if self.epoch.advance(began_us) {
             self.flush_near();
         }
@@ -158,7 +165,7 @@ impl Shared {
 
     /// Records that this client has stored a value without a TTL.
     #[inline]
-    pub fn note_write_without_ttl(&self) {
+    pub(crate) fn note_write_without_ttl(&self) {
         if !self.has_written_without_ttl() {
             self.has_written_without_ttl.store(true, Ordering::Relaxed);
         }
@@ -166,22 +173,22 @@ impl Shared {
 
     /// Whether this client has stored a value without a TTL.
     #[inline]
-    pub fn has_written_without_ttl(&self) -> bool {
+    pub(crate) fn has_written_without_ttl(&self) -> bool {
         self.has_written_without_ttl.load(Ordering::Relaxed)
     }
 
     /// Invalidates the whole near cache.
-    pub fn flush_near(&self) {
-        self.near.as_ref().inspect(|near| near.invalidate_all());
+    pub(crate) fn flush_near(&self) {
+        if let Some(near) = &self.near {
+            near.invalidate_all();
+        }
     }
 
     /// Asks the background thread for an early heartbeat, after a redirect or a failure. Does not wait for it.
-    pub fn request_heartbeat(&self) {
-        if !self.wants_heartbeat.swap(true, Ordering::Relaxed) {
-            self.background
-                .lock()
-                .as_ref()
-                .inspect(|background| _ = background.send(()));
+    pub(crate) fn request_heartbeat(&self) {
+        let was_requested = self.wants_heartbeat.swap(true, Ordering::Relaxed);
+        if !was_requested && let Some(background) = &*self.background.lock() {
+            _ = background.send(());
         }
     }
 
@@ -214,12 +221,12 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::invalidation::Invalidation;
-    use crate::backend::journal::JOURNAL_BYTES_MAX;
-    use crate::protocol::durability::Replication;
+    use crate::protocol::durability::{Promotion, Replication};
+    use crate::recovery::invalidation::Invalidation;
+    use crate::recovery::journal::JOURNAL_BYTES_MAX;
     use dcc_core::model::version::Timestamp;
 
-    fn primary(sent_us: u64, run: u64, promoted_from: Option<(u64, u64)>) -> Observation {
+    fn primary(sent_us: u64, run: u64, promoted_from: Option<Promotion>) -> Observation {
         Observation {
             name: "".into(),
             server: 0,
@@ -248,9 +255,16 @@ mod tests {
             shared.observe(&primary(1_000, 1, None), 1_000);
             for _ in 0..=JOURNAL_BYTES_MAX / 1024 {
                 let remove = Invalidation::Remove(Timestamp::default());
-                shared.journal.acknowledged(&[0; 1024], remove, None, 0, removed_us);
+                shared
+                    .journal
+                    .note_acknowledged(&[0; 1024], remove, None, 0, removed_us);
             }
-            assert!(shared.observe(&primary(2_000, 2, Some((1, 11))), 2_000));
+
+            let promotion = Promotion {
+                primary_id: 1,
+                first_missing_offset: 11,
+            };
+            assert!(shared.observe(&primary(2_000, 2, Some(promotion)), 2_000));
             assert_eq!(shared.journal.needs_epoch(), needs_epoch, "removed at {removed_us}");
         }
     }

@@ -1,4 +1,5 @@
-//! Estimates how far the servers' clocks are ahead of this process's, from the times in heartbeat replies (Marzullo, 1984).
+//! Estimates how far the servers' clocks are ahead of this process's, from the times in heartbeat replies (Marzullo,
+//! 1984).
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
@@ -7,7 +8,7 @@ use crate::protocol::request::{AHEAD_MAX_MS, Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::ids::NodeId;
 
-/// A server's clock counts for the [`Spread`] for at least this long. Its timestamps are in the past by then.
+/// A server's clock counts for the [`ClockSpread`] for at least this long. Its timestamps are in the past by then.
 const PERIOD_US: u64 = 2 * AHEAD_MAX_MS * 1000;
 
 /// An error up to this size is that of a usual round trip, and is not corrected.
@@ -25,17 +26,20 @@ pub struct ClockOffset {
 impl ClockOffset {
     /// Adds a sample: the server read `time_us` between `sent_us` and `received_us` by this process's clock.
     ///
-    /// The estimate moves only as far as the sample proves it wrong. A slow reply therefore never makes it worse, and its error
-    /// stays below the fastest round trip. A wrong clock starts from the lowest possible offset, because the retry of a later
-    /// invalidation would spare a record that is dated ahead.
+    /// The estimate moves only as far as the sample proves it wrong. A slow reply therefore never makes it worse, and
+    /// its error stays below the fastest round trip. A wrong clock starts from the lowest possible offset, because the
+    /// retry of a later invalidation would spare a record that is dated ahead.
     pub fn update(&mut self, time_us: u64, sent_us: u64, received_us: u64) {
-        let [least_us, most_us] =
-            [received_us, sent_us].map(|own_us| time_us.cast_signed().wrapping_sub(own_us.cast_signed()));
-        let first_us = if most_us < 0 { least_us } else { 0 };
-        let ahead_us = self.ahead_us.unwrap_or(first_us).max(least_us).min(most_us);
-        let limit_us = self
-            .ahead_us
-            .map_or(most_us, |us| us.saturating_add_unsigned(self.error_us).min(most_us));
+        let offset_at = |own_us: u64| time_us.cast_signed().wrapping_sub(own_us.cast_signed());
+        let lowest_us = offset_at(received_us);
+        let highest_us = offset_at(sent_us);
+
+        let first_us = if highest_us < 0 { lowest_us } else { 0 };
+        let ahead_us = self.ahead_us.unwrap_or(first_us).max(lowest_us).min(highest_us);
+        let limit_us = self.ahead_us.map_or(highest_us, |previous_us| {
+            previous_us.saturating_add_unsigned(self.error_us).min(highest_us)
+        });
+
         *self = Self {
             ahead_us: Some(ahead_us),
             error_us: limit_us.max(ahead_us).abs_diff(ahead_us),
@@ -48,35 +52,48 @@ impl ClockOffset {
     }
 }
 
-/// Asks for the time again where a heartbeat would leave an estimate far behind. Returns the new estimate, if any, of each server.
+/// What a heartbeat has learned about one server's clock.
+pub(crate) struct ClockSample {
+    pub(crate) server: NodeId,
+    /// The estimate from before the heartbeat.
+    pub(crate) estimate: ClockOffset,
+    /// The server's time, if it answered.
+    pub(crate) time_us: Option<u64>,
+}
+
+/// Asks for the time again where a heartbeat would leave an estimate far behind. Returns the new estimate, if any, of
+/// each server.
 ///
-/// A heartbeat ends with its last reply, so one silent server makes the times of all others a timeout old. A client without an
-/// earlier estimate would date its writes that much too early. `asked` has each server's estimate, and its time if it answered.
+/// A heartbeat ends with its last reply, so one silent server makes the times of all others a timeout old. A client
+/// without an earlier estimate would date its writes that much too early.
 pub(crate) async fn resample(
     transport: &impl Transport,
-    asked: Vec<(NodeId, ClockOffset, Option<u64>)>,
+    samples: Vec<ClockSample>,
     sent_us: u64,
     received_us: u64,
 ) -> Vec<Option<ClockOffset>> {
     // If all have answered, another round trip would be as slow.
-    let has_silent = asked.iter().any(|(_, _, time_us)| time_us.is_none());
+    let has_silent = samples.iter().any(|sample| sample.time_us.is_none());
     let error_max_us = TOLERATED_ERROR_US.max(received_us.saturating_sub(sent_us) / 2);
-    let if_imprecise = |&(_, mut clock, time_us): &(NodeId, ClockOffset, Option<u64>)| {
-        clock.update(time_us?, sent_us, received_us);
+    let if_imprecise = |sample: &ClockSample| {
+        let mut clock = sample.estimate;
+        clock.update(sample.time_us?, sent_us, received_us);
         (has_silent && clock.error_us > error_max_us).then_some(clock)
     };
-    let mut clocks: Vec<_> = asked.iter().map(if_imprecise).collect();
-    let again = asked.iter().zip(&clocks).filter(|(_, clock)| clock.is_some());
-    let batches: Vec<_> = again
-        .map(|(&(server, ..), _)| ServerBatch::new(server, vec![Request::Time]))
+    let mut clocks: Vec<_> = samples.iter().map(if_imprecise).collect();
+
+    let imprecise = samples.iter().zip(&clocks).filter(|(_, clock)| clock.is_some());
+    let batches: Vec<_> = imprecise
+        .map(|(sample, _)| ServerBatch::new(sample.server, vec![Request::Time]))
         .collect();
     if batches.is_empty() {
         return clocks;
     }
+
     let sent_us = transport.now_us();
     let batches = Box::pin(transport.execute(batches)).await;
     for (clock, batch) in clocks.iter_mut().flatten().zip(batches) {
-        if let Some(Response::Time(time_us)) = batch.reply.ok().and_then(|mut reply| reply.responses.pop()) {
+        if let Some(Response::Time(time_us)) = batch.into_last_response() {
             clock.update(time_us, sent_us, transport.now_us());
         }
     }
@@ -85,14 +102,14 @@ pub(crate) async fn resample(
 
 /// The distance between the fastest and the slowest server clock that heartbeats have shown recently.
 #[derive(Debug, Default)]
-pub(super) struct Spread {
+pub(super) struct ClockSpread {
     /// The lowest and the highest offset, in the current period and in the one before.
     periods: [[AtomicI64; 2]; 2],
     /// When the current period ends. 0 before the first.
     until_us: AtomicU64,
 }
 
-impl Spread {
+impl ClockSpread {
     /// Adds the servers' offsets. Those far from the common one are ignored, as clients ignore those clocks.
     pub(super) fn update(&self, offsets: impl Iterator<Item = ClockOffset>, common_us: i64, now_us: u64) {
         let [current, before] = &self.periods;
@@ -104,51 +121,50 @@ impl Spread {
             }
             self.until_us.store(now_us + PERIOD_US, Relaxed);
         }
-        for us in offsets
-            .filter_map(|of| of.ahead_us)
-            .filter(|us| us.abs_diff(common_us) <= AHEAD_MAX_MS * 1000)
-        {
-            current[0].fetch_min(us, Relaxed);
-            current[1].fetch_max(us, Relaxed);
+
+        let [lowest, highest] = current;
+        let known = offsets.filter_map(|offset| offset.ahead_us);
+        for ahead_us in known.filter(|ahead_us| ahead_us.abs_diff(common_us) <= AHEAD_MAX_MS * 1000) {
+            lowest.fetch_min(ahead_us, Relaxed);
+            highest.fetch_max(ahead_us, Relaxed);
         }
     }
 
     /// The distance, up to [`AHEAD_MAX_MS`].
     pub(super) fn us(&self) -> u64 {
-        let [current, before] = self
-            .periods
-            .each_ref()
-            .map(|period| period.each_ref().map(|us| us.load(Relaxed)));
-        current[1]
-            .max(before[1])
-            .abs_diff(current[0].min(before[0]))
-            .min(AHEAD_MAX_MS * 1000)
+        let [[lowest, highest], [lowest_before, highest_before]] = &self.periods;
+        let lowest_us = lowest.load(Relaxed).min(lowest_before.load(Relaxed));
+        let highest_us = highest.load(Relaxed).max(highest_before.load(Relaxed));
+        highest_us.abs_diff(lowest_us).min(AHEAD_MAX_MS * 1000)
     }
 }
 
 /// The common offset of all servers: the median, so that one wrong clock changes nothing. 0 if none is known.
-pub fn common_offset_us(offsets: impl Iterator<Item = ClockOffset>) -> i64 {
+pub(crate) fn common_offset_us(offsets: impl Iterator<Item = ClockOffset>) -> i64 {
     let mut known: Vec<_> = offsets
         .filter_map(|offset| Some((offset.ahead_us?, offset.error_us)))
         .collect();
     known.sort_unstable();
+
     // A server that is down keeps its imprecise estimate. Another server's that lies within its error is closer.
     let refined = |&(ahead_us, error_us): &(i64, u64)| {
         let limit_us = ahead_us.saturating_add_unsigned(if error_us > TOLERATED_ERROR_US { error_us } else { 0 });
         known
             .iter()
-            .map(|&(us, _)| us)
-            .rfind(|&us| us <= limit_us)
+            .map(|&(other_us, _)| other_us)
+            .rfind(|&other_us| other_us <= limit_us)
             .unwrap_or(ahead_us)
     };
-    let [low, high] = [known.len().saturating_sub(1), known.len()].map(|end| known.get(end / 2).map_or(0, refined));
+    let low = known.get(known.len().saturating_sub(1) / 2).map_or(0, refined);
+    let high = known.get(known.len() / 2).map_or(0, refined);
+
     // If the two in the middle are far apart, this process's own clock decides.
     let is_low_wrong = low.abs_diff(high) > AHEAD_MAX_MS * 1000 && high.unsigned_abs() < low.unsigned_abs();
     if is_low_wrong { high } else { low }
 }
 
 /// Whether a server's clock is so far behind the others that it would reject correct timestamps as too far ahead.
-pub const fn is_slow(skew_us: i64) -> bool {
+pub(crate) const fn is_slow(skew_us: i64) -> bool {
     skew_us < -(AHEAD_MAX_MS * 1000 / 2).cast_signed()
 }
 
@@ -158,7 +174,7 @@ mod tests {
 
     #[test]
     fn spread_remembers_a_replaced_clock_through_an_outage_and_then_forgets_it() {
-        let spread = Spread::default();
+        let spread = ClockSpread::default();
         let after = |second: u64, offsets: &[i64]| {
             spread.update(
                 offsets.iter().map(|&us| ClockOffset {
@@ -170,6 +186,7 @@ mod tests {
             );
             spread.us()
         };
+
         assert_eq!(after(1, &[7_000, 7_500, 3_600_000_000]), 500);
         assert_eq!(
             [after(100, &[5_000]), after(105, &[5_000]), after(110, &[5_000])],

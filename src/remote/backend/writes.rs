@@ -1,7 +1,7 @@
 //! The rules and errors of a write that are the same on every backend.
 
 use super::WriteOptions;
-use crate::protocol::edit::{Change, Edit};
+use crate::protocol::edit::{Change, Edit, IfMissing};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::Request;
 use dcc_core::model::error::{Error, short};
@@ -15,33 +15,32 @@ use dcc_core::values::layout::tags_of;
 use dcc_resp::wire::{ServerError, ServerErrorKind};
 
 /// How often a write is sent again after it met a clear, or a version that it should replace.
-pub const RETRIES_MAX: u32 = 8;
+pub(crate) const RETRIES_MAX: u32 = 8;
 
 /// How often a clear is repeated when it loses to a concurrent clear.
-pub const CLEAR_TRIES: u32 = 4;
+pub(crate) const CLEAR_TRIES: u32 = 4;
 
 /// The header of a write's record.
-pub fn header_of(write: &Write<'_>, written_ms: u64) -> Header {
-    let header = Header::new(
-        write.version,
-        written_ms,
-        write.value.map_or(Form::Raw, |value| value.form()),
-    );
+#[inline]
+pub(crate) fn header_of(write: &Write<'_>, written_ms: u64) -> Header {
+    let form = write.value.map_or(Form::Raw, |value| value.form());
     Header {
         has_tags: write.value.is_some_and(|value| !tags_of(value).is_empty()),
-        ..header
+        ..Header::new(write.version, written_ms, form)
     }
 }
 
-/// The time that a write is dated with: not before `now_ms`, and after the latest clear. A rewrite keeps its original time.
-pub fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOptions) -> u64 {
-    options
-        .since_ms
-        .unwrap_or(now_ms.max(cleared.map_or(0, |cleared| cleared.written_ms + 1)))
+/// The time that a write is dated with: not before `now_ms`, and after the latest clear. A rewrite keeps its original
+/// time.
+#[inline]
+pub(crate) fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOptions) -> u64 {
+    let after_clear_ms = cleared.map_or(0, |cleared| cleared.written_ms + 1);
+    options.since_ms.unwrap_or(now_ms.max(after_clear_ms))
 }
 
 /// The tombstone TTL of a key, where `configured_ms` is the cache's.
-pub fn tombstone_ms(key: Key<'_>, configured_ms: u64) -> u64 {
+#[inline]
+pub(crate) fn tombstone_ms(key: Key<'_>, configured_ms: u64) -> u64 {
     if is_delete_record(key.bytes()) {
         RECORD_MS
     } else {
@@ -49,11 +48,12 @@ pub fn tombstone_ms(key: Key<'_>, configured_ms: u64) -> u64 {
     }
 }
 
-/// The request that adds the number in `counter` to the key's counter, at a time and after a clear. With a tombstone TTL in `creates`,
-/// a key without a value gets `counter`. `verified` is a value that may be turned into a counter.
-pub fn increment<'a>(
+/// The request that adds the number in `counter` to the key's counter, at a time and after a clear. With a tombstone
+/// TTL in `creates`, a key without a value gets `counter`. `verified` is a value that may be turned into a counter.
+pub(crate) fn increment<'a>(
     counter: &Write<'a>,
-    (now_ms, cleared): (u64, Option<Header>),
+    now_ms: u64,
+    cleared: Option<Header>,
     creates: Option<u64>,
     verified: Option<(Header, i64)>,
 ) -> Request<'a> {
@@ -62,36 +62,41 @@ pub fn increment<'a>(
         header,
         value: counter.value.map_or(&[][..], |value| value.bytes()).to_vec().into(),
     };
-    let creates = creates.map(|tombstone_ms| header.keep_ms(now_ms, tombstone_ms));
+    let if_missing = match creates {
+        Some(tombstone_ms) => IfMissing::Create {
+            server_ttl_ms: header.server_ttl_ms(now_ms, tombstone_ms),
+        },
+        None => IfMissing::Skip,
+    };
+
     let change = Change::Increment {
         counter: record,
-        creates,
+        if_missing,
         verified,
     };
-    Request::Edit(
-        counter.key.bytes().into(),
-        Box::new(Edit {
-            change,
-            cleared,
-            now_ms,
-        }),
-    )
+    let edit = Edit {
+        change,
+        cleared,
+        now_ms,
+    };
+    Request::Edit(counter.key.bytes().into(), Box::new(edit))
 }
 
 /// Whether a write depends on an earlier read. A clear since that read then cancels the write.
-pub fn follows_read(write: &Write<'_>, options: &WriteOptions) -> bool {
+pub(crate) fn follows_read(write: &Write<'_>, options: &WriteOptions) -> bool {
     options.since_ms.is_some() || !options.guards.is_empty() || write.only.seen().is_some()
 }
 
 /// Whether a write invalidates the results that have used its key. A fill, a restore and a new TTL do not.
-pub fn invalidates(write: &Write<'_>, options: &WriteOptions) -> bool {
+#[inline]
+pub(crate) fn invalidates(write: &Write<'_>, options: &WriteOptions) -> bool {
     let is_new = options.guards.is_empty() && !options.as_copy && options.since_ms.is_none();
     options.is_increment || is_new && marker::is_invalidation(write)
 }
 
-/// Raises a write's version above `stored` if they differ only in their TTL, so that the later TTL decision wins. Returns
-/// whether the write is now the newer one.
-pub fn outrank(write: &mut Write<'_>, stored: Header, options: &WriteOptions) -> bool {
+/// Raises a write's version above `stored` if they differ only in their TTL, so that the later TTL decision wins.
+/// Returns whether the write is now the newer one.
+pub(crate) fn outrank(write: &mut Write<'_>, stored: Header, options: &WriteOptions) -> bool {
     match write.version.lifetime.after(stored.version.lifetime) {
         Some(lifetime) if !options.as_copy && write.version.may_supersede(stored.version) => {
             write.version.lifetime = lifetime;
@@ -101,21 +106,30 @@ pub fn outrank(write: &mut Write<'_>, stored: Header, options: &WriteOptions) ->
     }
 }
 
+/// The error for a write that no server has acknowledged, and that may have been applied.
+pub(crate) const fn unacknowledged() -> Error {
+    Error::Quorum {
+        required: 1,
+        reached: 0,
+    }
+}
+
 /// The error for a server that is full and does not evict.
-pub fn no_room(server: NodeId, key: Key<'_>) -> Error {
+pub(crate) fn no_room(server: NodeId, key: Key<'_>) -> Error {
     let key = short(key.bytes());
     let why = format!("it has no room for {key}: set maxmemory-policy to allkeys-lru, or raise maxmemory");
     Error::Server { server, why }
 }
 
 /// The error for a write that a server answered with an error.
-pub fn rejected(server: NodeId, write: &Write<'_>, error: &ServerError) -> Error {
+pub(crate) fn rejected(server: NodeId, write: &Write<'_>, error: &ServerError) -> Error {
     if error.kind != ServerErrorKind::TooLarge {
         return Error::Server {
             server,
             why: error.to_string(),
         };
     }
+
     // The server does not say what its limit is, only that this exceeds it.
     let bytes = (write.key.bytes().len() + write.value_bytes()) as u64;
     Error::ValueTooLarge {
@@ -126,7 +140,7 @@ pub fn rejected(server: NodeId, write: &Write<'_>, error: &ServerError) -> Error
 }
 
 /// The error for a server that rejected a correct timestamp as too far ahead.
-pub fn clock_behind(server: NodeId) -> Error {
+pub(crate) fn clock_behind(server: NodeId) -> Error {
     let why = "its clock is more than 5 seconds behind the timestamp: synchronize the clocks of all servers";
     Error::Server {
         server,

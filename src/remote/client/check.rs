@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use super::Client;
 use crate::backend::scan::Scan;
-use crate::backend::{Backend, Replica};
+use crate::backend::{Backend, Replica, ReplicaContent};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyPrint;
@@ -63,27 +63,20 @@ impl Checked {
 /// The worst state among a key's replicas, and the servers in that state. `None` if the key is gone or about to expire.
 fn compare(replicas: &[Replica], now_ms: u64, tombstone_ms: u64) -> Option<(Copies, Vec<NodeId>)> {
     let newest = Replica::newest(replicas)?;
-    if newest
-        .keep_ms(now_ms, tombstone_ms)
-        .is_some_and(|ms| ms < EXPIRES_SOON_MS)
-    {
+    let remaining_ms = newest.server_ttl_ms(now_ms, tombstone_ms);
+    if remaining_ms.is_some_and(|ms| ms < EXPIRES_SOON_MS) {
         return None;
     }
-    let state = |replica: &Replica| match replica.held {
-        None => Copies::Unknown,
-        Some(None) => Copies::Missing,
-        Some(Some(held)) if held.version < newest.version => Copies::Older,
-        Some(Some(_)) => Copies::Agree,
+
+    let state = |replica: &Replica| match replica.content {
+        ReplicaContent::NoAnswer | ReplicaContent::Foreign => Copies::Unknown,
+        ReplicaContent::Missing | ReplicaContent::Placeholder => Copies::Missing,
+        ReplicaContent::Record(held) if held.version < newest.version => Copies::Older,
+        ReplicaContent::Record(_) => Copies::Agree,
     };
     let worst = replicas.iter().map(state).max()?;
-    Some((
-        worst,
-        replicas
-            .iter()
-            .filter(|replica| state(replica) == worst)
-            .map(|replica| replica.server)
-            .collect(),
-    ))
+    let affected = replicas.iter().filter(|replica| state(replica) == worst);
+    Some((worst, affected.map(|replica| replica.server).collect()))
 }
 
 impl<B: Backend> Client<B> {
@@ -98,20 +91,23 @@ impl<B: Backend> Client<B> {
         let mut scan = Scan::new(&roster);
         let mut seen = HashSet::new();
         let mut checked = Checked::default();
+
         counts.set_progress(0.0);
-        while let Some((_, mut names)) = scan.scan_next(&self.backend).await {
+        while let Some((_, mut names)) = scan.next_page(&self.backend).await {
             names.retain(|name| seen.insert(KeyPrint::of(name)));
             let mut keys: Vec<_> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
+
             for is_final in [false, true] {
                 let now_ms = self.backend.now_ms();
-                let all = self.backend.inspect(&keys).await;
-                for (key, replicas) in std::mem::take(&mut keys).into_iter().zip(all) {
+                let replicas_by_key = self.backend.inspect(&keys).await;
+                for (key, replicas) in std::mem::take(&mut keys).into_iter().zip(replicas_by_key) {
                     match compare(&replicas, now_ms, roster.tombstone_ms) {
                         Some((copies, _)) if copies != Copies::Agree && !is_final => keys.push(key),
                         Some((copies, servers)) => checked.add(key.bytes(), copies, servers),
                         None => {}
                     }
                 }
+
                 if keys.is_empty() {
                     break;
                 }

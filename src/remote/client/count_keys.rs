@@ -59,8 +59,8 @@ impl KeyCount {
     fn add(&mut self, server: NodeId, mut count: ServerCount, scanned_part: f64) {
         self.keys += count.own.keys as f64 / scanned_part;
         self.replicas += count.own.copies as f64 / scanned_part;
-        self.entries
-            .push((server, (count.entries as f64 / scanned_part).round() as u64));
+        let entries = (count.entries as f64 / scanned_part).round() as u64;
+        self.entries.push((server, entries));
 
         count.timed.sort_by_key(|key| key.idle_seconds);
         for key in count.timed.iter().take(in_use_len(count.timed.len())) {
@@ -70,13 +70,16 @@ impl KeyCount {
 }
 
 fn parse_seconds(response: &Response) -> Option<u64> {
-    let Response::Words(words) = response else { return None };
+    let Response::Strings(words) = response else {
+        return None;
+    };
     std::str::from_utf8(words.first()?).ok()?.parse().ok()
 }
 
 impl<B: Backend> Client<B> {
-    /// Scans at most `pages_max` pages of about a thousand keys on each server, and extrapolates the rest. `SCAN` visits keys
-    /// in hash order, so the estimate is within a few percent. Returns `None` if `should_continue` stopped it.
+    /// Scans at most `pages_max` pages of about a thousand keys on each server, and extrapolates the rest. `SCAN`
+    /// visits keys in hash order, so the estimate is within a few percent. Returns `None` if `should_continue` stopped
+    /// it.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -134,14 +137,16 @@ impl<B: Backend> Client<B> {
 
     /// The part of a server's keys that comes before `cursor`. `slots` are those of the keys so far, in their order.
     ///
-    /// A cluster node of Valkey 8 or Redis 7.4 has a table for each slot, and scans them in turn. The low bits of its cursor are
-    /// the slot, and the others the position in that slot's table. Other servers have one table, whose keys are in no order.
+    /// A cluster node of Valkey 8 or Redis 7.4 has a table for each slot, and scans them in turn. The low bits of its
+    /// cursor are the slot, and the others the position in that slot's table. Other servers have one table, whose keys
+    /// are in no order.
     fn scanned_part(&self, server: NodeId, cursor: u64, slots: &[Slot]) -> f64 {
         let slot = (cursor % u64::from(SLOTS)) as Slot;
         let within_slot = cursor_progress(cursor / u64::from(SLOTS));
         let [first, .., last] = *slots else {
             return cursor_progress(cursor);
         };
+
         let is_by_slot = slots.len() >= ORDERED_KEYS_MIN && slots.is_sorted() && last <= slot;
         let part = if is_by_slot && first < last {
             let owned =
@@ -153,6 +158,7 @@ impl<B: Backend> Client<B> {
         } else {
             cursor_progress(cursor)
         };
+
         // The slots may have moved meanwhile.
         if part > 0.0 { part.min(1.0) } else { 1.0 }
     }
@@ -176,36 +182,27 @@ impl<B: Backend> Client<B> {
             .iter()
             .map(|key| Request::Monitor(Monitoring::IdleSeconds(key.bytes().to_vec())));
         let batch = ServerBatch::new(server.id(), requests.collect());
-        let reply = self
-            .backend
-            .transport()
-            .execute(vec![batch])
-            .await
-            .pop()
-            .and_then(|batch| batch.reply.ok());
-        reply
-            .iter()
-            .flat_map(|reply| &reply.responses)
-            .map(parse_seconds)
-            .collect()
+        let batches = self.backend.transport().execute(vec![batch]).await;
+        let replies = batches.iter().flat_map(|batch| &batch.reply);
+        replies.flat_map(|reply| &reply.responses).map(parse_seconds).collect()
     }
 
     /// Adds a page of a server's keys to `count`. `idle_times` are those of its first keys.
     async fn count_page(&self, server: NodeId, keys: &[Key<'_>], idle_times: &[Option<u64>], count: &mut ServerCount) {
-        let all = match *keys {
+        let replicas_by_key = match *keys {
             // A backend takes the inspection of a single key for a call, which counts as a use.
             [only] => self.backend.inspect(&[only, only]).await,
             _ => self.backend.inspect(keys).await,
         };
         let now_ms = self.backend.now_ms();
 
-        for (index, replicas) in all.iter().take(keys.len()).enumerate() {
+        for (index, replicas) in replicas_by_key.iter().take(keys.len()).enumerate() {
             let held = || {
                 replicas
                     .iter()
-                    .filter_map(|replica| Some((replica.server, replica.held.flatten()?)))
+                    .filter_map(|replica| Some((replica.server, replica.header()?)))
             };
-            let values = || held().filter(|(_, header)| !header.is_over(now_ms));
+            let values = || held().filter(|(_, header)| !header.is_miss_at(now_ms));
             count.entries += u64::from(values().any(|(id, _)| id == server));
 
             let newest = held().map(|(_, header)| header.version).max();

@@ -2,7 +2,7 @@
 
 use super::Client;
 use crate::backend::{Backend, Lookup, WriteOutcome};
-use crate::near::{Here, Usage};
+use crate::near::{NearLookup, Usage};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
@@ -19,26 +19,27 @@ impl<B: Backend> Client<B> {
     #[inline]
     pub fn get_near(&self, key: Key<'_>, promote: bool, waits: bool, visit: Visit<'_>) -> Option<Found> {
         match self.get_near_at(key, promote, waits, self.backend.now_us(), visit) {
-            Here::Value(timestamp) => Some(Ok(Some(timestamp))),
-            Here::Nothing(_) => Some(Ok(None)),
-            Here::Unknown | Here::Busy => None,
+            NearLookup::Hit(timestamp) => Some(Ok(Some(timestamp))),
+            NearLookup::Miss(_) => Some(Ok(None)),
+            NearLookup::Unknown | NearLookup::Busy => None,
         }
     }
 
     /// [`Client::get_near`] at a time from [`Backend::now_us`].
     #[inline]
-    pub fn get_near_at(&self, key: Key<'_>, promote: bool, waits: bool, now_us: u64, visit: Visit<'_>) -> Here {
+    pub fn get_near_at(&self, key: Key<'_>, promote: bool, waits: bool, now_us: u64, visit: Visit<'_>) -> NearLookup {
         let usage = usage(key, promote);
-        let here = self.read_near_at(key, usage, waits, now_us, visit);
-        match (here, usage) {
-            (Here::Value(_), Usage::Counted) => self.profile.near_hit(key, self.near_hits()),
-            (Here::Nothing(why), Usage::Counted) => {
-                self.counters.miss(self.backend.first_owner(key), why);
-                self.profile.read(key, Sampled::NearMiss(why));
+        let lookup = self.read_near_at(key, usage, waits, now_us, visit);
+
+        match (lookup, usage) {
+            (NearLookup::Hit(_), Usage::Counted) => self.profile.near_hit(key, self.near_hits()),
+            (NearLookup::Miss(reason), Usage::Counted) => {
+                self.counters.miss(self.backend.first_owner(key), reason);
+                self.profile.read(key, Sampled::NearMiss(reason));
             }
             _ => {}
         }
-        here
+        lookup
     }
 
     /// The number of near hits so far, by stripe.
@@ -55,29 +56,32 @@ impl<B: Backend> Client<B> {
         read: Result<Lookup, Error>,
         visit: Visit<'_>,
     ) -> Found {
-        let first = self.backend.first_owner(key);
+        let first_owner = self.backend.first_owner(key);
         let is_counted = usage(key, promote) == Usage::Counted;
-        match read.inspect_err(|_| self.counters.unanswered(first))? {
+        if read.is_err() {
+            self.counters.unanswered(first_owner);
+        }
+
+        match read? {
             Lookup::Hit(record) => {
                 if is_counted {
-                    self.counters.hit(first);
+                    self.counters.hit(first_owner);
                     self.profile.read(key, Sampled::ServerHit(record.value.len()));
                 }
+
                 let version = record.header.version;
                 let value = Value::stored(&record.value, record.header.form);
-                visit(
-                    Read {
-                        known: Known::Live(version),
-                        synced: true,
-                    },
-                    BorrowedValue::Now(value),
-                );
+                let read = Read {
+                    known: Known::Live(version),
+                    synced: true,
+                };
+                visit(read, BorrowedValue::Now(value));
                 Ok(Some(version.timestamp))
             }
-            Lookup::Miss(why) => {
+            Lookup::Miss(reason) => {
                 if is_counted {
-                    self.counters.miss(first, why);
-                    self.profile.miss(key, why, || self.backend.time_us() / 1000);
+                    self.counters.miss(first_owner, reason);
+                    self.profile.miss(key, reason, || self.backend.time_us() / 1000);
                 }
                 Ok(None)
             }
@@ -90,12 +94,17 @@ impl<B: Backend> Client<B> {
         write: &Write<'_>,
         written: Result<WriteOutcome, Error>,
     ) -> Result<Outcome, Error> {
-        let first = self.backend.first_owner(write.key);
-        let outcome = written
-            .inspect_err(|_| self.counters.unanswered(first))
-            .map_err(|error| self.backend.with_cause(error))?;
+        let first_owner = self.backend.first_owner(write.key);
+        let outcome = match written {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                self.counters.unanswered(first_owner);
+                return Err(self.backend.with_cause(error));
+            }
+        };
+
         if !marker::is_hidden(write.key.bytes()) {
-            self.counters.wrote(first, write.value.is_some(), outcome.newest);
+            self.counters.wrote(first_owner, write.value.is_some(), outcome.newest);
         }
         if outcome.newest {
             let backend = &self.backend;
@@ -115,9 +124,9 @@ impl<B: Backend> Client<B> {
         results: Result<Vec<Result<WriteOutcome, Error>>, Error>,
     ) -> Vec<Result<Outcome, Error>> {
         match results {
-            Ok(all) => writes
+            Ok(outcomes) => writes
                 .iter()
-                .zip(all)
+                .zip(outcomes)
                 .map(|(write, written)| self.count_write(write, written))
                 .collect(),
             Err(error) => vec![Err(self.backend.with_cause(error)); writes.len()],
@@ -125,7 +134,8 @@ impl<B: Backend> Client<B> {
     }
 }
 
-/// What a read counts as. Every memoized hit also reads its function's marker, which must not count as a second hit.
+/// What a read counts as. Every memoized hit also reads its function's generation key, which must not count as a second
+/// hit.
 #[inline]
 fn usage(key: Key<'_>, promote: bool) -> Usage {
     match promote {

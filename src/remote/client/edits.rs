@@ -1,12 +1,13 @@
-//! Calls that depend on a key's value and still take one round trip to a deployment: `touch`, `incr`, and writes that also return
-//! the value that they met.
+//! Calls that depend on a key's value and still take one round trip to a deployment: `touch`, `incr`, and writes that
+//! also return the previous value.
 //!
-//! The last two return `None` if they do not apply: in a fleet (except for an existing counter), while records may be stale, or for
-//! an unusual value. Nothing has changed then, and the caller, which can decode values, reads the key and writes on a condition.
+//! The last two may not apply: in a fleet (except for an existing counter), while records may be stale, or for
+//! an unusual value. Nothing has changed then, and the caller, which can decode values, reads the key and writes on a
+//! condition.
 
 use super::put::VALUE_BYTES_MAX;
 use super::{Client, single};
-use crate::backend::{Backend, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
+use crate::backend::{Backend, Lookup, ReadOutcome, Reads, WriteOptions, WriteOutcome};
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::dictionary::{Dictionary, DictionaryId, Library};
@@ -22,8 +23,8 @@ use dcc_core::values::{Packed, ValueCodec, counter};
 /// How often `incr` tries to turn a value into a counter while others replace it or clear the cache.
 const INCREMENT_TRIES: u32 = 8;
 
-/// A write that also returns the value that it met.
-pub enum Verb {
+/// A write that also returns the previous value.
+pub enum EditOp {
     /// Stores this encoded value if the key has none.
     Add(Vec<u8>, Form, Ttl),
     /// Gives the value a new TTL.
@@ -34,19 +35,30 @@ pub enum Verb {
     Delete {
         /// Why each key is deleted.
         deletions: Vec<Deletion>,
-        /// Whether the caller needs the values that it met.
+        /// Whether the caller needs the previous values.
         reads: bool,
     },
 }
 
-/// What a [`Verb`] did to one key.
-pub struct Met {
+/// What an [`EditOp`] did to one key.
+pub struct EditResult {
     /// Whether it added, touched or removed a value.
     pub is_done: bool,
     /// The timestamp of the value that it added.
     pub added: Option<Timestamp>,
     /// The value that the key had.
     pub before: Option<Record<'static>>,
+}
+
+/// The result of [`Client::increment`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IncrementOutcome {
+    /// The counter's new value.
+    Sum(i64),
+    /// The key has no value, and no counter was to be created.
+    Missing,
+    /// The server could not decide. The caller must read the key and write on a condition.
+    Undecided,
 }
 
 /// Values on servers use no compression dictionaries, because every process would need the same ones.
@@ -63,12 +75,12 @@ impl Library for NoDictionaries {
 }
 
 impl<B: Backend> Client<B> {
-    /// Whether the servers' scripts may decide from the stored records. While some of those may be stale, the client must look at
-    /// a record first.
+    /// Whether the servers' scripts may decide from the stored records. While some of those may be stale, the client
+    /// must look at a record first.
     pub(super) async fn trusts_scripts(&self, keys: &[Key<'_>]) -> Result<bool, Error> {
         self.backend.ready().await?;
         self.decide_epoch(keys).await;
-        Ok(self.backend.decides_on_server() && !self.has_doubts())
+        Ok(self.backend.decides_on_server() && !self.is_recovering())
     }
 
     /// Sets a new TTL for a key's value. Returns false for a miss.
@@ -83,6 +95,7 @@ impl<B: Backend> Client<B> {
                 return Ok(is_touched);
             }
         }
+
         match self.current_header(key).await? {
             Some(header) => self.touch_held(key, header, self.lifetime_from_now(ttl)).await,
             None => Ok(false),
@@ -102,6 +115,7 @@ impl<B: Backend> Client<B> {
                 return Ok(true);
             }
         }
+
         // A replica is down or has another version: write the whole record instead.
         let Lookup::Hit(Record { header, value }) = self.read(key).await? else {
             return Ok(false);
@@ -109,6 +123,7 @@ impl<B: Backend> Client<B> {
         let Some(lifetime) = lifetime.after(header.version.lifetime) else {
             return Ok(false);
         };
+
         let version = header.version.with_expiry(lifetime);
         let write = Write::new(key, version, Some(Value::stored(&value, header.form)));
         // The original write time is kept, so that a clear since the read still removes the value.
@@ -119,7 +134,7 @@ impl<B: Backend> Client<B> {
         Ok(self.write(write, &options).await?.newest)
     }
 
-    /// Reads keys and applies a verb to each. A touch is for one key.
+    /// Reads keys and applies an operation to each. A touch is for one key. `None` if the server cannot decide.
     ///
     /// # Errors
     /// The first error of a write.
@@ -127,71 +142,38 @@ impl<B: Backend> Client<B> {
         &self,
         codec: &ValueCodec,
         keys: &[Key<'_>],
-        verb: &Verb,
-    ) -> Result<Option<Vec<Met>>, Error> {
+        operation: &EditOp,
+    ) -> Result<Option<Vec<EditResult>>, Error> {
         if !self.trusts_scripts(keys).await? {
             return Ok(None);
         }
-        let stamp = if matches!(verb, Verb::Add(..)) {
+
+        let stamp = if matches!(operation, EditOp::Add(..)) {
             self.stamp_for_add(keys)
         } else {
-            self.backend.stamp()
+            self.backend.next_timestamp()
         };
-        let pack = |&key| match verb {
-            Verb::Add(bytes, form, ttl) => {
-                let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), self.lifetime_from_now(*ttl));
-                let packed = codec.pack(put.only(Condition::IfAbsent).by_clock(true))?;
-                self.check_size(key, packed.write().value_bytes()).map(|_| packed)
-            }
-            _ => codec.pack(Write::remove(key, stamp).by_clock(true)),
-        };
-        let mut reads = Vec::new();
-        let mut done = Vec::with_capacity(keys.len());
         let read_us = self.backend.now_us();
-        if let Verb::Touch(ttl) = *verb {
+        let (mut reads, applied) = if let EditOp::Touch(ttl) = *operation {
             let [key] = keys[..] else { return Ok(None) };
-            let touched = self
-                .backend
-                .read_and_touch(keys, key, self.lifetime_from_now(ttl))
-                .await;
+            let lifetime = self.lifetime_from_now(ttl);
+            let (reads, is_touched) = self.backend.read_and_touch(keys, key, lifetime).await;
             self.invalidate(key);
-            let (read, Some(is_touched)) = touched else {
-                return Ok(None);
-            };
-            reads = read;
-            done = vec![is_touched];
+
+            let Some(is_touched) = is_touched else { return Ok(None) };
+            (reads, vec![is_touched])
         } else {
-            let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
-            let (records, to_read) = match verb {
-                Verb::Delete { deletions, reads } => {
-                    (self.record_keys(keys, deletions), if *reads { keys } else { &[] })
-                }
-                _ => (Vec::new(), keys),
-            };
-            let mut writes = record_writes(&records, stamp)?;
-            writes.extend(packed.iter().map(Packed::write));
-            let options = WriteOptions {
-                removes_current: !matches!(verb, Verb::Add(..)),
-                ..WriteOptions::default()
-            };
-            let send = async {
-                let written;
-                (reads, written) = self.backend.read_and_write(to_read, &writes, &options).await;
-                written
-            };
-            let written = self.write_through(&writes, &options, || send).await;
-            for (write, written) in writes.iter().zip(written).skip(records.len()) {
-                let outcome = self.count_write(write, written)?;
-                done.push(outcome.newest && (outcome.was_live || write.value.is_some()));
-            }
-        }
-        if self.has_doubts_since(read_us) {
-            self.hide_doubtful(keys, &mut reads, read_us);
+            self.add_or_remove(codec, keys, operation, stamp).await?
+        };
+
+        if self.is_recovering_since(read_us) {
+            self.hide_suspect_hits(keys, &mut reads, read_us);
         }
         self.remove_before_epoch(keys, &mut reads).await;
-        let mut all = Vec::with_capacity(keys.len());
+
+        let mut results = Vec::with_capacity(keys.len());
         let mut reads = reads.into_iter();
-        for (&key, is_done) in keys.iter().zip(done) {
+        for (&key, is_done) in keys.iter().zip(applied) {
             let before = match reads.next() {
                 Some(Ok(ReadOutcome {
                     lookup: Lookup::Hit(record),
@@ -199,14 +181,59 @@ impl<B: Backend> Client<B> {
                 })) => self.unless_invalidated(key, record).await,
                 _ => None,
             };
-            let added = (is_done && matches!(verb, Verb::Add(..))).then_some(stamp);
-            all.push(Met { is_done, added, before });
+            let added = (is_done && matches!(operation, EditOp::Add(..))).then_some(stamp);
+            results.push(EditResult { is_done, added, before });
         }
-        Ok(Some(all))
+        Ok(Some(results))
     }
 
-    /// Adds to a counter on its server, and returns the sum. `creates` is the TTL of a new counter; without it, a missing key gives
-    /// `Some(None)`. An integer that a put has stored is verified here and turned into a counter, in a second round trip.
+    /// Adds or removes values. Returns the reads that were sent ahead, and whether each key was changed.
+    async fn add_or_remove(
+        &self,
+        codec: &ValueCodec,
+        keys: &[Key<'_>],
+        operation: &EditOp,
+        stamp: Timestamp,
+    ) -> Result<(Reads, Vec<bool>), Error> {
+        let pack = |&key| match operation {
+            EditOp::Add(bytes, form, ttl) => {
+                let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), self.lifetime_from_now(*ttl));
+                let packed = codec.pack(put.only(Condition::IfAbsent).by_clock(true))?;
+                self.check_size(key, packed.write().value_bytes()).map(|_| packed)
+            }
+            _ => codec.pack(Write::remove(key, stamp).by_clock(true)),
+        };
+        let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
+
+        let (records, to_read) = match operation {
+            EditOp::Delete { deletions, reads } => (self.record_keys(keys, deletions), if *reads { keys } else { &[] }),
+            _ => (Vec::new(), keys),
+        };
+        let mut writes = record_writes(&records, stamp)?;
+        writes.extend(packed.iter().map(Packed::write));
+        let options = WriteOptions {
+            removes_current: !matches!(operation, EditOp::Add(..)),
+            ..WriteOptions::default()
+        };
+
+        let mut reads = Vec::new();
+        let send = async {
+            let written;
+            (reads, written) = self.backend.read_and_write(to_read, &writes, &options).await;
+            written
+        };
+        let written = self.write_through(&writes, &options, || send).await;
+
+        let mut applied = Vec::with_capacity(keys.len());
+        for (write, written) in writes.iter().zip(written).skip(records.len()) {
+            let outcome = self.count_write(write, written)?;
+            applied.push(outcome.newest && (outcome.was_live || write.value.is_some()));
+        }
+        Ok((reads, applied))
+    }
+
+    /// Adds to a counter on its server. `creates` is the TTL of a new counter; without it, a missing key stays missing.
+    /// An integer that a put has stored is verified here and turned into a counter, in a second round trip.
     ///
     /// # Errors
     /// Those of a write. After [`Error::Quorum`], the number may have been added.
@@ -214,27 +241,31 @@ impl<B: Backend> Client<B> {
         &self,
         codec: &ValueCodec,
         key: Key<'_>,
-        by: i64,
+        amount: i64,
         creates: Option<Ttl>,
         quorum: Option<Quorum>,
-    ) -> Result<Option<Option<i64>>, Error> {
+    ) -> Result<IncrementOutcome, Error> {
         let mut verified = None;
-        let (bytes, form) = codec.counter(key, by);
+        let (bytes, form) = codec.counter(key, amount);
+
         for _ in 0..INCREMENT_TRIES {
             let backend = &self.backend;
             backend.ready().await?;
-            if self.has_doubts() {
+            if self.is_recovering() {
                 break;
             }
+
             let lifetime = self.lifetime_from_now(creates.unwrap_or_default());
-            let put = Write::put_expiring(key, backend.stamp(), Value::stored(&bytes, form), lifetime);
+            let put = Write::put_expiring(key, backend.next_timestamp(), Value::stored(&bytes, form), lifetime);
             let put = put.only(Condition::IfAbsent);
+
             let mut edited = None;
             let send = async {
                 let result = backend.increment(&put, creates.is_some(), verified, quorum).await;
                 let outcome = result.map(|result| {
                     edited = result;
-                    let sum = edited.as_ref().and_then(|of| of.record.as_ref().filter(|_| of.is_done));
+                    let applied = edited.as_ref().filter(|edited| edited.is_done);
+                    let sum = applied.and_then(|edited| edited.record.as_ref());
                     let version = sum.map_or(put.version, |sum| sum.header.version);
                     WriteOutcome {
                         version,
@@ -246,32 +277,36 @@ impl<B: Backend> Client<B> {
                 });
                 vec![outcome]
             };
+
             let options = WriteOptions {
                 is_increment: true,
                 ..WriteOptions::default()
             };
             let written = single(self.write_through(&[put], &options, || send).await);
-            if !written.as_ref().is_ok_and(|written| !written.newest) {
+            let is_rejected = written.as_ref().is_ok_and(|written| !written.newest);
+            if !is_rejected {
                 self.count_write(&put, written.clone())?;
             }
+
             let Some(edited) = edited else { break };
             let Some(Record { header, value }) = edited.record else {
-                return Ok(Some(None));
+                return Ok(IncrementOutcome::Missing);
             };
-            backend.follows(header.version.timestamp);
-            if backend.last_clear().is_some_and(|cleared| cleared.clears(&header)) {
+            backend.observe_timestamp(header.version.timestamp);
+            if header.is_cleared_by(backend.last_clear()) {
                 // The script did not know of this clear.
                 continue;
             }
             if written?.newest {
-                return Ok(counter::number_of(&value).map(Some));
+                return Ok(counter::number_of(&value).map_or(IncrementOutcome::Undecided, IncrementOutcome::Sum));
             }
+
             verified = integer_of(codec, key, header, &value).map(|number| (header, number));
             if verified.is_none() {
                 break;
             }
         }
-        Ok(None)
+        Ok(IncrementOutcome::Undecided)
     }
 }
 
@@ -280,10 +315,8 @@ fn integer_of(codec: &ValueCodec, key: Key<'_>, header: Header, value: &[u8]) ->
     if value.is_empty() || header.has_tags {
         return None;
     }
-    counter::integer_of(
-        &codec
-            .unpack(key, header.version, Value::stored(value, header.form), &NoDictionaries)
-            .ok()?
-            .0,
-    )
+
+    let stored = Value::stored(value, header.form);
+    let (bytes, _) = codec.unpack(key, header.version, stored, &NoDictionaries).ok()?;
+    counter::integer_of(&bytes)
 }

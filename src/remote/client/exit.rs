@@ -26,19 +26,24 @@ impl<B: Backend> Client<B> {
         if shared.is_closed() {
             return true;
         }
+
         if shared.journal.has_new_work() && !self.retry_until(began_us + DELIVERY_US).await {
             return false;
         }
+
         if shared.recency.covers_replicas() {
             // A short-lived process would otherwise keep its keys in use on one replica only.
             self.send_touches().await;
         }
+
         // Processes that end before a decision is due would never make it.
         self.update_epoch(u64::MAX, |_| true).await;
-        !shared.journal.take_unconfirmed()
-            || self
-                .confirm_until(self.backend.now_us().min(began_us + DELIVERY_US) + CONFIRMATION_US)
-                .await
+        if !shared.journal.take_unconfirmed() {
+            return true;
+        }
+
+        let delivered_us = self.backend.now_us().min(began_us + DELIVERY_US);
+        self.confirm_until(delivered_us + CONFIRMATION_US).await
     }
 
     async fn retry_until(&self, until_us: u64) -> bool {
@@ -54,14 +59,15 @@ impl<B: Backend> Client<B> {
                 );
                 return false;
             }
-            self.follow_servers().await;
+            self.wait_and_recover().await;
         }
+
         // A new epoch is written after a heartbeat has shown that the servers lack it.
         backend.heartbeat().await;
         true
     }
 
-    async fn follow_servers(&self) {
+    async fn wait_and_recover(&self) {
         self.backend.transport().sleep(STEP_MS).await;
         self.backend.heartbeat().await;
         self.recover().await;
@@ -71,6 +77,7 @@ impl<B: Backend> Client<B> {
     async fn confirm_until(&self, until_us: u64) -> bool {
         let backend = &self.backend;
         let shared = self.backend.shared();
+
         // A replica that has just left may have been promoted. The Sentinels say so within the time of this wait.
         let may_be_replaced = |server: &ServerState| {
             let alone_us = shared
@@ -79,41 +86,47 @@ impl<B: Backend> Client<B> {
                 .filter(|_| backend.may_have_two_primaries());
             alone_us.is_some_and(|since_us| backend.now_us() < since_us + CONFIRMATION_US)
         };
+
         let primaries = backend.roster().confirmed().count();
         loop {
             let roster = backend.roster();
-            let is_confirmed = self.mark_and_wait(&roster).await
+            let is_confirmed = self.wait_for_replicas(&roster).await
                 && roster.confirmed().count() >= primaries
                 && !shared.journal.has_work();
-            let is_over = backend.now_us() >= until_us;
-            if is_over && !is_confirmed {
+            let is_timed_out = backend.now_us() >= until_us;
+
+            if is_timed_out && !is_confirmed {
                 log::error!(target: LOG_TARGET,
                     "a replica has not confirmed the last writes of this process, so a failover to it may bring back old \
                      values; check the replication lag"
                 );
             }
-            if is_over || is_confirmed && !roster.up().any(may_be_replaced) {
+            if is_timed_out || is_confirmed && !roster.up().any(may_be_replaced) {
                 // Replays have been confirmed too.
                 shared.journal.take_unconfirmed();
                 return is_confirmed;
             }
-            self.follow_servers().await;
+            self.wait_and_recover().await;
         }
     }
 
     /// Advances each primary's watermark, and returns whether its replicas have that write, and so all earlier ones.
-    async fn mark_and_wait(&self, roster: &Roster) -> bool {
+    async fn wait_for_replicas(&self, roster: &Roster) -> bool {
         let history = &self.backend.shared().history;
-        let all: Vec<_> = roster
+        let primaries: Vec<_> = roster
             .confirmed()
-            .filter_map(|of| Some((of.id(), of.metadata?, history.replicas_of(of.id()))))
+            .filter_map(|server| Some((server.id(), server.metadata?, history.replicas_of(server.id()))))
             .collect();
-        let batches = all.iter().map(|&(server, number, replicas)| {
+        let batches = primaries.iter().map(|&(server, metadata, replicas)| {
             let wait = (replicas > 0).then_some(Request::Wait { replicas, ms: STEP_MS });
-            ServerBatch::new(server, [Request::Mark(number)].into_iter().chain(wait).collect())
+            ServerBatch::new(
+                server,
+                [Request::AdvanceWatermark(metadata)].into_iter().chain(wait).collect(),
+            )
         });
+
         let replies = self.backend.transport().execute(batches.collect()).await;
-        all.iter().zip(replies).all(|(&(.., replicas), batch)| {
+        primaries.iter().zip(replies).all(|(&(.., replicas), batch)| {
             match batch.reply.map(|mut reply| reply.responses.pop()) {
                 Ok(Some(Response::Number(Some(confirmed)))) => confirmed >= replicas,
                 // Some providers refuse `WAIT`.

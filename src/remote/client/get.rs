@@ -54,28 +54,34 @@ impl<B: Backend> Client<B> {
     ) -> Vec<Result<Entry<K>, Error>> {
         let mut kept: Vec<Entry<K>> = keys.iter().map(|_| None).collect();
         let found = self
-            .get_many_stored(keys, quorum, |at, read, lent| kept[at] = entry(read, lent), on_miss)
+            .get_many_stored(
+                keys,
+                quorum,
+                |index, read, lent| kept[index] = entry(read, lent),
+                on_miss,
+            )
             .await;
-        let mut all: Vec<_> = found
+        let mut results: Vec<_> = found
             .into_iter()
             .zip(kept)
             .map(|(found, kept)| Ok(found?.and(kept)))
             .collect();
-        let (places, tagged): (Vec<_>, Vec<_>) = (0..keys.len())
-            .filter_map(|at| {
-                let (version, kept) = all[at].as_ref().ok()?.as_ref()?;
-                Some((at, (keys[at], version.timestamp, kept.tagged()?)))
-            })
-            .unzip();
+
+        let tagged_at = |index: usize| {
+            let (version, kept) = results[index].as_ref().ok()?.as_ref()?;
+            Some((index, (keys[index], version.timestamp, kept.tagged()?)))
+        };
+        let indexed = (0..keys.len()).filter_map(tagged_at);
+        let (indexes, tagged): (Vec<_>, Vec<_>) = indexed.unzip();
         if !tagged.is_empty() {
             let are_current = Box::pin(self.keep_if_current(&tagged)).await;
-            places
-                .into_iter()
-                .zip(are_current)
-                .filter(|(_, is_current)| !is_current)
-                .for_each(|(at, _)| all[at] = Ok(None));
+            for (index, is_current) in indexes.into_iter().zip(are_current) {
+                if !is_current {
+                    results[index] = Ok(None);
+                }
+            }
         }
-        all
+        results
     }
 
     async fn unless_stale<K: Kept>(&self, key: Key<'_>, entry: Entry<K>) -> Entry<K> {
@@ -102,6 +108,7 @@ impl<B: Backend> Client<B> {
         {
             return found;
         }
+
         let read = single(self.read_many(&[key], quorum).await?);
         self.count_read(key, promote, read, &mut visit)
     }
@@ -114,26 +121,27 @@ impl<B: Backend> Client<B> {
         mut visit: impl FnMut(usize, Read, BorrowedValue<'_>),
         mut on_miss: impl FnMut(usize, Miss),
     ) -> Vec<Found> {
-        let mut near = |(at, key): (usize, &Key<'_>)| {
-            let known = quorum
-                .is_none()
-                .then(|| self.get_near(*key, true, true, &mut |read, lent| visit(at, read, lent)));
-            known.flatten()
+        let read_near = |index: usize| match quorum {
+            None => self.get_near(keys[index], true, true, &mut |read, lent| visit(index, read, lent)),
+            Some(_) => None,
         };
-        let mut all: Vec<Option<Found>> = keys.iter().enumerate().map(&mut near).collect();
-        let unknown: Vec<usize> = (0..keys.len()).filter(|&at| all[at].is_none()).collect();
+        let mut results: Vec<Option<Found>> = (0..keys.len()).map(read_near).collect();
+
+        let unknown: Vec<usize> = (0..keys.len()).filter(|&index| results[index].is_none()).collect();
         if !unknown.is_empty() {
-            let asked: Vec<_> = unknown.iter().map(|&at| keys[at]).collect();
-            let reads = self.read_many(&asked, quorum).await;
-            let reads = reads.unwrap_or_else(|error| asked.iter().map(|_| Err(error.clone())).collect());
-            for (at, read) in unknown.into_iter().zip(reads) {
-                if let Ok(Lookup::Miss(why)) = read {
-                    on_miss(at, why);
+            let unknown_keys: Vec<_> = unknown.iter().map(|&index| keys[index]).collect();
+            let reads = self.read_many(&unknown_keys, quorum).await;
+            let reads = reads.unwrap_or_else(|error| unknown_keys.iter().map(|_| Err(error.clone())).collect());
+            for (index, read) in unknown.into_iter().zip(reads) {
+                if let Ok(Lookup::Miss(reason)) = read {
+                    on_miss(index, reason);
                 }
-                all[at] = Some(self.count_read(keys[at], true, read, &mut |read, lent| visit(at, read, lent)));
+                results[index] =
+                    Some(self.count_read(keys[index], true, read, &mut |read, lent| visit(index, read, lent)));
             }
         }
-        all.into_iter().map(|found| found.unwrap_or(Ok(None))).collect()
+
+        results.into_iter().map(|found| found.unwrap_or(Ok(None))).collect()
     }
 
     /// Whether a read would find a valid value. Does not affect the near cache's LRU order.
@@ -151,14 +159,19 @@ impl<B: Backend> Client<B> {
     pub async fn ttl(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
         let mut known = Known::Nothing;
         let mut has_tags = false;
+
         // With `near_ttl`, the near cache holds a shorter TTL than the servers.
         let has_true_ttl = self.near().is_some_and(|near| near.settings().ttl.is_none());
-        let found = match has_true_ttl {
-            true => self.get_near(key, false, true, &mut |read, lent| {
-                (known, has_tags) = (read.known, lent.tagged().is_some())
-            }),
-            false => None,
+        let mut visit = |read: Read, lent: BorrowedValue<'_>| {
+            known = read.known;
+            has_tags = lent.tagged().is_some();
         };
+        let found = if has_true_ttl {
+            self.get_near(key, false, true, &mut visit)
+        } else {
+            None
+        };
+
         let version = match found {
             Some(_) if has_tags && !self.contains(key).await? => None,
             Some(found) => found?.and_then(|_| known.version()),
@@ -176,12 +189,9 @@ impl<B: Backend> Client<B> {
         let Ok(Lookup::Hit(record)) = read else {
             return self.count_read(key, true, read, &mut |_, _| {}).map(|_| None);
         };
-        self.count_read(
-            key,
-            true,
-            Ok(Lookup::Hit(Record::without_value(record.header))),
-            &mut |_, _| {},
-        )?;
+
+        let hit = Lookup::Hit(Record::without_value(record.header));
+        self.count_read(key, true, Ok(hit), &mut |_, _| {})?;
         Ok(self.unless_invalidated(key, record).await)
     }
 
@@ -189,7 +199,8 @@ impl<B: Backend> Client<B> {
     pub(super) async fn unless_invalidated(&self, key: Key<'_>, record: Record<'static>) -> Option<Record<'static>> {
         let seen = record.header.version.timestamp;
         let value = Value::stored(&record.value, record.header.form);
-        (!record.header.has_tags || self.keep_if_current(&[(key, seen, value)]).await == [true]).then_some(record)
+        let is_current = !record.header.has_tags || self.keep_if_current(&[(key, seen, value)]).await == [true];
+        is_current.then_some(record)
     }
 
     /// The header of a key's valid value. The value itself is read only if it has tags to check.

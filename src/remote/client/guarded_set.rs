@@ -4,9 +4,9 @@
 use std::sync::atomic::Ordering;
 
 use super::Client;
-use crate::backend::invalidation::Invalidation;
 use crate::backend::{Backend, WriteOptions};
 use crate::protocol::slot::tag_for;
+use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::{Kind, Timestamp, Version};
@@ -18,7 +18,7 @@ use dcc_core::store::guarded_set::{
 
 impl<B: Backend> Guarding for Client<B> {
     fn clock(&self) -> Timestamp {
-        self.backend.stamp()
+        self.backend.next_timestamp()
     }
 
     /// On a deployment, the record is in its key's slot. So both go through one connection in order, and fail together.
@@ -27,10 +27,13 @@ impl<B: Backend> Guarding for Client<B> {
         if !self.backend.decides_on_server() {
             return name;
         }
+
         let slot_of = |name: &[u8]| Key::new(name).map_or(0, |name| self.backend.partition_of(name));
         let slot = self.backend.partition_of(key);
         let end = name.len();
-        // A CRC is linear, so the last two bytes can select any slot. The two before them vary until all four are plain text.
+
+        // A CRC is linear, so the last two bytes can select any slot. The two before them vary until all four are plain
+        // text.
         for pair in (b'a'..=b'z').flat_map(|first| (b'a'..=b'z').map(move |second| [first, second])) {
             name.truncate(end);
             name.extend([pair[0], pair[1], 0, 0]);
@@ -40,6 +43,7 @@ impl<B: Backend> Guarding for Client<B> {
                 return name;
             }
         }
+
         // The prefix has a hash tag, which puts all keys in one slot.
         name.truncate(end);
         name
@@ -52,6 +56,7 @@ impl<B: Backend> Guarding for Client<B> {
     async fn versions(&self, keys: &[Key<'_>], records: &[Key<'_>]) -> Result<Versions, Error> {
         let read_us = self.backend.now_us();
         let versions = self.versions_now(keys, records).await?;
+
         // After a failover, the record of the delete that a value hides may not have been replayed yet.
         let has_value = |(_, last): &(&Key<'_>, &Option<Version>)| last.is_some_and(|last| last.kind() == Kind::Put);
         let refilled: Vec<_> = keys
@@ -60,7 +65,8 @@ impl<B: Backend> Guarding for Client<B> {
             .filter(has_value)
             .map(|(key, _)| *key)
             .collect();
-        if self.has_doubts_since(read_us) && self.wait_for_replays(&refilled, read_us).await {
+
+        if self.is_recovering_since(read_us) && self.wait_for_replays(&refilled, read_us).await {
             return self.versions_now(keys, records).await;
         }
         Ok(versions)
@@ -72,9 +78,10 @@ impl<B: Backend> Client<B> {
         if self.backend.decides_on_server() {
             return self.newest_versions(&[keys, records].concat()).await;
         }
-        let (of_keys, _) = self.newest_versions(keys).await?;
-        let (of_records, cleared) = self.newest_versions(records).await?;
-        Ok(([of_keys, of_records].concat(), cleared))
+
+        let (key_versions, _) = self.newest_versions(keys).await?;
+        let (record_versions, cleared) = self.newest_versions(records).await?;
+        Ok(([key_versions, record_versions].concat(), cleared))
     }
 
     /// The names of the records for deletes that are about to be made.
@@ -82,35 +89,39 @@ impl<B: Backend> Client<B> {
         if !deletions.is_empty() {
             self.records_deletes.store(true, Ordering::Relaxed);
         }
+
         keys.iter()
             .zip(deletions)
             .map(|(&key, &deletion)| self.record_key(key, deletion))
             .collect()
     }
 
-    /// Writes the delete records of keys that the caller removes next. A failure is left to those removes, whose retry repeats this.
+    /// Writes the delete records of keys that the caller removes next. A failure is left to those removes, whose retry
+    /// repeats this.
     ///
     /// # Errors
     /// [`Error::Closed`].
     pub async fn record_deletes(&self, keys: &[Key<'_>], deletions: &[Deletion]) -> Result<(), Error> {
         let names = self.record_keys(keys, deletions);
         self.backend.ready().await?;
-        self.write_many(&record_writes(&names, self.backend.stamp())?, &WriteOptions::default())
-            .await
-            .map(drop)
+
+        let writes = record_writes(&names, self.backend.next_timestamp())?;
+        self.write_many(&writes, &WriteOptions::default()).await?;
+        Ok(())
     }
 
     /// Writes the delete records for removes that are retried or replayed.
     pub(super) async fn repeat_records(&self, deletes: &[(Key<'_>, Timestamp)]) {
         let records: Vec<_> = deletes
             .iter()
-            .filter_map(|&(key, at)| Some(([self.record_to_repeat(key, at)?], at)))
+            .filter_map(|&(key, deleted_at)| Some(([self.record_to_repeat(key, deleted_at)?], deleted_at)))
             .collect();
         let writes: Vec<_> = records
             .iter()
-            .flat_map(|(name, at)| record_writes(name, *at))
+            .flat_map(|(name, deleted_at)| record_writes(name, *deleted_at))
             .flatten()
             .collect();
+
         if !writes.is_empty() {
             self.backend.write_many(&writes, &WriteOptions::default()).await;
         }
@@ -118,28 +129,23 @@ impl<B: Backend> Client<B> {
 
     /// Retries the delete record of a failed remove that is no longer retried itself, because `write` has replaced it.
     pub(super) fn retry_records_of_replaced(&self, key: Key<'_>, write: Invalidation) {
-        let failed = self
-            .backend
-            .shared()
-            .journal
-            .pending_of(key.bytes())
-            .into_iter()
-            .map(|of| of.invalidation);
-        for at in failed
-            .filter(|&failed| write.replaces(failed))
-            .filter_map(Invalidation::deleted_at)
-        {
-            if let Some(name) = self.record_to_repeat(key, at) {
-                self.retry_later(Key::stored(&name), Invalidation::Remove(at), None);
+        let pending = self.backend.shared().journal.pending_of(key.bytes());
+        let failed = pending.into_iter().map(|pending| pending.invalidation);
+        let replaced = failed.filter(|&failed| write.replaces(failed));
+
+        for deleted_at in replaced.filter_map(Invalidation::deleted_at) {
+            if let Some(name) = self.record_to_repeat(key, deleted_at) {
+                self.retry_later(Key::stored(&name), Invalidation::Remove(deleted_at), None);
             }
         }
     }
 
-    /// The name of the record for a remove at this time. `None` if this client has recorded no delete, or no set can need it.
-    fn record_to_repeat(&self, key: Key<'_>, at: Timestamp) -> Option<Vec<u8>> {
+    /// The name of the record for a remove at this time. `None` if this client has recorded no delete, or no set can
+    /// need it.
+    fn record_to_repeat(&self, key: Key<'_>, deleted_at: Timestamp) -> Option<Vec<u8>> {
         let is_needed = self.records_deletes.load(Ordering::Relaxed)
             && !is_delete_record(key.bytes())
-            && is_recent(at, self.backend.stamp());
+            && is_recent(deleted_at, self.backend.next_timestamp());
         is_needed.then(|| self.record_key(key, Deletion::Invalidation))
     }
 }

@@ -1,20 +1,20 @@
-//! Every operation on servers, once, over any backend. `Servers` runs them on a thread or an event loop, and the simulator in
-//! virtual time. Callers use `get.rs`, `put.rs`, `remove.rs`, `edits.rs`, `fill.rs`, `operations.rs` and `tick.rs`. This file has the
-//! reads and writes below them, which keep the near cache and the journal in step with the servers.
+//! Every operation on servers, once, over any backend. `Servers` runs them on a thread or an event loop, and the
+//! simulator in virtual time. Callers use `get.rs`, `put.rs`, `remove.rs`, `edits.rs`, `fill.rs`, `operations.rs` and
+//! `tick.rs`. This file has the reads and writes below them, which keep the near cache and the journal in step with the
+//! servers.
 //!
-//! Invariant: a read fills the near cache only if the key was not invalidated after the read began, and a write invalidates
-//! its key before it returns. So a process always reads its own writes.
+//! Invariant: a read fills the near cache only if the key was not invalidated after the read began, and a write
+//! invalidates its key before it returns. So a process always reads its own writes.
 
 pub mod check;
-pub mod count_keys;
+mod count_keys;
 mod counting;
 pub mod dependencies;
-mod doubts;
 pub mod edits;
 mod epoch;
 mod exit;
 pub mod fill;
-pub mod get;
+mod get;
 mod guarded_set;
 mod operations;
 pub(super) mod put;
@@ -22,15 +22,18 @@ mod recency;
 mod recovery;
 mod remove;
 mod tick;
+mod validate_reads;
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::backend::{Backend, Fetch, Lookup, ReadOutcome, Unsettled, WriteOptions, WriteOutcome, writes};
+use super::backend::{
+    Backend, Fetch, Lookup, PendingDependents, ReadOutcome, Replica, WriteOptions, WriteOutcome, writes,
+};
 use super::protocol::record::{Header, Record};
-use crate::near::{Here, Near, Usage};
+use crate::near::{Near, NearLookup, Usage};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
@@ -82,27 +85,36 @@ impl<B: Backend> Client<B> {
     }
 
     /// Looks a key up in the near cache and lends a hit to `visit`. Without
-    /// `waits`, a locked near cache gives [`Here::Busy`].
+    /// `waits`, a locked near cache gives [`NearLookup::Busy`].
     #[inline]
-    pub fn read_near(&self, key: Key<'_>, usage: Usage, waits: bool, visit: Visit<'_>) -> Here {
+    pub fn read_near(&self, key: Key<'_>, usage: Usage, waits: bool, visit: Visit<'_>) -> NearLookup {
         self.read_near_at(key, usage, waits, self.backend.now_us(), visit)
     }
 
     /// [`Client::read_near`] for a caller that has read the clock.
     #[inline]
-    pub fn read_near_at(&self, key: Key<'_>, usage: Usage, waits: bool, now_us: u64, visit: Visit<'_>) -> Here {
+    pub(crate) fn read_near_at(
+        &self,
+        key: Key<'_>,
+        usage: Usage,
+        waits: bool,
+        now_us: u64,
+        visit: Visit<'_>,
+    ) -> NearLookup {
         let shared = self.backend.shared();
         match &shared.near {
             Some(near) if !shared.is_closed() && shared.settings.read_quorum == Quorum::One => {
-                near.read(key, (usage, waits), now_us, || shared.clock.lifetime_ms(now_us), visit)
+                near.read(key, usage, waits, now_us, || shared.clock.lifetime_ms(now_us), visit)
             }
-            _ => Here::Unknown,
+            _ => NearLookup::Unknown,
         }
     }
 
     /// Removes a key from the near cache.
     pub fn invalidate(&self, key: Key<'_>) {
-        self.near().inspect(|near| near.invalidate(key));
+        if let Some(near) = self.near() {
+            near.invalidate(key);
+        }
     }
 
     /// Reads keys from the servers and fills the near cache. `quorum` overrides the configured read quorum.
@@ -126,15 +138,17 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         read: impl Future<Output = Vec<Result<ReadOutcome, Error>>>,
     ) -> Vec<Result<Lookup, Error>> {
-        self.backend.shared().echoes.note_read();
+        self.backend.shared().own_writes.note_read();
         let near = self.near();
         let tokens: Vec<_> = near
             .iter()
-            .flat_map(|near| keys.iter().map(|key| near.begin(*key)))
+            .flat_map(|near| keys.iter().map(|key| near.begin_fill(*key)))
             .collect();
+
         self.send_due_touches();
-        let outcomes = self.read_checked(keys, read).await;
+        let outcomes = self.read_validated(keys, read).await;
         self.note_server_hits(keys, &outcomes);
+
         if let Some(near) = near {
             let now_ms = self.backend.now_ms();
             for ((&key, token), outcome) in keys.iter().zip(tokens).zip(&outcomes) {
@@ -149,10 +163,11 @@ impl<B: Backend> Client<B> {
                     Lookup::Hit(Record { header, value }) => {
                         near.insert(token, key, header.version, Value::stored(value, header.form), now_ms);
                     }
-                    Lookup::Miss(why) => near.insert_miss(token, key, *why, now_ms),
+                    Lookup::Miss(reason) => near.insert_miss(token, key, *reason, now_ms),
                 }
             }
         }
+
         outcomes
             .into_iter()
             .map(|outcome| outcome.map(|outcome| outcome.lookup))
@@ -174,11 +189,9 @@ impl<B: Backend> Client<B> {
     pub async fn peek(&self, key: Key<'_>) -> Result<Lookup, Error> {
         self.backend.ready().await?;
         let keys = [key];
-        single(
-            self.read_checked(&keys, self.backend.read_many(&keys, Fetch::Header, None))
-                .await,
-        )
-        .map(|outcome| outcome.lookup)
+        let read = self.backend.read_many(&keys, Fetch::Header, None);
+        let outcome = single(self.read_validated(&keys, read).await)?;
+        Ok(outcome.lookup)
     }
 
     /// The header of a key's value on the servers, or `None` for a miss.
@@ -186,10 +199,7 @@ impl<B: Backend> Client<B> {
     /// # Errors
     /// Those of [`Client::read_many`].
     pub async fn header(&self, key: Key<'_>) -> Result<Option<Header>, Error> {
-        Ok(match self.peek(key).await? {
-            Lookup::Hit(record) => Some(record.header),
-            Lookup::Miss(_) => None,
-        })
+        Ok(self.peek(key).await?.header())
     }
 
     /// Applies puts and removes, records them in the journal, and invalidates their keys in the near cache.
@@ -202,12 +212,18 @@ impl<B: Backend> Client<B> {
         options: &WriteOptions,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
-        let mut unsettled = Unsettled::default();
-        let send = self.backend.write_and_find_markers(writes, options, &mut unsettled);
+
+        let mut dependents = PendingDependents::default();
+        let send = self.backend.write_and_find_dependents(writes, options, &mut dependents);
         let outcomes = self.write_through(writes, options, || send).await;
-        self.remove_markers(&unsettled.markers).await;
-        if !unsettled.results.is_empty() {
-            let keys: Vec<_> = unsettled.results.iter().map(|&at| writes[at].key).collect();
+
+        self.remove_generation_keys(&dependents.generation_keys).await;
+        if !dependents.replaced_results.is_empty() {
+            let keys: Vec<_> = dependents
+                .replaced_results
+                .iter()
+                .map(|&index| writes[index].key)
+                .collect();
             Box::pin(self.invalidate_dependents(&keys)).await;
         }
         Ok(outcomes)
@@ -221,56 +237,71 @@ impl<B: Backend> Client<B> {
         send: impl FnOnce() -> Sent,
     ) -> Vec<Result<WriteOutcome, Error>> {
         self.send_due_touches();
+
         let shared = self.backend.shared();
-        for write in writes
-            .iter()
-            .filter(|write| write.only.is_condition() && shared.journal.has_work())
-        {
-            // The condition must not meet a record that this process has invalidated.
-            Box::pin(self.repeat(shared.journal.pending(Some(write.key.bytes())))).await;
+        for write in writes {
+            if write.only.is_condition() && shared.journal.has_work() {
+                // The condition must not meet a record that this process has invalidated.
+                let pending = shared.journal.pending(Some(write.key.bytes()));
+                Box::pin(self.repeat(pending)).await;
+            }
         }
-        shared.echoes.note_write();
+
+        shared.own_writes.note_write();
         let losses = shared.journal.losses();
         let mut outcomes = send().await;
+
         for (write, outcome) in writes.iter().zip(&mut outcomes) {
             if write.only.is_condition()
-                && self.has_doubts()
+                && self.is_recovering()
                 && matches!(outcome, Ok(WriteOutcome { newest: false, .. }))
             {
-                // Reads hide a doubtful record, so the caller would try again in vain.
+                // Reads hide a record that may be stale, so the caller would try again in vain.
                 let replicas = Box::pin(self.backend.inspect(&[write.key])).await.concat();
                 let mut values = replicas
                     .iter()
-                    .filter_map(|replica| replica.held.flatten().filter(|held| !held.is_remove()));
+                    .filter_map(Replica::header)
+                    .filter(|held| !held.is_remove());
                 let is_hidden = |held| self.is_hidden(write.key, held, self.backend.now_us());
                 if values.any(|held| is_hidden(held) && !self.is_overwritten(write.key, held)) {
                     *outcome = Err(Error::NoLiveNode);
                 }
             }
-            if let (true, Ok(outcome)) = (options.removes_current, &outcome) {
+
+            if options.removes_current
+                && let Ok(outcome) = &outcome
+            {
                 // The next put must be newer than a tombstone that has taken the timestamp of a faster clock.
-                self.backend.follows(outcome.version.timestamp);
+                self.backend.observe_timestamp(outcome.version.timestamp);
             }
-            self.record(write, outcome, options, losses);
+
+            self.journal_write(write, outcome, options, losses);
             if write.value.is_some() && !write.version.lifetime.expires() {
                 shared.note_write_without_ttl();
             }
         }
+
         // Also after an error: the write may have been applied.
-        self.near()
-            .inspect(|near| writes.iter().for_each(|write| near.invalidate(write.key)));
-        for write in writes
-            .iter()
-            .filter(|write| self.near().is_some() && writes::invalidates(write, options))
-        {
-            self.invalidate(Key::stored(&self.backend.key_marker(write.key)));
-        }
-        options
-            .extensions
-            .iter()
-            .filter_map(|of| Key::new(&of.key).ok())
-            .for_each(|marker| self.invalidate(marker));
+        self.invalidate_written(writes, options);
         outcomes
+    }
+
+    /// Removes the keys that these writes change from the near cache, including generation keys.
+    #[inline]
+    fn invalidate_written(&self, writes: &[Write<'_>], options: &WriteOptions) {
+        let Some(near) = self.near() else { return };
+
+        for write in writes {
+            near.invalidate(write.key);
+        }
+        for write in writes.iter().filter(|write| writes::invalidates(write, options)) {
+            near.invalidate(Key::stored(&self.backend.generation_key(write.key)));
+        }
+        for extension in &options.extensions {
+            if let Ok(generation_key) = Key::new(&extension.key) {
+                near.invalidate(generation_key);
+            }
+        }
     }
 
     /// Applies one put or remove.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Client;
 use crate::backend::scan::Scan;
-use crate::backend::{Backend, Fetch, Lookup, Repaired, Replica};
+use crate::backend::{Backend, Fetch, RepairReport, Replica};
 use crate::near::Sample;
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
@@ -38,15 +38,18 @@ impl<B: Backend> Client<B> {
     /// [`Error::Closed`], and [`Error::NoLiveNode`] if no replica of one of the keys answers.
     pub async fn newest_versions(&self, keys: &[Key<'_>]) -> Result<(Vec<Option<Version>>, Option<Timestamp>), Error> {
         self.backend.ready().await?;
-        let all = self.backend.inspect(keys).await;
-        if all
-            .iter()
-            .any(|replicas| replicas.iter().all(|replica| replica.held.is_none()))
-        {
+        let replicas_by_key = self.backend.inspect(keys).await;
+        let is_unanswered = |replicas: &Vec<Replica>| replicas.iter().all(Replica::is_unknown);
+        if replicas_by_key.iter().any(is_unanswered) {
             return Err(Error::NoLiveNode);
         }
+
         let cleared = self.backend.last_clear().map(|cleared| cleared.version.timestamp);
-        Ok((all.iter().map(|replicas| newest_version(replicas)).collect(), cleared))
+        let versions = replicas_by_key
+            .iter()
+            .map(|replicas| newest_version(replicas))
+            .collect();
+        Ok((versions, cleared))
     }
 
     /// Why a write with the timestamp `tried` was rejected. `by_clock` says that the cache's clock made the timestamp.
@@ -61,8 +64,9 @@ impl<B: Backend> Client<B> {
             // This process's own clock was ahead, and a heartbeat has corrected it since.
             return RejectReason::ByClockAhead(Duration::ZERO);
         }
+
         let replicas = self.inspect(key).await.unwrap_or_default();
-        if by_clock && !replicas.is_empty() && replicas.iter().all(|replica| replica.held.is_none()) {
+        if by_clock && !replicas.is_empty() && replicas.iter().all(Replica::is_unknown) {
             // No server answers any more. The retry fails, and so the journal invalidates the value that won.
             return RejectReason::ByClockAhead(Duration::ZERO);
         }
@@ -72,59 +76,63 @@ impl<B: Backend> Client<B> {
         if !by_clock && known.timestamp == tried && known.kind() == Kind::Put {
             return RejectReason::Tied;
         }
-        let [is_tried, is_known] = [tried, known.timestamp].map(hybrid_clock::is_of_clock);
-        match [is_tried || by_clock, is_known] {
-            [true, true] if by_clock && known.timestamp >= tried => {
+
+        let tried_is_time = hybrid_clock::is_of_clock(tried) || by_clock;
+        let known_is_time = hybrid_clock::is_of_clock(known.timestamp);
+        match (tried_is_time, known_is_time) {
+            (true, true) if by_clock && known.timestamp >= tried => {
                 let ahead = Duration::from_micros(known.timestamp.get().saturating_sub(backend.time_us()));
-                let is_followed = backend.follows(known.timestamp);
+                let is_followed = backend.observe_timestamp(known.timestamp);
                 if is_followed {
                     RejectReason::ByClockAhead(ahead)
                 } else {
                     RejectReason::ByLater(known, ahead)
                 }
             }
-            [true, false] if known.timestamp > tried => RejectReason::ByOtherUnit(known),
-            [false, true] if known.timestamp > tried => RejectReason::ByClock(known),
+            (true, false) if known.timestamp > tried => RejectReason::ByOtherUnit(known),
+            (false, true) if known.timestamp > tried => RejectReason::ByClock(known),
             _ => RejectReason::Older,
         }
     }
 
-    /// Calls `each` with pages of the keys that have a value. A key written or removed meanwhile may or may not appear.
+    /// Calls `visit_page` with pages of the keys that have a value. A key written or removed meanwhile may or may not
+    /// appear.
     ///
     /// # Errors
-    /// [`Error::Closed`], any error of `each`, and [`Error::Server`] if some keys may be only on servers that do not answer.
+    /// [`Error::Closed`], any error of `visit_page`, and [`Error::Server`] if some keys may be only on servers that do
+    /// not answer.
     pub async fn keys(
         &self,
-        mut each: impl AsyncFnMut(&[(Key<'_>, Header)]) -> Result<(), Error>,
+        mut visit_page: impl AsyncFnMut(&[(Key<'_>, Header)]) -> Result<(), Error>,
     ) -> Result<(), Error> {
         self.backend.ready().await?;
         let mut scan = Scan::new(&self.backend.roster());
         let mut seen = HashSet::new();
-        while let Some((_, names)) = scan.scan_next(&self.backend).await {
+
+        while let Some((_, names)) = scan.next_page(&self.backend).await {
             let is_new = |name: &&Vec<u8>| !marker::is_hidden(name) && seen.insert(KeyPrint::of(name));
             let keys: Vec<_> = names
                 .iter()
                 .filter(is_new)
                 .filter_map(|name| Key::new(name).ok())
                 .collect();
+
             self.backend.ready().await?;
-            let outcomes = self
-                .read_checked(&keys, self.backend.read_many(&keys, Fetch::Header, None))
-                .await;
+            let read = self.backend.read_many(&keys, Fetch::Header, None);
+            let outcomes = self.read_validated(&keys, read).await;
             let live = keys
                 .into_iter()
                 .zip(outcomes)
-                .filter_map(|(key, outcome)| match outcome.ok()?.lookup {
-                    Lookup::Hit(record) => Some((key, record.header)),
-                    Lookup::Miss(_) => None,
-                });
-            each(&live.collect::<Vec<_>>()).await?;
+                .filter_map(|(key, outcome)| Some((key, outcome.ok()?.lookup.header()?)));
+            visit_page(&live.collect::<Vec<_>>()).await?;
         }
+
         let why = "it does not answer, and may have keys that no other server has";
         self.backend.roster().check_covered(scan.scanned, why)
     }
 
-    /// Invalidates everything written so far. If no server stores the marker, the clear is retried in the background.
+    /// Invalidates everything written so far. If no server stores the clear record, the clear is retried in the
+    /// background.
     ///
     /// # Errors
     /// [`Error::Closed`], and those of [`Backend::clear`].
@@ -133,9 +141,10 @@ impl<B: Backend> Client<B> {
         let journal = &self.backend.shared().journal;
         let began_us = self.backend.now_us();
         let result = self.backend.clear().await;
-        // A marker that one server has stored is spread to the others.
+
+        // A clear record that one server has stored is spread to the others.
         if let Ok(()) | Err(Error::Quorum { reached: 1.., .. }) = result {
-            journal.cleared(began_us);
+            journal.note_cleared(began_us);
         } else {
             journal.request_clear(began_us);
             self.backend.shared().flush_near();
@@ -147,26 +156,23 @@ impl<B: Backend> Client<B> {
     ///
     /// # Errors
     /// [`Error::Closed`].
-    pub async fn sync(&self) -> Result<Repaired, Error> {
+    pub async fn sync(&self) -> Result<RepairReport, Error> {
         self.backend.ready().await?;
         Ok(self.backend.sync().await)
     }
 
     /// Measures staleness: compares sampled near-cache hits with the servers. A key that was written after its hit is
     /// skipped, because its newest version at that time is unknown.
-    pub async fn measure_near(&self) {
+    pub(crate) async fn measure_near(&self) {
         let Some(near) = self.near() else { return };
         for Sample { key, version, at_us } in near.meter().take() {
             let Ok(key) = Key::new(&key) else { continue };
             let Ok(replicas) = self.inspect(key).await else { return };
-            let held = replicas
-                .iter()
-                .filter(|of| of.state == State::Live)
-                .filter_map(|of| of.held.flatten());
-            let newer = held
-                .max_by_key(|held| held.version)
-                .filter(|held| held.version > version);
-            let newer = newer.filter(|held| !held.version.is_same_value(version));
+
+            let in_sync = replicas.iter().filter(|replica| replica.state == State::Live);
+            let newest = in_sync.filter_map(Replica::header).max_by_key(|held| held.version);
+            let newer = newest.filter(|held| held.version > version && !held.version.is_same_value(version));
+
             let at_ms = self.backend.shared().clock.time_us(at_us) / 1000;
             if let Some(stale_ms) = newer.map_or(Some(0), |held| at_ms.checked_sub(held.written_ms)) {
                 near.meter().note(stale_ms);
@@ -176,9 +182,5 @@ impl<B: Backend> Client<B> {
 }
 
 fn newest_version(replicas: &[Replica]) -> Option<Version> {
-    replicas
-        .iter()
-        .filter_map(|replica| replica.held.flatten())
-        .map(|held| held.version)
-        .max()
+    Replica::newest(replicas).map(|header| header.version)
 }

@@ -1,7 +1,8 @@
-//! The puts that callers make: `put`, with or without a condition or tags, and `put_many`. The third way to store a value is a fill.
+//! The puts that callers make: `put`, with or without a condition or tags, and `put_many`. The third way to store a
+//! value is a fill.
 
 use super::{Client, single};
-use crate::backend::{Backend, WriteOptions};
+use crate::backend::{Backend, WriteOptions, WriteOutcome};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::{Error, short};
 use dcc_core::model::key::Key;
@@ -17,8 +18,8 @@ pub(crate) const VALUE_BYTES_MAX: u64 = (512 << 20) - REQUEST_OVERHEAD_BYTES;
 /// What a put's command needs besides the key and the value: the header, the prefix and the script's arguments.
 const REQUEST_OVERHEAD_BYTES: u64 = 1024;
 
-/// A value may take this fraction of a server's `maxmemory`. The server holds it several times during the write, and would
-/// evict everything else for a larger one.
+/// A value may take this fraction of a server's `maxmemory`. The server holds it several times during the write, and
+/// would evict everything else for a larger one.
 const MEMORY_DIVISOR: u64 = 4;
 
 /// Values up to this size skip the check against the servers' memory.
@@ -41,6 +42,7 @@ impl<B: Backend> Client<B> {
         } else {
             put
         };
+
         let outcome = self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?;
         if outcome.newest {
             return Ok((Attempt::of(&put, outcome), None));
@@ -48,43 +50,49 @@ impl<B: Backend> Client<B> {
         Box::pin(self.retry_put(codec, put, tags, outcome, quorum)).await
     }
 
-    /// Puts many values, each as [`Client::put`] does, with one message per server. The results end with the first value that
-    /// cannot be packed: the values after it are not tried.
+    /// Puts many values, each as [`Client::put`] does, with one message per server. The results end with the first
+    /// value that cannot be packed: the values after it are not tried.
     pub async fn put_many(
         &self,
         codec: &ValueCodec,
         puts: &[Write<'_>],
         quorum: Option<Quorum>,
     ) -> Vec<Result<Written, Error>> {
-        let puts = match puts.iter().any(|put| self.is_by_own_clock(put)) {
-            true => &Box::pin(self.dated_by_servers(puts)).await,
-            false => puts,
+        let puts = if puts.iter().any(|put| self.is_by_own_clock(put)) {
+            &Box::pin(self.dated_by_servers(puts)).await
+        } else {
+            puts
         };
+
         let mut packed = Vec::with_capacity(puts.len());
-        let failed = puts
-            .iter()
-            .try_for_each(|&put| codec.pack(put).map(|one| packed.push(one)))
-            .err();
+        let mut pack_error = None;
+        for &put in puts {
+            match codec.pack(put) {
+                Ok(value) => packed.push(value),
+                Err(error) => {
+                    pack_error = Some(error);
+                    break;
+                }
+            }
+        }
+
         let writes: Vec<_> = packed.iter().map(Packed::write).collect();
-        let mut all = Vec::with_capacity(puts.len());
+        let mut results = Vec::with_capacity(puts.len());
         for (&put, result) in puts.iter().zip(self.write_all(&writes, quorum).await) {
-            all.push(match result {
+            results.push(match result {
                 Ok(outcome) if !outcome.newest => Box::pin(self.retry_put(codec, put, &[], outcome, quorum)).await,
                 result => result.map(|outcome| (Attempt::of(&put, outcome), None)),
             });
         }
-        all.extend(failed.map(Err));
-        all
+        results.extend(pack_error.map(Err));
+        results
     }
 
-    /// Whether a put was dated before a server told its time. If this process's clock is slow, an earlier write would win.
+    /// Whether a put was dated before a server reported its time. If this process's clock is slow, an earlier write
+    /// would win.
     fn is_by_own_clock(&self, put: &Write<'_>) -> bool {
-        put.by_clock
-            && !self
-                .backend
-                .shared()
-                .clock
-                .is_plausible(put.version.timestamp, self.backend.now_us())
+        let clock = &self.backend.shared().clock;
+        put.by_clock && !clock.is_plausible(put.version.timestamp, self.backend.now_us())
     }
 
     /// These puts, with the clock's timestamps taken again after a heartbeat.
@@ -99,7 +107,7 @@ impl<B: Backend> Client<B> {
     fn dated_now<'a>(&self, put: Write<'a>) -> Write<'a> {
         Write {
             version: Version {
-                timestamp: self.backend.stamp(),
+                timestamp: self.backend.next_timestamp(),
                 ..put.version
             },
             ..put
@@ -115,15 +123,15 @@ impl<B: Backend> Client<B> {
         rejected: Outcome,
         quorum: Option<Quorum>,
     ) -> Result<Written, Error> {
-        let why = |tried: Attempt| async move { Ok(self.why_refused(put.key, tried.timestamp, tried.by_clock).await) };
-        let again = || async move {
+        let find_reason =
+            |tried: Attempt| async move { Ok(self.why_refused(put.key, tried.timestamp, tried.by_clock).await) };
+        let retry = || async move {
             let put = self.dated_now(put);
-            Ok(Attempt::of(
-                &put,
-                self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?,
-            ))
+            let outcome = self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?;
+            Ok(Attempt::of(&put, outcome))
         };
-        retry_after_skew(Attempt::of(&put, rejected), put.only, why, again).await
+
+        retry_after_skew(Attempt::of(&put, rejected), put.only, find_reason, retry).await
     }
 
     /// The size of an entry, or [`Error::ValueTooLarge`] if one of its servers could not hold it.
@@ -132,22 +140,27 @@ impl<B: Backend> Client<B> {
         if bytes <= ALWAYS_FITS_BYTES {
             return Ok(bytes);
         }
+
         let roster = self.backend.roster();
         let owners = self.backend.owners_of(self.backend.partition_of(key));
         let memories = roster
             .servers
             .iter()
-            .filter(|of| owners.contains(&of.id()))
-            .filter_map(|of| of.memory.as_ref());
-        let least = memories
+            .filter(|server| owners.contains(&server.id()))
+            .filter_map(|server| server.memory.as_ref());
+        let smallest = memories
             .map(|memory| memory.bytes_max)
             .filter(|&bytes_max| bytes_max > 0)
             .min();
-        let bytes_max = least.map_or(VALUE_BYTES_MAX, |least| VALUE_BYTES_MAX.min(least / MEMORY_DIVISOR));
+        let bytes_max = smallest.map_or(VALUE_BYTES_MAX, |smallest| {
+            VALUE_BYTES_MAX.min(smallest / MEMORY_DIVISOR)
+        });
+
         let limits = owners.iter().filter_map(|&id| self.backend.request_bytes_max(id));
         let bytes_max = limits
             .map(|limit| limit.saturating_sub(REQUEST_OVERHEAD_BYTES))
             .fold(bytes_max, u64::min);
+
         if bytes > bytes_max {
             return Err(Error::ValueTooLarge {
                 key: Some(short(key.bytes())),
@@ -161,6 +174,7 @@ impl<B: Backend> Client<B> {
     /// Applies one put or remove, with or without a condition.
     pub(crate) async fn write_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         self.check_size(write.key, write.value_bytes())?;
+
         // The replica that decides may have evicted a value that others still have.
         if write.only == Condition::IfAbsent
             && !self.backend.decides_on_server()
@@ -168,37 +182,20 @@ impl<B: Backend> Client<B> {
         {
             // The caller's next read must find that value, not a cached miss.
             self.invalidate(write.key);
-            return Ok(Outcome {
-                newest: false,
-                was_live: true,
-                was_numbered: false,
-                reached: 0,
-            });
+            return Ok(WriteOutcome::rejected(write.version, true).into());
         }
+
         // Refresh first, so that the check below sees a clear that the write itself would only learn of afterwards.
         self.backend.ready().await?;
-        if write
-            .only
-            .may_be_cleared(self.backend.last_clear().map(|cleared| cleared.version.timestamp))
+        let cleared_at = self.backend.last_clear().map(|cleared| cleared.version.timestamp);
+        if write.only.may_be_cleared(cleared_at)
             && self.header(write.key).await?.map(|header| header.version.timestamp) != write.only.seen()
         {
             self.invalidate(write.key);
-            return Ok(Outcome {
-                newest: false,
-                was_live: false,
-                was_numbered: false,
-                reached: 0,
-            });
+            return Ok(WriteOutcome::rejected(write.version, false).into());
         }
-        let written = self
-            .write_many(
-                &[write],
-                &WriteOptions {
-                    quorum,
-                    ..WriteOptions::default()
-                },
-            )
-            .await;
+
+        let written = self.write_many(&[write], &WriteOptions::with_quorum(quorum)).await;
         self.count_write(&write, written.and_then(single))
     }
 
@@ -207,22 +204,14 @@ impl<B: Backend> Client<B> {
         let is_simple =
             |write: &Write<'_>| !write.only.is_condition() && self.check_size(write.key, write.value_bytes()).is_ok();
         if !writes.iter().all(is_simple) {
-            let mut all = Vec::with_capacity(writes.len());
+            let mut results = Vec::with_capacity(writes.len());
             for write in writes {
-                all.push(self.write_one(*write, quorum).await);
+                results.push(self.write_one(*write, quorum).await);
             }
-            return all;
+            return results;
         }
-        self.count_writes(
-            writes,
-            self.write_many(
-                writes,
-                &WriteOptions {
-                    quorum,
-                    ..WriteOptions::default()
-                },
-            )
-            .await,
-        )
+
+        let written = self.write_many(writes, &WriteOptions::with_quorum(quorum)).await;
+        self.count_writes(writes, written)
     }
 }

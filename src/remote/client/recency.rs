@@ -15,7 +15,7 @@ use dcc_core::model::key::Key;
 const KEYS_PER_CALL: usize = 200;
 
 /// A server with this much free memory does not evict soon.
-const PLENTY_BYTES: u64 = 1 << 30;
+const AMPLE_FREE_BYTES: u64 = 1 << 30;
 
 impl<B: Backend> Client<B> {
     /// Whether any hit can need a touch.
@@ -33,10 +33,7 @@ impl<B: Backend> Client<B> {
 
         let now_us = self.backend.now_us();
         for (&key, outcome) in keys.iter().zip(outcomes) {
-            if let Ok(ReadOutcome {
-                lookup: Lookup::Hit(_), ..
-            }) = outcome
-            {
+            if outcome.as_ref().is_ok_and(|read| matches!(read.lookup, Lookup::Hit(_))) {
                 self.backend.shared().recency.note_server_hit(key, now_us);
             }
         }
@@ -50,14 +47,15 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// Sends the queued touches, and adapts their rate to the servers' memory. Call it after each heartbeat, or more often.
+    /// Sends the queued touches, and adapts their rate to the servers' memory. Call it after each heartbeat, or more
+    /// often.
     pub async fn send_touches(&self) {
         let recency = &self.backend.shared().recency;
         if recency.covers_replicas() {
             return self.backend.refresh_replicas().await;
         }
 
-        recency.set_short_periods(self.backend.roster().servers.iter().any(lacks_plenty));
+        recency.set_short_periods(self.backend.roster().servers.iter().any(may_evict_soon));
         let batches = self.take_touches(usize::MAX);
         if !batches.is_empty() {
             self.backend.transport().execute(batches).await;
@@ -67,18 +65,13 @@ impl<B: Backend> Client<B> {
     #[cold]
     fn take_touches(&self, count_max: usize) -> Vec<ServerBatch<'static>> {
         let recency = &self.backend.shared().recency;
-        let live = self
-            .backend
-            .roster()
-            .servers
-            .into_iter()
-            .filter(|server| server.state == State::Live);
+        let roster = self.backend.roster();
+        let live = roster.servers.iter().filter(|server| server.state == State::Live);
         let mut batches: Vec<_> = live.map(|server| ServerBatch::new(server.id(), Vec::new())).collect();
 
         for used in recency.take(count_max) {
-            let mut owners = self
-                .backend
-                .owners_of(self.backend.partition_of(Key::stored(&used.name)));
+            let partition = self.backend.partition_of(Key::stored(&used.name));
+            let mut owners = self.backend.owners_of(partition);
             owners.retain(|&owner| batches.iter().any(|batch| batch.server == owner));
             if !recency.covers_replicas() {
                 owners.truncate(1);
@@ -95,7 +88,7 @@ impl<B: Backend> Client<B> {
     }
 }
 
-fn lacks_plenty(server: &ServerState) -> bool {
+fn may_evict_soon(server: &ServerState) -> bool {
     let Some(memory) = &server.memory else { return true };
-    memory.bytes_max > 0 && memory.bytes_max.saturating_sub(memory.bytes_used) < PLENTY_BYTES
+    memory.bytes_max > 0 && memory.bytes_max.saturating_sub(memory.bytes_used) < AMPLE_FREE_BYTES
 }

@@ -1,36 +1,41 @@
 //! Recovery: keeps invalidations from being lost, without deleting what the application did not remove.
 //!
-//! A *computed result* comes from a fill. It must not be stale, and may always be a miss. Any other entry is a *stored value*, such
-//! as a session, a counter or a lock. For that, a false miss is a fault too.
+//! A *computed result* comes from a fill. It must not be stale, and may always be a miss. Any other entry is a *stored
+//! value*, such as a session, a counter or a lock. For that, a false miss is a fault too.
 //!
-//! 1. Every put and remove enters the journal (`backend/journal.rs`). One that failed is retried until it arrives, also at exit (`exit.rs`).
-//! 2. Heartbeats show when a server has restarted or failed over (`backend/history.rs`). Each client then replays its journal.
-//! 3. A retry or replay writes its value over an older value, or removes an older one if it has no value. It leaves a newer
-//!    record alone and creates no key, so the order among clients does not matter. An increment is never repeated.
-//! 4. Until all clients have had time for that, the server is quarantined: older results are misses, and reads of older stored
-//!    values wait (`doubts.rs`).
-//! 5. If a writer may have ended, or a journal has overflowed, replay is not enough. A new epoch then makes all results misses
-//!    with one write (`backend/epoch.rs`). Stored values stay as the server has them.
+//! 1. Every put and remove enters the journal (`recovery/journal.rs`). One that failed is retried until it arrives,
+//!    also at exit (`exit.rs`).
+//! 2. Heartbeats show when a server has restarted or failed over (`recovery/history.rs`). Each client then replays its
+//!    journal.
+//! 3. A retry or replay writes its value over an older value, or removes an older one if it has no value. It leaves a
+//!    newer record alone and creates no key, so the order among clients does not matter. An increment is never
+//!    repeated.
+//! 4. Until all clients have had time for that, the server is quarantined: older results are misses, and reads of older
+//!    stored values wait (`validate_reads.rs`).
+//! 5. If a writer may have ended, or a journal has overflowed, replay is not enough. A new epoch then makes all results
+//!    misses with one write (`recovery/epoch.rs`). Stored values stay as the server has them.
 //!
-//! Why no result is stale. A lost invalidation is in a journal, or its process has ended, or its journal has dropped it. In
-//! the first case it is replayed: each process hides the record until its own replay is done, and newest entries go first, so
-//! those that a short loss took are back within the quarantine. A longer loss begins an epoch, whatever the replay takes. In the
-//! second case the process has advanced the watermark and waited for the replicas, so the loss is a restart, or a failover to a
-//! replica that the other clients saw lagging. In the third case the journal knows. All of those begin an epoch, and a client
-//! that saw none of this finds the stored history id outdated. `docs/promises.md` has the limits.
+//! Why no result is stale. A lost invalidation is in a journal, or its process has ended, or its journal has dropped
+//! it. In the first case it is replayed: each process hides the record until its own replay is done, and newest entries
+//! go first, so those that a short loss took are back within the quarantine. A longer loss begins an epoch, whatever
+//! the replay takes. In the second case the process has advanced the watermark and waited for the replicas, so the loss
+//! is a restart, or a failover to a replica that the other clients saw lagging. In the third case the journal knows.
+//! All of those begin an epoch, and a client that saw none of this finds the stored history id outdated.
+//! `docs/promises.md` has the limits.
 
 use std::sync::Arc;
 
 use super::Client;
-use crate::backend::history::Unverified;
-use crate::backend::invalidation::Invalidation;
-use crate::backend::journal::{KEPT_BYTES_MAX, Kept, Pending};
-use crate::backend::{Backend, Other, Replica, WriteOptions, WriteOutcome, writes};
+use crate::backend::{Backend, Replica, ReplicaContent, WriteOptions, WriteOutcome, writes};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{Request, Response};
-use crate::protocol::transport::{ServerBatch, Transport};
+use crate::protocol::transport::send_request;
+use crate::recovery::history::UnverifiedServer;
+use crate::recovery::invalidation::Invalidation;
+use crate::recovery::journal::{KEPT_BYTES_MAX, KeptRecord, PendingInvalidation};
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::marker;
 use dcc_core::model::node_set::NodeSet;
@@ -46,9 +51,28 @@ const BATCH_KEYS: usize = 1_000;
 /// One round of repeating stops after this time, so that heartbeats go on.
 const ROUND_US: u64 = 500_000;
 
+/// What the replicas of a key need for an invalidation to hold.
+enum Requirement {
+    /// No replica has answered.
+    Unknown,
+    /// None has a record that it covers.
+    AlreadyMet,
+    /// A tombstone with this timestamp.
+    Tombstone(Timestamp),
+}
+
+/// The results of repeating one batch of invalidations.
+#[derive(Default)]
+struct BatchProgress<'a> {
+    /// Those that the servers have now, each with the tombstone that it took.
+    done: Vec<(Key<'a>, &'a PendingInvalidation, Option<Timestamp>)>,
+    /// Puts that were not stored.
+    rejected: Vec<(Key<'a>, &'a PendingInvalidation)>,
+}
+
 impl<B: Backend> Client<B> {
     /// Records the result of a write in the journal. `losses` is the journal's from before the write.
-    pub(super) fn record(
+    pub(super) fn journal_write(
         &self,
         write: &Write<'_>,
         result: &Result<WriteOutcome, Error>,
@@ -61,6 +85,7 @@ impl<B: Backend> Client<B> {
         if options.is_increment || options.as_copy || options.since_ms.is_some() || write.only == Condition::Copy {
             return;
         }
+
         let version = result.as_ref().map_or(write.version, |outcome| outcome.version);
         let timestamp = version.timestamp;
         let kept = || {
@@ -76,10 +101,12 @@ impl<B: Backend> Client<B> {
                 value: value.bytes().to_vec().into(),
             }))
         };
+
         let digest = write.value.map(|_| write.version.digest);
         let invalidation = digest.map_or(Invalidation::Remove(timestamp), |digest| {
             Invalidation::Put(timestamp, digest)
         });
+
         let is_acknowledged = match result {
             Ok(outcome) => outcome.newest && (!is_fill || outcome.was_live),
             Err(Error::Quorum { reached, .. }) if *reached > 0 => true,
@@ -89,7 +116,7 @@ impl<B: Backend> Client<B> {
             {
                 let invalidation = match write.only.seen() {
                     Some(seen) => Invalidation::Remove(seen),
-                    // A marker must change even if the put cannot overwrite it.
+                    // A generation key must change even if the put cannot overwrite it.
                     None if write.by_clock && marker::is_marker(write.key.bytes()) => {
                         self.invalidation_for(timestamp, true, None)
                     }
@@ -104,35 +131,41 @@ impl<B: Backend> Client<B> {
             }
             Err(_) => false,
         };
+
         if is_acknowledged {
+            self.retry_effects_of_replaced(write, invalidation, options);
             let journal = &self.backend.shared().journal;
-            // A fill or an `add` can take the place of a failed write, but does not delete the key's marker as that would have.
-            if journal.has_work()
-                && !writes::invalidates(write, options)
-                && !write.key.bytes().starts_with(marker::TAG)
-                && !journal.pending_of(write.key.bytes()).is_empty()
-            {
-                let any = Invalidation::REMOVE_ANY;
-                self.retry_later(Key::stored(&self.backend.key_marker(write.key)), any, None);
-            }
-            if journal.has_work() {
-                self.retry_records_of_replaced(write.key, invalidation);
-            }
-            journal.acknowledged(write.key.bytes(), invalidation, kept(), losses, self.backend.now_us());
+            journal.note_acknowledged(write.key.bytes(), invalidation, kept(), losses, self.backend.now_us());
+        }
+    }
+
+    /// Retries what a failed write would have done to other keys, now that this write takes its place.
+    #[inline]
+    fn retry_effects_of_replaced(&self, write: &Write<'_>, invalidation: Invalidation, options: &WriteOptions) {
+        let journal = &self.backend.shared().journal;
+
+        // A fill or an `add` can take the place of a failed write, but does not delete the key's generation key as that
+        // would have.
+        if journal.has_work()
+            && !writes::invalidates(write, options)
+            && !write.key.bytes().starts_with(marker::TAG)
+            && !journal.pending_of(write.key.bytes()).is_empty()
+        {
+            let generation_key = self.backend.generation_key(write.key);
+            self.retry_later(Key::stored(&generation_key), Invalidation::REMOVE_ANY, None);
+        }
+
+        if journal.has_work() {
+            self.retry_records_of_replaced(write.key, invalidation);
         }
     }
 
     /// The invalidation that stands for a failed remove, or for a failed put of a value with this digest.
     fn invalidation_for(&self, timestamp: Timestamp, by_clock: bool, digest: Option<u64>) -> Invalidation {
+        let clock = &self.backend.shared().clock;
         match (by_clock, digest) {
             // This process's own clock may be wrong by hours. Its timestamp would remove nothing, or block later puts.
-            (true, _)
-                if !self
-                    .backend
-                    .shared()
-                    .clock
-                    .is_plausible(timestamp, self.backend.now_us()) =>
-            {
+            (true, _) if !clock.is_plausible(timestamp, self.backend.now_us()) => {
                 digest.map_or(Invalidation::REMOVE_ANY, |_| Invalidation::RemoveResult)
             }
             (true, Some(digest)) => Invalidation::PutCurrent { timestamp, digest },
@@ -154,9 +187,9 @@ impl<B: Backend> Client<B> {
         )
     }
 
-    pub(super) fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: Kept) {
+    pub(super) fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: KeptRecord) {
         let shared = self.backend.shared();
-        if shared.journal.failed(key.bytes(), invalidation, kept) {
+        if shared.journal.note_failed(key.bytes(), invalidation, kept) {
             log::warn!(target: LOG_TARGET,
                 "more writes have failed than the invalidation journal can hold; all computed results will be misses when \
                  the servers are back, and stored values may keep their old contents"
@@ -165,16 +198,11 @@ impl<B: Backend> Client<B> {
         shared.request_heartbeat();
     }
 
-    /// Removes a key as soon as its server can be reached, unless it has the timestamp `known` or was written after this call.
+    /// Removes a key as soon as its server can be reached, unless it has the timestamp `known` or was written after
+    /// this call.
     pub fn remove_later_unless(&self, key: Key<'_>, known: Option<Timestamp>) {
-        self.retry_later(
-            key,
-            Invalidation::RemoveOther {
-                written_ms: self.written_ms(),
-                known,
-            },
-            None,
-        );
+        let written_ms = self.written_ms();
+        self.retry_later(key, Invalidation::RemoveOther { written_ms, known }, None);
         self.invalidate(key);
     }
 
@@ -189,14 +217,16 @@ impl<B: Backend> Client<B> {
         self.invalidate(key);
     }
 
-    /// Repeats what the servers may lack. Call it after each heartbeat. It asks for an early heartbeat while work remains.
+    /// Repeats what the servers may lack. Call it after each heartbeat. It asks for an early heartbeat while work
+    /// remains.
     pub async fn recover(&self) {
         let shared = self.backend.shared();
         self.update_epoch(self.backend.now_us(), |_| true).await;
         self.advance_watermarks();
-        if !self.has_doubts() || shared.settings.read_only {
+        if !self.is_recovering() || shared.settings.read_only {
             return;
         }
+
         self.verify_histories().await;
         let roster = self.backend.roster();
         if shared.journal.needs_clear() && roster.confirmed().next().is_some() {
@@ -206,23 +236,26 @@ impl<B: Backend> Client<B> {
         if roster.up().next().is_some() {
             self.repeat(shared.journal.pending(None)).await;
         }
-        if self.has_doubts() {
+
+        if self.is_recovering() {
             shared.request_heartbeat();
         }
     }
 
     /// Applies pending invalidations on the servers.
-    pub(super) async fn repeat(&self, pending: Vec<(Box<[u8]>, Pending)>) {
+    pub(super) async fn repeat(&self, pending: Vec<(Box<[u8]>, PendingInvalidation)>) {
         let backend = &self.backend;
         let mut failing = NodeSet::new();
         let until_us = backend.now_us() + ROUND_US;
-        let mut left = pending
+        let mut remaining = pending
             .iter()
             .filter_map(|(key, pending)| Some((Key::new(key).ok()?, pending)));
+
         while backend.now_us() < until_us {
             // One failing server must not hold up the others.
-            let is_worth_trying = |(key, _): &(Key<'_>, &Pending)| !failing.contains(backend.first_owner(*key));
-            let (keys, batch): (Vec<_>, Vec<_>) = left.by_ref().filter(is_worth_trying).take(BATCH_KEYS).unzip();
+            let is_worth_trying =
+                |(key, _): &(Key<'_>, &PendingInvalidation)| !failing.contains(backend.first_owner(*key));
+            let (keys, batch): (Vec<_>, Vec<_>) = remaining.by_ref().filter(is_worth_trying).take(BATCH_KEYS).unzip();
             if keys.is_empty() {
                 break;
             }
@@ -231,36 +264,38 @@ impl<B: Backend> Client<B> {
     }
 
     /// Applies each key's invalidation, and adds the servers that did not take theirs to `failing`.
-    async fn repeat_batch(&self, keys: &[Key<'_>], batch: &[&Pending], failing: &mut NodeSet) {
+    async fn repeat_batch(&self, keys: &[Key<'_>], batch: &[&PendingInvalidation], failing: &mut NodeSet) {
         let backend = &self.backend;
         let journal = &self.backend.shared().journal;
         let losses = journal.losses();
+
         let mut removes = Vec::new();
         let mut puts = Vec::new();
         let mut since_ms = u64::MAX;
-        let mut done = Vec::new();
-        let mut rejected = Vec::new();
+        let mut progress = BatchProgress::default();
         for ((&key, &pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(keys).await) {
             let newest = Replica::newest(&replicas);
-            let tombstone = tombstone_for(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
-            match (
-                tombstone,
-                newest.and_then(|held| Some((held, pending.overwrite_of(held, backend.last_clear())?))),
-            ) {
-                (None, _) => drop(failing.insert(backend.first_owner(key))),
-                (Some(None), _) => done.push((key, pending, None)),
-                (Some(Some(_)), Some((held, Record { header, value }))) => {
+            let requirement = requirement_of(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
+            let overwrite = newest.and_then(|held| pending.overwrite_of(held, backend.last_clear()));
+
+            match (requirement, newest.zip(overwrite)) {
+                (Requirement::Unknown, _) => _ = failing.insert(backend.first_owner(key)),
+                (Requirement::AlreadyMet, _) => progress.done.push((key, pending, None)),
+                (Requirement::Tombstone(_), Some((held, Record { header, value }))) => {
                     // Dated back, so that a clear which this client does not know yet covers it too.
                     since_ms = since_ms.min(held.written_ms).min(header.written_ms);
-                    puts.push((
-                        Write::new(key, header.version, Some(Value::stored(value, header.form))),
-                        pending,
-                    ));
+                    let value = Value::stored(value, header.form);
+                    puts.push((Write::new(key, header.version, Some(value)), pending));
                 }
-                (Some(Some(at)), None) => removes.push((Write::remove(key, self.acceptable(at, &replicas)), pending)),
+                (Requirement::Tombstone(wanted), None) => {
+                    let timestamp = self.acceptable_timestamp(wanted, &replicas);
+                    removes.push((Write::remove(key, timestamp), pending));
+                }
             }
         }
-        // A server that has lost a write has also lost the deletion of its key's marker, even if the key itself needs nothing.
+
+        // A server that has lost a write has also lost the deletion of its key's generation key, even if the key itself
+        // needs nothing.
         let is_reachable = |key: &Key<'_>| !failing.contains(backend.first_owner(*key));
         let used: Vec<_> = keys
             .iter()
@@ -268,89 +303,105 @@ impl<B: Backend> Client<B> {
             .filter(|key| !key.bytes().starts_with(marker::TAG))
             .filter(is_reachable)
             .collect();
+
         // A refilled key needs no tombstone, but a set that missed before the delete must still lose to it.
-        let refilled = done
+        let refilled = progress
+            .done
             .iter()
             .filter_map(|&(key, pending, _)| Some((key, pending.invalidation.deleted_at()?)));
         let removed = removes.iter().map(|(remove, _)| (remove.key, remove.version.timestamp));
         self.repeat_records(&refilled.chain(removed).collect::<Vec<_>>()).await;
-        for (all, since_ms) in [(removes, None), (puts, Some(since_ms))] {
-            let (writes, batch): (Vec<_>, Vec<_>) = all.into_iter().unzip();
-            if writes.is_empty() {
-                continue;
-            }
-            let results = backend
-                .write_many(
-                    &writes,
-                    &WriteOptions {
-                        since_ms,
-                        ..WriteOptions::default()
-                    },
-                )
-                .await;
-            for ((write, pending), result) in writes.iter().zip(batch).zip(results) {
-                self.invalidate(write.key);
-                let tombstone = write.value.is_none().then_some(write.version.timestamp);
-                let only_cancels = tombstone.is_some_and(|tombstone| pending.invalidation.is_above(tombstone));
-                match result {
-                    Ok(WriteOutcome { newest: false, .. }) if tombstone.is_none() => {
-                        rejected.push((write.key, pending))
-                    }
-                    // A value has arrived since the inspection. The next round judges it.
-                    Ok(WriteOutcome { newest: false, .. }) if only_cancels => {}
-                    // The same for a call without a timestamp. A stored value is newer than the call, but a result may be from
-                    // a refresh that began before it.
-                    Ok(WriteOutcome {
-                        newest: false,
-                        was_live: true,
-                        ..
-                    }) if pending.invalidation.is_undated() => {
-                        if pending.invalidation != Invalidation::RemoveResult {
-                            self.retry_later(write.key, Invalidation::RemoveResult, None);
-                            done.push((write.key, pending, tombstone));
-                        }
-                    }
-                    Ok(_) | Err(Error::Quorum { reached: 1.., .. }) if only_cancels => {
-                        done.push((write.key, pending, None))
-                    }
-                    Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => done.push((write.key, pending, tombstone)),
-                    Err(_) => drop(failing.insert(backend.first_owner(write.key))),
-                }
-            }
-        }
+
+        self.send_repeats(removes, None, &mut progress, failing).await;
+        self.send_repeats(puts, Some(since_ms), &mut progress, failing).await;
         if !used.is_empty() {
             Box::pin(self.invalidate_dependents(&used)).await;
         }
-        // Only now, because a pending invalidation also hides its key's marker.
-        for (key, pending, tombstone) in done {
-            journal.repeated(key.bytes(), pending, tombstone, losses, backend.now_us());
+
+        // Only now, because a pending invalidation also hides its key's generation key.
+        for (key, pending, tombstone) in progress.done {
+            journal.note_repeated(key.bytes(), pending, tombstone, losses, backend.now_us());
         }
-        if !rejected.is_empty() {
-            self.judge_rejected_puts(rejected).await;
+        if !progress.rejected.is_empty() {
+            self.resolve_rejected_puts(progress.rejected).await;
         }
     }
 
-    /// A put that lost to a newer write is done in the next round. One that the servers do not take removes the older value.
-    async fn judge_rejected_puts(&self, rejected: Vec<(Key<'_>, &Pending)>) {
+    /// Sends the writes that repeat invalidations, and sorts their results into `progress` and `failing`.
+    async fn send_repeats<'a>(
+        &self,
+        repeats: Vec<(Write<'a>, &'a PendingInvalidation)>,
+        since_ms: Option<u64>,
+        progress: &mut BatchProgress<'a>,
+        failing: &mut NodeSet,
+    ) {
+        if repeats.is_empty() {
+            return;
+        }
+
+        let backend = &self.backend;
+        let (writes, batch): (Vec<_>, Vec<_>) = repeats.into_iter().unzip();
+        let options = WriteOptions {
+            since_ms,
+            ..WriteOptions::default()
+        };
+        let results = backend.write_many(&writes, &options).await;
+
+        let BatchProgress { done, rejected } = progress;
+        for ((write, pending), result) in writes.iter().zip(batch).zip(results) {
+            self.invalidate(write.key);
+            let tombstone = write.value.is_none().then_some(write.version.timestamp);
+            let only_cancels = tombstone.is_some_and(|tombstone| pending.invalidation.is_above(tombstone));
+
+            match result {
+                Ok(WriteOutcome { newest: false, .. }) if tombstone.is_none() => rejected.push((write.key, pending)),
+                // A value has arrived since the inspection. The next round judges it.
+                Ok(WriteOutcome { newest: false, .. }) if only_cancels => {}
+                // The same for a call without a timestamp. A stored value is newer than the call, but a result may be
+                // from a refresh that began before it.
+                Ok(WriteOutcome {
+                    newest: false,
+                    was_live: true,
+                    ..
+                }) if pending.invalidation.is_undated() => {
+                    if pending.invalidation != Invalidation::RemoveResult {
+                        self.retry_later(write.key, Invalidation::RemoveResult, None);
+                        done.push((write.key, pending, tombstone));
+                    }
+                }
+                Ok(_) | Err(Error::Quorum { reached: 1.., .. }) if only_cancels => {
+                    done.push((write.key, pending, None))
+                }
+                Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => done.push((write.key, pending, tombstone)),
+                Err(_) => _ = failing.insert(backend.first_owner(write.key)),
+            }
+        }
+    }
+
+    /// A put that lost to a newer write is done in the next round. One that the servers do not take removes the older
+    /// value.
+    async fn resolve_rejected_puts(&self, rejected: Vec<(Key<'_>, &PendingInvalidation)>) {
         let backend = &self.backend;
         let journal = &self.backend.shared().journal;
         let (keys, batch): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
+
         for ((key, pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(&keys).await) {
-            if Replica::newest(&replicas).is_none_or(|held| pending.overwrite_of(held, backend.last_clear()).is_some())
-            {
+            let is_still_older = |held| pending.overwrite_of(held, backend.last_clear()).is_some();
+            if Replica::newest(&replicas).is_none_or(is_still_older) {
                 journal.drop_value(key.bytes(), pending);
             }
         }
     }
 
-    /// The timestamp for a tombstone that should have `wanted`. Servers reject one from before the last clear, which a slow clock
-    /// can make after it. The lowest one still cancels a fill.
-    fn acceptable(&self, wanted: Timestamp, replicas: &[Replica]) -> Timestamp {
-        let is_rejected = self
-            .backend
-            .last_clear()
-            .is_some_and(|cleared| wanted <= cleared.version.timestamp);
-        let has_fill = replicas.iter().any(|replica| replica.other == Some(Other::Placeholder));
+    /// The timestamp for a tombstone that should have `wanted`. Servers reject one from before the last clear, which a
+    /// slow clock can make after it. The lowest one still cancels a fill.
+    fn acceptable_timestamp(&self, wanted: Timestamp, replicas: &[Replica]) -> Timestamp {
+        let cleared = self.backend.last_clear();
+        let is_rejected = cleared.is_some_and(|cleared| wanted <= cleared.version.timestamp);
+        let has_fill = replicas
+            .iter()
+            .any(|replica| replica.content == ReplicaContent::Placeholder);
+
         if is_rejected && has_fill && was_of_clock(wanted) {
             Timestamp::default()
         } else {
@@ -358,24 +409,23 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// For `on_data_loss="clear"`: each server stores the id of the history in which a client last checked it. Another id means
-    /// a restart or a failover since then, so the cache is cleared, once, by whichever client comes first.
+    /// For `on_data_loss="clear"`: each server stores the id of the history in which a client last checked it. Another
+    /// id means a restart or a failover since then, so the cache is cleared, once, by whichever client comes first.
     async fn verify_histories(&self) {
         let history = &self.backend.shared().history;
         let mut is_cleared = false;
+
         for unverified in history.unverified() {
-            let Unverified {
+            let UnverifiedServer {
                 server,
                 history_id,
                 has_lost,
                 is_harmless,
             } = unverified;
+
             let roster = self.backend.roster();
-            let metadata = roster
-                .servers
-                .iter()
-                .find(|of| of.id() == server)
-                .and_then(|of| of.metadata);
+            let state = roster.servers.iter().find(|state| state.id() == server);
+            let metadata = state.and_then(|state| state.metadata);
             let stored = match metadata {
                 Some(number) => match self.request(server, Request::ReadHistory(number)).await {
                     Some(Response::History(stored)) => stored,
@@ -383,6 +433,7 @@ impl<B: Backend> Client<B> {
                 },
                 None => None,
             };
+
             let is_current = stored == Some(history_id);
             if !is_current && !is_cleared && (has_lost || stored.is_some() && !is_harmless) {
                 if self.clear().await.is_err() {
@@ -391,6 +442,7 @@ impl<B: Backend> Client<B> {
                 log::warn!(target: LOG_TARGET, "a server has restarted or failed over, so the cache was cleared (on_data_loss=\"clear\")");
                 is_cleared = true;
             }
+
             if let Some(number) = metadata.filter(|_| !is_current) {
                 self.request(server, Request::SetHistory(number, history_id)).await;
             }
@@ -398,56 +450,53 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    pub(super) async fn request(&self, server: u8, request: Request<'static>) -> Option<Response> {
-        self.backend
-            .transport()
-            .execute(vec![ServerBatch::new(server, vec![request])])
-            .await
-            .pop()?
-            .reply
-            .ok()?
-            .responses
-            .pop()
+    pub(super) async fn request(&self, server: NodeId, request: Request<'static>) -> Option<Response> {
+        send_request(self.backend.transport(), server, request).await
     }
 }
 
-/// The tombstone that applies an invalidation to these replicas, if one is needed. `None` if no replica answered.
-fn tombstone_for(invalidation: Invalidation, replicas: &[Replica], spread_us: u64) -> Option<Option<Timestamp>> {
-    if replicas.iter().any(|replica| replica.other == Some(Other::Foreign)) {
-        return Some(None);
-    }
-    let newest = replicas
+/// Finds the tombstone that applies an invalidation to these replicas, if one is needed.
+fn requirement_of(invalidation: Invalidation, replicas: &[Replica], spread_us: u64) -> Requirement {
+    if replicas
         .iter()
-        .filter_map(|replica| replica.held)
-        .max_by_key(|held| held.map(|held| held.version))?;
-    if invalidation == Invalidation::RemoveResult {
-        return Some(invalidation.tombstone(newest, spread_us));
-    }
-    // Repeating the key's own tombstone cancels a fill. A later one could delete a value that is stored meanwhile.
-    if let Some(own) = newest
-        .filter(|held| held.is_remove())
-        .map(|held| held.version.timestamp)
-        && invalidation.is_above(own)
-        && replicas
-            .iter()
-            .all(|replica| replica.held.is_some() && replica.other.is_none())
+        .any(|replica| replica.content == ReplicaContent::Foreign)
     {
-        return Some(Some(own));
+        return Requirement::AlreadyMet;
     }
+    if replicas.iter().all(Replica::is_unknown) {
+        return Requirement::Unknown;
+    }
+
+    let newest = Replica::newest(replicas);
+    let for_newest = invalidation.tombstone(newest, spread_us);
+    if invalidation == Invalidation::RemoveResult {
+        return for_newest.map_or(Requirement::AlreadyMet, Requirement::Tombstone);
+    }
+
+    // Repeating the key's own tombstone cancels a fill. A later one could delete a value that is stored meanwhile.
+    let is_certain = |replica: &Replica| matches!(replica.content, ReplicaContent::Missing | ReplicaContent::Record(_));
+    if let Some(tombstone) = newest.filter(Header::is_remove)
+        && invalidation.is_above(tombstone.version.timestamp)
+        && replicas.iter().all(is_certain)
+    {
+        return Requirement::Tombstone(tombstone.version.timestamp);
+    }
+
     // A replica that did not answer may hold anything older. Writing to the others leaves a hint for it.
-    let older = |replica: &Replica| match replica.held {
-        Some(held) if replica.other.is_none() => held,
-        _ => Some(Header::placeholder(0, 0)),
+    let older = |replica: &Replica| {
+        if is_certain(replica) {
+            replica.header()
+        } else {
+            Some(Header::placeholder(0, 0))
+        }
     };
     let for_older = replicas
         .iter()
         .filter_map(|replica| invalidation.tombstone(Some(older(replica)?), spread_us))
         .max();
     let spares_newest =
-        |&timestamp: &Timestamp| newest.is_none_or(|of| of.is_remove() || timestamp < of.version.timestamp);
-    Some(
-        invalidation
-            .tombstone(newest, spread_us)
-            .or(for_older.filter(spares_newest)),
-    )
+        |&timestamp: &Timestamp| newest.is_none_or(|newest| newest.is_remove() || timestamp < newest.version.timestamp);
+
+    let tombstone = for_newest.or(for_older.filter(spares_newest));
+    tombstone.map_or(Requirement::AlreadyMet, Requirement::Tombstone)
 }

@@ -32,30 +32,28 @@ impl<B: Backend> Client<B> {
         quorum: Option<Quorum>,
     ) -> Vec<Result<Written, Error>> {
         let by_clock = timestamp.is_none();
-        let timestamp = timestamp.unwrap_or_else(|| self.backend.stamp());
+        let timestamp = timestamp.unwrap_or_else(|| self.backend.next_timestamp());
         let removes: Vec<_> = keys.iter().map(|&key| Write::remove(key, timestamp)).collect();
-        let results = match by_clock {
-            true => self.count_writes(&removes, self.remove_many_by_clock(keys, quorum).await),
-            false => self.write_all(&removes, quorum).await,
+        let results = if by_clock {
+            self.count_writes(&removes, self.remove_many_by_clock(keys, quorum).await)
+        } else {
+            self.write_all(&removes, quorum).await
         };
-        let mut all = Vec::with_capacity(keys.len());
+
+        let mut written = Vec::with_capacity(keys.len());
         for (&key, result) in keys.iter().zip(results) {
             let reason = match result {
                 Ok(Outcome { newest: false, .. }) => Some(self.why_refused(key, timestamp, by_clock).await),
                 _ => None,
             };
-            all.push(result.map(|outcome| {
-                (
-                    Attempt {
-                        timestamp,
-                        by_clock,
-                        outcome,
-                    },
-                    reason,
-                )
-            }));
+            let attempt = result.map(|outcome| Attempt {
+                timestamp,
+                by_clock,
+                outcome,
+            });
+            written.push(attempt.map(|attempt| (attempt, reason)));
         }
-        all
+        written
     }
 
     /// Removes a key on a condition.
@@ -67,14 +65,14 @@ impl<B: Backend> Client<B> {
             Condition::IfNothingSince(seen) => Some(seen),
             _ => self.newest_timestamp(key).await,
         };
-        self.write_one(compare::remove(key, only, seen, self.backend.stamp()), quorum)
-            .await
+        let remove = compare::remove(key, only, seen, self.backend.next_timestamp());
+        self.write_one(remove, quorum).await
     }
 
     /// Removes a key's current value.
     ///
-    /// The tombstone gets the clock's timestamp. If the entry has a user's version number, or a timestamp far in the future,
-    /// the tombstone gets that one, so that the next version can still be written.
+    /// The tombstone gets the clock's timestamp. If the entry has a user's version number, or a timestamp far in the
+    /// future, the tombstone gets that one, so that the next version can still be written.
     ///
     /// # Errors
     /// Those of [`Client::write_many`].
@@ -90,29 +88,32 @@ impl<B: Backend> Client<B> {
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
         let removes_current = self.backend.decides_on_server();
-        let mut own = vec![None; keys.len()];
+
+        let mut own_timestamps = vec![None; keys.len()];
         if !removes_current {
-            for (own, replicas) in own.iter_mut().zip(self.backend.inspect(keys).await) {
+            for (own, replicas) in own_timestamps.iter_mut().zip(self.backend.inspect(keys).await) {
                 let newest = replicas
                     .iter()
-                    .filter_map(|of| of.held.flatten())
+                    .filter_map(|replica| replica.header())
                     .map(|held| held.version.timestamp)
                     .max();
-                *own = newest.filter(|&timestamp| !self.backend.follows(timestamp));
+                *own = newest.filter(|&timestamp| !self.backend.observe_timestamp(timestamp));
             }
         }
+
         // Not retried if it loses: the newer value may have been written because the key was already gone.
-        let stamp = self.backend.stamp();
-        let remove = |(&key, own): (_, Option<_>)| Write::remove(key, own.unwrap_or(stamp)).by_clock(own.is_none());
-        let removes: Vec<_> = keys.iter().zip(own).map(remove).collect();
-        self.write_many(
-            &removes,
-            &WriteOptions {
-                quorum,
-                removes_current,
-                ..WriteOptions::default()
-            },
-        )
-        .await
+        let stamp = self.backend.next_timestamp();
+        let remove = |key, own: Option<Timestamp>| Write::remove(key, own.unwrap_or(stamp)).by_clock(own.is_none());
+        let removes: Vec<_> = keys
+            .iter()
+            .zip(own_timestamps)
+            .map(|(&key, own)| remove(key, own))
+            .collect();
+        let options = WriteOptions {
+            quorum,
+            removes_current,
+            ..WriteOptions::default()
+        };
+        self.write_many(&removes, &options).await
     }
 }

@@ -10,10 +10,12 @@ const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::tick";
 impl<B: Backend> Client<B> {
     /// Sends a heartbeat, repeats invalidations, renews leases and repairs replicas. `last_repair_us` starts as `None`.
     ///
-    /// `listen` follows the servers' invalidations once their states are known. `report` runs before the repair changes those states.
+    /// `listen` follows the servers' invalidations once their states are known. `report` runs before the repair changes
+    /// those states.
     pub async fn tick(&self, last_repair_us: &mut Option<u64>, listen: impl FnOnce(), report: impl FnOnce()) {
         let backend = &self.backend;
         let shared = self.backend.shared();
+
         shared.take_heartbeat_request();
         backend.heartbeat().await;
         self.recover().await;
@@ -21,14 +23,17 @@ impl<B: Backend> Client<B> {
         listen();
         self.renew_fills().await;
         self.send_touches().await;
+
         let is_fleet = !backend.decides_on_server();
         let now_us = backend.now_us();
-        let is_in_sync =
-            |of: &ServerState| of.state == State::Live && !shared.history.is_suspect(of.id(), None, None, now_us);
+        let is_in_sync = |server: &ServerState| {
+            server.state == State::Live && !shared.history.is_suspect(server.id(), None, None, now_us)
+        };
         let were_all_in_sync = backend.roster().servers.iter().all(is_in_sync);
         // A server that has just come back may lack the latest clear.
         let is_recovering = !is_fleet && shared.history.has_suspects(now_us);
         report();
+
         if is_recovering || last_repair_us.is_none_or(|at_us| now_us >= at_us + HEARTBEAT_MS * 1000) {
             backend.repair_tick().await;
             self.measure_near().await;
@@ -38,8 +43,10 @@ impl<B: Backend> Client<B> {
             // Start using a repaired server now, not a second later.
             backend.heartbeat().await;
         }
+
         let roster = backend.roster();
-        if roster.servers.len() - roster.up().count() >= usize::from(roster.replicas) {
+        let down = roster.servers.len() - roster.up().count();
+        if down >= usize::from(roster.replicas) {
             // Other clients wait only briefly for this one to replay its invalidations.
             shared.request_heartbeat();
         }
@@ -47,9 +54,9 @@ impl<B: Backend> Client<B> {
 
     /// Lets the near cache drop the keys that do not pay, or try them again.
     fn review_near(&self) {
-        let (Some(near), now_us) = (self.near(), self.backend.now_us()) else {
-            return;
-        };
+        let Some(near) = self.near() else { return };
+        let now_us = self.backend.now_us();
+
         if near.review(now_us, || self.backend.transport().ticket()) {
             match near.scope_report(now_us) {
                 Some(scope) => log::info!(target: LOG_TARGET, "{}", scope.reason()),

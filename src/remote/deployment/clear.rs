@@ -1,13 +1,15 @@
 //! `clear()` on a deployment, and the background work that follows it.
 //!
-//! A clear stores one marker on each primary, and readers ignore older records. One client then scans each primary once and
-//! deletes those records. That frees their memory, and keeps them from returning if the marker is ever evicted.
+//! A clear stores one clear record on each primary, and readers ignore older records. One client then scans each
+//! primary once and deletes those records. That frees their memory, and keeps them from returning if the clear record
+//! is ever evicted.
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 use super::Deployment;
-use super::route::{Mode, Reply};
+use super::layout::Primary;
+use super::route::{RouteMode, RoutedReply};
 use crate::backend::{Backend, writes};
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
@@ -25,30 +27,39 @@ const SWEEP_US: u64 = 100_000;
 /// The most `SCAN` pages per primary and tick, of about a thousand keys each. Limits the load on a shared server.
 const SWEEP_PAGES: usize = 20;
 
+/// One page of a primary's keys.
+struct ScanPage {
+    keys: Vec<Vec<u8>>,
+    /// The next cursor.
+    next: u64,
+    /// The [`Sweep::run`] of the server that answered.
+    run: u64,
+}
+
 impl<T: Transport> Deployment<T> {
-    /// Stores a new clear marker on every primary. If only some store it, the call fails, because a client that reaches only the
-    /// others still reads the cleared records. [`Deployment::maintain`] then copies the marker to them.
+    /// Stores a new clear record on every primary. If only some store it, the call fails, because a client that reaches
+    /// only the others still reads the cleared records. [`Deployment::maintain`] then copies the clear record to them.
     pub(super) async fn store_clear(&self) -> Result<(), Error> {
         for tries_left in (0..writes::CLEAR_TRIES).rev() {
             let clear = self.next_clear();
-            let numbers: Vec<_> = self
+            let metadata_keys: Vec<_> = self
                 .layout
                 .load()
                 .primaries
                 .iter()
                 .filter_map(|primary| primary.metadata)
                 .collect();
-            let replies = self
-                .route(
-                    numbers.iter().map(|&number| Request::Clear(number, clear)).collect(),
-                    Mode::Plain,
-                )
-                .await;
-            let mut markers = Vec::new();
+            let requests = metadata_keys
+                .iter()
+                .map(|&metadata| Request::Clear(metadata, clear))
+                .collect();
+            let replies = self.route(requests, RouteMode::Plain).await;
+
+            let mut stored = Vec::new();
             let mut error = Error::NoLiveNode;
-            for Reply { server, response, .. } in replies {
+            for RoutedReply { server, response, .. } in replies {
                 match response {
-                    Ok(Response::Cleared(marker)) => markers.push(marker),
+                    Ok(Response::Cleared(record)) => stored.push(record),
                     Ok(Response::Failed(why)) => {
                         error = Error::Server {
                             server,
@@ -57,23 +68,24 @@ impl<T: Transport> Deployment<T> {
                     }
                     Err(TransportError::Silent) => {
                         error = Error::Quorum {
-                            required: numbers.len(),
+                            required: metadata_keys.len(),
                             reached: 0,
                         }
                     }
                     _ => {}
                 }
             }
-            let latest = *markers.iter().max_by_key(|marker| marker.written_ms).ok_or(error)?;
+
+            let latest = *stored.iter().max_by_key(|record| record.written_ms).ok_or(error)?;
             self.update(|layout| layout.note_clear(latest));
             if latest != clear && tries_left > 0 {
                 // A concurrent clear won, and writes since then must be cleared too.
                 continue;
             }
-            if markers.len() < numbers.len() {
+            if stored.len() < metadata_keys.len() {
                 return Err(Error::Quorum {
-                    required: numbers.len(),
-                    reached: markers.len(),
+                    required: metadata_keys.len(),
+                    reached: stored.len(),
                 });
             }
             break;
@@ -82,31 +94,34 @@ impl<T: Transport> Deployment<T> {
     }
 
     /// Whether a client has used this prefix on these servers, as far as the last heartbeat showed.
-    pub fn has_metadata(&self) -> bool {
+    pub(crate) fn has_metadata(&self) -> bool {
         let layout = self.layout.load();
         let mut states = layout.primaries.iter().filter_map(|primary| primary.clear_state);
         // Earlier releases stored a membership record on a single server too.
         layout.listed_members > 0 || states.any(|state| state != ClearState::default())
     }
 
-    /// One tick of background work: spreads the clear marker, sweeps, and finds out whether the primaries accept writes.
+    /// One tick of background work: spreads the clear record, sweeps, and finds out whether the primaries accept
+    /// writes.
     pub(super) async fn maintain(&self) {
         let layout = self.layout.load_full();
         let mut requests = Vec::new();
         let mut sweeps = Vec::new();
         let is_probing = self.ticks.fetch_add(1, Ordering::Relaxed) % 2 == 1;
-        for primary in layout
-            .primaries
-            .iter()
-            .filter(|of| of.state == State::Live && of.info.is_none_or(|of| of.is_ok))
-        {
-            let (Some(number), Some(state)) = (primary.metadata, primary.clear_state) else {
+        let is_serving =
+            |primary: &&Primary| primary.state == State::Live && primary.info.is_none_or(|info| info.is_ok);
+
+        for primary in layout.primaries.iter().filter(is_serving) {
+            let (Some(metadata), Some(state)) = (primary.metadata, primary.clear_state) else {
                 continue;
             };
-            requests.extend((is_probing || state.sweep.is_none()).then_some(Request::ProbeWrite(number)));
+            if is_probing || state.sweep.is_none() {
+                requests.push(Request::ProbeWrite(metadata));
+            }
+
             let Some(cleared) = layout.cleared else { continue };
-            if state.cleared.is_none_or(|stored| !stored.clears(&cleared)) {
-                requests.push(Request::Clear(number, cleared));
+            if !cleared.is_cleared_by(state.cleared) {
+                requests.push(Request::Clear(metadata, cleared));
             }
             match state.sweep.filter(|sweep| sweep.cleared_ms >= cleared.written_ms) {
                 Some(Sweep { cursor: 0, .. }) => {}
@@ -115,10 +130,11 @@ impl<T: Transport> Deployment<T> {
                         cleared_ms: cleared.written_ms,
                         ..begun.unwrap_or_default()
                     };
-                    sweeps.push((primary.id(), number, sweep));
+                    sweeps.push((primary.id(), metadata, sweep));
                 }
             }
         }
+
         if !sweeps.is_empty() {
             let holder = self.ticket.load(Ordering::Relaxed);
             requests.push(Request::Lease {
@@ -130,37 +146,43 @@ impl<T: Transport> Deployment<T> {
         if requests.is_empty() || self.shared.is_closed() {
             return;
         }
-        let replies = self.route(requests, Mode::Plain).await;
+
+        let replies = self.route(requests, RouteMode::Plain).await;
         let has_lease = replies
             .last()
             .is_some_and(|reply| matches!(reply.response, Ok(Response::Lease(true))));
         let Some(cleared) = layout.cleared.filter(|_| has_lease) else {
             return;
         };
+
         let share_us = SWEEP_US / sweeps.len() as u64;
-        for (server, number, sweep) in sweeps {
-            self.sweep((server, number), cleared, sweep, self.now_us() + share_us)
+        for (server, metadata, sweep) in sweeps {
+            self.sweep(server, metadata, cleared, sweep, self.now_us() + share_us)
                 .await;
         }
     }
 
     /// Continues the sweep of one primary, and stores how far it got.
-    async fn sweep(&self, (server, number): (NodeId, MetadataKey), cleared: Header, mut sweep: Sweep, until_us: u64) {
+    async fn sweep(&self, server: NodeId, metadata: MetadataKey, cleared: Header, mut sweep: Sweep, until_us: u64) {
         for _ in 0..SWEEP_PAGES {
             let mut page = self.scan_page(server, sweep.cursor).await;
-            if sweep.cursor != 0 && page.as_ref().is_some_and(|&(.., run)| run != sweep.run) {
+            if sweep.cursor != 0 && page.as_ref().is_some_and(|page| page.run != sweep.run) {
                 // The cursor is from before a restart or a failover. Continuing from it would skip keys.
                 page = self.scan_page(server, 0).await;
             }
-            let Some((keys, next, run)) = page else { return };
+            let Some(ScanPage { keys, next, run }) = page else {
+                return;
+            };
+
             let purges = keys
                 .into_iter()
                 .map(|key| Request::Purge(Cow::Owned(key), cleared))
                 .collect();
-            let replies = self.route(purges, Mode::Background).await;
+            let replies = self.route(purges, RouteMode::Background).await;
             if !replies.iter().all(|reply| matches!(reply.response, Ok(Response::Done))) {
                 return;
             }
+
             sweep = Sweep {
                 cursor: next,
                 run: if next == 0 { 0 } else { run },
@@ -170,11 +192,12 @@ impl<T: Transport> Deployment<T> {
                 break;
             }
         }
-        self.route(vec![Request::SetSweep(number, sweep)], Mode::Plain).await;
+
+        self.route(vec![Request::SetSweep(metadata, sweep)], RouteMode::Plain)
+            .await;
     }
 
-    /// A page of keys, the next cursor, and the [`Sweep::run`] of the server that answered.
-    async fn scan_page(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64, u64)> {
+    async fn scan_page(&self, server: NodeId, cursor: u64) -> Option<ScanPage> {
         let batch = ServerBatch::new(
             server,
             vec![Request::Hello, Request::Replication, Request::Scan(cursor)],
@@ -184,11 +207,12 @@ impl<T: Transport> Deployment<T> {
         else {
             return None;
         };
+
         let run = match replication {
             // Dragonfly has no `run_id`.
             Response::Replication(Some(replication)) if hello.run == 0 => replication.id,
             _ => hello.run,
         };
-        Some((keys, next, run))
+        Some(ScanPage { keys, next, run })
     }
 }

@@ -1,17 +1,19 @@
-//! Keeps a cluster's slot map current. A heartbeat fetches the map from a node that gave a hint (`hints.rs`), checks that the node
-//! belongs to the cluster (`identity.rs`), and merges its view (`slot_map.rs`). The seeds are asked only when no primary serves.
+//! Keeps a cluster's slot map current. A heartbeat fetches the map from a node that gave a hint (`hints.rs`), checks
+//! that the node belongs to the cluster (`identity.rs`), and merges its view (`slot_map.rs`). The seeds are asked only
+//! when no primary serves.
 //!
-//! A node stays at the address where it has answered, whatever address a map gives it: a restarted node may name its old one.
+//! A node stays at the address where it has answered, whatever address a map gives it: a restarted node may name its
+//! old one.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::Deployment;
-use super::hints::{HINT_VALID_US, Hint};
-use super::identity::Verdict;
+use super::hints::{HINT_VALID_US, MapHint};
+use super::identity::IdentityVerdict;
 use super::layout::{Layout, Primary};
-use super::report::Report;
-use super::slot_map::{NodeView, SlotMap, Standing};
+use super::report::HeartbeatReport;
+use super::slot_map::{NodeView, OwnerState, SlotMap};
 use crate::backend::{Backend, Problem};
 use crate::protocol::member::State;
 use crate::protocol::request::{ClusterNode, MetadataKey, Request, SlotReport};
@@ -20,63 +22,72 @@ use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::ids::NODES_MAX;
 use dcc_core::system::warn_once::warn_once;
 
-/// How many metadata key names are tried to find one in each primary's slots. Enough for a primary with 1 % of the slots.
+/// How many metadata key names are tried to find one in each primary's slots. Enough for a primary with 1 % of the
+/// slots.
 const METADATA_KEYS: MetadataKey = 1024;
 
 /// While no primary serves, a seed is dialled again in one of this many heartbeats. It may be a load balancer.
 const REDIAL_ROUNDS: u64 = 4;
 
 /// What a heartbeat has found out beyond its reports.
-pub(super) struct Survey {
-    verdict: Verdict,
-    followed: Vec<Hint>,
+pub(super) struct ClusterSurvey {
+    verdict: IdentityVerdict,
+    followed: Vec<MapHint>,
     /// Every primary was asked.
     is_complete: bool,
 }
 
 impl<T: Transport> Deployment<T> {
     /// Completes the reports of a heartbeat with those of contacts and with slot maps, and drops the foreign ones.
-    pub(super) async fn survey_cluster(&self, reports: &mut Vec<Report>, is_complete: bool, round: u64) -> Survey {
+    pub(super) async fn survey_cluster(
+        &self,
+        reports: &mut Vec<HeartbeatReport>,
+        is_complete: bool,
+        round: u64,
+    ) -> ClusterSurvey {
         let layout = self.layout.load_full();
-        let serves = |report: &Report| report.is_healthy() && report.is_serving() && layout.recognizes(report);
+        let serves = |report: &HeartbeatReport| report.is_healthy() && report.is_serving() && layout.recognizes(report);
         if is_complete && !reports.iter().any(serves) {
             let contacts = self.ask_contacts(reports, round).await;
             reports.extend(contacts);
         }
+
         let (mut followed, has_more) = self.layout.load().hints(reports, self.now_us());
         // The witnesses are asked about such a primary in the next heartbeat.
-        let has_failed = |report: &Report| {
+        let has_failed = |report: &HeartbeatReport| {
             !report.is_serving()
                 && layout
                     .primary_at(&report.address)
-                    .is_some_and(|of| of.info.is_some_and(|of| of.is_ok))
+                    .is_some_and(|primary| primary.info.is_some_and(|info| info.is_ok))
         };
         if has_more || reports.iter().any(has_failed) {
             self.shared.request_heartbeat();
         }
-        self.fetch_maps(reports, &followed.iter().map(|hint| hint.report).collect::<Vec<_>>())
-            .await;
+
+        let hinting: Vec<_> = followed.iter().map(|hint| hint.report).collect();
+        self.fetch_maps(reports, &hinting).await;
         followed.retain(|hint| reports[hint.report].link != 0);
 
         // A redirect may lead to a new node that has taken over all slots. Only a known node can say so.
         let layout = self.layout.load_full();
-        let is_new = |report: &Report| {
+        let is_new = |report: &HeartbeatReport| {
             let is_wanted = |primary: &Primary| primary.state == State::Unheard && primary.wanted_until_us > 0;
             report.slots.is_some()
                 && !layout.recognizes(report)
                 && layout.primary_at(&report.address).is_some_and(is_wanted)
         };
         if reports.iter().any(is_new)
-            && let Some(known) = layout.primaries.iter().find(|of| of.state == State::Live)
+            && let Some(known) = layout.primaries.iter().find(|primary| primary.state == State::Live)
         {
-            reports.push(Report {
+            reports.push(HeartbeatReport {
                 address: Arc::clone(&known.address),
-                ..Report::default()
+                ..HeartbeatReport::default()
             });
             let last = reports.len() - 1;
             self.fetch_maps(reports, &[last]).await;
         }
-        Survey {
+
+        ClusterSurvey {
             verdict: self.layout.load().drop_foreign(reports, &self.config.seeds),
             followed,
             is_complete,
@@ -84,24 +95,30 @@ impl<T: Transport> Deployment<T> {
     }
 
     /// Asks the seeds and the replicas, except those that have already given their role.
-    async fn ask_contacts(&self, reports: &[Report], round: u64) -> Vec<Report> {
+    async fn ask_contacts(&self, reports: &[HeartbeatReport], round: u64) -> Vec<HeartbeatReport> {
         let layout = self.layout.load_full();
-        let is_asked = |address: &Arc<str>| reports.iter().any(|of| of.address == *address && of.hello.is_some());
+        let is_asked = |address: &Arc<str>| {
+            reports
+                .iter()
+                .any(|report| report.address == *address && report.hello.is_some())
+        };
         let contacts = layout
             .numbered_contacts()
-            .filter(|(_, of)| layout.primary_at(of).is_none() && !is_asked(of));
-        let batch = |(id, address): (_, &Arc<str>)| {
+            .filter(|(_, address)| layout.primary_at(address).is_none() && !is_asked(address));
+
+        let batch = |id, address: &Arc<str>| {
             if round.is_multiple_of(REDIAL_ROUNDS) && self.config.seeds.addresses().contains(address) {
                 self.transport.reconnect(id);
             }
             let requests = [vec![Request::Hello], layout.cluster_requests(None, address, round)].concat();
             (Arc::clone(address), ServerBatch::new(id, requests))
         };
-        self.ask(contacts.map(batch)).await
+        self.collect_reports(contacts.map(|(id, address)| batch(id, address)))
+            .await
     }
 
     /// Adds their slot maps to the reports with these indexes. A node that does not give its map counts as silent.
-    async fn fetch_maps(&self, reports: &mut [Report], indexes: &[usize]) {
+    async fn fetch_maps(&self, reports: &mut [HeartbeatReport], indexes: &[usize]) {
         let layout = self.layout.load_full();
         let identity = if layout.cluster.is_restricted {
             Vec::new()
@@ -109,24 +126,23 @@ impl<T: Transport> Deployment<T> {
             vec![Request::NodeName, Request::ClusterInfo]
         };
         let requests = [vec![Request::Hello], identity, vec![Request::Slots]].concat();
-        let batch = |&at: &usize| {
-            let address = &reports[at].address;
-            Some((
-                Arc::clone(address),
-                ServerBatch::new(layout.number_of(address)?, requests.clone()),
-            ))
+
+        let batch = |&index: &usize| {
+            let address = &reports[index].address;
+            let batch = ServerBatch::new(layout.number_of(address)?, requests.clone());
+            Some((Arc::clone(address), batch))
         };
         let batches: Vec<_> = indexes.iter().filter_map(batch).collect();
-        let mut answers = self.ask(batches.into_iter()).await;
-        for &at in indexes {
-            let report = &mut reports[at];
-            let answer = answers
-                .iter()
-                .position(|of| of.address == report.address)
-                .map(|at| answers.swap_remove(at));
+        let mut answers = self.collect_reports(batches.into_iter()).await;
+
+        for &index in indexes {
+            let report = &mut reports[index];
+            let position = answers.iter().position(|answer| answer.address == report.address);
+            let answer = position.map(|position| answers.swap_remove(position));
             match answer.filter(|answer| answer.link != 0 && (report.link == 0 || answer.link == report.link)) {
                 Some(answer) => {
-                    (report.link, report.hello) = (answer.link, report.hello.or(answer.hello));
+                    report.link = answer.link;
+                    report.hello = report.hello.or(answer.hello);
                     report.name = answer.name;
                     report.info = answer.info;
                     report.slots = answer.slots;
@@ -139,23 +155,28 @@ impl<T: Transport> Deployment<T> {
     }
 
     /// Updates the layout from the reports of a heartbeat that was sent at `sent_us`.
-    pub(super) fn update_cluster(&self, layout: &mut Layout, reports: &[Report], survey: Survey, sent_us: u64) {
+    pub(super) fn update_cluster(
+        &self,
+        layout: &mut Layout,
+        reports: &[HeartbeatReport],
+        survey: ClusterSurvey,
+        sent_us: u64,
+    ) {
         let now_us = self.now_us();
         let seeds = &self.config.seeds;
-        if layout.is_replaced(survey.verdict, survey.is_complete, seeds, (sent_us, now_us)) {
+        if layout.is_replaced(survey.verdict, survey.is_complete, seeds, sent_us, now_us) {
             return seeds.reset(layout);
         }
-        if reports
+
+        layout.cluster.is_restricted |= reports
             .iter()
-            .any(|report| report.is_restricted && report.is_cluster_node())
-        {
-            layout.cluster.is_restricted = true;
-        }
+            .any(|report| report.is_restricted && report.is_cluster_node());
+
         // A later heartbeat may have overtaken this one.
-        let is_current = |report: &&Report| {
+        let is_current = |report: &&HeartbeatReport| {
             layout
                 .primary_at(&report.address)
-                .is_none_or(|of| of.asked_us <= sent_us)
+                .is_none_or(|primary| primary.asked_us <= sent_us)
         };
         let followed = survey.followed.iter().filter(|hint| is_current(&&reports[hint.report]));
         let followed: Vec<_> = followed.map(|hint| (hint.digest, now_us)).collect();
@@ -164,29 +185,18 @@ impl<T: Transport> Deployment<T> {
             .filter(|report| report.hello.is_some())
             .filter(is_current)
             .collect();
-        reports.iter().for_each(|report| self.note_node(layout, report));
-        let is_isolated = |of: &&Primary| {
-            of.state == State::Live && of.clear_state.is_some() && of.is_failing() && layout.is_behind(of)
-        };
-        for id in layout
-            .primaries
-            .iter()
-            .filter(is_isolated)
-            .map(Primary::id)
-            .collect::<Vec<_>>()
-        {
-            let Some(primary) = layout.primary_mut(id) else {
-                continue;
-            };
-            primary.state = State::Down;
-            primary.problem = Some(Problem::Isolated);
+
+        for report in &reports {
+            self.note_node(layout, report);
         }
+        layout.mark_isolated_down();
 
         layout
             .cluster
             .followed
             .retain(|&(_, at_us)| now_us <= at_us + HINT_VALID_US);
         layout.cluster.followed.extend(followed);
+
         let mut views: Vec<_> = reports
             .iter()
             .filter_map(|&report| Some((report, &**report.slots.as_ref()?)))
@@ -195,15 +205,17 @@ impl<T: Transport> Deployment<T> {
         if !views.is_empty() {
             self.merge_views(layout, &views);
         }
-        let wanted = layout.slots.clone();
-        layout.retain(|of| {
-            wanted.ranges() == 0 || wanted.owners().any(|&id| id == of.id()) || now_us < of.wanted_until_us
+
+        let slots = layout.slots.clone();
+        layout.retain(|primary| {
+            slots.ranges() == 0 || slots.owners().any(|&id| id == primary.id()) || now_us < primary.wanted_until_us
         });
+
         for report in reports {
             let seen = report
                 .info
                 .map(|info| info.digest())
-                .filter(|&of| of == layout.cluster.digest || report.slots.is_some());
+                .filter(|&digest| digest == layout.cluster.digest || report.slots.is_some());
             let Some(primary) = layout.primary_at_mut(&report.address) else {
                 continue;
             };
@@ -213,112 +225,118 @@ impl<T: Transport> Deployment<T> {
     }
 
     /// Records what a primary has said about itself.
-    fn note_node(&self, layout: &mut Layout, report: &Report) {
+    fn note_node(&self, layout: &mut Layout, report: &HeartbeatReport) {
         let Some(primary) = layout.primary_at_mut(&report.address) else {
             return;
         };
+
         // A node that serves its metadata key is the one that its own map names for that slot.
         let by_slot = || {
             let slot = slot_of(&[&self.config.keyspace.metadata(primary.metadata?)]);
             let ranges = &report.slots.as_ref().filter(|_| report.clear_state.is_some())?.ranges;
-            Some(ranges.iter().find(|range| (range.0..=range.1).contains(&slot))?.2.name)
+            let (_, _, owner) = ranges
+                .iter()
+                .find(|(first, last, _)| (*first..=*last).contains(&slot))?;
+            Some(owner.name)
         };
         primary.name = report.name.or_else(by_slot).or(primary.name);
         primary.wants_map &= report.slots.is_none();
+
         let before = std::mem::replace(&mut primary.info, report.info);
-        if before
+        let has_changed = before
             .zip(report.info)
-            .is_some_and(|(before, now)| before.digest() != now.digest())
-        {
+            .is_some_and(|(before, now)| before.digest() != now.digest());
+        if has_changed {
             // Slots may have gone to a node that the map does not show yet. This flushes the near cache.
             layout.slots_version += 1;
         }
     }
 
     /// Merges slot maps into the layout, and adds and removes primaries to match. The most trusted map comes first.
-    fn merge_views(&self, layout: &mut Layout, views: &[(&Report, &SlotReport)]) {
+    fn merge_views(&self, layout: &mut Layout, views: &[(&HeartbeatReport, &SlotReport)]) {
         let now_us = self.now_us();
         let is_first = layout.cluster.known.is_empty();
+
         // A seed's address may be a load balancer's.
         let address = |node: &ClusterNode| {
-            let has_answered = |of: &&Primary| !is_first && of.state == State::Live && of.name == Some(node.name);
-            Arc::clone(
-                layout
-                    .primaries
-                    .iter()
-                    .find(has_answered)
-                    .map_or(&node.address, |of| &of.address),
-            )
+            let has_answered =
+                |primary: &&Primary| !is_first && primary.state == State::Live && primary.name == Some(node.name);
+            let answered = layout.primaries.iter().find(has_answered);
+            Arc::clone(answered.map_or(&node.address, |primary| &primary.address))
         };
-        let standing = |owner: &Arc<str>| {
+        let owner_state = |owner: &Arc<str>| {
             layout
                 .primary_at(owner)
-                .map_or(Standing::Unheard, |of| layout.standing(of))
+                .map_or(OwnerState::Unheard, |primary| layout.owner_state(primary))
         };
+
         let current = layout
             .slots
             .convert(|&id| layout.primary(id).map(|primary| Arc::clone(&primary.address)));
         let mut merged = current.clone();
         let mut disputed = Vec::new();
         for (report, slots) in views {
+            let ranges = slots
+                .ranges
+                .iter()
+                .map(|(first, last, node)| (*first, *last, address(node)));
             let view = NodeView {
                 node: Arc::clone(&report.address),
                 is_serving: report.is_serving(),
                 epoch: report.info.map_or(0, |info| info.epoch),
-                map: SlotMap::new(
-                    slots
-                        .ranges
-                        .iter()
-                        .map(|(first, last, of)| (*first, *last, address(of)))
-                        .collect(),
-                ),
+                map: SlotMap::new(ranges.collect()),
             };
-            let (map, owners) = merged.merged(&view, standing);
-            disputed.extend(
-                owners
-                    .into_iter()
-                    .filter(|of| views.iter().all(|(report, _)| report.address != *of)),
-            );
+            let (map, owners) = merged.merged(&view, owner_state);
+            let lacks_view = |owner: &Arc<str>| views.iter().all(|(report, _)| report.address != *owner);
+            disputed.extend(owners.into_iter().filter(lacks_view));
             merged = map;
         }
-        layout.retain(|primary| merged.owners().any(|of| *of == primary.address) || now_us < primary.wanted_until_us);
+
+        layout.retain(|primary| {
+            merged.owners().any(|owner| *owner == primary.address) || now_us < primary.wanted_until_us
+        });
         layout.slots = Arc::new(merged.convert(|address| layout.add(address)));
         // Compared by address, because a new primary may have got the number of a removed one.
         if merged != current {
             layout.slots_version += 1;
             layout.cluster.followed.clear();
         }
-        for primary in layout
-            .primaries
-            .iter_mut()
-            .filter(|primary| disputed.contains(&primary.address))
-        {
-            primary.wants_map = true;
+
+        for primary in &mut layout.primaries {
+            primary.wants_map |= disputed.contains(&primary.address);
         }
         self.assign_metadata_keys(layout);
         self.note_members(layout, views);
     }
 
     /// Records the nodes that slot maps name.
-    fn note_members(&self, layout: &mut Layout, views: &[(&Report, &SlotReport)]) {
-        let nodes = || views.iter().flat_map(|(_, slots)| &slots.ranges).map(|range| &range.2);
+    fn note_members(&self, layout: &mut Layout, views: &[(&HeartbeatReport, &SlotReport)]) {
+        let nodes = || {
+            views
+                .iter()
+                .flat_map(|(_, slots)| &slots.ranges)
+                .map(|(_, _, node)| node)
+        };
         for primary in layout.primaries.iter_mut().filter(|primary| primary.name.is_none()) {
             primary.name = nodes()
                 .find(|node| node.address == primary.address)
                 .map(|node| node.name);
         }
+
         let mut replicas: Vec<_> = views
             .iter()
             .flat_map(|(_, slots)| slots.replicas.iter().cloned())
             .collect();
-        replicas.sort_by(|one, other| one.1.address.cmp(&other.1.address));
-        replicas.dedup_by(|one, other| one.1.address == other.1.address);
+        replicas.sort_by(|(_, one), (_, other)| one.address.cmp(&other.address));
+        replicas.dedup_by(|(_, one), (_, other)| one.address == other.address);
+
         let seeds = self.config.seeds.addresses();
         let others = replicas
             .iter()
             .map(|(_, replica)| &replica.address)
-            .filter(|of| !seeds.contains(of));
+            .filter(|address| !seeds.contains(address));
         layout.contacts = seeds.iter().chain(others).cloned().collect();
+
         let named = views
             .iter()
             .flat_map(|(report, slots)| slots.names().chain(report.name));
@@ -343,8 +361,8 @@ impl<T: Transport> Deployment<T> {
         }
     }
 
-    /// Gives each primary the lowest-numbered metadata key in its slots. All clients choose the same keys, and key 0, which
-    /// migrates with its slot, is always among them.
+    /// Gives each primary the lowest-numbered metadata key in its slots. All clients choose the same keys, and key 0,
+    /// which migrates with its slot, is always among them.
     fn assign_metadata_keys(&self, layout: &mut Layout) {
         let mut assigned = vec![None; usize::from(NODES_MAX)];
         for number in 0..METADATA_KEYS {
@@ -355,10 +373,12 @@ impl<T: Transport> Deployment<T> {
                 assigned[usize::from(id)].get_or_insert(number);
             }
         }
+
         for primary in &mut layout.primaries {
             let metadata = assigned[usize::from(primary.id())];
-            if std::mem::replace(&mut primary.metadata, metadata) != metadata && metadata.is_some() {
-                // It must be asked for its clear marker before it is read.
+            let previous = std::mem::replace(&mut primary.metadata, metadata);
+            if previous != metadata && metadata.is_some() {
+                // It must be asked for its clear record before it is read.
                 primary.clear_state = None;
                 primary.asked_us = 0;
             }
@@ -367,18 +387,37 @@ impl<T: Transport> Deployment<T> {
 }
 
 impl Layout {
+    /// Stops using the primaries that have lost contact with their cluster, and missed a failover.
+    fn mark_isolated_down(&mut self) {
+        let is_isolated = |primary: &&Primary| {
+            primary.state == State::Live
+                && primary.clear_state.is_some()
+                && primary.is_failing()
+                && self.is_behind(primary)
+        };
+        let isolated: Vec<_> = self.primaries.iter().filter(is_isolated).map(Primary::id).collect();
+
+        for id in isolated {
+            if let Some(primary) = self.primary_mut(id) {
+                primary.state = State::Down;
+                primary.problem = Some(Problem::Isolated);
+            }
+        }
+    }
+
     /// A primary's slots: those that the layout gives it, and those that its report claims.
-    pub(super) fn slots_of(&self, primary: &Primary, report: &Report) -> Vec<RangeInclusive<Slot>> {
+    pub(super) fn slots_of(&self, primary: &Primary, report: &HeartbeatReport) -> Vec<RangeInclusive<Slot>> {
         let is_own = |node: &ClusterNode| node.address == primary.address || Some(node.name) == report.name;
         let claimed = report
             .slots
             .iter()
             .flat_map(|slots| &slots.ranges)
-            .filter(|range| is_own(&range.2));
+            .filter(|(_, _, node)| is_own(node));
+
         self.slots
             .slots_of(&primary.id())
             .into_iter()
-            .chain(claimed.map(|range| range.0..=range.1))
+            .chain(claimed.map(|&(first, last, _)| first..=last))
             .collect()
     }
 }

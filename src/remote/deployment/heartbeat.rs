@@ -1,27 +1,27 @@
-//! A deployment's heartbeat: asks each primary for its role, its cluster's state, its clear marker and its time, in one pipeline.
-//! It uses no script and no write, so a server that refuses or pauses writes still answers.
+//! A deployment's heartbeat: asks each primary for its role, its cluster's state, its clear record and its time, in one
+//! pipeline. It uses no script and no write, so a server that refuses or pauses writes still answers.
 //!
-//! Invariant: the near cache serves hits only within `staleness` of a heartbeat that confirmed every live primary. A listener's
-//! `PING` proves nothing here, because a demoted primary still answers it.
+//! Invariant: the near cache serves hits only within `staleness` of a heartbeat that confirmed every live primary. A
+//! listener's `PING` proves nothing here, because a demoted primary still answers it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::layout::{Layout, Primary};
-use super::report::Report;
+use super::report::HeartbeatReport;
 use super::{Deployment, Seeds};
-use crate::backend::observation::Observation;
-use crate::backend::skew::{self, ClockOffset};
+use crate::backend::skew::{self, ClockOffset, ClockSample};
 use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, HEARTBEAT_MS, Problem};
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::request::{Hello, Request};
 use crate::protocol::transport::{ServerBatch, Transport};
+use crate::recovery::observation::Observation;
 use dcc_core::model::hash::point;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
 use dcc_core::system::warn_once::warn_once;
 
-/// Heartbeat rounds that may follow each other at once: the known cluster is gone, a seed reveals another, its map reveals the
-/// primaries, and they are asked in turn.
+/// Heartbeat rounds that may follow each other at once: the known cluster is gone, a seed reveals another, its map
+/// reveals the primaries, and they are asked in turn.
 const ROUNDS_MAX: usize = 5;
 
 /// How often a cluster's primaries are asked for their memory, which is the longest of their answers.
@@ -31,28 +31,27 @@ impl<T: Transport> Deployment<T> {
     /// Whether a call must send a heartbeat before it uses this primary.
     #[inline]
     pub(super) fn is_overdue(&self, primary: &Primary) -> bool {
-        let staleness_us = self
-            .shared
-            .settings
-            .near
-            .map_or(u128::MAX, |near| near.staleness.as_micros());
-        u128::from(self.now_us().saturating_sub(primary.asked_us))
-            > staleness_us.min((HEARTBEAT_AGE_MAX_MS * 1000).into())
+        let near = self.shared.settings.near;
+        let staleness_us = near.map_or(u128::MAX, |near| near.staleness.as_micros());
+        let age_us = self.now_us().saturating_sub(primary.asked_us);
+        u128::from(age_us) > staleness_us.min((HEARTBEAT_AGE_MAX_MS * 1000).into())
     }
 
-    /// The background thread's heartbeat. It comes several times a second while a primary is down, which the other primaries of
-    /// a cluster need not pay for.
+    /// The background thread's heartbeat. It comes several times a second while a primary is down, which the other
+    /// primaries of a cluster need not pay for.
     pub(super) async fn background_heartbeat(&self) {
         let layout = self.layout.load_full();
         let now_us = self.now_us();
-        let pause_us = self
-            .shared
-            .settings
-            .near
-            .map_or(u128::MAX, |near| near.staleness.as_micros() / 2);
+        let near = self.shared.settings.near;
+        let pause_us = near.map_or(u128::MAX, |near| near.staleness.as_micros() / 2);
         let recent_us = pause_us.min((HEARTBEAT_MS * 1000).into()) * 17 / 20;
-        let is_recent = |of: &Primary| !of.wants_map && u128::from(now_us.saturating_sub(of.asked_us)) < recent_us;
-        let (live, down): (Vec<_>, Vec<_>) = layout.primaries.iter().partition(|of| of.state == State::Live);
+        let is_recent =
+            |primary: &Primary| !primary.wants_map && u128::from(now_us.saturating_sub(primary.asked_us)) < recent_us;
+
+        let (live, down): (Vec<_>, Vec<_>) = layout
+            .primaries
+            .iter()
+            .partition(|primary| primary.state == State::Live);
         if down.is_empty()
             || live.is_empty()
             || !live.into_iter().all(is_recent)
@@ -60,11 +59,13 @@ impl<T: Transport> Deployment<T> {
         {
             return self.heartbeat_all().await;
         }
-        self.heartbeat_round(&down.into_iter().map(Primary::id).collect::<Vec<_>>(), true)
-            .await;
+
+        let down: Vec<_> = down.into_iter().map(Primary::id).collect();
+        self.heartbeat_round(&down, true).await;
+
         let layout = self.layout.load_full();
-        if layout.primaries.iter().any(|of| of.asked_us == 0)
-            || layout.primaries.iter().all(|of| of.state != State::Down)
+        if layout.primaries.iter().any(|primary| primary.asked_us == 0)
+            || layout.primaries.iter().all(|primary| primary.state != State::Down)
         {
             self.heartbeat_all().await;
         }
@@ -75,6 +76,7 @@ impl<T: Transport> Deployment<T> {
         if let Seeds::Sentinel { service, sentinels } = &self.config.seeds {
             self.ask_sentinels(service, sentinels).await;
         }
+
         let ids = |is_chosen: fn(&Primary) -> bool| -> Vec<NodeId> {
             self.layout
                 .load()
@@ -84,17 +86,17 @@ impl<T: Transport> Deployment<T> {
                 .map(Primary::id)
                 .collect()
         };
+
         let were_live = ids(|primary| primary.state == State::Live);
         self.heartbeat_round(&ids(|_| true), true).await;
+
         let witnesses = ids(|primary| primary.state != State::Down);
-        if !witnesses.is_empty()
-            && ids(|primary| primary.state == State::Down)
-                .iter()
-                .any(|id| were_live.contains(id))
-        {
+        let down = ids(|primary| primary.state == State::Down);
+        if !witnesses.is_empty() && down.iter().any(|id| were_live.contains(id)) {
             // The others may already know its successor or its new address.
             self.heartbeat_round(&witnesses, true).await;
         }
+
         for _ in 1..ROUNDS_MAX {
             let due = ids(|primary| primary.asked_us == 0);
             if due.is_empty() {
@@ -109,7 +111,7 @@ impl<T: Transport> Deployment<T> {
         self.heartbeat_round(ids, false).await;
     }
 
-    /// With `asks_replicas`, the replicas of a cluster's doubtful primaries are asked whether they have taken over.
+    /// With `asks_replicas`, the replicas of a cluster's suspect primaries are asked whether they have taken over.
     async fn heartbeat_round(&self, ids: &[NodeId], asks_replicas: bool) {
         let before = self.layout.load_full();
         let sent_us = self.now_us();
@@ -119,21 +121,9 @@ impl<T: Transport> Deployment<T> {
             .filter(|primary| ids.contains(&primary.id()))
             .collect();
         let round = self.heartbeats.fetch_add(1, Ordering::Relaxed);
-        // Memory changes slowly, and an idle client should cost the server little.
-        let wants_memory = |primary: &Primary| match before.is_cluster {
-            true => sent_us / CLUSTER_MEMORY_US != primary.asked_us / CLUSTER_MEMORY_US || primary.link == 0,
-            false => round.is_multiple_of(2) || primary.state != State::Live,
-        };
-        // The age of the snapshot matters only if the journal does not reach back further.
-        let wants_persistence = self.shared.journal.has_dropped_since(0);
+
         let batch = |primary: &&Primary| {
-            let mut requests = vec![Request::Hello, Request::Time, Request::Replication];
-            requests.extend(wants_persistence.then_some(Request::Persistence));
-            requests.extend(primary.metadata.map(Request::ReadClear));
-            requests.extend(primary.metadata.map(Request::ReadEpoch));
-            requests.extend(wants_memory(primary).then_some(Request::Memory));
-            requests.extend(before.cluster_requests(Some(primary), &primary.address, round));
-            requests.extend(self.is_single_server().then_some(Request::Topology));
+            let requests = self.heartbeat_requests(&before, primary, round, sent_us);
             (Arc::clone(&primary.address), ServerBatch::new(primary.id(), requests))
         };
         let replicas = if asks_replicas {
@@ -141,14 +131,17 @@ impl<T: Transport> Deployment<T> {
         } else {
             Vec::new()
         };
-        let mut reports = self.ask(asked.iter().map(batch).chain(replicas)).await;
+
+        let mut reports = self.collect_reports(asked.iter().map(batch).chain(replicas)).await;
         let received_us = self.now_us();
         self.resample_clocks(&asked, &mut reports, sent_us, received_us).await;
+
         let mut survey = None;
         if before.is_cluster {
             let is_complete = asked.len() == before.primaries.len();
             survey = Some(self.survey_cluster(&mut reports, is_complete, round).await);
         }
+
         // Before the layout changes, which may give these numbers to other servers.
         for (primary, report) in asked.iter().zip(&reports) {
             self.observe(&before, primary, report, sent_us);
@@ -158,26 +151,24 @@ impl<T: Transport> Deployment<T> {
                 self.shared.request_heartbeat();
             }
         }
+
         let has_new_link = self.update(|layout| {
-            let generation = layout
-                .primaries
-                .iter()
-                .map(|primary| primary.member_id)
-                .collect::<Vec<_>>();
-            reports
-                .iter()
-                .take(asked.len())
-                .for_each(|report| apply(layout, report, (sent_us, received_us)));
-            let has_new_link = !layout.primaries.iter().map(|primary| primary.member_id).eq(generation);
+            let member_ids: Vec<_> = layout.primaries.iter().map(|primary| primary.member_id).collect();
+            for report in reports.iter().take(asked.len()) {
+                apply_report(layout, report, sent_us, received_us);
+            }
+            let has_new_link = !layout.primaries.iter().map(|primary| primary.member_id).eq(member_ids);
+
             for primary in layout.primaries.iter().filter(|primary| ids.contains(&primary.id())) {
-                self.transport
-                    .restrict_writes(primary.id(), if layout.is_cluster { primary.run } else { 0 });
+                let run = if layout.is_cluster { primary.run } else { 0 };
+                self.transport.restrict_writes(primary.id(), run);
             }
             if let Some(survey) = survey.filter(|_| layout.is_cluster) {
                 self.update_cluster(layout, &reports, survey, sent_us);
             }
             has_new_link
         });
+
         if reports.iter().any(|report| report.time_us.is_some()) {
             self.update_clock(&reports, sent_us, received_us);
         }
@@ -193,56 +184,90 @@ impl<T: Transport> Deployment<T> {
         }
     }
 
-    /// Adds better clock estimates to the reports of these primaries: see [`skew::resample`].
-    async fn resample_clocks(&self, asked: &[&Primary], reports: &mut [Report], sent_us: u64, received_us: u64) {
-        let times = asked
-            .iter()
-            .zip(&*reports)
-            .map(|(of, report)| (of.id(), of.clock, report.time_us))
-            .collect();
-        let clocks = skew::resample(&self.transport, times, sent_us, received_us).await;
-        reports
-            .iter_mut()
-            .zip(clocks)
-            .for_each(|(report, clock)| report.resampled = clock);
+    /// What one heartbeat asks a primary.
+    fn heartbeat_requests(
+        &self,
+        layout: &Layout,
+        primary: &Primary,
+        round: u64,
+        sent_us: u64,
+    ) -> Vec<Request<'static>> {
+        // Memory changes slowly, and an idle client should cost the server little.
+        let wants_memory = if layout.is_cluster {
+            sent_us / CLUSTER_MEMORY_US != primary.asked_us / CLUSTER_MEMORY_US || primary.link == 0
+        } else {
+            round.is_multiple_of(2) || primary.state != State::Live
+        };
+        // The age of the snapshot matters only if the journal does not reach back further.
+        let wants_persistence = self.shared.journal.has_dropped_since(0);
+
+        let mut requests = vec![Request::Hello, Request::Time, Request::Replication];
+        requests.extend(wants_persistence.then_some(Request::Persistence));
+        requests.extend(primary.metadata.map(Request::ReadClearState));
+        requests.extend(primary.metadata.map(Request::ReadEpoch));
+        requests.extend(wants_memory.then_some(Request::Memory));
+        requests.extend(layout.cluster_requests(Some(primary), &primary.address, round));
+        requests.extend(self.is_single_server().then_some(Request::Topology));
+        requests
     }
 
-    /// Sets the client's clock from the primaries'. While none has told its time, a replica in the URL is better than nothing.
-    fn update_clock(&self, reports: &[Report], sent_us: u64, received_us: u64) {
-        let mut clocks: Vec<_> = self
-            .layout
-            .load()
-            .primaries
-            .iter()
-            .map(|primary| primary.clock)
-            .collect();
+    /// Adds better clock estimates to the reports of these primaries: see [`skew::resample`].
+    async fn resample_clocks(
+        &self,
+        asked: &[&Primary],
+        reports: &mut [HeartbeatReport],
+        sent_us: u64,
+        received_us: u64,
+    ) {
+        let samples = asked.iter().zip(&*reports).map(|(primary, report)| ClockSample {
+            server: primary.id(),
+            estimate: primary.clock,
+            time_us: report.time_us,
+        });
+        let samples = samples.collect();
+
+        let clocks = skew::resample(&self.transport, samples, sent_us, received_us).await;
+        for (report, clock) in reports.iter_mut().zip(clocks) {
+            report.resampled = clock;
+        }
+    }
+
+    /// Sets the client's clock from the primaries'. While none has reported its time, a replica in the URL is better
+    /// than nothing.
+    fn update_clock(&self, reports: &[HeartbeatReport], sent_us: u64, received_us: u64) {
+        let layout = self.layout.load();
+        let mut clocks: Vec<_> = layout.primaries.iter().map(|primary| primary.clock).collect();
         if clocks.iter().all(|clock| clock.ahead_us.is_none()) {
             let mut clock = ClockOffset::default();
-            reports
-                .iter()
-                .filter_map(|of| of.time_us)
-                .for_each(|time_us| clock.update(time_us, sent_us, received_us));
+            for time_us in reports.iter().filter_map(|report| report.time_us) {
+                clock.update(time_us, sent_us, received_us);
+            }
             clocks.push(clock);
         }
+
         self.shared.clock.update(clocks.into_iter(), received_us);
     }
 
     /// Sends each batch to the server at its address.
-    pub(super) async fn ask(&self, batches: impl Iterator<Item = (Arc<str>, ServerBatch<'static>)>) -> Vec<Report> {
+    pub(super) async fn collect_reports(
+        &self,
+        batches: impl Iterator<Item = (Arc<str>, ServerBatch<'static>)>,
+    ) -> Vec<HeartbeatReport> {
         let (addresses, batches): (Vec<_>, Vec<_>) = batches.unzip();
         if batches.is_empty() {
             return Vec::new();
         }
+
         let batches = self.transport.execute(batches).await;
         addresses
             .iter()
             .zip(batches)
-            .map(|(address, batch)| Report::new(address, batch))
+            .map(|(address, batch)| HeartbeatReport::new(address, batch))
             .collect()
     }
 
     /// Tells the client's history about a primary's report.
-    fn observe(&self, layout: &Layout, primary: &Primary, report: &Report, sent_us: u64) {
+    fn observe(&self, layout: &Layout, primary: &Primary, report: &HeartbeatReport, sent_us: u64) {
         let is_cluster = layout.is_cluster;
         // Outside a cluster, every primary succeeds the one before.
         let name = if is_cluster {
@@ -250,34 +275,26 @@ impl<T: Transport> Deployment<T> {
         } else {
             "".into()
         };
+
         match report.hello.filter(|_| report.is_healthy()) {
             // A seed has turned out to be a cluster node, and is asked again.
             Some(hello) if hello.is_cluster && !is_cluster => {}
             Some(Hello { run, .. }) => {
-                let Report {
-                    link,
-                    replication,
-                    persistence,
-                    epoch,
-                    ..
-                } = *report;
-                let server = primary.id();
-                let may_be_successor = is_cluster;
-                let seen = Observation {
+                let observation = Observation {
                     name,
-                    server,
+                    server: primary.id(),
                     slots: layout.slots_of(primary, report),
                     run,
-                    link,
+                    link: report.link,
                     sent_us,
                     server_us: report.time_us,
-                    replication,
-                    persistence,
-                    epoch,
-                    may_be_successor,
+                    replication: report.replication,
+                    persistence: report.persistence,
+                    epoch: report.epoch,
+                    may_be_successor: is_cluster,
                     is_covered: false,
                 };
-                self.shared.observe(&seen, self.now_us());
+                self.shared.observe(&observation, self.now_us());
             }
             None => self.shared.history.note_failure(&name),
         }
@@ -288,6 +305,7 @@ impl<T: Transport> Deployment<T> {
         let Some(near) = &self.shared.near else { return };
         let layout = self.layout.load_full();
         let now_us = self.now_us();
+
         let live = || layout.primaries.iter().filter(|primary| primary.state == State::Live);
         let confirmed_us = live().map(|primary| primary.confirmed_us).min();
         let valid_us = confirmed_us.and_then(|confirmed_us| {
@@ -295,17 +313,21 @@ impl<T: Transport> Deployment<T> {
                 Some(oldest.min(tracked_us(primary.member_id)?))
             })
         });
+
         // With one primary, entries stay valid for the time that was already granted.
         if valid_us.is_none() && layout.primaries.len() == 1 && near.is_trusted(now_us) {
             return;
         }
-        // The near cache is flushed when this changes. So it never holds entries of a primary that is down, or of a slot that has
-        // moved: neither would be invalidated.
+
+        // The near cache is flushed when this changes. So it never holds entries of a primary that is down, or of a
+        // slot that has moved: neither would be invalidated.
         let sources = live()
             .map(|primary| u64::from(primary.member_id.since))
             .chain([layout.slots_version]);
         let sources = point(&sources.collect::<Vec<_>>());
-        // Without listeners, entries live for half of `staleness` from this time, which must not outlast the confirmation.
+
+        // Without listeners, entries live for half of `staleness` from this time, which must not outlast the
+        // confirmation.
         let half_us = u64::try_from(near.settings().staleness.as_micros() / 2).unwrap_or(u64::MAX);
         let from_us = confirmed_us.map_or(now_us, |confirmed_us| now_us.min(confirmed_us.saturating_add(half_us)));
         near.trust(valid_us.map(|valid_us| (sources, valid_us)), from_us);
@@ -313,39 +335,41 @@ impl<T: Transport> Deployment<T> {
 }
 
 /// Updates a primary from its report.
-fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64)) {
+fn apply_report(layout: &mut Layout, report: &HeartbeatReport, sent_us: u64, received_us: u64) {
     if let Some(cleared) = report.clear_state.and_then(|state| state.cleared) {
         layout.note_clear(cleared);
     }
     layout.listed_members = layout.listed_members.max(report.listed_members);
+
     let generation = layout.next_generation();
     let is_cluster = layout.is_cluster;
     // The primary may have been replaced meanwhile.
     let Some(primary) = layout.primary_at_mut(&report.address) else {
         return;
     };
+
     primary.clock = report.resampled.unwrap_or(primary.clock);
-    report
-        .time_us
-        .inspect(|&time_us| primary.clock.update(time_us, sent_us, received_us));
+    if let Some(time_us) = report.time_us {
+        primary.clock.update(time_us, sent_us, received_us);
+    }
     if primary.asked_us > sent_us {
         // A later heartbeat has overtaken this one.
         return;
     }
     primary.asked_us = sent_us;
+
     let Some(hello) = report.hello else {
         primary.state = State::Down;
         if report.is_foreign {
             primary.wants_map = false;
             primary.wanted_until_us = 0;
+            primary.problem = Some(Problem::ForeignNode);
+        } else if primary.problem == Some(Problem::ForeignNode) {
+            primary.problem = None;
         }
-        primary.problem.take_if(|problem| *problem == Problem::ForeignNode);
-        primary.problem = report
-            .is_foreign
-            .then_some(Problem::ForeignNode)
-            .or(primary.problem.take());
         return;
     };
+
     if hello.is_cluster && !is_cluster {
         // Ask again, this time for its slots.
         primary.asked_us = 0;
@@ -354,6 +378,7 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
         layout.is_cluster = true;
         return;
     }
+
     let is_new_link = report.link != primary.link;
     if is_new_link {
         primary.link = report.link;
@@ -366,6 +391,7 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
         .unavailable
         .clone()
         .or_else(|| report.time_us.is_none().then_some(Problem::NoTime));
+
     if report.is_healthy() {
         primary.state = State::Live;
         primary.confirmed_us = sent_us;

@@ -1,36 +1,39 @@
 //! Decides which servers are nodes of the client's cluster. An address is no identity: containers reuse them.
 //!
-//! A node belongs to the cluster if its id is known, or if its slot map shares an id with the known one. The answers of any other
-//! server are dropped. The client starts again from its URL only when no known node answers and the URL leads elsewhere.
+//! A node belongs to the cluster if its id is known, or if its slot map shares an id with the known one. The answers of
+//! any other server are dropped. The client starts again from its URL only when no known node answers and the URL leads
+//! elsewhere.
 //!
-//! Invariant: a call's reads are used, and its writes are sent, only if they reach a server process that was identified here.
+//! Invariant: a call's reads are used, and its writes are sent, only if they reach a server process that was identified
+//! here.
 
 use std::collections::BTreeSet;
 
 use super::Seeds;
 use super::layout::{Layout, Primary};
-use super::report::Report;
+use super::report::HeartbeatReport;
 use crate::protocol::request::NodeName;
 
-/// How long no known node must have answered before the client follows its URL to other servers. Longer than the time that
-/// connections need to come back after a short outage.
+/// How long no known node must have answered before the client follows its URL to other servers. Longer than the time
+/// that connections need to come back after a short outage.
 const LOST_US: u64 = 600_000;
 
-/// That time if at most half of the URL's addresses lead to other servers, as when one is reused while the cluster restarts.
+/// That time if at most half of the URL's addresses lead to other servers, as when one is reused while the cluster
+/// restarts.
 const LOST_WITHOUT_MAJORITY_US: u64 = 30_000_000;
 
 /// What the answers of one heartbeat say about the cluster's identity.
 #[derive(Debug, Default)]
-pub(super) struct Verdict {
+pub(super) struct IdentityVerdict {
     /// A node of the cluster has answered.
     has_answered: bool,
     /// How many addresses of the URL lead to a deployment that may have replaced the cluster.
     replaced_seeds: usize,
     /// The nodes of other clusters that were found at the address of a primary.
-    strangers: BTreeSet<NodeName>,
+    foreign_nodes: BTreeSet<NodeName>,
 }
 
-fn names(report: &Report) -> impl Iterator<Item = NodeName> {
+fn names(report: &HeartbeatReport) -> impl Iterator<Item = NodeName> {
     report
         .name
         .into_iter()
@@ -39,11 +42,13 @@ fn names(report: &Report) -> impl Iterator<Item = NodeName> {
 
 impl Layout {
     /// Whether a report is from a node of the cluster.
-    pub(super) fn recognizes(&self, report: &Report) -> bool {
+    pub(super) fn recognizes(&self, report: &HeartbeatReport) -> bool {
         let Some(hello) = report.hello.filter(|hello| hello.is_cluster) else {
             return false;
         };
-        let is_same_process = |of: &Primary| of.link == report.link || hello.run != 0 && of.run == hello.run;
+
+        let is_same_process =
+            |primary: &Primary| primary.link == report.link || hello.run != 0 && primary.run == hello.run;
         self.cluster.known.is_empty()
             || names(report).any(|name| self.cluster.known.contains(&name))
             // `CLUSTER RESET` gives a running process a new id.
@@ -51,12 +56,12 @@ impl Layout {
     }
 
     /// Whether a report is from a cluster that has run beside the client's own.
-    pub(super) fn is_stranger(&self, report: &Report) -> bool {
-        !self.recognizes(report) && names(report).any(|name| self.cluster.strangers.contains(&name))
+    pub(super) fn is_from_other_cluster(&self, report: &HeartbeatReport) -> bool {
+        !self.recognizes(report) && names(report).any(|name| self.cluster.foreign_nodes.contains(&name))
     }
 
     /// Drops the answers of servers that are not nodes of the cluster.
-    pub(super) fn drop_foreign(&self, reports: &mut [Report], seeds: &Seeds) -> Verdict {
+    pub(super) fn drop_foreign(&self, reports: &mut [HeartbeatReport], seeds: &Seeds) -> IdentityVerdict {
         let is_first = self.cluster.known.is_empty();
         let vouched: BTreeSet<NodeName> = if is_first {
             // One of several seeds may be foreign already.
@@ -76,7 +81,8 @@ impl Layout {
                 .flat_map(names)
                 .collect()
         };
-        let mut verdict = Verdict::default();
+
+        let mut verdict = IdentityVerdict::default();
         for report in reports {
             let Some(hello) = report.hello else { continue };
             let is_ours = self.recognizes(report) && (!is_first || report.slots.is_none());
@@ -84,45 +90,50 @@ impl Layout {
                 verdict.has_answered |= report.is_cluster_node();
                 continue;
             }
+
             let is_usable = report.is_cluster_node() || !hello.is_cluster && matches!(seeds, Seeds::Server(_));
             let is_seed = seeds.addresses().contains(&report.address);
-            verdict.replaced_seeds += usize::from(is_seed && is_usable && !self.is_stranger(report));
+            verdict.replaced_seeds += usize::from(is_seed && is_usable && !self.is_from_other_cluster(report));
             if !is_first && report.is_cluster_node() && self.primary_at(&report.address).is_some() {
-                verdict.strangers.extend(names(report));
+                verdict.foreign_nodes.extend(names(report));
             }
+
             report.discard();
             report.is_foreign = true;
         }
         verdict
     }
 
-    /// Records the verdict of a heartbeat that was sent at `sent_us`, and returns whether the cluster has been replaced.
-    /// `is_complete` says that it asked every known node, unless one served.
+    /// Records the verdict of a heartbeat that was sent at `sent_us`, and returns whether the cluster has been
+    /// replaced. `is_complete` says that it asked every known node, unless one served.
     pub(super) fn is_replaced(
         &mut self,
-        verdict: Verdict,
+        verdict: IdentityVerdict,
         is_complete: bool,
         seeds: &Seeds,
-        (sent_us, now_us): (u64, u64),
+        sent_us: u64,
+        now_us: u64,
     ) -> bool {
         if verdict.has_answered {
             self.cluster.lost_us = None;
-            self.cluster.strangers.extend(verdict.strangers);
+            self.cluster.foreign_nodes.extend(verdict.foreign_nodes);
         }
         if verdict.has_answered || !is_complete {
             return false;
         }
+
         let has_majority = 2 * verdict.replaced_seeds > seeds.addresses().len();
-        let patience_us = if has_majority {
+        let wait_us = if has_majority {
             LOST_US
         } else {
             LOST_WITHOUT_MAJORITY_US
         };
+
         // One heartbeat is never enough: this process may have been suspended during it.
         let is_gone = self
             .cluster
             .lost_us
-            .is_some_and(|lost_us| sent_us > lost_us && now_us >= lost_us + patience_us);
+            .is_some_and(|lost_us| sent_us > lost_us && now_us >= lost_us + wait_us);
         self.cluster.lost_us.get_or_insert(sent_us);
         is_gone && verdict.replaced_seeds > 0
     }

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::slot_map::{SlotMap, Standing};
+use super::slot_map::{OwnerState, SlotMap};
 use super::votes::Votes;
 use crate::backend::skew::{ClockOffset, common_offset_us};
 use crate::backend::{Problem, ServerState};
-use crate::protocol::member::{Member, MemberId, Part, State};
+use crate::protocol::member::{Member, MemberId, RebalanceRole, State};
 use crate::protocol::record::Header;
 use crate::protocol::request::{ClearState, ClusterInfo, ClusterNode, Memory, MetadataKey, NodeName};
 use crate::protocol::slot::Slot;
@@ -57,11 +57,11 @@ pub(super) struct Primary {
 
 /// What a client knows about its cluster, apart from the primaries and their slots.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Cluster {
+pub(super) struct ClusterState {
     /// The names of its nodes. Empty before the first slot map.
     pub(super) known: BTreeSet<NodeName>,
     /// The nodes of other clusters that took the address of a primary while this cluster was running.
-    pub(super) strangers: BTreeSet<NodeName>,
+    pub(super) foreign_nodes: BTreeSet<NodeName>,
     /// Each replica, after the name of its primary.
     pub(super) replicas: Vec<(NodeName, ClusterNode)>,
     /// The [`ClusterInfo::digest`] that came with the last slot map, and when that was.
@@ -76,6 +76,7 @@ pub(super) struct Cluster {
 }
 
 impl Primary {
+    #[inline]
     pub(super) const fn id(&self) -> NodeId {
         self.member_id.id
     }
@@ -94,7 +95,7 @@ impl Primary {
 fn member(member_id: MemberId, address: &str) -> Member {
     Member {
         member_id,
-        part: Part::Stays,
+        role: RebalanceRole::Stays,
         weight: 1,
         address: address.to_owned(),
     }
@@ -111,7 +112,7 @@ pub(super) struct Layout {
     pub(super) slots_version: u64,
     /// Servers that are asked only where the primaries are: Sentinels, or a cluster's seeds and replicas.
     pub(super) contacts: Vec<Arc<str>>,
-    pub(super) cluster: Cluster,
+    pub(super) cluster: ClusterState,
     pub(super) votes: Votes,
     /// The latest clear that any server reported.
     pub(super) cleared: Option<Header>,
@@ -124,6 +125,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
+    #[inline]
     pub(super) fn primary(&self, id: NodeId) -> Option<&Primary> {
         self.primaries.iter().find(|primary| primary.id() == id)
     }
@@ -144,7 +146,7 @@ impl Layout {
     pub(super) fn number_of(&self, address: &Arc<str>) -> Option<NodeId> {
         let contact = || {
             self.numbered_contacts()
-                .find(|(_, of)| *of == address)
+                .find(|(_, contact)| *contact == address)
                 .map(|(id, _)| id)
         };
         self.primary_at(address).map(Primary::id).or_else(contact)
@@ -163,13 +165,13 @@ impl Layout {
     }
 
     /// How far a primary's claim to its slots can be trusted.
-    pub(super) fn standing(&self, primary: &Primary) -> Standing {
+    pub(super) fn owner_state(&self, primary: &Primary) -> OwnerState {
         let epoch = primary.info.map_or(0, |info| info.epoch);
         match primary.state {
-            State::Unheard => Standing::Unheard,
-            State::Live if primary.is_failing() || self.is_behind(primary) => Standing::Failing(epoch),
-            State::Live => Standing::Serving(epoch),
-            _ => Standing::Down(epoch),
+            State::Unheard => OwnerState::Unheard,
+            State::Live if primary.is_failing() || self.is_behind(primary) => OwnerState::Failing(epoch),
+            State::Live => OwnerState::Serving(epoch),
+            _ => OwnerState::Down(epoch),
         }
     }
 
@@ -183,11 +185,13 @@ impl Layout {
         }
     }
 
-    /// The number of the primary at this address, which is added if it is new. `None` if there are already [`NODES_MAX`].
+    /// The number of the primary at this address, which is added if it is new. `None` if there are already
+    /// [`NODES_MAX`].
     pub(super) fn add(&mut self, address: &Arc<str>) -> Option<NodeId> {
         if let Some(known) = self.primary_at(address) {
             return Some(known.id());
         }
+
         let id = (0..NODES_MAX).find(|&id| self.primary(id).is_none())?;
         let primary = Primary {
             member_id: MemberId {
@@ -213,6 +217,7 @@ impl Layout {
             wants_map: false,
             refuses_writes: false,
         };
+
         // The lowest free number is also the position that keeps the list sorted.
         self.primaries.insert(usize::from(id), primary);
         self.epoch += 1;
@@ -224,10 +229,15 @@ impl Layout {
         self.retain(|_| false);
         self.set_slots(SlotMap::default());
         self.is_cluster = is_cluster;
-        self.cluster = Cluster::default();
+        self.cluster = ClusterState::default();
         self.contacts = Vec::new();
-        seeds.iter().for_each(|seed| _ = self.add(seed));
-        self.primaries.iter_mut().for_each(|primary| primary.is_seed = true);
+
+        for seed in seeds {
+            self.add(seed);
+        }
+        for primary in &mut self.primaries {
+            primary.is_seed = true;
+        }
     }
 
     /// Keeps only the primaries for which `keep` is true.
@@ -244,7 +254,16 @@ impl Layout {
 
     pub(super) fn set_slots(&mut self, slots: SlotMap<NodeId>) {
         if slots != *self.slots {
-            (self.slots, self.slots_version) = (Arc::new(slots), self.slots_version + 1);
+            self.slots = Arc::new(slots);
+            self.slots_version += 1;
+        }
+    }
+
+    /// Gives a slot to the target of a `MOVED` redirect, whose next heartbeat then asks for its slot map.
+    pub(super) fn move_slot(&mut self, slot: Slot, id: NodeId) {
+        self.set_slots(self.slots.with(slot, id));
+        if let Some(owner) = self.primary_mut(id) {
+            owner.wants_map = true;
         }
     }
 
@@ -255,6 +274,7 @@ impl Layout {
     }
 
     /// Whether the latest clear covers a record.
+    #[inline]
     pub(super) fn is_cleared(&self, header: &Header) -> bool {
         self.cleared.is_some_and(|cleared| cleared.clears(header))
     }
@@ -280,6 +300,7 @@ impl Layout {
             Problem::AnnouncedBySentinel
         };
         let is_unreached = |primary: &Primary| !primary.is_seed && primary.state == State::Down && primary.link == 0;
+
         let state = |primary: &Primary| ServerState {
             member: primary.member(),
             state: primary.state,

@@ -1,19 +1,19 @@
-//! The deployment backend: a single server, a managed primary, Sentinel or a Cluster. The servers replicate by themselves, so
-//! the client writes each record once, to the primary that owns it.
+//! The deployment backend: a single server, a managed primary, Sentinel or a Cluster. The servers replicate by
+//! themselves, so the client writes each record once, to the primary that owns it.
 //!
 //! ```text
 //!   read.rs, write.rs, clear.rs     the operations
 //!   edit.rs                         leases, touches and counters, which a script decides
 //!   route.rs                        sends each request to its slot's owner; follows redirects
 //!   layout.rs, slot_map.rs          the primaries and their slots
-//!   heartbeat.rs, report.rs         every second: role, cluster state, clear marker, clock
+//!   heartbeat.rs, report.rs         every second: role, cluster state, clear record, clock
 //!   cluster.rs, hints.rs            fetching a cluster's slot map, and when that is necessary
 //!   identity.rs                     which nodes belong to the client's cluster
 //!   sentinel.rs, votes.rs           asking the Sentinels, and counting their answers
 //! ```
 //!
-//! Invariant: a call goes only to a primary that a recent heartbeat has confirmed, and waits for no other shard. No address is
-//! stored on a server or read from one, except through Sentinel and the cluster protocol.
+//! Invariant: a call goes only to a primary that a recent heartbeat has confirmed, and waits for no other shard. No
+//! address is stored on a server or read from one, except through Sentinel and the cluster protocol.
 
 mod clear;
 mod cluster;
@@ -35,9 +35,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 
-use super::backend::leases::{LeaseRequest, Leased};
+use super::backend::leases::{LeaseOutcome, LeaseRequest};
 use super::backend::{
-    Backend, Fetch, ReadOutcome, Reads, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome,
+    Backend, Fetch, ReadOutcome, Reads, RepairReport, Replica, Roster, Shared, WriteOptions, WriteOutcome,
 };
 use super::protocol::edit::Edited;
 use super::protocol::keyspace::Keyspace;
@@ -45,7 +45,7 @@ use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
 use super::protocol::slot::SLOTS;
-use super::protocol::transport::{ServerBatch, Transport};
+use super::protocol::transport::{Transport, send_request};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::{NodeId, PartitionId};
@@ -110,7 +110,7 @@ pub struct Deployment<T> {
     config: Config,
     layout: ArcSwap<Layout>,
     /// Held while the layout changes, so that the transport learns of a server before any call is routed to it.
-    changing: Mutex<()>,
+    layout_lock: Mutex<()>,
     /// Identifies this process as the holder of the sweep lease.
     ticket: AtomicU64,
     /// How many heartbeats and maintenance ticks have run. Some requests are sent only in every second one.
@@ -127,7 +127,7 @@ impl<T: Transport> Deployment<T> {
             shared,
             config,
             layout: ArcSwap::default(),
-            changing: Mutex::new(()),
+            layout_lock: Mutex::new(()),
             heartbeats: AtomicU64::new(0),
             ticks: AtomicU64::new(0),
         };
@@ -136,32 +136,34 @@ impl<T: Transport> Deployment<T> {
     }
 
     /// Whether this is one standalone server, which could become part of a fleet.
-    pub fn is_single_server(&self) -> bool {
+    pub(crate) fn is_single_server(&self) -> bool {
         matches!(self.config.seeds, Seeds::Server(_)) && !self.layout.load().is_cluster
     }
 
     /// Whether the single server turned out to be a member of a fleet of several.
     #[inline]
-    pub fn is_fleet_member(&self) -> bool {
+    pub(crate) fn is_fleet_member(&self) -> bool {
         self.layout.load().listed_members > 1
     }
 
     /// The lock that `fork` must hold.
     pub fn lock(&self) -> &RawLock {
-        raw(&self.changing)
+        raw(&self.layout_lock)
     }
 
     /// Publishes a changed layout.
     fn update<R>(&self, change: impl FnOnce(&mut Layout) -> R) -> R {
-        let changing = self.changing.lock();
+        let guard = self.layout_lock.lock();
         let before = self.layout.load_full();
         let mut layout = Layout::clone(&before);
         let result = change(&mut layout);
+
         if layout.epoch != before.epoch || layout.contacts != before.contacts {
             self.transport.set_members(&layout.members());
         }
         self.layout.store(Arc::new(layout));
-        drop(changing);
+        drop(guard);
+
         self.after_clear(before.cleared);
         result
     }
@@ -212,10 +214,8 @@ impl<T: Transport> Backend for Deployment<T> {
     }
 
     fn first_owner(&self, key: Key<'_>) -> NodeId {
-        self.layout
-            .load()
-            .owner(|| Some(self.partition_of(key)))
-            .unwrap_or_default()
+        let owner = self.layout.load().owner(|| Some(self.partition_of(key)));
+        owner.unwrap_or_default()
     }
 
     fn last_clear(&self) -> Option<Header> {
@@ -225,6 +225,7 @@ impl<T: Transport> Backend for Deployment<T> {
     /// In a cluster, each call refreshes only the primaries that it needs, when it is routed.
     async fn ready(&self) -> Result<(), Error> {
         self.shared.check_open()?;
+
         let is_due = {
             let layout = self.layout.load();
             (!layout.is_cluster || layout.slots.owners().next().is_none())
@@ -254,14 +255,15 @@ impl<T: Transport> Backend for Deployment<T> {
     }
 
     async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
-        self.write_after_reads(&[], writes, options).await.1
+        let (_, outcomes) = self.write_after_reads(&[], writes, options).await;
+        outcomes
     }
 
     fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool> {
         self.touch_key(key, held, renewed)
     }
 
-    async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, Leased)> {
+    async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)> {
         self.claim_after_reads(keys, lease).await
     }
 
@@ -288,17 +290,12 @@ impl<T: Transport> Backend for Deployment<T> {
         self.add_to_counter(counter, creates, verified).await.map(Some)
     }
 
-    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<Leased>> {
+    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<LeaseOutcome>> {
         self.lease_keys(requests)
     }
 
     async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {
-        let batch = self
-            .transport
-            .execute(vec![ServerBatch::new(server, vec![Request::Scan(cursor)])])
-            .await
-            .pop()?;
-        match batch.reply.ok()?.responses.pop()? {
+        match send_request(&self.transport, server, Request::Scan(cursor)).await? {
             Response::Keys(keys, next) => Some((keys, next)),
             _ => None,
         }
@@ -317,17 +314,14 @@ impl<T: Transport> Backend for Deployment<T> {
     }
 
     /// The client keeps no replicas of its own, so there is nothing to compare.
-    async fn sync(&self) -> Repaired {
+    async fn sync(&self) -> RepairReport {
         self.heartbeat_all().await;
-        let complete = self
-            .layout
-            .load()
-            .primaries
-            .iter()
-            .all(|primary| primary.state == State::Live);
-        Repaired {
+
+        let layout = self.layout.load();
+        let complete = layout.primaries.iter().all(|primary| primary.state == State::Live);
+        RepairReport {
             complete,
-            ..Repaired::default()
+            ..RepairReport::default()
         }
     }
 

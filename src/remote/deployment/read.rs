@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::Deployment;
-use super::route::{Mode, Reply};
+use super::route::{RouteMode, RoutedReply};
 use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, Replica, foreign_key};
 use crate::protocol::member::State;
 use crate::protocol::record::{Header, Record};
@@ -14,7 +14,7 @@ use dcc_core::model::key::Key;
 use dcc_core::telemetry::counters::Miss;
 
 /// What a primary holds for a key.
-enum Held {
+enum KeyContent {
     /// A record that no clear covers, or `None`.
     Record(Option<Record<'static>>),
     /// Something that another program stored.
@@ -23,31 +23,29 @@ enum Held {
     Unknown,
 }
 
-impl Held {
-    fn of(reply: Reply, cleared: Option<Header>) -> Self {
+impl KeyContent {
+    fn from_reply(reply: RoutedReply, cleared: Option<Header>) -> Self {
         let record = match reply.response {
             Ok(Response::Record(record)) => record,
             Ok(Response::Head(header)) => header.map(Record::without_value),
-            Ok(Response::NotOurs) => return Self::Foreign,
+            Ok(Response::ForeignData) => return Self::Foreign,
             _ => return Self::Unknown,
         };
-        let counts =
-            |header: &Header| !header.is_placeholder() && cleared.is_none_or(|cleared| !cleared.clears(header));
-        Self::Record(record.filter(|record| counts(&record.header)))
+
+        let is_visible = |header: &Header| !header.is_placeholder() && !header.is_cleared_by(cleared);
+        Self::Record(record.filter(|record| is_visible(&record.header)))
     }
 
-    /// `None` unless the primary answered with a record or a miss.
-    fn record(self) -> Option<Option<Record<'static>>> {
-        if let Self::Record(record) = self {
-            Some(record)
-        } else {
-            None
+    fn into_record(self) -> Option<Record<'static>> {
+        match self {
+            Self::Record(record) => record,
+            Self::Foreign | Self::Unknown => None,
         }
     }
 }
 
 impl<T: Transport> Deployment<T> {
-    fn fetch<'a>(&'a self, keys: &'a [Key<'_>], fetch: Fetch, is_scan: bool) -> impl Future<Output = Vec<Reply>> {
+    fn fetch<'a>(&'a self, keys: &'a [Key<'_>], fetch: Fetch, is_scan: bool) -> impl Future<Output = Vec<RoutedReply>> {
         let request = if fetch == Fetch::Value {
             Request::Read
         } else {
@@ -55,51 +53,55 @@ impl<T: Transport> Deployment<T> {
         };
         // Only scans read the headers of many keys.
         let mode = if is_scan || fetch == Fetch::Header && keys.len() > 1 {
-            Mode::Background
+            RouteMode::Background
         } else {
-            Mode::Plain
+            RouteMode::Plain
         };
-        self.route(
-            keys.iter().map(|key| request(Cow::Borrowed(key.bytes()))).collect(),
-            mode,
-        )
+
+        let requests = keys.iter().map(|key| request(Cow::Borrowed(key.bytes()))).collect();
+        self.route(requests, mode)
     }
 
     pub(super) async fn read_keys(&self, keys: &[Key<'_>], fetch: Fetch) -> Vec<Result<ReadOutcome, Error>> {
         self.read_outcomes(keys, self.fetch(keys, fetch, false).await)
     }
 
-    pub(super) fn read_outcomes(&self, keys: &[Key<'_>], replies: Vec<Reply>) -> Vec<Result<ReadOutcome, Error>> {
+    pub(super) fn read_outcomes(&self, keys: &[Key<'_>], replies: Vec<RoutedReply>) -> Vec<Result<ReadOutcome, Error>> {
         let now_ms = self.now_ms();
         let layout = self.layout.load();
-        // A slot can migrate unnoticed to a primary that is unreachable. Only the keys that exist are invalidated then.
         let cleared = layout.cleared;
-        let hears_all = layout.primaries.iter().all(|of| of.state == State::Live);
-        let outcome = |(key, reply): (&Key<'_>, Reply)| {
-            // No listener may be connected yet to a node that is still importing the slot.
+        // A slot can migrate unnoticed to a primary that is unreachable. Only the keys that exist are invalidated then.
+        let tracks_all = layout.primaries.iter().all(|primary| primary.state == State::Live);
+
+        let outcome = |key: &Key<'_>, reply: RoutedReply| {
             let server = reply.server;
+            // No listener may be connected yet to a node that is still importing the slot.
             let is_cacheable = !reply.is_migrating;
-            let lookup = match Held::of(reply, cleared) {
-                Held::Foreign => return Err(foreign_key(server, *key)),
-                Held::Unknown => {
+
+            let lookup = match KeyContent::from_reply(reply, cleared) {
+                KeyContent::Foreign => return Err(foreign_key(server, *key)),
+                KeyContent::Unknown => {
                     return Ok(ReadOutcome {
                         lookup: Lookup::Miss(Miss::ServerDown),
                         is_cacheable: false,
                     });
                 }
-                Held::Record(None) => {
+                KeyContent::Record(None) => {
                     return Ok(ReadOutcome {
                         lookup: Lookup::Miss(Miss::NeverSeen),
-                        is_cacheable: is_cacheable && hears_all,
+                        is_cacheable: is_cacheable && tracks_all,
                     });
                 }
-                Held::Record(Some(record)) if record.header.is_remove() => Lookup::Miss(Miss::Removed),
-                Held::Record(Some(record)) if record.header.is_over(now_ms) => Lookup::Miss(Miss::Expired),
-                Held::Record(Some(record)) => Lookup::Hit(record),
+                KeyContent::Record(Some(record)) if record.header.is_remove() => Lookup::Miss(Miss::Removed),
+                KeyContent::Record(Some(record)) if record.header.is_miss_at(now_ms) => Lookup::Miss(Miss::Expired),
+                KeyContent::Record(Some(record)) => Lookup::Hit(record),
             };
             Ok(ReadOutcome { lookup, is_cacheable })
         };
-        keys.iter().zip(replies).map(outcome).collect()
+        keys.iter()
+            .zip(replies)
+            .map(|(key, reply)| outcome(key, reply))
+            .collect()
     }
 
     pub(super) async fn read_records(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {
@@ -107,14 +109,15 @@ impl<T: Transport> Deployment<T> {
         let cleared = self.last_clear();
         replies
             .into_iter()
-            .map(|reply| Held::of(reply, cleared).record().flatten())
+            .map(|reply| KeyContent::from_reply(reply, cleared).into_record())
             .collect()
     }
 
     pub(super) async fn inspect_keys(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
         let replies = self.fetch(keys, Fetch::Header, false).await;
         let cleared = self.last_clear();
-        let replica = |reply: Reply| {
+
+        let replica = |reply: RoutedReply| {
             let server = reply.server;
             let state = if reply.response.is_ok() {
                 State::Live

@@ -12,7 +12,7 @@ use crate::protocol::transport::ServerBatch;
 
 /// The answers of a primary, or of a cluster's contact.
 #[derive(Debug, Default)]
-pub(super) struct Report {
+pub(super) struct HeartbeatReport {
     pub(super) address: Arc<str>,
     pub(super) link: u64,
     pub(super) replication: Option<Replication>,
@@ -41,7 +41,7 @@ pub(super) struct Report {
     pub(super) is_foreign: bool,
 }
 
-impl Report {
+impl HeartbeatReport {
     pub(super) fn new(address: &Arc<str>, batch: ServerBatch<'_>) -> Self {
         let mut report = Self {
             address: Arc::clone(address),
@@ -49,8 +49,9 @@ impl Report {
         };
         let Ok(reply) = batch.reply else { return report };
         report.link = reply.link;
+
         for (request, response) in batch.requests.iter().zip(reply.responses) {
-            if let Request::ReadMarker(key) = *request {
+            if let Request::ReadClearRecord(key) = *request {
                 report.witnessed = match response {
                     Response::Moved(_, owner) => Some((key, owner)),
                     Response::ClearState(_) => Some((key, Arc::clone(address))),
@@ -58,6 +59,7 @@ impl Report {
                 };
                 continue;
             }
+
             match response {
                 Response::Hello(hello) => report.hello = Some(hello),
                 Response::Time(time_us) => report.time_us = Some(time_us),

@@ -1,7 +1,8 @@
 //! Sends each request to the primary that owns its slot, with one pipeline per primary, and follows redirects.
 //!
-//! `MOVED` patches the slot map and is retried at once. `ASK` is retried at the named node without changing the map. Temporary
-//! errors are retried with a backoff until the timeout. The whole map is refreshed in the background, never by a failing call.
+//! `MOVED` patches the slot map and is retried at once. `ASK` is retried at the named node without changing the map.
+//! Temporary errors are retried with a backoff until the timeout. The whole map is refreshed in the background, never
+//! by a failing call.
 
 use std::sync::Arc;
 
@@ -13,11 +14,12 @@ use crate::backend::Backend;
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use crate::protocol::request::{Request, Response};
-use crate::protocol::transport::{ServerBatch, Transport, TransportError};
+use crate::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 use dcc_core::model::ids::NodeId;
 
-/// This many rounds follow redirects without a pause, even past the timeout. A key that is migrating needs at most three.
-const FREE_ROUNDS: u32 = 5;
+/// This many rounds follow redirects without a pause, even past the timeout. A key that is migrating needs at most
+/// three.
+const IMMEDIATE_ROUNDS: u32 = 5;
 
 /// The first pause before a retry. It doubles up to [`BACKOFF_MAX_MS`].
 const BACKOFF_MS: u64 = 2;
@@ -28,9 +30,10 @@ const WANTED_US: u64 = 10_000_000;
 
 /// What a call adds to its requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum RouteMode {
     Plain,
-    /// Each primary's clear marker is read after its requests, so that the layout knows every clear that came before them.
+    /// Each primary's clear record is read after its requests, so that the layout knows every clear that came before
+    /// them.
     ReadsClear,
     /// The requests do not count as use of their keys.
     Background,
@@ -38,26 +41,34 @@ pub(super) enum Mode {
 
 /// The result of one routed request.
 #[derive(Clone, Debug)]
-pub(super) struct Reply {
+pub(super) struct RoutedReply {
     /// The primary that was asked last.
     pub(super) server: NodeId,
     /// Never a redirect or [`Response::Retry`].
     pub(super) response: Result<Response, TransportError>,
     /// The response came through `ASK`, from a node that does not own the slot yet.
     pub(super) is_migrating: bool,
-    /// The primary's clear marker right after the request. `None` if it was not read.
-    pub(super) marker: Option<Option<Header>>,
+    /// The primary's clear record right after the request.
+    pub(super) clear: ClearRead,
 }
 
-const UNSENT: Reply = Reply {
+/// The result of reading a primary's clear record along with other requests.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ClearRead {
+    NotRead,
+    NeverCleared,
+    Cleared(Header),
+}
+
+const UNSENT: RoutedReply = RoutedReply {
     server: 0,
     response: Err(TransportError::Down),
     is_migrating: false,
-    marker: None,
+    clear: ClearRead::NotRead,
 };
 
 /// A request that still needs a response.
-struct Pending<'a> {
+struct PendingRequest<'a> {
     index: usize,
     request: Request<'a>,
     /// The target of an `ASK` redirect.
@@ -69,10 +80,11 @@ type Indexes = SmallVec<[SmallVec<[usize; 2]>; 1]>;
 
 /// The state of one call.
 struct Routing<'a> {
-    /// How many requests the caller has made. One more reply may follow theirs: that of a redirected read of a clear marker.
+    /// How many requests the caller has made. One more reply may follow theirs: that of a redirected read of a clear
+    /// record.
     count: usize,
-    replies: Vec<Reply>,
-    pending: Vec<Pending<'a>>,
+    replies: Vec<RoutedReply>,
+    pending: Vec<PendingRequest<'a>>,
     /// The primaries that could serve no request in the last round.
     busy: Vec<NodeId>,
     /// Those that have refused only writes.
@@ -81,7 +93,8 @@ struct Routing<'a> {
     is_migrating: bool,
     /// The primaries that were read over a connection that no heartbeat has used, or since a heartbeat that failed.
     unconfirmed: Vec<(NodeId, Arc<str>)>,
-    /// The cluster nodes at whose address another process may have answered. Their requests are repeated after a heartbeat.
+    /// The cluster nodes at whose address another process may have answered. Their requests are repeated after a
+    /// heartbeat.
     unidentified: Vec<NodeId>,
     /// That has happened before in this call.
     has_identified: bool,
@@ -89,12 +102,13 @@ struct Routing<'a> {
 
 impl<'a> Routing<'a> {
     fn new(requests: Vec<Request<'a>>) -> Self {
-        let pending = requests.into_iter().enumerate().map(|(index, request)| Pending {
+        let pending = requests.into_iter().enumerate().map(|(index, request)| PendingRequest {
             index,
             request,
             asking: None,
         });
         let pending: Vec<_> = pending.collect();
+
         Self {
             count: pending.len(),
             replies: vec![UNSENT; pending.len()],
@@ -111,17 +125,19 @@ impl<'a> Routing<'a> {
 
 impl<T: Transport> Deployment<T> {
     /// Executes requests that each name one key.
-    pub(super) async fn route<'a>(&'a self, requests: Vec<Request<'a>>, mode: Mode) -> Vec<Reply> {
+    pub(super) async fn route<'a>(&'a self, requests: Vec<Request<'a>>, mode: RouteMode) -> Vec<RoutedReply> {
         let mut routing = Routing::new(requests);
         let mut deadline_us = None;
         let mut backoff_ms = BACKOFF_MS;
         let mut busy_before = Vec::new();
+
         for round in 1.. {
             let mut layout = self.layout.load_full();
             if !self.overdue_targets(&layout, &routing.pending).is_empty() {
                 Box::pin(self.heartbeat_targets(&routing.pending)).await;
                 layout = self.layout.load_full();
             }
+
             let (batches, indexes) = self.group(&layout, &mut routing, mode);
             for (batch, indexes) in self.transport.execute(batches).await.into_iter().zip(&indexes) {
                 self.take_replies(&layout, batch, indexes, &mut routing);
@@ -129,37 +145,45 @@ impl<T: Transport> Deployment<T> {
             if routing.pending.is_empty() {
                 break;
             }
+
             if !routing.unidentified.is_empty() {
-                Box::pin(self.heartbeat_primaries(&std::mem::take(&mut routing.unidentified))).await;
+                let unidentified = std::mem::take(&mut routing.unidentified);
+                Box::pin(self.heartbeat_primaries(&unidentified)).await;
                 routing.has_identified = true;
                 continue;
             }
-            self.shared.counts.retried(routing.pending.len() as u64);
+
+            self.shared.counts.add_retries(routing.pending.len() as u64);
             let now_us = self.now_us();
             let deadline_us = *deadline_us.get_or_insert(now_us + self.config.timeout_ms * 1000);
-            if !std::mem::take(&mut routing.is_migrating) && routing.busy.is_empty() && round < FREE_ROUNDS {
+            let is_migrating = std::mem::take(&mut routing.is_migrating);
+            if !is_migrating && routing.busy.is_empty() && round < IMMEDIATE_ROUNDS {
                 continue;
             }
+
             if now_us + backoff_ms * 1000 >= deadline_us {
-                // Later calls fail at once, until a heartbeat finds these primaries serving again. A single error is no reason for
-                // that: the time may have gone to another shard.
+                // Later calls fail at once, until a heartbeat finds these primaries serving again. A single error is no
+                // reason for that: the time may have gone to another shard.
                 routing.busy.retain(|server| busy_before.contains(server));
-                let (read_only, down) = routing
-                    .busy
-                    .iter()
-                    .partition::<Vec<NodeId>, _>(|of| routing.read_only.contains(of));
-                read_only
-                    .into_iter()
-                    .for_each(|server| self.mark(&layout, server, |of| of.refuses_writes = true));
-                down.into_iter().for_each(|server| self.mark_down(&layout, server));
+                let is_read_only = |server: &&NodeId| routing.read_only.contains(server);
+                let (read_only, down): (Vec<NodeId>, _) = routing.busy.iter().partition(is_read_only);
+                for server in read_only {
+                    self.update_primary(&layout, server, |primary| primary.refuses_writes = true);
+                }
+                for server in down {
+                    self.mark_down(&layout, server);
+                }
                 break;
             }
+
             busy_before = std::mem::take(&mut routing.busy);
             self.transport.sleep(backoff_ms).await;
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MAX_MS);
         }
+
         if !routing.unconfirmed.is_empty() {
-            // The server may have been replaced, or an outage has ended. The client must know before it trusts these replies.
+            // The server may have been replaced, or an outage has ended. The client must know before it trusts these
+            // replies.
             Box::pin(self.confirm(&mut routing)).await;
         }
         routing.replies.truncate(routing.count);
@@ -168,49 +192,52 @@ impl<T: Transport> Deployment<T> {
 
     /// Fails the replies of unconfirmed primaries, unless a heartbeat confirms them.
     async fn confirm(&self, routing: &mut Routing<'_>) {
-        self.heartbeat_primaries(&routing.unconfirmed.iter().map(|(id, _)| *id).collect::<Vec<_>>())
-            .await;
+        let ids: Vec<_> = routing.unconfirmed.iter().map(|(id, _)| *id).collect();
+        self.heartbeat_primaries(&ids).await;
+
         let layout = self.layout.load();
         // The heartbeat may have given the number to another primary.
-        let is_replaced = |of: &Primary| {
+        let is_replaced = |primary: &Primary| {
             routing
                 .unconfirmed
                 .iter()
-                .any(|(id, at)| *id == of.id() && *at != of.address)
+                .any(|(id, address)| *id == primary.id() && *address != primary.address)
         };
         let is_live = |server| {
             layout
                 .primary(server)
-                .is_some_and(|of| of.state == State::Live && !is_replaced(of))
+                .is_some_and(|primary| primary.state == State::Live && !is_replaced(primary))
         };
+
         for reply in routing.replies.iter_mut().filter(|reply| !is_live(reply.server)) {
             reply.response = Err(TransportError::Silent);
         }
     }
 
-    fn target(&self, layout: &Layout, pending: &Pending<'_>) -> Option<NodeId> {
+    fn target(&self, layout: &Layout, pending: &PendingRequest<'_>) -> Option<NodeId> {
         pending
             .asking
             .or_else(|| layout.owner(|| self.config.keyspace.slot_of_request(&pending.request)))
     }
 
     /// The cluster nodes that these requests need and whose last heartbeat is too old.
-    fn overdue_targets(&self, layout: &Layout, pending: &[Pending<'_>]) -> Vec<NodeId> {
+    fn overdue_targets(&self, layout: &Layout, pending: &[PendingRequest<'_>]) -> Vec<NodeId> {
         if !layout.is_cluster {
             return Vec::new();
         }
+
         let overdue = layout
             .primaries
             .iter()
             .filter(|primary| self.is_overdue(primary))
             .map(Primary::id);
         overdue
-            .filter(|&id| pending.iter().any(|one| self.target(layout, one) == Some(id)))
+            .filter(|&id| pending.iter().any(|request| self.target(layout, request) == Some(id)))
             .collect()
     }
 
     /// Sends a heartbeat to each overdue target. Its answer may name a new owner, which must then be confirmed too.
-    async fn heartbeat_targets(&self, pending: &[Pending<'_>]) {
+    async fn heartbeat_targets(&self, pending: &[PendingRequest<'_>]) {
         let mut asked = Vec::new();
         loop {
             let layout = self.layout.load_full();
@@ -221,61 +248,71 @@ impl<T: Transport> Deployment<T> {
             if due.is_empty() || asked.len() > 2 * layout.primaries.len() {
                 return;
             }
+
             asked.extend(due.iter().map(identity));
             self.heartbeat_primaries(&due).await;
         }
     }
 
-    /// Moves the pending requests into batches, and returns each batch's request indexes. Requests for a primary that is down
-    /// fail at once.
-    fn group<'a>(&self, layout: &Layout, routing: &mut Routing<'a>, mode: Mode) -> (Vec<ServerBatch<'a>>, Indexes) {
+    /// Moves the pending requests into batches, and returns each batch's request indexes. Requests for a primary that
+    /// is down fail at once.
+    fn group<'a>(
+        &self,
+        layout: &Layout,
+        routing: &mut Routing<'a>,
+        mode: RouteMode,
+    ) -> (Vec<ServerBatch<'a>>, Indexes) {
         let mut batches = Vec::<ServerBatch<'a>>::new();
         let mut indexes = Indexes::new();
         for pending in routing.pending.drain(..) {
             let target = self.target(layout, &pending);
             let is_asking = pending.asking.is_some();
             routing.replies[pending.index].server = target.unwrap_or_default();
-            let serves = |of: &Primary| of.state == State::Live && !(of.refuses_writes && pending.request.is_write());
+
+            let serves = |primary: &Primary| {
+                primary.state == State::Live && !(primary.refuses_writes && pending.request.is_write())
+            };
             let Some(server) = target.filter(|&id| layout.primary(id).is_some_and(serves)) else {
                 self.shared.request_heartbeat();
                 continue;
             };
-            let at = batches
+
+            let position = batches
                 .iter()
                 .position(|batch| (batch.server, batch.is_asking) == (server, is_asking));
-            let at = at.unwrap_or_else(|| {
+            let position = position.unwrap_or_else(|| {
                 batches.push(ServerBatch {
                     is_asking,
-                    is_background: mode == Mode::Background,
+                    is_background: mode == RouteMode::Background,
                     ..ServerBatch::new(server, Vec::new())
                 });
                 indexes.push(SmallVec::new());
                 batches.len() - 1
             });
-            batches[at].requests.push(pending.request);
-            indexes[at].push(pending.index);
+            batches[position].requests.push(pending.request);
+            indexes[position].push(pending.index);
         }
+
         for batch in batches.iter_mut().filter(|batch| !batch.is_asking) {
-            // A heartbeat that got `CLUSTERDOWN` has not read the marker.
+            // A heartbeat that got `CLUSTERDOWN` has not read the clear record.
             let primary = layout
                 .primary(batch.server)
-                .filter(|of| mode == Mode::ReadsClear || of.clear_state.is_none());
-            batch
-                .requests
-                .extend(primary.and_then(|of| of.metadata).map(Request::ReadMarker));
+                .filter(|primary| mode == RouteMode::ReadsClear || primary.clear_state.is_none());
+            if let Some(metadata) = primary.and_then(|primary| primary.metadata) {
+                batch.requests.push(Request::ReadClearRecord(metadata));
+            }
         }
         (batches, indexes)
     }
 
-    /// Whether a cluster node's reply may be from another cluster, so that it must not be used. No write has been applied then.
+    /// Whether a cluster node's reply may be from another cluster, so that it must not be used. No write has been
+    /// applied then.
     fn needs_identification(&self, layout: &Layout, batch: &ServerBatch<'_>, has_identified: bool) -> bool {
         match &batch.reply {
             Ok(reply) => {
-                !has_identified
-                    && layout
-                        .primary(batch.server)
-                        .is_some_and(|primary| primary.link != reply.link)
-                    && !batch.requests.iter().any(Request::is_write)
+                let primary = layout.primary(batch.server);
+                let is_new_link = primary.is_some_and(|primary| primary.link != reply.link);
+                !has_identified && is_new_link && !batch.requests.iter().any(Request::is_write)
             }
             Err(TransportError::Refused(error)) if error.is_other_process() => {
                 if has_identified {
@@ -292,63 +329,54 @@ impl<T: Transport> Deployment<T> {
     fn take_replies<'a>(&self, layout: &Layout, batch: ServerBatch<'a>, indexes: &[usize], routing: &mut Routing<'a>) {
         if layout.is_cluster && self.needs_identification(layout, &batch, routing.has_identified) {
             routing.unidentified.push(batch.server);
-            let repeat = |(&index, request)| Pending {
+            let repeat = |(&index, request)| PendingRequest {
                 index,
                 request,
                 asking: None,
             };
             return routing.pending.extend(indexes.iter().zip(batch.requests).map(repeat));
         }
-        let ServerBatch {
-            server,
-            requests,
-            is_asking,
-            reply,
-            ..
-        } = batch;
-        let responses = match reply {
+
+        let server = batch.server;
+        let requests = batch.requests;
+        let responses = match batch.reply {
             Ok(reply) => {
-                let is_serving = || !matches!(reply.responses.first(), Some(Response::Retry(_)));
-                let is_unconfirmed =
-                    |of: &Primary| of.link != reply.link || of.confirmed_us < of.asked_us && is_serving();
-                // Writes have a connection of their own.
-                if let Some(primary) = layout.primary(server).filter(|of| is_unconfirmed(of))
-                    && (requests.iter().any(Request::reads_value) || !requests.iter().any(Request::is_write))
+                if let Some(primary) = layout.primary(server)
+                    && needs_confirmation(primary, &requests, &reply)
                 {
                     routing.unconfirmed.push((server, Arc::clone(&primary.address)));
                 }
                 reply.responses
             }
             Err(error) => {
-                // A server that only blocks writes is still read, so a failed write leaves the verdict to the heartbeat.
+                // A server that only blocks writes is still read, so a failed write leaves the verdict to the
+                // heartbeat.
                 if requests.iter().any(Request::is_write) {
                     self.shared.request_heartbeat();
                 } else {
                     self.mark_down(layout, server);
                 }
-                return indexes
-                    .iter()
-                    .for_each(|&index| routing.replies[index].response = Err(error.clone()));
+                for &index in indexes {
+                    routing.replies[index].response = Err(error.clone());
+                }
+                return;
             }
         };
-        let marker = self.note_markers(layout, &responses, indexes.len());
-        // While a primary's marker migrates, its reads could miss a clear. The others may have new, empty markers, so follow it.
-        let is_followed = matches!(
-            responses.get(indexes.len()),
-            Some(Response::Ask(_) | Response::Moved(..))
-        ) && routing.replies.len() == routing.count;
+
+        let clear = self.note_clears(layout, &responses, indexes.len());
+
+        // While a primary's clear record migrates, its reads could miss a clear. The others may have new, empty clear
+        // records, so follow it.
+        let clear_response = responses.get(indexes.len());
+        let is_redirected = matches!(clear_response, Some(Response::Ask(_) | Response::Moved(..)));
+        let is_followed = is_redirected && routing.replies.len() == routing.count;
         routing.replies.extend(is_followed.then_some(UNSENT));
         let indexes = indexes.iter().copied().chain(is_followed.then_some(routing.count));
+
         for ((index, mut request), response) in indexes.zip(requests).zip(responses) {
             let asking = match response {
                 Response::Moved(slot, address) => {
-                    self.follow_redirect(server, &address, |layout, id| {
-                        layout.set_slots(layout.slots.with(slot, id));
-                        layout
-                            .primary_mut(id)
-                            .into_iter()
-                            .for_each(|owner| owner.wants_map = true);
-                    });
+                    self.follow_redirect(server, &address, |layout, id| layout.move_slot(slot, id));
                     None
                 }
                 Response::Ask(address) => self.follow_redirect(server, &address, |_, _| {}),
@@ -363,40 +391,48 @@ impl<T: Transport> Deployment<T> {
                     None
                 }
                 response => {
-                    routing.replies[index] = Reply {
+                    routing.replies[index] = RoutedReply {
                         server,
                         response: Ok(response),
-                        is_migrating: is_asking,
-                        marker,
+                        is_migrating: batch.is_asking,
+                        clear,
                     };
                     continue;
                 }
             };
-            routing.pending.push(Pending { index, request, asking });
+            routing.pending.push(PendingRequest { index, request, asking });
         }
         routing.busy.dedup();
     }
 
-    /// Records the clear markers among a batch's responses. Returns the one that was read after its `count` requests.
-    fn note_markers(&self, layout: &Layout, responses: &[Response], count: usize) -> Option<Option<Header>> {
-        let marker = |response: &Response| match response {
-            Response::ClearState(state) => Some(state.cleared),
-            _ => None,
-        };
-        for cleared in responses.iter().filter_map(marker).flatten() {
-            if !layout.is_cleared(&cleared) {
+    /// Records the clear records among a batch's responses. Returns the one that was read after its `count` requests.
+    fn note_clears(&self, layout: &Layout, responses: &[Response], count: usize) -> ClearRead {
+        for response in responses {
+            if let Response::ClearState(state) = response
+                && let Some(cleared) = state.cleared
+                && !layout.is_cleared(&cleared)
+            {
                 self.update(|layout| layout.note_clear(cleared));
             }
         }
-        marker(responses.get(count)?)
+
+        match responses.get(count) {
+            Some(Response::ClearState(state)) => state.cleared.map_or(ClearRead::NeverCleared, ClearRead::Cleared),
+            _ => ClearRead::NotRead,
+        }
     }
 
     /// Adds the target of a redirect to the layout, applies `patch`, and returns the target's number.
     fn follow_redirect(&self, from: NodeId, to: &Arc<str>, patch: impl FnOnce(&mut Layout, NodeId)) -> Option<NodeId> {
         self.shared.request_heartbeat();
         let wanted_until_us = self.now_us() + WANTED_US;
+
         let target = self.update(|layout| {
-            let id = layout.is_cluster.then(|| layout.add(to))??;
+            if !layout.is_cluster {
+                return None;
+            }
+
+            let id = layout.add(to)?;
             let primary = layout.primary_mut(id)?;
             primary.wanted_until_us = wanted_until_us;
             if primary.state == State::Down {
@@ -406,6 +442,7 @@ impl<T: Transport> Deployment<T> {
             patch(layout, id);
             Some(id)
         });
+
         if target == Some(from) {
             // The address now stands for another node, and this connection still leads to the old one.
             self.transport.reconnect(from);
@@ -413,21 +450,31 @@ impl<T: Transport> Deployment<T> {
         target
     }
 
-    /// Fails calls to a primary at once, until the next heartbeat that it answers. `seen` is the layout that the failed call used.
+    /// Fails calls to a primary at once, until the next heartbeat that it answers. `seen` is the layout that the failed
+    /// call used.
     fn mark_down(&self, seen: &Layout, server: NodeId) {
-        self.mark(seen, server, |primary| primary.state = State::Down);
+        self.update_primary(seen, server, |primary| primary.state = State::Down);
     }
 
-    fn mark(&self, seen: &Layout, server: NodeId, change: impl FnOnce(&mut Primary)) {
+    fn update_primary(&self, seen: &Layout, server: NodeId, change: impl FnOnce(&mut Primary)) {
         let member_id = seen.primary(server).map(|primary| primary.member_id);
         self.update(|layout| {
-            if let Some(primary) = layout
-                .primary_mut(server)
-                .filter(|primary| Some(primary.member_id) == member_id)
+            if let Some(primary) = layout.primary_mut(server)
+                && Some(primary.member_id) == member_id
             {
                 change(primary);
             }
         });
         self.shared.request_heartbeat();
     }
+}
+
+/// Whether a heartbeat must confirm a primary before this reply is used.
+#[inline]
+fn needs_confirmation(primary: &Primary, requests: &[Request<'_>], reply: &BatchReply) -> bool {
+    let is_serving = || !matches!(reply.responses.first(), Some(Response::Retry(_)));
+    let is_unconfirmed = primary.link != reply.link || primary.confirmed_us < primary.asked_us && is_serving();
+
+    // Writes have a connection of their own.
+    is_unconfirmed && (requests.iter().any(Request::reads_value) || !requests.iter().any(Request::is_write))
 }

@@ -1,15 +1,15 @@
-//! Finds a service's primary through Sentinel. Every heartbeat, and every failed call, asks all Sentinels, and `votes.rs` counts
-//! their answers. Asking is quicker than waiting for `+switch-master`, which comes only after all replicas are reconfigured.
-//! While no Sentinel answers, the client stays with the primary that it knows.
+//! Finds a service's primary through Sentinel. Every heartbeat, and every failed call, asks all Sentinels, and
+//! `votes.rs` counts their answers. Asking is quicker than waiting for `+switch-master`, which comes only after all
+//! replicas are reconfigured. While no Sentinel answers, the client stays with the primary that it knows.
 //!
-//! A URL with one address may be a *service address*, which leads to any of several Sentinels. The client opens three connections
-//! to it, and dials again while one knows no primary or two reach the same Sentinel.
+//! A URL with one address may be a *service address*, which leads to any of several Sentinels. The client opens three
+//! connections to it, and dials again while one knows no primary or two reach the same Sentinel.
 
 use std::sync::Arc;
 
 use super::Deployment;
 use super::layout::Layout;
-use super::votes::{Ballot, Claim, Current, Redial, Role};
+use super::votes::{Ballot, CurrentPrimary, NamedPrimary, Redial, Role};
 use crate::backend::{Backend, Problem};
 use crate::protocol::member::State;
 use crate::protocol::request::{Request, Response};
@@ -20,10 +20,11 @@ use dcc_core::model::ids::NodeId;
 /// The connections to a service address. Most services have this many Sentinels.
 const SERVICE_CONNECTIONS: usize = 3;
 
-/// How often one heartbeat dials again when the answers are new and doubtful.
+/// How often one heartbeat dials again when the answers are new and unexpected.
 const REDIALS_MAX: usize = 6;
 
-/// The pause before dialling again. It doubles, because the address may have only one Sentinel, but not without a primary.
+/// The pause before dialling again. It doubles, because the address may have only one Sentinel, but not without a
+/// primary.
 const REDIAL_MIN_US: u64 = 500_000;
 const REDIAL_MAX_US: u64 = 60_000_000;
 
@@ -41,22 +42,22 @@ pub(super) fn connections(sentinels: &[Arc<str>]) -> Vec<Arc<str>> {
 }
 
 /// What came back on one connection.
-struct Answer {
+struct SentinelAnswer {
     connection: NodeId,
     /// Identifies the Sentinel behind a service address. 0 if unknown.
     run: u64,
     /// The primary, or why it named none.
-    claim: Result<Claim, String>,
+    claim: Result<NamedPrimary, String>,
 }
 
-impl Answer {
+impl SentinelAnswer {
     fn new(sentinel: &str, batch: &ServerBatch<'_>) -> Self {
         let responses = batch.reply.as_ref().map_or(&[][..], |reply| &reply.responses);
-        let run = if let Some(Response::Hello(hello)) = responses.get(2) {
-            hello.run
-        } else {
-            0
+        let run = match responses.get(2) {
+            Some(Response::Hello(hello)) => hello.run,
+            _ => 0,
         };
+
         let claim = match (&batch.reply, responses) {
             (Err(error), _) => Err(format!("{sentinel}: {error}")),
             (_, [state, Response::PrimaryAddress(Some(address)), ..]) => {
@@ -65,7 +66,7 @@ impl Answer {
                 } else {
                     (0, false)
                 };
-                Ok(Claim {
+                Ok(NamedPrimary {
                     address: Arc::clone(address),
                     epoch,
                     is_down,
@@ -76,6 +77,7 @@ impl Answer {
                 "{sentinel}: it does not monitor this service; check the name in the URL"
             )),
         };
+
         Self {
             connection: batch.server,
             run,
@@ -85,9 +87,9 @@ impl Answer {
 }
 
 /// Moves the answers of Sentinels that have answered twice out of `answers`, and returns their connections.
-fn take_duplicates(answers: &mut Vec<Answer>) -> Vec<NodeId> {
+fn take_duplicates(answers: &mut Vec<SentinelAnswer>) -> Vec<NodeId> {
     let mut runs = Vec::new();
-    let is_duplicate = |answer: &mut Answer| {
+    let is_duplicate = |answer: &mut SentinelAnswer| {
         let is_duplicate = answer.run != 0 && runs.contains(&answer.run);
         runs.push(answer.run);
         is_duplicate
@@ -98,8 +100,8 @@ fn take_duplicates(answers: &mut Vec<Answer>) -> Vec<NodeId> {
         .collect()
 }
 
-fn current(layout: &Layout) -> Option<Current<'_>> {
-    layout.primaries.first().map(|primary| Current {
+fn current(layout: &Layout) -> Option<CurrentPrimary<'_>> {
+    layout.primaries.first().map(|primary| CurrentPrimary {
         address: &primary.address,
         is_live: primary.state == State::Live,
     })
@@ -110,26 +112,26 @@ impl<T: Transport> Deployment<T> {
     pub(super) async fn ask_sentinels(&self, service: &Arc<str>, sentinels: &[Arc<str>]) {
         let before = self.layout.load_full();
         let sent_us = self.now_us();
-        let (Some(known), mut redial) = (current(&before), before.votes.redial.clone()) else {
-            return;
-        };
-        let all = before
+        let Some(known) = current(&before) else { return };
+        let mut redial = before.votes.redial.clone();
+
+        let connection_ids = before
             .numbered_contacts()
             .take(connections(sentinels).len())
             .map(|(id, _)| id);
-        let asked: Vec<_> = all.filter(|id| !redial.duplicates.contains(id)).collect();
+        let asked: Vec<_> = connection_ids.filter(|id| !redial.duplicates.contains(id)).collect();
         let mut answers = self.poll_sentinels(service, &asked, sentinels.len() == 1).await;
         if sentinels.len() == 1 {
             self.redial_service(service, &before, &mut answers, &mut redial).await;
         }
+
         let ballot = Ballot::count(answers.iter().map(|answer| answer.claim.as_ref().ok()), known);
         let roles = self.ask_roles(&ballot, &before, sentinels).await;
-        let role = |claim: &Claim| {
-            roles
-                .iter()
-                .find(|(of, _)| *of == claim.address)
-                .map_or(Role::Primary, |of| of.1)
+        let role = |claim: &NamedPrimary| {
+            let answer = roles.iter().find(|(address, _)| *address == claim.address);
+            answer.map_or(Role::Primary, |&(_, role)| role)
         };
+
         let now_us = self.now_us();
         let has_switched = self.update(|layout| {
             let Some(current) = current(layout).filter(|_| layout.votes.asked_us <= sent_us) else {
@@ -137,22 +139,20 @@ impl<T: Transport> Deployment<T> {
             };
             let address = Arc::clone(current.address);
             let is_live = current.is_live;
-            let chosen = Arc::clone(
-                layout
-                    .votes
-                    .elect(&ballot, current, role, now_us)
-                    .map_or(&address, |of| &of.address),
-            );
+            let elected = layout.votes.elect(&ballot, current, role, now_us);
+            let chosen = Arc::clone(elected.map_or(&address, |claim| &claim.address));
+
             layout.votes.record(&ballot, &address, &chosen, now_us);
             layout.votes.asked_us = sent_us;
             layout.votes.redial = redial;
+
             if chosen != address {
                 layout.retain(|_| false);
                 layout.add(&chosen);
             } else if let Some(primary) = layout.primary_mut(0).filter(|_| !is_live) {
                 let mut failures: Vec<_> = answers
                     .iter()
-                    .filter_map(|of| of.claim.as_ref().err().cloned())
+                    .filter_map(|answer| answer.claim.as_ref().err().cloned())
                     .collect();
                 failures.dedup();
                 primary
@@ -162,18 +162,23 @@ impl<T: Transport> Deployment<T> {
                     primary.problem = Some(Problem::NoPrimary(failures.join("; ")));
                 }
             }
-            layout.contacts = connections(sentinels)
-                .into_iter()
-                .chain(roles.iter().map(|of| Arc::clone(&of.0)))
-                .collect();
+
+            let named = roles.iter().map(|(address, _)| Arc::clone(address));
+            layout.contacts = connections(sentinels).into_iter().chain(named).collect();
             chosen != address
         });
+
         if has_switched {
             self.shared.flush_near();
         }
     }
 
-    async fn poll_sentinels(&self, service: &Arc<str>, connections: &[NodeId], identifies: bool) -> Vec<Answer> {
+    async fn poll_sentinels(
+        &self,
+        service: &Arc<str>,
+        connections: &[NodeId],
+        identifies: bool,
+    ) -> Vec<SentinelAnswer> {
         // The epoch first: if a failover comes between the two, the old address must not get the new epoch.
         let mut requests = vec![
             Request::PrimaryEpoch(Arc::clone(service)),
@@ -185,16 +190,17 @@ impl<T: Transport> Deployment<T> {
             .map(|&id| ServerBatch::new(id, requests.clone()))
             .collect();
         let batches = self.transport.execute(batches).await;
+
         let layout = self.layout.load();
         let address = |id| {
             layout
                 .numbered_contacts()
-                .find(|(of, _)| *of == id)
+                .find(|(contact, _)| *contact == id)
                 .map_or("", |(_, address)| address)
         };
         batches
             .iter()
-            .map(|batch| Answer::new(address(batch.server), batch))
+            .map(|batch| SentinelAnswer::new(address(batch.server), batch))
             .collect()
     }
 
@@ -203,58 +209,62 @@ impl<T: Transport> Deployment<T> {
         &self,
         service: &Arc<str>,
         layout: &Layout,
-        answers: &mut Vec<Answer>,
+        answers: &mut Vec<SentinelAnswer>,
         redial: &mut Redial,
     ) {
-        let (Some(current), now_us) = (current(layout), self.now_us()) else {
-            return;
-        };
-        let said = |answers: &[Answer]| {
+        let Some(current) = current(layout) else { return };
+        let now_us = self.now_us();
+
+        let digest_of = |answers: &[SentinelAnswer]| {
             let claims = answers.iter().filter_map(|answer| answer.claim.as_ref().ok());
             claims.fold(1, |sum: u64, claim| {
                 sum.wrapping_add(point(&[digest(claim.address.as_bytes()), claim.epoch]))
             })
         };
         redial.duplicates.extend(take_duplicates(answers));
-        if !current.is_live || said(answers) != redial.said {
+        if !current.is_live || digest_of(answers) != redial.answers_digest {
             redial.pause_us = REDIAL_MIN_US;
         }
+
         // A client's first answers are trusted if they agree, so that one Sentinel costs a start nothing.
-        let is_doubtful = |answers: &[Answer]| {
+        let are_unexpected = |answers: &[SentinelAnswer]| {
             let first = answers
                 .first()
                 .and_then(|answer| answer.claim.as_ref().ok())
                 .filter(|_| layout.votes.is_first());
             let expected = first.map_or(current.address, |claim| &claim.address);
-            !answers.iter().all(|of| {
-                of.claim
-                    .as_ref()
-                    .is_ok_and(|claim| claim.address == *expected && !claim.is_down)
-            })
+            let is_expected = |claim: &NamedPrimary| claim.address == *expected && !claim.is_down;
+            !answers
+                .iter()
+                .all(|answer| answer.claim.as_ref().is_ok_and(is_expected))
         };
-        let is_due = redial.said != 0 && now_us >= redial.at_us + redial.pause_us;
+
+        let is_due = redial.answers_digest != 0 && now_us >= redial.at_us + redial.pause_us;
         for round in 0..REDIALS_MAX {
-            let is_news = said(answers) != redial.said;
-            if !(round == 0 && is_due || is_news && is_doubtful(answers)) {
+            let has_changed = digest_of(answers) != redial.answers_digest;
+            if !(round == 0 && is_due || has_changed && are_unexpected(answers)) {
                 break;
             }
+
             let mut spare = std::mem::take(&mut redial.duplicates);
-            spare.extend(
-                answers
-                    .extract_if(.., |answer| answer.claim.is_err())
-                    .map(|answer| answer.connection),
-            );
+            let failed = answers.extract_if(.., |answer| answer.claim.is_err());
+            spare.extend(failed.map(|answer| answer.connection));
             if spare.is_empty() {
                 break;
             }
-            spare.iter().for_each(|&id| self.transport.reconnect(id));
+
+            for &id in &spare {
+                self.transport.reconnect(id);
+            }
             answers.extend(self.poll_sentinels(service, &spare, true).await);
             redial.duplicates = take_duplicates(answers);
         }
+
         if is_due {
-            (redial.at_us, redial.pause_us) = (now_us, REDIAL_MAX_US.min(2 * redial.pause_us));
+            redial.at_us = now_us;
+            redial.pause_us = REDIAL_MAX_US.min(2 * redial.pause_us);
         }
-        redial.said = said(answers);
+        redial.answers_digest = digest_of(answers);
     }
 
     /// Asks the named servers for their roles, unless the ballot leaves no choice.
@@ -266,21 +276,22 @@ impl<T: Transport> Deployment<T> {
         if is_current && current.is_live || ballot.claims.len() == 1 && (is_current || before.votes.is_first()) {
             return Vec::new();
         }
+
         let named = || ballot.claims.iter().map(|claim| Arc::clone(&claim.address));
         let batches: Vec<_> = self.update(|layout| {
             layout.contacts = connections(sentinels).into_iter().chain(named()).collect();
             named()
-                .filter_map(|of| Some(ServerBatch::new(layout.number_of(&of)?, vec![Request::Hello])))
+                .filter_map(|address| Some(ServerBatch::new(layout.number_of(&address)?, vec![Request::Hello])))
                 .collect()
         });
+
         let role = |batch: ServerBatch<'_>| match batch.reply.as_ref().map(|reply| &reply.responses[..]) {
             Ok([Response::Hello(hello)]) if hello.is_primary => Role::Primary,
             Ok(_) => Role::Replica,
             Err(TransportError::Refused(error)) if error.is_replica() => Role::Replica,
             Err(_) => Role::Unreachable,
         };
-        named()
-            .zip(self.transport.execute(batches).await.into_iter().map(role))
-            .collect()
+        let replies = self.transport.execute(batches).await;
+        named().zip(replies.into_iter().map(role)).collect()
     }
 }

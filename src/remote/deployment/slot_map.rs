@@ -17,12 +17,14 @@ impl<Owner> Default for SlotMap<Owner> {
 impl<Owner: Clone + PartialEq> SlotMap<Owner> {
     /// A map of these ranges: first slot, last slot, owner. Invalid and overlapping ranges are dropped.
     pub(super) fn new(mut ranges: Vec<(Slot, Slot, Owner)>) -> Self {
-        ranges.sort_by_key(|range| range.0);
+        ranges.retain(|&(first, last, _)| first <= last && last < SLOTS);
+        ranges.sort_by_key(|&(first, ..)| first);
+
         let mut map: Vec<(Slot, Slot, Owner)> = Vec::with_capacity(ranges.len());
-        for (first, last, owner) in ranges.into_iter().filter(|range| range.0 <= range.1 && range.1 < SLOTS) {
+        for (first, last, owner) in ranges {
             match map.last_mut() {
-                Some(before) if before.1 >= first => {}
-                Some(before) if before.1 + 1 == first && before.2 == owner => before.1 = last,
+                Some((_, end, _)) if *end >= first => {}
+                Some((_, end, previous)) if *end + 1 == first && *previous == owner => *end = last,
                 _ => map.push((first, last, owner)),
             }
         }
@@ -31,29 +33,29 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
 
     /// The owner of a slot.
     pub(super) fn owner(&self, slot: Slot) -> Option<&Owner> {
-        let (first, _, owner) = self.0.get(self.0.partition_point(|range| range.1 < slot))?;
+        let index = self.0.partition_point(|&(_, last, _)| last < slot);
+        let (first, _, owner) = self.0.get(index)?;
         (*first <= slot).then_some(owner)
     }
 
     /// The owner of each range. An owner of several ranges appears several times.
     pub(super) fn owners(&self) -> impl Iterator<Item = &Owner> {
-        self.0.iter().map(|range| &range.2)
+        self.0.iter().map(|(_, _, owner)| owner)
     }
 
     /// The map after one slot has moved to `owner`.
     #[must_use]
     pub(super) fn with(&self, slot: Slot, owner: Owner) -> Self {
-        let before = self
-            .0
-            .iter()
-            .filter(|range| range.0 < slot)
-            .map(|(a, b, of)| (*a, (slot - 1).min(*b), of.clone()));
-        let after = self
-            .0
-            .iter()
-            .filter(|range| range.1 > slot)
-            .map(|(a, b, of)| ((slot + 1).max(*a), *b, of.clone()));
-        Self::new(before.chain([(slot, slot, owner)]).chain(after).collect())
+        let mut ranges = vec![(slot, slot, owner)];
+        for &(first, last, ref current) in &self.0 {
+            if first < slot {
+                ranges.push((first, last.min(slot - 1), current.clone()));
+            }
+            if last > slot {
+                ranges.push((first.max(slot + 1), last, current.clone()));
+            }
+        }
+        Self::new(ranges)
     }
 
     /// The map with each owner converted. Ranges for which `convert` returns `None` are dropped.
@@ -61,12 +63,11 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
         &self,
         mut convert: impl FnMut(&Owner) -> Option<Other>,
     ) -> SlotMap<Other> {
-        SlotMap::new(
-            self.0
-                .iter()
-                .filter_map(|(a, b, owner)| Some((*a, *b, convert(owner)?)))
-                .collect(),
-        )
+        let ranges = self
+            .0
+            .iter()
+            .filter_map(|(first, last, owner)| Some((*first, *last, convert(owner)?)));
+        SlotMap::new(ranges.collect())
     }
 
     /// The number of ranges.
@@ -76,27 +77,24 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
 
     /// The slots of one owner.
     pub(super) fn slots_of(&self, owner: &Owner) -> Vec<RangeInclusive<Slot>> {
-        self.0
-            .iter()
-            .filter(|range| range.2 == *owner)
-            .map(|range| range.0..=range.1)
-            .collect()
+        let owned = self.0.iter().filter(|(_, _, current)| current == owner);
+        owned.map(|&(first, last, _)| first..=last).collect()
     }
 
     /// Updates the map from one node's view. Also returns the serving owners that the view contradicts.
     ///
-    /// A serving primary is the authority on the slots that this map gives it, so a node with a stale view cannot undo a
-    /// redirect. Other nodes decide only about slots that have no such owner.
-    pub(super) fn merged(&self, view: &NodeView<Owner>, standing: impl Fn(&Owner) -> Standing) -> (Self, Vec<Owner>) {
-        let mut edges: Vec<Slot> = view
-            .map
-            .0
-            .iter()
-            .chain(&self.0)
-            .flat_map(|range| [range.0, range.1 + 1])
-            .collect();
+    /// A serving primary is the authority on the slots that this map gives it, so a node with a stale view cannot undo
+    /// a redirect. Other nodes decide only about slots that have no such owner.
+    pub(super) fn merged(
+        &self,
+        view: &NodeView<Owner>,
+        owner_state: impl Fn(&Owner) -> OwnerState,
+    ) -> (Self, Vec<Owner>) {
+        let all_ranges = view.map.0.iter().chain(&self.0);
+        let mut edges: Vec<Slot> = all_ranges.flat_map(|&(first, last, _)| [first, last + 1]).collect();
         edges.sort_unstable();
         edges.dedup();
+
         let mut disputed = Vec::new();
         let mut decide = |slot: Slot| {
             let current = self.owner(slot);
@@ -104,23 +102,26 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
             let Some(owner) = current.filter(|_| current != named) else {
                 return named;
             };
+
             let is_accepted = match (*owner == view.node, named) {
                 (true, None) => view.is_serving,
                 (true, Some(_)) => true,
                 (false, None) => false,
-                (false, Some(_)) => match standing(owner) {
-                    Standing::Unheard => false,
-                    Standing::Serving(epoch) => {
-                        let is_news = view.is_serving && view.epoch >= epoch && !disputed.contains(owner);
-                        disputed.extend(is_news.then(|| owner.clone()));
+                (false, Some(_)) => match owner_state(owner) {
+                    OwnerState::Unheard => false,
+                    OwnerState::Serving(epoch) => {
+                        if view.is_serving && view.epoch >= epoch && !disputed.contains(owner) {
+                            disputed.push(owner.clone());
+                        }
                         false
                     }
-                    Standing::Failing(epoch) => view.epoch >= epoch,
-                    Standing::Down(epoch) => view.is_serving || view.epoch >= epoch,
+                    OwnerState::Failing(epoch) => view.epoch >= epoch,
+                    OwnerState::Down(epoch) => view.is_serving || view.epoch >= epoch,
                 },
             };
             if is_accepted { named } else { current }
         };
+
         let ranges = edges
             .windows(2)
             .filter_map(|pair| Some((pair[0], pair[1] - 1, decide(pair[0])?.clone())));
@@ -130,7 +131,7 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
 
 /// The state of a slot's owner, with the last epoch that it reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum OwnerState {
     /// It has not been asked yet.
     Unheard,
     Serving(u64),
@@ -191,9 +192,9 @@ mod tests {
         let stale = halves('a', 'b');
         let redirected = halves('a', 'b').with(7, 'b');
         let merged = |owner| redirected.merged(&view('c', true, 1, &stale), |_| owner);
-        assert_eq!(merged(Standing::Serving(1)), (redirected.clone(), vec!['b']));
+        assert_eq!(merged(OwnerState::Serving(1)), (redirected.clone(), vec!['b']));
         assert_eq!(
-            merged(Standing::Unheard),
+            merged(OwnerState::Unheard),
             (redirected.clone(), vec![]),
             "also when the new owner was not asked"
         );
@@ -203,7 +204,7 @@ mod tests {
     fn other_nodes_decide_when_the_owner_is_dead_or_isolated() {
         let old = halves('a', 'b');
         let new = halves('x', 'b');
-        for owner in [Standing::Down(1), Standing::Failing(1)] {
+        for owner in [OwnerState::Down(1), OwnerState::Failing(1)] {
             assert_eq!(old.merged(&view('b', true, 2, &new), |_| owner).0, new);
             assert_eq!(
                 old.merged(&view('c', true, 2, &SlotMap::default()), |_| owner).0,
@@ -217,7 +218,7 @@ mod tests {
     fn isolated_primary_does_not_get_its_slots_back() {
         let old = halves('a', 'b');
         let new = halves('x', 'b');
-        for owner in [Standing::Serving(2), Standing::Failing(2), Standing::Down(2)] {
+        for owner in [OwnerState::Serving(2), OwnerState::Failing(2), OwnerState::Down(2)] {
             assert_eq!(new.merged(&view('a', false, 1, &old), |_| owner), (new.clone(), vec![]));
         }
     }
@@ -227,7 +228,7 @@ mod tests {
         let old = halves('a', 'b');
         let new = halves('x', 'y');
         assert_eq!(
-            old.merged(&view('a', true, 1, &new), |_| Standing::Serving(1)),
+            old.merged(&view('a', true, 1, &new), |_| OwnerState::Serving(1)),
             (halves('x', 'b'), vec!['b'])
         );
     }

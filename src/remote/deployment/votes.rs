@@ -1,16 +1,16 @@
 //! Counts the Sentinels' answers. The primary is the one that most of them name now.
 //!
-//! Epochs cannot decide: they return to 0 when Sentinels are set up anew, and an outdated Sentinel may have the highest. They only
-//! break ties. Without a majority, the client follows the Sentinels that answer, but never to a claim that it has seen outvoted
-//! or replaced. So a partitioned Sentinel cannot send it back to an old primary.
+//! Epochs cannot decide: they return to 0 when Sentinels are set up anew, and an outdated Sentinel may have the
+//! highest. They only break ties. Without a majority, the client follows the Sentinels that answer, but never to a
+//! claim that it has seen outvoted or replaced. So a partitioned Sentinel cannot send it back to an old primary.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 
 use dcc_core::model::ids::NodeId;
 
-/// An outvoted claim counts again when the primary is down and no Sentinel has named it for this long. After a failover,
-/// Sentinels take about this long to turn the old primary into a replica.
+/// An outvoted claim counts again when the primary is down and no Sentinel has named it for this long. After a
+/// failover, Sentinels take about this long to turn the old primary into a replica.
 const OUTVOTED_US: u64 = 10_000_000;
 
 /// How many outvoted claims are remembered.
@@ -18,7 +18,7 @@ const OUTVOTED_MAX: usize = 16;
 
 /// A primary that Sentinels name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Claim {
+pub(super) struct NamedPrimary {
     pub(super) address: Arc<str>,
     /// The highest epoch that one of them has for it.
     pub(super) epoch: u64,
@@ -37,7 +37,7 @@ pub(super) enum Role {
 
 /// The primary that the client uses.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Current<'a> {
+pub(super) struct CurrentPrimary<'a> {
     pub(super) address: &'a Arc<str>,
     pub(super) is_live: bool,
 }
@@ -46,31 +46,42 @@ pub(super) struct Current<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct Ballot {
     /// The strongest first.
-    pub(super) claims: Vec<Claim>,
+    pub(super) claims: Vec<NamedPrimary>,
     /// How many Sentinels were asked.
     voters: usize,
 }
 
 impl Ballot {
     /// Counts one answer for each Sentinel: its claim, or `None` if it named no primary.
-    pub(super) fn count<'a>(answers: impl Iterator<Item = Option<&'a Claim>>, current: Current<'_>) -> Self {
-        let mut claims = Vec::<Claim>::new();
+    pub(super) fn count<'a>(
+        answers: impl Iterator<Item = Option<&'a NamedPrimary>>,
+        current: CurrentPrimary<'_>,
+    ) -> Self {
+        let mut claims = Vec::<NamedPrimary>::new();
         let mut voters = 0;
-        for answer in answers.inspect(|_| voters += 1).flatten() {
+        for answer in answers {
+            voters += 1;
+            let Some(answer) = answer else { continue };
+
             match claims.iter_mut().find(|claim| claim.address == answer.address) {
                 Some(claim) => {
                     claim.votes += answer.votes;
-                    (claim.epoch, claim.is_down) = (claim.epoch.max(answer.epoch), claim.is_down && answer.is_down);
+                    claim.epoch = claim.epoch.max(answer.epoch);
+                    claim.is_down &= answer.is_down;
                 }
                 None => claims.push(answer.clone()),
             }
         }
-        let is_current = |claim: &Claim| claim.address == *current.address;
-        claims.sort_by_key(|of| Reverse((of.votes, is_current(of) && current.is_live, of.epoch, is_current(of))));
+
+        let is_current = |claim: &NamedPrimary| claim.address == *current.address;
+        claims.sort_by_key(|claim| {
+            let is_in_use = is_current(claim) && current.is_live;
+            Reverse((claim.votes, is_in_use, claim.epoch, is_current(claim)))
+        });
         Self { claims, voters }
     }
 
-    const fn has_majority(&self, claim: &Claim) -> bool {
+    const fn has_majority(&self, claim: &NamedPrimary) -> bool {
         2 * claim.votes > self.voters
     }
 }
@@ -93,7 +104,7 @@ pub(super) struct Redial {
     /// Connections that lead to the same Sentinel as another one.
     pub(super) duplicates: Vec<NodeId>,
     /// A digest of the last answers.
-    pub(super) said: u64,
+    pub(super) answers_digest: u64,
     /// When connections were last dialled again, and the pause until the next time.
     pub(super) at_us: u64,
     pub(super) pause_us: u64,
@@ -109,29 +120,31 @@ impl Votes {
     pub(super) fn elect<'b>(
         &self,
         ballot: &'b Ballot,
-        current: Current<'_>,
-        role: impl Fn(&Claim) -> Role,
+        current: CurrentPrimary<'_>,
+        role: impl Fn(&NamedPrimary) -> Role,
         now_us: u64,
-    ) -> Option<&'b Claim> {
+    ) -> Option<&'b NamedPrimary> {
         let strongest = ballot.claims.first()?;
         let is_gone = !current.is_live && self.named.is_none_or(|(_, at_us)| now_us > at_us + OUTVOTED_US);
         // While the majority's primary is down, a Sentinel that has missed its promotion names an older one.
-        let is_older = |claim: &Claim| claim.votes < strongest.votes && claim.epoch < strongest.epoch;
-        let may_win = |claim: &Claim| {
+        let is_older = |claim: &NamedPrimary| claim.votes < strongest.votes && claim.epoch < strongest.epoch;
+        let may_win = |claim: &NamedPrimary| {
             let is_outvoted = self
                 .outvoted
                 .iter()
-                .any(|(of, epoch)| *of == claim.address && *epoch == claim.epoch);
+                .any(|(address, epoch)| *address == claim.address && *epoch == claim.epoch);
             ballot.has_majority(claim)
                 || claim.address == *current.address
                 || !is_older(claim) && (!is_outvoted || is_gone)
         };
-        let is_usable = |claim: &Claim| match role(claim) {
+
+        let is_usable = |claim: &NamedPrimary| match role(claim) {
             Role::Primary => true,
             Role::Replica => false,
             // Other clients write to it, so staying with the current one would give stale reads.
             Role::Unreachable => !claim.is_down,
         };
+
         // The majority has replaced the current primary, which has stale data even if its successor is down.
         let has_replaced = ballot.has_majority(strongest)
             && role(strongest) == Role::Unreachable
@@ -139,10 +152,12 @@ impl Votes {
                 .claims
                 .iter()
                 .any(|claim| claim.address == *current.address && is_older(claim));
+        if has_replaced {
+            return Some(strongest);
+        }
+
         let winner = ballot.claims.iter().find(|claim| may_win(claim) && is_usable(claim));
-        winner
-            .filter(|_| !has_replaced)
-            .or((has_replaced || self.is_first()).then_some(strongest))
+        winner.or(self.is_first().then_some(strongest))
     }
 
     /// Records a ballot, after which the client uses the primary at `chosen`.
@@ -154,14 +169,14 @@ impl Votes {
             .map(|(epoch, _)| (Arc::clone(before), epoch));
         let has_won = winner.is_some_and(|winner| ballot.has_majority(winner) && !winner.is_down);
         let losers = ballot.claims.iter().filter(|claim| has_won && claim.address != *chosen);
-        for claim in losers
-            .map(|claim| (Arc::clone(&claim.address), claim.epoch))
-            .chain(replaced)
-        {
+        let losers = losers.map(|claim| (Arc::clone(&claim.address), claim.epoch));
+
+        for claim in losers.chain(replaced) {
             self.outvoted.retain(|known| *known != claim);
             self.outvoted.push(claim);
         }
         self.outvoted.drain(..self.outvoted.len().saturating_sub(OUTVOTED_MAX));
+
         self.named = winner.map(|winner| (winner.epoch, now_us)).or(self.named);
     }
 }
@@ -170,14 +185,15 @@ impl Votes {
 mod tests {
     use super::*;
 
-    /// The primary after each ballot. An answer is a server's letter and an epoch, or `-`. The server `x` is dead, and `r` is a replica.
+    /// The primary after each ballot. An answer is a server's letter and an epoch, or `-`. The server `x` is dead, and
+    /// `r` is a replica.
     fn primaries(ballots: &[&str]) -> String {
         let mut votes = Votes::default();
         let mut primary = Arc::<str>::from("?");
         let mut after = |text: &&str| {
             let claim = |word: &str| {
                 let (address, epoch) = word.split_at(1);
-                Some(Claim {
+                Some(NamedPrimary {
                     address: address.into(),
                     epoch: epoch.parse().ok()?,
                     is_down: address == "x",
@@ -185,21 +201,20 @@ mod tests {
                 })
             };
             let answers: Vec<_> = text.split(' ').map(claim).collect();
-            let current = Current {
+
+            let current = CurrentPrimary {
                 address: &primary,
                 is_live: true,
             };
             let ballot = Ballot::count(answers.iter().map(Option::as_ref), current);
-            let role = |claim: &Claim| match &*claim.address {
+            let role = |claim: &NamedPrimary| match &*claim.address {
                 "x" => Role::Unreachable,
                 "r" => Role::Replica,
                 _ => Role::Primary,
             };
-            let chosen = Arc::clone(
-                votes
-                    .elect(&ballot, current, role, 0)
-                    .map_or(&primary, |claim| &claim.address),
-            );
+
+            let elected = votes.elect(&ballot, current, role, 0);
+            let chosen = Arc::clone(elected.map_or(&primary, |claim| &claim.address));
             votes.record(&ballot, &primary, &chosen, 0);
             primary = chosen;
             primary.to_string()

@@ -70,21 +70,18 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn execute<'a>(&'a self, fan_out: FanOut<'a>) -> Vec<ReplicaReply> {
         let FanOut { batches, indexes, .. } = fan_out;
         let batches = self.transport.execute(batches).await;
+
         let mut replies = Vec::with_capacity(batches.len());
-        for (
-            ServerBatch {
-                server: from,
-                requests,
-                reply,
-                ..
-            },
-            indexes,
-        ) in batches.into_iter().zip(indexes)
-        {
-            let is_undelivered = matches!(reply, Err(TransportError::Down | TransportError::Refused(_)));
+        for (batch, indexes) in batches.into_iter().zip(indexes) {
+            let from = batch.server;
+            let is_undelivered = matches!(batch.reply, Err(TransportError::Down | TransportError::Refused(_)));
             // If a response is missing, the others cannot be matched to their requests.
-            let reply = reply.ok().filter(|reply| reply.responses.len() == requests.len());
+            let reply = batch
+                .reply
+                .ok()
+                .filter(|reply| reply.responses.len() == batch.requests.len());
             self.note_reply(from, reply.as_ref());
+
             let view = self.view();
             let state = reply
                 .as_ref()

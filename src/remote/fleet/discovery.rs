@@ -1,10 +1,10 @@
 //! Decides whether to follow a membership record that is found on a server.
 //!
-//! The record holds addresses, and a backup of a server holds the record. A client that followed it blindly from a restored
-//! staging server would write to production.
+//! The record holds addresses, and a backup of a server holds the record. A client that followed it blindly from a
+//! restored staging server would write to production.
 //!
-//! Invariant: a client contacts a record's addresses only if one of the servers that it already uses is a member, or left the
-//! fleet while this client ran. Until then, a server that holds such a record counts as down.
+//! Invariant: a client contacts a record's addresses only if one of the servers that it already uses is a member, or
+//! left the fleet while this client ran. Until then, a server that holds such a record counts as down.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::Fleet;
 use super::history::HeartbeatReply;
 use super::topology::Topology;
 use crate::protocol::request::{Request, Response};
-use crate::protocol::transport::{ServerBatch, Transport};
+use crate::protocol::transport::{ServerBatch, Transport, send_request};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::node_set::NodeSet;
 
@@ -23,14 +23,14 @@ pub(super) struct ForeignRecord {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Fetches the newest record that may be followed, if it is newer than ours. Discards the replies of servers that hold a
-    /// foreign one.
+    /// Fetches the newest record that may be followed, if it is newer than ours. Discards the replies of servers that
+    /// hold a foreign one.
     pub(super) async fn newer_topology(&self, replies: &mut [HeartbeatReply]) -> Option<Topology> {
         let mut foreign = None;
         let newer = loop {
             let ranks = replies
                 .iter()
-                .filter_map(|(id, reply)| Some((*id, reply.as_ref()?.0.topology)));
+                .filter_map(|(id, reply)| Some((*id, reply.as_ref()?.heartbeat.topology)));
             let newest = ranks
                 .max_by_key(|&(_, rank)| rank)
                 .filter(|&(_, rank)| rank > self.view().topology.rank());
@@ -41,28 +41,25 @@ impl<T: Transport> Fleet<T> {
             if self.accept(&topology, replies) {
                 break Some(topology);
             }
+
             let addresses = topology.members.into_iter().map(|member| member.address).collect();
             let foreign = foreign.get_or_insert(ForeignRecord {
                 holders: NodeSet::new(),
                 addresses,
             });
             for (id, reply) in replies.iter_mut() {
-                if reply.take_if(|reply| reply.0.topology == rank).is_some() {
+                if reply.take_if(|reply| reply.heartbeat.topology == rank).is_some() {
                     foreign.holders.insert(*id);
                 }
             }
         };
+
         self.foreign.store(foreign.map(Arc::new));
         newer
     }
 
     async fn fetch_topology(&self, server: NodeId) -> Option<Topology> {
-        let batch = self
-            .transport
-            .execute(vec![ServerBatch::new(server, vec![Request::Topology])])
-            .await
-            .pop()?;
-        match batch.reply.ok()?.responses.pop()? {
+        match send_request(&self.transport, server, Request::Topology).await? {
             Response::Topology(text) => Topology::parse(&text?),
             _ => None,
         }
@@ -70,43 +67,38 @@ impl<T: Transport> Fleet<T> {
 
     /// Whether a record names one of the servers in use.
     pub(super) fn shares_a_member(&self, topology: &Topology) -> bool {
-        self.view()
-            .topology
-            .members
-            .iter()
-            .any(|ours| topology.members.iter().any(|of| of.address == ours.address))
+        let view = self.view();
+        view.topology.members.iter().any(|ours| topology.lists(&ours.address))
     }
 
     /// Whether a record may be followed. For the first one, also matches the given servers with their stored addresses.
     fn accept(&self, topology: &Topology, replies: &[HeartbeatReply]) -> bool {
         let given = Arc::clone(&self.view().topology);
         if given.number > 0 {
-            // All of our servers may have been replaced while this process was frozen. One that got in sync in its current run
-            // holds no backup, so its record is our fleet's.
-            let mut heartbeats = replies.iter().filter_map(|(_, reply)| Some(&reply.as_ref()?.0));
-            return self.shares_a_member(topology)
-                || heartbeats
-                    .any(|of| of.topology == topology.rank() && of.filled.is_some_and(|(run, _)| run == of.run));
+            // All of our servers may have been replaced while this process was frozen. One that got in sync in its
+            // current run holds no backup, so its record is our fleet's.
+            let mut heartbeats = replies.iter().filter_map(|(_, reply)| Some(&reply.as_ref()?.heartbeat));
+            let has_own_record = heartbeats
+                .any(|heartbeat| heartbeat.topology == topology.rank() && heartbeat.synced_member_id().is_some());
+            return self.shares_a_member(topology) || has_own_record;
         }
+
         let mut unused = Vec::new();
-        for server in given
-            .members
-            .iter()
-            .filter(|server| topology.members.iter().all(|of| of.address != server.address))
-        {
-            // The fleet may know it under another name. A member's sync state names its run and its member id. A copy of its
-            // data has the same sync state but another run.
-            let heartbeat = replies
+        for server in given.members.iter().filter(|server| !topology.lists(&server.address)) {
+            // The fleet may know it under another name. A member's sync state names its run and its member id. A copy
+            // of its data has the same sync state but another run.
+            let reply = replies.iter().find(|(id, _)| *id == server.member_id.id);
+            let synced_as = reply.and_then(|(_, reply)| reply.as_ref()?.heartbeat.synced_member_id());
+            match topology
+                .members
                 .iter()
-                .find(|(id, _)| *id == server.member_id.id)
-                .and_then(|(_, reply)| reply.as_ref());
-            let synced_as =
-                heartbeat.and_then(|(heartbeat, ..)| heartbeat.filled.filter(|&(run, _)| run == heartbeat.run));
-            match synced_as.and_then(|(_, member_id)| topology.members.iter().find(|of| of.member_id == member_id)) {
+                .find(|member| Some(member.member_id) == synced_as)
+            {
                 Some(member) => self.transport.set_alias(&member.address, &server.address),
                 None => unused.push(server.address.clone()),
             }
         }
+
         let is_member = unused.len() < given.members.len();
         if is_member {
             self.unused.store(Arc::new(unused));
@@ -115,20 +107,22 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// The given addresses that the fleet's membership record does not list.
-    pub fn unused_addresses(&self) -> Arc<Vec<String>> {
+    pub(crate) fn unused_addresses(&self) -> Arc<Vec<String>> {
         self.unused.load_full()
     }
 
-    /// Before the first heartbeat: if one of the given servers already holds this cache as a single server, gives it a record that
-    /// lists only itself. A longer list of URLs then does not merge caches or move keys. That takes `add_server`.
-    pub async fn keep_single_server_alone(&self) {
+    /// Before the first heartbeat: if one of the given servers already holds this cache as a single server, gives it a
+    /// record that lists only itself. A longer list of URLs then does not merge caches or move keys. That takes
+    /// `add_server`.
+    pub(crate) async fn keep_single_server_alone(&self) {
         let given = Arc::clone(&self.view().topology);
-        let requests = || vec![Request::Topology, Request::ReadClear(0)];
+        let requests = || vec![Request::Topology, Request::ReadClearState(0)];
         let batches = given
             .members
             .iter()
             .map(|server| ServerBatch::new(server.member_id.id, requests()))
             .collect();
+
         let mut in_use = None;
         for (server, batch) in given.members.iter().zip(self.transport.execute(batches).await) {
             match batch.reply.as_ref().map(|reply| &reply.responses[..]) {
@@ -138,23 +132,25 @@ impl<T: Transport> Fleet<T> {
                 _ => {}
             }
         }
+
         if let Some(server) = in_use.filter(|_| !self.shared.settings.read_only)
-            && let Ok(alone) = Topology::first(std::slice::from_ref(&server.address), 1, given.remember_ms)
+            && let Ok(alone) = Topology::first(std::slice::from_ref(&server.address), 1, given.tombstone_ms)
         {
             let store = ServerBatch::new(server.member_id.id, vec![Request::StoreTopology(alone.to_text())]);
             self.transport.execute(vec![store]).await;
         }
     }
 
-    /// Prepares a single server for becoming a fleet. A record of one member that it may hold gets the given address, because
-    /// the stored one may lead elsewhere.
-    pub async fn found(&self) {
+    /// Prepares a single server for becoming a fleet. A record of one member that it may hold gets the given address,
+    /// because the stored one may lead elsewhere.
+    pub async fn prepare_single_server(&self) {
         let Some(given) = self.view().topology.members.first().cloned() else {
             return;
         };
         let Some(mut stored) = self.fetch_topology(given.member_id.id).await else {
             return;
         };
+
         if let [only] = &mut stored.members[..]
             && only.address != given.address
         {

@@ -1,8 +1,8 @@
 //! Keeps the servers' eviction order through a resync or a rebalance (rule 24). Used by `repair.rs`.
 //!
-//! A server takes a copied record for one that was just used. Where it allows `RESTORE`, reconciliation corrects that, and
-//! keys can be copied in any order. Otherwise only the time of a request can rank a key. The keys then wait in a [`Backlog`],
-//! and are reconciled by age, in three groups.
+//! A server takes a copied record for one that was just used. Where it allows `RESTORE`, reconciliation corrects that,
+//! and keys can be copied in any order. Otherwise only the time of a request can rank a key. The keys then wait in a
+//! [`Backlog`], and are reconciled by age, in three groups.
 //!
 //! Invariant: every key of the scan is reconciled, whatever is known about its use.
 
@@ -68,13 +68,14 @@ impl Backlog {
     }
 }
 
-/// Splits sorted keys into an older and a more recent half. Keys of the same age stay together, so the older may be empty.
+/// Splits sorted keys into an older and a more recent half. Keys of the same age stay together, so the older may be
+/// empty.
 pub(super) fn halves(keys: &[ScannedKey]) -> (&[ScannedKey], &[ScannedKey]) {
-    let boundaries = (1..keys.len()).filter(|&at| keys[at - 1].idle_seconds != keys[at].idle_seconds);
+    let boundaries = (1..keys.len()).filter(|&index| keys[index - 1].idle_seconds != keys[index].idle_seconds);
 
     // A recent part of much more than half may not fit, and a server would then evict any of its keys.
-    let leaves_too_many = |at: usize| at * 100 < keys.len() * OLDER_PERCENT_MIN;
-    let middle = boundaries.min_by_key(|&at| (leaves_too_many(at), at.abs_diff(keys.len() / 2)));
+    let leaves_too_many = |index: usize| index * 100 < keys.len() * OLDER_PERCENT_MIN;
+    let middle = boundaries.min_by_key(|&index| (leaves_too_many(index), index.abs_diff(keys.len() / 2)));
     keys.split_at(middle.unwrap_or(0))
 }
 
@@ -92,7 +93,7 @@ impl<T: Transport> Fleet<T> {
         let mut probes = FanOut::new(true);
         for server in view
             .up()
-            .filter(|&id| view.topology.is_moving() || suspects.contains(id))
+            .filter(|&id| view.topology.is_rebalancing() || suspects.contains(id))
         {
             if let Some(metric) = view.usage_metric(server) {
                 probes.add(server, 0, Request::SetUsage(metric, Vec::new()));

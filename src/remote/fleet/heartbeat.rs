@@ -14,8 +14,9 @@ use std::sync::Arc;
 use super::Fleet;
 use super::history::{HeartbeatReply, TimedHeartbeat};
 use super::topology::Topology;
-use super::view::{MemberState, View};
-use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, skew};
+use super::view::View;
+use crate::backend::skew::{self, ClockOffset, ClockSample};
+use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS};
 use crate::protocol::member::{Member, MemberId, Rank, State};
 use crate::protocol::request::{Heartbeat, Request, Response};
 use crate::protocol::transport::{BatchReply, ServerBatch, Transport};
@@ -60,66 +61,88 @@ impl<T: Transport> Fleet<T> {
             .iter()
             .map(|member_id| ServerBatch::new(member_id.id, requests.clone()))
             .collect();
+
         let batches = self.transport.execute(batches).await;
         let received_us = self.transport.now_us();
         let mut replies: Vec<_> = batches
             .iter()
             .map(|batch| (batch.server, heartbeat_of(batch, received_us)))
             .collect();
-        let time_of = |(member, (id, reply)): (&MemberState, &HeartbeatReply)| {
-            (
-                *id,
-                member.clock,
-                reply.as_ref().map(|(heartbeat, ..)| heartbeat.time_us),
-            )
-        };
-        let times = view.members().iter().zip(&replies).map(time_of).collect();
-        let clocks = skew::resample(&self.transport, times, sent_us, received_us).await;
+
+        let members = view.members().iter().zip(&replies);
+        let samples = members
+            .map(|(member, (id, reply))| ClockSample {
+                server: *id,
+                estimate: member.clock,
+                time_us: reply.as_ref().map(|reply| reply.heartbeat.time_us),
+            })
+            .collect();
+        let clocks = skew::resample(&self.transport, samples, sent_us, received_us).await;
+
         self.observe_members(&view, &batches, &mut replies, sent_us);
         let newer = self.newer_topology(&mut replies).await;
-        self.view.rcu(|view| {
-            let mut view = View::clone(view);
-            for ((from, reply), clock) in replies.iter().zip(&clocks) {
-                match reply {
-                    // The membership changed meanwhile, and this id now belongs to another server.
-                    _ if !view
-                        .member(*from)
-                        .is_some_and(|member| member_ids.contains(&member.member_id)) => {}
-                    Some((heartbeat, link, received_us)) => {
-                        clock.inspect(|&clock| view.set_clock(*from, clock));
-                        view.record_heartbeat(*from, heartbeat.clone(), sent_us, *link, *received_us)
-                    }
-                    None => view = view.with_lost_link(*from, false),
-                }
-            }
-            view.update_states();
-            view
-        });
+        self.record_heartbeats(&member_ids, &replies, &clocks, sent_us);
         self.shared
             .clock
             .update(self.view().members().iter().map(|member| member.clock), received_us);
+
         self.after_clear(view.cleared);
-        self.spread_clear(&replies);
+        self.propagate_clear(&replies);
         let ranks: Vec<_> = replies
             .iter()
-            .filter_map(|(id, reply)| Some((*id, reply.as_ref()?.0.topology)))
+            .filter_map(|(id, reply)| Some((*id, reply.as_ref()?.heartbeat.topology)))
             .collect();
         match newer {
             Some(topology) => self.adopt(topology),
-            None => self.spread_topology(&ranks).await,
+            None => self.propagate_topology(&ranks).await,
         }
         self.review_eviction_risk();
+
         // Mark the view fresh only now. Until then other threads send their own heartbeat, and so do not use an older
         // membership record.
         self.view.rcu(|view| {
             let mut view = View::clone(view);
-            if view
+            let were_all_asked = view
                 .members()
                 .iter()
-                .all(|member| member_ids.contains(&member.member_id))
-            {
+                .all(|member| member_ids.contains(&member.member_id));
+            if were_all_asked {
                 view.refreshed_us = view.refreshed_us.max(sent_us);
             }
+            view
+        });
+    }
+
+    /// Updates the view from the replies of the members that were `asked`, and from their resampled clocks.
+    fn record_heartbeats(
+        &self,
+        asked: &[MemberId],
+        replies: &[HeartbeatReply],
+        clocks: &[Option<ClockOffset>],
+        sent_us: u64,
+    ) {
+        self.view.rcu(|view| {
+            let mut view = View::clone(view);
+            for ((from, reply), clock) in replies.iter().zip(clocks) {
+                if !view
+                    .member(*from)
+                    .is_some_and(|member| asked.contains(&member.member_id))
+                {
+                    // The membership changed meanwhile, and this id now belongs to another server.
+                    continue;
+                }
+                let Some(reply) = reply else {
+                    view = view.with_lost_link(*from, false);
+                    continue;
+                };
+
+                if let Some(clock) = *clock {
+                    view.set_clock(*from, clock);
+                }
+                view.record_heartbeat(*from, reply.heartbeat.clone(), sent_us, reply.link, reply.received_us);
+            }
+
+            view.update_states();
             view
         });
     }
@@ -130,36 +153,37 @@ impl<T: Transport> Fleet<T> {
         let Some(near) = &self.shared.near else { return };
         let view = self.view();
         let (up, down): (Vec<_>, Vec<_>) = view.members().iter().partition(|member| member.state > State::Down);
+
         // If a server missed writes, or all owners of a key are down, a write may cause no invalidation.
         let is_healthy =
-            down.len() < usize::from(view.topology.copies) && up.iter().all(|member| member.state == State::Live);
+            down.len() < usize::from(view.topology.replicas) && up.iter().all(|member| member.state == State::Live);
         let until_us = up.iter().try_fold(view.refreshed_us, |oldest, member| {
             Some(oldest.min(tracked_us(member.member_id)?))
         });
         let until_us = until_us.filter(|_| !up.is_empty());
+
         // If no other server can have newer data, the current trust stays valid until it expires.
         let is_alone = up.is_empty() || up.len() + down.len() == 1;
         if is_alone && until_us.is_none() && near.is_trusted(self.transport.now_us()) {
             return;
         }
-        let servers = point(
-            &up.iter()
-                .map(|member| u64::from(member.member_id.id))
-                .collect::<Vec<_>>(),
-        );
+
+        let ids: Vec<_> = up.iter().map(|member| u64::from(member.member_id.id)).collect();
+        let servers = point(&ids);
         let tracked = until_us.filter(|_| is_healthy).map(|until_us| (servers, until_us));
         near.trust(tracked, self.transport.now_us());
     }
 
-    /// Sends the latest clear marker to the servers that lack it.
-    fn spread_clear(&self, replies: &[HeartbeatReply]) {
+    /// Sends the latest clear record to the servers that lack it.
+    fn propagate_clear(&self, replies: &[HeartbeatReply]) {
         let Some(cleared) = self.view().cleared.filter(|_| !self.shared.settings.read_only) else {
             return;
         };
+
         let is_behind = |heartbeat: &Heartbeat| heartbeat.cleared.is_none_or(|known| !known.clears(&cleared));
         let behind = replies
             .iter()
-            .filter(|(_, reply)| reply.as_ref().is_some_and(|(heartbeat, ..)| is_behind(heartbeat)));
+            .filter(|(_, reply)| reply.as_ref().is_some_and(|reply| is_behind(&reply.heartbeat)));
         let batches: Vec<_> = behind
             .map(|&(id, _)| ServerBatch::new(id, vec![Request::Clear(0, cleared)]))
             .collect();
@@ -169,23 +193,25 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Sends our membership record to the servers that have an older one.
-    async fn spread_topology(&self, ranks: &[(NodeId, Rank)]) {
+    async fn propagate_topology(&self, ranks: &[(NodeId, Rank)]) {
         let view = self.view();
         let our_rank = view.topology.rank();
         if self.shared.settings.read_only || ranks.iter().any(|&(_, rank)| rank > our_rank) {
             return;
         }
-        if our_rank.0 == 0 {
+
+        if view.topology.number == 0 {
             // No responding server has a record. Without a majority, one of the others might.
             if ranks.len() > view.members().len() / 2 {
-                self.publish(Topology {
+                let first = Topology {
                     number: 1,
                     ..Topology::clone(&view.topology)
-                })
-                .await;
+                };
+                self.publish(first).await;
             }
             return;
         }
+
         let text = view.topology.to_text();
         let behind = ranks.iter().filter(|(_, rank)| *rank < our_rank);
         let store = |&(id, _): &(NodeId, Rank)| ServerBatch::new(id, vec![Request::StoreTopology(Arc::clone(&text))]);
@@ -200,12 +226,17 @@ impl<T: Transport> Fleet<T> {
         if topology.rank() <= self.view().topology.rank() {
             return;
         }
+
         self.transport.set_members(&topology.members);
         let now_us = self.transport.now_us();
-        self.view.rcu(|view| match topology.rank() > view.topology.rank() {
-            true => Arc::new(view.with(topology.clone(), now_us)),
-            false => Arc::clone(view),
+        self.view.rcu(|view| {
+            if topology.rank() > view.topology.rank() {
+                Arc::new(view.with(topology.clone(), now_us))
+            } else {
+                Arc::clone(view)
+            }
         });
+
         // Entries may have been read from a server that no longer owned them.
         self.shared.flush_near();
     }
@@ -215,19 +246,17 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn publish(&self, topology: Topology) -> usize {
         let text = topology.to_text();
         let mut members = topology.members.clone();
-        let is_out = |member: &&Member| topology.member_id(member.member_id.id).is_none();
-        members.extend(self.view().topology.members.iter().filter(is_out).cloned());
+        let is_removed = |member: &&Member| topology.member_id(member.member_id.id).is_none();
+        members.extend(self.view().topology.members.iter().filter(is_removed).cloned());
         // The transport does not know the joining servers yet.
         self.transport.set_members(&members);
+
         let batch_for =
             |member: &Member| ServerBatch::new(member.member_id.id, vec![Request::StoreTopology(Arc::clone(&text))]);
         let batches = members.iter().map(batch_for).collect();
-        let replies = self
-            .transport
-            .execute(batches)
-            .await
-            .into_iter()
-            .filter_map(|batch| batch.reply.ok());
+        let batches = self.transport.execute(batches).await;
+        let replies = batches.into_iter().filter_map(|batch| batch.reply.ok());
+
         let mut stored = 0;
         for response in replies.flat_map(|reply| reply.responses) {
             if let Response::Topology(Some(kept)) = response {
@@ -244,7 +273,11 @@ impl<T: Transport> Fleet<T> {
 fn heartbeat_of(batch: &ServerBatch<'_>, received_us: u64) -> Option<TimedHeartbeat> {
     let reply = batch.reply.as_ref().ok()?;
     match reply.responses.first()? {
-        Response::Heartbeat(heartbeat) => Some((Heartbeat::clone(heartbeat), reply.link, received_us)),
+        Response::Heartbeat(heartbeat) => Some(TimedHeartbeat {
+            heartbeat: Heartbeat::clone(heartbeat),
+            link: reply.link,
+            received_us,
+        }),
         _ => None,
     }
 }

@@ -11,10 +11,10 @@
 use std::sync::Arc;
 
 use super::Fleet;
-use super::batch::{FanOut, ReplicaReply};
+use super::batch::FanOut;
 use super::topology::Topology;
 use crate::backend::Backend;
-use crate::protocol::member::{Part, State};
+use crate::protocol::member::RebalanceRole;
 use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
@@ -38,9 +38,10 @@ impl<T: Transport> Fleet<T> {
             topology
                 .members
                 .iter()
-                .any(|member| member.address == address && member.part != Part::Leaves)
+                .any(|member| member.address == address && member.role != RebalanceRole::Leaves)
         };
-        self.change(is_done, |topology| topology.with(address, weight)).await
+        self.change_membership(is_done, |topology| topology.with(address, weight))
+            .await
     }
 
     /// Removes a server, even one that is down. Keys are rebalanced in the background, or by [`Backend::sync`].
@@ -52,43 +53,48 @@ impl<T: Transport> Fleet<T> {
         let Some(member_id) = self.view().topology.member_id(id) else {
             return self.view().topology.without(id).map(|_| ());
         };
+
         let is_done = |topology: &Topology| {
             topology
                 .members
                 .iter()
-                .all(|member| member.member_id != member_id || member.part == Part::Leaves)
+                .all(|member| member.member_id != member_id || member.role == RebalanceRole::Leaves)
         };
-        self.change(is_done, |topology| topology.without(id)).await
+        self.change_membership(is_done, |topology| topology.without(id)).await
     }
 
     /// Applies a membership change under the lease, unless `is_done` finds it applied already. Retries on contention.
-    pub(super) async fn change(
+    pub(super) async fn change_membership(
         &self,
         is_done: impl Fn(&Topology) -> bool,
-        make: impl Fn(&Topology) -> Result<Topology, Error>,
+        next_topology: impl Fn(&Topology) -> Result<Topology, Error>,
     ) -> Result<(), Error> {
         let mut result = Err(Error::NoLiveNode);
         for tries in 1..=TRIES_MAX {
             self.ready().await?;
             result = self
-                .try_change(|current| (!is_done(current)).then(|| make(current)))
+                .try_change(|current| (!is_done(current)).then(|| next_topology(current)))
                 .await;
             if !matches!(result, Err(Error::Quorum { .. } | Error::NoLiveNode)) {
                 return result;
             }
+
             // Jitter, so that competing clients do not retry in step.
-            self.transport
-                .sleep(tries * PAUSE_MS + self.transport.ticket() % PAUSE_MS)
-                .await;
+            let jitter_ms = self.transport.ticket() % PAUSE_MS;
+            self.transport.sleep(tries * PAUSE_MS + jitter_ms).await;
         }
         result
     }
 
-    /// One attempt at a change, under the lease. `make` derives the next record from the newest, or returns `None`.
-    async fn try_change(&self, make: impl Fn(&Topology) -> Option<Result<Topology, Error>>) -> Result<(), Error> {
+    /// One attempt at a change, under the lease. `next_topology` derives the next record from the newest, or returns
+    /// `None`.
+    async fn try_change(
+        &self,
+        next_topology: impl Fn(&Topology) -> Option<Result<Topology, Error>>,
+    ) -> Result<(), Error> {
         let granted = self.take_change_lease(CHANGE_LEASE_MS).await;
         let result = match granted {
-            Some(granted) => self.publish_next(granted, make).await,
+            Some(granted) => self.publish_next(granted, next_topology).await,
             None => Err(Error::NoLiveNode),
         };
         self.take_change_lease(0).await;
@@ -98,7 +104,7 @@ impl<T: Transport> Fleet<T> {
     async fn publish_next(
         &self,
         granted: NodeSet,
-        make: impl Fn(&Topology) -> Option<Result<Topology, Error>>,
+        next_topology: impl Fn(&Topology) -> Option<Result<Topology, Error>>,
     ) -> Result<(), Error> {
         // The previous lease holder may have published a record.
         self.heartbeat().await;
@@ -106,18 +112,22 @@ impl<T: Transport> Fleet<T> {
         if current.number == 0 {
             return Err(Error::NoLiveNode);
         }
-        let Some(next) = make(&current) else { return Ok(()) };
+        let Some(next) = next_topology(&current) else {
+            return Ok(());
+        };
         let next = next?;
+
         let staying = next
             .members
             .iter()
-            .filter(|member| member.part == Part::Stays)
+            .filter(|member| member.role == RebalanceRole::Stays)
             .map(|member| member.member_id.id);
         let required = staying.clone().count() / 2 + 1;
         let reached = staying.filter(|id| granted.contains(*id)).count();
         if reached < required {
             return Err(Error::Quorum { required, reached });
         }
+
         let rank = next.rank();
         let reached = self.publish(next).await;
         if reached >= required && self.view().topology.rank() == rank {
@@ -132,27 +142,23 @@ impl<T: Transport> Fleet<T> {
     async fn take_change_lease(&self, ms: u64) -> Option<NodeSet> {
         let view = self.view();
         let mut fan_out = FanOut::default();
-        for member in view.members().iter().filter(|member| member.state > State::Down) {
-            fan_out.add(
-                member.member_id.id,
-                0,
-                Request::Lease {
-                    kind: LeaseKind::Change,
-                    holder: self.ticket(),
-                    ms,
-                },
-            );
+        for server in view.up() {
+            let lease = Request::Lease {
+                kind: LeaseKind::Change,
+                holder: self.ticket(),
+                ms,
+            };
+            fan_out.add(server, 0, lease);
         }
-        let replies = self.execute(fan_out).await;
-        let responded = |is_granted: bool| {
-            let is_match =
-                move |reply: &&ReplicaReply| matches!(reply.response, Some(Response::Lease(has)) if has == is_granted);
-            replies
-                .iter()
-                .filter(is_match)
-                .map(|reply| reply.from)
-                .collect::<NodeSet>()
-        };
-        (responded(false).is_empty() && !responded(true).is_empty()).then(|| responded(true))
+
+        let mut granted = NodeSet::new();
+        for reply in self.execute(fan_out).await {
+            match reply.response {
+                Some(Response::Lease(true)) => _ = granted.insert(reply.from),
+                Some(Response::Lease(false)) => return None,
+                _ => {}
+            }
+        }
+        (!granted.is_empty()).then_some(granted)
     }
 }

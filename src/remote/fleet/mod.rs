@@ -11,9 +11,9 @@
 mod batch;
 mod discovery;
 mod eviction_order;
+mod generation_keys;
 mod heartbeat;
 mod history;
-mod markers;
 mod membership;
 mod operations;
 mod read;
@@ -29,9 +29,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 
-use super::backend::leases::{LeaseRequest, Leased};
+use super::backend::leases::{LeaseOutcome, LeaseRequest};
 use super::backend::{
-    Backend, Fetch, Problem, ReadOutcome, Repaired, Replica, Roster, Shared, Unsettled, WriteOptions, WriteOutcome,
+    Backend, Fetch, PendingDependents, Problem, ReadOutcome, RepairReport, Replica, Roster, Shared, WriteOptions,
+    WriteOutcome,
 };
 use super::protocol::edit::Edited;
 use super::protocol::member::MemberId;
@@ -67,14 +68,15 @@ pub struct Fleet<T> {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// A fleet that has not been contacted yet. Its heartbeats adopt the membership record that the servers in `list` hold. If
-    /// none has one, `list` becomes the fleet.
-    pub fn new(transport: T, shared: Arc<Shared>, list: Topology) -> Self {
-        let list = Topology { number: 0, ..list };
-        transport.set_members(&list.members);
+    /// A fleet that has not been contacted yet. Its heartbeats adopt the membership record that the servers in
+    /// `initial` hold. If none has one, `initial` becomes the fleet.
+    pub fn new(transport: T, shared: Arc<Shared>, initial: Topology) -> Self {
+        let initial = Topology { number: 0, ..initial };
+        transport.set_members(&initial.members);
+
         Self {
             ticket: AtomicU64::new(transport.ticket()),
-            view: ArcSwap::from_pointee(View::new(list, transport.now_us())),
+            view: ArcSwap::from_pointee(View::new(initial, transport.now_us())),
             transport,
             shared,
             foreign: ArcSwapOption::empty(),
@@ -93,8 +95,8 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// A new fleet, after [`Fleet::join`].
-    pub async fn connect(transport: T, shared: Arc<Shared>, list: Topology) -> Self {
-        let fleet = Self::new(transport, shared, list);
+    pub async fn connect(transport: T, shared: Arc<Shared>, initial: Topology) -> Self {
+        let fleet = Self::new(transport, shared, initial);
         fleet.join().await;
         fleet
     }
@@ -125,19 +127,17 @@ impl<T: Transport> Backend for Fleet<T> {
     fn roster(&self) -> Roster {
         let mut roster = self.view().roster();
         if let Some(foreign) = &*self.foreign.load() {
-            for server in roster
-                .servers
-                .iter_mut()
-                .filter(|server| foreign.holders.contains(server.id()))
-            {
-                server.problem = Some(Problem::ForeignFleet(foreign.addresses.clone()));
+            for server in &mut roster.servers {
+                if foreign.holders.contains(server.id()) {
+                    server.problem = Some(Problem::ForeignFleet(foreign.addresses.clone()));
+                }
             }
         }
         roster
     }
 
     fn replicas(&self) -> u8 {
-        self.view.load().topology.copies
+        self.view.load().topology.replicas
     }
 
     fn partition_of(&self, key: Key<'_>) -> PartitionId {
@@ -185,14 +185,14 @@ impl<T: Transport> Backend for Fleet<T> {
         self.write_replicas(writes, options, None)
     }
 
-    fn write_and_find_markers(
+    fn write_and_find_dependents(
         &self,
         writes: &[Write<'_>],
         options: &WriteOptions,
-        unsettled: &mut Unsettled,
+        dependents: &mut PendingDependents,
     ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
         self.turnover.note_used(writes.len());
-        self.write_replicas(writes, options, Some(unsettled))
+        self.write_replicas(writes, options, Some(dependents))
     }
 
     fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool> {
@@ -209,7 +209,7 @@ impl<T: Transport> Backend for Fleet<T> {
         self.add_to_counter(counter, verified, quorum).await
     }
 
-    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<Leased>> {
+    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<LeaseOutcome>> {
         self.lease_keys(requests)
     }
 
@@ -236,7 +236,7 @@ impl<T: Transport> Backend for Fleet<T> {
         self.refresh_used_keys()
     }
 
-    fn sync(&self) -> impl Future<Output = Repaired> {
+    fn sync(&self) -> impl Future<Output = RepairReport> {
         self.repair_fully()
     }
 

@@ -86,6 +86,7 @@ impl<'k> PendingRead<'k> {
         if !is_first && self.has_enough(required) || self.foreign.is_some() {
             return;
         }
+
         let state = |id: &NodeId| view.state(*id);
         let is_live = |id: &&NodeId| state(id) == State::Live && self.present.contains(**id);
         let mut live = self.owners.iter().filter(is_live).take(required).copied().peekable();
@@ -94,21 +95,19 @@ impl<'k> PendingRead<'k> {
             let unknown = |id: &&NodeId| matches!(state(id), State::Unheard | State::Cold);
             live.chain(self.owners.iter().filter(unknown).copied()).collect()
         } else {
-            let is_left = |id: &&NodeId| state(id) > State::Down && !self.asked.contains(**id);
-            self.owners.iter().filter(is_left).copied().collect()
+            let is_unasked = |id: &&NodeId| state(id) > State::Down && !self.asked.contains(**id);
+            self.owners.iter().filter(is_unasked).copied().collect()
         };
+
         for server in targets {
             self.asked.insert(server);
             let key = Cow::Borrowed(self.key.bytes());
-            fan_out.add(
-                server,
-                index,
-                if self.is_head {
-                    Request::Head(key)
-                } else {
-                    Request::Read(key)
-                },
-            );
+            let request = if self.is_head {
+                Request::Head(key)
+            } else {
+                Request::Read(key)
+            };
+            fan_out.add(server, index, request);
         }
     }
 
@@ -117,19 +116,25 @@ impl<'k> PendingRead<'k> {
         let record = match reply.response {
             Some(Response::Record(record)) => record,
             Some(Response::Head(header)) => header.map(Record::without_value),
-            Some(Response::NotOurs) => return self.foreign = Some(reply.from),
+            Some(Response::ForeignData) => {
+                self.foreign = Some(reply.from);
+                return;
+            }
             _ => return,
         };
+
         let is_live = reply.state == State::Live && self.present.contains(reply.from);
         let responders = if is_live { &mut self.live } else { &mut self.others };
         responders.insert(reply.from);
         self.has_unheard |= reply.state == State::Unheard;
+
         let Some(record) = record.filter(|record| !record.header.is_placeholder()) else {
             return;
         };
         if is_live {
             self.live_with_record.insert(reply.from);
         }
+
         let known = self.newest.as_ref().map(|newest| newest.header.version);
         if Some(record.header.version) > known {
             self.holders = NodeSet::new();
@@ -155,22 +160,14 @@ impl<'k> PendingRead<'k> {
     fn finish(self, now_ms: u64, view: &View) -> Lookup {
         let is_trusted = self.is_trusted();
         match self.newest {
-            Some(newest) if !is_trusted => Lookup::Miss(if newest.header.is_remove() {
-                Miss::Removed
-            } else {
-                Miss::Superseded
-            }),
             Some(newest) if newest.header.is_remove() => Lookup::Miss(Miss::Removed),
-            Some(newest) if newest.header.is_over(now_ms) => Lookup::Miss(Miss::Expired),
+            Some(_) if !is_trusted => Lookup::Miss(Miss::Superseded),
+            Some(newest) if newest.header.is_miss_at(now_ms) => Lookup::Miss(Miss::Expired),
             Some(newest) => Lookup::Hit(newest),
             None if !self.live.is_empty() => Lookup::Miss(Miss::NeverSeen),
             None => {
-                let worst = self
-                    .owners
-                    .iter()
-                    .map(|&id| view.state(id))
-                    .filter(|&state| state > State::Down)
-                    .min();
+                let states = self.owners.iter().map(|&id| view.state(id));
+                let worst = states.filter(|&state| state > State::Down).min();
                 Lookup::Miss(match worst {
                     _ if self.others.is_empty() => Miss::ServerDown,
                     Some(State::Behind) => Miss::Behind,
@@ -194,30 +191,26 @@ impl<T: Transport> Fleet<T> {
         // `None` stands for all owners that can be reached.
         let quorum = quorum
             .unwrap_or(self.shared.settings.read_quorum)
-            .required(view.topology.copies)
+            .required(view.topology.replicas)
             .map(usize::from);
+
         // Only scans read the headers of many keys.
-        let reads = self
-            .query_owners(
-                keys,
-                (is_head, is_head && keys.len() > 1),
-                quorum.unwrap_or(usize::MAX),
-                &view,
-            )
-            .await;
+        let is_scan = is_head && keys.len() > 1;
+        let required = quorum.unwrap_or(usize::MAX);
+        let reads = self.query_owners(keys, fetch, is_scan, required, &view).await;
         if !is_head {
             self.read_repair(&reads, &view);
         }
-        if reads
-            .iter()
-            .any(|read| read.has_unheard && read.live.is_empty() && read.newest.is_some())
-        {
+
+        let is_unconfirmed = |read: &PendingRead<'_>| read.has_unheard && read.live.is_empty() && read.newest.is_some();
+        if reads.iter().any(is_unconfirmed) {
             // The server may have restarted with old data. The client must know before it trusts the record.
             Box::pin(self.heartbeat()).await;
         }
-        self.shared
-            .counts
-            .retried(reads.iter().filter(|read| read.had_failover()).count() as u64);
+
+        let failovers = reads.iter().filter(|read| read.had_failover()).count();
+        self.shared.counts.add_retries(failovers as u64);
+
         let now_ms = self.now_ms();
         let outcomes = reads.into_iter().map(|read| {
             let reached = read.live.len();
@@ -227,6 +220,7 @@ impl<T: Transport> Fleet<T> {
             if let Some(required) = quorum.filter(|&required| required > 1 && reached < required) {
                 return Err(Error::Quorum { required, reached });
             }
+
             let lookup = read.finish(now_ms, &view);
             // A miss says something about the key only if an in-sync owner answered.
             Ok(ReadOutcome {
@@ -239,31 +233,31 @@ impl<T: Transport> Fleet<T> {
 
     /// The newest trusted record of each key, including tombstones.
     pub(super) async fn read_newest(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {
-        self.query_owners(keys, (false, true), 1, &self.view())
-            .await
-            .into_iter()
-            .map(PendingRead::newest)
-            .collect()
+        let reads = self.query_owners(keys, Fetch::Value, true, 1, &self.view()).await;
+        reads.into_iter().map(PendingRead::newest).collect()
     }
 
     /// Reads all keys in at most two rounds, until `required` in-sync owners have responded.
     async fn query_owners<'k>(
         &self,
         keys: &[Key<'k>],
-        (is_head, is_scan): (bool, bool),
+        fetch: Fetch,
+        is_scan: bool,
         required: usize,
         view: &View,
     ) -> Vec<PendingRead<'k>> {
+        let is_head = fetch == Fetch::Header;
         let mut reads: Vec<_> = keys.iter().map(|key| PendingRead::new(*key, is_head, view)).collect();
+
         for _ in 0..2 {
             let mut fan_out = FanOut::new(is_scan);
-            reads
-                .iter_mut()
-                .enumerate()
-                .for_each(|(index, read)| read.queue_requests(index, view, required, &mut fan_out));
+            for (index, read) in reads.iter_mut().enumerate() {
+                read.queue_requests(index, view, required, &mut fan_out);
+            }
             if fan_out.is_empty() {
                 break;
             }
+
             for reply in self.execute(fan_out).await {
                 reads[reply.index].on_reply(reply);
             }
@@ -275,18 +269,21 @@ impl<T: Transport> Fleet<T> {
     fn read_repair(&self, reads: &[PendingRead<'_>], view: &View) {
         let now_ms = self.now_ms();
         let mut fan_out = FanOut::default();
+
         for read in reads.iter().filter(|read| !read.live_with_record.is_empty()) {
             let Some(newest) = &read.newest else { continue };
-            let keep_ms = newest.header.keep_ms(now_ms, view.topology.remember_ms);
-            for server in read.live.difference(read.holders).iter().filter(|_| keep_ms != Some(0)) {
+            let server_ttl_ms = newest.header.server_ttl_ms(now_ms, view.topology.tombstone_ms);
+            if server_ttl_ms == Some(0) {
+                continue;
+            }
+
+            for server in read.live.difference(read.holders).iter() {
                 let key = Cow::Borrowed(read.key.bytes());
-                fan_out.add(
-                    server,
-                    0,
-                    Request::Put(PutRequest::copy(key, newest.clone(), keep_ms, view.cleared)),
-                );
+                let copy = PutRequest::copy(key, newest.clone(), server_ttl_ms, view.cleared);
+                fan_out.add(server, 0, Request::Put(copy));
             }
         }
+
         self.send_no_reply(fan_out);
     }
 }

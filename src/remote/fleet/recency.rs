@@ -6,7 +6,8 @@
 //!   reconcile  those keys
 //! ```
 //!
-//! Invariant: a touch changes no record, and a missing replica is restored only while all replicas of its key are in sync.
+//! Invariant: a touch changes no record, and a missing replica is restored only while all replicas of its key are in
+//! sync.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +45,8 @@ pub(super) struct Turnover {
     measured_us: AtomicU64,
     /// Each server's keys plus its evictions at that time.
     inserted: ArcSwap<BTreeMap<NodeId, u64>>,
-    /// The keys that this client has touched or written since. They overtake others in the eviction order, as new keys do.
+    /// The keys that this client has touched or written since. They overtake others in the eviction order, as new keys
+    /// do.
     used: AtomicU64,
 }
 
@@ -58,8 +60,8 @@ impl<T: Transport> Fleet<T> {
     /// Decides after a heartbeat whether hits must reach all replicas.
     pub(super) fn review_eviction_risk(&self) {
         let view = self.view();
-        let has_replicas = view.topology.copies > 1 && view.members().len() > 1;
-        let is_needed = (has_replicas || view.topology.is_moving()) && view.is_filling();
+        let has_replicas = view.topology.replicas > 1 && view.members().len() > 1;
+        let is_needed = (has_replicas || view.topology.is_rebalancing()) && view.is_filling();
 
         self.shared
             .recency
@@ -96,22 +98,19 @@ impl<T: Transport> Fleet<T> {
         let view = self.view();
         let mut groups = Vec::new();
         let mut touches = FanOut::default();
-        for (&server, keys) in keys_by_server
-            .iter()
-            .filter(|(server, _)| view.state(**server) > State::Down)
-        {
+        for (&server, keys) in keys_by_server {
+            if view.state(server) == State::Down {
+                continue;
+            }
             for group in keys.chunks(KEYS_PER_GROUP) {
-                touches.add(
-                    server,
-                    groups.len(),
-                    Request::Touch(group.iter().map(|key| key.to_vec()).collect()),
-                );
+                let names = group.iter().map(|key| key.to_vec()).collect();
+                touches.add(server, groups.len(), Request::Touch(names));
                 groups.push(group);
             }
         }
 
         // Reading a header is a use too, so this also covers a server that denies TOUCH.
-        let mut doubtful = Vec::new();
+        let mut maybe_missing = Vec::new();
         let mut heads = FanOut::default();
         for reply in self.execute(touches).await {
             let group = groups[reply.index];
@@ -120,14 +119,14 @@ impl<T: Transport> Fleet<T> {
                 continue;
             }
             for &key in group {
-                heads.add(reply.from, doubtful.len(), Request::Head(Cow::Borrowed(key)));
-                doubtful.push(key);
+                heads.add(reply.from, maybe_missing.len(), Request::Head(Cow::Borrowed(key)));
+                maybe_missing.push(key);
             }
         }
 
         let mut replies = self.execute(heads).await;
         replies.retain(|reply| matches!(reply.response, Some(Response::Head(None))));
-        replies.iter().map(|reply| doubtful[reply.index]).collect()
+        replies.iter().map(|reply| maybe_missing[reply.index]).collect()
     }
 
     /// Copies keys to the replicas that lack them. A key that is left over is found again with its next touch.
@@ -136,7 +135,7 @@ impl<T: Transport> Fleet<T> {
 
         for part in keys.chunks(KEYS_PER_RESTORE) {
             let view = self.view();
-            if view.topology.is_moving() || self.transport.now_us() > until_us {
+            if view.topology.is_rebalancing() || self.transport.now_us() > until_us {
                 return;
             }
 
@@ -150,7 +149,8 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Adapts the period of touches to the server that turns over fastest. Does so once a second, while the client has hits.
+    /// Adapts the period of touches to the server that turns over fastest. Does so once a second, while the client has
+    /// hits.
     async fn measure_turnover(&self) {
         let recency = &self.shared.recency;
         let now_us = self.transport.now_us();
@@ -161,15 +161,13 @@ impl<T: Transport> Fleet<T> {
 
         // Under LFU the number of touches counts, and not only the last one.
         let view = self.view();
-        if view
-            .up()
-            .any(|id| view.usage_metric(id) == Some(UsageMetric::Frequency))
-        {
+        let is_lfu = |id| view.usage_metric(id) == Some(UsageMetric::Frequency);
+        if view.up().any(is_lfu) {
             return recency.set_short_periods(true);
         }
 
         let before = self.turnover.inserted.load_full();
-        let used_replicas = self.turnover.used.swap(0, Relaxed) * u64::from(view.topology.copies);
+        let used_replicas = self.turnover.used.swap(0, Relaxed) * u64::from(view.topology.replicas);
         let used_per_server = used_replicas / view.members().len().max(1) as u64;
         let batches = view
             .up()

@@ -2,10 +2,10 @@
 //! hinted handoff, by refilling a restarted server, by rebalancing and by the anti-entropy scrub.
 //!
 //! ```text
-//!   Head    the owners, and the server where the key was found: which version is the newest?
-//!   Read    one server that has it
-//!   Put     owners that have an older version or none, which then rank it for eviction as its source does
-//!   Forget  a server that has the key but does not own it
+//!   Head        the owners, and the server where the key was found: which version is the newest?
+//!   Read        one server that has it
+//!   Put         owners that have an older version or none, which then rank it for eviction as its source does
+//!   DeleteUpTo  a server that has the key but does not own it
 //! ```
 //!
 //! Invariant: safe with concurrent writes, because each write and delete is conditional on the version.
@@ -46,7 +46,8 @@ const RANKED_BYTES_MAX: usize = 1 << 20;
 pub(super) enum Admission {
     /// Tombstones, missed writes, and records that move to a new owner.
     IfRoom,
-    /// Also the records of a resync. They arrive in their order or with their usage, so the server evicts the right ones.
+    /// Also the records of a resync. They arrive in their order or with their usage, so the server evicts the right
+    /// ones.
     Ranked,
     /// All, because they were just read. Only servers that are in sync take part.
     InUse,
@@ -59,15 +60,15 @@ pub(super) type Candidate = (Vec<u8>, Option<Header>);
 
 /// The result of reconciling one key.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Reconciled {
+pub(super) struct ReconcileOutcome {
     /// The newest write that any server or hint reported.
     pub(super) newest: Option<Header>,
     /// Servers that now have that write, or have no older one.
-    pub(super) has: NodeSet,
+    pub(super) up_to_date: NodeSet,
     /// Owners for which this could not be confirmed.
-    pub(super) lacks: NodeSet,
+    pub(super) lacking: NodeSet,
     /// Owners that answered, and refused the record.
-    pub(super) refuses: NodeSet,
+    pub(super) refusing: NodeSet,
 }
 
 /// The header with the higher version.
@@ -90,25 +91,22 @@ struct Reconciliation {
     record: Option<Record<'static>>,
     /// The record's place in the eviction order, on the holder that ranks it highest.
     usage: Option<(UsageMetric, u64)>,
-    done: Reconciled,
+    result: ReconcileOutcome,
 }
 
 impl Reconciliation {
-    /// Whether a reply counts. A server that has just restarted may have a value whose tombstone the others have evicted.
+    /// Whether a reply counts. A server that has just restarted may have a value whose tombstone the others have
+    /// evicted.
     fn trusts(&self, reply: &ReplicaReply) -> bool {
         self.admission != Admission::InUse || reply.state == State::Live
     }
 
     fn on_usage_reply(&mut self, metric: Option<UsageMetric>, usage: Option<u64>) {
         self.usage = match (self.usage, metric.zip(usage)) {
-            (Some((known_metric, known)), Some((metric, usage))) if metric == known_metric => Some((
-                metric,
-                if metric == UsageMetric::Frequency {
-                    known.max(usage)
-                } else {
-                    known.min(usage)
-                },
-            )),
+            (Some((known_metric, known)), Some((metric, usage))) if metric == known_metric => match metric {
+                UsageMetric::Frequency => Some((metric, known.max(usage))),
+                UsageMetric::IdleSeconds => Some((metric, known.min(usage))),
+            },
             (known, reported) => known.or(reported),
         };
     }
@@ -121,8 +119,8 @@ impl Reconciliation {
                 self.newest = header.map_or(self.newest, |header| newest(self.newest, header));
             }
             // A foreign key is left alone, and does not count as a replica.
-            Some(Response::NotOurs) => {}
-            _ => drop(self.done.lacks.insert(reply.from)),
+            Some(Response::ForeignData) => {}
+            _ => _ = self.result.lacking.insert(reply.from),
         }
     }
 
@@ -139,43 +137,47 @@ impl Reconciliation {
     /// while the server that had the key does not respond.
     fn is_settled(&self) -> bool {
         let has_answered = |id: NodeId| self.headers.iter().any(|&(server, _)| server == id);
-        self.record.is_some() || self.found_on.map_or(self.done.lacks.is_empty(), has_answered)
+        self.record.is_some() || self.found_on.map_or(self.result.lacking.is_empty(), has_answered)
     }
 
-    /// Whether the value may have been invalidated by a write that has since expired or been evicted: an in-sync owner has no
-    /// record, and every holder may have old data. A tombstone is gone only if it was old enough, or its server evicts.
+    /// Whether the value may have been invalidated by a write that has since expired or been evicted: an in-sync owner
+    /// has no record, and every holder may have old data. A tombstone is gone only if it was old enough, or its server
+    /// evicts.
     fn is_deleted(&self, view: &View, now_ms: u64) -> bool {
         let is_old = self
             .newest
-            .is_some_and(|newest| newest.written_ms + view.topology.remember_ms <= now_ms);
+            .is_some_and(|newest| newest.written_ms + view.topology.tombstone_ms <= now_ms);
         // During a rebalance, a full owner also lacks the records that it has handed over.
-        let may_forget = |id| is_old || !view.topology.is_moving() && view.is_evicting(id);
+        let may_have_dropped = |id| is_old || !view.topology.is_rebalancing() && view.is_evicting(id);
         let is_present_owner = |id| view.present_owners(KeyHash::of(&self.key)).any(|owner| owner == id);
         let is_trusted_miss = |&(id, held): &(NodeId, Option<Header>)| {
-            held.is_none() && is_present_owner(id) && !view.may_be_old(id) && may_forget(id)
+            held.is_none() && is_present_owner(id) && !view.may_be_stale(id) && may_have_dropped(id)
         };
+
         self.newest.is_some_and(|newest| !newest.is_remove())
             && !self.was_missed
             && self.headers.iter().any(is_trusted_miss)
-            && self.holders().all(|id| view.may_be_old(id))
+            && self.holders().all(|id| view.may_be_stale(id))
     }
 
     /// Whether a server that holds `held` is to be sent the newest record.
-    fn wants_copy(&self, (id, held): (NodeId, Option<Header>), newest: Header, view: &View) -> bool {
+    fn wants_copy(&self, id: NodeId, held: Option<Header>, newest: Header, view: &View) -> bool {
         // A missing record may have been evicted, so it is not pushed back into a server that is nearly full. Eviction
         // is not the cause if the owner missed the write, if a rebalance is running, or if no holder is an owner.
-        let is_moved = view.topology.is_moving() || !self.holders().any(|id| self.owners.contains(id));
+        let is_moved = view.topology.is_rebalancing() || !self.holders().any(|id| self.owners.contains(id));
         let has_room = view.member(id).is_some_and(|member| member.heartbeat.has_room);
-        // A full server that does not evict refuses the record, and so stays out of sync. If it counted as in sync without the
-        // record, it would accept an older write, and readers would trust that.
-        let must_have = view.may_be_old(id) && !view.is_evicting(id);
+        // A full server that does not evict refuses the record, and so stays out of sync. If it counted as in sync
+        // without the record, it would accept an older write, and readers would trust that.
+        let must_have = view.may_be_stale(id) && !view.is_evicting(id);
+
         let makes_room = view.memory(id).is_some_and(Memory::evicts_least_used);
         let may_displace = match self.admission {
             Admission::IfRoom => is_moved,
-            Admission::Ranked => is_moved || makes_room && view.may_be_old(id),
+            Admission::Ranked => is_moved || makes_room && view.may_be_stale(id),
             Admission::InUse => view.is_evicting(id),
             Admission::Idle => is_moved && !makes_room,
         };
+
         let may_add = self.was_missed || may_displace || newest.is_remove() || has_room || must_have;
         self.owners.contains(id) && held.map_or(may_add, |held| held.version < newest.version)
     }
@@ -186,8 +188,8 @@ impl Reconciliation {
         let is_wanted = self
             .headers
             .iter()
-            .any(|&replica| self.wants_copy(replica, newest, view))
-            && newest.keep_ms(now_ms, view.topology.remember_ms) != Some(0)
+            .any(|&(id, held)| self.wants_copy(id, held, newest, view))
+            && newest.server_ttl_ms(now_ms, view.topology.tombstone_ms) != Some(0)
             && !self.is_deleted(view, now_ms);
 
         self.holders().next().filter(|_| is_wanted)
@@ -196,29 +198,29 @@ impl Reconciliation {
     /// Queues a put or a delete for each server that needs one, and marks the others as done.
     fn queue_repairs(&mut self, index: usize, view: &View, now_ms: u64, fan_out: &mut FanOut<'_>) {
         let Some(newest) = self.newest else {
-            self.done.has = self.headers.iter().map(|&(id, _)| id).collect();
+            self.result.up_to_date = self.headers.iter().map(|&(id, _)| id).collect();
             return;
         };
-        let keep_ms = newest.keep_ms(now_ms, view.topology.remember_ms);
+
+        let server_ttl_ms = newest.server_ttl_ms(now_ms, view.topology.tombstone_ms);
         let is_deleted = self.is_deleted(view, now_ms);
         let is_settled = self.is_settled();
-        let record = self.record.take().filter(|_| keep_ms != Some(0) && !is_deleted);
+        let record = self.record.take().filter(|_| server_ttl_ms != Some(0) && !is_deleted);
+
         for &(id, held) in &self.headers {
             let is_older = held.is_some_and(|held| held.version < newest.version);
             let is_newest = held.is_some_and(|held| held.version >= newest.version);
             let key = Cow::Owned(self.key.clone());
+
             match &record {
-                _ if is_deleted && held.is_some() => fan_out.add(id, index, Request::Forget(key, newest)),
-                Some(record) if self.wants_copy((id, held), newest, view) => {
-                    fan_out.add(
-                        id,
-                        index,
-                        Request::Put(PutRequest::copy(key, record.clone(), keep_ms, view.cleared)),
-                    );
+                _ if is_deleted && held.is_some() => fan_out.add(id, index, Request::DeleteUpTo(key, newest)),
+                Some(record) if self.wants_copy(id, held, newest, view) => {
+                    let copy = PutRequest::copy(key, record.clone(), server_ttl_ms, view.cleared);
+                    fan_out.add(id, index, Request::Put(copy));
                 }
-                _ if !is_settled && !is_newest => drop(self.done.lacks.insert(id)),
-                _ if is_older => fan_out.add(id, index, Request::Forget(key, newest)),
-                _ if is_newest || held.is_none() => drop(self.done.has.insert(id)),
+                _ if !is_settled && !is_newest => _ = self.result.lacking.insert(id),
+                _ if is_older => fan_out.add(id, index, Request::DeleteUpTo(key, newest)),
+                _ if is_newest || held.is_none() => _ = self.result.up_to_date.insert(id),
                 _ => {}
             }
         }
@@ -228,10 +230,10 @@ impl Reconciliation {
         match reply.response {
             // A record that was cleared is not missing.
             Some(Response::Put(PutResult::Before(_) | PutResult::Cleared(_)) | Response::Done) => {
-                self.done.has.insert(reply.from);
+                self.result.up_to_date.insert(reply.from);
             }
-            Some(Response::Put(PutResult::NoRoom) | Response::Failed(_)) => drop(self.done.refuses.insert(reply.from)),
-            _ => drop(self.done.lacks.insert(reply.from)),
+            Some(Response::Put(PutResult::NoRoom) | Response::Failed(_)) => _ = self.result.refusing.insert(reply.from),
+            _ => _ = self.result.lacking.insert(reply.from),
         }
     }
 }
@@ -243,7 +245,7 @@ impl<T: Transport> Fleet<T> {
         mut candidates: Vec<Candidate>,
         found_on: Option<NodeId>,
         admission: Admission,
-    ) -> Vec<Reconciled> {
+    ) -> Vec<ReconcileOutcome> {
         let mut items = Vec::with_capacity(candidates.len());
         while !candidates.is_empty() {
             let later = candidates.split_off(candidates.len().min(BATCH_KEYS_MAX));
@@ -259,20 +261,21 @@ impl<T: Transport> Fleet<T> {
         candidates: Vec<Candidate>,
         found_on: Option<NodeId>,
         admission: Admission,
-    ) -> Vec<Reconciled> {
+    ) -> Vec<ReconcileOutcome> {
         let view = self.view();
         let mut items = Vec::with_capacity(candidates.len());
         let mut fan_out = FanOut::new(true);
         for (index, (key, known)) in candidates.into_iter().enumerate() {
             let owners: NodeSet = view.owners(KeyHash::of(&key)).collect();
-            let mut done = Reconciled::default();
+            let mut result = ReconcileOutcome::default();
             for id in owners.into_iter().chain(found_on.filter(|id| !owners.contains(*id))) {
                 if view.state(id) == State::Down {
-                    done.lacks.insert(id);
+                    result.lacking.insert(id);
                 } else {
                     fan_out.add(id, index, Request::Head(Cow::Owned(key.clone())));
                 }
             }
+
             let headers = Vec::new();
             let was_missed = known.is_some();
             let known = known.filter(|known| !view.is_cleared(known));
@@ -286,13 +289,13 @@ impl<T: Transport> Fleet<T> {
                 admission,
                 record: None,
                 usage: None,
-                done,
+                result,
             });
         }
-        self.execute(fan_out)
-            .await
-            .iter()
-            .for_each(|reply| items[reply.index].on_head_reply(reply));
+
+        for reply in self.execute(fan_out).await {
+            items[reply.index].on_head_reply(&reply);
+        }
 
         // Headers are small, but the values are copied in parts.
         let mut rest = &mut items[..];
@@ -314,9 +317,9 @@ impl<T: Transport> Fleet<T> {
         self.delete_strays(&items, found_on, &view).await;
         items
             .into_iter()
-            .map(|item| Reconciled {
+            .map(|item| ReconcileOutcome {
                 newest: item.newest,
-                ..item.done
+                ..item.result
             })
             .collect()
     }
@@ -328,15 +331,17 @@ impl<T: Transport> Fleet<T> {
 
         let now_ms = self.now_ms();
         let mut fan_out = FanOut::new(true);
-        items
-            .iter_mut()
-            .enumerate()
-            .for_each(|(index, item)| item.queue_repairs(index, view, now_ms, &mut fan_out));
-        let done = self.execute(fan_out).await;
-        self.shared.counts.repaired(items.len(), done.len());
-        done.iter().for_each(|reply| items[reply.index].on_repair_reply(reply));
+        for (index, item) in items.iter_mut().enumerate() {
+            item.queue_repairs(index, view, now_ms, &mut fan_out);
+        }
 
-        self.rank_copies(items, &done, view).await;
+        let replies = self.execute(fan_out).await;
+        self.shared.counts.add_repairs(items.len(), replies.len());
+        for reply in &replies {
+            items[reply.index].on_repair_reply(reply);
+        }
+
+        self.rank_copies(items, &replies, view).await;
     }
 
     /// Sets how many values the next copy takes, by the size of those that were just read.
@@ -407,18 +412,14 @@ impl<T: Transport> Fleet<T> {
         }
 
         // These follow all reads, which can then share one command.
-        for (index, item) in items
-            .iter()
-            .enumerate()
-            .filter(|(_, item)| item.source(view, now_ms).is_some())
-        {
+        for (index, item) in items.iter().enumerate() {
+            if item.source(view, now_ms).is_none() {
+                continue;
+            }
             for holder in item.holders() {
                 if let Some(metric) = view.usage_metric(holder).filter(|_| view.has_no_touch(holder)) {
-                    fan_out.add(
-                        holder,
-                        items.len() + index,
-                        Request::Usage(metric, Cow::Owned(item.key.clone())),
-                    );
+                    let request = Request::Usage(metric, Cow::Owned(item.key.clone()));
+                    fan_out.add(holder, items.len() + index, request);
                 }
             }
         }
@@ -445,12 +446,9 @@ impl<T: Transport> Fleet<T> {
                 Some(Response::Record(_)) => {}
                 // The holder did not respond. The state is unknown, so no replica is changed.
                 _ => {
-                    item.done.lacks = item
-                        .headers
-                        .drain(..)
-                        .map(|(id, _)| id)
-                        .chain(item.done.lacks)
-                        .collect()
+                    for (id, _) in item.headers.drain(..) {
+                        item.result.lacking.insert(id);
+                    }
                 }
             }
         }
@@ -459,21 +457,24 @@ impl<T: Transport> Fleet<T> {
     /// Deletes keys from `found_on` if it does not own them and all their owners are up to date.
     async fn delete_strays(&self, items: &[Reconciliation], found_on: Option<NodeId>, view: &View) {
         let is_stray = |item: &&Reconciliation| {
-            found_on.is_some_and(|id| !item.owners.contains(id)) && item.done.lacks.union(item.done.refuses).is_empty()
+            found_on.is_some_and(|id| !item.owners.contains(id))
+                && item.result.lacking.union(item.result.refusing).is_empty()
         };
         let strays: Vec<&Reconciliation> = items.iter().filter(is_stray).collect();
         let Some(found_on) = found_on.filter(|_| !strays.is_empty()) else {
             return;
         };
+
         // The ring may just have changed and made this server an owner.
         self.heartbeat().await;
         if self.view().topology.rank() != view.topology.rank() {
             return;
         }
+
         let mut fan_out = FanOut::new(true);
         for item in strays {
             if let Some(newest) = item.newest {
-                fan_out.add(found_on, 0, Request::Forget(Cow::Owned(item.key.clone()), newest));
+                fan_out.add(found_on, 0, Request::DeleteUpTo(Cow::Owned(item.key.clone()), newest));
             }
         }
         self.send_no_reply(fan_out);

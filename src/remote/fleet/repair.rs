@@ -1,7 +1,7 @@
 //! Background repair: resync, hinted handoff, rebalancing and the anti-entropy scrub.
 //!
 //! ```text
-//!   needs resync:  Begin  ->  scan all servers, reconcile each key  ->  End: in sync, unless it restarted meanwhile
+//!   needs resync:  BeginResync  ->  scan all servers, reconcile each key  ->  EndResync, void after a restart
 //!   lagging:       read its hints in batches  ->  reconcile  ->  delete the delivered hints
 //!   rebalancing:   wait until all clients know the new ring  ->  scan  ->  publish the settled membership record
 //! ```
@@ -22,9 +22,9 @@ use super::reconcile::Admission;
 use super::topology::Topology;
 use super::view::{MemberState, View};
 use crate::backend::scan::Scan;
-use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, Repaired};
-use crate::protocol::member::{MemberId, Part, State};
-use crate::protocol::request::{HINTS_MAX, LeaseKind, Request, Response, Subject};
+use crate::backend::{Backend, HEARTBEAT_AGE_MAX_MS, RepairReport};
+use crate::protocol::member::{MemberId, State};
+use crate::protocol::request::{HINTS_MAX, LeaseKind, Request, Response, ResyncTarget};
 use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::hash::{KeyHash, point};
 use dcc_core::model::ids::NodeId;
@@ -33,8 +33,8 @@ use dcc_core::model::node_set::NodeSet;
 /// The TTL of the repair lease. It is renewed every second, so repair pauses this long after its holder dies.
 const LEASE_MS: u64 = 3_000;
 
-/// A repair that is blocked twice by a down or full server is retried when the situation changes, or after this multiple
-/// of its duration.
+/// A repair that is blocked twice by a down or full server is retried when the situation changes, or after this
+/// multiple of its duration.
 const BACKOFF_FACTOR: u64 = 10;
 
 /// After this long, every client uses a new ring: it sends a heartbeat at least every [`HEARTBEAT_AGE_MAX_MS`], and its
@@ -74,18 +74,41 @@ impl RepairState {
         self.stuck_until_us.store(if is_again { until_us } else { 0 }, Relaxed);
     }
 
-    fn scrubbed(&self) -> (usize, u64) {
+    fn scrub_position(&self) -> (usize, u64) {
         (self.scrub_index.load(Relaxed), self.scrub_cursor.load(Relaxed))
     }
 
-    fn set_scrubbed(&self, index: usize, cursor: u64) {
+    fn set_scrub_position(&self, index: usize, cursor: u64) {
         self.scrub_index.store(index, Relaxed);
         self.scrub_cursor.store(cursor, Relaxed);
     }
 }
 
-/// A resync in progress: the server that records it, its subject, and its ticket. A full comparison ends it.
-type Resync = (NodeId, Subject, u64);
+/// A resync in progress. A full comparison ends it.
+struct Resync {
+    /// The server that records it.
+    server: NodeId,
+    target: ResyncTarget,
+    ticket: u64,
+}
+
+impl Resync {
+    /// The server that may lack data.
+    const fn suspect(&self) -> NodeId {
+        match self.target {
+            ResyncTarget::Own(..) => self.server,
+            ResyncTarget::Other(member_id) => member_id.id,
+        }
+    }
+
+    fn begin(&self) -> ServerBatch<'static> {
+        ServerBatch::new(self.server, vec![Request::BeginResync(self.target, self.ticket)])
+    }
+
+    fn end(self) -> ServerBatch<'static> {
+        ServerBatch::new(self.server, vec![Request::EndResync(self.target, self.ticket)])
+    }
+}
 
 fn is_up(member: &MemberState) -> bool {
     member.state > State::Down
@@ -98,10 +121,12 @@ impl<T: Transport> Fleet<T> {
         if self.shared.is_closed() || !self.take_repair_lease().await {
             return;
         }
+
         let before = situation(&self.view());
         let began_us = self.transport.now_us();
         if before != 0 && !self.repair.is_stuck(before, began_us) {
             let repaired = self.repair(false).await;
+
             let view = self.view();
             let now_us = self.transport.now_us();
             let is_blocked = |id| {
@@ -116,17 +141,18 @@ impl<T: Transport> Fleet<T> {
                     .set_stuck(before, now_us + BACKOFF_FACTOR * now_us.saturating_sub(began_us));
             }
         } else {
-            self.deliver_hints(&mut Repaired::default()).await;
+            self.deliver_hints(&mut RepairReport::default()).await;
             self.scrub().await;
         }
     }
 
     /// Compares all keys, and starts again if something interferes.
-    pub(super) async fn repair_fully(&self) -> Repaired {
+    pub(super) async fn repair_fully(&self) -> RepairReport {
         for _ in 1..SYNC_TRIES {
             self.heartbeat().await;
             let rank = self.view().topology.rank();
             let repaired = self.repair(true).await;
+
             // A concurrent repair may have replaced the ticket that marks a server as in sync.
             let is_in_sync = self.view().members().iter().all(|member| member.state != State::Cold);
             if repaired.complete && is_in_sync || !repaired.complete && self.view().topology.rank() == rank {
@@ -140,99 +166,90 @@ impl<T: Transport> Fleet<T> {
     /// this finds the differences left by a client that died between two messages.
     async fn scrub(&self) {
         let view = self.view();
-        let (index, from) = self.repair.scrubbed();
+        let (index, cursor) = self.repair.scrub_position();
+
         // Before Redis 7.2 every read counts as use, so the scrub would make a full server evict the wrong keys.
-        if view
-            .members()
-            .iter()
-            .any(|of| is_up(of) && !of.heartbeat.has_room && !of.heartbeat.has_no_touch)
-        {
+        let would_misrank =
+            |member: &MemberState| is_up(member) && !member.heartbeat.has_room && !member.heartbeat.has_no_touch;
+        if view.members().iter().any(would_misrank) {
             return;
         }
+
         let Some(member) = view.members().get(index).filter(|member| is_up(member)) else {
-            return self
-                .repair
-                .set_scrubbed(if index < view.members().len() { index + 1 } else { 0 }, 0);
+            let next_index = if index < view.members().len() { index + 1 } else { 0 };
+            return self.repair.set_scrub_position(next_index, 0);
         };
-        let Some(Response::Keys(keys, next)) = self.request(member.member_id.id, Request::Scan(from)).await else {
+        let server = member.member_id.id;
+        let Some(Response::Keys(keys, next)) = self.request(server, Request::Scan(cursor)).await else {
             return;
         };
+
         if view.cleared.is_some() {
             let mut fan_out = FanOut::new(true);
-            fan_out.add(member.member_id.id, 0, Request::Sweep(keys.clone()));
+            fan_out.add(server, 0, Request::Sweep(keys.clone()));
             self.execute(fan_out).await;
         }
-        self.reconcile(
-            keys.into_iter().map(|key| (key, None)).collect(),
-            Some(member.member_id.id),
-            Admission::IfRoom,
-        )
-        .await;
-        self.repair.set_scrubbed(index + usize::from(next == 0), next);
+
+        let candidates = keys.into_iter().map(|key| (key, None)).collect();
+        self.reconcile(candidates, Some(server), Admission::IfRoom).await;
+        self.repair.set_scrub_position(index + usize::from(next == 0), next);
     }
 
     /// Delivers hints to all servers that are up. Also compares all affected keys if a server lost data or a rebalance
     /// is pending, and all keys if `full` is set.
-    pub async fn repair(&self, full: bool) -> Repaired {
+    pub async fn repair(&self, full: bool) -> RepairReport {
         let view = self.view();
-        let mut repaired = Repaired::default();
+        let mut repaired = RepairReport::default();
         let resyncs = self.begin_resyncs(&view).await;
         self.deliver_hints(&mut repaired).await;
-        if !full && resyncs.is_empty() && !view.topology.is_moving() {
+        if !full && resyncs.is_empty() && !view.topology.is_rebalancing() {
             return repaired;
         }
-        if view.topology.is_moving() {
+
+        if view.topology.is_rebalancing() {
             let known_ms = self.transport.now_us().saturating_sub(view.since_us) / 1000;
             self.transport.sleep(SETTLED_MS.saturating_sub(known_ms)).await;
         }
+
         // Servers may have come back during the wait.
         let current = self.view();
         // Scan the servers that need a resync first, while they hold the fewest keys. On the others, only the keys that
         // they own matter.
-        let suspects = resyncs.iter().map(|(id, subject, _)| {
-            if let Subject::Other(member_id) = subject {
-                member_id.id
-            } else {
-                *id
-            }
-        });
-        let suspects: NodeSet = suspects.collect();
-        let all = full || view.topology.is_moving();
+        let suspects: NodeSet = resyncs.iter().map(Resync::suspect).collect();
+        let compares_all = full || view.topology.is_rebalancing();
         let matters = |id, key: &[u8]| {
-            all || suspects.contains(id) || current.owners(KeyHash::of(key)).any(|owner| suspects.contains(owner))
+            compares_all
+                || suspects.contains(id)
+                || current.owners(KeyHash::of(key)).any(|owner| suspects.contains(owner))
         };
         let order = self.choose_copy_order(suspects).await;
-        self.reconcile_all(
-            Scan::beginning_with(suspects, &current.roster()),
-            order,
-            matters,
-            &mut repaired,
-        )
-        .await;
+        let scan = Scan::beginning_with(suspects, &current.roster());
+        self.reconcile_all(scan, order, matters, &mut repaired).await;
+
         // Do not wait for a leaving server that is down: that may be why it was removed. Keys that only it holds are
         // lost.
-        let stays = |id: NodeId| {
-            view.topology
-                .members
-                .iter()
-                .any(|member| member.member_id.id == id && member.part != Part::Leaves)
-        };
+        let stays = |id: NodeId| view.topology.keeps(id);
         let current = self.view();
-        let is_same = current.topology.rank() == view.topology.rank();
+        let is_same_topology = current.topology.rank() == view.topology.rank();
         let is_compared = |id: NodeId| match (stays(id), repaired.scanned.contains(id)) {
             (true, is_scanned) => is_scanned && !repaired.lacking.contains(id),
             (false, is_scanned) => is_scanned || current.state(id) == State::Down,
         };
-        repaired.complete = is_same && view.members().iter().all(|member| is_compared(member.member_id.id));
+        repaired.complete = is_same_topology && view.members().iter().all(|member| is_compared(member.member_id.id));
+
         // A server that refuses writes could still be read, so it does not keep the others from being in sync.
-        self.end_resyncs(resyncs, &repaired, is_same).await;
+        self.end_resyncs(resyncs, &repaired, is_same_topology).await;
         repaired.complete &= !repaired.refusing.iter().any(stays);
-        if repaired.complete && view.topology.is_moving() {
+
+        if repaired.complete && view.topology.is_rebalancing() {
             // If another client changed the membership meanwhile, more keys may have to move.
-            let is_over = |current: &Topology| current.rank() != view.topology.rank();
-            let ended = self.change(is_over, |current| Ok(current.settled())).await;
-            repaired.complete = ended.is_ok() && !self.view().topology.is_moving();
+            let has_changed = |current: &Topology| current.rank() != view.topology.rank();
+            let ended = self
+                .change_membership(has_changed, |current| Ok(current.settled()))
+                .await;
+            repaired.complete = ended.is_ok() && !self.view().topology.is_rebalancing();
         }
+
         // Deliver the writes that were missed during the scan.
         self.heartbeat().await;
         self.deliver_hints(&mut repaired).await;
@@ -244,25 +261,22 @@ impl<T: Transport> Fleet<T> {
     async fn begin_resyncs(&self, view: &View) -> Vec<Resync> {
         let mut resyncs = Vec::new();
         for member in view.members().iter().filter(|member| is_up(member)) {
-            if member.heartbeat.filled != Some((member.heartbeat.run, member.member_id)) {
-                resyncs.push((
-                    member.member_id.id,
-                    Subject::Own(member.heartbeat.run, member.member_id),
-                    self.transport.ticket(),
-                ));
+            let new_resync = |target| Resync {
+                server: member.member_id.id,
+                target,
+                ticket: self.transport.ticket(),
+            };
+
+            if member.heartbeat.synced_member_id() != Some(member.member_id) {
+                resyncs.push(new_resync(ResyncTarget::Own(member.heartbeat.run, member.member_id)));
             }
             for missed in member.heartbeat.missed.iter().filter(|missed| missed.keys.is_none()) {
-                resyncs.push((
-                    member.member_id.id,
-                    Subject::Other(missed.member_id),
-                    self.transport.ticket(),
-                ));
+                resyncs.push(new_resync(ResyncTarget::Other(missed.member_id)));
             }
         }
-        let batches = resyncs
-            .iter()
-            .map(|&(id, subject, ticket)| ServerBatch::new(id, vec![Request::Begin(subject, ticket)]));
-        let replies = self.transport.execute(batches.collect()).await;
+
+        let batches = resyncs.iter().map(Resync::begin).collect();
+        let replies = self.transport.execute(batches).await;
         resyncs
             .into_iter()
             .zip(replies)
@@ -272,21 +286,20 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// After a scan, marks as in sync the servers that received all their keys.
-    async fn end_resyncs(&self, resyncs: Vec<Resync>, repaired: &Repaired, is_same: bool) {
-        let is_complete = |&(id, subject, _): &Resync| match subject {
-            Subject::Own(..) => repaired.complete && !repaired.refusing.contains(id),
+    async fn end_resyncs(&self, resyncs: Vec<Resync>, repaired: &RepairReport, is_same_topology: bool) {
+        let is_complete = |resync: &Resync| match resync.target {
+            ResyncTarget::Own(..) => repaired.complete && !repaired.refusing.contains(resync.server),
             // The server that recorded the loss must also have responded for every key.
-            Subject::Other(member_id) => {
-                is_same
-                    && repaired.scanned.contains(id)
+            ResyncTarget::Other(member_id) => {
+                is_same_topology
+                    && repaired.scanned.contains(resync.server)
+                    && !repaired.lacking.contains(resync.server)
+                    && !repaired.lacking.contains(member_id.id)
                     && !repaired.refusing.contains(member_id.id)
-                    && ![id, member_id.id].iter().any(|&id| repaired.lacking.contains(id))
             }
         };
-        let ended = resyncs.into_iter().filter(is_complete);
-        let batches = ended
-            .map(|(id, subject, ticket)| ServerBatch::new(id, vec![Request::End(subject, ticket)]))
-            .collect();
+
+        let batches = resyncs.into_iter().filter(is_complete).map(Resync::end).collect();
         self.transport.execute(batches).await;
     }
 
@@ -296,7 +309,7 @@ impl<T: Transport> Fleet<T> {
         mut scan: Scan,
         mut order: CopyOrder,
         matters: impl Fn(NodeId, &[u8]) -> bool,
-        repaired: &mut Repaired,
+        repaired: &mut RepairReport,
     ) {
         self.shared.counts.set_progress(0.0);
 
@@ -307,7 +320,7 @@ impl<T: Transport> Fleet<T> {
             self.transport.sleep(LRU_TICK_MS).await;
         }
 
-        while let Some((id, mut keys)) = scan.scan_next(self).await {
+        while let Some((id, mut keys)) = scan.next_page(self).await {
             self.renew_repair_lease().await;
             match &mut order {
                 CopyOrder::AsScanned(admission) => {
@@ -337,19 +350,20 @@ impl<T: Transport> Fleet<T> {
         found_on: NodeId,
         keys: Vec<Vec<u8>>,
         admission: Admission,
-        repaired: &mut Repaired,
+        repaired: &mut RepairReport,
     ) {
         repaired.keys += keys.len() as u64;
         let candidates = keys.into_iter().map(|key| (key, None)).collect();
 
         for reconciled in self.reconcile(candidates, Some(found_on), admission).await {
-            repaired.lacking = repaired.lacking.union(reconciled.lacks);
-            repaired.refusing = repaired.refusing.union(reconciled.refuses);
+            repaired.lacking = repaired.lacking.union(reconciled.lacking);
+            repaired.refusing = repaired.refusing.union(reconciled.refusing);
         }
     }
 
-    /// Reconciles the older half of a backlog, then the next quarter, then the rest. The servers evict them in that order.
-    async fn reconcile_backlog(&self, backlog: &mut Backlog, repaired: &mut Repaired) {
+    /// Reconciles the older half of a backlog, then the next quarter, then the rest. The servers evict them in that
+    /// order.
+    async fn reconcile_backlog(&self, backlog: &mut Backlog, repaired: &mut RepairReport) {
         let keys = backlog.take_sorted();
         let mut recent = &keys[..];
 
@@ -377,7 +391,7 @@ impl<T: Transport> Fleet<T> {
         backlog: &Backlog,
         keys: &[ScannedKey],
         admission: Admission,
-        repaired: &mut Repaired,
+        repaired: &mut RepairReport,
     ) {
         for part in keys.chunks(ORDERED_KEYS) {
             self.renew_leases(backlog).await;
@@ -398,23 +412,21 @@ impl<T: Transport> Fleet<T> {
     }
 
     async fn renew_repair_lease(&self) {
-        if self
-            .transport
-            .now_us()
-            .saturating_sub(self.repair.leased_us.load(Relaxed))
-            > LEASE_MS * 1000 / 3
-        {
+        let now_us = self.transport.now_us();
+        let age_us = now_us.saturating_sub(self.repair.leased_us.load(Relaxed));
+        if age_us > LEASE_MS * 1000 / 3 {
             self.take_repair_lease().await;
         }
     }
 
-    /// The members for which server `by` holds hints that can be processed now.
-    fn hinted_members<'v>(&self, view: &'v View, by: NodeId) -> impl Iterator<Item = MemberId> + 'v {
-        let missed = view.member(by).map_or(&[][..], |member| &member.heartbeat.missed);
+    /// The members for which server `holder` holds hints that can be processed now.
+    fn hinted_members<'v>(&self, view: &'v View, holder: NodeId) -> impl Iterator<Item = MemberId> + 'v {
+        let missed = view.member(holder).map_or(&[][..], |member| &member.heartbeat.missed);
         let is_deliverable = |member_id: &MemberId| {
             view.member(member_id.id)
                 .is_none_or(|member| member.member_id != *member_id || is_up(member))
         };
+
         missed
             .iter()
             .filter(|missed| missed.keys.is_some_and(|keys| keys > 0))
@@ -423,44 +435,55 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Hinted handoff: delivers missed writes, then deletes their hints.
-    async fn deliver_hints(&self, repaired: &mut Repaired) {
+    async fn deliver_hints(&self, repaired: &mut RepairReport) {
         let view = self.view();
         for member in view.members().iter().filter(|member| is_up(member)) {
-            let by = member.member_id.id;
+            let holder = member.member_id.id;
             if let Some(cleared) = view.cleared.filter(|_| member.heartbeat.cleared != view.cleared) {
                 // Otherwise it would keep hints for cleared keys.
-                self.request(by, Request::Clear(0, cleared)).await;
+                self.request(holder, Request::Clear(0, cleared)).await;
             }
-            for member_id in self.hinted_members(&view, by) {
-                // A server that lost count of its hints deletes none of them, and reports that in its next heartbeat.
-                let mut left = HINTS_MAX as usize;
-                let mut before = Vec::new();
-                while left > 0
-                    && let Some(Response::Hints(hints)) = self.request(by, Request::Hints(member_id)).await
-                    && hints != before
-                {
-                    before.clone_from(&hints);
-                    let candidates = hints.iter().map(|(key, header)| (key.clone(), Some(*header))).collect();
-                    let reconciled = self.reconcile(candidates, Some(by), Admission::IfRoom).await;
-                    // A former owner no longer needs the key.
-                    let needs = |key: &[u8]| view.owners(KeyHash::of(key)).any(|id| id == member_id.id);
-                    let delivered = hints
-                        .into_iter()
-                        .zip(reconciled)
-                        .filter_map(|((key, header), reconciled)| {
-                            let has = reconciled.has.contains(member_id.id) || !needs(&key);
-                            has.then_some((key, reconciled.newest.unwrap_or(header)))
-                        });
-                    let delivered: Vec<_> = delivered.collect();
-                    if delivered.is_empty() {
-                        break;
-                    }
-                    repaired.hints += delivered.len() as u64;
-                    left = left.saturating_sub(delivered.len());
-                    if self.request(by, Request::Brought(member_id, delivered)).await.is_none() {
-                        break;
-                    }
+
+            for member_id in self.hinted_members(&view, holder) {
+                self.deliver_hints_for(member_id, holder, &view, repaired).await;
+            }
+        }
+    }
+
+    /// Delivers the hints that the server `holder` has for one member.
+    async fn deliver_hints_for(&self, member_id: MemberId, holder: NodeId, view: &View, repaired: &mut RepairReport) {
+        // A server that lost count of its hints deletes none of them, and reports that in its next heartbeat.
+        let mut remaining = HINTS_MAX as usize;
+        let mut previous = Vec::new();
+
+        while remaining > 0
+            && let Some(Response::Hints(hints)) = self.request(holder, Request::Hints(member_id)).await
+            && hints != previous
+        {
+            previous.clone_from(&hints);
+            let candidates = hints.iter().map(|(key, header)| (key.clone(), Some(*header))).collect();
+            let reconciled = self.reconcile(candidates, Some(holder), Admission::IfRoom).await;
+
+            // A former owner no longer needs the key.
+            let needs = |key: &[u8]| view.owners(KeyHash::of(key)).any(|id| id == member_id.id);
+            let mut delivered = Vec::new();
+            for ((key, header), reconciled) in hints.into_iter().zip(reconciled) {
+                if reconciled.up_to_date.contains(member_id.id) || !needs(&key) {
+                    delivered.push((key, reconciled.newest.unwrap_or(header)));
                 }
+            }
+            if delivered.is_empty() {
+                break;
+            }
+
+            repaired.hints += delivered.len() as u64;
+            remaining = remaining.saturating_sub(delivered.len());
+            if self
+                .request(holder, Request::DeleteHints(member_id, delivered))
+                .await
+                .is_none()
+            {
+                break;
             }
         }
     }
@@ -473,13 +496,8 @@ impl<T: Transport> Fleet<T> {
 
     /// Sends one request to one server. Returns `None` if it does not respond.
     pub(super) async fn request(&self, id: NodeId, request: Request<'_>) -> Option<Response> {
-        let batch = self
-            .transport
-            .execute(vec![ServerBatch::new(id, vec![request])])
-            .await
-            .into_iter()
-            .next()?;
-        let reply = batch.reply.ok();
+        let batch = ServerBatch::new(id, vec![request]);
+        let reply = self.transport.execute(vec![batch]).await.pop()?.reply.ok();
         self.note_reply(id, reply.as_ref());
         reply?.responses.into_iter().next()
     }
@@ -487,12 +505,13 @@ impl<T: Transport> Fleet<T> {
 
 /// A fingerprint of the conditions that need a full comparison, or 0 if there are none.
 fn situation(view: &View) -> u64 {
-    let is_lost = |member: &&MemberState| view.may_be_old(member.member_id.id) && is_up(member);
-    if view.members().iter().find(is_lost).is_none() && !view.topology.is_moving() {
+    let is_lost = |member: &&MemberState| view.may_be_stale(member.member_id.id) && is_up(member);
+    if view.members().iter().find(is_lost).is_none() && !view.topology.is_rebalancing() {
         return 0;
     }
+
     let words_of = |member: &MemberState| {
-        let lost = u64::from(view.may_be_old(member.member_id.id)) << 1 | u64::from(is_up(member));
+        let lost = u64::from(view.may_be_stale(member.member_id.id)) << 1 | u64::from(is_up(member));
         [
             u64::from(member.member_id.id),
             member.heartbeat.run,

@@ -4,7 +4,7 @@
 //! ```text
 //!   dcc-fleet 1 7 2718281828         format, change number, digest of the rest
 //!   copies 2 partitions 512 remember_ms 3600000
-//!   0.1 stays 1 valkey://10.0.0.1    id.change in which it joined, part, weight, address without a password
+//!   0.1 stays 1 valkey://10.0.0.1    id.change in which it joined, role, weight, address without a password
 //!   1.1 leaves 1 valkey://10.0.0.2
 //!   2.7 joins 1 valkey://10.0.0.3
 //! ```
@@ -17,7 +17,7 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use crate::protocol::member::{Member, MemberId, Part, Rank};
+use crate::protocol::member::{Member, MemberId, Rank, RebalanceRole};
 use dcc_core::model::error::Error;
 use dcc_core::model::hash;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
@@ -30,9 +30,13 @@ const ADDRESS_BYTES_MAX: usize = 512;
 const PARTITIONS: u16 = 1600;
 
 /// The longest tombstone TTL: a hundred years, the same as for values.
-const REMEMBER_MS_MAX: u64 = 36_500 * 86_400_000;
+const TOMBSTONE_MS_MAX: u64 = 36_500 * 86_400_000;
 
-const PARTS: [(&str, Part); 3] = [("stays", Part::Stays), ("joins", Part::Joins), ("leaves", Part::Leaves)];
+const ROLE_NAMES: [(&str, RebalanceRole); 3] = [
+    ("stays", RebalanceRole::Stays),
+    ("joins", RebalanceRole::Joins),
+    ("leaves", RebalanceRole::Leaves),
+];
 
 /// A fleet's membership record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,11 +44,11 @@ pub struct Topology {
     /// Increases by one with each change.
     pub number: u32,
     /// The number of replicas of each entry.
-    pub copies: u8,
+    pub replicas: u8,
     /// The number of slices of the hash space.
     pub partitions: u16,
     /// The tombstone TTL.
-    pub remember_ms: u64,
+    pub tombstone_ms: u64,
     /// Sorted by id, without duplicates.
     pub members: Vec<Member>,
 }
@@ -62,26 +66,27 @@ impl Topology {
     ///
     /// # Errors
     /// [`Error::Invalid`] for no servers, too many, a duplicate or an invalid address.
-    pub fn first(addresses: &[String], copies: u8, remember_ms: u64) -> Result<Self, Error> {
+    pub fn first(addresses: &[String], replicas: u8, tombstone_ms: u64) -> Result<Self, Error> {
         let mut addresses = addresses.to_vec();
         addresses.sort_unstable();
         let members = (0..=NODES_MAX).zip(addresses).map(|(id, address)| Member {
             member_id: MemberId { id, since: 1 },
-            part: Part::Stays,
+            role: RebalanceRole::Stays,
             weight: 1,
             address,
         });
+
         Self {
             number: 1,
-            copies,
+            replicas,
             partitions: PARTITIONS,
-            remember_ms,
+            tombstone_ms,
             members: members.collect(),
         }
-        .checked()
+        .validated()
     }
 
-    fn checked(self) -> Result<Self, Error> {
+    fn validated(self) -> Result<Self, Error> {
         let is_address = |address: &str| {
             (1..=ADDRESS_BYTES_MAX).contains(&address.len()) && address.bytes().all(|byte| byte.is_ascii_graphic())
         };
@@ -92,37 +97,40 @@ impl Topology {
                 "a URL like valkey://cache.example:6379",
             ));
         }
+
         let mut addresses: Vec<&str> = self.members.iter().map(|member| &*member.address).collect();
         addresses.sort_unstable();
-        if let Some(twice) = addresses.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(invalid("address", twice[0], "there once"));
+        if let Some(duplicate) = addresses.windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(invalid("address", duplicate[0], "there once"));
         }
-        let has_rings = [Part::Joins, Part::Leaves]
+
+        let has_rings = [RebalanceRole::Joins, RebalanceRole::Leaves]
             .iter()
-            .all(|&out| self.members.iter().any(|member| member.part != out));
+            .all(|&excluded| self.members.iter().any(|member| member.role != excluded));
         let are_valid = self
             .members
             .iter()
             .all(|member| member.weight > 0 && member.member_id.id < NODES_MAX);
-        let ascend = self
+        let are_sorted = self
             .members
             .is_sorted_by(|one, next| one.member_id.id < next.member_id.id);
-        if !(has_rings && are_valid && ascend) {
+        if !(has_rings && are_valid && are_sorted) {
             return Err(invalid(
                 "servers",
                 self.members.len().to_string(),
                 "1 to 100, each with a number and a weight",
             ));
         }
-        if self.copies == 0 || self.partitions == 0 {
-            return Err(invalid("replicas", self.copies.to_string(), "at least 1"));
+
+        if self.replicas == 0 || self.partitions == 0 {
+            return Err(invalid("replicas", self.replicas.to_string(), "at least 1"));
         }
         // No fleet changes this often, so the record is not ours.
         if !(1..u32::MAX).contains(&self.number) {
             return Err(invalid("number", self.number.to_string(), "one with a next"));
         }
-        if self.remember_ms > REMEMBER_MS_MAX {
-            let days = self.remember_ms / 86_400_000;
+        if self.tombstone_ms > TOMBSTONE_MS_MAX {
+            let days = self.tombstone_ms / 86_400_000;
             return Err(invalid(
                 "remember_removes",
                 format!("{days} days"),
@@ -140,26 +148,27 @@ impl Topology {
 
     fn body(&self) -> String {
         let Self {
-            copies,
+            replicas,
             partitions,
-            remember_ms,
+            tombstone_ms,
             members,
             ..
         } = self;
-        let mut body = format!("copies {copies} partitions {partitions} remember_ms {remember_ms}\n");
+
+        let mut body = format!("copies {replicas} partitions {partitions} remember_ms {tombstone_ms}\n");
         for Member {
             member_id,
-            part,
+            role,
             weight,
             address,
         } in members
         {
-            let part = PARTS
+            let role = ROLE_NAMES
                 .iter()
-                .find(|(_, other)| other == part)
+                .find(|(_, other)| other == role)
                 .map_or("", |(name, _)| name);
             // Writing to a `String` cannot fail.
-            let _ = writeln!(body, "{member_id} {part} {weight} {address}");
+            let _ = writeln!(body, "{member_id} {role} {weight} {address}");
         }
         body
     }
@@ -167,24 +176,38 @@ impl Topology {
     /// Parses the output of [`Topology::to_text`]. Returns `None` for any other or damaged text.
     pub fn parse(text: &str) -> Option<Self> {
         let (first, body) = text.split_once('\n').filter(|_| text.len() <= BYTES_MAX)?;
-        let [number, stated_digest] = numbers(first.strip_prefix("dcc-fleet 1 ")?)?;
+        let [number, stated_digest] = parse_numbers(first.strip_prefix("dcc-fleet 1 ")?)?;
         if stated_digest != u64::from(digest(body)) {
             return None;
         }
+
         let (sizes, servers) = body.split_once('\n')?;
         let words: Vec<&str> = sizes.split(' ').collect();
-        let ["copies", copies, "partitions", partitions, "remember_ms", remember_ms] = words[..] else {
+        let [
+            "copies",
+            replicas,
+            "partitions",
+            partitions,
+            "remember_ms",
+            tombstone_ms,
+        ] = words[..]
+        else {
             return None;
         };
+
         let topology = Self {
             number: number.try_into().ok()?,
-            copies: copies.parse().ok()?,
+            replicas: replicas.parse().ok()?,
             partitions: partitions.parse().ok()?,
-            remember_ms: remember_ms.parse().ok()?,
-            members: servers.lines().map(member).collect::<Option<_>>()?,
+            tombstone_ms: tombstone_ms.parse().ok()?,
+            members: servers.lines().map(parse_member).collect::<Option<_>>()?,
         };
+
         // Each record has one canonical text. Any other text was not written by this library.
-        topology.checked().ok().filter(|topology| *topology.to_text() == *text)
+        topology
+            .validated()
+            .ok()
+            .filter(|topology| *topology.to_text() == *text)
     }
 
     /// The sort key of records: the higher one wins. Of two concurrent changes, the same one wins everywhere.
@@ -193,20 +216,23 @@ impl Topology {
     }
 
     /// Whether a rebalance is in progress.
-    pub fn is_moving(&self) -> bool {
-        self.members.iter().any(|member| member.part != Part::Stays)
+    pub fn is_rebalancing(&self) -> bool {
+        self.members.iter().any(|member| member.role != RebalanceRole::Stays)
     }
 
     /// The present ring, and during a rebalance the next ring.
     pub fn rings(&self) -> (Ring, Option<Ring>) {
-        let ring = |without: Part| {
-            let members = self.members.iter().filter(|member| member.part != without);
+        let ring = |without: RebalanceRole| {
+            let members = self.members.iter().filter(|member| member.role != without);
             let weights: Vec<_> = members
                 .map(|member| (member.member_id.id, u64::from(member.weight)))
                 .collect();
-            Ring::new(self.partitions, self.copies, &weights)
+            Ring::new(self.partitions, self.replicas, &weights)
         };
-        (ring(Part::Joins), self.is_moving().then(|| ring(Part::Leaves)))
+        (
+            ring(RebalanceRole::Joins),
+            self.is_rebalancing().then(|| ring(RebalanceRole::Leaves)),
+        )
     }
 
     /// The address of a server.
@@ -215,6 +241,18 @@ impl Topology {
             .iter()
             .find(|member| member.member_id.id == id)
             .map(|member| &*member.address)
+    }
+
+    /// Whether a member has this address.
+    pub(super) fn lists(&self, address: &str) -> bool {
+        self.members.iter().any(|member| member.address == address)
+    }
+
+    /// Whether a server is a member, and is not leaving.
+    pub(super) fn keeps(&self, id: NodeId) -> bool {
+        self.members
+            .iter()
+            .any(|member| member.member_id.id == id && member.role != RebalanceRole::Leaves)
     }
 
     /// The member id of a server.
@@ -240,27 +278,27 @@ impl Topology {
         let mut next = self.next();
         if let Some(known) = next.members.iter_mut().find(|member| member.address == address) {
             // A leaving server still has its data, so it can simply stay.
-            known.part = if known.part == Part::Leaves {
-                Part::Stays
-            } else {
-                known.part
-            };
-            return next.checked();
+            if known.role == RebalanceRole::Leaves {
+                known.role = RebalanceRole::Stays;
+            }
+            return next.validated();
         }
+
         // The lowest free id moves the fewest keys on the ring.
-        let free = |id: &NodeId| self.members.iter().all(|member| member.member_id.id != *id);
+        let is_free = |id: &NodeId| self.members.iter().all(|member| member.member_id.id != *id);
         let id = (0..NODES_MAX)
-            .find(free)
+            .find(is_free)
             .ok_or_else(|| invalid("servers", "101", "at most 100"))?;
+
         let member_id = MemberId { id, since: next.number };
         next.members.push(Member {
             member_id,
-            part: Part::Joins,
+            role: RebalanceRole::Joins,
             weight,
             address: address.to_owned(),
         });
         next.members.sort_unstable_by_key(|member| member.member_id);
-        next.checked()
+        next.validated()
     }
 
     /// The next record, in which this server leaves.
@@ -276,18 +314,21 @@ impl Topology {
                 nodes,
             });
         };
-        match next.members[position].part {
-            Part::Joins => drop(next.members.remove(position)),
-            _ => next.members[position].part = Part::Leaves,
+
+        match next.members[position].role {
+            RebalanceRole::Joins => _ = next.members.remove(position),
+            _ => next.members[position].role = RebalanceRole::Leaves,
         }
-        next.checked()
+        next.validated()
     }
 
     /// The next record, after a rebalance: leaving servers are dropped and joining servers stay.
     pub fn settled(&self) -> Self {
         let mut next = self.next();
-        next.members.retain(|member| member.part != Part::Leaves);
-        next.members.iter_mut().for_each(|member| member.part = Part::Stays);
+        next.members.retain(|member| member.role != RebalanceRole::Leaves);
+        for member in &mut next.members {
+            member.role = RebalanceRole::Stays;
+        }
         next
     }
 }
@@ -297,20 +338,21 @@ fn digest(body: &str) -> u32 {
     hash::digest(body.as_bytes()) as u32
 }
 
-fn numbers(words: &str) -> Option<[u64; 2]> {
+fn parse_numbers(words: &str) -> Option<[u64; 2]> {
     let (one, other) = words.split_once(' ')?;
     Some([one.parse().ok()?, other.parse().ok()?])
 }
 
-fn member(line: &str) -> Option<Member> {
+fn parse_member(line: &str) -> Option<Member> {
     let words: Vec<&str> = line.split(' ').collect();
-    let [member_id, part, weight, address] = words[..] else {
+    let [member_id, role, weight, address] = words[..] else {
         return None;
     };
-    let (_, part) = PARTS.iter().find(|(name, _)| *name == part)?;
+    let (_, role) = ROLE_NAMES.iter().find(|(name, _)| *name == role)?;
+
     Some(Member {
         member_id: member_id.parse().ok()?,
-        part: *part,
+        role: *role,
         weight: weight.parse().ok()?,
         address: address.to_owned(),
     })
@@ -334,6 +376,7 @@ mod tests {
             .expect("valid");
         let text = topology.to_text();
         assert_eq!(Topology::parse(&text), Some(topology));
+
         for changed in [
             text.replace("joins", "stays"),
             text.replace("copies 2", "copies 3"),
@@ -355,9 +398,11 @@ mod tests {
             (members(&present), next.as_ref().map(members)),
             (vec![0, 1, 2], Some(vec![1, 2, 3]))
         );
+
         let settled = moving.settled();
-        assert!(settled.rank() > moving.rank() && !settled.is_moving());
+        assert!(settled.rank() > moving.rank() && !settled.is_rebalancing());
         assert_eq!(settled.rings(), (next.expect("moving"), None));
+
         // Id 0 is free again. The server that reuses it gets a different member id.
         assert_eq!(
             settled.with("valkey://later", 1).expect("valid").member_id(0),
@@ -375,18 +420,19 @@ mod tests {
 
     #[test]
     fn invalid_membership_is_rejected() {
-        let first = |addresses: &[&str], copies| {
+        let first = |addresses: &[&str], replicas| {
             Topology::first(
                 &addresses.iter().map(|&address| address.to_owned()).collect::<Vec<_>>(),
-                copies,
+                replicas,
                 1,
             )
         };
+
         assert!(
             Topology::first(&["a".to_owned()], 1, u64::MAX).is_err(),
             "the tombstone TTL is too long"
         );
-        for (addresses, copies) in [
+        for (addresses, replicas) in [
             (&["a", "a"][..], 1),
             (&[], 1),
             (&["a b"], 1),
@@ -394,10 +440,11 @@ mod tests {
             (&["a\n"], 1),
         ] {
             assert!(
-                matches!(first(addresses, copies), Err(Error::Invalid { .. })),
+                matches!(first(addresses, replicas), Err(Error::Invalid { .. })),
                 "{addresses:?}"
             );
         }
+
         assert!(
             matches!(fleet(1).without(0), Err(Error::Invalid { .. })),
             "the last one stays"

@@ -14,7 +14,7 @@ use super::topology::Topology;
 use crate::backend::skew::{self, ClockOffset};
 use crate::backend::{Roster, ServerState};
 use crate::protocol::eviction::UsageMetric;
-use crate::protocol::member::{Member, MemberId, State};
+use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::Header;
 use crate::protocol::request::{Heartbeat, Memory, Response};
 use crate::protocol::transport::BatchReply;
@@ -73,6 +73,7 @@ impl View {
             skew_us: 0,
             is_up: true,
         };
+
         Self {
             members: topology
                 .members
@@ -94,6 +95,7 @@ impl View {
         let mut view = Self::new(topology, now_us);
         view.refreshed_us = self.refreshed_us;
         view.cleared = self.cleared;
+
         // The client's initial server list may have given the same id to a different address.
         let address = |topology: &Topology, member_id| {
             topology
@@ -105,16 +107,14 @@ impl View {
         for member in &mut view.members {
             let member_id = member.member_id;
             let is_same = address(&self.topology, member_id) == address(&view.topology, member_id);
-            match self
-                .members
-                .iter()
-                .find(|known| known.member_id == member_id && is_same)
-            {
+            let known = self.members.iter().find(|known| known.member_id == member_id);
+            match known.filter(|_| is_same) {
                 Some(known) => *member = known.clone(),
                 // A server that has had no heartbeat may know something that the others do not.
                 None => view.refreshed_us = 0,
             }
         }
+
         view.update_states();
         view
     }
@@ -126,7 +126,7 @@ impl View {
 
     /// The owners of a key on the present ring. Other owners are still receiving it, and do not count as in sync for
     /// it.
-    pub fn present_owners(&self, hash: KeyHash) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn present_owners(&self, hash: KeyHash) -> impl Iterator<Item = NodeId> + '_ {
         owners_on(&self.present, hash.partition(self.topology.partitions))
             .iter()
             .copied()
@@ -152,25 +152,28 @@ impl View {
         self.members.iter().find(|member| member.member_id.id == id)
     }
 
+    fn member_mut(&mut self, id: NodeId) -> Option<&mut MemberState> {
+        self.members.iter_mut().find(|member| member.member_id.id == id)
+    }
+
     /// The state of a server. One that is not a member counts as down, so it gets no requests.
     pub fn state(&self, id: NodeId) -> State {
         self.member(id).map_or(State::Down, |member| member.state)
     }
 
     /// The owner that evaluates the condition of a conditional write. All clients must choose the same one, so it is
-    /// the one that has been in sync longest: other clients may not know yet about a server that just caught up. The role
-    /// therefore stays with a replica that took over during a pause.
-    pub fn decider(&self, owners: impl Iterator<Item = NodeId>) -> Option<NodeId> {
+    /// the one that has been in sync longest: other clients may not know yet about a server that just caught up. The
+    /// role therefore stays with a replica that took over during a pause.
+    pub fn coordinator(&self, owners: impl Iterator<Item = NodeId>) -> Option<NodeId> {
         let since_ms = |member: &MemberState| {
-            let reports = self
-                .members
-                .iter()
-                .flat_map(|by| &by.heartbeat.caught_up)
-                .filter(|of| of.0 == member.member_id);
-            reports.fold(member.heartbeat.whole_since_s.saturating_mul(1000), |latest, of| {
-                latest.max(of.1)
-            })
+            let reports = self.members.iter().flat_map(|reporter| &reporter.heartbeat.caught_up);
+            let own_reports = reports.filter(|(member_id, _)| *member_id == member.member_id);
+            let synced_ms = member.heartbeat.synced_since_s.saturating_mul(1000);
+            own_reports
+                .map(|&(_, caught_up_ms)| caught_up_ms)
+                .fold(synced_ms, u64::max)
         };
+
         owners
             .filter(|&id| self.state(id) > State::Down)
             .max_by_key(|&id| (self.state(id), Reverse(self.member(id).map(since_ms)), id))
@@ -186,19 +189,14 @@ impl View {
     }
 
     /// Whether a server may hold records that were deleted so long ago that the tombstones have expired.
-    pub fn may_be_old(&self, id: NodeId) -> bool {
+    pub(crate) fn may_be_stale(&self, id: NodeId) -> bool {
         self.state(id) <= State::Cold || self.missed(id).any(|(_, keys)| keys.is_none())
     }
 
     /// Whether a server is nearly full, and has a policy that evicts keys.
     pub(super) fn is_evicting(&self, id: NodeId) -> bool {
-        self.member(id).is_some_and(|MemberState { heartbeat, .. }| {
-            !heartbeat.has_room
-                && heartbeat
-                    .memory
-                    .as_ref()
-                    .is_none_or(|memory| memory.policy != "noeviction")
-        })
+        let is_full = self.member(id).is_some_and(|member| !member.heartbeat.has_room);
+        is_full && self.memory(id).is_none_or(|memory| memory.policy != "noeviction")
     }
 
     /// The servers that are not known to be down.
@@ -231,7 +229,8 @@ impl View {
 
     /// The members and their state, in the form that all backends report.
     pub(super) fn roster(&self) -> Roster {
-        let server = |(member, known): (&Member, &MemberState)| ServerState {
+        let members = self.topology.members.iter().zip(&self.members);
+        let servers = members.map(|(member, known)| ServerState {
             member: member.clone(),
             state: known.state,
             problem: None,
@@ -242,13 +241,14 @@ impl View {
                 .missed(member.member_id.id)
                 .try_fold(0, |most: u64, (_, keys)| Some(most.max(keys?))),
             skew_us: known.skew_us,
-        };
+        });
+
         Roster {
             epoch: self.topology.number,
-            replicas: self.topology.copies,
+            replicas: self.topology.replicas,
             partitions: self.topology.partitions,
-            tombstone_ms: self.topology.remember_ms,
-            servers: self.topology.members.iter().zip(&self.members).map(server).collect(),
+            tombstone_ms: self.topology.tombstone_ms,
+            servers: servers.collect(),
         }
     }
 
@@ -256,18 +256,18 @@ impl View {
     /// unknown.
     pub fn missed(&self, id: NodeId) -> impl Iterator<Item = (NodeId, Option<u64>)> + '_ {
         let member_id = self.member(id).map(|member| member.member_id);
-        self.members.iter().flat_map(move |by| {
-            let reports = by
+        self.members.iter().flat_map(move |reporter| {
+            let reports = reporter
                 .heartbeat
                 .missed
                 .iter()
                 .filter(move |missed| Some(missed.member_id) == member_id && missed.keys != Some(0));
-            reports.map(|missed| (by.member_id.id, missed.keys))
+            reports.map(|missed| (reporter.member_id.id, missed.keys))
         })
     }
 
     /// Whether a reply changes the view: it came on a new connection, or a server that was up did not respond.
-    pub fn changes_link(&self, id: NodeId, reply: Option<&BatchReply>) -> bool {
+    pub(crate) fn changes_link(&self, id: NodeId, reply: Option<&BatchReply>) -> bool {
         self.member(id).is_some_and(|member| match reply {
             Some(reply) => reply.link != member.link && member.state > State::Unheard,
             None => member.is_up,
@@ -276,9 +276,9 @@ impl View {
 
     /// This view after a server failed to respond, or responded on a new connection.
     #[must_use]
-    pub fn with_lost_link(&self, id: NodeId, responded: bool) -> Self {
+    pub(crate) fn with_lost_link(&self, id: NodeId, responded: bool) -> Self {
         let mut view = self.clone();
-        if let Some(member) = view.members.iter_mut().find(|member| member.member_id.id == id) {
+        if let Some(member) = view.member_mut(id) {
             member.is_up = responded;
             member.link = 0;
         }
@@ -288,32 +288,42 @@ impl View {
 
     /// Replaces the estimate of a server's clock.
     pub(super) fn set_clock(&mut self, id: NodeId, clock: ClockOffset) {
-        self.members
-            .iter_mut()
-            .filter(|member| member.member_id.id == id)
-            .for_each(|member| member.clock = clock);
+        if let Some(member) = self.member_mut(id) {
+            member.clock = clock;
+        }
     }
 
     /// Records a heartbeat response. `sent_us` and `received_us` are by this process's clock.
-    pub fn record_heartbeat(&mut self, id: NodeId, heartbeat: Heartbeat, sent_us: u64, link: u64, received_us: u64) {
-        let Some(member) = self.members.iter_mut().find(|member| member.member_id.id == id) else {
+    pub(crate) fn record_heartbeat(
+        &mut self,
+        id: NodeId,
+        heartbeat: Heartbeat,
+        sent_us: u64,
+        link: u64,
+        received_us: u64,
+    ) {
+        let Some(member) = self.member_mut(id) else {
             return;
         };
         // Ignore a response that a later one has overtaken.
         if sent_us < member.heartbeat_sent_us {
             return;
         }
+
         member.clock.update(heartbeat.time_us, sent_us, received_us);
         member.heartbeat_sent_us = sent_us;
         member.link = link;
         member.is_up = true;
+
         let cleared = heartbeat.cleared;
         member.heartbeat = Arc::new(heartbeat);
-        cleared.inspect(|&cleared| self.was_cleared(cleared));
+        if let Some(cleared) = cleared {
+            self.note_clear(cleared);
+        }
     }
 
     /// Records a clear, unless a later one is known.
-    pub fn was_cleared(&mut self, cleared: Header) {
+    pub(crate) fn note_clear(&mut self, cleared: Header) {
         if self.cleared.is_none_or(|known| !known.clears(&cleared)) {
             self.cleared = Some(cleared);
         }
@@ -334,7 +344,7 @@ impl View {
     }
 
     /// Recomputes each server's state and clock skew. Call it after recording responses.
-    pub fn update_states(&mut self) {
+    pub(crate) fn update_states(&mut self) {
         let states: Vec<State> = self.members.iter().map(|member| self.state_of(member)).collect();
         let ahead_us = self.ahead_us();
         for (member, state) in self.members.iter_mut().zip(states) {
@@ -348,7 +358,7 @@ impl View {
             State::Down
         } else if member.link == 0 {
             State::Unheard
-        } else if member.heartbeat.filled != Some((member.heartbeat.run, member.member_id)) {
+        } else if member.heartbeat.synced_as != Some((member.heartbeat.run, member.member_id)) {
             State::Cold
         } else if self.missed(member.member_id.id).next().is_some() {
             State::Behind
@@ -370,7 +380,8 @@ impl View {
 
 /// The owners of a partition on one ring.
 fn owners_on(ring: &Ring, partition: PartitionId) -> &[NodeId] {
-    &ring.preference_list(partition)[..usize::from(ring.replicas()).min(ring.members().len())]
+    let count = usize::from(ring.replicas()).min(ring.members().len());
+    &ring.preference_list(partition)[..count]
 }
 
 #[cfg(test)]
@@ -385,17 +396,13 @@ mod tests {
         };
         let mut view = View::new(topology(&["valkey://a", "valkey://c"]), 0);
         for id in [0, 1] {
-            view.record_heartbeat(
-                id,
-                Heartbeat {
-                    run: 7,
-                    ..Heartbeat::default()
-                },
-                1,
-                1,
-                1,
-            );
+            let heartbeat = Heartbeat {
+                run: 7,
+                ..Heartbeat::default()
+            };
+            view.record_heartbeat(id, heartbeat, 1, 1, 1);
         }
+
         let view = view.with(topology(&["valkey://a", "valkey://b", "valkey://c"]), 2);
         let runs: Vec<u64> = view.members().iter().map(|member| member.heartbeat.run).collect();
         assert_eq!(runs, [7, 0, 0]);

@@ -16,12 +16,12 @@ use smallvec::SmallVec;
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
-use super::markers::MarkerSearch;
+use super::generation_keys::{Acceptance, GenerationKeySearch};
 use super::reconcile::{Admission, newest};
 use super::view::View;
 use crate::backend::leases::Guard;
 use crate::backend::writes::{self, RETRIES_MAX};
-use crate::backend::{Backend, Unsettled, WriteOptions, WriteOutcome, foreign_key};
+use crate::backend::{Backend, PendingDependents, WriteOptions, WriteOutcome, foreign_key};
 use crate::protocol::member::{MemberId, State};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{PutRequest, PutResult, Request, Response};
@@ -37,7 +37,7 @@ enum Stage {
     /// To one owner, which evaluates the condition. A fill goes to all owners that it has a guard for.
     Decide,
     /// To all owners that do not have it.
-    Spread,
+    Replicate,
     /// To the owners that accepted it, to store hints for those that missed it.
     Hint,
 }
@@ -85,7 +85,7 @@ impl<'a> PendingWrite<'a> {
             stage: if write.only.is_condition() || guard.is_some() {
                 Stage::Decide
             } else {
-                Stage::Spread
+                Stage::Replicate
             },
             guard,
             accepted: NodeSet::new(),
@@ -106,7 +106,7 @@ impl<'a> PendingWrite<'a> {
         self.guard
             .iter()
             .flatten()
-            .find(|(of, _)| *of == server)
+            .find(|(guarded, _)| *guarded == server)
             .map(|&(_, header)| header)
     }
 
@@ -119,43 +119,54 @@ impl<'a> PendingWrite<'a> {
         if self.result.is_some() {
             return;
         }
+
         let owners: SmallVec<[NodeId; 8]> = view.owners(self.write.key.hash()).collect();
-        // The key has moved since the fill began. A repair can then restore a guard from a former owner, which missed later writes.
+        // The key has moved since the fill began. A repair can then restore a guard from a former owner, which missed
+        // later writes.
         if self.stage == Stage::Decide && self.guard.iter().flatten().any(|(server, _)| !owners.contains(server)) {
-            return self.refuse(false);
+            return self.reject(false);
         }
+
         let is_up = |id: &NodeId| view.state(*id) > State::Down;
-        let targets: SmallVec<[NodeId; 8]> = match self.stage {
-            Stage::Decide if self.guard.is_some() => owners
-                .iter()
-                .copied()
-                .filter(|id| is_up(id) && self.guard_of(*id).is_some())
-                .collect(),
-            Stage::Decide => view.decider(owners.iter().copied()).into_iter().collect(),
-            Stage::Spread => owners
-                .iter()
-                .copied()
-                .filter(|id| is_up(id) && !self.accepted.contains(*id))
-                .collect(),
+        let up = owners.iter().copied().filter(is_up);
+        let mut targets: SmallVec<[NodeId; 8]> = match self.stage {
+            Stage::Decide if self.guard.is_some() => up.filter(|&id| self.guard_of(id).is_some()).collect(),
+            Stage::Decide => view.coordinator(owners.iter().copied()).into_iter().collect(),
+            Stage::Replicate => up.filter(|&id| !self.accepted.contains(id)).collect(),
             Stage::Hint => self.accepted.iter().collect(),
         };
         if self.stage != Stage::Decide {
-            self.missed = owners
-                .iter()
-                .copied()
-                .filter(|id| !is_up(id))
-                .chain(self.missed)
-                .collect();
+            let down = owners.iter().copied().filter(|id| !is_up(id));
+            self.missed = down.chain(self.missed).collect();
             self.hinted = self.missed;
         }
+
         // With no owner left to write to, only hints may remain.
-        let targets = match (targets.is_empty(), self.accepted.is_empty()) {
-            (true, true) => return self.result = Some(Err(Error::NoLiveNode)),
-            (true, false) if self.missed.is_empty() => return self.result = Some(Ok(self.acknowledged())),
-            (true, false) => self.accepted.iter().collect(),
-            (false, _) => targets,
-        };
+        if targets.is_empty() {
+            if self.accepted.is_empty() {
+                self.result = Some(Err(Error::NoLiveNode));
+                return;
+            }
+            if self.missed.is_empty() {
+                self.result = Some(Ok(self.acknowledged()));
+                return;
+            }
+            targets = self.accepted.iter().collect();
+        }
+
         self.written_ms = writes::written_ms(self.written_ms, view.cleared, options);
+        self.queue_puts(&targets, index, view, options, fan_out);
+    }
+
+    /// Queues the write for each of these owners.
+    fn queue_puts(
+        &self,
+        targets: &[NodeId],
+        index: usize,
+        view: &View,
+        options: &WriteOptions,
+        fan_out: &mut FanOut<'a>,
+    ) {
         let missed: Vec<MemberId> = self
             .hinted
             .iter()
@@ -169,15 +180,16 @@ impl<'a> PendingWrite<'a> {
         };
         // Once one owner has accepted the write, the others must not reject its timestamp.
         let is_checked = self.write.by_clock && self.accepted.is_empty();
-        let tombstone_ms = writes::tombstone_ms(self.write.key, view.topology.remember_ms);
-        for server in targets {
+        let tombstone_ms = writes::tombstone_ms(self.write.key, view.topology.tombstone_ms);
+
+        for &server in targets {
             let put = PutRequest {
                 key: Cow::Borrowed(self.write.key.bytes()),
                 record: Record {
                     header,
                     value: Cow::Borrowed(self.write.value.map_or(&[], |value| value.bytes())),
                 },
-                keep_ms: header.keep_ms(self.now_ms, tombstone_ms).map(|ms| ms.max(1)),
+                server_ttl_ms: header.server_ttl_ms(self.now_ms, tombstone_ms).map(|ms| ms.max(1)),
                 only,
                 guard: self.guard_of(server).filter(|_| self.stage == Stage::Decide),
                 removes_current: false,
@@ -185,7 +197,7 @@ impl<'a> PendingWrite<'a> {
                 cleared: view.cleared,
                 uses_metadata: true,
                 missed: missed.clone(),
-                marker: None,
+                generation_key_slot: None,
             };
             fan_out.add(server, index, Request::Put(put));
         }
@@ -203,15 +215,16 @@ impl<'a> PendingWrite<'a> {
                     self.newer = newest(self.newer, newer);
                     return;
                 }
+
                 if let Some(older) = before.filter(|before| before.version < version) {
                     self.before = newest(self.before, older);
                 }
                 self.accepted.insert(reply.from);
                 self.missed.remove(reply.from);
             }
-            Some(Response::Put(PutResult::Unmet(held))) => {
+            Some(Response::Put(PutResult::ConditionFailed(held))) => {
                 self.is_cancelled |= self.guard.is_some();
-                self.refuse(held.is_some());
+                self.reject(held.is_some());
             }
             Some(Response::Put(PutResult::Cleared(cleared))) if self.written_ms <= cleared.written_ms => {
                 self.missed_clear = true
@@ -232,7 +245,7 @@ impl<'a> PendingWrite<'a> {
                 self.missed.insert(reply.from);
                 self.rejection = Some(writes::rejected(reply.from, &self.write, &error));
             }
-            Some(Response::NotOurs) => self.result = Some(Err(foreign_key(reply.from, self.write.key))),
+            Some(Response::ForeignData) => self.result = Some(Err(foreign_key(reply.from, self.write.key))),
             Some(Response::Put(PutResult::Ahead)) => self.ahead = Some(reply.from),
             _ => {
                 self.silent = true;
@@ -248,35 +261,35 @@ impl<'a> PendingWrite<'a> {
         if self.result.is_some() {
             return;
         }
+
         let ahead = self.ahead.take();
         if std::mem::take(&mut self.missed_clear) {
             // A write that depends on a read from before the clear is cancelled by the clear.
             if !writes::follows_read(&self.write, options) && self.tries < RETRIES_MAX {
-                self.tries = self.tries + 1;
+                self.tries += 1;
                 self.accepted = NodeSet::new();
                 return;
             }
             self.is_cancelled = true;
-            return self.refuse(false);
+            return self.reject(false);
         }
+
         if let Some(newer) = self.newer.take() {
             if self.tries < RETRIES_MAX && self.outrank(newer, options) {
-                self.tries = self.tries + 1;
+                self.tries += 1;
                 self.accepted = NodeSet::new();
                 self.is_cancelled = false;
-                self.stage = if self.stage == Stage::Decide {
-                    Stage::Decide
-                } else {
-                    Stage::Spread
-                };
+                if self.stage != Stage::Decide {
+                    self.stage = Stage::Replicate;
+                }
                 return;
             }
             self.newer = Some(newer);
-            self.refuse(!newer.is_over(self.now_ms));
+            self.reject(!newer.is_miss_at(self.now_ms));
         } else if self.accepted.is_empty() {
             self.result = Some(Err(self.rejection_error(options, ahead)));
         } else if self.stage == Stage::Decide || ahead.is_some() {
-            self.stage = Stage::Spread;
+            self.stage = Stage::Replicate;
         } else if self.missed.difference(self.hinted).is_empty() {
             self.result = Some(Ok(self.acknowledged()));
         } else {
@@ -284,18 +297,20 @@ impl<'a> PendingWrite<'a> {
         }
     }
 
-    fn refuse(&mut self, was_live: bool) {
-        self.result = Some(Ok(WriteOutcome {
-            version: self.write.version,
-            newest: false,
-            was_live,
-            was_numbered: false,
-            reached: 0,
-        }));
+    fn reject(&mut self, was_live: bool) {
+        self.result = Some(Ok(WriteOutcome::rejected(self.write.version, was_live)));
+    }
+
+    fn acceptance(&self) -> Acceptance {
+        if self.accepted.is_empty() {
+            Acceptance::Rejected
+        } else {
+            Acceptance::Accepted { replaced: self.before }
+        }
     }
 
     fn acknowledged(&self) -> WriteOutcome {
-        let was_live = self.before.is_some_and(|before| !before.is_over(self.now_ms));
+        let was_live = self.before.is_some_and(|before| !before.is_miss_at(self.now_ms));
         let was_numbered = self.before.is_some_and(|before| before.has_version_number());
         WriteOutcome {
             version: self.write.version,
@@ -320,6 +335,7 @@ impl<'a> PendingWrite<'a> {
         if let Some(rejection) = &self.rejection {
             return rejection.clone();
         }
+
         match ahead {
             Some(server) if !self.may_be_applied => writes::clock_behind(server),
             _ if self.may_be_applied => {
@@ -335,42 +351,43 @@ impl<'a> PendingWrite<'a> {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Sends each write to all its owners, and leaves hints for those that miss it. With `unsettled`, the first round also
-    /// looks for the markers of the keys.
+    /// Sends each write to all its owners, and leaves hints for those that miss it. With `dependents`, the first round
+    /// also looks for their generation keys.
     pub(super) async fn write_replicas(
         &self,
         writes: &[Write<'_>],
         options: &WriteOptions,
-        unsettled: Option<&mut Unsettled>,
+        dependents: Option<&mut PendingDependents>,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let now_ms = self.now_ms();
-        let pending = |(index, &write)| PendingWrite::new(write, options.guards.get::<usize>(index).cloned(), now_ms);
-        let mut batch: Vec<_> = writes.iter().enumerate().map(pending).collect();
-        // These timestamps came from a wrong clock that has since been corrected. The caller detects that and retries.
-        let is_ahead = |write: &Write<'_>| write.by_clock && self.is_ahead(write.version.timestamp);
-        batch
-            .iter_mut()
-            .filter(|pending| is_ahead(&pending.write))
-            .for_each(|pending| pending.refuse(false));
-        // A fill that could not be guarded.
-        batch
-            .iter_mut()
-            .filter(|of| of.guard.as_ref().is_some_and(Guard::is_empty))
-            .for_each(|pending| pending.refuse(false));
-        let mut search = MarkerSearch::default();
+        let mut batch = Vec::with_capacity(writes.len());
+        for (index, &write) in writes.iter().enumerate() {
+            let mut pending = PendingWrite::new(write, options.guards.get(index).cloned(), now_ms);
+
+            // Such a timestamp came from a wrong clock that has since been corrected. The caller detects that and
+            // retries.
+            let is_ahead = write.by_clock && self.is_ahead(write.version.timestamp);
+            let is_unguarded_fill = pending.guard.as_ref().is_some_and(Guard::is_empty);
+            if is_ahead || is_unguarded_fill {
+                pending.reject(false);
+            }
+            batch.push(pending);
+        }
+
+        let mut search = GenerationKeySearch::default();
         for round in 0_u32.. {
             let view = self.view();
             let mut fan_out = FanOut::default();
-            batch
-                .iter_mut()
-                .enumerate()
-                .for_each(|(index, pending)| pending.queue_requests(index, &view, options, &mut fan_out));
+            for (index, pending) in batch.iter_mut().enumerate() {
+                pending.queue_requests(index, &view, options, &mut fan_out);
+            }
             if fan_out.is_empty() {
                 break;
             }
-            if round == 0 && unsettled.is_some() {
-                search = self.search_markers(writes, options, &view, &mut fan_out);
+            if round == 0 && dependents.is_some() {
+                search = self.search_generation_keys(writes, options, &view, &mut fan_out);
             }
+
             for reply in self.execute(fan_out).await {
                 if let Some(index) = reply.index.checked_sub(writes.len()) {
                     search.on_reply(index, &reply);
@@ -381,39 +398,44 @@ impl<T: Transport> Fleet<T> {
                 }
                 batch[reply.index].on_reply(reply);
             }
-            batch.iter_mut().for_each(|pending| pending.advance(options));
+            for pending in &mut batch {
+                pending.advance(options);
+            }
         }
-        self.shared.counts.retried(
-            batch
-                .iter()
-                .map(|pending| u64::from(pending.tries) + u64::from(pending.silent))
-                .sum(),
-        );
-        if let Some(unsettled) = unsettled {
-            *unsettled = search.unsettled(|index| (!batch[index].accepted.is_empty()).then_some(batch[index].before));
+
+        let retries = |pending: &PendingWrite<'_>| u64::from(pending.tries) + u64::from(pending.silent);
+        self.shared.counts.add_retries(batch.iter().map(retries).sum());
+        if let Some(dependents) = dependents {
+            *dependents = search.finish(|index| batch[index].acceptance());
         }
-        // If one owner accepted a write that another knows to be outdated, bring all of them to the newest version.
         self.undo_cancelled(&batch);
-        let is_split = |pending: &&PendingWrite<'_>| pending.newer.is_some() && !pending.accepted.is_empty();
-        let split = batch
+
+        // If one owner accepted a write that another knows to be outdated, bring all of them to the newest version.
+        let split: Vec<_> = batch
             .iter()
-            .filter(|pending| is_split(pending) && !pending.is_cancelled);
-        let split: Vec<_> = split
+            .filter(|pending| pending.newer.is_some() && !pending.accepted.is_empty() && !pending.is_cancelled)
             .map(|pending| (pending.write.key.bytes().to_vec(), pending.newer))
             .collect();
         if !split.is_empty() {
             Box::pin(self.reconcile(split, None, Admission::IfRoom)).await;
         }
+
+        self.check_quorum(batch, options)
+    }
+
+    /// The results of finished writes. One that too few owners have accepted is an error.
+    fn check_quorum(&self, batch: Vec<PendingWrite<'_>>, options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
         let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
-        let required = quorum.required(self.view().topology.copies).unwrap_or(1);
-        let too_few = |reached: u8| Error::Quorum {
+        let required = quorum.required(self.view().topology.replicas).unwrap_or(1);
+        let quorum_error = |reached: u8| Error::Quorum {
             required: required.into(),
             reached: reached.into(),
         };
+
         let results = batch.into_iter().map(|pending| match pending.result {
-            Some(Ok(outcome)) if outcome.newest && outcome.reached < required => Err(too_few(outcome.reached)),
+            Some(Ok(outcome)) if outcome.newest && outcome.reached < required => Err(quorum_error(outcome.reached)),
             Some(result) => result,
-            None => Err(too_few(0)),
+            None => Err(quorum_error(0)),
         });
         results.collect()
     }
@@ -424,7 +446,7 @@ impl<T: Transport> Fleet<T> {
         for pending in batch.iter().filter(|pending| pending.is_cancelled) {
             for server in pending.accepted.iter() {
                 let key = Cow::Owned(pending.write.key.bytes().to_vec());
-                fan_out.add(server, 0, Request::Forget(key, pending.header()));
+                fan_out.add(server, 0, Request::DeleteUpTo(key, pending.header()));
             }
         }
         self.send_no_reply(fan_out);

@@ -16,6 +16,7 @@ impl Near {
     }
 
     /// Whether a key is in the scope.
+    #[inline]
     pub fn keeps(&self, key: Key<'_>) -> bool {
         self.scope.load().contains(key.bytes())
     }
@@ -25,12 +26,13 @@ impl Near {
         self.payoff.note_push(keys);
     }
 
-    /// Adapts the scope to the hits and pushes so far, and returns whether it has changed. The listeners must then follow.
-    /// Call it about once a second, from one thread.
+    /// Adapts the scope to the hits and pushes so far, and returns whether it has changed. The listeners must then
+    /// follow. Call it about once a second, from one thread.
     pub fn review(&self, now_us: u64, random: impl FnOnce() -> u64) -> bool {
         let Some(scope) = self.payoff.review(&self.scope(), self.served(), now_us, random) else {
             return false;
         };
+
         self.flush(Some(scope));
         self.trusted_until_us.store(0, Ordering::Release);
         true
@@ -44,7 +46,11 @@ impl Near {
     /// Why some or all keys are not cached. `None` while the scope is all keys.
     pub fn scope_report(&self, now_us: u64) -> Option<ScopeReport> {
         let cause = self.payoff.cause()?;
-        let scope = Some(self.scope()).filter(|scope| !scope.is_all())?;
+        let scope = self.scope();
+        if scope.is_all() {
+            return None;
+        }
+
         let text = |prefix: &[u8]| tokens::mask(&String::from_utf8_lossy(prefix)).into_owned();
         Some(ScopeReport {
             prefixes: scope.prefixes().map(text).collect(),

@@ -9,7 +9,7 @@ use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::telemetry::near::{STALE_BOUNDS_MS, Staleness};
 
 /// The most samples that wait for comparison. Further ones are dropped.
-const WAITING_MAX: usize = 32;
+const PENDING_MAX: usize = 32;
 
 /// A sampled hit.
 #[derive(Clone, Debug)]
@@ -25,9 +25,9 @@ pub struct Sample {
 /// Pending samples and a histogram of the measured staleness.
 #[derive(Default)]
 pub struct Meter {
-    waiting: Mutex<Vec<Sample>>,
+    pending: Mutex<Vec<Sample>>,
     compared: AtomicU64,
-    below: [AtomicU64; STALE_BOUNDS_MS.len()],
+    buckets: [AtomicU64; STALE_BOUNDS_MS.len()],
     sum_ms: AtomicU64,
     max_ms: AtomicU64,
 }
@@ -36,10 +36,10 @@ impl Meter {
     /// Queues a sample, unless the queue is full or locked.
     #[cold]
     pub(super) fn sample(&self, key: Key<'_>, version: Version, at_us: u64) {
-        if let Some(mut waiting) = self.waiting.try_lock()
-            && waiting.len() < WAITING_MAX
+        if let Some(mut pending) = self.pending.try_lock()
+            && pending.len() < PENDING_MAX
         {
-            waiting.push(Sample {
+            pending.push(Sample {
                 key: key.bytes().into(),
                 version,
                 at_us,
@@ -49,7 +49,7 @@ impl Meter {
 
     /// Takes the pending samples.
     pub fn take(&self) -> Vec<Sample> {
-        std::mem::take(&mut *self.waiting.lock())
+        std::mem::take(&mut *self.pending.lock())
     }
 
     /// Records how stale a hit was: 0 if no newer write existed.
@@ -57,30 +57,33 @@ impl Meter {
         self.compared.fetch_add(1, Ordering::Relaxed);
         self.sum_ms.fetch_add(stale_ms, Ordering::Relaxed);
         self.max_ms.fetch_max(stale_ms, Ordering::Relaxed);
+
         if let Some(bound) = STALE_BOUNDS_MS.iter().position(|&bound| stale_ms <= bound) {
-            self.below[bound].fetch_add(1, Ordering::Relaxed);
+            self.buckets[bound].fetch_add(1, Ordering::Relaxed);
         }
     }
 
     pub(super) fn report(&self) -> Staleness {
-        let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let compared = get(&self.compared);
+        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        let compared = load(&self.compared);
+
         let mut sum = 0;
-        let bound = self.below.iter().position(|count| {
-            sum += get(count);
+        let bound = self.buckets.iter().position(|count| {
+            sum += load(count);
             sum * 1000 >= compared * 995
         });
+
         Staleness {
             p995: bound.map_or(f64::INFINITY, |bound| STALE_BOUNDS_MS[bound] as f64 / 1e3),
             compared,
-            stale: compared.saturating_sub(get(&self.below[0])),
-            max: get(&self.max_ms) as f64 / 1e3,
-            sum: get(&self.sum_ms) as f64 / 1e3,
-            counts: std::array::from_fn(|bound| get(&self.below[bound])),
+            stale: compared.saturating_sub(load(&self.buckets[0])),
+            max: load(&self.max_ms) as f64 / 1e3,
+            sum: load(&self.sum_ms) as f64 / 1e3,
+            counts: std::array::from_fn(|bound| load(&self.buckets[bound])),
         }
     }
 
     pub(super) fn lock(&self) -> &RawLock {
-        raw(&self.waiting)
+        raw(&self.pending)
     }
 }

@@ -88,10 +88,10 @@ pub struct Near {
     payoff: Payoff,
     /// Invalidation counters, indexed by key hash.
     changes: Box<[AtomicU32]>,
-    /// How often the cache was flushed.
-    emptied: AtomicU32,
-    /// Like `emptied`, but counted at the end of a flush.
-    flushed: AtomicU32,
+    /// How many flushes have begun.
+    flushes_begun: AtomicU32,
+    /// How many flushes have ended.
+    flushes_ended: AtomicU32,
     /// Hits are valid until this time, by the caller's clock.
     trusted_until_us: AtomicU64,
     /// A fingerprint of the servers that are up, if all their invalidations arrive. If `None`, frequent flushes keep
@@ -121,11 +121,11 @@ pub enum Usage {
 
 /// The result of a near-cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Here {
+pub enum NearLookup {
     /// A hit. The value was passed to the visitor.
-    Value(Timestamp),
+    Hit(Timestamp),
     /// A cached miss, with its reason.
-    Nothing(Miss),
+    Miss(Miss),
     /// The servers must be asked.
     Unknown,
     /// Another thread holds the lock, and the caller chose not to wait.
@@ -135,7 +135,7 @@ pub enum Here {
 /// The invalidation counters at the start of a server read. The result is cached only if they have not changed since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FillToken {
-    emptied: u32,
+    flushes_begun: u32,
     changed: u32,
 }
 
@@ -153,8 +153,8 @@ impl Near {
             scope: ArcSwap::from_pointee(Scope::all()),
             payoff: Payoff::new(pace),
             changes: (0..CHANGE_COUNTERS).map(|_| AtomicU32::new(0)).collect(),
-            emptied: AtomicU32::new(0),
-            flushed: AtomicU32::new(0),
+            flushes_begun: AtomicU32::new(0),
+            flushes_ended: AtomicU32::new(0),
             trusted_until_us: AtomicU64::new(0),
             tracked_servers: Mutex::new(None),
             lent_bytes: AtomicUsize::new(0),
@@ -168,6 +168,7 @@ impl Near {
     }
 
     /// The configuration.
+    #[inline]
     pub const fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -190,14 +191,16 @@ impl Near {
     pub fn read(
         &self,
         key: Key<'_>,
-        (usage, waits): (Usage, bool),
+        usage: Usage,
+        waits: bool,
         now_us: u64,
         now_ms: impl FnOnce() -> u64,
         visit: Visit<'_>,
-    ) -> Here {
+    ) -> NearLookup {
         if !self.is_trusted(now_us) {
-            return Here::Unknown;
+            return NearLookup::Unknown;
         }
+
         let promote = usage != Usage::Peek;
         let read = match self.node.read_shared(|node| Some(node.get_shared(key, promote, visit))) {
             Some(read) => read,
@@ -207,62 +210,68 @@ impl Near {
                 } else {
                     self.node.try_lock()
                 };
-                let Some(mut node) = node else { return Here::Busy };
+                let Some(mut node) = node else { return NearLookup::Busy };
                 let read = node.get(key, promote, visit);
                 self.node.end_read(node);
                 read
             }
         };
+
         match read.known {
             Known::Live(version) if !version.lifetime.expires() || !version.lifetime.is_expired(now_ms()) => {
                 if promote {
                     self.recency.note_near_hit(key, now_us);
                     let is_counted = usage == Usage::Counted;
-                    let number = if is_counted { &self.hits } else { &self.uncounted }.increment();
+                    let counter = if is_counted { &self.hits } else { &self.uncounted };
+                    let number = counter.increment();
                     self.payoff.note_hit(number, key);
                     if is_counted && number.is_multiple_of(SAMPLE_EVERY) {
                         self.meter.sample(key, version, now_us);
                     }
                 }
-                Here::Value(version.timestamp)
+                NearLookup::Hit(version.timestamp)
             }
             Known::Marker(version) => match decode_miss(version) {
-                Some(why) => {
+                Some(reason) => {
                     if usage == Usage::Counted {
                         self.payoff.note_hit(self.misses.increment(), key);
                     }
-                    Here::Nothing(why)
+                    NearLookup::Miss(reason)
                 }
-                None => Here::Unknown,
+                None => NearLookup::Unknown,
             },
-            _ => Here::Unknown,
+            _ => NearLookup::Unknown,
         }
     }
 
     /// Takes the token for a fill. Call this before reading the key from the servers.
-    pub fn begin(&self, key: Key<'_>) -> FillToken {
+    #[inline]
+    pub fn begin_fill(&self, key: Key<'_>) -> FillToken {
         FillToken {
-            emptied: self.emptied.load(Ordering::SeqCst),
+            flushes_begun: self.flushes_begun.load(Ordering::SeqCst),
             changed: self.change_counter(key.hash()).load(Ordering::SeqCst),
         }
     }
 
-    /// Caches a value from the servers, unless the key is outside the scope, or was invalidated since `token` was taken.
+    /// Caches a value from the servers, unless the key is outside the scope, or was invalidated since `token` was
+    /// taken.
     pub fn insert(&self, token: FillToken, key: Key<'_>, version: Version, value: Value<'_>, now_ms: u64) {
         let mut version = version;
         if let Some(ttl) = self.settings.ttl {
-            let own = Lifetime::new(now_ms, Some(ttl));
-            let ends_later = !version.lifetime.expires() || version.lifetime.expires_at_ms() > own.expires_at_ms();
-            version = if ends_later { version.with_expiry(own) } else { version };
+            let limit = Lifetime::new(now_ms, Some(ttl));
+            let expires_later = !version.lifetime.expires() || version.lifetime.expires_at_ms() > limit.expires_at_ms();
+            if expires_later {
+                version = version.with_expiry(limit);
+            }
         }
         self.write(token, Write::new(key, version, Some(value)), now_ms);
     }
 
     /// Caches a miss and its reason.
-    pub fn insert_miss(&self, token: FillToken, key: Key<'_>, why: Miss, now_ms: u64) {
+    pub fn insert_miss(&self, token: FillToken, key: Key<'_>, reason: Miss, now_ms: u64) {
         // A miss is stored as a tombstone, which cannot expire.
         if self.settings.ttl.is_none() {
-            self.write(token, Write::new(key, encode_miss(why), None), now_ms);
+            self.write(token, Write::new(key, encode_miss(reason), None), now_ms);
         }
     }
 
@@ -271,11 +280,13 @@ impl Near {
         if !self.keeps(write.key) {
             return self.payoff.note_read_outside(write.key, write.version.timestamp.get());
         }
+
         let mut node = self.node.lock();
         // Check under the lock, so that any later invalidation finds the entry.
-        if self.begin(write.key) != token {
+        if self.begin_fill(write.key) != token {
             return;
         }
+
         node.tell_time(now_ms);
         node.lend(self.lent_bytes.load(Ordering::Relaxed));
         // A value that is too large is not cached.
@@ -291,10 +302,11 @@ impl Near {
     /// Invalidates a key that has changed, or may have.
     pub fn invalidate(&self, key: Key<'_>) {
         self.change_counter(key.hash()).fetch_add(1, Ordering::SeqCst);
-        let was_here = self.node.lock().let_go(key);
+        let was_cached = self.node.lock().let_go(key);
+
         // Again, for a reader that has taken a fingerprint in between and still found the entry.
         self.change_counter(key.hash()).fetch_add(1, Ordering::SeqCst);
-        if was_here {
+        if was_cached {
             self.invalidated.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -311,20 +323,23 @@ impl Near {
         if let Some(scope) = scope {
             self.scope.store(Arc::new(scope));
         }
+
         // After the store, so that no read from before the new scope keeps its token.
-        self.emptied.fetch_add(1, Ordering::SeqCst);
+        self.flushes_begun.fetch_add(1, Ordering::SeqCst);
         let old = std::mem::replace(&mut *node, fresh);
         drop(node);
-        self.flushed.fetch_add(1, Ordering::SeqCst);
+        self.flushes_ended.fetch_add(1, Ordering::SeqCst);
+
         // Free the old node outside the lock, because it may be large.
         drop(old);
     }
 
-    /// A number that changes with each invalidation of a key with one of these hashes. Take it before reading those keys.
+    /// A number that changes with each invalidation of a key with one of these hashes. Take it before reading those
+    /// keys.
     #[inline]
     pub fn fingerprint(&self, hashes: impl Iterator<Item = KeyHash>) -> u32 {
         let changes = hashes.map(|hash| self.change_counter(hash).load(Ordering::SeqCst));
-        changes.fold(self.flushed.load(Ordering::SeqCst), u32::wrapping_add)
+        changes.fold(self.flushes_ended.load(Ordering::SeqCst), u32::wrapping_add)
     }
 
     /// Sets how long the near cache may serve hits.
@@ -341,8 +356,10 @@ impl Near {
             *known = None;
             return self.trusted_until_us.store(0, Ordering::Release);
         }
+
         let servers = tracked.map(|(servers, _)| servers);
         let is_changed = std::mem::replace(&mut *known, servers) != servers;
+
         match tracked {
             Some((_, tracked_us)) => {
                 // Older entries may have changed without an invalidation.
@@ -364,15 +381,15 @@ impl Near {
 
     /// The cache's size and counters.
     pub fn report(&self, now_us: u64) -> NearReport {
-        let held = self.node.lock().stats();
+        let stats = self.node.lock().stats();
         NearReport {
             hits: self.hits.sum(),
             misses: self.misses.sum(),
             invalidated: self.invalidated.load(Ordering::Relaxed),
             pushes: self.payoff.pushes(),
-            emptied: self.emptied.load(Ordering::Relaxed).into(),
-            keys: held.entries,
-            bytes_used: held.bytes_used,
+            emptied: self.flushes_begun.load(Ordering::Relaxed).into(),
+            keys: stats.entries,
+            bytes_used: stats.bytes_used,
             bytes_max: self.settings.bytes,
             trusted: self.is_trusted(now_us),
             hears_all: self.tracked_servers.lock().is_some(),
@@ -405,7 +422,8 @@ impl Near {
         each(self.meter.lock());
     }
 
-    /// Stops hits in a forked child, which receives no invalidations yet. It has its own workload, so it starts with all keys.
+    /// Stops hits in a forked child, which receives no invalidations yet. It has its own workload, so it starts with
+    /// all keys.
     pub fn in_child(&self) {
         self.trusted_until_us.store(0, Ordering::SeqCst);
         *self.tracked_servers.lock() = None;
@@ -415,6 +433,7 @@ impl Near {
         }
     }
 
+    #[inline]
     fn change_counter(&self, hash: KeyHash) -> &AtomicU32 {
         &self.changes[usize::from(hash.partition(CHANGE_COUNTERS as u16))]
     }
@@ -428,6 +447,7 @@ fn empty_node(bytes: u64) -> Node {
     };
     let partitions = partition_count(1, 1, bytes);
     let mut node = Node::new(peer, bytes, partitions);
+
     for partition in 0..partitions {
         // This cannot fail, because the node has no peers.
         let _ = node.answer(&Request::Hold {
@@ -442,10 +462,11 @@ fn empty_node(bytes: u64) -> Node {
 }
 
 /// Encodes the reason for a miss as a tombstone.
-fn encode_miss(why: Miss) -> Version {
-    Version::remove(Timestamp::new(why as u64).unwrap_or_default())
+fn encode_miss(reason: Miss) -> Version {
+    Version::remove(Timestamp::new(reason as u64).unwrap_or_default())
 }
 
+#[inline]
 fn decode_miss(version: Version) -> Option<Miss> {
     let number = usize::try_from(version.timestamp.get())
         .ok()

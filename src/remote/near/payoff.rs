@@ -1,12 +1,12 @@
-//! Measures what a near cache gains and costs, for `policy.rs`: its hits, the pushes that it receives, and the hits that
-//! it loses outside its scope.
+//! Measures what a near cache gains and costs, for `policy.rs`: its hits, the pushes that it receives, and the hits
+//! that it loses outside its scope.
 //!
 //! Invariant: a hit never waits here, and one that is not sampled writes nothing.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
-use super::policy::{Cause, Pace, Policy, Verdict, Window};
+use super::policy::{Pace, Policy, ScopeDecision, ShrinkCause, Window};
 use super::sampler::{Sampler, ticket};
 use super::scope::Scope;
 use dcc_core::model::key::Key;
@@ -19,7 +19,7 @@ const KEYS_PER_PUSH: usize = 32;
 const SLOTS: usize = 4096;
 
 #[derive(Default)]
-struct State {
+struct Measurements {
     policy: Policy,
     hit_keys: Sampler,
     pushed_keys: Sampler,
@@ -32,7 +32,7 @@ struct State {
 pub(super) struct Payoff {
     /// `None` if the scope never changes.
     pace: Option<Pace>,
-    state: Mutex<State>,
+    state: Mutex<Measurements>,
     /// A copy of the limit of `hit_keys`.
     ticket_limit: AtomicU64,
     pushes: AtomicU64,
@@ -81,29 +81,31 @@ impl Payoff {
 
     /// Records that a server has returned this timestamp for a key outside the scope.
     pub(super) fn note_read_outside(&self, key: Key<'_>, timestamp: u64) {
-        let mark = ((key.hash().0 ^ ticket(timestamp)) >> 32) as u32;
-        if self.last_read[key.hash().0 as usize % SLOTS].swap(mark, Relaxed) == mark {
+        let fingerprint = ((key.hash().0 ^ ticket(timestamp)) >> 32) as u32;
+        if self.last_read[key.hash().0 as usize % SLOTS].swap(fingerprint, Relaxed) == fingerprint {
             self.lost_hits.fetch_add(1, Relaxed);
         }
     }
 
     /// Returns a new scope, if one is due. `hits` counts from the start of the process.
     pub(super) fn review(&self, scope: &Scope, hits: u64, now_us: u64, random: impl FnOnce() -> u64) -> Option<Scope> {
-        let (pace, pushes, state) = (self.pace?, self.pushes(), &mut *self.state.lock());
+        let pace = self.pace?;
+        let pushes = self.pushes();
+        let state = &mut *self.state.lock();
+
         let window = Window {
             hits: hits.saturating_sub(state.hits_before),
             pushes: pushes.saturating_sub(state.pushes_before),
             hit_keys: &state.hit_keys,
             pushed_keys: &state.pushed_keys,
         };
-        let changed = match state
-            .policy
-            .review(pace, scope, &window, self.lost_hits.load(Relaxed), now_us, random)
-        {
-            Verdict::Wait => return None,
-            Verdict::Keep => None,
-            Verdict::Change(scope) => Some(scope),
+        let lost_hits = self.lost_hits.load(Relaxed);
+        let changed = match state.policy.review(pace, scope, &window, lost_hits, now_us, random) {
+            ScopeDecision::Wait => return None,
+            ScopeDecision::Keep => None,
+            ScopeDecision::Change(scope) => Some(scope),
         };
+
         let policy = std::mem::take(&mut state.policy);
         self.begin_window(state, policy, hits);
         changed
@@ -116,12 +118,12 @@ impl Payoff {
         }
     }
 
-    fn begin_window(&self, state: &mut State, policy: Policy, hits: u64) {
-        *state = State {
+    fn begin_window(&self, state: &mut Measurements, policy: Policy, hits: u64) {
+        *state = Measurements {
             policy,
             hits_before: hits,
             pushes_before: self.pushes(),
-            ..State::default()
+            ..Measurements::default()
         };
         self.ticket_limit.store(u64::MAX, Relaxed);
     }
@@ -131,7 +133,7 @@ impl Payoff {
     }
 
     /// Why the scope is not all keys.
-    pub(super) fn cause(&self) -> Option<Cause> {
+    pub(super) fn cause(&self) -> Option<ShrinkCause> {
         self.state.lock().policy.cause.clone()
     }
 

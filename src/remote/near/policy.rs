@@ -6,10 +6,11 @@
 //!             <-- a random time, or enough lost hits --
 //! ```
 //!
-//! A *window* ends after a number of pushes, so a quiet cache is never judged. A *lost hit* is a read from a server that
-//! found the same version as the last one. The wait and the lost hits double with each try that fails.
+//! A *window* ends after a number of pushes, so a quiet cache is never judged. A *lost hit* is a read from a server
+//! that found the same version as the last one. The wait and the lost hits double with each try that fails.
 //!
-//! Invariant: the scope only shrinks, or returns to all keys. Any scope is correct, so a wrong decision only costs time.
+//! Invariant: the scope only shrinks, or returns to all keys. Any scope is correct, so a wrong decision only costs
+//! time.
 
 use super::sampler::{SAMPLES_MAX, Sampler};
 use super::scope::{Scope, most_pushed};
@@ -54,7 +55,7 @@ pub(super) struct Window<'s> {
 
 /// The result of a review.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ScopeDecision {
     /// The window goes on.
     Wait,
     /// A new window begins, with the same scope.
@@ -65,7 +66,7 @@ pub(super) enum Verdict {
 
 /// The window that made a near cache shrink its scope.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Cause {
+pub(super) struct ShrinkCause {
     pub(super) hits: u64,
     pub(super) pushes: u64,
     pub(super) window_us: u64,
@@ -85,7 +86,7 @@ pub(super) struct Policy {
     /// How often in a row listening to all keys has not paid.
     failures: u32,
     /// `None` while the scope is all keys.
-    pub(super) cause: Option<Cause>,
+    pub(super) cause: Option<ShrinkCause>,
 }
 
 impl Policy {
@@ -98,22 +99,22 @@ impl Policy {
         lost_hits: u64,
         now_us: u64,
         random: impl FnOnce() -> u64,
-    ) -> Verdict {
-        if self
-            .cause
-            .take_if(|of| now_us >= of.retry_at_us || lost_hits >= of.retry_at_lost)
-            .is_some()
-        {
+    ) -> ScopeDecision {
+        let is_retry_due = |cause: &mut ShrinkCause| now_us >= cause.retry_at_us || lost_hits >= cause.retry_at_lost;
+        if self.cause.take_if(is_retry_due).is_some() {
             self.window_began_us = Some(now_us);
             self.windows = 0;
-            return Verdict::Change(Scope::all());
+            return ScopeDecision::Change(Scope::all());
         }
+
         let window_us = now_us.saturating_sub(*self.window_began_us.get_or_insert(now_us));
         let is_full = window.pushes >= pace.window_pushes;
-        if window_us < if is_full { pace.window_us } else { pace.retry_us } {
-            return Verdict::Wait;
+        let shortest_us = if is_full { pace.window_us } else { pace.retry_us };
+        if window_us < shortest_us {
+            return ScopeDecision::Wait;
         }
         self.window_began_us = Some(now_us);
+
         let hit_worth = PUSHES_PER_HIT * WARM_UP.get(self.windows).unwrap_or(&1.0);
         let hits = window
             .hit_keys
@@ -129,17 +130,20 @@ impl Policy {
             Vec::new()
         };
         let best = scope.best_part(&samples, window.pushes as f64 / 100.0);
+
         // A change flushes the cache, and drops any family whose hits the sample has missed.
         let unsampled = window.hits as f64 * PUSHES_PER_HIT / (SAMPLES_MAX / 2) as f64;
-        if best.worth(&samples) - scope.worth(&samples) <= window.pushes as f64 / 4.0 + unsampled {
+        let gain = best.worth(&samples) - scope.worth(&samples);
+        if gain <= window.pushes as f64 / 4.0 + unsampled {
             self.windows += 1;
             if self.cause.is_none() && self.windows > WARM_UP.len() {
                 self.failures = 0;
             }
-            return Verdict::Keep;
+            return ScopeDecision::Keep;
         }
+
         let factor = 1 << self.failures.min(DOUBLINGS_MAX);
-        self.cause = Some(Cause {
+        self.cause = Some(ShrinkCause {
             hits: window.hits,
             pushes: window.pushes,
             window_us,
@@ -149,8 +153,9 @@ impl Policy {
             // A try that fails costs about this window's pushes, which is half of what these hits are worth.
             retry_at_lost: lost_hits + factor * window.pushes,
         });
-        (self.windows, self.failures) = (0, self.failures.saturating_add(1));
-        Verdict::Change(best)
+        self.windows = 0;
+        self.failures = self.failures.saturating_add(1);
+        ScopeDecision::Change(best)
     }
 }
 
@@ -189,9 +194,11 @@ mod tests {
         fn after(&mut self, seconds: u64, hits: (&str, u64), pushes: (&str, u64)) -> &Scope {
             let [hit_keys, pushed_keys] = &[hits, pushes].map(|(prefix, count)| {
                 let mut sampler = Sampler::default();
-                (0..count.min(2000)).for_each(|at| sampler.offer(ticket(at), format!("{prefix}{at}").as_bytes()));
+                (0..count.min(2000))
+                    .for_each(|number| sampler.offer(ticket(number), format!("{prefix}{number}").as_bytes()));
                 sampler
             });
+
             self.now_us += seconds * SECOND;
             let window = Window {
                 hits: hits.1,
@@ -199,6 +206,7 @@ mod tests {
                 hit_keys,
                 pushed_keys,
             };
+
             let random = self.random;
             let verdict = self.policy.review(
                 Pace::default(),
@@ -208,7 +216,7 @@ mod tests {
                 self.now_us,
                 || random,
             );
-            if let Verdict::Change(scope) = verdict {
+            if let ScopeDecision::Change(scope) = verdict {
                 self.scope = scope;
             }
             &self.scope

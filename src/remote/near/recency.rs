@@ -1,7 +1,8 @@
 //! Collects the keys of hits that a server has not seen, so that the client can touch them there. No server sees a
 //! near-cache hit, and only one replica of a fleet sees a read. The others would evict the hottest keys first.
 //!
-//! Invariants: a key is queued about once per period. The rate of near hits is bounded by a budget, and the queue by its size.
+//! Invariants: a key is queued about once per period. The rate of near hits is bounded by a budget, and the queue by
+//! its size.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,7 +21,8 @@ const LONG_SHIFT: u32 = 25;
 /// eviction order may differ between its replicas.
 const TURNOVER_PER_PERIOD: f64 = 0.125;
 
-/// About 10,000 near hits a second. Beyond that the hottest keys are touched, because they are read first after each refill.
+/// About 10,000 near hits a second. Beyond that the hottest keys are touched, because they are read first after each
+/// refill.
 const BUDGET_PER_REFILL: u64 = 5_000;
 
 /// A fleet saves up this much budget, so that a batch of near hits does not overrun it.
@@ -32,7 +34,8 @@ const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Keys wait this long for others, before a call sends them.
 const BATCHING_US: u64 = 10_000;
 
-/// The background thread sends a fleet's touches. Calls take over after this time, because it may be busy with a repair.
+/// The background thread sends a fleet's touches. Calls take over after this time, because it may be busy with a
+/// repair.
 const OVERDUE_US: u64 = 600_000;
 
 /// The size of the table of recently queued keys. Keys that share a slot are queued more often.
@@ -104,18 +107,18 @@ impl Recency {
     /// Records a near hit.
     #[inline]
     pub(super) fn note_near_hit(&self, key: Key<'_>, now_us: u64) {
-        let (slot, mark) = self.slot(key, now_us);
-        if slot.load(Relaxed) != mark && now_us >= self.exhausted_until_us.load(Relaxed) {
+        let (slot, fingerprint) = self.slot(key, now_us);
+        if slot.load(Relaxed) != fingerprint && now_us >= self.exhausted_until_us.load(Relaxed) {
             self.push_within_budget(key, now_us);
         }
     }
 
     /// Records that a server has just served a key. This takes no budget, because a touch costs less than that read.
-    pub fn note_server_hit(&self, key: Key<'_>, now_us: u64) {
-        let (slot, mark) = self.slot(key, now_us);
+    pub(crate) fn note_server_hit(&self, key: Key<'_>, now_us: u64) {
+        let (slot, fingerprint) = self.slot(key, now_us);
         if !self.covers_replicas() {
-            slot.store(mark, Relaxed);
-        } else if slot.load(Relaxed) != mark {
+            slot.store(fingerprint, Relaxed);
+        } else if slot.load(Relaxed) != fingerprint {
             self.push(&mut self.queue.lock(), key, true, now_us);
         }
     }
@@ -157,8 +160,8 @@ impl Recency {
         });
         queue.bytes += queued_bytes(key.bytes());
 
-        let (slot, mark) = self.slot(key, now_us);
-        slot.store(mark, Relaxed);
+        let (slot, fingerprint) = self.slot(key, now_us);
+        slot.store(fingerprint, Relaxed);
 
         let delay_us = if self.covers_replicas() {
             OVERDUE_US
@@ -176,7 +179,7 @@ impl Recency {
     }
 
     /// Whether no key was queued for a long period.
-    pub fn is_idle(&self, now_us: u64) -> bool {
+    pub(crate) fn is_idle(&self, now_us: u64) -> bool {
         now_us > self.last_queued_us.load(Relaxed) + (1 << LONG_SHIFT)
     }
 
@@ -200,7 +203,7 @@ impl Recency {
     }
 
     /// Sets [`Recency::covers_replicas`]. A change begins a short period.
-    pub fn set_covers_replicas(&self, covers_replicas: bool) {
+    pub(crate) fn set_covers_replicas(&self, covers_replicas: bool) {
         if self.covers_replicas.swap(covers_replicas, Relaxed) != covers_replicas {
             self.generation.fetch_add(1, Relaxed);
             self.set_short_periods(true);
@@ -208,13 +211,14 @@ impl Recency {
     }
 
     /// Chooses between periods of half a second and of half a minute.
-    pub fn set_short_periods(&self, are_short: bool) {
-        self.shift
-            .store(if are_short { SHORT_SHIFT } else { LONG_SHIFT }, Relaxed);
+    pub(crate) fn set_short_periods(&self, are_short: bool) {
+        let shift = if are_short { SHORT_SHIFT } else { LONG_SHIFT };
+        self.shift.store(shift, Relaxed);
     }
 
-    /// Adapts the period to the part of a server's entries that has turned over since the last call, about a second ago.
-    pub fn note_turnover(&self, part: f64) {
+    /// Adapts the period to the part of a server's entries that has turned over since the last call, about a second
+    /// ago.
+    pub(crate) fn note_turnover(&self, part: f64) {
         let is_fast = part >= TURNOVER_PER_PERIOD;
         self.set_short_periods(is_fast);
 
@@ -240,7 +244,7 @@ const fn queued_bytes(name: &[u8]) -> usize {
 mod tests {
     use super::*;
 
-    fn of_full_fleet() -> Recency {
+    fn full_fleet_recency() -> Recency {
         let recency = Recency::default();
         recency.set_covers_replicas(true);
         recency
@@ -265,7 +269,7 @@ mod tests {
 
     #[test]
     fn hot_key_is_queued_eight_times_per_turnover() {
-        let recency = of_full_fleet();
+        let recency = full_fleet_recency();
         recency.note_turnover(0.0);
 
         for second in 0..32 {
@@ -278,7 +282,7 @@ mod tests {
     #[test]
     fn large_batch_of_hits_is_queued_whole_on_a_full_fleet() {
         for note in [Recency::note_near_hit, Recency::note_server_hit] {
-            let recency = of_full_fleet();
+            let recency = full_fleet_recency();
             for number in 0..40_000_u32 {
                 note(&recency, Key::stored(&number.to_be_bytes()), 60_000_000);
             }

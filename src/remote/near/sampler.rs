@@ -35,6 +35,7 @@ impl Sampler {
             let limit = self.limit();
             self.keys.retain(|(ticket, _)| *ticket <= limit);
         }
+
         if ticket <= self.limit() && self.keys.len() < SAMPLES_MAX {
             self.keys.push((ticket, key[..key.len().min(KEY_BYTES_MAX)].into()));
         }
@@ -58,6 +59,7 @@ mod tests {
             for number in 0..240_000 {
                 sampler.offer(ticket(number), if number % period == 0 { b"rare" } else { b"usual" });
             }
+
             let rare: f64 = sampler
                 .weighted(240_000)
                 .filter(|(key, _)| *key == b"rare")

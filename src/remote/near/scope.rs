@@ -6,8 +6,9 @@
 //!   :1:django.contrib.sessions.cache5f0c  pushes      ->  dropped
 //! ```
 //!
-//! Keys form a tree, whose edges are their segments: a word and the separator after it. A family is a node of that tree.
-//! A server compares each written key with every prefix of every client, so families are few, short and free of ids.
+//! Keys form a tree, whose edges are their segments: a word and the separator after it. A family is a node of that
+//! tree. A server compares each written key with every prefix of every client, so families are few, short and free of
+//! ids.
 //!
 //! Invariant: no prefix of a scope starts with another one. `CLIENT TRACKING` would refuse that.
 
@@ -15,8 +16,8 @@ use std::collections::BTreeMap;
 
 use dcc_core::model::marker;
 
-/// The markers that values of any family may depend on. Without them, a near hit would still need a round trip.
-const MARKERS: [&[u8]; 2] = [marker::TAG, marker::NAMESPACE.as_bytes()];
+/// The generation keys that values of any family may depend on. Without them, a near hit would still need a round trip.
+const GENERATION_KEY_PREFIXES: [&[u8]; 2] = [marker::TAG, marker::NAMESPACE.as_bytes()];
 
 const FAMILIES_MAX: usize = 16;
 
@@ -61,30 +62,33 @@ impl Scope {
     }
 
     /// Its prefixes, in order.
+    #[inline]
     pub fn prefixes(&self) -> impl Iterator<Item = &[u8]> {
         self.0.iter().map(|prefix| &prefix[..])
     }
 
     /// The part of this scope that is worth most. A further prefix must gain more than `gain_min`.
     pub(super) fn best_part(&self, samples: &[Sample<'_>], gain_min: f64) -> Self {
-        let is_marker = |key: &[u8]| MARKERS.iter().any(|prefix| key.starts_with(prefix));
+        let is_generation_key = |key: &[u8]| GENERATION_KEY_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
         let mut families = Vec::new();
         for prefix in self.prefixes() {
-            let own = samples
+            let members = samples
                 .iter()
                 .copied()
-                .filter(|(key, _)| key.starts_with(prefix) && !is_marker(key));
-            families.extend(best_families(&own.collect::<Vec<_>>(), prefix.len(), gain_min));
+                .filter(|(key, _)| key.starts_with(prefix) && !is_generation_key(key));
+            families.extend(best_families(&members.collect::<Vec<_>>(), prefix.len(), gain_min));
         }
-        families.sort_by(|one, other| other.1.total_cmp(&one.1));
+
+        families.sort_by(|(_, worth), (_, other_worth)| other_worth.total_cmp(worth));
         let mut prefixes: Vec<_> = families
             .iter()
             .take(FAMILIES_MAX)
-            .map(|family| family.0)
-            .chain(MARKERS)
+            .map(|&(prefix, _)| prefix)
+            .chain(GENERATION_KEY_PREFIXES)
             .collect();
         prefixes.sort_unstable();
         prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
+
         let best = Self(prefixes.into_iter().map(Box::from).collect());
         if best.worth(samples) > gain_min {
             best
@@ -110,7 +114,7 @@ pub(super) fn most_pushed<'k>(samples: &[Sample<'k>]) -> &'k [u8] {
     let mut family = &[][..];
     while let Some(child) = children(&pushes, family.len())
         .into_iter()
-        .find(|(_, of)| sum(of) < half)
+        .find(|(_, members)| sum(members) < half)
     {
         (family, pushes) = child;
     }
@@ -126,13 +130,15 @@ fn best_families<'k>(samples: &[Sample<'k>], depth: usize, gain_min: f64) -> Vec
     let Some((key, _)) = samples.iter().find(|(_, worth)| *worth > 0.0) else {
         return Vec::new();
     };
+
     let whole = sum(samples);
     let mut parts = Vec::new();
     if samples.iter().any(|(_, worth)| *worth < 0.0) {
-        for (prefix, own) in children(samples, depth) {
-            parts.extend(best_families(&own, prefix.len(), gain_min));
+        for (prefix, members) in children(samples, depth) {
+            parts.extend(best_families(&members, prefix.len(), gain_min));
         }
     }
+
     // The whole also has the keys that the sample lacks, so its parts must be clearly better.
     let is_whole_best = whole > gain_min && sum(&parts) <= whole + gain_min * parts.len() as f64;
     if is_whole_best {
@@ -148,14 +154,12 @@ fn children<'k>(samples: &[Sample<'k>], depth: usize) -> BTreeMap<&'k [u8], Vec<
     for &(key, worth) in samples {
         // The arguments of a memoized call are ids.
         let has_arguments = key[..depth].last().is_some_and(|byte| b"([".contains(byte));
-        if let Some(at) = key[depth..]
-            .iter()
-            .position(u8::is_ascii_punctuation)
-            .filter(|_| !has_arguments)
-        {
-            groups.entry(&key[..=depth + at]).or_default().push((key, worth));
+        let separator = key[depth..].iter().position(u8::is_ascii_punctuation);
+        if !has_arguments && let Some(offset) = separator {
+            groups.entry(&key[..=depth + offset]).or_default().push((key, worth));
         }
     }
+
     let has_digit = |prefix: &[u8]| prefix[depth..].iter().any(u8::is_ascii_digit);
     let numbers = groups.keys().filter(|prefix| has_digit(prefix)).count();
     let words = groups.len() - numbers;
@@ -180,7 +184,7 @@ mod tests {
         };
         patterns
             .iter()
-            .flat_map(|&(pattern, worth)| (0..100).map(move |at| (key(pattern, at), worth)))
+            .flat_map(|&(pattern, worth)| (0..100).map(move |number| (key(pattern, number), worth)))
             .collect()
     }
 
@@ -197,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn shortest_prefixes_that_pay_are_kept_with_the_markers() {
+    fn shortest_prefixes_that_pay_are_kept_with_the_generation_keys() {
         let sessions = (":1:django.contrib.sessions.cache#", -9.0);
         for (patterns, expected) in [
             (&[("shop.price(#)", 1.0), sessions][..], "dcc:namespace: dcc:tag: shop."),
@@ -250,7 +254,7 @@ mod tests {
         many.truncate(130);
         assert_eq!(
             Scope::all().best_part(&samples(&many), 10.0).prefixes().count(),
-            FAMILIES_MAX + MARKERS.len()
+            FAMILIES_MAX + GENERATION_KEY_PREFIXES.len()
         );
     }
 

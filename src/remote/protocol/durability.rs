@@ -1,5 +1,14 @@
-//! What a server reports about its replication and its snapshots. From these a client learns that a server may have lost
-//! writes, and how far back: see `backend/history.rs`.
+//! What a server reports about its replication and its snapshots. From these a client learns that a server may have
+//! lost writes, and how far back: see `recovery/history.rs`.
+
+/// The point at which a promoted server took over from its old primary.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Promotion {
+    /// `master_replid2`: the replication id of the old primary.
+    pub primary_id: u64,
+    /// `second_repl_offset`: the first offset of that primary that this server lacks.
+    pub first_missing_offset: u64,
+}
 
 /// `INFO replication`. Replication ids are hashed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -10,9 +19,8 @@ pub struct Replication {
     pub offset: u64,
     /// How many replicas are online.
     pub replicas: u64,
-    /// `master_replid2` and `second_repl_offset`: the primary that this server took over from, and the first offset of that
-    /// primary that it lacks.
-    pub promoted_from: Option<(u64, u64)>,
+    /// Where it took over from another primary, if it has.
+    pub promoted_from: Option<Promotion>,
     /// The server process loaded no data when it started.
     pub started_empty: bool,
     /// `promoted_from` is from its own snapshot: it has restarted, and was no replica.
@@ -28,7 +36,7 @@ pub enum Persistence {
     AppendOnly,
 }
 
-/// The `epoch` field of a metadata key, as the text `history_id:began_us`. See `backend/epoch.rs`.
+/// The `epoch` field of a metadata key, as the text `history_id:began_us`. See `recovery/epoch.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredEpoch {
     /// The server's history for which a client has last decided.
@@ -42,8 +50,8 @@ pub struct StoredEpoch {
 pub struct EpochReport {
     /// The field `epoch`.
     pub stored: Option<StoredEpoch>,
-    /// The field `watermark`, a counter that only grows. A process advances it when it ends, and so do the heartbeats to a server
-    /// that reports nothing about its history.
+    /// The field `watermark`, a counter that only grows. A process advances it when it ends, and so do the heartbeats
+    /// to a server that reports nothing about its history.
     pub watermark: u64,
     /// The field `quarantine`: the server time at which a client last stored the epoch during a quarantine.
     pub quarantined_us: u64,
@@ -61,9 +69,10 @@ impl StoredEpoch {
         })
     }
 
-    /// Converts between the id of a history and the id that this database stores for it. They differ, so that `SWAPDB` shows.
+    /// Converts between the id of a history and the id that this database stores for it. They differ, so that `SWAPDB`
+    /// shows.
     #[must_use]
-    pub fn in_database(self, database: u32) -> Self {
+    pub(crate) fn in_database(self, database: u32) -> Self {
         Self {
             history_id: self.history_id ^ u64::from(database),
             ..self

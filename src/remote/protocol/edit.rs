@@ -1,13 +1,13 @@
-//! Requests that a script decides from the stored record, so that the client need not read it first. They are for a deployment,
-//! where one server has the only copy that counts, and for the counters of a fleet.
+//! Requests that a script decides from the stored record, so that the client need not read it first. They are for a
+//! deployment, where one server has the only copy that counts, and for the counters of a fleet.
 
 use super::record::{Header, Record};
 use super::slot::Slot;
 use dcc_core::model::hash::KeyPrint;
 use dcc_core::model::lifetime::Lifetime;
 
-/// A touch leaves a value alone that is dated this much later: it may have timed out, and arrive after the key's next put.
-/// Longer than the clocks of two clients differ.
+/// A touch leaves a value alone that is dated this much later: it may have timed out, and arrive after the key's next
+/// put. Longer than the clocks of two clients differ.
 pub const TOUCH_SLACK_MS: u64 = 100;
 
 /// A change of one record.
@@ -39,10 +39,22 @@ pub enum Change {
     Increment {
         /// A counter that holds the amount. It is stored if the key has no value.
         counter: Record<'static>,
-        /// The server-side TTL of a new counter. `None` creates none.
-        creates: Option<Option<u64>>,
+        /// What to do if the key has no value.
+        if_missing: IfMissing,
         /// A value that is not a counter yet: its header, and the number that the client has read from it.
         verified: Option<(Header, i64)>,
+    },
+}
+
+/// What an increment does to a key without a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfMissing {
+    /// Leaves it missing.
+    Skip,
+    /// Stores a new counter.
+    Create {
+        /// The counter's server-side TTL. `None` keeps it until it is evicted.
+        server_ttl_ms: Option<u64>,
     },
 }
 

@@ -51,8 +51,8 @@ impl Memory {
         self.usage_metric().is_some() && self.policy.starts_with("allkeys")
     }
 
-    /// Whether a use of a key can decide its eviction. A key that was last used while three quarters of the memory were free
-    /// is among the oldest anyway, once the server is full.
+    /// Whether a use of a key can decide its eviction. A key that was last used while three quarters of the memory were
+    /// free is among the oldest anyway, once the server is full.
     pub(crate) fn is_filling(&self) -> bool {
         let free_bytes = self.bytes_max.saturating_sub(self.bytes_used);
         self.usage_metric().is_some() && (self.bytes_used >= self.bytes_max / 4 || free_bytes < SOON_FULL_BYTES)

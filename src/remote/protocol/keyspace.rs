@@ -5,7 +5,8 @@
 //!   metadata key  ->  shop:~ledger         hints   ->  shop:~hints:1.1
 //! ```
 //!
-//! Every name starts with the prefix, so one ACL pattern covers the cache. Our own keys have one tilde after the prefix.
+//! Every name starts with the prefix, so one ACL pattern covers the cache. Our own keys have one tilde after the
+//! prefix.
 //!
 //! Invariant: two keys never share a name, and no user's key has the name of one of ours.
 
@@ -18,7 +19,7 @@ use super::slot::{Slot, plain_tag_for, slot_of, tag_for};
 use dcc_core::model::hash::KeyPrint;
 
 /// The first byte of our own keys, after the prefix.
-const OURS: u8 = b'~';
+const INTERNAL: u8 = b'~';
 
 /// The key names of one cache.
 #[derive(Clone, Debug)]
@@ -33,7 +34,7 @@ impl Keyspace {
     pub fn new(prefix: &str) -> Self {
         Self {
             prefix: prefix.as_bytes().to_vec(),
-            metadata: [prefix.as_bytes(), &[OURS], b"ledger"].concat(),
+            metadata: [prefix.as_bytes(), &[INTERNAL], b"ledger"].concat(),
         }
     }
 
@@ -43,20 +44,22 @@ impl Keyspace {
     }
 
     /// The parts of the name of a user's key.
-    pub fn of<'a>(&'a self, key: &'a [u8]) -> [&'a [u8]; 3] {
-        [
-            &self.prefix,
-            if key.first() == Some(&OURS) { &[OURS] } else { &[] },
-            key,
-        ]
+    #[inline]
+    pub fn name_parts<'a>(&'a self, key: &'a [u8]) -> [&'a [u8]; 3] {
+        let escape: &[u8] = if key.first() == Some(&INTERNAL) {
+            &[INTERNAL]
+        } else {
+            &[]
+        };
+        [&self.prefix, escape, key]
     }
 
     /// The user's key with this name. `None` for our own keys and for those of other programs.
     pub fn key<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
         let key = name.strip_prefix(&self.prefix[..])?;
         match key {
-            [OURS, OURS, ..] => Some(&key[1..]),
-            [OURS, ..] => None,
+            [INTERNAL, INTERNAL, ..] => Some(&key[1..]),
+            [INTERNAL, ..] => None,
             _ => Some(key),
         }
     }
@@ -70,43 +73,43 @@ impl Keyspace {
         escaped.chain([b'*']).collect()
     }
 
-    fn ours(&self, name: &str) -> Vec<u8> {
-        [&self.prefix, &[OURS][..], name.as_bytes()].concat()
+    fn internal_name(&self, name: &str) -> Vec<u8> {
+        [&self.prefix, &[INTERNAL][..], name.as_bytes()].concat()
     }
 
-    /// The hash that holds a server's clear marker and, in a fleet, its sync state and hint counts.
+    /// The hash that holds a server's clear record and, in a fleet, its sync state and hint counts.
     pub fn metadata(&self, number: MetadataKey) -> Cow<'_, [u8]> {
         if number == 0 {
             Cow::Borrowed(&self.metadata)
         } else {
-            self.ours(&format!("ledger:{number}")).into()
+            self.internal_name(&format!("ledger:{number}")).into()
         }
     }
 
     /// The membership record.
-    pub fn ring(&self) -> Vec<u8> {
-        self.ours("ring")
+    pub fn membership_record(&self) -> Vec<u8> {
+        self.internal_name("ring")
     }
 
     /// The hash of the summaries that processes have published in a period.
     pub fn summaries(&self, period: Period) -> Vec<u8> {
-        self.ours(&format!("report:{period}"))
+        self.internal_name(&format!("report:{period}"))
     }
 
     /// The key that holds a lease.
     pub fn lease(&self, kind: LeaseKind) -> Vec<u8> {
         match kind {
-            LeaseKind::Fill(KeyPrint(print)) => self.ours(&format!("fills:{print:032x}")),
+            LeaseKind::Fill(KeyPrint(print)) => self.internal_name(&format!("fills:{print:032x}")),
             LeaseKind::FillInSlot(print, slot) => [&self.lease(LeaseKind::Fill(print))[..], &tag_for(slot)].concat(),
-            LeaseKind::Repair => self.ours("repairs"),
-            LeaseKind::Change => self.ours("changes"),
-            LeaseKind::Sort => self.ours("sorts"),
+            LeaseKind::Repair => self.internal_name("repairs"),
+            LeaseKind::Change => self.internal_name("changes"),
+            LeaseKind::Sort => self.internal_name("sorts"),
         }
     }
 
-    /// The key that holds a lease behind a proxy that enforces slots. It differs from [`Keyspace::lease`] for about 2 % of the
-    /// slots. Other servers keep that name, so that they share their leases with earlier releases.
-    pub fn lease_behind_proxy(&self, kind: LeaseKind) -> Vec<u8> {
+    /// The key that holds a lease behind a proxy that enforces slots. It differs from [`Keyspace::lease`] for about 2 %
+    /// of the slots. Other servers keep that name, so that they share their leases with earlier releases.
+    pub(crate) fn lease_behind_proxy(&self, kind: LeaseKind) -> Vec<u8> {
         let LeaseKind::FillInSlot(print, slot) = kind else {
             return self.lease(kind);
         };
@@ -114,27 +117,25 @@ impl Keyspace {
     }
 
     /// The key that holds a large value until the put script renames it to `key`. It is in the slot of `key`.
-    pub fn staging(&self, key: &[u8], ticket: u64) -> Vec<u8> {
-        [
-            &self.ours(&format!("staged:{ticket:016x}"))[..],
-            &plain_tag_for(self.slot(key)),
-        ]
-        .concat()
+    pub(crate) fn staging(&self, key: &[u8], ticket: u64) -> Vec<u8> {
+        let name = self.internal_name(&format!("staged:{ticket:016x}"));
+        let hash_tag = plain_tag_for(self.slot(key));
+        [&name[..], &hash_tag].concat()
     }
 
     /// Two names of ours that are never stored. They have different slots, unless the prefix has a hash tag.
-    pub fn in_two_slots(&self) -> [Vec<u8>; 2] {
-        ["slot:a", "slot:b"].map(|name| self.ours(name))
+    pub(crate) fn in_two_slots(&self) -> [Vec<u8>; 2] {
+        ["slot:a", "slot:b"].map(|name| self.internal_name(name))
     }
 
     /// The hash of the hints for a member.
     pub fn hints(&self, member_id: MemberId) -> Vec<u8> {
-        self.ours(&format!("hints:{member_id}"))
+        self.internal_name(&format!("hints:{member_id}"))
     }
 
     /// The slot of a user's key.
     pub fn slot(&self, key: &[u8]) -> Slot {
-        slot_of(&self.of(key))
+        slot_of(&self.name_parts(key))
     }
 
     /// The slot of the key that a deployment's request names. `None` if it names no key.
@@ -147,10 +148,10 @@ impl Keyspace {
             Request::Put(put) => Some(self.slot(&put.key)),
             Request::Lease { kind, .. } => Some(slot_of(&[&self.lease(*kind)])),
             Request::Clear(number, _)
-            | Request::ReadClear(number)
-            | Request::ReadMarker(number)
+            | Request::ReadClearState(number)
+            | Request::ReadClearRecord(number)
             | Request::SetSweep(number, _)
-            | Request::Mark(number)
+            | Request::AdvanceWatermark(number)
             | Request::ReadEpoch(number)
             | Request::SetEpoch(number, ..)
             | Request::ReadHistory(number)
@@ -162,15 +163,16 @@ impl Keyspace {
 }
 
 /// The `SCAN` pattern that matches `~ledger` and `~report` under any prefix. A full server may have evicted either.
-pub const METADATA_PATTERN: &[u8] = b"*~[lr]e[dp][go][er][rt]*";
+pub(crate) const METADATA_PATTERN: &[u8] = b"*~[lr]e[dp][go][er][rt]*";
 
 /// The prefix of the cache that has a metadata key or a hash of summaries with this name.
-pub fn prefix_of_metadata(name: &[u8]) -> Option<&str> {
-    let (prefix, own) = std::str::from_utf8(name).ok()?.rsplit_once(char::from(OURS))?;
-    let (kind, number) = own.split_once(':').unwrap_or((own, "0"));
+pub(crate) fn prefix_of_metadata(name: &[u8]) -> Option<&str> {
+    let (prefix, suffix) = std::str::from_utf8(name).ok()?.rsplit_once(char::from(INTERNAL))?;
+    let (kind, number) = suffix.split_once(':').unwrap_or((suffix, "0"));
+
     // With two tildes it is a user's key.
-    let is_ours = matches!(kind, "ledger" | "report") && number.parse::<u64>().is_ok();
-    (is_ours && !prefix.ends_with(char::from(OURS))).then_some(prefix)
+    let is_internal = matches!(kind, "ledger" | "report") && number.parse::<u64>().is_ok();
+    (is_internal && !prefix.ends_with(char::from(INTERNAL))).then_some(prefix)
 }
 
 #[cfg(test)]
@@ -182,20 +184,22 @@ mod tests {
         let names = Keyspace::new("a*[1]:");
         let keys: [&[u8]; 6] = [b"", b"user:1", b"~", b"~~x", b"~ledger", b"\0\xFF"];
         for key in keys {
-            let name = names.of(key).concat();
+            let name = names.name_parts(key).concat();
             assert_eq!(names.key(&name), Some(key));
             assert_ne!(name, *names.metadata(0));
         }
+
         let member_id = MemberId { id: 1, since: 7 };
-        for ours in [
+        for internal_name in [
             names.metadata(0).into_owned(),
-            names.ring(),
+            names.membership_record(),
             names.lease(LeaseKind::Repair),
             names.hints(member_id),
             b"other:key".to_vec(),
         ] {
-            assert_eq!(names.key(&ours), None);
+            assert_eq!(names.key(&internal_name), None);
         }
+
         assert_eq!(names.pattern(), b"a\\*\\[1\\]:*");
     }
 }

@@ -34,6 +34,7 @@ impl FromStr for MemberId {
             id: id.parse().map_err(|_| ())?,
             since: since.parse().map_err(|_| ())?,
         };
+
         if member_id.id < NODES_MAX {
             Ok(member_id)
         } else {
@@ -44,7 +45,7 @@ impl FromStr for MemberId {
 
 /// A member's role in a rebalance, during which there is a current ring and a next ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum RebalanceRole {
     /// In both rings.
     Stays,
     /// Only in the next ring: keys are being copied to it.
@@ -59,7 +60,7 @@ pub struct Member {
     /// The member's id.
     pub member_id: MemberId,
     /// Its role in a rebalance.
-    pub part: Part,
+    pub role: RebalanceRole,
     /// Its share of the keys, relative to the other members' weights.
     pub weight: u32,
     /// Its URL, without credentials.

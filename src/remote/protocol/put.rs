@@ -15,7 +15,7 @@ pub struct PutRequest<'a> {
     /// The record, or a tombstone for a remove.
     pub record: Record<'a>,
     /// The server-side TTL. `None` keeps the record until it is evicted.
-    pub keep_ms: Option<u64>,
+    pub server_ttl_ms: Option<u64>,
     /// The condition.
     pub only: Condition,
     /// For a fill: the exact header that the key must have.
@@ -26,61 +26,51 @@ pub struct PutRequest<'a> {
     pub by_clock: bool,
     /// The latest clear that the client knows of.
     pub cleared: Option<Header>,
-    /// The script also reads the server's own clear marker, and updates it from `cleared`. A deployment cannot do that,
-    /// because the marker may be in another slot.
+    /// The script also reads the server's own clear record, and updates it from `cleared`. A deployment cannot do that,
+    /// because the clear record may be in another slot.
     pub uses_metadata: bool,
     /// Owners that did not get the write. The server stores a hint for each. Needs `uses_metadata`.
     pub missed: Vec<MemberId>,
-    /// The key's slot, if the script must also delete the key's marker, whatever becomes of the record.
-    pub marker: Option<Slot>,
+    /// The key's slot, if the script must also delete the key's generation key, whatever becomes of the record.
+    pub generation_key_slot: Option<Slot>,
 }
 
 impl<'a> PutRequest<'a> {
     pub(super) fn into_owned(self) -> PutRequest<'static> {
-        let Self {
-            keep_ms,
-            only,
-            guard,
-            removes_current,
-            by_clock,
-            cleared,
-            uses_metadata,
-            marker,
-            ..
-        } = self;
-        let key = Cow::Owned(self.key.into_owned());
-        let record = self.record.into_owned();
-        let missed = self.missed;
         PutRequest {
-            key,
-            record,
-            keep_ms,
-            only,
-            guard,
-            removes_current,
-            by_clock,
-            cleared,
-            uses_metadata,
-            missed,
-            marker,
+            key: Cow::Owned(self.key.into_owned()),
+            record: self.record.into_owned(),
+            server_ttl_ms: self.server_ttl_ms,
+            only: self.only,
+            guard: self.guard,
+            removes_current: self.removes_current,
+            by_clock: self.by_clock,
+            cleared: self.cleared,
+            uses_metadata: self.uses_metadata,
+            missed: self.missed,
+            generation_key_slot: self.generation_key_slot,
         }
     }
 
     /// A copy of a record that another replica has.
-    pub const fn copy(key: Cow<'a, [u8]>, record: Record<'a>, keep_ms: Option<u64>, cleared: Option<Header>) -> Self {
-        let only = Condition::Copy;
+    pub const fn copy(
+        key: Cow<'a, [u8]>,
+        record: Record<'a>,
+        server_ttl_ms: Option<u64>,
+        cleared: Option<Header>,
+    ) -> Self {
         Self {
             key,
             record,
-            keep_ms,
-            only,
+            server_ttl_ms,
+            only: Condition::Copy,
             guard: None,
             removes_current: false,
             by_clock: false,
             cleared,
             uses_metadata: true,
             missed: Vec::new(),
-            marker: None,
+            generation_key_slot: None,
         }
     }
 }
@@ -95,7 +85,7 @@ pub enum PutResult {
     /// The timestamp is too far ahead of the server's clock. Nothing changed.
     Ahead,
     /// The condition failed on this header. Nothing changed.
-    Unmet(Option<Header>),
+    ConditionFailed(Option<Header>),
     /// This clear is newer than the record, or than its clock timestamp. Nothing changed.
     Cleared(Header),
 }

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Invariants: the byte order equals `Ord for Version`, so a server can tell which record is newer without parsing it.
-//! Parsing never panics: anything that is not a record is [`NotOurs`].
+//! Parsing never panics: anything that is not a record is [`ForeignData`].
 
 use std::borrow::Cow;
 use std::fmt;
@@ -24,7 +24,7 @@ use dcc_core::model::version::{DIGEST_BITS, Kind, Timestamp, Version, digest_of}
 pub const HEADER_BYTES: usize = 31;
 
 /// The first bytes of every record. No UTF-8 text and no pickle starts with them.
-pub const MARK: [u8; 2] = [0xDC, 0xC1];
+pub const MAGIC: [u8; 2] = [0xDC, 0xC1];
 
 // Where the fields are in a header. The stamp is twice the timestamp, plus 1 for a remove.
 pub(crate) const STAMP: Range<usize> = 2..10;
@@ -49,9 +49,9 @@ pub struct Header {
 
 /// The bytes are not a record of this cache: another application or a later format uses the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotOurs;
+pub struct ForeignData;
 
-impl fmt::Display for NotOurs {
+impl fmt::Display for ForeignData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("it holds a value that this cache did not write")
     }
@@ -74,6 +74,7 @@ pub(super) const HAS_TAGS: u8 = 0x80;
 
 impl Header {
     /// The header of a new write.
+    #[inline]
     pub fn new(version: Version, written_ms: u64, form: Form) -> Self {
         Self {
             version,
@@ -83,47 +84,53 @@ impl Header {
         }
     }
 
-    /// A clear marker: a tombstone for everything written up to this time, whatever its key and version.
-    pub fn clear(at: Timestamp, written_ms: u64) -> Self {
-        Self::new(Version::remove(at), written_ms, Form::Raw)
+    /// A clear record: a tombstone for everything written up to this time, whatever its key and version.
+    pub fn clear(timestamp: Timestamp, written_ms: u64) -> Self {
+        Self::new(Version::remove(timestamp), written_ms, Form::Raw)
     }
 
-    /// A placeholder: marks a missing key that is being filled. It is a put with the lowest version that expired in 1970, so every
-    /// write replaces it and every release reads it as a miss. `token` tells it from other placeholders.
+    /// A placeholder: marks a missing key that is being filled. It is a put with the lowest version that expired in
+    /// 1970, so every write replaces it and every release reads it as a miss. `token` tells it from other placeholders.
     pub fn placeholder(token: u64, written_ms: u64) -> Self {
         let version = Version::put(Timestamp::default(), digest_of(token));
-        Self::new(
-            version.with_expiry(Lifetime::new(0, Some(Duration::from_millis(1)))),
-            written_ms,
-            Form::Raw,
-        )
+        let expired = Lifetime::new(0, Some(Duration::from_millis(1)));
+        Self::new(version.with_expiry(expired), written_ms, Form::Raw)
     }
 
     /// Whether it is a [`Header::placeholder`].
+    #[inline]
     pub const fn is_placeholder(&self) -> bool {
         self.version.timestamp.get() == 0 && self.version.lifetime.expires_at_ms() == 1
     }
 
     /// Whether the timestamp is a user's version number, which is below every clock's.
+    #[inline]
     pub const fn has_version_number(&self) -> bool {
         self.version.timestamp.get() >> 31 < CLOCK_HIGH
     }
 
-    /// This tombstone, which has the clock's timestamp, as it replaces `held`. If that has a user's version number or a later
-    /// timestamp, the tombstone takes it. So the remove always wins, and the user's next version is not rejected.
+    /// This tombstone, which has the clock's timestamp, as it replaces `held`. If that has a user's version number or a
+    /// later timestamp, the tombstone takes it. So the remove always wins, and the user's next version is not rejected.
     #[must_use]
     pub fn removing(self, held: Option<Self>) -> Self {
-        let keeps = |held: &Self| held.has_version_number() || held.version > self.version;
-        let held = held.filter(|held| !held.is_placeholder() && keeps(held));
+        let keeps_timestamp = |held: &Self| held.has_version_number() || held.version > self.version;
+        let held = held.filter(|held| !held.is_placeholder() && keeps_timestamp(held));
         Self {
             version: held.map_or(self.version, |held| Version::remove(held.version.timestamp)),
             ..self
         }
     }
 
-    /// Whether this clear marker covers the record with header `other`.
+    /// Whether this clear record covers the record with header `other`.
+    #[inline]
     pub const fn clears(&self, other: &Self) -> bool {
         other.written_ms <= self.written_ms
+    }
+
+    /// Whether the latest clear, if there is one, covers the record with this header.
+    #[inline]
+    pub(crate) fn is_cleared_by(&self, cleared: Option<Self>) -> bool {
+        cleared.is_some_and(|cleared| cleared.clears(self))
     }
 
     /// The stored and transmitted form.
@@ -134,29 +141,36 @@ impl Header {
             lifetime,
         } = self.version;
         let is_remove = u64::from(self.version.kind() == Kind::Remove);
+        let stamp = timestamp.get() << 1 | is_remove;
+        let flags = if self.has_tags { HAS_TAGS } else { 0 };
+
         let mut bytes = [0; HEADER_BYTES];
-        bytes[..2].copy_from_slice(&MARK);
-        bytes[STAMP].copy_from_slice(&(timestamp.get() << 1 | is_remove).to_be_bytes());
+        bytes[..2].copy_from_slice(&MAGIC);
+        bytes[STAMP].copy_from_slice(&stamp.to_be_bytes());
         bytes[LIFETIME].copy_from_slice(&u64::from_le_bytes(lifetime.to_bytes()).to_be_bytes());
         bytes[DIGEST].copy_from_slice(&digest.to_be_bytes()[2..]);
         bytes[WRITTEN].copy_from_slice(&self.written_ms.to_be_bytes()[2..]);
-        bytes[FORM] = self.form as u8 | if self.has_tags { HAS_TAGS } else { 0 };
+        bytes[FORM] = self.form as u8 | flags;
         bytes
     }
 
     /// Parses the output of [`Header::to_bytes`].
     ///
     /// # Errors
-    /// [`NotOurs`] for any other bytes.
-    pub fn parse(bytes: &[u8]) -> Result<Self, NotOurs> {
-        let bytes: &[u8; HEADER_BYTES] = bytes.try_into().map_err(|_| NotOurs)?;
+    /// [`ForeignData`] for any other bytes.
+    pub fn parse(bytes: &[u8]) -> Result<Self, ForeignData> {
+        let bytes: &[u8; HEADER_BYTES] = bytes.try_into().map_err(|_| ForeignData)?;
         let number = |field: Range<usize>| bytes[field].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
-        let timestamp = Timestamp::new(number(STAMP) >> 1).ok_or(NotOurs)?;
-        let version = match bytes[STAMP.end - 1] & 1 {
-            1 => Version::remove(timestamp),
-            _ => Version::put(timestamp, number(DIGEST))
-                .with_expiry(Lifetime::from_bytes(number(LIFETIME).to_le_bytes())),
+
+        let timestamp = Timestamp::new(number(STAMP) >> 1).ok_or(ForeignData)?;
+        let is_remove = bytes[STAMP.end - 1] & 1 == 1;
+        let version = if is_remove {
+            Version::remove(timestamp)
+        } else {
+            let lifetime = Lifetime::from_bytes(number(LIFETIME).to_le_bytes());
+            Version::put(timestamp, number(DIGEST)).with_expiry(lifetime)
         };
+
         let form = Form::of(u16::from(bytes[FORM] & !HAS_TAGS));
         let has_tags = form == Form::Packed && bytes[FORM] & HAS_TAGS != 0;
         let header = Self {
@@ -165,35 +179,44 @@ impl Header {
             form,
             has_tags,
         };
+
         // Each header has one canonical encoding. Any other bytes are foreign.
         if header.to_bytes() == *bytes && version.lifetime.expires_at_ms() > 0 {
             Ok(header)
         } else {
-            Err(NotOurs)
+            Err(ForeignData)
         }
     }
 
     /// Whether it is a tombstone.
+    #[inline]
     pub fn is_remove(&self) -> bool {
         self.version.kind() == Kind::Remove
     }
 
     /// Whether a read at this time misses: the record is a tombstone or has expired.
-    pub fn is_over(&self, now_ms: u64) -> bool {
+    #[inline]
+    pub fn is_miss_at(&self, now_ms: u64) -> bool {
         self.is_remove() || self.version.lifetime.is_expired(now_ms)
     }
 
     /// How much longer a server must keep the record: `None` for ever, 0 not at all. A tombstone is kept for
-    /// `remember_ms` after the remove, no matter when it is copied. An expired value serves as its own tombstone for a
+    /// `tombstone_ms` after the remove, no matter when it is copied. An expired value serves as its own tombstone for a
     /// short time.
-    pub fn keep_ms(&self, now_ms: u64, remember_ms: u64) -> Option<u64> {
+    #[inline]
+    pub fn server_ttl_ms(&self, now_ms: u64, tombstone_ms: u64) -> Option<u64> {
         if self.is_remove() {
-            return Some((self.written_ms + remember_ms).saturating_sub(now_ms).min(remember_ms));
+            return Some(
+                (self.written_ms + tombstone_ms)
+                    .saturating_sub(now_ms)
+                    .min(tombstone_ms),
+            );
         }
+
         let lifetime = self.version.lifetime;
         let lived_ms = lifetime.expires_at_ms().saturating_sub(self.written_ms);
-        let until_ms =
-            lifetime.expires_at_ms() + lived_ms.clamp(EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS).min(remember_ms);
+        let grace_ms = lived_ms.clamp(EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS).min(tombstone_ms);
+        let until_ms = lifetime.expires_at_ms() + grace_ms;
         lifetime.expires().then(|| until_ms.saturating_sub(now_ms))
     }
 }
@@ -213,13 +236,14 @@ impl<'a> Record<'a> {
     /// Parses a stored record.
     ///
     /// # Errors
-    /// [`NotOurs`] if the bytes are not a record.
-    pub fn parse(bytes: &'a [u8]) -> Result<Self, NotOurs> {
-        let (header, value) = bytes.split_at_checked(HEADER_BYTES).ok_or(NotOurs)?;
+    /// [`ForeignData`] if the bytes are not a record.
+    pub fn parse(bytes: &'a [u8]) -> Result<Self, ForeignData> {
+        let (header, value) = bytes.split_at_checked(HEADER_BYTES).ok_or(ForeignData)?;
         let header = Header::parse(header)?;
         if header.is_remove() && !value.is_empty() {
-            return Err(NotOurs);
+            return Err(ForeignData);
         }
+
         Ok(Self {
             header,
             value: Cow::Borrowed(value),
@@ -250,12 +274,12 @@ mod tests {
 
     /// Nearly equal versions, around the numbers where integer and float arithmetic overflows or rounds.
     fn version() -> impl Strategy<Value = Version> {
-        let near = prop::sample::select(vec![0_u64, (1 << 32) - 2, (1 << 53) - 2, (1 << 63) - 4]);
-        let ends = || prop::option::of((1..4_u64).prop_map(Duration::from_millis));
-        (near, 0..4_u64, ends(), ends(), 0..6_u64).prop_map(|(near, after, ends, ended, digest)| {
-            let timestamp = Timestamp::new(near + after).expect("in range");
-            let lifetime = Lifetime::new(0, ends)
-                .after(Lifetime::new(0, ended))
+        let boundary = prop::sample::select(vec![0_u64, (1 << 32) - 2, (1 << 53) - 2, (1 << 63) - 4]);
+        let ttl = || prop::option::of((1..4_u64).prop_map(Duration::from_millis));
+        (boundary, 0..4_u64, ttl(), ttl(), 0..6_u64).prop_map(|(boundary, offset, ttl, previous_ttl, digest)| {
+            let timestamp = Timestamp::new(boundary + offset).expect("in range");
+            let lifetime = Lifetime::new(0, ttl)
+                .after(Lifetime::new(0, previous_ttl))
                 .expect("shortened once at most");
             if digest == 0 {
                 Version::remove(timestamp)
@@ -274,9 +298,9 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_rejected_or_round_trip(mut bytes in prop::collection::vec(any::<u8>(), 0..40), marked: bool) {
-            if marked {
-                bytes.splice(..bytes.len().min(2), MARK);
+        fn any_bytes_are_rejected_or_round_trip(mut bytes in prop::collection::vec(any::<u8>(), 0..40), has_magic: bool) {
+            if has_magic {
+                bytes.splice(..bytes.len().min(2), MAGIC);
             }
             if let Ok(record) = Record::parse(&bytes) {
                 prop_assert_eq!([&record.header.to_bytes()[..], &record.value].concat(), bytes);
@@ -291,15 +315,16 @@ mod tests {
             b"a",
             b"a text that is much longer than a header",
             &[0x80, 5, 0x95],
-            &MARK,
+            &MAGIC,
         ] {
-            assert_eq!(Record::parse(foreign), Err(NotOurs));
+            assert_eq!(Record::parse(foreign), Err(ForeignData));
         }
+
         let tombstone = Header::new(Version::remove(Timestamp::MAX), 1, Form::Raw).to_bytes();
         assert!(Record::parse(&tombstone).is_ok());
         assert_eq!(
             Record::parse(&[&tombstone[..], b"value"].concat()),
-            Err(NotOurs),
+            Err(ForeignData),
             "a tombstone has no value"
         );
     }
@@ -308,10 +333,11 @@ mod tests {
     fn tombstone_ttl_counts_from_the_remove() {
         let tombstone = Header::new(Version::remove(Timestamp::default()), 1_000, Form::Raw);
         assert_eq!(
-            [0, 1_000, 1_400, 9_000].map(|now| tombstone.keep_ms(now, 500)),
+            [0, 1_000, 1_400, 9_000].map(|now| tombstone.server_ttl_ms(now, 500)),
             [500, 500, 100, 0].map(Some)
         );
+
         let value = Header::new(Version::put(Timestamp::default(), 1), 1_000, Form::Raw);
-        assert_eq!(value.keep_ms(9_000, 500), None);
+        assert_eq!(value.server_ttl_ms(9_000, 500), None);
     }
 }

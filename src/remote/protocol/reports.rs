@@ -9,7 +9,7 @@ use dcc_core::model::hash::{digest, point};
 
 /// The writes that a member missed, as another server reports them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Missed {
+pub struct MissedWrites {
     /// The member.
     pub member_id: MemberId,
     /// The number of hints, or `None` if hints were lost.
@@ -24,14 +24,14 @@ pub struct Heartbeat {
     /// A hash of its `run_id`. It changes with a restart, after which the data may be older.
     pub run: u64,
     /// The run and member id under which it last completed a resync.
-    pub filled: Option<(u64, MemberId)>,
+    pub synced_as: Option<(u64, MemberId)>,
     /// When it completed that resync, in seconds since 1970 by its own clock.
-    pub whole_since_s: u64,
+    pub synced_since_s: u64,
     /// The writes that it took and other members missed.
-    pub missed: Vec<Missed>,
+    pub missed: Vec<MissedWrites>,
     /// When it last finished delivering missed writes to each member, in milliseconds since 1970.
     pub caught_up: Vec<(MemberId, u64)>,
-    /// Its clear marker.
+    /// Its clear record.
     pub cleared: Option<Header>,
     /// The rank of its membership record, or zeros if it has none.
     pub topology: Rank,
@@ -41,6 +41,14 @@ pub struct Heartbeat {
     pub has_no_touch: bool,
     /// Its memory, unless `INFO` is refused.
     pub memory: Option<Memory>,
+}
+
+impl Heartbeat {
+    /// The member id under which the server has completed a resync in its current run.
+    pub(crate) fn synced_member_id(&self) -> Option<MemberId> {
+        let (run, member_id) = self.synced_as?;
+        (run == self.run).then_some(member_id)
+    }
 }
 
 /// A server's memory.
@@ -86,7 +94,7 @@ pub struct Sweep {
 /// The contents of a metadata key that a deployment uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClearState {
-    /// The clear marker.
+    /// The clear record.
     pub cleared: Option<Header>,
     /// The latest sweep.
     pub sweep: Option<Sweep>,
@@ -126,10 +134,9 @@ pub struct SlotReport {
 impl SlotReport {
     /// The names of its primaries and replicas. A name may appear several times.
     pub fn names(&self) -> impl Iterator<Item = NodeName> {
-        self.ranges
-            .iter()
-            .map(|range| range.2.name)
-            .chain(self.replicas.iter().map(|(_, replica)| replica.name))
+        let primaries = self.ranges.iter().map(|(_, _, primary)| primary.name);
+        let replicas = self.replicas.iter().map(|(_, replica)| replica.name);
+        primaries.chain(replicas)
     }
 }
 

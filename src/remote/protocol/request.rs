@@ -1,4 +1,5 @@
-//! The requests that a backend sends to a server, and their responses. A transport turns each into a command or a script.
+//! The requests that a backend sends to a server, and their responses. A transport turns each into a command or a
+//! script.
 //!
 //! Invariant: each [`Request`] is atomic on its server.
 
@@ -13,7 +14,7 @@ use super::monitoring::Monitoring;
 pub use super::put::{PutRequest, PutResult};
 use super::record::{Header, Record};
 pub use super::reports::{
-    ClearState, ClusterInfo, ClusterNode, Heartbeat, Hello, Memory, Missed, NodeName, SlotReport, Sweep,
+    ClearState, ClusterInfo, ClusterNode, Heartbeat, Hello, Memory, MissedWrites, NodeName, SlotReport, Sweep,
 };
 use super::slot::Slot;
 use dcc_core::model::hash::KeyPrint;
@@ -31,7 +32,8 @@ pub const AHEAD_MAX_MS: u64 = 5_000;
 /// The duration of a fill's lease. If its holder dies, another process takes over after this time.
 pub const FILL_LEASE_MS: u64 = 10_000;
 
-/// How long a server keeps a placeholder that is not renewed. Under `volatile-ttl`, a shorter TTL would be evicted sooner.
+/// How long a server keeps a placeholder that is not renewed. Under `volatile-ttl`, a shorter TTL would be evicted
+/// sooner.
 pub const PLACEHOLDER_MS: u64 = 60_000;
 
 /// The number of a metadata key. Number 0 is the usual one. In a cluster, each primary has one in a slot that it owns.
@@ -40,8 +42,8 @@ pub type MetadataKey = u16;
 /// A key and the header of the write that a server missed.
 pub type Hint = (Vec<u8>, Header);
 
-/// A request to one server. Each variant names its usual response. Any may also get [`Response::Failed`], and in a cluster any
-/// that names a key may get a redirect.
+/// A request to one server. Each variant names its usual response. Any may also get [`Response::Failed`], and in a
+/// cluster any that names a key may get a redirect.
 #[derive(Clone, Debug)]
 pub enum Request<'a> {
     /// Reads a key's record: [`Response::Record`].
@@ -59,7 +61,7 @@ pub enum Request<'a> {
         /// The new header.
         header: Header,
         /// The new server-side TTL.
-        keep_ms: Option<u64>,
+        server_ttl_ms: Option<u64>,
     },
     /// Takes, renews or releases a lease: [`Response::Lease`].
     Lease {
@@ -70,10 +72,10 @@ pub enum Request<'a> {
         /// The duration. 0 releases the lease.
         ms: u64,
     },
-    /// Reads a key's header, after storing this placeholder if it has no record: [`Response::Head`]. The last field is the latest
-    /// clear that the client knows of.
+    /// Reads a key's header, after storing this placeholder if it has no record: [`Response::Head`]. The last field is
+    /// the latest clear that the client knows of.
     Guard(Bytes<'a>, Header, Option<Header>),
-    /// Stores a clear marker if it is newer: [`Response::Cleared`] with the marker that is stored afterwards.
+    /// Stores a clear record if it is newer: [`Response::Cleared`] with the one that is stored afterwards.
     Clear(MetadataKey, Header),
     /// One page of keys from this cursor on: [`Response::Keys`].
     Scan(u64),
@@ -92,7 +94,7 @@ pub enum Request<'a> {
     /// Stores the epoch and the time of a quarantine: [`Response::Done`].
     SetEpoch(MetadataKey, StoredEpoch, u64),
     /// Advances the watermark: [`Response::Done`].
-    Mark(MetadataKey),
+    AdvanceWatermark(MetadataKey),
     /// `WAIT`: [`Response::Number`] with the replicas that have every write up to that one.
     Wait {
         /// How many replicas to wait for.
@@ -106,11 +108,12 @@ pub enum Request<'a> {
     KeysWithoutTtl,
     /// How many keys the server has evicted since it started: [`Response::Number`].
     Evictions,
-    /// A request of monitoring: [`Response::Words`].
+    /// A request of monitoring: [`Response::Strings`].
     Monitor(Monitoring),
 
-    /// Fleet: deletes a record that is not newer than this header, unless the header predates a clear. [`Response::Done`].
-    Forget(Bytes<'a>, Header),
+    /// Fleet: deletes a record that is not newer than this header, unless the header predates a clear.
+    /// [`Response::Done`].
+    DeleteUpTo(Bytes<'a>, Header),
     /// Fleet: deletes those of these keys whose records were cleared. [`Response::Done`].
     Sweep(Vec<Vec<u8>>),
     /// Fleet: the server's state, and its hints for these members. [`Response::Heartbeat`].
@@ -118,11 +121,11 @@ pub enum Request<'a> {
     /// Fleet: some of the hints for a member. [`Response::Hints`].
     Hints(MemberId),
     /// Fleet: deletes delivered hints, unless they have been replaced by newer ones. [`Response::Done`].
-    Brought(MemberId, Vec<Hint>),
+    DeleteHints(MemberId, Vec<Hint>),
     /// Fleet: starts a full resync under a ticket. Writes missed from now on get new hints. [`Response::Done`].
-    Begin(Subject, u64),
+    BeginResync(ResyncTarget, u64),
     /// Fleet: completes the resync with this ticket, unless the server has lost the ticket since. [`Response::Done`].
-    End(Subject, u64),
+    EndResync(ResyncTarget, u64),
     /// Fleet: stores a membership record if it is newer. [`Response::Topology`] with the one that is stored afterwards.
     StoreTopology(Arc<str>),
     /// Fleet: the number of keys, of all programs. [`Response::Number`].
@@ -131,12 +134,13 @@ pub enum Request<'a> {
     Touch(Vec<Vec<u8>>),
     /// Fleet: a key's place in the eviction order, which this does not change. [`Response::Number`].
     Usage(UsageMetric, Bytes<'a>),
-    /// Fleet: sets the place of records in the eviction order. [`Response::Number`] with 1, or 0 if that is not allowed.
+    /// Fleet: sets the place of records in the eviction order. [`Response::Number`] with 1, or 0 if that is not
+    /// allowed.
     SetUsage(UsageMetric, Vec<KeyUsage>),
 
     /// Changes a record in place. [`Response::Edited`].
     Edit(Bytes<'a>, Box<Edit>),
-    /// Deployment: deletes a key marker, without a tombstone. [`Response::Done`].
+    /// Deployment: deletes a generation key, without a tombstone. [`Response::Done`].
     Delete(Bytes<'a>),
     /// Deployment: the server's mode and role. [`Response::Hello`].
     Hello,
@@ -144,16 +148,16 @@ pub enum Request<'a> {
     Time,
     /// Deployment: the server's memory. [`Response::Memory`].
     Memory,
-    /// Deployment: reads a clear marker and the progress of its sweep. [`Response::ClearState`].
-    ReadClear(MetadataKey),
-    /// Reads a clear marker without its sweep. Every write to a deployment is followed by this.
-    ReadMarker(MetadataKey),
+    /// Deployment: reads a clear record and the progress of its sweep. [`Response::ClearState`].
+    ReadClearState(MetadataKey),
+    /// Reads a clear record without its sweep. Every write to a deployment is followed by this.
+    ReadClearRecord(MetadataKey),
     /// Deployment: deletes a record that this clear covers. [`Response::Done`].
     Purge(Bytes<'a>, Header),
     /// Deployment: stores the progress of a sweep. [`Response::Done`].
     SetSweep(MetadataKey, Sweep),
-    /// Deployment: creates the metadata key, with a completed sweep, unless it has one. That marks the prefix as in use, and shows
-    /// whether the server accepts writes. [`Response::Done`].
+    /// Deployment: creates the metadata key, with a completed sweep, unless it has one. That marks the prefix as in
+    /// use, and shows whether the server accepts writes. [`Response::Done`].
     ProbeWrite(MetadataKey),
     /// Cluster: the slot map as this node sees it. [`Response::Slots`].
     Slots,
@@ -191,7 +195,7 @@ impl LeaseKind {
 
 /// The server that a resync is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum ResyncTarget {
     /// The server itself, which may have lost data: its current run and its member id.
     Own(u64, MemberId),
     /// Another member, which missed more writes than hints can hold.
@@ -217,7 +221,7 @@ pub enum Response {
     Hints(Vec<Hint>),
     /// The text of the membership record, if there is one.
     Topology(Option<Arc<str>>),
-    /// The stored clear marker.
+    /// The stored clear record.
     Cleared(Header),
     /// Whether the header was replaced.
     Renewed(bool),
@@ -240,8 +244,8 @@ pub enum Response {
     /// A setting or a count, if the server reports it.
     Number(Option<u64>),
     /// The strings of a reply.
-    Words(Vec<Vec<u8>>),
-    /// A clear marker and its sweep.
+    Strings(Vec<Vec<u8>>),
+    /// A clear record and its sweep.
     ClearState(ClearState),
     /// A node's slot map.
     Slots(Box<SlotReport>),
@@ -261,7 +265,7 @@ pub enum Response {
     /// The request was applied, or there was nothing to do.
     Done,
     /// The key holds something that is not a record of this cache. Nothing changed.
-    NotOurs,
+    ForeignData,
     /// `MOVED`: the slot now belongs to the node at this address. Nothing changed.
     Moved(Slot, Arc<str>),
     /// `ASK`: the key's slot is migrating, and this request must go to the node at this address. Nothing changed.
@@ -273,9 +277,9 @@ pub enum Response {
 }
 
 impl Request<'_> {
-    /// Whether the request may be sent again when it is unknown whether it was applied. A repeated remove or conditional put
-    /// would report the wrong result.
-    pub fn may_be_repeated(&self) -> bool {
+    /// Whether the request may be sent again when it is unknown whether it was applied. A repeated remove or
+    /// conditional put would report the wrong result.
+    pub(crate) fn may_be_repeated(&self) -> bool {
         match self {
             Self::Put(put) => !put.only.is_condition() && put.guard.is_none() && !put.record.header.is_remove(),
             Self::Clear(..) | Self::Sweep(_) | Self::Purge(..) | Self::SetSweep(..) | Self::ProbeWrite(_) => true,
@@ -286,7 +290,7 @@ impl Request<'_> {
     }
 
     /// Makes a request name only one key, as a cluster demands while a slot migrates. Returns whether it named two.
-    pub fn drop_second_key(&mut self) -> bool {
+    pub(crate) fn drop_second_key(&mut self) -> bool {
         let Self::Edit(_, edit) = self else { return false };
         let Change::Claim(claim) = &mut edit.change else {
             return false;
@@ -294,8 +298,10 @@ impl Request<'_> {
         claim.slot.take().is_some()
     }
 
-    /// Whether the response depends on a stored value, which a server that has just restarted may have in an old version.
-    pub fn reads_value(&self) -> bool {
+    /// Whether the response depends on a stored value, which a server that has just restarted may have in an old
+    /// version.
+    #[inline]
+    pub(crate) fn reads_value(&self) -> bool {
         match self {
             Self::Edit(_, edit) => matches!(edit.change, Change::Increment { .. }),
             other => matches!(other, Self::Read(_)),
@@ -303,10 +309,12 @@ impl Request<'_> {
     }
 
     /// Whether the request may change something on the server.
+    #[inline]
     pub const fn is_write(&self) -> bool {
         if let Self::Monitor(request) = self {
             return request.is_write();
         }
+
         !matches!(
             self,
             Self::Read(_)
@@ -328,8 +336,8 @@ impl Request<'_> {
                 | Self::KeyCount
                 | Self::Touch(_)
                 | Self::Usage(..)
-                | Self::ReadClear(_)
-                | Self::ReadMarker(_)
+                | Self::ReadClearState(_)
+                | Self::ReadClearRecord(_)
                 | Self::Slots
                 | Self::ClusterInfo
                 | Self::NodeName
@@ -350,12 +358,12 @@ impl Request<'_> {
                 key,
                 held,
                 header,
-                keep_ms,
+                server_ttl_ms,
             } => Request::Renew {
                 key: own(key),
                 held,
                 header,
-                keep_ms,
+                server_ttl_ms,
             },
             Self::Lease { kind, holder, ms } => Request::Lease { kind, holder, ms },
             Self::Clear(metadata, header) => Request::Clear(metadata, header),
@@ -368,18 +376,18 @@ impl Request<'_> {
             Self::SetHistory(metadata, id) => Request::SetHistory(metadata, id),
             Self::ReadEpoch(metadata) => Request::ReadEpoch(metadata),
             Self::SetEpoch(metadata, epoch, at_us) => Request::SetEpoch(metadata, epoch, at_us),
-            Self::Mark(metadata) => Request::Mark(metadata),
+            Self::AdvanceWatermark(metadata) => Request::AdvanceWatermark(metadata),
             Self::Wait { replicas, ms } => Request::Wait { replicas, ms },
             Self::ClientLimit => Request::ClientLimit,
             Self::KeysWithoutTtl => Request::KeysWithoutTtl,
             Self::Evictions => Request::Evictions,
-            Self::Forget(key, upto) => Request::Forget(own(key), upto),
+            Self::DeleteUpTo(key, newest) => Request::DeleteUpTo(own(key), newest),
             Self::Sweep(keys) => Request::Sweep(keys),
             Self::Heartbeat(member_ids) => Request::Heartbeat(member_ids),
             Self::Hints(member_id) => Request::Hints(member_id),
-            Self::Brought(member_id, hints) => Request::Brought(member_id, hints),
-            Self::Begin(subject, ticket) => Request::Begin(subject, ticket),
-            Self::End(subject, ticket) => Request::End(subject, ticket),
+            Self::DeleteHints(member_id, hints) => Request::DeleteHints(member_id, hints),
+            Self::BeginResync(target, ticket) => Request::BeginResync(target, ticket),
+            Self::EndResync(target, ticket) => Request::EndResync(target, ticket),
             Self::StoreTopology(text) => Request::StoreTopology(text),
             Self::KeyCount => Request::KeyCount,
             Self::Touch(keys) => Request::Touch(keys),
@@ -388,8 +396,8 @@ impl Request<'_> {
             Self::Hello => Request::Hello,
             Self::Time => Request::Time,
             Self::Memory => Request::Memory,
-            Self::ReadClear(metadata) => Request::ReadClear(metadata),
-            Self::ReadMarker(metadata) => Request::ReadMarker(metadata),
+            Self::ReadClearState(metadata) => Request::ReadClearState(metadata),
+            Self::ReadClearRecord(metadata) => Request::ReadClearRecord(metadata),
             Self::Delete(key) => Request::Delete(own(key)),
             Self::Purge(key, cleared) => Request::Purge(own(key), cleared),
             Self::SetSweep(metadata, sweep) => Request::SetSweep(metadata, sweep),

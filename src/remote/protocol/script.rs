@@ -1,8 +1,8 @@
 //! The Lua scripts: everything that must be atomic on a server and is not a single command.
 //!
-//! Each script is a file in `scripts/`. It calls the functions in `scripts/lib/` and `scripts/put/`, and writes `$NAME` for one of
-//! the [`constants()`]. [`Assembler`] makes one text of these. `simulation/servers/model` models the scripts, and a test sends the
-//! same requests to the model and to real servers.
+//! Each script is a file in `scripts/`. It calls the functions in `scripts/lib/` and `scripts/put/`, and writes `$NAME`
+//! for one of the [`constants()`]. [`Assembler`] makes one text of these. `simulation/servers/model` models the
+//! scripts, and a test sends the same requests to the model and to real servers.
 
 mod assembler;
 mod constants;
@@ -30,9 +30,9 @@ pub(crate) enum Script {
     Lease,
     /// Replaces a record's header.
     Renew,
-    /// Stores a clear marker if it is newer.
+    /// Stores a clear record if it is newer.
     Clear,
-    /// Deletes records that the server's clear marker covers.
+    /// Deletes records that the server's clear record covers.
     Sweep,
     /// Deletes one record that a given clear covers.
     Purge,

@@ -39,29 +39,28 @@ pub fn slot_of(parts: &[&[u8]]) -> Slot {
     if !parts.iter().any(|part| part.contains(&b'{')) {
         return parts.iter().fold(0, |sum, part| crc(sum, part)) % SLOTS;
     }
+
     let name = parts.concat();
     let after_brace = name.splitn(2, |&byte| byte == b'{').nth(1).unwrap_or_default();
-    let tag = after_brace
-        .iter()
-        .position(|&byte| byte == b'}')
-        .filter(|&end| end > 0)
-        .map(|end| &after_brace[..end]);
+    let tag_end = after_brace.iter().position(|&byte| byte == b'}');
+    let tag = tag_end.filter(|&end| end > 0).map(|end| &after_brace[..end]);
     crc(0, tag.unwrap_or(&name)) % SLOTS
 }
 
 /// A hash tag, with its braces, that puts a key into `slot`.
-pub fn tag_for(slot: Slot) -> [u8; 4] {
+pub(crate) fn tag_for(slot: Slot) -> [u8; 4] {
     tag_without(slot, b"}")
 }
 
-/// A hash tag that puts a key into `slot` also for a proxy that finds the last pair of braces with a regular expression.
-pub fn plain_tag_for(slot: Slot) -> [u8; 4] {
+/// A hash tag that puts a key into `slot` also for a proxy that finds the last pair of braces with a regular
+/// expression.
+pub(crate) fn plain_tag_for(slot: Slot) -> [u8; 4] {
     tag_without(slot, b"{}\n\0")
 }
 
 fn tag_without(slot: Slot, avoided: &[u8]) -> [u8; 4] {
-    // The CRC of two bytes can be inverted by running it backwards. Four CRC values give each slot, and one of them always
-    // avoids these few bytes.
+    // The CRC of two bytes can be inverted by running it backwards. Four CRC values give each slot, and one of them
+    // always avoids these few bytes.
     let undo = |crc: u16, _| {
         if crc & 1 == 0 {
             crc >> 1
@@ -69,6 +68,7 @@ fn tag_without(slot: Slot, avoided: &[u8]) -> [u8; 4] {
             (crc ^ POLYNOMIAL) >> 1 | 0x8000
         }
     };
+
     let mut tags = (0..4).map(|high| (0..16).fold(slot + high * SLOTS, undo).to_be_bytes());
     let [first, second] = tags
         .find(|tag| !tag.iter().any(|byte| avoided.contains(byte)))

@@ -68,11 +68,23 @@ impl<'a> ServerBatch<'a> {
             reply: Err(TransportError::Down),
         }
     }
+
+    /// The response to the last request. `None` if the server did not answer.
+    pub(crate) fn into_last_response(self) -> Option<Response> {
+        self.reply.ok()?.responses.pop()
+    }
+}
+
+/// Sends one request to one server. Returns `None` if it does not answer.
+pub(crate) async fn send_request(transport: &impl Transport, server: NodeId, request: Request<'_>) -> Option<Response> {
+    let batch = ServerBatch::new(server, vec![request]);
+    transport.execute(vec![batch]).await.pop()?.into_last_response()
 }
 
 /// Carries requests to servers.
 ///
-/// A transport that blocks needs no runtime. Its futures are pending only between two round trips, so that the caller can cancel.
+/// A transport that blocks needs no runtime. Its futures are pending only between two round trips, so that the caller
+/// can cancel.
 pub trait Transport {
     /// Sends all batches at once and waits for their replies, usually within one timeout.
     fn execute<'a>(&'a self, batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>>;
@@ -94,15 +106,15 @@ pub trait Transport {
     /// Closes the connections to a server. The next request resolves its name again.
     fn reconnect(&self, _server: NodeId) {}
 
-    /// From now on, writes to this server go only to the process with this run. Others get [`ServerError::other_process`].
-    /// 0 allows any process.
+    /// From now on, writes to this server go only to the process with this run. Others get
+    /// [`ServerError::other_process`]. 0 allows any process.
     fn restrict_writes(&self, _server: NodeId, _run: u64) {}
 
     /// Waits for `ms` milliseconds.
     fn sleep(&self, ms: u64) -> impl Future<Output = ()>;
 
-    /// This process's clock, in microseconds since 1970. It may be wrong, but it never goes back, and it keeps running while
-    /// the process is suspended.
+    /// This process's clock, in microseconds since 1970. It may be wrong, but it never goes back, and it keeps running
+    /// while the process is suspended.
     fn now_us(&self) -> u64;
 
     /// A number that no other call, in any process, returns.

@@ -8,7 +8,7 @@ use dcc_core::model::value::Value;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use dcc_core::telemetry::counters::Miss;
-use dcc_remote::near::{FillToken, Here, Near, Pace, Settings, Usage};
+use dcc_remote::near::{FillToken, Near, NearLookup, Pace, Settings, Usage};
 
 const SECOND: u64 = 1_000_000;
 
@@ -33,15 +33,15 @@ fn insert(near: &Near, token: FillToken, name: &str, timestamp: u64) {
 }
 
 fn fetch(near: &Near, name: &str, timestamp: u64) {
-    insert(near, near.begin(key(name)), name, timestamp);
+    insert(near, near.begin_fill(key(name)), name, timestamp);
 }
 
-fn read(near: &Near, name: &str, now_us: u64) -> Here {
-    near.read(key(name), (Usage::Counted, true), now_us, || 1, &mut |_, _| {})
+fn read(near: &Near, name: &str, now_us: u64) -> NearLookup {
+    near.read(key(name), Usage::Counted, true, now_us, || 1, &mut |_, _| {})
 }
 
-fn value(timestamp: u64) -> Here {
-    Here::Value(Timestamp::new(timestamp).expect("in range"))
+fn value(timestamp: u64) -> NearLookup {
+    NearLookup::Hit(Timestamp::new(timestamp).expect("in range"))
 }
 
 #[test]
@@ -59,6 +59,7 @@ fn only_keys_in_the_scope_are_cached_and_a_new_scope_voids_reads_in_flight() {
         Some(pace),
     );
     near.trust(Some((1, 0)), 0);
+
     for name in ["page:1", "session:1"] {
         fetch(&near, name, 5);
     }
@@ -66,22 +67,24 @@ fn only_keys_in_the_scope_are_cached_and_a_new_scope_voids_reads_in_flight() {
         assert_eq!(read(&near, "page:1", 1), value(5));
         near.note_push([&b"session:2"[..]].into_iter());
     }
+
     assert!(near.review(1, || 0));
     near.trust(Some((1, 1)), 1);
-    assert_eq!(read(&near, "session:1", 2), Here::Unknown);
+    assert_eq!(read(&near, "session:1", 2), NearLookup::Unknown);
+
     for name in ["page:1", "session:1"] {
         fetch(&near, name, 6);
     }
     assert_eq!(
         [read(&near, "page:1", 2), read(&near, "session:1", 2)],
-        [value(6), Here::Unknown]
+        [value(6), NearLookup::Unknown]
     );
 
-    let untracked = near.begin(key("session:1"));
+    let untracked = near.begin_fill(key("session:1"));
     assert!(near.review(1 + SECOND, || 0) && near.scope().is_all());
     near.trust(Some((1, SECOND)), SECOND);
     insert(&near, untracked, "session:1", 6);
-    assert_eq!(read(&near, "session:1", SECOND), Here::Unknown);
+    assert_eq!(read(&near, "session:1", SECOND), NearLookup::Unknown);
     fetch(&near, "session:1", 7);
     assert_eq!(read(&near, "session:1", SECOND), value(7));
 }
@@ -89,14 +92,17 @@ fn only_keys_in_the_scope_are_cached_and_a_new_scope_voids_reads_in_flight() {
 #[test]
 fn fetched_value_is_cached_until_invalidated() {
     let near = near();
-    assert_eq!(read(&near, "a", 1), Here::Unknown);
+    assert_eq!(read(&near, "a", 1), NearLookup::Unknown);
     fetch(&near, "a", 5);
     assert_eq!(read(&near, "a", 1), value(5));
+
     near.invalidate(key("a"));
-    assert_eq!(read(&near, "a", 1), Here::Unknown);
+    assert_eq!(read(&near, "a", 1), NearLookup::Unknown);
+
     // An older version may be the newest that the servers have, because they evict.
     fetch(&near, "a", 3);
     assert_eq!(read(&near, "a", 1), value(3));
+
     let report = near.report(1);
     assert_eq!((report.hits, report.invalidated, report.keys), (2, 1, 1));
 }
@@ -104,8 +110,9 @@ fn fetched_value_is_cached_until_invalidated() {
 #[test]
 fn misses_are_cached_until_invalidated() {
     let near = near();
-    near.insert_miss(near.begin(key("a")), key("a"), Miss::Removed, 1);
-    assert_eq!(read(&near, "a", 1), Here::Nothing(Miss::Removed));
+    near.insert_miss(near.begin_fill(key("a")), key("a"), Miss::Removed, 1);
+    assert_eq!(read(&near, "a", 1), NearLookup::Miss(Miss::Removed));
+
     near.invalidate(key("a"));
     fetch(&near, "a", 0);
     assert_eq!(read(&near, "a", 1), value(0));
@@ -114,14 +121,15 @@ fn misses_are_cached_until_invalidated() {
 #[test]
 fn value_invalidated_during_its_fetch_is_not_cached() {
     let near = near();
-    let token = near.begin(key("a"));
+    let token = near.begin_fill(key("a"));
     near.invalidate(key("a"));
     insert(&near, token, "a", 5);
-    assert_eq!(read(&near, "a", 1), Here::Unknown);
-    let token = near.begin(key("a"));
+    assert_eq!(read(&near, "a", 1), NearLookup::Unknown);
+
+    let token = near.begin_fill(key("a"));
     near.invalidate_all();
     insert(&near, token, "a", 5);
-    assert_eq!(read(&near, "a", 1), Here::Unknown);
+    assert_eq!(read(&near, "a", 1), NearLookup::Unknown);
 }
 
 #[test]
@@ -129,8 +137,9 @@ fn hits_stop_when_the_servers_have_been_silent_for_the_staleness_bound() {
     let near = near();
     fetch(&near, "a", 5);
     assert_eq!(read(&near, "a", 2 * SECOND - 1), value(5));
+
     // As after the process was suspended: nothing else ran meanwhile.
-    assert_eq!(read(&near, "a", 2 * SECOND), Here::Unknown);
+    assert_eq!(read(&near, "a", 2 * SECOND), NearLookup::Unknown);
     near.trust(Some((1, 2 * SECOND)), 2 * SECOND);
     assert_eq!(read(&near, "a", 4 * SECOND - 1), value(5));
 }
@@ -139,18 +148,21 @@ fn hits_stop_when_the_servers_have_been_silent_for_the_staleness_bound() {
 fn entries_last_half_the_staleness_bound_while_invalidations_may_be_missing() {
     let near = near();
     fetch(&near, "a", 5);
+
     near.trust(None, SECOND);
-    assert_eq!(read(&near, "a", SECOND), Here::Unknown);
+    assert_eq!(read(&near, "a", SECOND), NearLookup::Unknown);
     fetch(&near, "a", 5);
     near.trust(None, SECOND + 500_000);
     assert_eq!(read(&near, "a", 2 * SECOND - 1), value(5));
-    assert_eq!(read(&near, "a", 2 * SECOND), Here::Unknown);
+    assert_eq!(read(&near, "a", 2 * SECOND), NearLookup::Unknown);
+
     near.trust(None, 2 * SECOND);
-    assert_eq!(read(&near, "a", 2 * SECOND), Here::Unknown);
+    assert_eq!(read(&near, "a", 2 * SECOND), NearLookup::Unknown);
+
     // When invalidations resume, the cached entries may have missed one.
     fetch(&near, "a", 5);
     near.trust(Some((1, 2 * SECOND)), 2 * SECOND);
-    assert_eq!(read(&near, "a", 2 * SECOND), Here::Unknown);
+    assert_eq!(read(&near, "a", 2 * SECOND), NearLookup::Unknown);
 }
 
 #[test]
@@ -159,12 +171,14 @@ fn cache_is_flushed_when_the_set_of_servers_changes() {
     fetch(&near, "a", 5);
     near.trust(Some((1, SECOND)), SECOND);
     assert_eq!(read(&near, "a", SECOND), value(5));
+
     near.trust(Some((2, SECOND)), SECOND);
-    assert_eq!(read(&near, "a", SECOND), Here::Unknown);
+    assert_eq!(read(&near, "a", SECOND), NearLookup::Unknown);
+
     // Also when a remaining server sends no invalidations.
     fetch(&near, "a", 5);
     near.trust(None, SECOND);
-    assert_eq!(read(&near, "a", SECOND), Here::Unknown);
+    assert_eq!(read(&near, "a", SECOND), NearLookup::Unknown);
 }
 
 #[test]
@@ -174,20 +188,22 @@ fn entries_expire_by_their_own_ttl_and_by_the_near_cache_ttl() {
         ..Settings::default()
     });
     near.trust(Some((1, 0)), 0);
-    let at = |name: &str, now_ms| near.read(key(name), (Usage::Counted, true), 1, || now_ms, &mut |_, _| {});
+    let at = |name: &str, now_ms| near.read(key(name), Usage::Counted, true, 1, || now_ms, &mut |_, _| {});
+
     fetch(&near, "a", 5);
-    assert_eq!((at("a", 10), at("a", 11)), (value(5), Here::Unknown));
+    assert_eq!((at("a", 10), at("a", 11)), (value(5), NearLookup::Unknown));
+
     let lifetime = Lifetime::new(1, Some(Duration::from_millis(3)));
     let timestamp = Timestamp::new(1).expect("in range");
     let write = Write::put_expiring(key("b"), timestamp, Value::new(b"a value").expect("valid"), lifetime);
     near.insert(
-        near.begin(key("b")),
+        near.begin_fill(key("b")),
         write.key,
         write.version,
         write.value.expect("a put"),
         1,
     );
-    assert_eq!((at("b", 3), at("b", 4)), (value(1), Here::Unknown));
+    assert_eq!((at("b", 3), at("b", 4)), (value(1), NearLookup::Unknown));
 }
 
 #[test]
@@ -198,13 +214,15 @@ fn least_recently_used_entry_is_evicted() {
     });
     near.trust(Some((1, 0)), 0);
     fetch(&near, "used", 1);
+
     for number in 0..5_000 {
         fetch(&near, &format!("key {number}"), 1);
         assert_eq!(read(&near, "used", 1), value(1));
     }
+
     assert_eq!(
         (read(&near, "key 0", 1), read(&near, "key 4999", 1)),
-        (Here::Unknown, value(1))
+        (NearLookup::Unknown, value(1))
     );
     assert!(near.report(1).bytes_used <= 64 << 10);
 }
@@ -214,22 +232,24 @@ fn concurrent_invalidation_and_fetch_never_leave_a_stale_value() {
     let near = near();
     let newest = std::sync::atomic::AtomicU64::new(0);
     let load = || newest.load(std::sync::atomic::Ordering::SeqCst);
+
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
                 for _ in 0..20_000 {
                     // A fetch reads the servers' value between its begin and its insert.
-                    let token = near.begin(key("a"));
-                    let has = load();
-                    insert(&near, token, "a", has);
+                    let token = near.begin_fill(key("a"));
+                    let timestamp = load();
+                    insert(&near, token, "a", timestamp);
                 }
             });
         }
+
         scope.spawn(|| {
             for written in 1..20_000 {
                 newest.store(written, std::sync::atomic::Ordering::SeqCst);
                 near.invalidate(key("a"));
-                if let Here::Value(timestamp) = read(&near, "a", 1) {
+                if let NearLookup::Hit(timestamp) = read(&near, "a", 1) {
                     assert!(
                         timestamp.get() >= written,
                         "{timestamp} is cached, but the servers have {written}"

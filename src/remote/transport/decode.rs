@@ -15,7 +15,7 @@ use crate::protocol::keyspace::Keyspace;
 use crate::protocol::member::{MemberId, Rank};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{
-    ClearState, ClusterNode, Heartbeat, Hello, Memory, Missed, PutResult, Request, Response, SlotReport, Sweep,
+    ClearState, ClusterNode, Heartbeat, Hello, Memory, MissedWrites, PutResult, Request, Response, SlotReport, Sweep,
 };
 use crate::protocol::slot::SLOTS;
 use dcc_core::model::hash::digest;
@@ -30,7 +30,8 @@ pub(super) struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    /// Reads the reply to one command, which carried the requests with the indexes `carried`, and stores their responses.
+    /// Reads the reply to one command, which carried the requests with the indexes `carried`, and stores their
+    /// responses.
     ///
     /// # Errors
     /// If the reply fails the whole batch or calls for sending the command again.
@@ -45,9 +46,9 @@ impl Decoder<'_> {
         match (request, reply) {
             (_, Reply::Error(error)) => {
                 let response = self.error(request, error)?;
-                carried
-                    .iter()
-                    .for_each(|&index| responses[index] = Some(response.clone()));
+                for &index in carried {
+                    responses[index] = Some(response.clone());
+                }
             }
             (Request::Put(_), Reply::List(mut replies)) => {
                 for &index in carried {
@@ -55,25 +56,27 @@ impl Decoder<'_> {
                         Some(Reply::Error(error)) => self.error(request, error)?,
                         reply => reply
                             .and_then(|reply| put_result(reply.bytes()?))
-                            .ok_or_else(unexpected)?,
+                            .ok_or_else(unexpected_reply)?,
                     });
                 }
             }
             (Request::Read(_), Reply::List(mut replies)) => {
                 for &index in carried {
                     let response = replies.next().and_then(|reply| self.response(request, reply));
-                    responses[index] = Some(response.ok_or_else(unexpected)?);
+                    responses[index] = Some(response.ok_or_else(unexpected_reply)?);
                 }
             }
-            (Request::Delete(_), _) => carried
-                .iter()
-                .for_each(|&index| responses[index] = Some(Response::Done)),
-            (Request::Heartbeat(_), _) if self.info.run_id.is_none() => return Err(no_run()),
+            (Request::Delete(_), _) => {
+                for &index in carried {
+                    responses[index] = Some(Response::Done);
+                }
+            }
+            (Request::Heartbeat(_), _) if self.info.run_id.is_none() => return Err(missing_run_id()),
             // A cluster names its nodes by their network addresses, even when it is asked over a Unix socket.
             (Request::Slots, _) if self.transport.peers.only_local => {
                 return Err(ServerError::of(format!("ERR {NOT_LOCAL}").as_bytes()));
             }
-            _ => responses[carried[0]] = Some(self.response(request, reply).ok_or_else(unexpected)?),
+            _ => responses[carried[0]] = Some(self.response(request, reply).ok_or_else(unexpected_reply)?),
         }
         Ok(())
     }
@@ -82,18 +85,27 @@ impl Decoder<'_> {
     fn error(&self, request: &Request<'_>, text: &[u8]) -> Result<Response, ServerError> {
         // Only a key that another program uses has another type.
         if text.starts_with(b"WRONGTYPE") {
-            return Ok(Response::NotOurs);
+            return Ok(Response::ForeignData);
         }
+
         let error = ServerError::of(text);
         let is_deployment = self.transport.peers.deployment.is_some();
         let mut words = error.said.split(' ');
         let is_denied = error.kind == ServerErrorKind::NoPermission;
         let is_about_entries = request.is_write() || matches!(request, Request::Read(_) | Request::Head(_));
+
         match (words.next(), words.next(), words.next()) {
             (Some(kind @ ("MOVED" | "ASK")), Some(slot), Some(address)) if is_deployment => {
-                let slot = slot.parse().ok().filter(|&slot| slot < SLOTS).ok_or_else(unexpected)?;
-                let (host, port) = address.rsplit_once(':').ok_or_else(unexpected)?;
-                let address = self.address(host.trim_matches(['[', ']']), port.parse().map_err(|_| unexpected())?);
+                let slot = slot
+                    .parse()
+                    .ok()
+                    .filter(|&slot| slot < SLOTS)
+                    .ok_or_else(unexpected_reply)?;
+                let (host, port) = address.rsplit_once(':').ok_or_else(unexpected_reply)?;
+                let address = self.address(
+                    host.trim_matches(['[', ']']),
+                    port.parse().map_err(|_| unexpected_reply())?,
+                );
                 Ok(if kind == "MOVED" {
                     Response::Moved(slot, address)
                 } else {
@@ -126,43 +138,35 @@ impl Decoder<'_> {
         let keyspace = &self.transport.keyspace;
         Some(match (request, reply) {
             (Request::Read(_), Reply::Null) => Response::Record(None),
-            (Request::Read(_), Reply::Bytes(bytes)) => {
-                Record::parse(bytes).map_or(Response::NotOurs, |record| Response::Record(Some(record.into_owned())))
-            }
+            (Request::Read(_), Reply::Bytes(bytes)) => Record::parse(bytes).map_or(Response::ForeignData, |record| {
+                Response::Record(Some(record.into_owned()))
+            }),
             (Request::Head(_), Reply::Bytes(b"") | Reply::Null) => Response::Head(None),
             (Request::Head(_) | Request::Guard(..), Reply::Bytes(bytes)) => {
-                Header::parse(bytes).map_or(Response::NotOurs, |header| Response::Head(Some(header)))
+                Header::parse(bytes).map_or(Response::ForeignData, |header| Response::Head(Some(header)))
             }
-            (Request::Forget(..) | Request::Edit(..), Reply::Bytes(b"foreign")) => Response::NotOurs,
-            (Request::Edit(..), Reply::Bytes([done, record @ ..])) => {
-                match Some(record)
-                    .filter(|record| !record.is_empty())
-                    .map(Record::parse)
-                    .transpose()
-                {
-                    Ok(record) => Response::Edited(Box::new(Edited {
-                        is_done: *done == b'1',
-                        record: record.map(Record::into_owned),
-                    })),
-                    Err(_) => Response::NotOurs,
-                }
-            }
+            (Request::DeleteUpTo(..) | Request::Edit(..), Reply::Bytes(b"foreign")) => Response::ForeignData,
+            (Request::Edit(..), Reply::Bytes([flag, record @ ..])) => edit_result(*flag == b'1', record),
             (Request::Clear(..), Reply::Bytes(bytes)) => Response::Cleared(Header::parse(bytes).ok()?),
             (
-                Request::Sweep(_) | Request::Forget(..) | Request::Brought(..) | Request::Begin(..) | Request::End(..),
+                Request::Sweep(_)
+                | Request::DeleteUpTo(..)
+                | Request::DeleteHints(..)
+                | Request::BeginResync(..)
+                | Request::EndResync(..),
                 _,
             )
             | (Request::Purge(..) | Request::SetSweep(..) | Request::ProbeWrite(_) | Request::SetHistory(..), _)
-            | (Request::SetEpoch(..) | Request::Mark(_), _) => Response::Done,
+            | (Request::SetEpoch(..) | Request::AdvanceWatermark(_), _) => Response::Done,
             (Request::Heartbeat(member_ids), Reply::List(fields)) => {
                 Response::Heartbeat(Box::new(heartbeat(member_ids, fields, self.info)?))
             }
             (Request::Scan(_), Reply::List(page)) => keys(keyspace, page)?,
-            (Request::Hints(_), Reply::List(hints)) => Response::Hints(pairs(keyspace, hints)),
+            (Request::Hints(_), Reply::List(hints)) => Response::Hints(hint_pairs(keyspace, hints)),
             (Request::Hints(_), Reply::Null) => Response::Hints(Vec::new()),
             (Request::Topology | Request::StoreTopology(_), reply) => Response::Topology(text(&reply).map(Arc::from)),
-            (Request::Renew { .. }, Reply::Number(has)) => Response::Renewed(has == 1),
-            (Request::Lease { .. }, Reply::Number(has)) => Response::Lease(has == 1),
+            (Request::Renew { .. }, Reply::Number(flag)) => Response::Renewed(flag == 1),
+            (Request::Lease { .. }, Reply::Number(flag)) => Response::Lease(flag == 1),
             (Request::Hello, reply) => Response::Hello(self.hello(reply)),
             (Request::Time, Reply::List(mut time)) => Response::Time(time_us(&mut time)?),
             (Request::Memory, reply) => Response::Memory(text(&reply).and_then(info::memory)),
@@ -170,10 +174,10 @@ impl Decoder<'_> {
                 Response::Replication(text(&reply).and_then(|text| info::replication(text, self.info.started_empty)))
             }
             (Request::Persistence, reply) => Response::Persistence(text(&reply).and_then(info::persistence)),
-            (Request::Monitor(_), reply) => Response::Words(words(reply, 2)),
+            (Request::Monitor(_), reply) => Response::Strings(words(reply, 2)),
             (Request::ReadEpoch(_), Reply::List(fields)) => Response::Epoch(self.epoch(fields)?),
             (Request::ReadHistory(_), reply) => Response::History(number(&reply)),
-            (Request::ReadClear(_) | Request::ReadMarker(_), Reply::List(mut fields)) => {
+            (Request::ReadClearState(_) | Request::ReadClearRecord(_), Reply::List(mut fields)) => {
                 let cleared = fields.next()?.bytes().and_then(|bytes| Header::parse(bytes).ok());
                 Response::ClearState(ClearState {
                     cleared,
@@ -208,6 +212,7 @@ impl Decoder<'_> {
         if is_cluster {
             self.transport.is_single_key.store(true, Ordering::Relaxed);
         }
+
         Hello {
             is_cluster,
             is_primary: !matches!(word(b"role"), b"replica" | b"slave"),
@@ -222,6 +227,7 @@ impl Decoder<'_> {
             let Reply::List(mut range) = range else { return None };
             let first = number(&range.next()?)?;
             let last = number(&range.next()?)?;
+
             // A failed primary may be listed without an address.
             let primary = self.node(range.next()?);
             let name = primary.as_ref().map_or(0, |primary| primary.name);
@@ -294,13 +300,23 @@ pub(super) const fn is_optional(request: &Request<'_>) -> bool {
     )
 }
 
-fn unexpected() -> ServerError {
+fn unexpected_reply() -> ServerError {
     ServerError::of(b"ERR unexpected reply: is there a proxy or another kind of server at this address?")
 }
 
 /// A fleet cannot do without the `run_id`.
-fn no_run() -> ServerError {
+fn missing_run_id() -> ServerError {
     ServerError::of(b"NOPERM the user may not run the 'info' command, which a fleet needs to notice a restart")
+}
+
+/// The result of an edit script. `record` is empty if the key has none.
+fn edit_result(is_done: bool, record: &[u8]) -> Response {
+    let record = match Record::parse(record) {
+        Ok(record) => Some(record.into_owned()),
+        Err(_) if record.is_empty() => None,
+        Err(_) => return Response::ForeignData,
+    };
+    Response::Edited(Box::new(Edited { is_done, record }))
 }
 
 /// One result of the put script.
@@ -312,12 +328,13 @@ fn put_result(result: &[u8]) -> Option<Response> {
             Header::parse(header).ok().map(Some)
         }
     };
+
     Some(match result {
-        b"foreign" => Response::NotOurs,
+        b"foreign" => Response::ForeignData,
         b"room" => Response::Put(PutResult::NoRoom),
         b"ahead" => Response::Put(PutResult::Ahead),
         _ => match (result.strip_prefix(b"unmet"), result.strip_prefix(b"cleared")) {
-            (Some(header), _) => Response::Put(PutResult::Unmet(held(header)?)),
+            (Some(header), _) => Response::Put(PutResult::ConditionFailed(held(header)?)),
             (_, Some(header)) => Response::Put(PutResult::Cleared(Header::parse(header).ok()?)),
             _ => Response::Put(PutResult::Before(held(result)?)),
         },
@@ -358,7 +375,8 @@ fn field<'r>(reply: Reply<'r>, name: &[u8]) -> Option<Reply<'r>> {
 
 /// The next two replies as seconds and microseconds.
 fn time_us<'r>(replies: &mut impl Iterator<Item = Reply<'r>>) -> Option<u64> {
-    let [seconds, micros] = [number::<u64>(&replies.next()?)?, number(&replies.next()?)?];
+    let seconds: u64 = number(&replies.next()?)?;
+    let micros = number(&replies.next()?)?;
     seconds.checked_mul(1_000_000)?.checked_add(micros)
 }
 
@@ -373,25 +391,24 @@ fn sweep(text: &str) -> Option<Sweep> {
 
 /// The users' keys in a page of `SCAN`.
 fn keys<'a>(keyspace: &Keyspace, mut page: impl Iterator<Item = Reply<'a>>) -> Option<Response> {
-    let (next, Reply::List(keys)) = (page.next()?, page.next()?) else {
-        return None;
-    };
+    let next = page.next()?;
+    let Reply::List(keys) = page.next()? else { return None };
     let keys = keys.filter_map(|key| Some(keyspace.key(key.bytes()?)?.to_vec()));
     Some(Response::Keys(keys.collect(), number(&next)?))
 }
 
 /// Keys and headers, as nested pairs or as a flat list.
-fn pairs<'a>(keyspace: &Keyspace, hints: impl Iterator<Item = Reply<'a>>) -> Vec<(Vec<u8>, Header)> {
+fn hint_pairs<'a>(keyspace: &Keyspace, hints: impl Iterator<Item = Reply<'a>>) -> Vec<(Vec<u8>, Header)> {
     let flat = hints.flat_map(|hint| match hint {
         Reply::List(pair) => pair.collect::<Vec<_>>(),
         other => vec![other],
     });
     let flat: Vec<_> = flat.collect();
+
     let pair = |pair: &[Reply<'_>]| {
-        Some((
-            keyspace.key(pair.first()?.bytes()?)?.to_vec(),
-            Header::parse(pair.get(1)?.bytes()?).ok()?,
-        ))
+        let key = keyspace.key(pair.first()?.bytes()?)?;
+        let header = Header::parse(pair.get(1)?.bytes()?).ok()?;
+        Some((key.to_vec(), header))
     };
     flat.chunks(2).filter_map(pair).collect()
 }
@@ -404,15 +421,22 @@ fn heartbeat<'a>(
 ) -> Option<Heartbeat> {
     let time_us = time_us(&mut fields)?;
     let topology = fields.next()?;
-    let filled = fields.next()?;
-    let mut filled = from_utf8(filled.bytes()?).ok()?.split(' ');
-    let synced = filled
+
+    let sync_state = fields.next()?;
+    let mut sync_state = from_utf8(sync_state.bytes()?).ok()?.split(' ');
+    let synced = sync_state
         .next()
-        .zip(filled.next())
+        .zip(sync_state.next())
         .and_then(|(run, member_id)| Some((run.parse().ok()?, member_id.parse().ok()?)));
-    let whole_since_s = filled.next().and_then(|since| since.parse().ok()).unwrap_or_default();
+    let synced_since_s = sync_state
+        .next()
+        .and_then(|since| since.parse().ok())
+        .unwrap_or_default();
     let cleared = Header::parse(fields.next()?.bytes()?).ok();
-    let [bytes_used, bytes_max, policy] = [fields.next()?, fields.next()?, fields.next()?];
+
+    let bytes_used = fields.next()?;
+    let bytes_max = fields.next()?;
+    let policy = fields.next()?;
     let memory = number(&bytes_used)
         .zip(number(&bytes_max))
         .map(|(bytes_used, bytes_max)| {
@@ -423,25 +447,24 @@ fn heartbeat<'a>(
                 policy,
             }
         });
+
     let mut missed = Vec::new();
     let mut caught_up = Vec::new();
     for &member_id in member_ids {
-        missed.extend(
-            Some(Missed {
-                member_id,
-                keys: number(&fields.next()?),
-            })
-            .filter(|missed| missed.keys != Some(0)),
-        );
+        let keys = number(&fields.next()?);
+        if keys != Some(0) {
+            missed.push(MissedWrites { member_id, keys });
+        }
         caught_up.extend(number(&fields.next()?).map(|at_ms: u64| (member_id, at_ms)));
     }
+
     Some(Heartbeat {
         time_us,
         run: run_of(info),
         caught_up,
         has_no_touch: info.has_no_touch,
-        filled: synced,
-        whole_since_s,
+        synced_as: synced,
+        synced_since_s,
         missed,
         cleared,
         topology: rank(topology.bytes()?),
@@ -454,11 +477,10 @@ fn heartbeat<'a>(
 /// The rank of a membership record, from its first line.
 fn rank(text: &[u8]) -> Rank {
     let line = text.split(|&byte| byte == b'\n').next().unwrap_or_default();
-    let words = from_utf8(line)
-        .ok()
-        .and_then(|line| line.strip_prefix("dcc-fleet 1 "))
-        .and_then(|rest| rest.split_once(' '));
-    words
-        .and_then(|(number, digest)| Some((number.parse().ok()?, digest.parse().ok()?)))
-        .unwrap_or_default()
+    let parse = || {
+        let numbers = from_utf8(line).ok()?.strip_prefix("dcc-fleet 1 ")?;
+        let (number, digest) = numbers.split_once(' ')?;
+        Some((number.parse().ok()?, digest.parse().ok()?))
+    };
+    parse().unwrap_or_default()
 }

@@ -1,5 +1,5 @@
-//! Remembers the background requests that a server has denied, so that they are sent less and less often. Each denial is an
-//! entry in the server's ACL log, on which operators alert. The requests of a user's call are always sent.
+//! Remembers the background requests that a server has denied, so that they are sent less and less often. Each denial
+//! is an entry in the server's ACL log, on which operators alert. The requests of a user's call are always sent.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::mem::{Discriminant, discriminant};
@@ -15,7 +15,8 @@ use dcc_resp::wire::{ServerError, ServerErrorKind};
 /// The first and the longest pause for a request that the client can do without.
 const OPTIONAL_PAUSES: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
 
-/// The first and the longest pause for a request that the client needs. It must soon notice that an operator has allowed it.
+/// The first and the longest pause for a request that the client needs. It must soon notice that an operator has
+/// allowed it.
 const REQUIRED_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 /// A periodic request is sent again within this time after its pause has ended.
@@ -35,11 +36,13 @@ impl Command {
     fn of(request: &Request<'_>) -> Option<Self> {
         use Request::{Evictions, KeyCount, KeysWithoutTtl, Memory, Monitor, Persistence, Replication};
         match request {
-            Request::Read(_) | Request::Head(_) | Request::ReadMarker(_) | Request::Scan(_) | Request::Delete(_) => {
-                None
-            }
+            Request::Read(_)
+            | Request::Head(_)
+            | Request::ReadClearRecord(_)
+            | Request::Scan(_)
+            | Request::Delete(_) => None,
             Request::Put(_) | Request::Edit(..) | Request::Guard(..) | Request::Renew { .. } => None,
-            Request::Clear(..) | Request::Lease { .. } | Request::Forget(..) | Request::StoreTopology(_) => None,
+            Request::Clear(..) | Request::Lease { .. } | Request::DeleteUpTo(..) | Request::StoreTopology(_) => None,
             Memory
             | Replication
             | Persistence
@@ -83,10 +86,10 @@ impl Denials {
     }
 
     /// The error that stands in for the reply to `request`, if it must not be sent yet.
-    pub(super) fn standing(&self, request: &Request<'_>) -> Option<Arc<[u8]>> {
+    pub(super) fn cached_error(&self, request: &Request<'_>) -> Option<Arc<[u8]>> {
         let command = Command::of(request)?;
-        let all = self.0.load();
-        let denial = all.as_deref()?.iter().find(|denial| denial.command == command)?;
+        let denials = self.0.load();
+        let denial = denials.as_deref()?.iter().find(|denial| denial.command == command)?;
         (denial.at.elapsed() < denial.pause).then(|| Arc::clone(&denial.error))
     }
 
@@ -96,8 +99,8 @@ impl Denials {
         self.0
             .load()
             .iter()
-            .flat_map(|all| all.iter())
-            .any(|of| Some(of.command) == probe && of.is_recent())
+            .flat_map(|denials| denials.iter())
+            .any(|denial| Some(denial.command) == probe && denial.is_recent())
     }
 
     /// Records an error reply to `request`, if it is a denial.
@@ -109,26 +112,27 @@ impl Denials {
 
     /// Records that the server has denied `request`. The pause doubles if it was the first try after the last one.
     pub(super) fn record(&self, request: &Request<'_>, error: &[u8], is_optional: bool) {
-        let Some(command) = Command::of(request).filter(|_| self.standing(request).is_none()) else {
+        let Some(command) = Command::of(request).filter(|_| self.cached_error(request).is_none()) else {
             return;
         };
+
         let is_optional = is_optional || matches!(request, Request::ProbeWrite(_));
         let (first, longest) = if is_optional { OPTIONAL_PAUSES } else { REQUIRED_PAUSES };
-        self.0.rcu(|all| {
-            let mut all = all.as_deref().cloned().unwrap_or_default();
-            let last = all
-                .iter()
-                .position(|denial| denial.command == command)
-                .map(|at| all.swap_remove(at));
+
+        self.0.rcu(|denials| {
+            let mut denials = denials.as_deref().cloned().unwrap_or_default();
+            let position = denials.iter().position(|denial| denial.command == command);
+            let last = position.map(|position| denials.swap_remove(position));
             let last = last.filter(Denial::is_recent);
             let pause = last.map_or(first, |last| longest.min(2 * last.pause));
-            all.push(Denial {
+
+            denials.push(Denial {
                 command,
                 error: error.into(),
                 at: Instant::now(),
                 pause,
             });
-            Some(Arc::new(all))
+            Some(Arc::new(denials))
         });
     }
 }

@@ -4,7 +4,7 @@ use smallvec::SmallVec;
 
 use super::encode::{Encoder, RECORDS_MAX};
 use super::plan::Encoding;
-use crate::protocol::record::{DIGEST, MARK, STAMP};
+use crate::protocol::record::{DIGEST, MAGIC, STAMP};
 use crate::protocol::request::{PutRequest, Request};
 use crate::protocol::script::Script;
 use dcc_core::model::marker;
@@ -28,11 +28,13 @@ enum Values<'a> {
 }
 
 impl Encoder<'_> {
-    /// One script call for `first` and for as many of the requests at the indexes `next` as can share it. Returns their number.
+    /// One script call for `first` and for as many of the requests at the indexes `next` as can share it. Returns their
+    /// number.
     pub(super) fn similar_puts(&mut self, first: &PutRequest<'_>, requests: &[Request<'_>], next: &[usize]) -> usize {
         let mut bytes = first.record.value.len();
         let mut puts = SmallVec::<[_; 2]>::new();
         puts.push(first);
+
         for &index in next {
             let Request::Put(other) = &requests[index] else { break };
             bytes += other.record.value.len();
@@ -42,13 +44,14 @@ impl Encoder<'_> {
             }
             puts.push(other);
         }
+
         self.puts(&puts, Values::InArguments);
         puts.len()
     }
 
     /// Encodes a put that is not sent as usual. Returns the number of its commands.
     pub(super) fn planned_put(&mut self, put: &PutRequest<'_>, encoding: Encoding) -> usize {
-        let before = self.into.len();
+        let before = self.out.len();
         match encoding {
             Encoding::SetIfAbsent { follows_read } => {
                 self.set(put, &[&[b"NX"]]);
@@ -63,7 +66,7 @@ impl Encoder<'_> {
             }
             Encoding::Staged { ticket } => {
                 let staging = self.keyspace.staging(&put.key, ticket);
-                let command = self.into.command(b"SET", 4).argument(&staging);
+                let command = self.out.command(b"SET", 4).argument(&staging);
                 command.argument_of(&[&put.record.header.to_bytes(), &put.record.value]);
                 command.argument(b"PX").number(STAGED_MS);
                 self.puts(&[put], Values::Staged(&staging));
@@ -71,22 +74,23 @@ impl Encoder<'_> {
             Encoding::NoRoom => self.puts(&[put], Values::Refused),
             Encoding::Usual | Encoding::Deferred { .. } => self.puts(&[put], Values::InArguments),
         }
-        self.into.len() - before
+        self.out.len() - before
     }
 
     /// A `SET` with a condition, whose arguments are given in parts.
     fn set(&mut self, put: &PutRequest<'_>, condition: &[&[&[u8]]]) {
-        self.into
-            .command(b"SET", 2 + condition.len() + 2 * usize::from(put.keep_ms.is_some()));
-        self.into.argument_of(&self.keyspace.of(&put.key));
-        self.into
+        let ttl_arguments = 2 * usize::from(put.server_ttl_ms.is_some());
+        self.out.command(b"SET", 2 + condition.len() + ttl_arguments);
+        self.out.argument_of(&self.keyspace.name_parts(&put.key));
+        self.out
             .argument_of(&[&put.record.header.to_bytes(), &put.record.value]);
+
         for parts in condition {
-            self.into.argument_of(parts);
+            self.out.argument_of(parts);
         }
-        if put.keep_ms.is_some() {
-            self.into.argument(b"PX");
-            self.keep(put.keep_ms);
+        if put.server_ttl_ms.is_some() {
+            self.out.argument(b"PX");
+            self.server_ttl(put.server_ttl_ms);
         }
     }
 
@@ -94,84 +98,94 @@ impl Encoder<'_> {
     fn puts(&mut self, puts: &[&PutRequest<'_>], values: Values<'_>) {
         let first = puts[0];
         let member_ids = &puts[0].missed[..];
-        let options = |put: &PutRequest<'_>| (put.keep_ms, put.only, put.guard, put.removes_current);
+        let options = |put: &PutRequest<'_>| (put.server_ttl_ms, put.only, put.guard, put.removes_current);
         let with_options = if puts[1..].iter().all(|put| options(put) == options(first)) {
             &puts[..1]
         } else {
             puts
         };
+
         let mut keys = usize::from(first.uses_metadata) + member_ids.len();
         for put in puts {
-            keys += 1 + usize::from(put.marker.is_some());
+            keys += 1 + usize::from(put.generation_key_slot.is_some());
         }
         keys += usize::from(matches!(values, Values::Staged(_)));
-        self.begin(
-            Script::Put,
-            keys,
-            4 + member_ids.len() + puts.len() + 2 * with_options.len(),
-        );
+        let arguments = 4 + member_ids.len() + puts.len() + 2 * with_options.len();
+        self.begin_script(Script::Put, keys, arguments);
+        self.put_keys(puts, values);
+
         if first.uses_metadata {
-            self.into.argument(&self.keyspace.metadata(0));
-        }
-        for member_id in member_ids {
-            self.into.argument(&self.keyspace.hints(*member_id));
-        }
-        for put in puts {
-            self.into.argument_of(&self.keyspace.of(&put.key));
-        }
-        for put in puts {
-            if let Some(slot) = put.marker {
-                let prefix = self.keyspace.prefix();
-                marker::lend_of_key(&put.key, slot, |[a, b, c, d]| {
-                    _ = self.into.argument_of(&[prefix, a, b, c, d])
-                });
-            }
-        }
-        if let Values::Staged(staging) = values {
-            self.into.argument(staging);
-        }
-        if first.uses_metadata {
-            self.into.number(member_ids.len() as i64)
+            self.out.number(member_ids.len() as i64)
         } else {
-            self.into.argument(b"")
+            self.out.argument(b"")
         };
         match values {
-            Values::InArguments => self.into.number(puts.len() as i64),
-            Values::Staged(_) => self.into.argument(b"staged"),
-            Values::Refused => self.into.argument(b"refused"),
+            Values::InArguments => self.out.number(puts.len() as i64),
+            Values::Staged(_) => self.out.argument(b"staged"),
+            Values::Refused => self.out.argument(b"refused"),
         };
-        self.into.argument(if first.by_clock { b"1" } else { b"" });
+        self.out.argument(if first.by_clock { b"1" } else { b"" });
         self.header_or_none(first.cleared);
         for member_id in member_ids {
-            self.into.argument(member_id.to_string().as_bytes());
+            self.out.argument(member_id.to_string().as_bytes());
         }
+
         for put in puts {
             let value: &[u8] = if matches!(values, Values::InArguments) {
                 &put.record.value
             } else {
                 &[]
             };
-            self.into.argument_of(&[&put.record.header.to_bytes(), value]);
+            self.out.argument_of(&[&put.record.header.to_bytes(), value]);
         }
         for put in with_options {
-            self.keep(put.keep_ms);
+            self.server_ttl(put.server_ttl_ms);
             self.condition(put);
+        }
+    }
+
+    /// The `KEYS` of the put script.
+    fn put_keys(&mut self, puts: &[&PutRequest<'_>], values: Values<'_>) {
+        let first = puts[0];
+        if first.uses_metadata {
+            self.out.argument(&self.keyspace.metadata(0));
+        }
+        for member_id in &first.missed {
+            self.out.argument(&self.keyspace.hints(*member_id));
+        }
+
+        for put in puts {
+            self.out.argument_of(&self.keyspace.name_parts(&put.key));
+        }
+        for put in puts {
+            if let Some(slot) = put.generation_key_slot {
+                let prefix = self.keyspace.prefix();
+                marker::lend_of_key(&put.key, slot, |[a, b, c, d]| {
+                    _ = self.out.argument_of(&[prefix, a, b, c, d])
+                });
+            }
+        }
+
+        if let Values::Staged(staging) = values {
+            self.out.argument(staging);
         }
     }
 
     fn condition(&mut self, put: &PutRequest<'_>) {
         if let Some(guard) = put.guard {
-            self.into.argument_of(&[b"guard ", &guard.to_bytes()]);
+            self.out.argument_of(&[b"guard ", &guard.to_bytes()]);
             return;
         }
-        match if self.is_repeat { put.only.again() } else { put.only } {
-            Condition::Always if put.removes_current => self.into.argument(b"current"),
-            Condition::Always => self.into.argument(b""),
-            Condition::Copy => self.into.argument(b"copy"),
-            Condition::IfAbsent => self.into.argument(b"absent"),
-            Condition::IfAbsentAgain => self.into.argument(b"again absent"),
-            Condition::IfNothingSince(seen) => self.into.argument(&newest_of_puts(seen)),
-            Condition::IfNothingSinceAgain(seen) => self.into.argument_of(&[b"again ", &newest_of_puts(seen)]),
+
+        let condition = if self.is_repeat { put.only.again() } else { put.only };
+        match condition {
+            Condition::Always if put.removes_current => self.out.argument(b"current"),
+            Condition::Always => self.out.argument(b""),
+            Condition::Copy => self.out.argument(b"copy"),
+            Condition::IfAbsent => self.out.argument(b"absent"),
+            Condition::IfAbsentAgain => self.out.argument(b"again absent"),
+            Condition::IfNothingSince(seen) => self.out.argument(&highest_put_header(seen)),
+            Condition::IfNothingSinceAgain(seen) => self.out.argument_of(&[b"again ", &highest_put_header(seen)]),
         };
     }
 }
@@ -183,9 +197,9 @@ fn share_arguments(one: &PutRequest<'_>, other: &PutRequest<'_>) -> bool {
 }
 
 /// The start of the highest header that a put with this timestamp can have.
-fn newest_of_puts(timestamp: Timestamp) -> [u8; DIGEST.end] {
+fn highest_put_header(timestamp: Timestamp) -> [u8; DIGEST.end] {
     let mut bytes = [0xFF; DIGEST.end];
-    bytes[..2].copy_from_slice(&MARK);
+    bytes[..2].copy_from_slice(&MAGIC);
     bytes[STAMP].copy_from_slice(&(timestamp.get() << 1).to_be_bytes());
     bytes
 }

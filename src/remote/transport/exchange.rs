@@ -1,12 +1,14 @@
 //! One batch on its way to a server and back. Usually that is one pipeline and one round trip.
 //!
-//! Requests are sent again when that is safe: after `NOSCRIPT` or `CROSSSLOT`, when a native command has not decided, or when
-//! the connection was lost and they may be repeated.
+//! Requests are sent again when that is safe: after `NOSCRIPT` or `CROSSSLOT`, when a native command has not decided,
+//! or when the connection was lost and they may be repeated.
 //!
 //! A bulk read is cut into pipelines by the expected size of the replies. If the server still closes the connection,
-//! as it does at its output-buffer limit, the rest is read in smaller pipelines, so that entries do not turn into misses.
+//! as it does at its output-buffer limit, the rest is read in smaller pipelines, so that entries do not turn into
+//! misses.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -15,17 +17,18 @@ use smallvec::SmallVec;
 
 use super::decode::{Decoder, is_optional};
 use super::denials::Denials;
-use super::encode::{Carried, Encoder};
-use super::in_flight::{InFlight, Missing};
+use super::encode::{CommandRanges, Encoder};
+use super::failure::{Failure, transport_error};
+use super::in_flight::InFlight;
 use super::peers::Peer;
-use super::plan::{Encoding, Plan, Step};
+use super::plan::{Encoding, Plan, PutReply};
 use super::{RespTransport, run_of};
 use crate::protocol::record::HEADER_BYTES;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::script::texts;
 use crate::protocol::transport::{BatchReply, ServerBatch, TransportError};
 use dcc_resp::codec::{Commands, Reply};
-use dcc_resp::wire::{ConnectionError, EventLoop, STEP_BYTES, Server, ServerError, ServerErrorKind, ServerInfo};
+use dcc_resp::wire::{EventLoop, STEP_BYTES, Server, ServerError, ServerErrorKind, ServerInfo};
 
 thread_local! {
     /// This thread's encoding buffer, kept for its capacity. Calls from inside C's `exit` find it destroyed.
@@ -33,7 +36,7 @@ thread_local! {
 }
 
 /// How often requests are repeated after losing their connection.
-const LOST_MAX: u32 = 3;
+const FAILED_TRIES_MAX: u32 = 3;
 
 /// The bytes of values that one pipeline asks for, at first and at the least.
 pub(super) const REPLY_BUDGET: usize = 8 << 20;
@@ -45,7 +48,7 @@ struct Pipeline {
     server: Arc<Server>,
     in_flight: InFlight,
     /// For each command, the part of `Exchange::sent` that it carries. Empty for `SCRIPT LOAD` and `ASKING`.
-    commands: Carried,
+    commands: CommandRanges,
     /// The first command asks whether the server enforces slots.
     checks_slots: bool,
 }
@@ -61,7 +64,7 @@ pub(super) struct Exchange {
     window: usize,
     /// How often a pipeline failed for its size. After the second time, the window stays at 1.
     overflows: u32,
-    lost: u32,
+    failed_tries: u32,
     /// Some requests may have been applied by an earlier pipeline that got no reply.
     is_repeat: bool,
     /// A proxy has put a key and its lease into different slots, as it may if the key has several braces.
@@ -73,7 +76,7 @@ pub(super) struct Exchange {
 
 /// What the replies of one pipeline call for.
 #[derive(Default)]
-struct Findings {
+struct ReplySummary {
     refused: Option<ServerError>,
     lacks_script: bool,
     /// A request has got another encoding.
@@ -81,14 +84,14 @@ struct Findings {
     largest_value: usize,
 }
 
-impl Findings {
+impl ReplySummary {
     #[inline]
     fn note(&mut self, response: Option<&Response>, peer: &Peer) {
         match response {
             Some(Response::Record(Some(record))) => {
                 self.largest_value = self.largest_value.max(HEADER_BYTES + record.value.len());
             }
-            Some(Response::Time(time_us)) => peer.learned.note_time(*time_us),
+            Some(Response::Time(time_us)) => peer.profile.note_time(*time_us),
             _ => {}
         }
     }
@@ -104,19 +107,20 @@ impl Exchange {
             pipeline: Err(TransportError::Down),
             window: usize::MAX,
             overflows: 0,
-            lost: 0,
+            failed_tries: 0,
             is_repeat: false,
             omits_leases: false,
             plan: Plan::default(),
             has_written: false,
         };
+
         if Plan::is_needed(&batch.requests)
             && !batch.is_asking
             && let Some(peer) = transport.peers.get(batch.server)
         {
             exchange.plan = Plan::new(
                 &batch.requests,
-                &peer.learned,
+                &peer.profile,
                 || peer.main.facts(),
                 |key| transport.staging_ticket(key),
             );
@@ -124,6 +128,7 @@ impl Exchange {
         if is_bulk_read(batch) {
             exchange.window = transport.reads_within_budget(transport.value_bytes.load(Ordering::Relaxed));
         }
+
         match exchange.answer_denied(transport, batch) {
             Ok(()) => exchange.send(transport, batch, false, deadline),
             Err(error) => exchange.pipeline = Err(error),
@@ -139,6 +144,7 @@ impl Exchange {
         let Some(peer) = transport.peers.get(batch.server).filter(|peer| !peer.main.is_down()) else {
             return Ok(());
         };
+
         let asks_cluster = |request: &Request<'_>| matches!(request, Request::ClusterInfo | Request::NodeName);
         let connect = || {
             let may_wait = batch.requests.iter().any(asks_cluster) && EventLoop::present().is_none();
@@ -147,6 +153,7 @@ impl Exchange {
         let Some(info) = peer.main.facts().or_else(connect) else {
             return Ok(());
         };
+
         for (index, request) in batch.requests.iter().enumerate() {
             // The handshake has found out whether CONFIG GET works.
             if matches!(request, Request::ClientLimit) && info.value_bytes_max.is_none() {
@@ -155,7 +162,8 @@ impl Exchange {
             if info.denies_cluster_info && asks_cluster(request) {
                 self.responses[index] = Some(Response::Done);
             }
-            let Some(error) = peer.denials.standing(request) else {
+
+            let Some(error) = peer.denials.cached_error(request) else {
                 continue;
             };
             let decoder = Decoder {
@@ -175,12 +183,13 @@ impl Exchange {
     /// Sends the next requests that have no response, after the scripts if `loads_scripts`.
     fn send(&mut self, transport: &RespTransport, batch: &ServerBatch<'_>, loads_scripts: bool, deadline: Instant) {
         self.sent.clear();
-        for (at, response) in self.responses.iter().enumerate() {
-            let is_due = response.is_none() && !matches!(self.plan.encoding(at), Encoding::Deferred { .. });
+        for (index, response) in self.responses.iter().enumerate() {
+            let is_due = response.is_none() && !matches!(self.plan.encoding(index), Encoding::Deferred { .. });
             if is_due && self.sent.len() < self.window {
-                self.sent.push(at);
+                self.sent.push(index);
             }
         }
+
         self.pipeline = self.start_pipeline(transport, batch, loads_scripts, deadline);
     }
 
@@ -196,22 +205,22 @@ impl Exchange {
             .get(batch.server)
             .filter(|_| !transport.is_cut_off.load(Ordering::Relaxed));
         let peer = peer.ok_or(TransportError::Down)?;
+
         let (scripts, deadline) = match transport.scripts.get() {
             Some(scripts) => (&scripts[..], deadline),
             None if peer.is_sentinel => (&[][..], deadline),
             // A task does not wait for the first connection. The background heartbeat makes it.
             None if EventLoop::present().is_some() => return Err(TransportError::Down),
             None => {
-                let info = peer.main.ensure_connected().map_err(error_of)?;
-                (
-                    &transport.scripts.get_or_init(|| info.scripts.clone())[..],
-                    Instant::now() + transport.timeout,
-                )
+                let info = peer.main.ensure_connected().map_err(transport_error)?;
+                let scripts = transport.scripts.get_or_init(|| info.scripts.clone());
+                (&scripts[..], Instant::now() + transport.timeout)
             }
         };
+
         let server = peer.connection(batch.requests.iter().any(Request::is_write));
         let mut bytes = COMMANDS.try_with(Cell::take).unwrap_or_default();
-        let mut commands = Carried::with_capacity(self.sent.len());
+        let mut commands = CommandRanges::with_capacity(self.sent.len());
         let checks_slots = transport.check_slots(&batch.requests, &peer, &mut bytes);
         if checks_slots {
             commands.push(0..0);
@@ -220,6 +229,7 @@ impl Exchange {
             bytes.command(b"SCRIPT", 2).argument(b"LOAD").argument(text.as_bytes());
             commands.push(0..0);
         }
+
         let encoder = Encoder {
             keyspace: &transport.keyspace,
             scripts,
@@ -230,9 +240,10 @@ impl Exchange {
             omits_leases: self.omits_leases,
             is_no_touch: batch.is_background && peer.main.facts().is_some_and(|info| info.has_no_touch),
             plan: &self.plan,
-            into: &mut bytes,
+            out: &mut bytes,
         };
         encoder.encode(batch, &self.sent, &mut commands);
+
         // The time that it took to copy a large value is not the server's.
         let deadline = if bytes.bytes().len() > STEP_BYTES {
             Instant::now() + transport.timeout
@@ -242,10 +253,11 @@ impl Exchange {
         let in_flight = InFlight::send(&server, &bytes, deadline, transport.timeout);
         bytes.clear();
         let _ = COMMANDS.try_with(|buffer| buffer.set(bytes));
+
         Ok(Pipeline {
             peer,
             server,
-            in_flight: in_flight.map_err(error_of)?,
+            in_flight: in_flight.map_err(transport_error)?,
             commands,
             checks_slots,
         })
@@ -263,40 +275,29 @@ impl Exchange {
             let missing_before = self.missing();
             let mut loads_scripts = false;
             let mut is_replanned = false;
+
             match self.receive(transport, batch, deadline).await {
-                Ok((info, findings)) => {
-                    // A server process has one identity, whichever connection carried the requests.
-                    let main = || {
-                        transport
-                            .peers
-                            .get(batch.server)?
-                            .main
-                            .facts()
-                            .filter(|of| of.run_id == info.run_id)
-                    };
-                    let is_mixed =
-                        batch.requests.iter().any(Request::is_write) && batch.requests.iter().any(Request::reads_value);
-                    let info = is_mixed.then(main).flatten().unwrap_or(info);
-                    link = (run_of(&info) ^ (info.connection_id.cast_unsigned() << 1)) | 1;
-                    loads_scripts = findings.lacks_script;
-                    is_replanned = findings.is_replanned;
+                Ok((info, summary)) => {
+                    link = link_of(transport, batch, info);
+                    loads_scripts = summary.lacks_script;
+                    is_replanned = summary.is_replanned;
                     if self.missing() > 0 {
                         self.keep_order(&batch.requests);
                     }
+
                     // Bounds the tries if a server keeps answering NOSCRIPT or CROSSSLOT.
-                    self.lost += u32::from(self.missing() == missing_before && !is_replanned);
+                    self.failed_tries += u32::from(self.missing() == missing_before && !is_replanned);
                     if is_bulk_read(batch) {
-                        transport.value_bytes.store(findings.largest_value, Ordering::Relaxed);
+                        transport.value_bytes.store(summary.largest_value, Ordering::Relaxed);
                     }
                     if self.overflows < 2 {
-                        self.window = self
-                            .window
-                            .saturating_mul(2)
-                            .min(transport.reads_within_budget(findings.largest_value));
+                        let affordable = transport.reads_within_budget(summary.largest_value);
+                        self.window = self.window.saturating_mul(2).min(affordable);
                     }
                 }
                 Err(failure) => self.recover(transport, batch, failure)?,
             }
+
             if self.missing() == 0 {
                 let took_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
                 // Unlike `flatten`, this reuses the allocation.
@@ -310,7 +311,8 @@ impl Exchange {
                     responses,
                 });
             }
-            if self.lost > LOST_MAX {
+
+            if self.failed_tries > FAILED_TRIES_MAX {
                 return Err(TransportError::Silent);
             }
             if self.missing() < missing_before || self.window == 1 || is_replanned || loads_scripts {
@@ -320,18 +322,19 @@ impl Exchange {
         }
     }
 
-    /// Prepares another pipeline. The reads and the deletions of markers that follow a write must follow it there too.
+    /// Prepares another pipeline. The reads and the deletions of generation keys that follow a write must follow it
+    /// there too.
     fn keep_order(&mut self, requests: &[Request<'_>]) {
         let mut follows_write = false;
         for (request, response) in requests.iter().zip(&mut self.responses) {
-            if follows_write
-                && matches!(
-                    request,
-                    Request::Read(_) | Request::Head(_) | Request::ReadMarker(_) | Request::Delete(_)
-                )
-            {
+            let must_follow = matches!(
+                request,
+                Request::Read(_) | Request::Head(_) | Request::ReadClearRecord(_) | Request::Delete(_)
+            );
+            if follows_write && must_follow {
                 *response = None;
             }
+
             follows_write |=
                 response.is_none() && matches!(request, Request::Put(_) | Request::Edit(..) | Request::Guard(..));
             self.has_written |= response.is_some() && request.is_write();
@@ -348,88 +351,104 @@ impl Exchange {
         transport: &RespTransport,
         batch: &ServerBatch<'_>,
         deadline: Instant,
-    ) -> Result<(Arc<ServerInfo>, Findings), Failure> {
+    ) -> Result<(Arc<ServerInfo>, ReplySummary), Failure> {
         let pipeline = std::mem::replace(&mut self.pipeline, Err(TransportError::Down));
-        let Pipeline {
-            peer,
-            server,
-            in_flight,
-            commands,
-            checks_slots,
-        } = pipeline.map_err(Failure::Final)?;
-        let until = in_flight.until(deadline);
-        let mut findings = Findings::default();
-        let sent = &self.sent;
-        let responses = &mut self.responses;
-        let omits_leases = &mut self.omits_leases;
-        let plan = &mut self.plan;
+        let pipeline = pipeline.map_err(Failure::Final)?;
+        let peer = &*pipeline.peer;
+        let commands = &pipeline.commands;
+        let until = pipeline.in_flight.until(deadline);
+
+        let mut summary = ReplySummary::default();
         let read = |index: usize, reply: Reply<'_>, info: &ServerInfo| {
-            if checks_slots && index == 0 {
-                transport.note_slot_check(reply, &peer, info);
+            if pipeline.checks_slots && index == 0 {
+                transport.note_slot_check(reply, peer, info);
             }
             let Some(carried) = commands.get(index).filter(|range| !range.is_empty()) else {
                 return;
             };
-            let request = &batch.requests[sent[carried.start]];
-            if !plan.is_usual()
-                && let Request::Put(put) = request
+
+            let first = self.sent[carried.start];
+            if !self.plan.is_usual()
+                && let Request::Put(put) = &batch.requests[first]
             {
-                let step = Step {
+                let put_reply = PutReply {
                     put,
-                    index: sent[carried.start],
+                    index: first,
                     reply,
                     is_last: commands.get(index + 1) != Some(carried),
                 };
-                if plan.read(&step, &peer.learned, responses) {
+                if self.plan.read(&put_reply, &peer.profile, &mut self.responses) {
                     return;
                 }
             }
-            if let Reply::Error(error) = reply {
-                peer.denials.record_if_denied(request, error, is_optional(request));
-            }
+
             let decoder = Decoder {
                 transport,
                 from: &peer.main,
                 info,
             };
-            match decoder.decode(&batch.requests, &sent[carried.clone()], reply, responses) {
-                Err(error) if error.kind == ServerErrorKind::NoScript => findings.lacks_script = true,
-                Err(error) if error.said.contains("CROSSSLOT") && transport.peers.deployment.is_some() => {
-                    transport.note_cross_slot(info);
-                    *omits_leases |= matches!(request, Request::Edit(..));
-                }
-                Err(error) => {
-                    // A script may also report a missing permission in its result.
-                    if error.kind == ServerErrorKind::NoPermission {
-                        peer.denials.record(request, error.said.as_bytes(), false);
-                    }
-                    findings.refused = Some(error);
-                }
-                Ok(()) => {
-                    for &index in &sent[carried.clone()] {
-                        findings.note(responses[index].as_ref(), &peer);
-                    }
-                }
-            }
+            self.decode_reply(&decoder, peer, &batch.requests, carried.clone(), reply, &mut summary);
         };
-        let received = in_flight.receive(&server, deadline, read).await;
-        if let Err(missing) = &received {
-            self.plan.note_failure(&missing.why, &peer.learned);
+
+        let received = pipeline.in_flight.receive(&pipeline.server, deadline, read).await;
+        if let Err(error) = &received {
+            self.plan.note_failure(&error.why, &peer.profile);
         }
-        let info = received.map_err(|missing| Failure::of(missing, until))?;
-        findings.is_replanned = !self.plan.is_usual()
+        let info = received.map_err(|error| Failure::new(error, until))?;
+
+        summary.is_replanned = !self.plan.is_usual()
             && self.plan.advance(
                 &batch.requests,
-                &peer.learned,
+                &peer.profile,
                 |key| transport.staging_ticket(key),
                 &mut self.responses,
             );
-        match findings.refused.take().map(Arc::new) {
+
+        match summary.refused.take().map(Arc::new) {
             Some(error) => {
                 peer.main.refuse(Arc::clone(&error));
                 Err(Failure::Final(TransportError::Refused(error)))
             }
-            None => Ok((info, findings)),
+            None => Ok((info, summary)),
+        }
+    }
+
+    /// Decodes the reply to one command, which has carried this part of `sent`.
+    #[inline]
+    fn decode_reply(
+        &mut self,
+        decoder: &Decoder<'_>,
+        peer: &Peer,
+        requests: &[Request<'_>],
+        carried: Range<usize>,
+        reply: Reply<'_>,
+        summary: &mut ReplySummary,
+    ) {
+        let transport = decoder.transport;
+        let indexes = &self.sent[carried];
+        let request = &requests[indexes[0]];
+        if let Reply::Error(error) = reply {
+            peer.denials.record_if_denied(request, error, is_optional(request));
+        }
+
+        match decoder.decode(requests, indexes, reply, &mut self.responses) {
+            Err(error) if error.kind == ServerErrorKind::NoScript => summary.lacks_script = true,
+            Err(error) if error.said.contains("CROSSSLOT") && transport.peers.deployment.is_some() => {
+                transport.note_cross_slot(decoder.info);
+                self.omits_leases |= matches!(request, Request::Edit(..));
+            }
+            Err(error) => {
+                // A script may also report a missing permission in its result.
+                if error.kind == ServerErrorKind::NoPermission {
+                    peer.denials.record(request, error.said.as_bytes(), false);
+                }
+                summary.refused = Some(error);
+            }
+            Ok(()) => {
+                for &index in indexes {
+                    summary.note(self.responses[index].as_ref(), peer);
+                }
+            }
         }
     }
 
@@ -445,7 +464,11 @@ impl Exchange {
                 // Sent one by one, only the request that is too large fails.
                 match self.sent[..] {
                     [only] => self.responses[only] = Some(Response::Failed(error)),
-                    _ => (self.window, self.overflows, self.is_repeat) = (1, self.overflows + 1, true),
+                    _ => {
+                        self.window = 1;
+                        self.overflows += 1;
+                        self.is_repeat = true;
+                    }
                 }
             }
             // An earlier try may have been applied, whatever became of this one.
@@ -461,42 +484,28 @@ impl Exchange {
                 }
                 return Err(error);
             }
-            Failure::Lost { has_left: false } if self.lost == LOST_MAX && !self.is_repeat && !self.has_written => {
+            Failure::Lost { was_sent: false }
+                if self.failed_tries == FAILED_TRIES_MAX && !self.is_repeat && !self.has_written =>
+            {
                 return Err(TransportError::Down);
             }
-            Failure::Lost { has_left: false } => self.lost += 1,
-            Failure::Lost { has_left: true } if !batch.requests.iter().all(Request::may_be_repeated) => {
+            Failure::Lost { was_sent: false } => self.failed_tries += 1,
+            Failure::Lost { was_sent: true } if !batch.requests.iter().all(Request::may_be_repeated) => {
                 return Err(TransportError::Silent);
             }
-            Failure::Lost { has_left: true } if is_bulk_read(batch) && self.sent.len() > 1 => {
+            Failure::Lost { was_sent: true } if is_bulk_read(batch) && self.sent.len() > 1 => {
                 let budget = transport.reply_budget.load(Ordering::Relaxed);
-                transport
-                    .reply_budget
-                    .store((budget / 4).max(REPLY_BUDGET_MIN), Ordering::Relaxed);
-                (self.window, self.overflows) = (1, self.overflows + 1);
+                let lowered = (budget / 4).max(REPLY_BUDGET_MIN);
+                transport.reply_budget.store(lowered, Ordering::Relaxed);
+                self.window = 1;
+                self.overflows += 1;
             }
-            Failure::Lost { has_left: true } => (self.lost, self.is_repeat) = (self.lost + 1, true),
+            Failure::Lost { was_sent: true } => {
+                self.failed_tries += 1;
+                self.is_repeat = true;
+            }
         }
         Ok(())
-    }
-}
-
-/// Why a pipeline got no replies, or not all.
-enum Failure {
-    /// The connection ended in time to try again. `has_left` says whether the server may have received any of it.
-    Lost {
-        has_left: bool,
-    },
-    Final(TransportError),
-}
-
-impl Failure {
-    /// `until` is the deadline for another try.
-    fn of(Missing { why, has_left }: Missing, until: Option<Instant>) -> Self {
-        match why {
-            ConnectionError::Lost(_) if until.is_none_or(|until| Instant::now() < until) => Self::Lost { has_left },
-            why => Self::Final(error_of(if has_left { why } else { why.before_sending() })),
-        }
     }
 }
 
@@ -507,14 +516,20 @@ impl RespTransport {
     }
 }
 
-fn is_bulk_read(batch: &ServerBatch<'_>) -> bool {
-    matches!(batch.requests[..], [Request::Read(_), _, ..])
+/// The [`BatchReply::link`] of a batch whose replies came by the connection with this handshake.
+#[inline]
+fn link_of(transport: &RespTransport, batch: &ServerBatch<'_>, info: Arc<ServerInfo>) -> u64 {
+    // A server process has one identity, whichever connection carried the requests.
+    let main = || {
+        let main_info = transport.peers.get(batch.server)?.main.facts()?;
+        (main_info.run_id == info.run_id).then_some(main_info)
+    };
+    let is_mixed = batch.requests.iter().any(Request::is_write) && batch.requests.iter().any(Request::reads_value);
+    let info = is_mixed.then(main).flatten().unwrap_or(info);
+
+    (run_of(&info) ^ (info.connection_id.cast_unsigned() << 1)) | 1
 }
 
-fn error_of(why: ConnectionError) -> TransportError {
-    match why {
-        ConnectionError::Down(_) => TransportError::Down,
-        ConnectionError::Refused(error) => TransportError::Refused(error),
-        ConnectionError::Timeout | ConnectionError::Lost(_) => TransportError::Silent,
-    }
+fn is_bulk_read(batch: &ServerBatch<'_>) -> bool {
+    matches!(batch.requests[..], [Request::Read(_), _, ..])
 }

@@ -1,5 +1,5 @@
-//! Commands that were sent and await their replies. A thread sends at once and blocks. A task's commands leave with its event
-//! loop's next turn, and the task sleeps.
+//! Commands that were sent and await their replies. A thread sends at once and blocks. A task's commands leave with its
+//! event loop's next turn, and the task sleeps.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,9 +8,9 @@ use dcc_resp::codec::{Commands, Reply};
 use dcc_resp::wire::{ConnectionError, EventLoop, Sent, SentByLoop, Server, ServerInfo};
 
 /// Why the replies did not arrive, and whether any command may have reached the server.
-pub(super) struct Missing {
+pub(super) struct ReceiveError {
     pub(super) why: ConnectionError,
-    pub(super) has_left: bool,
+    pub(super) was_sent: bool,
 }
 
 /// Commands that were sent.
@@ -33,7 +33,8 @@ impl InFlight {
         }
     }
 
-    /// The deadline for sending the commands again. A task has none: it waits as long as the server answers other tasks.
+    /// The deadline for sending the commands again. A task has none: it waits as long as the server answers other
+    /// tasks.
     pub(super) const fn until(&self, deadline: Instant) -> Option<Instant> {
         match self {
             Self::ByThread(_) => Some(deadline),
@@ -41,27 +42,29 @@ impl InFlight {
         }
     }
 
-    /// Lends each reply to `each`, with its index and the connection's handshake.
+    /// Lends each reply to `visit`, with its index and the connection's handshake.
     pub(super) async fn receive(
         self,
         server: &Server,
         deadline: Instant,
-        mut each: impl FnMut(usize, Reply<'_>, &ServerInfo),
-    ) -> Result<Arc<ServerInfo>, Missing> {
+        mut visit: impl FnMut(usize, Reply<'_>, &ServerInfo),
+    ) -> Result<Arc<ServerInfo>, ReceiveError> {
         match self {
             Self::ByThread(sent) => {
-                let facts = Arc::clone(sent.facts());
-                let received = server.receive(sent, deadline, &mut |index, reply| each(index, reply, &facts));
-                received.map(|()| facts).map_err(|why| Missing { why, has_left: true })
+                let info = Arc::clone(sent.facts());
+                let received = server.receive(sent, deadline, &mut |index, reply| visit(index, reply, &info));
+                received
+                    .map(|()| info)
+                    .map_err(|why| ReceiveError { why, was_sent: true })
             }
             Self::ByLoop(sent) => {
                 let arrived = sent.arrive().await;
-                let facts = arrived.map_err(|why| Missing {
+                let info = arrived.map_err(|why| ReceiveError {
                     why,
-                    has_left: sent.has_left(),
+                    was_sent: sent.has_left(),
                 })?;
-                sent.lend(&mut |index, reply| each(index, reply, &facts));
-                Ok(facts)
+                sent.lend(&mut |index, reply| visit(index, reply, &info));
+                Ok(info)
             }
         }
     }

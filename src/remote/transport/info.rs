@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use crate::protocol::durability::{Persistence, Replication};
+use crate::protocol::durability::{Persistence, Promotion, Replication};
 use crate::protocol::request::{ClusterInfo, Memory};
 use dcc_core::model::hash::digest;
 
@@ -27,11 +27,17 @@ pub(super) fn replication(info: &str, started_empty: bool) -> Option<Replication
     let id = |name| text(info, name).map(|id| digest(id.as_bytes()));
     // `second_repl_offset` is -1 on a server that was never promoted.
     let promoted_from = id("master_replid2").zip(number(info, "second_repl_offset"));
+    let promoted_from = promoted_from.map(|(primary_id, first_missing_offset)| Promotion {
+        primary_id,
+        first_missing_offset,
+    });
     let offset = number(info, "master_repl_offset").unwrap_or(0);
     let replicas = info.matches("state=online").count() as u64;
+
     // A promoted replica still has the backlog of its old primary. One that loads a snapshot begins a new one.
-    let is_reloaded =
-        promoted_from.is_some_and(|(_, from)| number(info, "repl_backlog_first_byte_offset") == Some(from));
+    let backlog_start = number(info, "repl_backlog_first_byte_offset");
+    let is_reloaded = promoted_from.is_some_and(|promotion| backlog_start == Some(promotion.first_missing_offset));
+
     Some(Replication {
         id: id("master_replid")?,
         offset,
@@ -50,11 +56,11 @@ pub(super) fn persistence(info: &str) -> Option<Persistence> {
     if text(info, "aof_enabled") == Some("1") && text(info, "aof_last_write_status") == Some("ok") {
         return Some(Persistence::AppendOnly);
     }
+
     // A snapshot holds the data from when it began. Both times are rounded to seconds.
     let took_s = number(info, "rdb_last_bgsave_time_sec").map_or(0, |took_s: u64| took_s.saturating_add(1));
-    Some(Persistence::Snapshot(
-        number::<u64>(info, "rdb_last_save_time")?.saturating_sub(took_s),
-    ))
+    let saved_s: u64 = number(info, "rdb_last_save_time")?;
+    Some(Persistence::Snapshot(saved_s.saturating_sub(took_s)))
 }
 
 /// `CLUSTER INFO`.

@@ -6,15 +6,17 @@
 //!   denials.rs    requests that the ACL has denied     plan.rs                native commands for puts
 //! ```
 //!
-//! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. A call that makes no
-//! progress ends within two timeouts, plus the time to connect once.
+//! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. A call that
+//! makes no progress ends within two timeouts, plus the time to connect once.
 
 mod decode;
 mod denials;
 mod encode;
+mod encode_maintenance;
 mod encode_monitoring;
 mod encode_puts;
 mod exchange;
+mod failure;
 mod in_flight;
 mod info;
 mod peers;
@@ -44,8 +46,8 @@ use denials::Denials;
 use exchange::Exchange;
 use peers::Peers;
 
-/// After waiting in vain for one server, a call gives each other server this fraction of the timeout. Their replies have
-/// usually arrived by then.
+/// After waiting in vain for one server, a call gives each other server this fraction of the timeout. Their replies
+/// have usually arrived by then.
 const GRACE_DIVISOR: u32 = 4;
 
 /// A thread sleeps in steps of this length, so that it can be cancelled.
@@ -76,7 +78,8 @@ pub struct RespTransport {
     is_proxy: AtomicBool,
     /// The largest value of the latest bulk read. It sizes the first pipeline of the next one.
     value_bytes: AtomicUsize,
-    /// How many bytes of values one pipeline should ask for. Lowered when a server closes the connection during a bulk read.
+    /// How many bytes of values one pipeline should ask for. Lowered when a server closes the connection during a bulk
+    /// read.
     reply_budget: AtomicUsize,
 }
 
@@ -97,9 +100,10 @@ impl RespTransport {
         }
     }
 
-    /// Makes this the transport of a deployment. Servers that it discovers are reached with the credentials of `template`.
+    /// Makes this the transport of a deployment. Servers that it discovers are reached with the credentials of
+    /// `template`.
     #[must_use]
-    pub fn for_deployment(mut self, template: Endpoint, sentinels: Vec<Endpoint>) -> Self {
+    pub(crate) fn for_deployment(mut self, template: Endpoint, sentinels: Vec<Endpoint>) -> Self {
         self.peers.set_discovery(template, sentinels);
         self
     }
@@ -132,12 +136,13 @@ impl RespTransport {
         if batches.len() < 2 || self.is_cut_off.load(Ordering::Relaxed) || EventLoop::present().is_some() {
             return;
         }
+
         for batch in batches {
             let Some(peer) = self.peers.get(batch.server) else {
                 continue;
             };
-            peer.connection(batch.requests.iter().any(Request::is_write))
-                .start_connecting();
+            let is_write = batch.requests.iter().any(Request::is_write);
+            peer.connection(is_write).start_connecting();
         }
     }
 
@@ -155,9 +160,9 @@ impl RespTransport {
     ///
     /// # Errors
     /// If it is unreachable or cannot be used.
-    pub(super) fn introduce(&self, endpoint: Endpoint) -> Result<(String, u64), ConnectionError> {
+    pub(super) fn connect_new_server(&self, endpoint: Endpoint) -> Result<(String, u64), ConnectionError> {
         self.peers
-            .introduce(endpoint)
+            .connect_new_server(endpoint)
             .map(|(address, info)| (address, run_of(&info)))
     }
 
@@ -181,8 +186,10 @@ impl Transport for RespTransport {
         self.start_connecting(&batches);
         let mut deadline = Instant::now() + self.timeout;
         let with_grace = |deadline: Instant| {
-            deadline.max((Instant::now() + self.timeout / GRACE_DIVISOR).min(deadline + self.timeout))
+            let grace_end = Instant::now() + self.timeout / GRACE_DIVISOR;
+            deadline.max(grace_end.min(deadline + self.timeout))
         };
+
         let mut exchanges = SmallVec::<[Exchange; 2]>::with_capacity(batches.len());
         for batch in &batches {
             // The time that one server took to connect, or to accept a long message, is not taken from the others.
@@ -194,6 +201,7 @@ impl Transport for RespTransport {
         if batches.len() > 1 || Instant::now() + self.timeout / 2 > deadline {
             deadline = Instant::now() + self.timeout;
         }
+
         for (batch, exchange) in batches.iter_mut().zip(&mut exchanges) {
             batch.reply = exchange.finish(self, batch, with_grace(deadline)).await;
             // Nor is the time that a long reply took.
@@ -201,6 +209,7 @@ impl Transport for RespTransport {
                 deadline = Instant::now() + self.timeout;
             }
         }
+
         if EventLoop::present().is_none() {
             yield_now().await;
         }
@@ -210,6 +219,7 @@ impl Transport for RespTransport {
     fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
         self.start_connecting(&batches);
         let deadline = Instant::now() + self.timeout;
+
         for batch in &batches {
             let mut exchange = Exchange::start(self, batch, deadline);
             // The next reader of the connection discards the replies, unless a denial among them must be remembered.
@@ -238,13 +248,15 @@ impl Transport for RespTransport {
     }
 
     fn reconnect(&self, server: NodeId) {
-        self.peers.get(server).inspect(|peer| peer.main.reconnect());
+        if let Some(peer) = self.peers.get(server) {
+            peer.main.reconnect();
+        }
     }
 
     fn restrict_writes(&self, server: NodeId, run: u64) {
-        self.peers
-            .get(server)
-            .inspect(|peer| peer.write_run.store(run, Ordering::Release));
+        if let Some(peer) = self.peers.get(server) {
+            peer.write_run.store(run, Ordering::Release);
+        }
     }
 
     async fn sleep(&self, ms: u64) {
@@ -252,12 +264,14 @@ impl Transport for RespTransport {
         if let Some(timer) = EventLoop::present().map(|event_loop| event_loop.sleep(Duration::from_millis(ms))) {
             return timer.await;
         }
-        while let Some(left) = until.checked_duration_since(Instant::now()) {
-            std::thread::sleep(left.min(SLEEP_STEP));
+
+        while let Some(remaining) = until.checked_duration_since(Instant::now()) {
+            std::thread::sleep(remaining.min(SLEEP_STEP));
             yield_now().await;
         }
     }
 
+    #[inline]
     fn now_us(&self) -> u64 {
         hybrid_clock::steady_now_us()
     }

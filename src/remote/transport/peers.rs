@@ -1,7 +1,7 @@
 //! Maps server numbers and addresses to connections, with the right credentials for each.
 //!
-//! Invariant: a server that the user named is reached exactly as its URL says. Any other gets the first URL's credentials, and
-//! never less TLS than that URL has.
+//! Invariant: a server that the user named is reached exactly as its URL says. Any other gets the first URL's
+//! credentials, and never less TLS than that URL has.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::denials::Denials;
-use super::plan::Learned;
+use super::plan::PeerProfile;
 use crate::protocol::member::Member;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::warn_once::warn_once;
@@ -27,19 +27,28 @@ pub(super) struct Discovery {
     pub(super) sentinels: Vec<Endpoint>,
 }
 
+/// A separate connection for writes.
+struct WriteConnection {
+    server: Arc<Server>,
+    /// The epoch of the main connection that it belongs to.
+    epoch: u64,
+    /// The [`Peer::write_run`] that it was made for.
+    run: u64,
+}
+
 /// The connections to one server.
 pub(super) struct Peer {
     /// Carries reads and heartbeats, and in a fleet also writes.
     pub(super) main: Arc<Server>,
     pub(super) is_sentinel: bool,
     pub(super) denials: Denials,
-    pub(super) learned: Learned,
+    pub(super) profile: PeerProfile,
     /// The epoch of `main` in which it was last asked whether it enforces hash slots.
     pub(super) slots_checked: AtomicU64,
-    /// The settings of a separate connection for writes. With one, reads do not queue behind a paused or very long write.
+    /// The settings of a separate connection for writes. With one, reads do not queue behind a paused or very long
+    /// write.
     write_settings: Option<Settings>,
-    /// That connection, after the epoch of `main` and the `write_run` that it belongs to.
-    writes: ArcSwapOption<((u64, u64), Arc<Server>)>,
+    writes: ArcSwapOption<WriteConnection>,
     /// The only server process that may get writes, or 0.
     pub(super) write_run: AtomicU64,
 }
@@ -54,26 +63,36 @@ impl Peer {
         let Some(settings) = settings else {
             return Arc::clone(&self.main);
         };
-        let epoch = (self.main.epoch(), self.write_run.load(Ordering::Acquire));
+
+        let epoch = self.main.epoch();
+        let run = self.write_run.load(Ordering::Acquire);
         let known = self.writes.load();
-        if let Some((_, server)) = known.as_deref().filter(|(of, _)| *of == epoch) {
-            return Arc::clone(server);
+        if let Some(writes) = known.as_deref()
+            && writes.epoch == epoch
+            && writes.run == run
+        {
+            return Arc::clone(&writes.server);
         }
+
         // The main connection was replaced, perhaps after a failover, and writes must follow it.
-        let server = Arc::new(Server::new(
-            self.main.endpoint().clone(),
-            Settings {
-                run: epoch.1,
-                ..settings.clone()
-            },
-        ));
-        let before = self
-            .writes
-            .compare_and_swap(&known, Some(Arc::new((epoch, Arc::clone(&server)))));
+        let settings = Settings {
+            run,
+            ..settings.clone()
+        };
+        let server = Arc::new(Server::new(self.main.endpoint().clone(), settings));
+        let writes = WriteConnection {
+            server: Arc::clone(&server),
+            epoch,
+            run,
+        };
+
+        let before = self.writes.compare_and_swap(&known, Some(Arc::new(writes)));
         if before.as_ref().map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr) {
             return self.connection(is_write);
         }
-        before.as_deref().inspect(|(_, replaced)| replaced.retire());
+        if let Some(replaced) = before.as_deref() {
+            replaced.server.retire();
+        }
         server
     }
 }
@@ -81,7 +100,9 @@ impl Peer {
 impl Drop for Peer {
     fn drop(&mut self) {
         self.main.retire();
-        self.writes.load().as_deref().inspect(|(_, server)| server.retire());
+        if let Some(writes) = self.writes.load().as_deref() {
+            writes.server.retire();
+        }
     }
 }
 
@@ -122,12 +143,15 @@ impl Peers {
             let Some((_, why @ ConnectionError::Down(_))) = failed.main.health().down else {
                 continue;
             };
+
             let address = failed.main.endpoint().to_string();
             let peers = self.peers.load();
             let same = peers
                 .values()
                 .filter(|peer| peer.main.endpoint().to_string() == address);
-            same.for_each(|peer| peer.main.presume_down(&why));
+            for peer in same {
+                peer.main.presume_down(&why);
+            }
         }
     }
 
@@ -140,10 +164,12 @@ impl Peers {
             .chain(&sentinels)
             .cloned()
             .collect();
+
         let given = given
             .iter()
             .map(|(address, endpoint)| (address.clone(), endpoint.clone().among(&listed)));
         self.given.store(Arc::new(given.collect()));
+
         let sentinels = sentinels.into_iter().map(|sentinel| sentinel.among(&listed)).collect();
         self.deployment = Some(Discovery {
             template: template.among(&listed),
@@ -152,34 +178,33 @@ impl Peers {
     }
 
     pub(super) fn set_members(&self, members: &[Member]) {
-        let (before, mut peers) = (self.peers.load(), BTreeMap::<NodeId, Arc<Peer>>::new());
+        let before = self.peers.load();
+        let mut peers = BTreeMap::<NodeId, Arc<Peer>>::new();
+
         for member in members {
             let Some((endpoint, is_sentinel)) = self.endpoint(&member.address) else {
                 continue;
             };
+
             // Several connections to one address may reach different Sentinels.
             let may_share = |(id, _): &(&NodeId, _)| !is_sentinel || **id == member.member_id.id;
             let mut known = before.iter().chain(&peers).filter(may_share).map(|(_, peer)| peer);
             let known = known.find(|peer| *peer.main.endpoint() == endpoint).cloned();
-            peers.insert(
-                member.member_id.id,
-                known.unwrap_or_else(|| Arc::new(self.peer(endpoint, is_sentinel))),
-            );
+            let peer = known.unwrap_or_else(|| Arc::new(self.peer(endpoint, is_sentinel)));
+            peers.insert(member.member_id.id, peer);
         }
+
         self.peers.store(Arc::new(peers));
     }
 
     pub(super) fn set_alias(&self, stored: &str, given: &str) {
-        let endpoint = self
-            .given
-            .load()
-            .iter()
-            .find(|(address, _)| address == given)
-            .map(|(_, of)| of.clone());
-        endpoint.inspect(|endpoint| self.remember(stored, endpoint));
+        let endpoints = self.given.load();
+        if let Some((_, endpoint)) = endpoints.iter().find(|(address, _)| address == given) {
+            self.set_endpoint(stored, endpoint);
+        }
     }
 
-    fn remember(&self, address: &str, endpoint: &Endpoint) {
+    fn set_endpoint(&self, address: &str, endpoint: &Endpoint) {
         self.given.rcu(|given| {
             let mut given = Vec::clone(given);
             match given.iter_mut().find(|(known, _)| known == address) {
@@ -191,7 +216,7 @@ impl Peers {
     }
 
     /// Connects to a new server, and returns its address. If its URL has credentials or TLS files, they are kept.
-    pub(super) fn introduce(&self, endpoint: Endpoint) -> Result<(String, Arc<ServerInfo>), ConnectionError> {
+    pub(super) fn connect_new_server(&self, endpoint: Endpoint) -> Result<(String, Arc<ServerInfo>), ConnectionError> {
         let address = endpoint.to_string();
         let is_bare = address.parse().is_ok_and(|bare: Endpoint| bare == endpoint);
         let endpoint = match self.given.load().first() {
@@ -201,14 +226,16 @@ impl Peers {
         };
         let endpoint = endpoint.filter(|endpoint| !self.only_local || endpoint.is_local());
         let endpoint = endpoint.ok_or_else(|| ConnectionError::Down(NOT_LOCAL.into()))?;
+
         let settings = Settings {
             accepts: Accepts::Standalone,
             is_quiet: true,
             ..self.settings.clone()
         };
         let info = Server::new(endpoint.clone(), settings).ensure_connected()?;
+
         let address = endpoint.to_string();
-        self.remember(&address, &endpoint);
+        self.set_endpoint(&address, &endpoint);
         Ok((address, info))
     }
 
@@ -221,7 +248,8 @@ impl Peers {
             is_quiet: true,
             ..self.settings.clone()
         };
-        Some(Server::new(self.endpoint(address)?.0, settings))
+        let (endpoint, _) = self.endpoint(address)?;
+        Some(Server::new(endpoint, settings))
     }
 
     /// The address of a node that `from` has named. A node without a host is on the same host as `from`.
@@ -231,33 +259,28 @@ impl Peers {
         } else {
             host
         };
-        self.deployment
-            .as_ref()
-            .map_or(from, |discovery| &discovery.template)
-            .at(host, port)
-            .to_string()
-            .into()
+        let template = self.deployment.as_ref().map_or(from, |discovery| &discovery.template);
+        template.at(host, port).to_string().into()
     }
 
     fn peer(&self, endpoint: Endpoint, is_sentinel: bool) -> Peer {
-        let settings = match is_sentinel {
-            true => Settings {
-                accepts: Accepts::Sentinel,
-                scripts: Vec::new(),
-                ..self.settings.clone()
-            },
-            false => self.settings.clone(),
-        };
+        let mut settings = self.settings.clone();
+        if is_sentinel {
+            settings.accepts = Accepts::Sentinel;
+            settings.scripts = Vec::new();
+        }
+
         // The main connection logs what happens to the server.
         let write_settings = self.deployment.is_some().then(|| Settings {
             is_quiet: true,
             ..settings.clone()
         });
+
         Peer {
             main: Arc::new(Server::new(endpoint, settings)),
             is_sentinel,
             denials: Denials::default(),
-            learned: Learned::new(),
+            profile: PeerProfile::new(),
             slots_checked: AtomicU64::new(u64::MAX),
             write_settings,
             writes: ArcSwapOption::empty(),
@@ -271,10 +294,12 @@ impl Peers {
         if let Some((_, endpoint)) = given.iter().find(|(known, _)| known == address) {
             return Some((endpoint.clone(), false));
         }
+
         let mut sentinels = self.deployment.iter().flat_map(|discovery| &discovery.sentinels);
         if let Some(sentinel) = sentinels.find(|sentinel| sentinel.to_string() == address) {
             return Some((sentinel.clone(), true));
         }
+
         let named: Endpoint = address.parse().ok()?;
         let endpoint = match &self.deployment {
             Some(discovery) => discovery.template.at(named.host()?, named.port()?),

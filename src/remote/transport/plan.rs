@@ -3,13 +3,14 @@
 //! ```text
 //!   an add          SET key record NX  +  GETRANGE key      decides if the key is missing or has a live value
 //!   a fill          SET key record IFEQ guard               decides if the key still has its placeholder or tombstone
-//!   a large value   SET staging record PX  +  the script    the script gets only the header, and renames the staging key
+//!   a large value   SET staging record PX  +  the script    it gets only the header, and renames the staging key
 //! ```
 //!
 //! A fill that overwrites its placeholder has also ended its lease, so the release is sent only if it has not.
 //!
-//! Invariant: a native command changes the key only where the script would have made the same change. If it does not decide, it has
-//! changed nothing, and the script gets the request in the next pipeline. No `SET` of a user's key is unconditional.
+//! Invariant: a native command changes the key only where the script would have made the same change. If it does not
+//! decide, it has changed nothing, and the script gets the request in the next pipeline. No `SET` of a user's key is
+//! unconditional.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -23,14 +24,15 @@ use dcc_core::model::write::Condition;
 use dcc_resp::codec::Reply;
 use dcc_resp::wire::{ConnectionError, ServerError, ServerInfo, Trouble};
 
-/// From this size on, a value is staged. Lua copies and hashes each argument, which then costs more than the extra commands.
+/// From this size on, a value is staged. Lua copies and hashes each argument, which then costs more than the extra
+/// commands.
 const STAGED_BYTES_MIN: usize = 64 << 10;
 
 /// After a server has rejected a command, it is not tried for this long.
 const REJECTED_PAUSE_US: u64 = 600_000_000;
 
-/// `SET NX` cannot replace a tombstone or an expired record, which is what a lock leaves. So it is used only after this many adds in
-/// a row have met none: at first, and after one has. That bounds the extra round trips to one in 257 adds.
+/// `SET NX` cannot replace a tombstone or an expired record, which is what a lock leaves. So it is used only after this
+/// many adds in a row have met none: at first, and after one has. That bounds the extra round trips to one in 257 adds.
 const SCRIPTED_ADDS_FIRST: u32 = 8;
 const SCRIPTED_ADDS: u32 = 256;
 
@@ -55,7 +57,7 @@ pub(super) enum Encoding {
 }
 
 /// What this process has learned about one server. It has no lock, so a fork at any moment is safe.
-pub(super) struct Learned {
+pub(super) struct PeerProfile {
     /// The server's clock minus [`steady_now_us`], wrapping. 0 if it is unknown.
     clock_offset_us: AtomicU64,
     /// How many more adds go to the script.
@@ -65,7 +67,7 @@ pub(super) struct Learned {
     staging_paused_us: AtomicU64,
 }
 
-impl Learned {
+impl PeerProfile {
     pub(super) const fn new() -> Self {
         Self {
             clock_offset_us: AtomicU64::new(0),
@@ -90,8 +92,9 @@ impl Learned {
     fn is_ordinary(&self, put: &PutRequest<'_>) -> bool {
         let new = put.record.header;
         let is_in_time = |now_us: u64| new.version.timestamp.get() + CLOCK_MARGIN_US < now_us + AHEAD_MAX_MS * 1000;
+
         !put.uses_metadata
-            && put.marker.is_none()
+            && put.generation_key_slot.is_none()
             && !new.is_remove()
             && put
                 .cleared
@@ -103,7 +106,7 @@ impl Learned {
     /// Whether the script is sure to take a record for a value.
     fn is_live(&self, held: Header, put: &PutRequest<'_>) -> bool {
         self.time_us()
-            .is_some_and(|now_us| !held.is_over((now_us + CLOCK_MARGIN_US) / 1000))
+            .is_some_and(|now_us| !held.is_miss_at((now_us + CLOCK_MARGIN_US) / 1000))
             && put.cleared.is_none_or(|cleared| !cleared.clears(&held))
     }
 
@@ -128,7 +131,7 @@ fn pause(until_us: &AtomicU64) {
 
 /// One reply to a put that is not sent as usual.
 #[derive(Clone, Copy)]
-pub(super) struct Step<'a> {
+pub(super) struct PutReply<'a> {
     pub(super) put: &'a PutRequest<'a>,
     /// The put's index in the batch.
     pub(super) index: usize,
@@ -151,15 +154,15 @@ impl Plan {
     #[inline]
     pub(super) fn is_needed(requests: &[Request<'_>]) -> bool {
         requests.iter().any(|request| {
-            matches!(request, Request::Put(put)
-                if put.guard.is_some() || matches!(put.only, Condition::IfAbsent) || put.record.value.len() >= STAGED_BYTES_MIN)
+            let Request::Put(put) = request else { return false };
+            put.guard.is_some() || matches!(put.only, Condition::IfAbsent) || put.record.value.len() >= STAGED_BYTES_MIN
         })
     }
 
     /// `ticket` names the staging key of a key, if it can have one.
     pub(super) fn new(
         requests: &[Request<'_>],
-        learned: &Learned,
+        profile: &PeerProfile,
         info: impl Fn() -> Option<Arc<ServerInfo>>,
         ticket: impl Fn(&[u8]) -> Option<u64>,
     ) -> Self {
@@ -168,19 +171,22 @@ impl Plan {
         let mut releases = requests
             .iter()
             .enumerate()
-            .filter_map(|(at, of)| Some((at, release(of)?)))
+            .filter_map(|(release_index, request)| Some((release_index, release(request)?)))
             .peekable();
         let mut has_set_if_equal = None;
+
         for (index, request) in requests.iter().enumerate() {
             let Request::Put(put) = request else { continue };
-            let release = releases.next_if(|&(at, (key, _))| at > index && put.guard.is_some() && *key == *put.key);
+            let release = releases
+                .next_if(|&(release_index, (key, _))| release_index > index && put.guard.is_some() && *key == *put.key);
             let lease = release.filter(|_| put.guard.is_some_and(|guard| guard.is_placeholder()));
-            if let Some((at, _)) = lease {
-                encodings[at] = Encoding::Deferred { fill: index };
+            if let Some((release_index, _)) = lease {
+                encodings[release_index] = Encoding::Deferred { fill: index };
             }
+
             let holder = lease.map(|(_, (_, holder))| holder);
             let native = match (put.guard, put.only) {
-                (None, Condition::IfAbsent) if learned.scripted_adds.load(Ordering::Relaxed) == 0 => {
+                (None, Condition::IfAbsent) if profile.scripted_adds.load(Ordering::Relaxed) == 0 => {
                     let follows_read = matches!(&requests[..index], [.., Request::Read(key)] if *key == put.key);
                     Some(Encoding::SetIfAbsent { follows_read })
                 }
@@ -189,16 +195,18 @@ impl Plan {
                     if (holder.is_some() || guard.is_remove())
                         && guard.version < put.record.header.version
                         && put.cleared.is_none_or(|cleared| !cleared.clears(&guard))
-                        && *has_set_if_equal.get_or_insert_with(|| info().is_some_and(|of| of.has_set_if_equal())) =>
+                        && *has_set_if_equal
+                            .get_or_insert_with(|| info().is_some_and(|info| info.has_set_if_equal())) =>
                 {
                     Some(Encoding::SetIfEqual { holder })
                 }
                 _ => None,
             };
             encodings[index] = native
-                .filter(|_| learned.is_ordinary(put))
-                .unwrap_or_else(|| learned.scripted(put, &ticket));
+                .filter(|_| profile.is_ordinary(put))
+                .unwrap_or_else(|| profile.scripted(put, &ticket));
         }
+
         Self {
             encodings,
             undecided: Vec::new(),
@@ -220,37 +228,48 @@ impl Plan {
     }
 
     /// Reads a reply. Returns false if it must be decoded like the reply of the script.
-    pub(super) fn read(&mut self, step: &Step<'_>, learned: &Learned, responses: &mut [Option<Response>]) -> bool {
-        match self.encoding(step.index) {
+    pub(super) fn read(
+        &mut self,
+        put_reply: &PutReply<'_>,
+        profile: &PeerProfile,
+        responses: &mut [Option<Response>],
+    ) -> bool {
+        match self.encoding(put_reply.index) {
             Encoding::Usual | Encoding::NoRoom | Encoding::Deferred { .. } => false,
-            Encoding::Staged { .. } => self.read_staged(step, learned, responses[step.index].is_some()),
-            Encoding::SetIfAbsent { .. } | Encoding::SetIfEqual { .. } => self.read_native(step, learned, responses),
+            Encoding::Staged { .. } => self.read_staged(put_reply, profile, responses[put_reply.index].is_some()),
+            Encoding::SetIfAbsent { .. } | Encoding::SetIfEqual { .. } => {
+                self.read_native(put_reply, profile, responses)
+            }
         }
     }
 
-    fn read_native(&mut self, step: &Step<'_>, learned: &Learned, responses: &mut [Option<Response>]) -> bool {
-        let Step {
+    fn read_native(
+        &mut self,
+        put_reply: &PutReply<'_>,
+        profile: &PeerProfile,
+        responses: &mut [Option<Response>],
+    ) -> bool {
+        let PutReply {
             put,
             index,
             reply,
             is_last,
-        } = *step;
-        let encoding = self.encodings[step.index];
+        } = *put_reply;
+        let encoding = self.encodings[put_reply.index];
         if responses[index].is_some() || self.is_undecided(index) {
             return true;
         }
+
         let is_header = is_last && encoding == Encoding::SetIfAbsent { follows_read: false };
         let held = match reply {
             Reply::Error(error) if error.starts_with(b"MOVED ") || error.starts_with(b"ASK ") => return false,
             Reply::Error(error) => {
-                let is_passing = matches!(
-                    ServerError::of(error).kind.trouble(),
-                    Trouble::Writes | Trouble::Passing
-                ) || [&b"WRONGTYPE"[..], b"CLUSTERDOWN", b"TRYAGAIN"]
-                    .iter()
-                    .any(|word| error.starts_with(word));
-                if !is_passing {
-                    pause(&learned.native_paused_us);
+                let effect = ServerError::of(error).kind.trouble();
+                let codes = [&b"WRONGTYPE"[..], b"CLUSTERDOWN", b"TRYAGAIN"];
+                let is_transient = matches!(effect, Trouble::Writes | Trouble::Passing)
+                    || codes.iter().any(|code| error.starts_with(code));
+                if !is_transient {
+                    pause(&profile.native_paused_us);
                 }
                 None
             }
@@ -265,33 +284,35 @@ impl Plan {
                 _ => None,
             },
         };
-        match held.filter(|&held| learned.is_live(held, put)) {
-            Some(held) => responses[index] = Some(Response::Put(PutResult::Unmet(Some(held)))),
+
+        match held.filter(|&held| profile.is_live(held, put)) {
+            Some(held) => responses[index] = Some(Response::Put(PutResult::ConditionFailed(Some(held)))),
             None => self.undecided.push((index, None)),
         }
         true
     }
 
-    fn read_staged(&mut self, step: &Step<'_>, learned: &Learned, is_answered: bool) -> bool {
-        let next = match step.reply {
+    fn read_staged(&mut self, put_reply: &PutReply<'_>, profile: &PeerProfile, is_answered: bool) -> bool {
+        let next = match put_reply.reply {
             // The staging key and the key are not on one node, as while their slot migrates.
             Reply::Error(error) if [&b"ASK "[..], b"TRYAGAIN"].iter().any(|word| error.starts_with(word)) => {
                 Encoding::Usual
             }
             Reply::Error(error) if ServerError::of(error).said.contains("CROSSSLOT") => Encoding::Usual,
-            Reply::Error(error) if !step.is_last && ServerError::of(error).says_full() => Encoding::NoRoom,
+            Reply::Error(error) if !put_reply.is_last && ServerError::of(error).says_full() => Encoding::NoRoom,
             Reply::Error(_) => return false,
-            _ if !step.is_last => return true,
+            _ if !put_reply.is_last => return true,
             // The staging key was evicted, or was never set.
             Reply::Bytes(b"unstaged") => Encoding::Usual,
             Reply::Bytes(b"unmoved") => {
-                pause(&learned.staging_paused_us);
+                pause(&profile.staging_paused_us);
                 Encoding::Usual
             }
             _ => return false,
         };
-        if !is_answered && !self.is_undecided(step.index) {
-            self.undecided.push((step.index, Some(next)));
+
+        if !is_answered && !self.is_undecided(put_reply.index) {
+            self.undecided.push((put_reply.index, Some(next)));
         }
         true
     }
@@ -305,7 +326,7 @@ impl Plan {
     pub(super) fn advance(
         &mut self,
         requests: &[Request<'_>],
-        learned: &Learned,
+        profile: &PeerProfile,
         ticket: impl Fn(&[u8]) -> Option<u64>,
         responses: &mut [Option<Response>],
     ) -> bool {
@@ -315,11 +336,12 @@ impl Plan {
                 continue;
             };
             if matches!(self.encodings[index], Encoding::SetIfAbsent { .. }) {
-                learned.scripted_adds.store(SCRIPTED_ADDS, Ordering::Relaxed);
+                profile.scripted_adds.store(SCRIPTED_ADDS, Ordering::Relaxed);
             }
-            self.encodings[index] = next.unwrap_or_else(|| learned.scripted(put, &ticket));
+            self.encodings[index] = next.unwrap_or_else(|| profile.scripted(put, &ticket));
             is_changed = true;
         }
+
         for (index, encoding) in self.encodings.iter_mut().enumerate() {
             match (*encoding, &requests[index], &responses[index]) {
                 (Encoding::Deferred { fill }, ..) => {
@@ -328,13 +350,13 @@ impl Plan {
                     is_changed = is_changed || responses[index].is_none();
                 }
                 (_, Request::Put(put), Some(Response::Put(result))) if put.only == Condition::IfAbsent => {
-                    let left = |left: u32| match result {
+                    let count_down = |remaining: u32| match result {
                         PutResult::Before(Some(_)) => Some(SCRIPTED_ADDS),
-                        _ => left.checked_sub(1),
+                        _ => remaining.checked_sub(1),
                     };
-                    let _ = learned
+                    let _ = profile
                         .scripted_adds
-                        .update_if(Ordering::Relaxed, Ordering::Relaxed, left);
+                        .update_if(Ordering::Relaxed, Ordering::Relaxed, count_down);
                 }
                 _ => {}
             }
@@ -343,11 +365,11 @@ impl Plan {
     }
 
     /// Notes that a pipeline has failed. Some proxies close the connection on an option that they do not know.
-    pub(super) fn note_failure(&mut self, why: &ConnectionError, learned: &Learned) {
+    pub(super) fn note_failure(&mut self, why: &ConnectionError, profile: &PeerProfile) {
         self.undecided.clear();
         let is_new = |encoding: &Encoding| matches!(encoding, Encoding::SetIfEqual { .. });
         if matches!(why, ConnectionError::Lost(_)) && self.encodings.iter().any(is_new) {
-            pause(&learned.native_paused_us);
+            pause(&profile.native_paused_us);
         }
     }
 }
@@ -368,12 +390,13 @@ fn release<'a>(request: &'a Request<'_>) -> Option<(&'a [u8], u64)> {
     Some((key, holder))
 }
 
-/// The response to the release of a fill's lease, if the fill has overwritten its placeholder. The key has had that placeholder
-/// since the fill began, so the holder has never taken a separate lease.
+/// The response to the release of a fill's lease, if the fill has overwritten its placeholder. The key has had that
+/// placeholder since the fill began, so the holder has never taken a separate lease.
 fn released_by(fill: &Request<'_>, response: Option<&Response>) -> Option<Response> {
     let (Request::Put(put), Some(Response::Put(PutResult::Before(Some(held))))) = (fill, response) else {
         return None;
     };
+
     let record = Some(Record::without_value(put.record.header));
     (held.version < put.record.header.version).then(|| Response::Edited(Box::new(Edited { is_done: true, record })))
 }

@@ -1,5 +1,5 @@
-//! Hash slots in the transport: finds out whether a server that looks standalone is a proxy that enforces them, and keeps
-//! staging keys in the slots of their keys.
+//! Hash slots in the transport: finds out whether a server that looks standalone is a proxy that enforces them, and
+//! keeps staging keys in the slots of their keys.
 
 use std::sync::atomic::Ordering;
 
@@ -11,8 +11,8 @@ use crate::protocol::transport::Transport;
 use dcc_resp::codec::{Commands, Reply};
 use dcc_resp::wire::{Mode, ServerError, ServerInfo};
 
-/// Sent with two keys of different slots, it shows whether a server that looks standalone is a proxy that enforces slots. The
-/// flag lets it run while writes pause.
+/// Sent with two keys of different slots, it shows whether a server that looks standalone is a proxy that enforces
+/// slots. The flag lets it run while writes pause.
 const SLOT_CHECK: &[u8] = b"#!lua flags=no-writes\nreturn 0";
 
 impl RespTransport {
@@ -23,6 +23,7 @@ impl RespTransport {
             && self.peers.deployment.is_some()
             && peer.slots_checked.load(Ordering::Relaxed) != peer.main.epoch()
             && peer.main.facts().is_some_and(|info| info.mode == Mode::Standalone);
+
         if is_due {
             let [one, other] = self.keyspace.in_two_slots();
             commands
@@ -35,7 +36,8 @@ impl RespTransport {
         is_due
     }
 
-    /// A ticket for a staging key. `None` if that would be in another slot than `key`, as an open brace in the prefix can cause.
+    /// A ticket for a staging key. `None` if that would be in another slot than `key`, as an open brace in the prefix
+    /// can cause.
     pub(super) fn staging_ticket(&self, key: &[u8]) -> Option<u64> {
         let is_in_slot = |ticket: &u64| slot_of(&[&self.keyspace.staging(key, *ticket)]) == self.keyspace.slot(key);
         Some(self.ticket()).filter(|ticket| !self.enforces_slots() || is_in_slot(ticket))
@@ -52,9 +54,10 @@ impl RespTransport {
         match reply {
             Reply::Error(error) if ServerError::of(error).said.contains("CROSSSLOT") => self.note_cross_slot(info),
             Reply::Error(_) => {}
-            _ => [&self.is_single_key, &self.is_proxy]
-                .iter()
-                .for_each(|flag| flag.store(false, Ordering::Relaxed)),
+            _ => {
+                self.is_single_key.store(false, Ordering::Relaxed);
+                self.is_proxy.store(false, Ordering::Relaxed);
+            }
         }
     }
 }

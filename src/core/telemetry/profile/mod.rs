@@ -1,5 +1,5 @@
 //! A process's profile of a cache on servers: calls by function, namespace and key prefix, the hottest and largest keys, and
-//! traces that explain misses. `remote/summaries.rs` publishes it for `dccache report`.
+//! traces that explain misses. `remote/reports/summaries.rs` publishes it for `dccache report`.
 //!
 //! Invariant: a hit that is not sampled costs one comparison, and no hit waits for the lock. Each stripe of threads has its own
 //! samplers, so only samples write to shared memory.

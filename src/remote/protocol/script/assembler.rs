@@ -3,12 +3,13 @@
 //! A server runs a script's whole text on each call, so each definition costs time: about 1 % of a put. Therefore:
 //!
 //! * `$NAME` is replaced by the constant's value.
-//! * A library function of one line, `local function f(a) return ... end`, is inlined. Its arguments are pasted into the
-//!   expression, so each must be a variable, an element such as `ARGV[1]`, or a string.
+//! * A library function of one line, `local function f(a) return ... end`, is inlined. Its arguments are pasted into
+//!   the expression, so each must be a variable, an element such as `ARGV[1]`, or a string.
 //! * Any other library function is defined just before the first top-level statement that calls it, or not at all.
 //! * Comments and indentation are dropped, because every new connection sends all scripts.
 //!
-//! This reads lines, not Lua's grammar: a comment has a line of its own, and only top-level statements are not indented.
+//! This reads lines, not Lua's grammar: a comment has a line of its own, and only top-level statements are not
+//! indented.
 
 /// A library function.
 struct Function {
@@ -18,6 +19,14 @@ struct Function {
 }
 
 impl Function {
+    fn new(first_line: &'static str, text: String) -> Self {
+        let signature = first_line.strip_prefix("local function ");
+        let (name, _) = signature
+            .and_then(|rest| rest.split_once('('))
+            .expect("a library has only functions");
+        Self { name, text }
+    }
+
     /// The parameters and the returned expression, if the function has one line.
     fn one_line(&self) -> Option<(&str, &str)> {
         let line = self.text.strip_suffix(" end\n")?;
@@ -34,19 +43,11 @@ pub(super) struct Assembler {
 impl Assembler {
     /// The files of the library hold only `local function` statements.
     pub(super) fn new(library: &[&'static str], constants: Vec<(&'static str, String)>) -> Self {
-        let function = |(first_line, text): (&'static str, String)| {
-            let name = first_line
-                .strip_prefix("local function ")
-                .and_then(|rest| rest.split_once('('));
-            Function {
-                name: name.expect("a library has only functions").0,
-                text,
-            }
-        };
-        Self {
-            functions: library.iter().flat_map(|file| statements(file)).map(function).collect(),
-            constants,
-        }
+        let definitions = library.iter().flat_map(|file| statements(file));
+        let functions = definitions
+            .map(|(first_line, text)| Function::new(first_line, text))
+            .collect();
+        Self { functions, constants }
     }
 
     /// The text to send to a server.
@@ -62,7 +63,7 @@ impl Assembler {
     /// Appends a statement, after the functions that it calls and that are not `defined` yet.
     fn append(&self, statement: &str, script: &mut String, defined: &mut Vec<&'static str>) {
         let statement = self.expand(statement);
-        for function in pieces(&statement).filter_map(|piece| self.function(piece)) {
+        for function in tokens(&statement).filter_map(|token| self.function(token)) {
             if !defined.contains(&function.name) {
                 defined.push(function.name);
                 self.append(&function.text, script, defined);
@@ -74,22 +75,20 @@ impl Assembler {
     /// Replaces constants and the calls of one-line functions.
     fn expand(&self, mut code: &str) -> String {
         let mut expanded = String::new();
-        while let Some(piece) = pieces(code).next() {
-            code = &code[piece.len()..];
-            if let Some(name) = piece.strip_prefix('$') {
+        while let Some(token) = tokens(code).next() {
+            code = &code[token.len()..];
+
+            if let Some(name) = token.strip_prefix('$') {
                 let constant = self.constants.iter().find(|(known, _)| *known == name);
-                expanded.push_str(
-                    &constant
-                        .unwrap_or_else(|| panic!("the constant {piece} is not defined"))
-                        .1,
-                );
-            } else if let Some((parameters, expression)) = self.function(piece).and_then(Function::one_line) {
+                let (_, value) = constant.unwrap_or_else(|| panic!("the constant {token} is not defined"));
+                expanded.push_str(value);
+            } else if let Some((parameters, expression)) = self.function(token).and_then(Function::one_line) {
                 let call = code.strip_prefix('(').and_then(|rest| rest.split_once(')'));
-                let (arguments, rest) = call.unwrap_or_else(|| panic!("{piece} is inlined, so it can only be called"));
+                let (arguments, rest) = call.unwrap_or_else(|| panic!("{token} is inlined, so it can only be called"));
                 expanded.push_str(&self.expand(&inline(expression, parameters, arguments)));
                 code = rest;
             } else {
-                expanded.push_str(piece);
+                expanded.push_str(token);
             }
         }
         expanded
@@ -103,21 +102,22 @@ impl Assembler {
 /// An expression with its parameters replaced by arguments.
 fn inline(expression: &str, parameters: &str, arguments: &str) -> String {
     let is_plain = |argument: &str| argument.starts_with('\'') || !argument.contains(['(', ' ']);
-    let are_plain =
-        arguments.split(", ").all(is_plain) && arguments.split(", ").count() == parameters.split(", ").count();
+    let has_right_count = arguments.split(", ").count() == parameters.split(", ").count();
     assert!(
-        are_plain,
+        has_right_count && arguments.split(", ").all(is_plain),
         "cannot inline `{expression}` with the arguments `{arguments}`: assign them to locals first"
     );
-    let argument = |piece| {
+
+    let argument = |token| {
         parameters
             .split(", ")
             .zip(arguments.split(", "))
-            .find(|(name, _)| *name == piece)
+            .find(|(name, _)| *name == token)
     };
-    let pasted: String = pieces(expression)
-        .map(|piece| argument(piece).map_or(piece, |(_, value)| value))
+    let pasted: String = tokens(expression)
+        .map(|token| argument(token).map_or(token, |(_, value)| value))
         .collect();
+
     // Parentheses keep the precedence, but would drop all results of `unpack` except the first.
     if expression.starts_with("struct.unpack(") {
         pasted
@@ -128,12 +128,11 @@ fn inline(expression: &str, parameters: &str, arguments: &str) -> String {
 
 /// The top-level statements of a file: the first line of each, and its text without comments and indentation.
 fn statements(file: &str) -> Vec<(&str, String)> {
+    let is_code = |line: &&str| !line.is_empty() && !line.trim_start().starts_with("--");
+
     let mut statements: Vec<(&str, String)> = Vec::new();
-    for line in file
-        .lines()
-        .filter(|line| !line.is_empty() && !line.trim_start().starts_with("--"))
-    {
-        let continues = matches!(pieces(line).next(), Some("end" | "else" | "elseif")) || line.starts_with([' ', '}']);
+    for line in file.lines().filter(is_code) {
+        let continues = matches!(tokens(line).next(), Some("end" | "else" | "elseif")) || line.starts_with([' ', '}']);
         match statements.last_mut().filter(|_| continues) {
             Some((_, text)) => text.extend([line.trim_start(), "\n"]),
             None => statements.push((line, format!("{line}\n"))),
@@ -143,7 +142,7 @@ fn statements(file: &str) -> Vec<(&str, String)> {
 }
 
 /// Splits code into words and the text between them. A `$` starts a word.
-fn pieces(mut code: &str) -> impl Iterator<Item = &str> {
+fn tokens(mut code: &str) -> impl Iterator<Item = &str> {
     let is_word = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$');
     std::iter::from_fn(move || {
         let in_word = is_word(code.bytes().next()?);
@@ -152,9 +151,10 @@ fn pieces(mut code: &str) -> impl Iterator<Item = &str> {
             .skip(1)
             .take_while(|&byte| byte != b'$' && is_word(byte) == in_word)
             .count();
-        let (piece, rest) = code.split_at(1 + more);
+
+        let (token, rest) = code.split_at(1 + more);
         code = rest;
-        Some(piece)
+        Some(token)
     })
 }
 

@@ -2,7 +2,7 @@
 
 use crate::protocol::edit::TOUCH_SLACK_MS;
 use crate::protocol::record::{
-    CLOCK_HIGH, DIGEST, EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS, FORM, HAS_TAGS, HEADER_BYTES, Header, LIFETIME, MARK,
+    CLOCK_HIGH, DIGEST, EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS, FORM, HAS_TAGS, HEADER_BYTES, Header, LIFETIME, MAGIC,
     STAMP, WRITTEN,
 };
 use crate::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, HINTS_MAX, PLACEHOLDER_MS};
@@ -19,11 +19,13 @@ const RANK_READ_BYTES: usize = 64;
 pub(super) fn constants() -> Vec<(&'static str, String)> {
     let never_ms = Lifetime::NONE.expires_at_ms();
     let placeholder = Header::placeholder(0, 0);
-    // `_FIRST` and `_LAST` count from 1, as Lua does. `_OFFSET` counts from 0, as commands do. An end is inclusive in both.
+
+    // `_FIRST` and `_LAST` count from 1, as Lua does. `_OFFSET` counts from 0, as commands do. An end is inclusive in
+    // both.
     let layout = [
         ("HEADER_BYTES", HEADER_BYTES),
         ("HEADER_END_OFFSET", HEADER_BYTES - 1),
-        ("MARK_LAST", MARK.len()),
+        ("MARK_LAST", MAGIC.len()),
         ("STAMP_FIRST", STAMP.start + 1),
         ("STAMP_LAST", STAMP.end),
         ("LIFETIME_OFFSET", LIFETIME.start),
@@ -39,8 +41,9 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
         ("COUNTER_END_OFFSET", COUNTER_READ_BYTES - 1),
         ("RANK_END_OFFSET", RANK_READ_BYTES - 1),
     ];
+
     let numbers = [
-        ("MARK_NUMBER", u16::from_be_bytes(MARK).into()),
+        ("MARK_NUMBER", u16::from_be_bytes(MAGIC).into()),
         ("HAS_TAGS", HAS_TAGS.into()),
         ("CLOCK_FROM_US", OF_CLOCK_FROM_US),
         ("CLOCK_HIGH", CLOCK_HIGH),
@@ -57,16 +60,17 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
         ("PLACEHOLDER_MS", PLACEHOLDER_MS),
         ("PLACEHOLDER_EXPIRES_MS", placeholder.version.lifetime.expires_at_ms()),
     ];
-    let mut all = vec![
-        ("MARK", escaped(&MARK)),
+
+    let mut constants = vec![
+        ("MARK", escaped(&MAGIC)),
         (
             "PLACEHOLDER_FIELDS",
             escaped(&placeholder.to_bytes()[STAMP.start..LIFETIME.end]),
         ),
     ];
-    all.extend(layout.map(|(name, value)| (name, value.to_string())));
-    all.extend(numbers.map(|(name, value)| (name, value.to_string())));
-    all
+    constants.extend(layout.map(|(name, value)| (name, value.to_string())));
+    constants.extend(numbers.map(|(name, value)| (name, value.to_string())));
+    constants
 }
 
 /// Bytes as they are written inside a Lua string.

@@ -1,12 +1,12 @@
-//! Checks the server settings that cause trouble only later, for the advice in `servers()`. Runs when connecting, and then in
-//! the background.
+//! Checks the server settings that cause trouble only later, for the advice in `servers()`. Runs when connecting, and
+//! then in the background.
 
-use super::backend::{Backend, ServerState};
-use super::engine::{Audit, Servers};
-use super::protocol::member::State;
-use super::protocol::request::{Request, Response};
-use super::protocol::transport::{ServerBatch, Transport};
-use super::status::{NO_CLIENT_LIMIT, VOLATILE};
+use super::status::{CLIENT_LIMIT_ADVICE, VOLATILE_POLICY_ADVICE};
+use crate::backend::{Backend, ServerState};
+use crate::engine::{Audit, Servers};
+use crate::protocol::member::State;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::ids::NodeId;
 
 /// A cache's own keys have no TTL either: its metadata, its member list and its hints.
@@ -21,47 +21,46 @@ fn is_volatile(server: &ServerState) -> bool {
 
 impl Servers {
     fn last_audit(&self, server: NodeId) -> Audit {
-        self.audits
-            .load()
-            .iter()
-            .find(|audit| audit.server == server)
-            .copied()
-            .unwrap_or(Audit {
-                server,
-                ..Audit::default()
-            })
+        let audits = self.audits.load();
+        let last = audits.iter().find(|audit| audit.server == server);
+        last.copied().unwrap_or(Audit {
+            server,
+            ..Audit::default()
+        })
     }
 
     /// Asks each server with a memory limit for the settings that may need advice.
-    pub(super) async fn audit(&self) {
+    pub(crate) async fn audit(&self) {
         let roster = self.backend().roster();
         let batch = |server: &ServerState| {
-            server
-                .memory
-                .as_ref()
-                .filter(|memory| memory.bytes_max > 0 && server.state > State::Unheard)?;
-            let limit =
-                (self.last_audit(server.id()).lacks_client_limit != Some(false)).then_some(Request::ClientLimit);
-            let requests: Vec<_> = limit
-                .into_iter()
-                .chain(is_volatile(server).then_some(Request::KeysWithoutTtl))
-                .collect();
+            let has_limit = server.memory.as_ref().is_some_and(|memory| memory.bytes_max > 0);
+            if !has_limit || server.state <= State::Unheard {
+                return None;
+            }
+
+            let mut requests = Vec::new();
+            if self.last_audit(server.id()).lacks_client_limit != Some(false) {
+                requests.push(Request::ClientLimit);
+            }
+            if is_volatile(server) {
+                requests.push(Request::KeysWithoutTtl);
+            }
             (!requests.is_empty()).then(|| ServerBatch::new(server.id(), requests))
         };
+
         let mut audits: Vec<_> = roster
             .servers
             .iter()
             .map(|server| self.last_audit(server.id()))
             .collect();
-        for batch in self
-            .backend()
-            .transport()
-            .execute(roster.servers.iter().filter_map(batch).collect())
-            .await
-        {
-            let (Some(audit), Ok(reply)) = (audits.iter_mut().find(|of| of.server == batch.server), batch.reply) else {
+        let batches = roster.servers.iter().filter_map(batch).collect();
+
+        for batch in self.backend().transport().execute(batches).await {
+            let Ok(reply) = batch.reply else { continue };
+            let Some(audit) = audits.iter_mut().find(|audit| audit.server == batch.server) else {
                 continue;
             };
+
             for answered in batch.requests.iter().zip(reply.responses) {
                 match answered {
                     (Request::ClientLimit, limit) => {
@@ -72,6 +71,7 @@ impl Servers {
                 }
             }
         }
+
         self.audits.store(audits.into());
         if self.may_evict() || self.backend().shared().settings.read_only {
             self.count_evictions().await;
@@ -79,13 +79,14 @@ impl Servers {
     }
 
     /// The advice from the last check of a server.
-    pub(super) fn findings(&self, server: &ServerState) -> Vec<&'static str> {
+    pub(crate) fn findings(&self, server: &ServerState) -> Vec<&'static str> {
         let audit = self.last_audit(server.id());
-        let has_immortal_keys =
+        let has_keys_without_ttl =
             audit.keys_without_ttl > OWN_KEYS_MAX || self.backend().shared().has_written_without_ttl();
+
         let findings = [
-            (is_volatile(server) && has_immortal_keys, VOLATILE),
-            (audit.lacks_client_limit == Some(true), NO_CLIENT_LIMIT),
+            (is_volatile(server) && has_keys_without_ttl, VOLATILE_POLICY_ADVICE),
+            (audit.lacks_client_limit == Some(true), CLIENT_LIMIT_ADVICE),
         ];
         findings
             .into_iter()

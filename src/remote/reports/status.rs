@@ -1,8 +1,8 @@
 //! A server's state for operators, with advice about its configuration. Used by `servers()`, the reports and the log.
 
-use super::backend::Problem;
-use super::protocol::member::State;
-use super::protocol::request::{AHEAD_MAX_MS, Memory};
+use crate::backend::Problem;
+use crate::protocol::member::State;
+use crate::protocol::request::{AHEAD_MAX_MS, Memory};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::shown::Shown;
 use dcc_core::system::warn_once::log_once;
@@ -10,10 +10,10 @@ use dcc_resp::wire::{ConnectionError, Health, ServerError, ServerErrorKind, Trou
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::status";
 
-pub(super) const VOLATILE: &str = "its maxmemory-policy evicts only keys with a TTL, and some entries have none, so it will refuse writes \
+pub(crate) const VOLATILE_POLICY_ADVICE: &str = "its maxmemory-policy evicts only keys with a TTL, and some entries have none, so it will refuse writes \
                         once they fill it: set maxmemory-policy to allkeys-lru, or give every entry a TTL (default_ttl=)";
 
-pub(super) const NO_CLIENT_LIMIT: &str = "invalidations for a stopped process can pile up until they evict every entry: set \
+pub(crate) const CLIENT_LIMIT_ADVICE: &str = "invalidations for a stopped process can pile up until they evict every entry: set \
                                maxmemory-clients, for example to 60%, which still allows the largest value";
 
 const QUARANTINED: &str = "it has just come back: until all clients have replayed their writes, older \
@@ -61,8 +61,9 @@ impl ServerStatus {
             .map(|error| &**error)
     }
 
-    /// Its address and why a call to it fails, if that is known. It may refuse logins while older connections still work.
-    pub(super) fn cause(&self) -> Option<String> {
+    /// Its address and why a call to it fails, if that is known. It may refuse logins while older connections still
+    /// work.
+    pub(crate) fn cause(&self) -> Option<String> {
         let refused_login = || {
             self.errors()
                 .find(|error| error.kind.is_authentication())
@@ -75,7 +76,7 @@ impl ServerStatus {
     }
 
     /// Whether it answers but cannot be used until an operator acts.
-    pub(super) fn is_misconfigured(&self) -> bool {
+    pub(crate) fn is_misconfigured(&self) -> bool {
         self.problem.as_ref().is_some_and(Problem::is_permanent)
             || self.errors().any(|error| error.kind.trouble() == Trouble::Setup)
     }
@@ -88,13 +89,10 @@ impl ServerStatus {
             .map(ServerError::advice);
         let problem = self.problem.as_ref().map(Problem::to_string);
         let same = self.same_as.as_deref().map(same_as);
-        let found = self
-            .memory
-            .as_ref()
-            .and_then(of_memory)
-            .into_iter()
-            .chain(of_clock(self.ahead_us));
-        let found = found.chain(self.findings.iter().copied());
+        let memory = self.memory.as_ref().and_then(memory_advice);
+        let clock = clock_advice(self.ahead_us);
+        let found = memory.into_iter().chain(clock).chain(self.findings.iter().copied());
+
         errors
             .chain(problem)
             .chain(same)
@@ -126,7 +124,7 @@ impl ServerStatus {
 }
 
 /// The advice for a server that is in the fleet under two addresses.
-pub(super) fn same_as(other: &str) -> String {
+pub(crate) fn same_as(other: &str) -> String {
     format!(
         "it is the same server as {}, so its two replicas are not independent: name each server once",
         Shown(other)
@@ -141,7 +139,7 @@ const fn needs_operator(kind: ServerErrorKind) -> bool {
     )
 }
 
-fn of_memory(memory: &Memory) -> Option<&'static str> {
+fn memory_advice(memory: &Memory) -> Option<&'static str> {
     match (memory.bytes_max, &*memory.policy) {
         (0, _) => Some("it has no memory limit: set maxmemory, and maxmemory-policy to allkeys-lru"),
         (_, "noeviction") => Some("it will refuse writes when it is full: set maxmemory-policy to allkeys-lru"),
@@ -149,14 +147,14 @@ fn of_memory(memory: &Memory) -> Option<&'static str> {
     }
 }
 
-fn of_clock(ahead_us: i64) -> Option<&'static str> {
+fn clock_advice(ahead_us: i64) -> Option<&'static str> {
     let behind = "its clock is more than 5 seconds behind the others: synchronize the clocks of all servers";
     let ahead = "its clock is more than 5 seconds ahead of the others: synchronize the clocks of all servers";
     (ahead_us.unsigned_abs() > AHEAD_MAX_MS * 1000).then_some(if ahead_us < 0 { behind } else { ahead })
 }
 
 /// Warns about given servers that the existing fleet does not use, and about fewer replicas than this client asked for.
-pub(super) fn warn_if_unused(unused: &[String], found_replicas: u8, replicas: u8) {
+pub(crate) fn warn_if_unused(unused: &[String], found_replicas: u8, replicas: u8) {
     for address in unused {
         log::warn!(target: LOG_TARGET,
             "{}: not used, because the existing fleet with this prefix does not list it. Add it with add_server or \
@@ -173,13 +171,13 @@ pub(super) fn warn_if_unused(unused: &[String], found_replicas: u8, replicas: u8
 }
 
 /// Logs each piece of advice once per server and process.
-pub(super) fn log_advice(servers: &[ServerStatus]) {
+pub(crate) fn log_advice(servers: &[ServerStatus]) {
     // The connection has already logged why a server is down.
     let is_connected = |server: &&ServerStatus| server.health.as_ref().is_some_and(|health| health.down.is_none());
     for server in servers.iter().filter(is_connected) {
         for advice in server.advice() {
             // Almost every server lacks a client limit, and few ever suffer from that.
-            let level = if advice == NO_CLIENT_LIMIT {
+            let level = if advice == CLIENT_LIMIT_ADVICE {
                 log::Level::Info
             } else {
                 log::Level::Warn

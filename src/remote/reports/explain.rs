@@ -2,13 +2,12 @@
 //!
 //! Invariant: it writes nothing.
 
-use super::backend::{Backend, Fetch, Lookup, Replica};
-use super::engine::Servers;
-use super::protocol::member::State;
-use super::protocol::monitoring::Monitoring;
-use super::protocol::record::HEADER_BYTES;
-use crate::near::Usage;
-use crate::near::{Here, Near};
+use crate::backend::{Backend, Fetch, Lookup, Replica};
+use crate::engine::Servers;
+use crate::near::{Near, NearLookup, Usage};
+use crate::protocol::member::State;
+use crate::protocol::monitoring::Monitoring;
+use crate::protocol::record::HEADER_BYTES;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::age;
 use dcc_core::model::key::Key;
@@ -29,31 +28,30 @@ impl Servers {
         let owners = block_on(self.client.inspect(key))?;
         let now_ms = self.backend().now_ms();
         let partition = self.backend().partition_of(key);
+
         let found = block_on(self.client.peek(key));
         let has_stamps = matches!(&found, Ok(Lookup::Hit(record)) if record.header.has_tags);
         let invalid = has_stamps.then(|| block_on(self.why_invalid(key))).flatten();
         let is_invalid = invalid.is_some();
+
         let (answer, reason, sentence) = match found {
             Ok(Lookup::Hit(_)) if is_invalid => (Ok(None), Some(INVALIDATED), invalid.unwrap_or_default()),
             Ok(Lookup::Hit(record)) => {
                 let timestamp = record.header.version.timestamp;
-                (
-                    Ok(Some(timestamp)),
-                    None,
-                    format!("a get finds the value of timestamp {}", timestamp.get()),
-                )
+                let sentence = format!("a get finds the value of timestamp {}", timestamp.get());
+                (Ok(Some(timestamp)), None, sentence)
             }
-            Ok(Lookup::Miss(why)) => (
-                Ok(None),
-                Some(why.name()),
-                format!("a get misses: {}", describe_miss(why)),
-            ),
+            Ok(Lookup::Miss(miss)) => {
+                let sentence = format!("a get misses: {}", describe_miss(miss));
+                (Ok(None), Some(miss.name()), sentence)
+            }
             Err(Error::Closed) => return Err(Error::Closed),
             Err(error) => {
                 let sentence = format!("a get fails: {error}");
                 (Err(error), Some("quorum"), sentence)
             }
         };
+
         let mut owners: Vec<_> = owners.iter().map(|replica| owner_report(replica, now_ms)).collect();
         let mut holders: Vec<_> = owners.iter_mut().filter(|owner| owner.knows == "live").collect();
         let requests = holders
@@ -64,6 +62,7 @@ impl Servers {
             let bytes = words.and_then(|words| std::str::from_utf8(words.first()?).ok()?.parse::<usize>().ok());
             owner.value_bytes = bytes.and_then(|bytes| bytes.checked_sub(HEADER_BYTES));
         }
+
         let is_hit = matches!(answer, Ok(Some(_)));
         let near = self
             .client
@@ -85,16 +84,13 @@ impl Servers {
         let Lookup::Hit(record) = backend.read_many(&[key], Fetch::Value, None).await.pop()?.ok()?.lookup else {
             return None;
         };
+
         let stamps = tags::read(tags_of(Value::stored(&record.value, record.header.form)))?;
-        let markers: Vec<_> = stamps.iter().map(|(marker, _)| Key::stored(marker)).collect();
-        let found = backend
-            .read_many(&markers, Fetch::Header, None)
-            .await
+        let generation_keys: Vec<_> = stamps.iter().map(|(name, _)| Key::stored(name)).collect();
+        let reads = backend.read_many(&generation_keys, Fetch::Header, None).await;
+        let found = reads
             .into_iter()
-            .map(|read| match read.ok()?.lookup {
-                Lookup::Hit(record) => Some(record.header.version.timestamp),
-                Lookup::Miss(_) => None,
-            });
+            .map(|read| Some(read.ok()?.lookup.header()?.version.timestamp));
         why_invalid(&stamps, found)
     }
 
@@ -105,15 +101,18 @@ impl Servers {
         if let Some(scope) = near.scope_report(now_us).filter(|_| !near.keeps(key)) {
             return format!("not used for this key, so a get asks the servers. {}", scope.reason());
         }
+
         let as_of = format!("as of at most {:.1} s ago", near.age_max(now_us).as_secs_f64());
-        match near.read(key, (Usage::Peek, true), now_us, now_ms, &mut |_, _| {}) {
-            Here::Value(_) if is_invalid => format!("has the value, {as_of}, but it is invalidated here too"),
-            Here::Value(_) if !is_hit => format!("has an outdated value, {as_of}, for at most `staleness`"),
-            Here::Nothing(_) if is_hit => format!("has an outdated miss, {as_of}, for at most `staleness`"),
-            Here::Value(_) => format!("has the value, {as_of}, and a get returns it"),
-            Here::Nothing(_) => format!("has a cached miss, {as_of}, and a get returns it"),
-            Here::Unknown | Here::Busy if near.is_trusted(now_us) => "no entry, so a get asks the servers".to_owned(),
-            Here::Unknown | Here::Busy => {
+        match near.read(key, Usage::Peek, true, now_us, now_ms, &mut |_, _| {}) {
+            NearLookup::Hit(_) if is_invalid => format!("has the value, {as_of}, but it is invalidated here too"),
+            NearLookup::Hit(_) if !is_hit => format!("has an outdated value, {as_of}, for at most `staleness`"),
+            NearLookup::Miss(_) if is_hit => format!("has an outdated miss, {as_of}, for at most `staleness`"),
+            NearLookup::Hit(_) => format!("has the value, {as_of}, and a get returns it"),
+            NearLookup::Miss(_) => format!("has a cached miss, {as_of}, and a get returns it"),
+            NearLookup::Unknown | NearLookup::Busy if near.is_trusted(now_us) => {
+                "no entry, so a get asks the servers".to_owned()
+            }
+            NearLookup::Unknown | NearLookup::Busy => {
                 "not in use until the servers confirm that all invalidations have arrived".to_owned()
             }
         }
@@ -122,27 +121,28 @@ impl Servers {
 
 /// The report for one replica.
 fn owner_report(replica: &Replica, now_ms: u64) -> OwnerReport {
-    let held = replica.held.flatten();
-    let is_over = held.is_some_and(|held| held.is_over(now_ms));
-    let left = held
-        .filter(|_| !is_over)
+    let held = replica.header();
+    let is_miss = held.is_some_and(|held| held.is_miss_at(now_ms));
+    let remaining = held
+        .filter(|_| !is_miss)
         .and_then(|held| held.version.lifetime.left(now_ms));
+
     OwnerReport {
         node: replica.server,
         state: replica.state.name(),
-        synced: replica.held.map(|_| replica.state == State::Live),
-        knows: match (replica.held, held) {
-            (None, _) => "no answer",
-            (Some(_), None) => "nothing",
-            (_, Some(held)) if held.is_remove() => "removed",
-            _ if is_over => "expired",
+        synced: (!replica.is_unknown()).then_some(replica.state == State::Live),
+        knows: match held {
+            None if replica.is_unknown() => "no answer",
+            None => "nothing",
+            Some(held) if held.is_remove() => "removed",
+            _ if is_miss => "expired",
             _ => "live",
         },
         timestamp: held.map(|held| held.version.timestamp.get()),
         age: held
             .and_then(|held| age(held.version.timestamp))
             .map(|age| age.as_secs_f64()),
-        ttl: left.map(|left| left.as_secs_f64()),
+        ttl: remaining.map(|remaining| remaining.as_secs_f64()),
         ..OwnerReport::default()
     }
 }

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::backend::{Backend, WriteOptions};
-use super::engine::Servers;
+use crate::backend::{Backend, WriteOptions};
+use crate::engine::Servers;
 use dcc_core::model::dictionary::Dictionary;
 use dcc_core::model::error::Error;
 use dcc_core::model::value::{Form, Value};
@@ -18,7 +18,7 @@ use dcc_core::telemetry::stats::RestoreReport;
 use dcc_core::values::{ValueCodec, layout};
 
 /// Servers as the target of a restore.
-pub struct IntoServers<'s> {
+pub struct RestoreTarget<'s> {
     servers: &'s Servers,
     codec: &'s ValueCodec,
 }
@@ -42,41 +42,35 @@ impl Servers {
         &'s self,
         path: impl AsRef<Path>,
         codec: &'s ValueCodec,
-    ) -> Result<Restoring<IntoServers<'s>>, Error> {
-        Restoring::new(IntoServers { servers: self, codec }, path)
+    ) -> Result<Restoring<RestoreTarget<'s>>, Error> {
+        Restoring::new(RestoreTarget { servers: self, codec }, path)
     }
 }
 
-impl IntoServers<'_> {
+impl RestoreTarget<'_> {
     /// Recompresses a value without its dictionary, because servers store none. Returns `None` if it cannot be
     /// unpacked.
     fn repack(&self, write: &Write<'_>) -> Option<(Vec<u8>, Form)> {
-        let (bytes, form) = self
-            .codec
-            .unpack(write.key, write.version, write.value?, self.servers)
-            .ok()?;
-        let packed = self
-            .codec
-            .pack(Write {
-                value: Some(Value::stored(&bytes, form)),
-                ..*write
-            })
-            .ok()?;
+        let unpacked = self.codec.unpack(write.key, write.version, write.value?, self.servers);
+        let (bytes, form) = unpacked.ok()?;
+
+        let value = Some(Value::stored(&bytes, form));
+        let packed = self.codec.pack(Write { value, ..*write }).ok()?;
         let value = packed.write().value?;
         Some((value.bytes().to_vec(), value.form()))
     }
 
-    fn write_all(&self, writes: &[Write<'_>], each: &mut dyn FnMut(Fate)) -> Result<(), Error> {
+    fn write_all(&self, writes: &[Write<'_>], report: &mut dyn FnMut(Fate)) -> Result<(), Error> {
         let options = WriteOptions {
             as_copy: true,
             ..WriteOptions::default()
         };
-        for (write, result) in writes
-            .iter()
-            .zip(block_on(self.servers.client.write_many(writes, &options))?)
-        {
+        let results = block_on(self.servers.client.write_many(writes, &options))?;
+
+        for (write, result) in writes.iter().zip(results) {
             let is_expired = write.version.lifetime.is_expired(self.servers.backend().now_ms());
-            each(match self.servers.client.count_write(write, result)?.newest {
+            let outcome = self.servers.client.count_write(write, result)?;
+            report(match outcome.newest {
                 true if write.value.is_some() && is_expired => Fate::Expired,
                 true => Fate::Applied,
                 false => Fate::Superseded,
@@ -86,7 +80,7 @@ impl IntoServers<'_> {
     }
 }
 
-impl Target for IntoServers<'_> {
+impl Target for RestoreTarget<'_> {
     fn check_open(&self) -> Result<(), Error> {
         self.servers.check_open()
     }
@@ -97,7 +91,7 @@ impl Target for IntoServers<'_> {
 
     fn observe(&self, timestamp: Timestamp) -> Option<Duration> {
         // The clock ignores timestamps that are far ahead, so there is nothing to warn about.
-        self.servers.backend().follows(timestamp);
+        self.servers.backend().observe_timestamp(timestamp);
         None
     }
 
@@ -107,13 +101,14 @@ impl Target for IntoServers<'_> {
             .rcu(|known| known.iter().chain([dictionary]).cloned().collect::<Vec<_>>());
     }
 
-    fn write(&mut self, writes: Writes<'_, '_>, each: &mut dyn FnMut(Fate)) -> Result<(), Error> {
+    fn write(&mut self, writes: Writes<'_, '_>, report: &mut dyn FnMut(Fate)) -> Result<(), Error> {
         let writes = writes.collect::<Result<Vec<_>, _>>()?;
         let needs_dictionary = |write: &Write<'_>| write.value.and_then(layout::dictionary_of).is_some();
         let repacked: Vec<_> = writes
             .iter()
             .map(|write| needs_dictionary(write).then(|| self.repack(write)))
             .collect();
+
         let mut ready = Vec::with_capacity(writes.len());
         for (write, repacked) in writes.iter().zip(&repacked) {
             match repacked {
@@ -122,14 +117,14 @@ impl Target for IntoServers<'_> {
                     value: Some(Value::stored(bytes, *form)),
                     ..*write
                 }),
-                Some(None) => each(Fate::TooLarge),
+                Some(None) => report(Fate::TooLarge),
             }
         }
-        self.write_all(&ready, each)
+        self.write_all(&ready, report)
     }
 }
 
-impl Drop for IntoServers<'_> {
+impl Drop for RestoreTarget<'_> {
     fn drop(&mut self) {
         self.servers.snapshot_dictionaries.store(std::sync::Arc::default());
     }

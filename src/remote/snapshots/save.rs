@@ -8,10 +8,10 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use super::backend::Backend;
-use super::backend::scan::Scan;
-use super::engine::Servers;
-use super::protocol::record::Record;
+use crate::backend::Backend;
+use crate::backend::scan::Scan;
+use crate::engine::Servers;
+use crate::protocol::record::Record;
 use dcc_core::model::config::Config;
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyPrint;
@@ -72,14 +72,11 @@ impl Servers {
         self.check_open()?;
         // This also refreshes the memory figures.
         block_on(self.backend().heartbeat());
+
         let saved_at_us = self.backend().now_ms().saturating_mul(1000);
-        let output = Output::new(
-            path.as_ref(),
-            &Header {
-                config: self.as_config()?,
-                saved_at_us,
-            },
-        )?;
+        let config = self.as_config()?;
+        let output = Output::new(path.as_ref(), &Header { config, saved_at_us })?;
+
         Ok(Saving {
             servers: self,
             output: Some(output),
@@ -97,17 +94,19 @@ impl Servers {
         let roster = self.backend().roster();
         let settings = &self.backend().shared().settings;
         let nodes = roster.servers.len();
-        let copies = usize::from(roster.replicas);
+        let replicas = usize::from(roster.replicas);
+
         let used = roster
             .servers
             .iter()
-            .filter_map(|of| of.memory.as_ref())
+            .filter_map(|server| server.memory.as_ref())
             .map(|memory| memory.bytes_used)
             .max();
         let bytes = used.map_or(NODE_BYTES, |used| used.saturating_mul(2).min(NODE_BYTES_MAX));
-        let config = Config::new(nodes, Some(copies.min(nodes)))?
+        let config = Config::new(nodes, Some(replicas.min(nodes)))?
             .node_bytes(bytes)?
             .default_ttl(self.client.default_ttl)?;
+
         let quorums = |config: Config| {
             config
                 .write_quorum(settings.write_quorum)?
@@ -127,7 +126,7 @@ impl Saving<'_> {
         self.servers.check_open()?;
         if !self.found.is_empty() {
             self.write_batch()?;
-        } else if let Some((_, mut keys)) = block_on(self.scan.scan_next(self.servers.backend())) {
+        } else if let Some((_, mut keys)) = block_on(self.scan.next_page(self.servers.backend())) {
             keys.retain(|key| std::str::from_utf8(key).is_ok() && self.seen.insert(KeyPrint::of(key)));
             self.found = keys;
         } else {
@@ -145,35 +144,36 @@ impl Saving<'_> {
             .min(self.found.len());
         let names = self.found.split_off(self.found.len() - count);
         let keys: Vec<Key<'_>> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
-        let mut bytes_all = 0;
+
+        let mut total_bytes = 0;
         block_on(self.servers.backend().ready())?;
         for (key, newest) in keys.iter().zip(block_on(self.servers.backend().newest_records(&keys))) {
             let Some(Record { header, value }) = newest else {
                 continue;
             };
-            if !header.is_remove() && header.is_over(self.servers.backend().now_ms()) {
+            if !header.is_remove() && header.is_miss_at(self.servers.backend().now_ms()) {
                 continue;
             }
+
             let bytes = key.bytes().len() + value.len();
             if self.builder.is_full_for(bytes) {
                 self.seal()?;
             }
+
             let value = (!header.is_remove()).then(|| Value::stored(&value, header.form));
             // A server cannot compute the digest of a counter that it has added to, and a snapshot checks it.
             let digest = value
                 .filter(|value| value.form() == Form::Raw)
                 .map_or(header.version.digest, Value::digest);
-            self.builder.push(
-                key.bytes(),
-                Version {
-                    digest,
-                    ..header.version
-                },
-                value,
-            );
-            bytes_all += bytes + record::HEAD_BYTES_MAX;
+            let version = Version {
+                digest,
+                ..header.version
+            };
+            self.builder.push(key.bytes(), version, value);
+            total_bytes += bytes + record::HEAD_BYTES_MAX;
         }
-        self.entry_bytes = bytes_all / count;
+
+        self.entry_bytes = total_bytes / count;
         Ok(())
     }
 

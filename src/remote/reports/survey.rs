@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use super::backend::{Backend, ServerState};
-use super::engine::Servers;
-use super::protocol::keyspace::prefix_of_metadata;
-use super::protocol::monitoring::{Monitoring, PERIOD_MS, Period};
+use crate::backend::{Backend, ServerState};
+use crate::engine::Servers;
+use crate::protocol::keyspace::prefix_of_metadata;
+use crate::protocol::monitoring::{Monitoring, PERIOD_MS, Period};
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
 use dcc_core::store::ShouldContinue;
@@ -60,6 +60,7 @@ impl Servers {
         self.backend().shared().check_open()?;
         block_on(self.backend().heartbeat());
         block_on(self.count_evictions());
+
         let current = self.current_period();
         let mut bytes = 0;
         let mut survey = Survey {
@@ -68,25 +69,28 @@ impl Servers {
             time_ms: self.backend().time_us() / 1000,
             ..Survey::default()
         };
+
         for server in self.up() {
             let sections = ["stats", "replication"].map(|section| (server, Monitoring::Info(section)));
             let words = block_on(self.monitor(sections.into(), false))
                 .into_iter()
                 .flatten()
                 .flatten();
-            survey.info.push((
-                server,
-                String::from_utf8_lossy(&words.collect::<Vec<_>>().concat()).into_owned(),
-            ));
+            let info = words.collect::<Vec<_>>().concat();
+            survey.info.push((server, String::from_utf8_lossy(&info).into_owned()));
+
             for period in [current, current.saturating_sub(1)] {
                 // In a cluster, every primary but one answers with a redirect.
                 let mut cursor = 0;
                 while let Some((words, next)) = self.page(server, Monitoring::Summaries(period, cursor)) {
                     bytes += words.iter().map(Vec::len).sum::<usize>();
                     let mut words = words.into_iter();
-                    survey
-                        .summaries
-                        .extend(std::iter::from_fn(|| Some((period, words.next()?, words.next()?))));
+                    while let Some(process) = words.next()
+                        && let Some(summary) = words.next()
+                    {
+                        survey.summaries.push((period, process, summary));
+                    }
+
                     cursor = next;
                     if !should_continue() {
                         return Err(Error::Closed);
@@ -103,19 +107,17 @@ impl Servers {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if no server can be scanned, and [`Error::Closed`] if `should_continue` stopped it.
-    pub(super) fn find_prefixes(&self, should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
+    pub(crate) fn find_prefixes(&self, should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
         let mut prefixes = BTreeSet::new();
         let mut is_scanned = false;
+
         // Also servers that seem down: the user may lack permission for this client's prefix, and so for its heartbeat.
         for server in self.backend().roster().servers.iter().map(ServerState::id) {
             let mut cursor = 0;
             while let Some((names, next)) = self.page(server, Monitoring::MetadataKeys(cursor)) {
-                prefixes.extend(
-                    names
-                        .iter()
-                        .filter_map(|name| prefix_of_metadata(name))
-                        .map(str::to_owned),
-                );
+                let found = names.iter().filter_map(|name| prefix_of_metadata(name));
+                prefixes.extend(found.map(str::to_owned));
+
                 cursor = next;
                 is_scanned = true;
                 if !should_continue() {
@@ -125,6 +127,7 @@ impl Servers {
                 }
             }
         }
+
         if !is_scanned {
             let why = self.status().into_iter().map(|server| match server.trouble() {
                 trouble if trouble.is_empty() => format!("{}: it refuses SCAN, so name the prefix", server.address),
@@ -137,8 +140,9 @@ impl Servers {
         Ok(prefixes.into_iter().collect())
     }
 
-    /// Whether a server that may have evicted the cache's metadata has its summaries, or one of its keys on the first page.
-    pub(super) fn has_traces_of_cache(&self) -> bool {
+    /// Whether a server that may have evicted the cache's metadata has its summaries, or one of its keys on the first
+    /// page.
+    pub(crate) fn has_traces_of_cache(&self) -> bool {
         let has_traces = |&(server, _): &(NodeId, u64)| {
             let summaries = self.page(server, Monitoring::Summaries(self.current_period(), 0));
             summaries.is_some_and(|(words, _)| !words.is_empty())
@@ -152,7 +156,7 @@ impl Servers {
     }
 
     /// Asks each server how many keys it has evicted.
-    pub(super) async fn count_evictions(&self) {
+    pub(crate) async fn count_evictions(&self) {
         let servers = self.up();
         let requests = servers
             .iter()
@@ -160,23 +164,20 @@ impl Servers {
             .collect();
         let count = |words: Option<Vec<Vec<u8>>>| {
             let info = words?.concat();
-            number(
-                info.split(|&byte| byte == b'\n')
-                    .find_map(|line| line.strip_prefix(b"evicted_keys:"))?
-                    .trim_ascii(),
-            )
+            let mut lines = info.split(|&byte| byte == b'\n');
+            let evicted = lines.find_map(|line| line.strip_prefix(b"evicted_keys:"))?;
+            number(evicted.trim_ascii())
         };
         let replies = servers.into_iter().zip(self.monitor(requests, false).await);
         let mut counts: Vec<_> = replies.filter_map(|(id, words)| Some((id, count(words)?))).collect();
+
         // A server that does not answer keeps its count, or its metric would look like a restart.
         let roster = self.backend().roster();
         let before = self.evictions.load();
-        for known in before
-            .iter()
-            .filter(|known| roster.servers.iter().any(|server| server.id() == known.0))
-        {
-            if counts.iter().all(|(id, _)| *id != known.0) {
-                counts.push(*known);
+        for &(server, evicted) in before.iter() {
+            let is_member = roster.servers.iter().any(|member| member.id() == server);
+            if is_member && counts.iter().all(|&(id, _)| id != server) {
+                counts.push((server, evicted));
             }
         }
         self.evictions.store(counts.into());

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use super::backend::Backend;
-use super::engine::Servers;
-use super::protocol::member::Part;
 use super::status::ServerStatus;
+use crate::backend::Backend;
+use crate::engine::Servers;
+use crate::protocol::member::RebalanceRole;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::observe::explained::Explanation;
@@ -24,19 +24,18 @@ use dcc_core::telemetry::stats::{Gauges, NodeReport, NodeStats, Statistics};
 const SAMPLE_SCAN_STEPS: usize = 2;
 
 impl Servers {
-    fn count(&self, steps_max: usize, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
+    fn count(&self, steps_max: usize, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
         block_on(self.count_evictions());
-        let Some(tally) = block_on(self.client.count_keys(steps_max, throttled(go_on)))? else {
+        let Some(key_count) = block_on(self.client.count_keys(steps_max, throttled(should_continue)))? else {
             return Ok(None);
         };
         let unseen_writes = self.status().iter().filter_map(|server| server.missed).sum();
-        let [keys, copies] = [tally.keys, tally.replicas].map(|count| count.round() as u64);
 
-        self.entries.store(tally.entries.into());
+        self.entries.store(key_count.entries.into());
         Ok(Some(Gauges {
-            keys,
-            copies,
-            in_use: tally.in_use,
+            keys: key_count.keys.round() as u64,
+            copies: key_count.replicas.round() as u64,
+            in_use: key_count.in_use,
             unseen_writes,
             ..Gauges::default()
         }))
@@ -56,6 +55,7 @@ impl Servers {
             missed,
             ..
         } = status;
+
         let health = health.as_ref();
         let server = ServerReport {
             address,
@@ -68,6 +68,7 @@ impl Servers {
             breaker_open: health.is_some_and(|health| health.down.is_some()),
             connections: health.map_or(0, |health| health.connections),
         };
+
         // The memory figures of a server that is down are out of date.
         let mut holds = memory
             .filter(|_| is_live)
@@ -80,13 +81,11 @@ impl Servers {
             holds.entries = entries;
         }
 
-        let activity = self.client.counters.activity(
-            node,
-            &NodeStats {
-                evictions: evictions.unwrap_or(0),
-                ..NodeStats::default()
-            },
-        );
+        let stats = NodeStats {
+            evictions: evictions.unwrap_or(0),
+            ..NodeStats::default()
+        };
+        let activity = self.client.counters.activity(node, &stats);
         NodeReport {
             node,
             state: state.name(),
@@ -105,27 +104,22 @@ impl Observe for Servers {
 
     /// Counts this process's calls, each under the server that was asked first.
     fn statistics(&self) -> Statistics {
+        let shared = self.backend().shared();
         let nodes: Vec<_> = self.status().into_iter().map(|status| self.report(status)).collect();
         let mut report = Statistics {
             epoch: self.backend().roster().epoch.into(),
             latency: Call::ALL.map(|call| self.client.counters.latency(call)),
-            fleet: Some(
-                self.backend()
-                    .shared()
-                    .counts
-                    .report(self.backend().shared().journal.report()),
-            ),
+            fleet: Some(shared.counts.report(shared.journal.report())),
             ..Statistics::default()
         };
+
         for node in &nodes {
             report.total.add(&node.activity);
             report.holds.hold(&node.holds);
         }
+
         report.near = self.client.near().map(|near| near.report(self.backend().now_us()));
-        report.near_scope = self
-            .client
-            .near()
-            .and_then(|near| near.scope_report(self.backend().now_us()));
+        report.near_scope = self.near().and_then(|near| near.scope_report(self.now_us()));
         // Near-cache hits belong to no server.
         report.total.hits += report.near.map_or(0, |near| near.hits);
         Statistics { nodes, ..report }
@@ -136,22 +130,20 @@ impl Observe for Servers {
         let on_ring = roster.servers.iter().map(|server| OnRing {
             id: server.id(),
             state: server.state.name(),
-            leaving: server.member.part == Part::Leaves,
+            leaving: server.member.role == RebalanceRole::Leaves,
             bytes_max: server.memory.as_ref().map_or(0, |memory| memory.bytes_max),
             homes: 0,
             owned: 0,
             first: 0,
         });
-        let epoch = roster.epoch.into();
-        let partitions = roster.partitions;
-        let replicas = roster.replicas;
         let mut ring = RingReport {
-            epoch,
-            partitions,
-            replicas,
+            epoch: roster.epoch.into(),
+            partitions: roster.partitions,
+            replicas: roster.replicas,
             nodes: on_ring.collect(),
         };
-        for partition in 0..partitions {
+
+        for partition in 0..roster.partitions {
             // No server stands in for one that is down.
             let owners = self.backend().owners_of(partition);
             ring.count(owners.iter().copied(), &owners);
@@ -163,17 +155,17 @@ impl Observe for Servers {
         self.explain(key)
     }
 
-    fn gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
-        self.count(usize::MAX, go_on)
+    fn gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
+        self.count(usize::MAX, should_continue)
     }
 
     fn recent(&self) -> &Recent {
         &self.recent
     }
 
-    fn recent_gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
+    fn recent_gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
         self.check_open()?;
-        self.recent.or_count(|| self.count(SAMPLE_SCAN_STEPS, go_on))
+        self.recent.or_count(|| self.count(SAMPLE_SCAN_STEPS, should_continue))
     }
 
     fn services(&self) -> &Services {

@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::epoch::Outdated;
-use crate::protocol::durability::{EpochReport, Persistence, Replication, StoredEpoch};
+use super::epoch::OutdatedServer;
+use crate::protocol::durability::{EpochReport, Persistence, Promotion, Replication, StoredEpoch};
 use dcc_core::model::hash::point;
 use dcc_core::model::ids::{NodeId, PartitionId};
 
@@ -38,88 +38,85 @@ pub struct Observation {
 }
 
 impl Observation {
-    pub(super) fn promoted_from(&self) -> Option<(u64, u64)> {
+    pub(crate) fn promoted_from(&self) -> Option<Promotion> {
         self.replication?.promoted_from
     }
 
     /// Whether it has taken over as a replica, and did not load its data from a file.
-    pub(super) fn is_promoted(&self) -> bool {
+    pub(crate) fn is_promoted(&self) -> bool {
         self.replication
-            .is_some_and(|of| of.promoted_from.is_some() && !of.is_reloaded)
+            .is_some_and(|replication| replication.promoted_from.is_some() && !replication.is_reloaded)
     }
 
-    pub(super) fn stored_epoch(&self) -> Option<StoredEpoch> {
+    pub(crate) fn stored_epoch(&self) -> Option<StoredEpoch> {
         self.epoch?.stored
     }
 
-    pub(super) fn watermark(&self) -> Option<u64> {
+    pub(crate) fn watermark(&self) -> Option<u64> {
         Some(self.epoch?.watermark)
     }
 
     /// Changes with every restart. Dragonfly has no `run_id`, but a new replication id for each run.
-    pub(super) fn run_id(&self) -> u64 {
+    pub(crate) fn run_id(&self) -> u64 {
         if self.run == 0 {
-            self.replication.map_or(0, |of| of.id)
+            self.replication.map_or(0, |replication| replication.id)
         } else {
             self.run
         }
     }
 
     /// Whether the server reports nothing about its history, as when it refuses `INFO`.
-    pub(super) fn is_blind(&self) -> bool {
+    pub(crate) fn lacks_history_info(&self) -> bool {
         self.run_id() == 0
     }
 
     /// Changes with every restart and failover.
-    pub(super) fn history_id(&self) -> u64 {
-        let (from, offset) = self.promoted_from().unwrap_or_default();
-        point(&[self.run_id(), from, offset])
+    pub(crate) fn history_id(&self) -> u64 {
+        let promotion = self.promoted_from().unwrap_or_default();
+        point(&[self.run_id(), promotion.primary_id, promotion.first_missing_offset])
     }
 
     /// This server, in case its stored epoch is not the current one.
-    pub(super) fn as_outdated(&self) -> Outdated {
+    pub(crate) fn as_outdated(&self) -> OutdatedServer {
         // A client that may not use `INFO` must not contradict those that may.
         let stored_id = self
             .stored_epoch()
-            .filter(|_| self.is_blind())
+            .filter(|_| self.lacks_history_info())
             .map(|stored| stored.history_id);
-        Outdated {
+        OutdatedServer {
             history_id: stored_id.unwrap_or_else(|| self.history_id()),
             may_have_log: !self.is_promoted(),
-            may_be_evicted: self.epoch.is_some_and(|of| of.stored.is_none()) && !self.is_covered,
-            ..Outdated::default()
+            may_be_evicted: self.epoch.is_some_and(|epoch| epoch.stored.is_none()) && !self.is_covered,
+            ..OutdatedServer::default()
         }
     }
 
     /// Whether a client has stored the id of its current history. `None` if that was not read.
-    pub(super) fn is_decided(&self) -> Option<bool> {
-        Some(
-            self.epoch?
-                .stored
-                .is_some_and(|stored| stored.history_id == self.as_outdated().history_id),
-        )
+    pub(crate) fn is_decided(&self) -> Option<bool> {
+        let stored = self.epoch?.stored;
+        Some(stored.is_some_and(|stored| stored.history_id == self.as_outdated().history_id))
     }
 
-    /// Whether a running server has lost or changed its stored history id: its keys were replaced. In a cluster, that key can
-    /// also migrate.
-    pub(super) fn is_swapped_since(&self, last: &Self) -> bool {
-        self.history_id() == last.history_id()
-            && !self.may_be_successor
-            && (last.is_decided(), self.is_decided()) == (Some(true), Some(false))
+    /// Whether a running server has lost or changed its stored history id: its keys were replaced. In a cluster, that
+    /// key can also migrate.
+    pub(crate) fn is_swapped_since(&self, last: &Self) -> bool {
+        let has_lost_id = last.is_decided() == Some(true) && self.is_decided() == Some(false);
+        has_lost_id && self.history_id() == last.history_id() && !self.may_be_successor
     }
 
     /// Whether a server that reports nothing about its history has gone back to older data, or has restarted.
-    pub(super) fn is_rolled_back_since(&self, last: &Self) -> bool {
-        let (true, Some(now), Some(before)) = (self.is_blind(), self.epoch, last.epoch) else {
+    pub(crate) fn is_rolled_back_since(&self, last: &Self) -> bool {
+        let (true, Some(now), Some(before)) = (self.lacks_history_info(), self.epoch, last.epoch) else {
             return false;
         };
-        now.watermark < before.watermark
-            || self.link != last.link && (1..=before.connection_id).contains(&now.connection_id)
+
+        let has_restarted = self.link != last.link && (1..=before.connection_id).contains(&now.connection_id);
+        now.watermark < before.watermark || has_restarted
     }
 
     /// Whether the server cannot hold a record from an earlier history.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.replication
-            .is_some_and(|of| of.started_empty && of.promoted_from.is_none())
+            .is_some_and(|replication| replication.started_empty && replication.promoted_from.is_none())
     }
 }

@@ -6,9 +6,9 @@
 //!      -> PING   <- PONG                     every invalidation from before the PING has arrived
 //! ```
 //!
-//! It uses broadcast mode, because the default mode leaks the server's tracking table when processes come and go. The connection
-//! is separate, so reads do not queue behind invalidations. An invalidation may therefore overtake the reply to a read, which
-//! [`Near::begin`] makes safe.
+//! It uses broadcast mode, because the default mode leaks the server's tracking table when processes come and go. The
+//! connection is separate, so reads do not queue behind invalidations. An invalidation may therefore overtake the reply
+//! to a read, which [`Near::begin_fill`] makes safe.
 //!
 //! A listener tracks the prefixes of one [`Scope`], and is replaced when that changes. An empty scope has no listeners.
 
@@ -35,7 +35,8 @@ const LOG_TARGET: &str = "distributed_consistent_cache::remote::invalidation";
 /// The wait before reconnecting a listener.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The first and the longest wait after a server refused tracking. That rarely changes, and each try may be logged on the server.
+/// The first and the longest wait after a server refused tracking. That rarely changes, and each try may be logged on
+/// the server.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(300);
 
@@ -58,45 +59,46 @@ struct Tracker {
 pub(super) struct Trackers(Mutex<BTreeMap<MemberId, Arc<Tracker>>>);
 
 impl Trackers {
-    /// Starts a listener for each server of the backend that has none, and stops those of servers that left or of another scope.
+    /// Starts a listener for each server of the backend that has none, and stops those of servers that left or of
+    /// another scope.
     pub(super) fn follow(&self, backend: &impl Backend<Transport = RespTransport>, on_progress: &OnProgress) {
         let Some(near) = &backend.shared().near else { return };
         let roster = backend.roster();
         let transport = backend.transport();
         let scope = near.scope();
+
         let mut trackers = self.0.lock();
         trackers.retain(|member_id, tracker| {
             // A new run behind the same address is a restart or a failover. After a failover, the old listener is still
             // connected to the old primary.
-            let is_same = |of: &ServerState| (of.member.member_id, of.run) == (*member_id, tracker.run);
-            let stays = tracker.scope == scope
-                && roster
-                    .servers
-                    .iter()
-                    .any(|of| is_same(of) && of.member.address == tracker.address);
+            let is_same = |server: &ServerState| {
+                server.member.member_id == *member_id
+                    && server.run == tracker.run
+                    && server.member.address == tracker.address
+            };
+            let stays = tracker.scope == scope && roster.servers.iter().any(is_same);
             tracker.is_stopped.store(!stays, Ordering::Relaxed);
             stays
         });
-        for ServerState {
-            member: Member { member_id, address, .. },
-            run,
-            ..
-        } in roster.up()
-        {
+
+        for state in roster.up() {
+            let Member { member_id, address, .. } = &state.member;
             if scope.is_empty() || trackers.contains_key(member_id) {
                 continue;
             }
+
             let keyspace = transport.keyspace().clone();
             let target = Arc::clone(near);
-            let echoes = Arc::clone(&backend.shared().echoes);
+            let own_writes = Arc::clone(&backend.shared().own_writes);
             let finished_us = AtomicU64::new(0);
-            let on_push = move |push: List<'_>| echoes.pace(&finished_us, || apply_push(&target, &keyspace, push));
+            let on_push = move |push: List<'_>| own_writes.pace(&finished_us, || apply_push(&target, &keyspace, push));
             let Some(server) = transport.listener(address, Arc::new(on_push)) else {
                 continue;
             };
+
             let tracker = Arc::new(Tracker {
                 address: address.clone(),
-                run: *run,
+                run: state.run,
                 scope: Arc::clone(&scope),
                 tracked_us: AtomicU64::new(0),
                 is_stopped: AtomicBool::new(false),
@@ -108,8 +110,9 @@ impl Trackers {
                 server,
                 on_progress: Arc::clone(on_progress),
             };
+
             match begin(format!("cache-near-{}", member_id.id), move || listener.run()) {
-                Ok(_) => drop(trackers.insert(*member_id, tracker)),
+                Ok(_) => _ = trackers.insert(*member_id, tracker),
                 Err(error) => {
                     log::warn!(target: LOG_TARGET, "cannot start the invalidation listener, so near-cache entries expire early: {error}")
                 }
@@ -154,6 +157,7 @@ impl Listener {
             if !(self.on_progress)() {
                 return;
             }
+
             let Err(ConnectionError::Refused(error)) = ended else {
                 std::thread::sleep(RETRY_PAUSE);
                 continue;
@@ -163,12 +167,14 @@ impl Listener {
                 std::thread::sleep(RETRY_PAUSE);
                 continue;
             }
+
             let server = self.server.endpoint();
             let expiry = self.near.settings().staleness / 2;
             warn_once(&format!(
                 "{server}: CLIENT TRACKING is unavailable, so near-cache entries expire after {} s: {error}",
                 expiry.as_secs_f64()
             ));
+
             // In steps, so that the thread ends soon after its cache.
             for _ in 0..refused_pause.as_secs() / REFUSED_PAUSE.as_secs() {
                 std::thread::sleep(REFUSED_PAUSE);
@@ -192,14 +198,16 @@ impl Listener {
         for prefix in self.tracker.scope.prefixes() {
             commands
                 .argument(b"PREFIX")
-                .argument(&self.keyspace.of(prefix).concat());
+                .argument(&self.keyspace.name_parts(prefix).concat());
         }
+
         let connection = self.request(&commands)?;
         if self.tracker.run != 0 && run_of(&connection) != self.tracker.run {
             // The address led to another server than the one that the client reads from.
             self.server.reconnect();
             return Err(ConnectionError::Down("the listener reached another server".into()));
         }
+
         // Entries read until now may have changed without an invalidation.
         self.near.invalidate_all();
         Ok(connection)
@@ -211,11 +219,13 @@ impl Listener {
         ping.command(b"PING", 0);
         let pause = self.near.settings().staleness / 4;
         let pause = pause.clamp(Duration::from_millis(10), Duration::from_millis(500));
+
         loop {
             let sent_us = steady_now_us();
             if !Arc::ptr_eq(&self.request(&ping)?, connection) {
                 return Ok(());
             }
+
             self.tracker.tracked_us.store(sent_us, Ordering::Release);
             if !(self.on_progress)() || self.tracker.is_stopped.load(Ordering::Relaxed) {
                 return Ok(());
@@ -229,6 +239,7 @@ impl Listener {
         let deadline = Instant::now() + self.near.settings().staleness / 2;
         let sent = self.server.send(commands, deadline)?;
         let connection = Arc::clone(sent.facts());
+
         let mut refused = None;
         self.server.receive(sent, deadline, &mut |_, reply| {
             if let Reply::Error(error) = reply {
@@ -245,11 +256,15 @@ fn apply_push(near: &Near, keyspace: &Keyspace, mut push: List<'_>) {
     if push.next().and_then(|kind| kind.bytes()) != Some(b"invalidate") {
         return;
     }
+
     match push.next() {
         Some(Reply::List(changed)) => {
             let names = changed.filter_map(|name| name.bytes());
             let keys = names.clone().filter_map(|name| Key::new(keyspace.key(name)?).ok());
-            keys.for_each(|key| near.invalidate(key));
+            for key in keys {
+                near.invalidate(key);
+            }
+
             // The library's own keys, such as leases, cost as much. They belong to no family.
             near.note_push(names.map(|name| keyspace.key(name).unwrap_or_default()));
         }

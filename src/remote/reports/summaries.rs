@@ -8,20 +8,20 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::backend::Backend;
-use super::engine::Servers;
-use super::protocol::member::State;
-use super::protocol::monitoring::{Monitoring, PERIOD_MS, Period};
-use super::protocol::request::{Request, Response};
-use super::protocol::slot::slot_of;
-use super::protocol::transport::{ServerBatch, Transport};
-use super::publisher::{Published, Publisher};
+use super::publisher::{PublishedSummary, Publisher};
+use crate::backend::{Backend, ServerState};
+use crate::engine::Servers;
+use crate::protocol::member::State;
+use crate::protocol::monitoring::{Monitoring, PERIOD_MS, Period};
+use crate::protocol::request::{Request, Response};
+use crate::protocol::slot::slot_of;
+use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::ids::NodeId;
 use dcc_core::telemetry::near::{ScopeReport, Staleness};
 use dcc_core::telemetry::profile::{KeysSummary, Profile};
 
 /// A summary that a full server evicts is published again for this long after the process was last used.
-const GUARD_US: u64 = 15_000_000;
+const REPUBLISH_US: u64 = 15_000_000;
 
 /// The stored format. `_report/summary.py` reads it.
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
@@ -46,34 +46,30 @@ impl Servers {
         &self.client.profile
     }
 
-    pub(super) fn current_period(&self) -> Period {
+    pub(crate) fn current_period(&self) -> Period {
         self.backend().time_us() / 1000 / PERIOD_MS
     }
 
     /// The primary that holds a period's summaries. In a fleet any server will do, because the report asks all.
-    fn home_of(&self, period: Period) -> Option<NodeId> {
+    fn summary_server(&self, period: Period) -> Option<NodeId> {
         let backend = self.backend();
-        if backend.is_fleet() {
-            return backend
-                .roster()
-                .servers
-                .iter()
-                .find(|server| server.state == State::Live)
-                .map(|server| server.id());
-        }
-        let owner = backend
-            .owners_of(slot_of(&[&backend.transport().keyspace().summaries(period)]))
-            .pop()?;
-        backend
-            .roster()
+        let roster = backend.roster();
+        let mut live = roster
             .servers
             .iter()
-            .any(|of| of.id() == owner && of.state == State::Live)
-            .then_some(owner)
+            .filter(|server| server.state == State::Live)
+            .map(ServerState::id);
+        if backend.is_fleet() {
+            return live.next();
+        }
+
+        let slot = slot_of(&[&backend.transport().keyspace().summaries(period)]);
+        let owner = backend.owners_of(slot).pop()?;
+        live.find(|&id| id == owner)
     }
 
     /// This process's id, and the period that it is counting.
-    fn publishing(&self) -> (u64, Period) {
+    fn process_and_period(&self) -> (u64, Period) {
         let Publisher { process, period, .. } = &self.publisher;
         _ = process.compare_exchange(0, self.backend().transport().ticket(), Relaxed, Relaxed);
         _ = period.compare_exchange(0, self.current_period(), Relaxed, Relaxed);
@@ -81,22 +77,21 @@ impl Servers {
     }
 
     /// Makes the summary of the period that is being counted, and keeps it in case a server evicts it.
-    fn new_summary(&self) -> Option<Published> {
+    fn new_summary(&self) -> Option<PublishedSummary> {
         let backend = self.backend();
-        let (_, period) = self.publishing();
+        let (_, period) = self.process_and_period();
         let settings = self.publisher.settings?;
         let time_ms = backend.time_us() / 1000;
         // Without a server for it, the counts must stay marked as new.
-        self.home_of(period)?;
+        self.summary_server(period)?;
+
         let mut near_scope = self.near().and_then(|near| near.scope_report(backend.now_us()));
         if let Some(scope) = near_scope.as_mut().filter(|_| !settings.shows_keys) {
             // Their number still tells a paused near cache from one that keeps some keys.
-            scope
-                .prefixes
-                .iter_mut()
-                .chain([&mut scope.most_pushed])
-                .for_each(String::clear);
+            scope.prefixes.fill(String::new());
+            scope.most_pushed.clear();
         }
+
         let summary = Summary {
             format: 1,
             version: env!("CARGO_PKG_VERSION"),
@@ -117,7 +112,8 @@ impl Servers {
                 .profile
                 .summary(settings.shows_keys, self.client.near_hits(), time_ms),
         };
-        let summary = Published {
+
+        let summary = PublishedSummary {
             period,
             json: json(&summary)?,
         };
@@ -125,41 +121,42 @@ impl Servers {
         Some(summary)
     }
 
-    fn batch_of(&self, Published { period, json }: Published) -> Option<ServerBatch<'static>> {
+    fn batch_of(&self, PublishedSummary { period, json }: PublishedSummary) -> Option<ServerBatch<'static>> {
         let ttl_ms = ((period + 2) * PERIOD_MS).checked_sub(self.backend().time_us() / 1000)?;
+        let (process, _) = self.process_and_period();
         let requests = [
-            Monitoring::Publish(period, self.publishing().0, json),
+            Monitoring::Publish(period, process, json),
             Monitoring::Expire(period, ttl_ms),
         ];
-        Some(ServerBatch::new(
-            self.home_of(period)?,
-            requests.map(Request::Monitor).into(),
-        ))
+        let server = self.summary_server(period)?;
+        Some(ServerBatch::new(server, requests.map(Request::Monitor).into()))
     }
 
     /// Publishes the summary if it is due. Call it after each heartbeat.
-    pub(super) async fn publish_if_due(&self) {
-        let (Some(settings), publisher, now_us) = (self.publisher.settings, &self.publisher, self.backend().now_us())
-        else {
-            return;
-        };
-        let (_, period) = self.publishing();
+    pub(crate) async fn publish_if_due(&self) {
+        let publisher = &self.publisher;
+        let Some(settings) = publisher.settings else { return };
+
+        let now_us = self.backend().now_us();
+        let (_, period) = self.process_and_period();
         let current = self.current_period();
         let interval_us = u64::try_from(settings.interval.as_micros()).unwrap_or(u64::MAX);
         _ = publisher.due_us.compare_exchange(0, now_us, Relaxed, Relaxed);
+
         let is_due = now_us.saturating_sub(publisher.due_us.load(Relaxed)) >= interval_us || current != period;
-        let has_news = is_due && self.client.profile.is_dirty();
-        if has_news {
-            [&publisher.due_us, &publisher.used_us]
-                .iter()
-                .for_each(|time| time.store(now_us, Relaxed));
+        let has_new_counts = is_due && self.client.profile.is_dirty();
+        if has_new_counts {
+            publisher.due_us.store(now_us, Relaxed);
+            publisher.used_us.store(now_us, Relaxed);
         }
+
         let mut summaries = self.evicted_summaries(now_us).await;
-        summaries.extend(has_news.then(|| self.new_summary()).flatten());
+        summaries.extend(has_new_counts.then(|| self.new_summary()).flatten());
         if current != period {
             self.client.profile.roll_over(self.backend().time_us() / 1000);
             publisher.period.store(current, Relaxed);
         }
+
         for batch in summaries.into_iter().filter_map(|summary| self.batch_of(summary)) {
             let replies = self.backend().transport().execute(vec![batch]).await;
             if current == period && replies.iter().any(|batch| batch.reply.is_err()) {
@@ -169,26 +166,27 @@ impl Servers {
     }
 
     /// The summaries of this process that a full server has lost. The report is needed most when a server evicts fast.
-    async fn evicted_summaries(&self, now_us: u64) -> Vec<Published> {
-        let (process, _) = self.publishing();
+    async fn evicted_summaries(&self, now_us: u64) -> Vec<PublishedSummary> {
+        let (process, _) = self.process_and_period();
         let used_us = self.publisher.used_us.load(Relaxed);
-        let is_recent = used_us > 0 && (now_us.saturating_sub(used_us) < GUARD_US || self.client.profile.is_dirty());
+        let is_recent =
+            used_us > 0 && (now_us.saturating_sub(used_us) < REPUBLISH_US || self.client.profile.is_dirty());
         if !is_recent || !self.may_evict() {
             return Vec::new();
         }
+
         let kept = self.publisher.kept.load_full();
         let ask = |summary| {
-            let &Published { period, .. } = summary;
-            Some((
-                summary,
-                (self.home_of(period)?, Monitoring::HasSummary(period, process)),
-            ))
+            let &PublishedSummary { period, .. } = summary;
+            let request = (self.summary_server(period)?, Monitoring::HasSummary(period, process));
+            Some((summary, request))
         };
-        let (summaries, requests): (Vec<&Published>, Vec<_>) = kept.iter().filter_map(ask).unzip();
+        let (summaries, requests): (Vec<&PublishedSummary>, Vec<_>) = kept.iter().filter_map(ask).unzip();
+
         let replies = summaries.into_iter().zip(self.monitor(requests, false).await);
         replies
             .filter(|(_, words)| words.as_ref().is_some_and(|words| *words == [b"0"]))
-            .map(|of| of.0.clone())
+            .map(|(summary, _)| summary.clone())
             .collect()
     }
 
@@ -201,20 +199,14 @@ impl Servers {
     }
 
     /// Whether a server has used most of its memory.
-    pub(super) fn may_evict(&self) -> bool {
-        let memories = self
-            .backend()
-            .roster()
-            .servers
-            .into_iter()
-            .filter_map(|server| server.memory);
-        memories
-            .into_iter()
-            .any(|memory| memory.bytes_max > 0 && memory.bytes_used > memory.bytes_max / 4 * 3)
+    pub(crate) fn may_evict(&self) -> bool {
+        let roster = self.backend().roster();
+        let mut memories = roster.servers.into_iter().filter_map(|server| server.memory);
+        memories.any(|memory| memory.bytes_max > 0 && memory.bytes_used > memory.bytes_max / 4 * 3)
     }
 
     /// Sends each request to its server. A result is `None` if the server refuses it or does not answer.
-    pub(super) async fn monitor(
+    pub(crate) async fn monitor(
         &self,
         requests: Vec<(NodeId, Monitoring)>,
         is_background: bool,
@@ -223,13 +215,11 @@ impl Servers {
             is_background,
             ..ServerBatch::new(server, vec![Request::Monitor(request)])
         };
-        let batches = self
-            .backend()
-            .transport()
-            .execute(requests.into_iter().map(batch).collect())
-            .await;
-        let words = |batch: ServerBatch<'_>| match batch.reply.ok()?.responses.pop()? {
-            Response::Words(words) => Some(words),
+        let batches = requests.into_iter().map(batch).collect();
+        let batches = self.backend().transport().execute(batches).await;
+
+        let words = |batch: ServerBatch<'_>| match batch.into_last_response()? {
+            Response::Strings(words) => Some(words),
             _ => None,
         };
         batches.into_iter().map(words).collect()

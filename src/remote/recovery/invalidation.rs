@@ -1,4 +1,5 @@
-//! Which records a put or a remove has made stale. The journal keeps this for each call, so that the call can be repeated later.
+//! Which records a put or a remove has made stale. The journal keeps this for each call, so that the call can be
+//! repeated later.
 
 use crate::protocol::record::Header;
 use dcc_core::model::hybrid_clock::was_of_clock;
@@ -20,7 +21,8 @@ pub enum Invalidation {
     RemoveResult,
     /// A remove: those up to this timestamp.
     Remove(Timestamp),
-    /// A remove without a timestamp that could not read the key: those written so far, whatever unit their timestamps have.
+    /// A remove without a timestamp that could not read the key: those written so far, whatever unit their timestamps
+    /// have.
     RemoveCurrent {
         /// The clock's timestamp at the call.
         timestamp: Timestamp,
@@ -38,19 +40,20 @@ pub enum Invalidation {
 
 impl Invalidation {
     /// Whatever the key holds.
-    pub const REMOVE_ANY: Self = Self::RemoveOther {
+    pub(crate) const REMOVE_ANY: Self = Self::RemoveOther {
         written_ms: u64::MAX,
         known: None,
     };
 
-    /// The timestamp of the tombstone that applies it to a key with the record `held`. `None` if there is nothing to do.
-    /// A record from before the call can be dated up to `spread_us` after it.
+    /// The timestamp of the tombstone that applies it to a key with the record `held`. `None` if there is nothing to
+    /// do. A record from before the call can be dated up to `spread_us` after it.
     pub fn tombstone(self, held: Option<Header>, spread_us: u64) -> Option<Timestamp> {
         // The same tombstone is written again, which cancels the fills that began before.
         let up_to = |timestamp| {
             held.is_none_or(|held| held.version <= Version::remove(timestamp))
                 .then_some(timestamp)
         };
+
         let record = held.filter(|held| !held.is_placeholder());
         // One that is dated after a failed put may well have been written after it.
         let is_stored_value = record.is_some_and(|held| !held.is_remove() && !held.version.lifetime.is_of_result());
@@ -60,7 +63,8 @@ impl Invalidation {
                 .map(|held| held.version.timestamp)
         };
         let is_ahead =
-            |own: Timestamp, of: Timestamp| own.get().checked_sub(of.get()).is_some_and(|us| us <= spread_us);
+            |stored: Timestamp, call: Timestamp| stored.get().checked_sub(call.get()).is_some_and(|us| us <= spread_us);
+
         match self {
             Self::Put(timestamp, digest)
                 if held.is_some_and(|held| held.version.timestamp == timestamp && held.version.digest < digest) =>
@@ -69,31 +73,31 @@ impl Invalidation {
             }
             Self::Put(timestamp, _) => held.and_then(|_| up_to(Timestamp::new(timestamp.get().checked_sub(1)?)?)),
             Self::PutCurrent { timestamp, digest } => match record.map(|held| held.version) {
-                Some(own)
+                Some(stored)
                     if !is_stored_value
-                        && is_ahead(own.timestamp, timestamp)
-                        && (own.timestamp, own.digest) != (timestamp, digest) =>
+                        && is_ahead(stored.timestamp, timestamp)
+                        && (stored.timestamp, stored.digest) != (timestamp, digest) =>
                 {
-                    Some(own.timestamp)
+                    Some(stored.timestamp)
                 }
                 _ => Self::Put(timestamp, digest).tombstone(held, spread_us),
             },
             Self::RemoveResult => held.filter(|_| !is_stored_value).map(|held| held.version.timestamp),
             Self::Remove(timestamp) => up_to(timestamp),
             Self::RemoveCurrent { timestamp, written_ms } => match record.map(|held| held.version.timestamp) {
-                Some(own) if is_ahead(own, timestamp) => up_to(own),
+                Some(stored) if is_ahead(stored, timestamp) => up_to(stored),
                 // The tombstone takes the record's own timestamp, so that the user's next version is not rejected.
-                Some(own) if own > timestamp || !was_of_clock(own) => written_by(written_ms),
+                Some(stored) if stored > timestamp || !was_of_clock(stored) => written_by(written_ms),
                 _ => up_to(timestamp),
             },
             // The lowest tombstone cancels a running fill, and rejects no write.
             Self::RemoveOther { .. } if record.is_none() => held.map(|placeholder| placeholder.version.timestamp),
-            Self::RemoveOther { written_ms, known } => written_by(written_ms).filter(|&own| Some(own) != known),
+            Self::RemoveOther { written_ms, known } => written_by(written_ms).filter(|&stored| Some(stored) != known),
         }
     }
 
     /// Whether this is a failed put that covers more than a tombstone with this timestamp.
-    pub fn is_above(self, tombstone: Timestamp) -> bool {
+    pub(crate) fn is_above(self, tombstone: Timestamp) -> bool {
         matches!(self, Self::PutCurrent { timestamp, .. } if tombstone.get() + 1 < timestamp.get())
     }
 
@@ -111,7 +115,7 @@ impl Invalidation {
     }
 
     /// The call's timestamp, or the highest if it has none.
-    pub(super) fn timestamp(self) -> Timestamp {
+    pub(crate) fn timestamp(self) -> Timestamp {
         match self {
             Self::Put(timestamp, _) | Self::Remove(timestamp) => timestamp,
             Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. } => timestamp,
@@ -119,8 +123,8 @@ impl Invalidation {
         }
     }
 
-    /// Whether this acknowledged write has replaced whatever a failed call wanted to remove. It has not if it began before that
-    /// call, as a slow fill does.
+    /// Whether this acknowledged write has replaced whatever a failed call wanted to remove. It has not if it began
+    /// before that call, as a slow fill does.
     pub(crate) fn replaces(self, failed: Self) -> bool {
         match (self, failed) {
             (
@@ -219,6 +223,7 @@ mod tests {
                 "written after the call"
             );
         }
+
         assert_eq!(put.tombstone(value(CLOCK, 100), 2_000), None, "the put itself");
         let other = Invalidation::PutCurrent {
             timestamp: at(CLOCK),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
-use super::protocol::monitoring::Period;
+use crate::protocol::monitoring::Period;
 
 /// How a process publishes its summary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,53 +19,48 @@ pub struct Reporting {
 
 /// A summary as it is stored.
 #[derive(Clone)]
-pub(super) struct Published {
-    pub(super) period: Period,
-    pub(super) json: Vec<u8>,
+pub(crate) struct PublishedSummary {
+    pub(crate) period: Period,
+    pub(crate) json: Vec<u8>,
 }
 
 /// The state of publishing. Only one thread at a time is expected to publish; a race repeats a summary.
-pub(super) struct Publisher {
-    pub(super) settings: Option<Reporting>,
+pub(crate) struct Publisher {
+    pub(crate) settings: Option<Reporting>,
     /// Identifies this process's summaries. 0 until the first heartbeat.
-    pub(super) process: AtomicU64,
-    pub(super) period: AtomicU64,
+    pub(crate) process: AtomicU64,
+    pub(crate) period: AtomicU64,
     /// When the last summary was due, and when the last one with new counts was, by this process's clock.
-    pub(super) due_us: AtomicU64,
-    pub(super) used_us: AtomicU64,
+    pub(crate) due_us: AtomicU64,
+    pub(crate) used_us: AtomicU64,
     /// The last summary, and that of the period before it. The report reads both.
-    pub(super) kept: ArcSwap<Vec<Published>>,
+    pub(crate) kept: ArcSwap<Vec<PublishedSummary>>,
 }
 
 impl Publisher {
-    pub(super) fn new(settings: Option<Reporting>) -> Self {
-        let [process, period, due_us, used_us] = [const { AtomicU64::new(0) }; 4];
+    pub(crate) fn new(settings: Option<Reporting>) -> Self {
         Self {
             settings,
-            process,
-            period,
-            due_us,
-            used_us,
+            process: AtomicU64::new(0),
+            period: AtomicU64::new(0),
+            due_us: AtomicU64::new(0),
+            used_us: AtomicU64::new(0),
             kept: ArcSwap::default(),
         }
     }
 
     /// Keeps a summary in place of an earlier one of its period.
-    pub(super) fn keep(&self, summary: Published) {
-        let before = self
-            .kept
-            .load()
-            .iter()
-            .find(|kept| kept.period + 1 == summary.period)
-            .cloned();
+    pub(crate) fn keep(&self, summary: PublishedSummary) {
+        let kept = self.kept.load();
+        let before = kept.iter().find(|kept| kept.period + 1 == summary.period).cloned();
         self.kept.store(Arc::new(before.into_iter().chain([summary]).collect()));
     }
 
     /// Makes a forked child a process of its own.
-    pub(super) fn in_child(&self) {
-        [&self.process, &self.period, &self.due_us, &self.used_us]
-            .iter()
-            .for_each(|number| number.store(0, Relaxed));
+    pub(crate) fn in_child(&self) {
+        for number in [&self.process, &self.period, &self.due_us, &self.used_us] {
+            number.store(0, Relaxed);
+        }
         self.kept.store(Arc::default());
     }
 }
@@ -78,7 +73,7 @@ mod tests {
     fn last_summary_of_the_previous_period_is_kept_too() {
         let publisher = Publisher::new(None);
         let keep = |period, json: u8| {
-            publisher.keep(Published {
+            publisher.keep(PublishedSummary {
                 period,
                 json: vec![json],
             });
@@ -89,6 +84,7 @@ mod tests {
                 .map(|kept| kept.json[0])
                 .collect::<Vec<_>>()
         };
+
         assert_eq!([keep(7, 1), keep(7, 2)], [[1], [2]]);
         assert_eq!([keep(8, 3), keep(8, 4), keep(9, 5)], [[2, 3], [2, 4], [4, 5]]);
         assert_eq!(keep(11, 6), [6]);

@@ -5,9 +5,11 @@
 //!   failed        ---------------------------------------------------->  pending
 //! ```
 //!
-//! `client/recovery.rs` repeats the pending ones. Repeating one only replaces or removes what is older, which is always safe.
+//! `client/recovery.rs` repeats the pending ones. Repeating one only replaces or removes what is older, which is always
+//! safe.
 //!
-//! Invariant: the journal takes at most [`JOURNAL_BYTES_MAX`]. If an entry that is still needed has to go, an epoch begins.
+//! Invariant: the journal takes at most [`JOURNAL_BYTES_MAX`]. If an entry that is still needed has to go, an epoch
+//! begins.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -25,50 +27,66 @@ use dcc_core::telemetry::servers::JournalReport;
 pub const JOURNAL_BYTES_MAX: usize = 8 << 20;
 
 /// The largest value that the journal keeps: enough for a session. For a larger one, a retry removes the older value.
-pub const KEPT_BYTES_MAX: usize = 16 << 10;
+pub(crate) const KEPT_BYTES_MAX: usize = 16 << 10;
 
 /// The record of a put, if the journal keeps it.
-pub type Kept = Option<Arc<Record<'static>>>;
+pub type KeptRecord = Option<Arc<Record<'static>>>;
 
 /// What an entry takes besides its key, including the spare capacity of the queue or the tree.
 const ENTRY_BYTES: usize = 120;
 
 /// An invalidation that the servers may lack.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pending {
+pub struct PendingInvalidation {
     /// What it invalidates.
     pub invalidation: Invalidation,
     /// It was acknowledged once, and is replayed. Otherwise its call failed, and it is retried.
     pub is_replay: bool,
     /// The record to write again.
-    pub kept: Kept,
+    pub kept: KeptRecord,
 }
 
-impl Pending {
-    /// The record that overwrites `held`, unless the clear `cleared` covers it. Only a value is overwritten: a key without one
-    /// may have been removed since.
-    pub fn overwrite_of(&self, held: Header, cleared: Option<Header>) -> Option<&Record<'static>> {
+impl PendingInvalidation {
+    const fn replay(invalidation: Invalidation, kept: KeptRecord) -> Self {
+        Self {
+            invalidation,
+            is_replay: true,
+            kept,
+        }
+    }
+
+    /// The invalidation of a call that has failed.
+    pub(crate) const fn retry(invalidation: Invalidation, kept: KeptRecord) -> Self {
+        Self {
+            invalidation,
+            is_replay: false,
+            kept,
+        }
+    }
+
+    /// The record that overwrites `held`, unless the clear `cleared` covers it. Only a value is overwritten: a key
+    /// without one may have been removed since.
+    pub(crate) fn overwrite_of(&self, held: Header, cleared: Option<Header>) -> Option<&Record<'static>> {
         let kept = self
             .kept
             .as_deref()
-            .filter(|kept| cleared.is_none_or(|cleared| !cleared.clears(&kept.header)))?;
+            .filter(|kept| !kept.header.is_cleared_by(cleared))?;
         (!held.is_remove() && kept.header.version > held.version).then_some(kept)
     }
 }
 
 /// The memory of an entry.
-fn bytes_of(key: &[u8], kept: &Kept) -> usize {
-    key.len()
-        + ENTRY_BYTES
-        + kept
-            .as_ref()
-            .map_or(0, |kept| size_of::<Record<'_>>() + kept.value.len())
+fn entry_bytes(key: &[u8], kept: &KeptRecord) -> usize {
+    let record_bytes = kept
+        .as_ref()
+        .map_or(0, |kept| size_of::<Record<'_>>() + kept.value.len());
+    key.len() + ENTRY_BYTES + record_bytes
 }
 
-struct Recent {
+struct AcknowledgedWrite {
     key: Box<[u8]>,
     invalidation: Invalidation,
-    kept: Kept,
+    kept: KeptRecord,
     /// When it was acknowledged, by this process's clock.
     at_us: u64,
 }
@@ -76,9 +94,9 @@ struct Recent {
 #[derive(Default)]
 struct Entries {
     /// Oldest first.
-    recent: VecDeque<Recent>,
+    recent: VecDeque<AcknowledgedWrite>,
     /// Per key, at most one of each kind.
-    pending: BTreeMap<Box<[u8]>, Vec<Pending>>,
+    pending: BTreeMap<Box<[u8]>, Vec<PendingInvalidation>>,
     bytes: usize,
     /// When the newest entry was acknowledged that was dropped for room.
     dropped_until_us: u64,
@@ -94,68 +112,76 @@ struct Entries {
 }
 
 impl Entries {
-    fn push_recent(&mut self, new: Recent) {
-        self.bytes += bytes_of(&new.key, &new.kept);
-        self.make_room();
+    fn push_recent(&mut self, new: AcknowledgedWrite) {
+        self.bytes += entry_bytes(&new.key, &new.kept);
+        self.evict_to_limit();
         self.recent.push_back(new);
         self.is_unconfirmed = true;
     }
 
-    fn push_pending(&mut self, key: &[u8], new: Pending) {
-        let is_same_kind = |known: &Pending| discriminant(&known.invalidation) == discriminant(&new.invalidation);
+    fn push_pending(&mut self, key: &[u8], new: PendingInvalidation) {
+        let is_same_kind =
+            |known: &PendingInvalidation| discriminant(&known.invalidation) == discriminant(&new.invalidation);
         self.remove_pending(key, |known| {
             is_same_kind(known) && known.invalidation < new.invalidation
         });
         self.is_given_up = false;
-        let all = self.pending.entry(key.into()).or_default();
-        if !all.iter().any(is_same_kind) {
-            self.bytes += bytes_of(key, &new.kept);
-            all.reserve_exact(1);
-            all.push(new);
+
+        let invalidations = self.pending.entry(key.into()).or_default();
+        if !invalidations.iter().any(is_same_kind) {
+            self.bytes += entry_bytes(key, &new.kept);
+            invalidations.reserve_exact(1);
+            invalidations.push(new);
         }
     }
 
     /// Deletes the pending invalidations of a key that `is_done` selects. Returns whether there were any.
-    fn remove_pending(&mut self, key: &[u8], is_done: impl Fn(&Pending) -> bool) -> bool {
-        let Some(all) = self.pending.get_mut(key) else {
+    fn remove_pending(&mut self, key: &[u8], is_done: impl Fn(&PendingInvalidation) -> bool) -> bool {
+        let Some(invalidations) = self.pending.get_mut(key) else {
             return false;
         };
-        let freed: usize = all
+
+        let freed: usize = invalidations
             .extract_if(.., |pending| is_done(pending))
-            .map(|of| bytes_of(key, &of.kept))
+            .map(|pending| entry_bytes(key, &pending.kept))
             .sum();
-        if all.is_empty() {
+        if invalidations.is_empty() {
             self.pending.remove(key);
         }
+
         self.bytes -= freed;
         freed > 0
     }
 
-    fn make_room(&mut self) {
+    fn evict_to_limit(&mut self) {
         while self.bytes > JOURNAL_BYTES_MAX
             && let Some(oldest) = self.recent.pop_front()
         {
-            self.bytes -= bytes_of(&oldest.key, &oldest.kept);
+            self.bytes -= entry_bytes(&oldest.key, &oldest.kept);
             self.dropped_until_us = self.dropped_until_us.max(oldest.at_us);
             self.counts.overflows += 1;
         }
     }
 
-    /// Frees at least half of a journal that is full of pending entries. Puts go first: a lost remove can undo a logout.
+    /// Frees at least half of a journal that is full of pending entries. Puts go first: a lost remove can undo a
+    /// logout.
     fn shed_pending(&mut self) {
-        let is_put = |of: &Pending| {
+        let is_put = |pending: &PendingInvalidation| {
             matches!(
-                of.invalidation,
+                pending.invalidation,
                 Invalidation::Put(..) | Invalidation::PutCurrent { .. } | Invalidation::RemoveResult
             )
         };
+
         let keys: Vec<_> = self.pending.keys().cloned().collect();
         for key in &keys {
-            self.counts.overflows += u64::from(self.remove_pending(key, is_put));
+            let is_dropped = self.remove_pending(key, is_put);
+            self.counts.overflows += u64::from(is_dropped);
         }
         for key in &keys {
-            self.counts.overflows +=
-                u64::from(self.bytes > JOURNAL_BYTES_MAX / 2 && self.remove_pending(key, |_| true));
+            if self.bytes > JOURNAL_BYTES_MAX / 2 && self.remove_pending(key, |_| true) {
+                self.counts.overflows += 1;
+            }
         }
     }
 }
@@ -174,6 +200,7 @@ impl Journal {
     fn change<R>(&self, change: impl FnOnce(&mut Entries) -> R) -> R {
         let mut entries = self.entries.lock();
         let result = change(&mut entries);
+
         let has_work = !entries.pending.is_empty() || entries.clear_since_us.is_some() || entries.needs_epoch;
         self.has_work.store(has_work, Ordering::Release);
         result
@@ -185,8 +212,9 @@ impl Journal {
         self.has_work.load(Ordering::Acquire)
     }
 
-    /// Whether there is work since [`Journal::give_up`]. An ending process comes by several times, and should wait only once.
-    pub fn has_new_work(&self) -> bool {
+    /// Whether there is work since [`Journal::give_up`]. An ending process comes by several times, and should wait only
+    /// once.
+    pub(crate) fn has_new_work(&self) -> bool {
         self.has_work() && !self.entries.lock().is_given_up
     }
 
@@ -196,52 +224,42 @@ impl Journal {
         self.take_unconfirmed();
     }
 
-    /// Read this before a write is sent, and pass it to [`Journal::acknowledged`].
+    /// Read this before a write is sent, and pass it to [`Journal::note_acknowledged`].
     #[inline]
     pub fn losses(&self) -> u64 {
         self.losses.load(Ordering::Acquire)
     }
 
-    /// Records an acknowledged write. After another loss, the server that acknowledged it may be the one that was replaced.
-    pub fn acknowledged(&self, key: &[u8], invalidation: Invalidation, kept: Kept, losses: u64, at_us: u64) {
+    /// Records an acknowledged write. After another loss, the server that acknowledged it may be the one that was
+    /// replaced.
+    pub fn note_acknowledged(&self, key: &[u8], invalidation: Invalidation, kept: KeptRecord, losses: u64, at_us: u64) {
         self.change(|entries| {
             entries.remove_pending(key, |pending| invalidation.replaces(pending.invalidation));
+
             if losses == self.losses() {
-                entries.push_recent(Recent {
+                entries.push_recent(AcknowledgedWrite {
                     key: key.into(),
                     invalidation,
                     kept,
                     at_us,
                 });
             } else {
-                entries.push_pending(
-                    key,
-                    Pending {
-                        invalidation,
-                        is_replay: true,
-                        kept,
-                    },
-                );
-                entries.make_room();
+                entries.push_pending(key, PendingInvalidation::replay(invalidation, kept));
+                entries.evict_to_limit();
             }
         });
     }
 
-    /// Records an invalidation that no server has acknowledged. Returns true if that overflowed the journal for the first time.
-    pub fn failed(&self, key: &[u8], invalidation: Invalidation, kept: Kept) -> bool {
+    /// Records an invalidation that no server has acknowledged. Returns true if that overflowed the journal for the
+    /// first time.
+    pub fn note_failed(&self, key: &[u8], invalidation: Invalidation, kept: KeptRecord) -> bool {
         self.change(|entries| {
-            entries.push_pending(
-                key,
-                Pending {
-                    invalidation,
-                    is_replay: false,
-                    kept,
-                },
-            );
-            entries.make_room();
+            entries.push_pending(key, PendingInvalidation::retry(invalidation, kept));
+            entries.evict_to_limit();
             if entries.bytes <= JOURNAL_BYTES_MAX {
                 return false;
             }
+
             entries.shed_pending();
             !std::mem::replace(&mut entries.needs_epoch, true)
         })
@@ -251,73 +269,72 @@ impl Journal {
     pub fn replay(&self, since_us: u64) {
         self.change(|entries| {
             self.losses.fetch_add(1, Ordering::AcqRel);
+
             while entries.recent.back().is_some_and(|newest| newest.at_us >= since_us)
-                && let Some(Recent {
-                    key,
-                    invalidation,
-                    kept,
-                    ..
-                }) = entries.recent.pop_back()
+                && let Some(write) = entries.recent.pop_back()
             {
-                entries.bytes -= bytes_of(&key, &kept);
-                entries.push_pending(
-                    &key,
-                    Pending {
-                        invalidation,
-                        is_replay: true,
-                        kept,
-                    },
-                );
+                entries.bytes -= entry_bytes(&write.key, &write.kept);
+                entries.push_pending(&write.key, PendingInvalidation::replay(write.invalidation, write.kept));
             }
         });
     }
 
     /// Whether a write was acknowledged since the last call.
-    pub fn take_unconfirmed(&self) -> bool {
+    pub(crate) fn take_unconfirmed(&self) -> bool {
         std::mem::take(&mut self.entries.lock().is_unconfirmed)
     }
 
     /// Whether an entry that was acknowledged after `since_us` has been dropped for room.
-    pub fn has_dropped_since(&self, since_us: u64) -> bool {
+    pub(crate) fn has_dropped_since(&self, since_us: u64) -> bool {
         self.entries.lock().dropped_until_us > since_us
     }
 
     /// The pending invalidations of one key.
-    pub fn pending_of(&self, key: &[u8]) -> Vec<Pending> {
+    pub(crate) fn pending_of(&self, key: &[u8]) -> Vec<PendingInvalidation> {
         self.entries.lock().pending.get(key).cloned().unwrap_or_default()
     }
 
     /// The pending invalidations of one key, or of all keys, newest first: those are the likeliest to be lost.
-    pub fn pending(&self, key: Option<&[u8]>) -> Vec<(Box<[u8]>, Pending)> {
+    pub fn pending(&self, key: Option<&[u8]>) -> Vec<(Box<[u8]>, PendingInvalidation)> {
         let entries = self.entries.lock();
         let keys: Vec<_> = match key {
             Some(key) => entries.pending.get_key_value(key).into_iter().collect(),
             None => entries.pending.iter().collect(),
         };
-        let mut all: Vec<_> = keys
+        let mut selected: Vec<_> = keys
             .into_iter()
-            .flat_map(|(key, all)| all.iter().map(|pending| (key.clone(), pending.clone())))
+            .flat_map(|(key, invalidations)| invalidations.iter().map(|pending| (key.clone(), pending.clone())))
             .collect();
         drop(entries);
-        all.sort_by_key(|(_, pending)| Reverse(pending.invalidation.timestamp()));
-        all
+
+        selected.sort_by_key(|(_, pending)| Reverse(pending.invalidation.timestamp()));
+        selected
     }
 
     /// Records that the servers have a pending invalidation now. `tombstone` is the remove that it took, if any.
-    pub fn repeated(&self, key: &[u8], pending: &Pending, tombstone: Option<Timestamp>, losses: u64, at_us: u64) {
+    pub(crate) fn note_repeated(
+        &self,
+        key: &[u8],
+        pending: &PendingInvalidation,
+        tombstone: Option<Timestamp>,
+        losses: u64,
+        at_us: u64,
+    ) {
         self.change(|entries| {
             if losses != self.losses() || !entries.remove_pending(key, |known| known == pending) {
                 return;
             }
-            *if pending.is_replay {
-                &mut entries.counts.replays
+
+            if pending.is_replay {
+                entries.counts.replays += 1;
             } else {
-                &mut entries.counts.retries
-            } += 1;
+                entries.counts.retries += 1;
+            }
+
             // The next failover may lose it again.
             let invalidation = tombstone.map_or(pending.invalidation, Invalidation::Remove);
             let kept = pending.kept.clone().filter(|_| tombstone.is_none());
-            entries.push_recent(Recent {
+            entries.push_recent(AcknowledgedWrite {
                 key: key.into(),
                 invalidation,
                 kept,
@@ -327,32 +344,35 @@ impl Journal {
     }
 
     /// Makes a pending put remove the older value, because the servers did not take its own.
-    pub fn drop_value(&self, key: &[u8], pending: &Pending) {
+    pub(crate) fn drop_value(&self, key: &[u8], pending: &PendingInvalidation) {
         self.change(|entries| {
             if entries.remove_pending(key, |known| known == pending) {
-                entries.push_pending(key, Pending { kept: None, ..*pending });
+                entries.push_pending(key, PendingInvalidation { kept: None, ..*pending });
             }
         });
     }
 
     /// Records that the servers may have lost an invalidation that no journal has.
-    pub fn request_epoch(&self) {
+    pub(crate) fn request_epoch(&self) {
         self.change(|entries| entries.needs_epoch = true);
     }
 
     /// Whether a new epoch is pending.
-    pub fn needs_epoch(&self) -> bool {
+    pub(crate) fn needs_epoch(&self) -> bool {
         self.has_work() && self.entries.lock().needs_epoch
     }
 
     /// Records a new epoch, which covers the dropped entries. Call it after the epoch has advanced.
-    pub fn epoch_began(&self) {
+    pub(crate) fn note_new_epoch(&self) {
         self.change(|entries| entries.needs_epoch = false);
     }
 
     /// Makes a clear of the whole cache pending.
-    pub fn request_clear(&self, now_us: u64) {
-        self.change(|entries| (entries.clear_since_us, entries.is_given_up) = (Some(now_us), false));
+    pub(crate) fn request_clear(&self, now_us: u64) {
+        self.change(|entries| {
+            entries.clear_since_us = Some(now_us);
+            entries.is_given_up = false;
+        });
     }
 
     /// Whether a clear is pending.
@@ -361,14 +381,11 @@ impl Journal {
     }
 
     /// Records a clear that began at `began_us`.
-    pub fn cleared(&self, began_us: u64) {
+    pub fn note_cleared(&self, began_us: u64) {
         self.change(|entries| {
-            entries.counts.clears += u64::from(
-                entries
-                    .clear_since_us
-                    .take_if(|since_us| *since_us <= began_us)
-                    .is_some(),
-            );
+            let fulfilled = entries.clear_since_us.take_if(|since_us| *since_us <= began_us);
+            entries.counts.clears += u64::from(fulfilled.is_some());
+
             if entries.dropped_until_us < began_us {
                 entries.dropped_until_us = 0;
             }
@@ -406,7 +423,7 @@ mod tests {
     #[test]
     fn failed_remove_stays_pending_when_an_earlier_fill_is_acknowledged() {
         let journal = Journal::default();
-        journal.failed(
+        journal.note_failed(
             b"key",
             Invalidation::RemoveCurrent {
                 timestamp: at(CLOCK),
@@ -414,9 +431,10 @@ mod tests {
             },
             None,
         );
-        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK - 1), 1), None, 0, 2);
+
+        journal.note_acknowledged(b"key", Invalidation::Put(at(CLOCK - 1), 1), None, 0, 2);
         assert!(journal.has_work());
-        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK + 1), 1), None, 0, 3);
+        journal.note_acknowledged(b"key", Invalidation::Put(at(CLOCK + 1), 1), None, 0, 3);
         assert!(!journal.has_work());
     }
 
@@ -424,11 +442,13 @@ mod tests {
     fn journal_stays_within_its_limit_and_knows_what_it_dropped() {
         let journal = Journal::default();
         for number in 1..=100_000_u64 {
-            journal.acknowledged(&number.to_be_bytes(), Invalidation::Put(at(number), 1), None, 0, number);
+            journal.note_acknowledged(&number.to_be_bytes(), Invalidation::Put(at(number), 1), None, 0, number);
         }
+
         let report = journal.report();
         assert!(report.bytes <= JOURNAL_BYTES_MAX as u64 && report.entries + report.overflows == 100_000);
         assert!(journal.has_dropped_since(report.overflows - 1) && !journal.has_dropped_since(report.overflows));
+
         journal.replay(99_991);
         assert_eq!((journal.report().pending, journal.report().bytes), (10, report.bytes));
     }
@@ -436,9 +456,9 @@ mod tests {
     #[test]
     fn too_many_failed_puts_need_an_epoch_and_keep_the_removes() {
         let journal = Journal::default();
-        journal.failed(b"session", Invalidation::Remove(at(1)), None);
+        journal.note_failed(b"session", Invalidation::Remove(at(1)), None);
         let overflows =
-            (0..200_000_u64).filter(|n| journal.failed(&n.to_be_bytes(), Invalidation::Put(at(1), 1), None));
+            (0..200_000_u64).filter(|n| journal.note_failed(&n.to_be_bytes(), Invalidation::Put(at(1), 1), None));
         assert_eq!(overflows.count(), 1);
         assert!(journal.needs_epoch() && !journal.needs_clear());
         assert!(journal.pending_of(b"session").len() == 1 && journal.report().bytes <= JOURNAL_BYTES_MAX as u64);
@@ -449,7 +469,7 @@ mod tests {
         let journal = Journal::default();
         let losses = journal.losses();
         journal.replay(0);
-        journal.acknowledged(b"key", Invalidation::Remove(at(1)), None, losses, 1);
+        journal.note_acknowledged(b"key", Invalidation::Remove(at(1)), None, losses, 1);
         assert_eq!(journal.report().pending, 1);
     }
 }

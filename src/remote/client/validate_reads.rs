@@ -1,13 +1,14 @@
 //! Checks each record that was read against what may have invalidated it. The rules are in `recovery.rs`.
 //!
-//! A record is judged by the time at which its read began, `read_us`: a slow reply can outlast the quarantine that it was sent in.
+//! A record is judged by the time at which its read began, `read_us`: a slow reply can outlast the quarantine that it
+//! was sent in.
 
 use super::Client;
-use crate::backend::invalidation::Invalidation;
-use crate::backend::journal::Pending;
 use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, WriteOptions};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::transport::Transport;
+use crate::recovery::invalidation::Invalidation;
+use crate::recovery::journal::PendingInvalidation;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::was_of_clock;
 use dcc_core::model::key::Key;
@@ -30,26 +31,19 @@ fn uncached(lookup: Lookup) -> Result<ReadOutcome, Error> {
     })
 }
 
+#[inline]
 fn header_of(outcome: &Result<ReadOutcome, Error>) -> Option<Header> {
-    if let Ok(ReadOutcome {
-        lookup: Lookup::Hit(record),
-        ..
-    }) = outcome
-    {
-        Some(record.header)
-    } else {
-        None
-    }
+    outcome.as_ref().ok()?.lookup.header()
 }
 
 /// Whether a miss of this record only costs a computation.
-fn is_expendable(key: Key<'_>, header: Header) -> bool {
+fn is_recomputable(key: Key<'_>, header: Header) -> bool {
     header.version.lifetime.is_of_result() || header.has_tags || key.bytes().starts_with(marker::TAG)
 }
 
 impl<B: Backend> Client<B> {
     /// Runs a read of these keys, and corrects the hits that may be stale.
-    pub(super) async fn read_checked(
+    pub(super) async fn read_validated(
         &self,
         keys: &[Key<'_>],
         read: impl Future<Output = Vec<Result<ReadOutcome, Error>>>,
@@ -57,23 +51,25 @@ impl<B: Backend> Client<B> {
         let pending = self.pending_of(keys);
         let read_us = self.backend.now_us();
         let mut outcomes = read.await;
+
         self.apply_pending(&pending, &mut outcomes);
-        if self.has_doubts_since(read_us) {
+        if self.is_recovering_since(read_us) {
             Box::pin(self.wait_out_quarantines(keys, &mut outcomes, read_us)).await;
         }
-        if outcomes
+
+        let has_outdated_result = outcomes
             .iter()
             .filter_map(header_of)
-            .any(|header| self.is_before_epoch(header))
-        {
+            .any(|header| self.is_before_epoch(header));
+        if has_outdated_result {
             Box::pin(self.remove_before_epoch(keys, &mut outcomes)).await;
         }
         outcomes
     }
 
-    /// Each key's pending invalidations, or none if no key has any. Get them before a read: a retry can overtake it, and would
-    /// no longer be pending when the old record arrives.
-    fn pending_of(&self, keys: &[Key<'_>]) -> Vec<Vec<Pending>> {
+    /// Each key's pending invalidations, or none if no key has any. Get them before a read: a retry can overtake it,
+    /// and would no longer be pending when the old record arrives.
+    fn pending_of(&self, keys: &[Key<'_>]) -> Vec<Vec<PendingInvalidation>> {
         let journal = &self.backend.shared().journal;
         if journal.has_work() {
             keys.iter().map(|&key| self.pending_for(key)).collect()
@@ -82,22 +78,19 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// A key's pending invalidations. A pending clear covers every key, and the retry of a key's write will also delete its marker.
-    fn pending_for(&self, key: Key<'_>) -> Vec<Pending> {
+    /// A key's pending invalidations. A pending clear covers every key, and the retry of a key's write will also delete
+    /// its generation key.
+    fn pending_for(&self, key: Key<'_>) -> Vec<PendingInvalidation> {
         let journal = &self.backend.shared().journal;
-        if journal.needs_clear() || marker::key_of(key.bytes()).is_some_and(|used| !journal.pending_of(used).is_empty())
-        {
-            return vec![Pending {
-                invalidation: Invalidation::REMOVE_ANY,
-                is_replay: false,
-                kept: None,
-            }];
+        let has_pending = |used: &[u8]| !journal.pending_of(used).is_empty();
+        if journal.needs_clear() || marker::key_of(key.bytes()).is_some_and(has_pending) {
+            return vec![PendingInvalidation::retry(Invalidation::REMOVE_ANY, None)];
         }
         journal.pending_of(key.bytes())
     }
 
     /// Replaces each hit that a pending invalidation covers with what the servers will hold after it.
-    fn apply_pending(&self, pending: &[Vec<Pending>], outcomes: &mut Outcomes) {
+    fn apply_pending(&self, pending: &[Vec<PendingInvalidation>], outcomes: &mut Outcomes) {
         for (pending, outcome) in pending.iter().zip(outcomes) {
             let Some(held) = header_of(outcome).filter(|&held| self.is_covered(pending, held)) else {
                 continue;
@@ -108,11 +101,11 @@ impl<B: Backend> Client<B> {
     }
 
     /// The value that these pending writes will leave in place of `held`, if they leave one.
-    fn overwrite_of<'a>(&self, pending: &'a [Pending], held: Header) -> Option<&'a Record<'static>> {
+    fn overwrite_of<'a>(&self, pending: &'a [PendingInvalidation], held: Header) -> Option<&'a Record<'static>> {
         let mut kept = pending
             .iter()
             .filter_map(|pending| pending.overwrite_of(held, self.backend.last_clear()));
-        kept.find(|record| !record.header.is_over(self.backend.now_ms()) && !self.is_covered(pending, record.header))
+        kept.find(|record| !record.header.is_miss_at(self.backend.now_ms()) && !self.is_covered(pending, record.header))
     }
 
     /// Whether reads return a value of this process in place of this record.
@@ -120,49 +113,55 @@ impl<B: Backend> Client<B> {
         self.overwrite_of(&self.pending_for(key), held).is_some()
     }
 
-    fn is_covered(&self, pending: &[Pending], header: Header) -> bool {
+    fn is_covered(&self, pending: &[PendingInvalidation], header: Header) -> bool {
         let uncertainty_us = self.backend.shared().clock.uncertainty_us();
         pending
             .iter()
             .any(|pending| pending.invalidation.tombstone(Some(header), uncertainty_us).is_some())
     }
 
-    /// Reads stored values again after their quarantine, by when other clients have repeated their writes. Another quarantine
-    /// may begin meanwhile.
+    /// Reads stored values again after their quarantine, by when other clients have repeated their writes. Another
+    /// quarantine may begin meanwhile.
     async fn wait_out_quarantines(&self, keys: &[Key<'_>], outcomes: &mut Outcomes, mut read_us: u64) {
         let until_us = self.backend.now_us() + WAIT_MAX_US;
         loop {
-            let hidden = self.hide_doubtful(keys, outcomes, read_us);
-            let stored = || hidden.iter().filter(|&&(at, header)| !is_expendable(keys[at], header));
+            let hidden = self.hide_suspect_hits(keys, outcomes, read_us);
+            let stored = || {
+                hidden
+                    .iter()
+                    .filter(|&&(index, header)| !is_recomputable(keys[index], header))
+            };
             if stored().next().is_none() || !self.may_wait(until_us) {
                 return;
             }
-            let waits = |now_us| stored().any(|&(at, header)| self.is_quarantined(keys[at], header, now_us));
-            self.wait_while(waits, until_us).await;
+
+            let must_wait = |now_us| stored().any(|&(index, header)| self.is_quarantined(keys[index], header, now_us));
+            self.wait_while(must_wait, until_us).await;
+
             // Results cause no wait, but are read again with the others.
-            let keys: Vec<_> = hidden.iter().map(|&(at, _)| keys[at]).collect();
+            let keys: Vec<_> = hidden.iter().map(|&(index, _)| keys[index]).collect();
             let pending = self.pending_of(&keys);
             read_us = self.backend.now_us();
-            let mut again = self.backend.read_many(&keys, Fetch::Value, None).await;
-            self.apply_pending(&pending, &mut again);
-            hidden
-                .into_iter()
-                .zip(again)
-                .for_each(|((at, _), outcome)| outcomes[at] = outcome);
+            let mut reread = self.backend.read_many(&keys, Fetch::Value, None).await;
+
+            self.apply_pending(&pending, &mut reread);
+            for ((index, _), outcome) in hidden.into_iter().zip(reread) {
+                outcomes[index] = outcome;
+            }
         }
     }
 
     /// Waits for the end of the quarantine of these keys' servers. Returns whether there was one since `read_us`.
     pub(super) async fn wait_for_replays(&self, keys: &[Key<'_>], read_us: u64) -> bool {
-        let waits = |since_us| keys.iter().any(|&key| self.has_suspect_owner(key, None, since_us));
-        let was_quarantined = waits(read_us);
-        self.wait_while(waits, self.backend.now_us() + WAIT_MAX_US).await;
+        let must_wait = |since_us| keys.iter().any(|&key| self.has_suspect_owner(key, None, since_us));
+        let was_quarantined = must_wait(read_us);
+        self.wait_while(must_wait, self.backend.now_us() + WAIT_MAX_US).await;
         was_quarantined
     }
 
-    /// Sleeps while `waits` holds for the current time, at most until `until_us`.
-    async fn wait_while(&self, waits: impl Fn(u64) -> bool, until_us: u64) {
-        while waits(self.backend.now_us()) && self.may_wait(until_us) {
+    /// Sleeps while `must_wait` holds for the current time, at most until `until_us`.
+    async fn wait_while(&self, must_wait: impl Fn(u64) -> bool, until_us: u64) {
+        while must_wait(self.backend.now_us()) && self.may_wait(until_us) {
             self.backend.transport().sleep(WAIT_STEP_MS).await;
         }
     }
@@ -172,18 +171,19 @@ impl<B: Backend> Client<B> {
     }
 
     /// Turns hits that may be stale into misses, without waiting. Returns the index and header of each quarantined one.
-    pub(super) fn hide_doubtful(
+    pub(super) fn hide_suspect_hits(
         &self,
         keys: &[Key<'_>],
         outcomes: &mut Outcomes,
         read_us: u64,
     ) -> Vec<(usize, Header)> {
         self.apply_pending(&self.pending_of(keys), outcomes);
+
         let mut hidden = Vec::new();
-        for (at, (&key, outcome)) in keys.iter().zip(outcomes).enumerate() {
+        for (index, (&key, outcome)) in keys.iter().zip(outcomes).enumerate() {
             if let Some(header) = header_of(outcome).filter(|&header| self.is_quarantined(key, header, read_us)) {
                 *outcome = uncached(Lookup::Miss(Miss::ServerDown));
-                hidden.push((at, header));
+                hidden.push((index, header));
             }
         }
         hidden
@@ -192,8 +192,8 @@ impl<B: Backend> Client<B> {
     /// Whether this is a result of an earlier epoch, or of one that may be about to end.
     fn is_before_epoch(&self, header: Header) -> bool {
         let epoch = &self.backend.shared().epoch;
-        // A decision advances the epoch before it is settled, so look in this order. A result's timestamp is from before its
-        // computation.
+        // A decision advances the epoch before it is settled, so look in this order. A result's timestamp is from
+        // before its computation.
         header.version.lifetime.is_of_result()
             && (epoch.is_undecided() || self.is_epoch_due() || header.version.timestamp.get() <= epoch.began_us())
     }
@@ -201,6 +201,7 @@ impl<B: Backend> Client<B> {
     /// Turns results of an earlier epoch into misses. It also removes them, so that scripts and older releases agree.
     pub(super) async fn remove_before_epoch(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
         self.decide_epoch(keys).await;
+
         let mut removes = Vec::new();
         for (&key, outcome) in keys.iter().zip(outcomes) {
             if let Some(header) = header_of(outcome).filter(|&header| self.is_before_epoch(header)) {
@@ -208,6 +209,7 @@ impl<B: Backend> Client<B> {
                 *outcome = uncached(Lookup::Miss(Miss::Removed));
             }
         }
+
         if !removes.is_empty() && !self.backend.shared().settings.read_only {
             self.backend.write_many(&removes, &WriteOptions::default()).await;
         }
@@ -215,13 +217,13 @@ impl<B: Backend> Client<B> {
 
     /// Whether a record may be stale although the servers hold it.
     #[inline]
-    pub(crate) fn has_doubts(&self) -> bool {
-        self.has_doubts_since(self.backend.now_us())
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.is_recovering_since(self.backend.now_us())
     }
 
     /// Whether a record may be stale if its read began at `read_us`.
     #[inline]
-    pub(super) fn has_doubts_since(&self, read_us: u64) -> bool {
+    pub(super) fn is_recovering_since(&self, read_us: u64) -> bool {
         let shared = self.backend.shared();
         shared.journal.has_work() || shared.epoch.is_undecided() || shared.history.has_suspects(read_us)
     }
@@ -230,12 +232,13 @@ impl<B: Backend> Client<B> {
     #[cold]
     pub(super) fn is_hidden(&self, key: Key<'_>, header: Header, read_us: u64) -> bool {
         self.is_covered(&self.pending_for(key), header)
-            || is_expendable(key, header) && self.is_quarantined(key, header, read_us)
+            || is_recomputable(key, header) && self.is_quarantined(key, header, read_us)
     }
 
     fn is_quarantined(&self, key: Key<'_>, header: Header, read_us: u64) -> bool {
         let backend = &self.backend;
-        // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is unknown.
+        // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is
+        // unknown.
         let is_dated = was_of_clock(header.version.timestamp)
             || backend
                 .last_clear()

@@ -1,0 +1,101 @@
+//! Looks for each written key's generation key in the round trip of the write. A generation key has other owners than
+//! its key, and needs a tombstone and hints like any entry. So the client removes it afterwards, and a key without
+//! dependents costs no second trip.
+
+use super::Fleet;
+use super::batch::{FanOut, ReplicaReply};
+use super::view::View;
+use crate::backend::{Backend, PendingDependents, WriteOptions, writes};
+use crate::protocol::member::State;
+use crate::protocol::record::Header;
+use crate::protocol::request::{Request, Response};
+use crate::protocol::transport::Transport;
+use dcc_core::model::key::Key;
+use dcc_core::model::write::Write;
+
+/// The search for one write's generation key.
+struct GenerationKeyLookup {
+    write_index: usize,
+    generation_key: Vec<u8>,
+    is_remove: bool,
+    is_found: bool,
+    /// How many of the generation key's owners have not answered.
+    unanswered: usize,
+}
+
+/// Whether an owner has accepted a write.
+pub(super) enum Acceptance {
+    Rejected,
+    Accepted { replaced: Option<Header> },
+}
+
+/// The search for the generation keys of a batch of writes.
+#[derive(Default)]
+pub(super) struct GenerationKeySearch(Vec<GenerationKeyLookup>);
+
+impl GenerationKeySearch {
+    pub(super) fn on_reply(&mut self, index: usize, reply: &ReplicaReply) {
+        if let Some(Response::Head(held)) = reply.response {
+            self.0[index].unanswered -= 1;
+            self.0[index].is_found |= held.is_some_and(|held| !held.is_remove());
+        }
+    }
+
+    /// What is left to do, given the `acceptance` of the write with each index.
+    pub(super) fn finish(self, acceptance: impl Fn(usize) -> Acceptance) -> PendingDependents {
+        let mut dependents = PendingDependents::default();
+        for lookup in self.0 {
+            let Acceptance::Accepted { replaced } = acceptance(lookup.write_index) else {
+                continue;
+            };
+            let was_result = replaced.is_some_and(|header| header.version.lifetime.is_of_result());
+
+            // A silent owner may have the only replica. Assuming so for every put would double the hints of an outage.
+            if lookup.is_found || lookup.unanswered > 0 && (lookup.is_remove || was_result) {
+                dependents.generation_keys.push(lookup.generation_key);
+            } else if was_result {
+                dependents.replaced_results.push(lookup.write_index);
+            }
+        }
+        dependents
+    }
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Queues the requests of a search. Their indexes follow those of the writes.
+    pub(super) fn search_generation_keys(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+        view: &View,
+        fan_out: &mut FanOut<'_>,
+    ) -> GenerationKeySearch {
+        let mut lookups = Vec::new();
+        for (index, write) in writes.iter().enumerate() {
+            if !writes::invalidates(write, options) {
+                continue;
+            }
+
+            let generation_key = self.generation_key(write.key);
+            let hash = Key::stored(&generation_key).hash();
+            for server in view.owners(hash).filter(|&server| view.state(server) > State::Down) {
+                fan_out.add(
+                    server,
+                    writes.len() + lookups.len(),
+                    Request::Head(generation_key.clone().into()),
+                );
+            }
+
+            let is_remove = write.value.is_none();
+            let unanswered = view.owners(hash).count();
+            lookups.push(GenerationKeyLookup {
+                write_index: index,
+                generation_key,
+                is_remove,
+                is_found: false,
+                unanswered,
+            });
+        }
+        GenerationKeySearch(lookups)
+    }
+}

@@ -1,0 +1,203 @@
+//! The epoch: a time before which every computed result counts as a miss. Stored values ignore it.
+//!
+//! A new epoch begins when invalidations may be lost for good, because their process may have ended or its journal
+//! overflowed. Each server stores the epoch next to the id of its history, which changes with every restart and
+//! failover. Heartbeats read both. A client that saw the old history decides whether the change needs a new epoch, and
+//! stores the new id. A client that has just started cannot decide, so it drops the results that it reads until another
+//! has, or begins an epoch after a short wait. A server that has evicted keys and has no epoch may have evicted it, and
+//! a clear record with it. That begins an epoch too.
+//!
+//! Invariant: the epoch only grows, and a client knows a server's epoch before it reads from that server.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::protocol::durability::StoredEpoch;
+use dcc_core::model::ids::NodeId;
+use dcc_core::system::lock::{Mutex, RawLock, raw};
+
+/// How long a new client leaves the decision to the others. They notice a change with their next heartbeat.
+const DECISION_US: u64 = 1_200_000;
+
+/// What a heartbeat says about the invalidations on a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LossVerdict {
+    /// None is lost, or only recent ones, which their processes replay.
+    Intact,
+    /// Some may be lost whose processes have ended. That holds whatever another client has decided, which may have seen
+    /// less.
+    Lost,
+    /// It has restarted, or has replaced a server that this client did not see.
+    Replaced,
+    /// The server's keys were replaced, as by `SWAPDB`, or deleted.
+    Swapped,
+    /// This client did not know the server before.
+    Unknown,
+}
+
+/// A server whose stored epoch is not the one that it should have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OutdatedServer {
+    /// The id of its current history.
+    pub history_id: u64,
+    /// It may have lost invalidations. Unless another client decides first, an epoch begins at this time of this
+    /// process.
+    pub decide_at_us: Option<u64>,
+    /// It has restarted, and was not promoted. An append-only file would have kept its invalidations.
+    pub may_have_log: bool,
+    /// It stores no epoch, and no other replica has its keys.
+    pub may_be_evicted: bool,
+}
+
+/// What one client knows of the epoch.
+#[derive(Default)]
+pub(crate) struct Epoch {
+    /// By the servers' clock. 0 before the first.
+    began_us: AtomicU64,
+    outdated: Mutex<BTreeMap<NodeId, OutdatedServer>>,
+    /// A decision is open. Lets reads skip the lock.
+    is_undecided: AtomicBool,
+}
+
+impl Epoch {
+    fn change<R>(&self, change: impl FnOnce(&mut BTreeMap<NodeId, OutdatedServer>) -> R) -> R {
+        let mut outdated = self.outdated.lock();
+        let result = change(&mut outdated);
+
+        let is_undecided = outdated
+            .values()
+            .any(|server| server.decide_at_us.is_some() || server.may_be_evicted);
+        self.is_undecided.store(is_undecided, Ordering::Release);
+        result
+    }
+
+    /// When the epoch began, by the servers' clock.
+    #[inline]
+    pub(crate) fn began_us(&self) -> u64 {
+        self.began_us.load(Ordering::Acquire)
+    }
+
+    /// Advances the epoch. Returns whether it was older.
+    pub(crate) fn advance(&self, began_us: u64) -> bool {
+        self.began_us.fetch_max(began_us, Ordering::AcqRel) < began_us
+    }
+
+    /// Whether a new epoch may be about to begin.
+    #[inline]
+    pub(crate) fn is_undecided(&self) -> bool {
+        self.is_undecided.load(Ordering::Acquire)
+    }
+
+    /// Records a heartbeat that found `stored` on a server. Call [`Epoch::advance`] first.
+    pub(crate) fn observe(
+        &self,
+        server: NodeId,
+        current: OutdatedServer,
+        stored: Option<StoredEpoch>,
+        verdict: LossVerdict,
+        now_us: u64,
+    ) {
+        let is_decided = stored.is_some_and(|stored| stored.history_id == current.history_id);
+
+        self.change(|outdated| {
+            let decide_at_us = match verdict {
+                _ if is_decided => None,
+                LossVerdict::Replaced => Some(now_us),
+                LossVerdict::Swapped if stored.is_some() => Some(now_us),
+                LossVerdict::Unknown if stored.is_some() => Some(now_us + DECISION_US),
+                _ => outdated.get(&server).and_then(|entry| entry.decide_at_us),
+            };
+
+            if is_decided && stored.is_some_and(|stored| stored.began_us >= self.began_us()) {
+                outdated.remove(&server);
+            } else {
+                let may_have_log = current.may_have_log && verdict != LossVerdict::Swapped;
+                let entry = OutdatedServer {
+                    decide_at_us,
+                    may_have_log,
+                    ..current
+                };
+                outdated.insert(server, entry);
+            }
+        });
+    }
+
+    /// The servers that need a decision or a write.
+    pub(crate) fn outdated(&self) -> BTreeMap<NodeId, OutdatedServer> {
+        self.outdated.lock().clone()
+    }
+
+    /// Records that a server was dealt with. If its write failed, the next heartbeat finds it outdated again.
+    pub(crate) fn mark_updated(&self, server: NodeId, history_id: u64) {
+        self.change(|outdated| outdated.retain(|&id, entry| (id, entry.history_id) != (server, history_id)));
+    }
+
+    /// The lock that `fork` must hold.
+    pub(crate) fn lock(&self) -> &RawLock {
+        raw(&self.outdated)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CURRENT: OutdatedServer = OutdatedServer {
+        history_id: 2,
+        decide_at_us: None,
+        may_have_log: false,
+        may_be_evicted: false,
+    };
+
+    /// What a server needs from this client.
+    #[derive(Debug, PartialEq, Eq)]
+    enum Needs {
+        Nothing,
+        Write,
+        DecisionAt(u64),
+    }
+
+    fn after(heartbeats: &[(Option<u64>, LossVerdict)]) -> Needs {
+        let epoch = Epoch::default();
+        for &(history_id, verdict) in heartbeats {
+            let stored = history_id.map(|history_id| StoredEpoch {
+                history_id,
+                began_us: 0,
+            });
+            epoch.observe(0, CURRENT, stored, verdict, 5);
+        }
+
+        let needs = match epoch.outdated().get(&0) {
+            Some(server) => server.decide_at_us.map_or(Needs::Write, Needs::DecisionAt),
+            None => Needs::Nothing,
+        };
+        assert_eq!(epoch.is_undecided(), matches!(needs, Needs::DecisionAt(_)));
+        needs
+    }
+
+    #[test]
+    fn client_that_saw_the_old_history_decides_at_once() {
+        assert_eq!(after(&[(Some(1), LossVerdict::Replaced)]), Needs::DecisionAt(5));
+        assert_eq!(after(&[(Some(1), LossVerdict::Intact)]), Needs::Write);
+        assert_eq!(
+            after(&[(Some(2), LossVerdict::Replaced)]),
+            Needs::Nothing,
+            "another client was first"
+        );
+    }
+
+    #[test]
+    fn new_client_waits_for_the_decision_of_another() {
+        let first = (Some(1), LossVerdict::Unknown);
+        assert_eq!(
+            after(&[first, (Some(1), LossVerdict::Intact)]),
+            Needs::DecisionAt(5 + DECISION_US)
+        );
+        assert_eq!(after(&[first, (Some(2), LossVerdict::Intact)]), Needs::Nothing);
+        assert_eq!(
+            after(&[(None, LossVerdict::Unknown)]),
+            Needs::Write,
+            "no client has stored an id yet"
+        );
+    }
+}

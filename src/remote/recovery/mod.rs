@@ -1,0 +1,9 @@
+//! What a client keeps so that no invalidation is lost: its own recent writes, each server's history, and the epoch.
+//!
+//! Backends feed this state from their heartbeats. `client/recovery.rs` acts on it, and has the rules.
+
+pub(crate) mod epoch;
+pub(crate) mod history;
+pub mod invalidation;
+pub mod journal;
+pub(crate) mod observation;

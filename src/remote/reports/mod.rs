@@ -1,0 +1,11 @@
+//! What a cache on servers reports: server status and advice, statistics, events, explanations, and the summaries
+//! that `dccache report` shows.
+
+mod audit;
+pub(crate) mod events;
+mod explain;
+mod observe;
+pub mod publisher;
+pub(crate) mod status;
+mod summaries;
+pub mod survey;
