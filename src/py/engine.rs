@@ -12,7 +12,7 @@ use dcc_remote::engine::Servers;
 
 /// Where a cache stores its entries.
 #[derive(Clone)]
-pub(super) enum Engine {
+pub(crate) enum Engine {
     /// Nodes in this process. They are called with the GIL held, because most calls take less time than releasing it.
     Nodes(Arc<Cluster<Embedded>>),
     /// Valkey or Redis servers. The GIL is always released while waiting for them.
@@ -22,7 +22,7 @@ pub(super) enum Engine {
 impl Engine {
     /// The engine as a [`Store`].
     #[inline]
-    pub(super) fn store(&self) -> &dyn Store {
+    pub(crate) fn store(&self) -> &dyn Store {
         match self {
             Self::Nodes(cluster) => &**cluster,
             Self::Servers(servers) => &**servers,
@@ -31,7 +31,7 @@ impl Engine {
 
     /// The servers, unless the cache is in this process.
     #[inline]
-    pub(super) const fn servers(&self) -> Option<&Arc<Servers>> {
+    pub(crate) const fn servers(&self) -> Option<&Arc<Servers>> {
         match self {
             Self::Nodes(_) => None,
             Self::Servers(servers) => Some(servers),
@@ -39,7 +39,7 @@ impl Engine {
     }
 
     /// The engine's monitoring interface.
-    pub(super) fn observed(&self) -> Arc<dyn Observe> {
+    pub(crate) fn observed(&self) -> Arc<dyn Observe> {
         match self {
             Self::Nodes(cluster) => Arc::<Cluster<Embedded>>::clone(cluster),
             Self::Servers(servers) => Arc::<Servers>::clone(servers),
@@ -47,7 +47,7 @@ impl Engine {
     }
 
     /// Asks the engine to keep this many bytes of its capacity free, and returns how many are. It does not wait.
-    pub(super) fn lend(&self, bytes: usize) -> usize {
+    pub(crate) fn lend(&self, bytes: usize) -> usize {
         match self {
             Self::Nodes(cluster) => cluster
                 .runtime()
@@ -58,7 +58,7 @@ impl Engine {
 
     /// The call counters.
     #[inline]
-    pub(super) fn counters(&self) -> &Counters {
+    pub(crate) fn counters(&self) -> &Counters {
         match self {
             Self::Nodes(cluster) => cluster.counters(),
             Self::Servers(servers) => servers.counters(),

@@ -24,9 +24,9 @@ use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyTuple, PyType};
 use std::path::Path;
 
-use super::given::text_of;
-use super::runtime::native::WithoutGil;
-use super::runtime::unwinding::Run;
+use crate::arguments::repr::text_of;
+use crate::runtime::native::WithoutGil;
+use crate::runtime::unwinding::Run;
 use dcc_core::model::error::{Error, IS_REPLACED};
 use dcc_core::model::shown::{Shown, ShownWhole};
 
@@ -168,12 +168,12 @@ impl Kind {
 }
 
 /// The class of warnings about timestamps.
-pub(super) fn timestamp_warning(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
+pub(crate) fn timestamp_warning(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
     TIMESTAMP_WARNING.class(py)
 }
 
 /// Adds every exception to the module.
-pub(super) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
+pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     KINDS
         .iter()
         .try_for_each(|kind| module.add(kind.name, kind.class(module.py())?))?;
@@ -215,7 +215,7 @@ fn describe(error: &Bound<'_, PyAny>) -> PyResult<String> {
 /// Raises InternalError, as a bug in this package would. For tests.
 #[pyfunction]
 #[pyo3(name = "_break_down")]
-pub(super) fn break_down(py: Python<'_>, detached: bool) {
+pub(crate) fn break_down(py: Python<'_>, detached: bool) {
     let fail = || panic!("broken on purpose");
     if detached { py.without_gil(fail) } else { fail() }
 }
@@ -223,14 +223,14 @@ pub(super) fn break_down(py: Python<'_>, detached: bool) {
 /// An error that is already instantiated. pyo3 creates any other lazily and takes the GIL again for that, which fails during
 /// interpreter shutdown, when only finalizers still run.
 #[cold]
-pub(super) fn made(py: Python<'_>, error: PyErr) -> PyErr {
+pub(crate) fn made(py: Python<'_>, error: PyErr) -> PyErr {
     error.restore(py);
     PyErr::fetch(py)
 }
 
 /// The Python exception for an error of the core.
 #[cold]
-pub(super) fn raise(error: Error) -> PyErr {
+pub(crate) fn raise(error: Error) -> PyErr {
     let message = error.to_string();
     let mut cause = &error;
     if let Error::BrokenOff { cause: inner, .. } = &error {
@@ -289,7 +289,7 @@ fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> 
 }
 
 /// Adds a note on what happened to the cache. If that fails, the error is returned without it.
-pub(super) fn noted(py: Python<'_>, error: PyErr, note: impl AsRef<str>) -> PyErr {
+pub(crate) fn noted(py: Python<'_>, error: PyErr, note: impl AsRef<str>) -> PyErr {
     let error = made(py, error);
     let _ = error.value(py).run_method("add_note", (note.as_ref(),));
     error
@@ -297,7 +297,7 @@ pub(super) fn noted(py: Python<'_>, error: PyErr, note: impl AsRef<str>) -> PyEr
 
 /// A `SerializationError` caused by an error that concerns the value. Any other error passes unchanged.
 #[cold]
-pub(super) fn serialization(py: Python<'_>, what: &str, cause: PyErr) -> PyErr {
+pub(crate) fn serialization(py: Python<'_>, what: &str, cause: PyErr) -> PyErr {
     let cause = made(py, cause);
     if !is_about_the_value(py, &cause) {
         return cause;
@@ -309,17 +309,17 @@ pub(super) fn serialization(py: Python<'_>, what: &str, cause: PyErr) -> PyErr {
 }
 
 /// Whether a value could not be turned into bytes or back.
-pub(super) fn is_serialization(py: Python<'_>, error: &PyErr) -> bool {
+pub(crate) fn is_serialization(py: Python<'_>, error: &PyErr) -> bool {
     SERIALIZATION.class(py).is_ok_and(|class| error.is_instance(py, class))
 }
 
 /// Whether an error is a `CacheError`.
-pub(super) fn is_cache_error(py: Python<'_>, error: &PyErr) -> bool {
+pub(crate) fn is_cache_error(py: Python<'_>, error: &PyErr) -> bool {
     CACHE_ERROR.class(py).is_ok_and(|class| error.is_instance(py, class))
 }
 
 /// Whether a read failed in a way that makes a read-through call compute the value.
-pub(super) fn is_unreadable(py: Python<'_>, error: &PyErr) -> bool {
+pub(crate) fn is_unreadable(py: Python<'_>, error: &PyErr) -> bool {
     [&SERIALIZATION, &QUORUM]
         .iter()
         .any(|kind| kind.class(py).is_ok_and(|class| error.is_instance(py, class)))
@@ -350,13 +350,13 @@ fn is_about_the_value(py: Python<'_>, error: &PyErr) -> bool {
 }
 
 /// Escapes untrusted text for a message, without shortening it.
-pub(super) fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     ShownWhole(text).to_string()
 }
 
 /// The error of a cache that a fork brought into another process.
 #[cold]
-pub(super) fn forked() -> PyErr {
+pub(crate) fn forked() -> PyErr {
     closed(
         "this object was created in another process and did not survive the fork; create a new one; nothing was done",
     )
@@ -364,7 +364,7 @@ pub(super) fn forked() -> PyErr {
 
 /// The error for an operation of in-process nodes that was called on servers.
 #[cold]
-pub(super) fn not_for_servers() -> PyErr {
+pub(crate) fn not_for_servers() -> PyErr {
     Python::attach(|py| {
         CACHE_ERROR.error(
             py,
@@ -377,7 +377,7 @@ pub(super) fn not_for_servers() -> PyErr {
 
 /// The error for failing or recovering a server that the cache has not started.
 #[cold]
-pub(super) fn not_a_local_server() -> PyErr {
+pub(crate) fn not_a_local_server() -> PyErr {
     let why = "this cache has not started its servers, so it cannot stop or restart them; nothing was done. To try \
                failures on real servers, open local://NAME?nodes=3";
     Python::attach(|py| CACHE_ERROR.error(py, why.to_owned()))
@@ -385,7 +385,7 @@ pub(super) fn not_a_local_server() -> PyErr {
 
 /// The error for an operation of servers that was called on in-process nodes.
 #[cold]
-pub(super) fn not_for_nodes() -> PyErr {
+pub(crate) fn not_for_nodes() -> PyErr {
     let why =
         "this call needs a cache on servers, from Cache.connect; this one has nodes in this process; nothing was done";
     Python::attach(|py| CACHE_ERROR.error(py, why.to_owned()))
@@ -393,13 +393,13 @@ pub(super) fn not_for_nodes() -> PyErr {
 
 /// A `ClosedError`.
 #[cold]
-pub(super) fn closed(message: &str) -> PyErr {
+pub(crate) fn closed(message: &str) -> PyErr {
     Python::attach(|py| CLOSED.error(py, message.to_owned()))
 }
 
 /// The error for a feature that needs a Unix socket.
 #[cold]
-pub(super) fn not_on_windows(py: Python<'_>, what: &str) -> PyErr {
+pub(crate) fn not_on_windows(py: Python<'_>, what: &str) -> PyErr {
     let message = format!(
         "{what} is not supported on Windows: use Cache.connect(\"valkey://host:port\", ..) for a server that you \
          run, or Cache(..) for one process; nothing was connected"

@@ -10,17 +10,17 @@ use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU32, Ordering};
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
-use super::convert;
-use super::engine::Engine;
-use super::errors::{forked, not_for_nodes, not_for_servers, raise};
-use super::hot::HotValues;
-use super::pickle::decode::{FetchedValue, Unpacker, hit};
-use super::pickle::format::Format;
-use super::runtime::interpreter;
-use super::runtime::native::WithoutGil;
-use super::runtime::once::intern;
-use super::runtime::process::{self, Background};
-use super::runtime::refcounts::ForeignCalls;
+use crate::arguments::convert;
+use crate::engine::Engine;
+use crate::errors::{forked, not_for_nodes, not_for_servers, raise};
+use crate::hit::hot::HotValues;
+use crate::pickle::decode::{FetchedValue, Unpacker, hit};
+use crate::pickle::format::Format;
+use crate::runtime::interpreter;
+use crate::runtime::native::WithoutGil;
+use crate::runtime::once::intern;
+use crate::runtime::process::{self, Background};
+use crate::runtime::refcounts::ForeignCalls;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
@@ -114,47 +114,47 @@ use dcc_remote::engine::Servers;
 /// ({'name': 'Ada'}, 1)
 // `dict` lets a test patch a method of one instance.
 #[pyclass(frozen, subclass, weakref, dict, generic, module = "distributed_consistent_cache")]
-pub(super) struct Cache {
+pub(crate) struct Cache {
     /// Always true. CPython 3.11 creates the instance's dict while these fields are still zero, which can start a collection.
-    pub(super) is_initialised: bool,
-    pub(super) engine: Option<Engine>,
-    pub(super) format: Format,
-    pub(super) codec: Arc<ValueCodec>,
-    pub(super) hot: Arc<HotValues>,
+    pub(crate) is_initialised: bool,
+    pub(crate) engine: Option<Engine>,
+    pub(crate) format: Format,
+    pub(crate) codec: Arc<ValueCodec>,
+    pub(crate) hot: Arc<HotValues>,
     /// The `copy` argument.
-    pub(super) copies: bool,
+    pub(crate) copies: bool,
     /// The `guard_sets` argument.
-    pub(super) guards_sets: bool,
+    pub(crate) guards_sets: bool,
     /// The preallocated result of most misses: `(None, -1)`.
-    pub(super) miss: Py<PyTuple>,
+    pub(crate) miss: Py<PyTuple>,
     /// The fork generation in which it was last used.
-    pub(super) generation: AtomicU32,
-    pub(super) background: Option<Arc<Background>>,
+    pub(crate) generation: AtomicU32,
+    pub(crate) background: Option<Arc<Background>>,
     /// Memoized calls, `get_or_compute` and namespaces skip the native hit path, because Python code must see them.
-    pub(super) memoizes_in_python: AtomicBool,
+    pub(crate) memoizes_in_python: AtomicBool,
     /// How many computations are recording their dependencies.
-    pub(super) recordings: AtomicIsize,
-    pub(super) foreign_calls: ForeignCalls,
+    pub(crate) recordings: AtomicIsize,
+    pub(crate) foreign_calls: ForeignCalls,
 }
 
 /// The parts of a cache that one call needs, checked to be usable in this process.
 #[derive(Clone, Copy)]
-pub(super) struct Handle<'c> {
-    pub(super) engine: &'c Engine,
-    pub(super) format: &'c Format,
-    pub(super) codec: &'c ValueCodec,
+pub(crate) struct Handle<'c> {
+    pub(crate) engine: &'c Engine,
+    pub(crate) format: &'c Format,
+    pub(crate) codec: &'c ValueCodec,
 }
 
 impl<'c> Handle<'c> {
     /// The engine as a [`Store`].
     #[inline]
-    pub(super) fn store(self) -> &'c dyn Store {
+    pub(crate) fn store(self) -> &'c dyn Store {
         self.engine.store()
     }
 
     /// Decompresses and verifies the cache's values.
     #[inline]
-    pub(super) fn unpacker(self) -> Unpacker<'c> {
+    pub(crate) fn unpacker(self) -> Unpacker<'c> {
         Unpacker {
             codec: self.codec,
             library: self.store(),
@@ -163,14 +163,14 @@ impl<'c> Handle<'c> {
 
     /// The timestamp of a write: the caller's, or else the clock's next.
     #[inline]
-    pub(super) fn timestamp(self, given: Option<&Bound<'_, PyAny>>) -> PyResult<Timestamp> {
+    pub(crate) fn timestamp(self, given: Option<&Bound<'_, PyAny>>) -> PyResult<Timestamp> {
         given.map_or_else(|| Ok(self.store().now()), convert::timestamp)
     }
 }
 
 impl Cache {
     /// Creates a cache on this engine and starts its background work.
-    pub(super) fn of(
+    pub(crate) fn of(
         py: Python<'_>,
         engine: Engine,
         format: Format,
@@ -201,7 +201,7 @@ impl Cache {
 
     /// The engine. The first call after a fork restarts the background work.
     #[inline]
-    pub(super) fn engine(&self) -> PyResult<&Engine> {
+    pub(crate) fn engine(&self) -> PyResult<&Engine> {
         match &self.engine {
             Some(engine) if self.generation.load(Ordering::Relaxed) == process::generation() => Ok(engine),
             _ => self.engine_after_fork(),
@@ -222,7 +222,7 @@ impl Cache {
 
     /// Borrows the parts that a call needs.
     #[inline]
-    pub(super) fn handle(&self) -> PyResult<Handle<'_>> {
+    pub(crate) fn handle(&self) -> PyResult<Handle<'_>> {
         Ok(Handle {
             engine: self.engine()?,
             format: &self.format,
@@ -232,7 +232,7 @@ impl Cache {
 
     /// The in-process cluster, or an error for a cache on servers.
     #[inline]
-    pub(super) fn cluster(&self) -> PyResult<&Arc<Cluster<Embedded>>> {
+    pub(crate) fn cluster(&self) -> PyResult<&Arc<Cluster<Embedded>>> {
         match self.engine()? {
             Engine::Nodes(cluster) => Ok(cluster),
             Engine::Servers(servers) => {
@@ -243,7 +243,7 @@ impl Cache {
     }
 
     /// The servers, or an error for an in-process cache.
-    pub(super) fn on_servers(&self) -> PyResult<&Arc<Servers>> {
+    pub(crate) fn on_servers(&self) -> PyResult<&Arc<Servers>> {
         match self.engine()? {
             Engine::Servers(servers) => servers.check_open().map(|()| servers).map_err(raise),
             Engine::Nodes(_) => Err(not_for_nodes()),
@@ -251,14 +251,14 @@ impl Cache {
     }
 
     /// The cache's background state.
-    pub(super) fn background(&self) -> PyResult<&Arc<Background>> {
+    pub(crate) fn background(&self) -> PyResult<&Arc<Background>> {
         self.engine()?;
         self.background.as_ref().ok_or_else(forked)
     }
 
     /// Builds the result of `get` from a read whose tags have been checked.
     #[inline]
-    pub(super) fn answer<'py>(
+    pub(crate) fn answer<'py>(
         &self,
         py: Python<'py>,
         key: Key<'_>,
@@ -278,7 +278,7 @@ impl Cache {
 
     /// Whether a read may bypass the method `get`: no transactions are tracked, and no subclass overrides it.
     #[inline(always)]
-    pub(super) fn reads_natively(cache: &Bound<'_, Self>) -> bool {
+    pub(crate) fn reads_natively(cache: &Bound<'_, Self>) -> bool {
         let inherits_get = || {
             let py = cache.py();
             let name = intern!(cache.py(), "get");
@@ -291,7 +291,7 @@ impl Cache {
     }
 
     /// The hot values, unless a fork has left them locked.
-    pub(super) fn usable_hot(&self) -> Option<&HotValues> {
+    pub(crate) fn usable_hot(&self) -> Option<&HotValues> {
         self.background
             .as_ref()
             .filter(|background| !background.is_lost())
@@ -299,7 +299,7 @@ impl Cache {
     }
 
     /// Drops the hot values.
-    pub(super) fn drop_hot(&self) {
+    pub(crate) fn drop_hot(&self) {
         if let (Some(hot), Some(engine)) = (self.usable_hot(), &self.engine) {
             hot.clear(engine);
         }
@@ -307,7 +307,7 @@ impl Cache {
 
     /// Parses a call's quorum argument, if given.
     #[inline]
-    pub(super) fn quorum(&self, argument: &'static str, quorum: Option<&Bound<'_, PyAny>>) -> PyResult<Option<Quorum>> {
+    pub(crate) fn quorum(&self, argument: &'static str, quorum: Option<&Bound<'_, PyAny>>) -> PyResult<Option<Quorum>> {
         let Some(given) = quorum else { return Ok(None) };
         convert::quorum(argument, given, self.engine()?.store().replicas()).map(Some)
     }
@@ -339,6 +339,6 @@ impl Drop for Cache {
 }
 
 /// The result of a miss: `(default, -1)`.
-pub(super) fn miss<'py>(py: Python<'py>, default: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyTuple>> {
+pub(crate) fn miss<'py>(py: Python<'py>, default: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyTuple>> {
     (default, -1).into_pyobject(py)
 }

@@ -7,41 +7,20 @@
 //!
 //! On free-threaded Python, "holding the GIL" means being attached to the interpreter, which excludes no other thread.
 
-mod asyncio;
+mod admin;
+mod arguments;
 mod bulk;
 mod cache;
 mod calls;
-mod connect;
-mod convert;
-mod credentials;
-mod dependencies;
 mod engine;
 mod errors;
-mod events;
-mod fill;
-mod generations;
-mod given;
-mod green;
 mod handle;
-mod hot;
-mod key_text;
-mod keys;
-mod lookup;
-mod memo;
+mod hit;
 mod miss;
-mod monitor;
-mod namespace;
-mod node;
 mod pickle;
-mod read_through;
+mod runners;
 mod runtime;
-mod servers;
-mod settings;
 mod simulation;
-mod snapshot;
-mod stamp;
-mod timestamps;
-mod urls;
 mod views;
 
 use dcc_core::system::shortage::WithReserve;
@@ -65,21 +44,21 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     dcc_core::system::shortage::prepare();
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     errors::add_to(module)?;
-    module.add_class::<asyncio::answer::PendingCall>()?;
-    module.add_class::<asyncio::executor::LoopExecutor>()?;
-    module.add_class::<credentials::CredentialSlot>()?;
-    module.add_class::<fill::Fill>()?;
+    module.add_class::<runners::asyncio::answer::PendingCall>()?;
+    module.add_class::<runners::asyncio::executor::LoopExecutor>()?;
+    module.add_class::<arguments::credentials::CredentialSlot>()?;
+    module.add_class::<miss::fill::Fill>()?;
     module.add_class::<handle::Cache>()?;
-    module.add_class::<keys::KeyIterator>()?;
-    module.add_class::<memo::BoundMemo>()?;
-    module.add_class::<memo::Memo>()?;
+    module.add_class::<bulk::keys::KeyIterator>()?;
+    module.add_class::<hit::memo::BoundMemo>()?;
+    module.add_class::<hit::memo::Memo>()?;
     module.add_class::<miss::Lead>()?;
     module.add_class::<pickle::serialized_once::SerializedOnce>()?;
     module.add_class::<miss::StandIn>()?;
-    module.add_class::<namespace::Scope>()?;
-    module.add_class::<read_through::NoHit>()?;
-    module.add_class::<monitor::ServerHandle>()?;
-    module.add_class::<node::NodeHandle>()?;
+    module.add_class::<hit::namespace::Scope>()?;
+    module.add_class::<hit::read_through::NoHit>()?;
+    module.add_class::<admin::monitor::ServerHandle>()?;
+    module.add_class::<admin::node::NodeHandle>()?;
     module.add_class::<views::reports::Gauges>()?;
     module.add_class::<views::reports::NodeStatus>()?;
     module.add_class::<views::reports::ServerStatus>()?;
@@ -88,13 +67,13 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<simulation::report::ScenarioReport>()?;
     module.add_class::<simulation::seeds::SimulationReport>()?;
     module.add_class::<simulation::seeds::Violation>()?;
-    module.add_class::<snapshot::RestoreReport>()?;
-    module.add_class::<snapshot::SaveReport>()?;
-    module.add_class::<snapshot::SnapshotInfo>()?;
+    module.add_class::<admin::snapshot::RestoreReport>()?;
+    module.add_class::<admin::snapshot::SaveReport>()?;
+    module.add_class::<admin::snapshot::SnapshotInfo>()?;
     module.add_class::<views::advice::Advice>()?;
     module.add_class::<views::advice::SizeAdvice>()?;
-    module.add_class::<events::Event>()?;
-    module.add_class::<events::Feed>()?;
+    module.add_class::<admin::events::Event>()?;
+    module.add_class::<admin::events::Feed>()?;
     module.add_class::<views::explanation::Explanation>()?;
     module.add_class::<views::explanation::OwnerView>()?;
     module.add_class::<views::near::NearStats>()?;
@@ -102,11 +81,11 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<views::statistics::Latency>()?;
     module.add_class::<views::statistics::NodeStats>()?;
     module.add_class::<views::statistics::Stats>()?;
-    module.add_class::<timestamps::ManualClock>()?;
+    module.add_class::<arguments::timestamps::ManualClock>()?;
     add_functions(module)?;
     // Look it up now: its first use may be during shutdown, when imports fail.
     PyMapping::type_object(module.py());
-    hot::prepare(module.py())?;
+    hit::hot::prepare(module.py())?;
     runtime::process::watch(module.py())?;
     runtime::logging::start(module.py());
     Ok(())
@@ -119,24 +98,24 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(simulation::seeds::simulate_deployment, module)?)?;
     module.add_function(wrap_pyfunction!(simulation::seeds::simulate_fleet, module)?)?;
     module.add_function(wrap_pyfunction!(simulation::fleet::run_fleet_scenario, module)?)?;
-    module.add_function(wrap_pyfunction!(snapshot::snapshot_info, module)?)?;
-    module.add_function(wrap_pyfunction!(snapshot::verify_snapshot, module)?)?;
-    module.add_function(wrap_pyfunction!(servers::look_at_servers, module)?)?;
-    module.add_function(wrap_pyfunction!(servers::list_caches, module)?)?;
-    module.add_function(wrap_pyfunction!(servers::survey_servers, module)?)?;
-    module.add_function(wrap_pyfunction!(servers::check_servers, module)?)?;
-    module.add_function(wrap_pyfunction!(servers::repair_servers, module)?)?;
-    module.add_function(wrap_pyfunction!(urls::split_urls, module)?)?;
-    module.add_function(wrap_pyfunction!(urls::mask_urls, module)?)?;
-    module.add_function(wrap_pyfunction!(urls::urls_use_network, module)?)?;
-    module.add_function(wrap_pyfunction!(urls::urls_timeout, module)?)?;
-    module.add_function(wrap_pyfunction!(given::mask_tokens, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::snapshot::snapshot_info, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::snapshot::verify_snapshot, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::servers::look_at_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::servers::list_caches, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::servers::survey_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::servers::check_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::servers::repair_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(arguments::urls::split_urls, module)?)?;
+    module.add_function(wrap_pyfunction!(arguments::urls::mask_urls, module)?)?;
+    module.add_function(wrap_pyfunction!(arguments::urls::urls_use_network, module)?)?;
+    module.add_function(wrap_pyfunction!(arguments::urls::urls_timeout, module)?)?;
+    module.add_function(wrap_pyfunction!(arguments::repr::mask_tokens, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::process::deliver_pending, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::native::check_room_for_miss, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::native::is_stack_low, module)?)?;
     module.add_function(wrap_pyfunction!(key_hash, module)?)?;
-    module.add_function(wrap_pyfunction!(settings::parse_setting, module)?)?;
-    module.add_function(wrap_pyfunction!(timestamps::seconds, module)?)?;
+    module.add_function(wrap_pyfunction!(arguments::settings::parse_setting, module)?)?;
+    module.add_function(wrap_pyfunction!(arguments::timestamps::seconds, module)?)?;
     module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;
     Ok(())
 }
@@ -145,5 +124,5 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
 /// bytes with a fixed key. It is the same in every process.
 #[pyfunction]
 fn key_hash(key: &Bound<'_, PyAny>) -> PyResult<u64> {
-    Ok(convert::key(key)?.hash().0)
+    Ok(arguments::convert::key(key)?.hash().0)
 }

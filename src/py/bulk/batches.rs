@@ -9,9 +9,9 @@ use pyo3::types::{PyIterator, PyString};
 use rayon::prelude::*;
 
 use super::stopped::{Call, Since};
-use crate::convert;
+use crate::arguments::convert;
+use crate::arguments::timestamps::tell_written;
 use crate::errors::raise;
-use crate::timestamps::tell_written;
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;

@@ -8,12 +8,12 @@ use pyo3::types::{PyDict, PyIterator, PyString};
 
 use super::batches::{Ended, Ending, TURN, hashed, take_keys};
 use super::stopped::{Call, GET_MANY};
-use crate::convert;
+use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::{is_serialization, raise};
-use crate::green::wait_for;
 use crate::handle::Handle;
 use crate::pickle::decode::{FetchedValue, Unpacker, hit};
+use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;

@@ -17,8 +17,8 @@ use pyo3::exceptions::{
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString, PyTuple, PyType};
 
+use crate::arguments::repr;
 use crate::errors::made;
-use crate::given;
 use crate::pickle::objects::has_room;
 use crate::runtime::once::Once;
 use crate::runtime::unwinding::Run;
@@ -147,7 +147,7 @@ impl Call {
     }
 
     fn place(&self, at: usize, key: &Bound<'_, PyAny>) -> String {
-        format!("stopped at {} {at}, {}", self.verb.one, given::key(key))
+        format!("stopped at {} {at}, {}", self.verb.one, repr::key(key))
     }
 
     fn count(&self, done: usize) -> String {

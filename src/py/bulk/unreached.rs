@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyTuple};
 
 use super::batches::Tried;
-use crate::convert;
+use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::runtime::unwinding::{Run, next};
 use dcc_core::model::error::Error;

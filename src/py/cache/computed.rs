@@ -3,11 +3,11 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
 
-use crate::convert::Given;
-use crate::generations::Seen;
+use crate::arguments::convert::Given;
 use crate::handle::Cache;
+use crate::hit::generations::Seen;
+use crate::hit::read_through::{Freshness, NoHit, ReadThrough, is_verified};
 use crate::miss::{Ended, Missed};
-use crate::read_through::{Freshness, NoHit, ReadThrough, is_verified};
 use crate::runtime::native::check_room_for_miss;
 use crate::runtime::once::intern;
 use crate::runtime::unwinding::{Run, call};

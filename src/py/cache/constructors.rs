@@ -6,14 +6,14 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString, PyTuple};
 
-use crate::connect::{Arguments, connect, connect_locally};
-use crate::convert::{self, Given};
+use crate::arguments::connect::{Arguments, connect, connect_locally};
+use crate::arguments::convert::{self, Given};
+use crate::arguments::settings::parse_settings;
+use crate::arguments::timestamps::{self};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::pickle::format::Format;
-use crate::settings::parse_settings;
-use crate::timestamps::{self};
 use dcc_core::model::config::Config;
 use dcc_core::model::error::Need;
 use dcc_core::model::lifetime::Ttl;

@@ -1,17 +1,17 @@
 //! The methods of `Cache` for many keys or all of them.
 
-use crate::green::wait_for;
-use crate::keys;
+use crate::bulk::keys;
+use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
 
 use pyo3::prelude::*;
 
+use crate::arguments::convert::{self};
+use crate::bulk::keys::KeyIterator;
 use crate::calls::caller::Reply;
-use crate::convert::{self};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
-use crate::keys::KeyIterator;
 use crate::runtime::unwinding::Run;
 use dcc_core::store::Store;
 

@@ -3,15 +3,15 @@
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-use crate::convert::{self, Given};
+use crate::admin::monitor::{self, ServerHandle};
+use crate::arguments::convert::{self, Given};
+use crate::arguments::settings::parse_settings;
 use crate::engine::Engine;
 use crate::errors::raise;
-use crate::green::wait_for;
 use crate::handle::Cache;
-use crate::monitor::{self, ServerHandle};
+use crate::runners::green::wait_for;
 use crate::runtime::interrupts::interruptible;
 use crate::runtime::native::WithoutGil;
-use crate::settings::parse_settings;
 use crate::views::advice::Advice;
 use crate::views::explanation::Explanation;
 use crate::views::reports::{Gauges, ValueStats};

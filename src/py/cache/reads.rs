@@ -3,12 +3,12 @@
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
+use crate::arguments::convert;
 use crate::calls::caller::Reply;
-use crate::convert;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
-use crate::lookup::{Lookup, Options, Reader};
+use crate::hit::lookup::{Lookup, Options, Reader};
 use dcc_core::model::known::Read;
 use dcc_core::values::lent::BorrowedValue;
 use dcc_embedded::cluster::get::Answer;

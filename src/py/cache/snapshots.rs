@@ -1,12 +1,12 @@
 //! The methods of `Cache` that save and restore snapshots.
 
-use crate::snapshot;
+use crate::admin::snapshot;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyType};
 
+use crate::admin::snapshot::{RestoreReport, SaveReport};
 use crate::handle::Cache;
-use crate::snapshot::{RestoreReport, SaveReport};
 
 #[pymethods]
 impl Cache {

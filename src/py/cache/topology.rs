@@ -3,12 +3,12 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyString};
 
-use crate::convert::{self, Given};
+use crate::admin::node::NodeHandle;
+use crate::arguments::convert::{self, Given};
 use crate::engine::Engine;
 use crate::errors::{not_a_local_server, noted, raise};
-use crate::green::wait_for;
 use crate::handle::Cache;
-use crate::node::NodeHandle;
+use crate::runners::green::wait_for;
 use crate::runtime::interrupts::{interruptible, with_signals};
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;

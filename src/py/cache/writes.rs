@@ -3,13 +3,13 @@
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 
+use crate::arguments::convert::{self};
+use crate::arguments::timestamps::seconds_left;
 use crate::calls::caller::Reply;
-use crate::convert::{self};
 use crate::engine::Engine;
 use crate::errors::raise;
-use crate::green::wait_for;
 use crate::handle::Cache;
-use crate::timestamps::seconds_left;
+use crate::runners::green::wait_for;
 use dcc_core::system::block_on::block_on;
 
 #[pymethods]

@@ -8,15 +8,15 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 
 use super::caller::{Caller, Reply};
-use crate::asyncio::executor::LoopExecutor;
+use crate::arguments::stamp::OwnedPut;
 use crate::bulk::batches::{Ended, outcomes_of};
 use crate::bulk::get_many::{Reads, split};
 use crate::bulk::put_many::Writes;
 use crate::bulk::remove_many::{Removes, without_clock_warnings};
 use crate::errors::not_for_nodes;
-use crate::fill::as_keys;
 use crate::handle::Cache;
-use crate::stamp::OwnedPut;
+use crate::miss::fill::as_keys;
+use crate::runners::asyncio::executor::LoopExecutor;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::store::Store;

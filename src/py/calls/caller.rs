@@ -11,12 +11,12 @@
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
-use crate::asyncio::answer::{Timed, begin};
-use crate::asyncio::executor::LoopExecutor;
 use crate::engine::Engine;
 use crate::errors::raise;
-use crate::green::wait_for;
 use crate::handle::Cache;
+use crate::runners::asyncio::answer::{Timed, begin};
+use crate::runners::asyncio::executor::LoopExecutor;
+use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::error::Error;
 use dcc_core::system::block_on::block_on;

@@ -7,14 +7,14 @@ use pyo3::prelude::*;
 
 use super::batches;
 use super::caller::{Caller, Reply, on_nodes};
-use crate::asyncio::answer::Timed;
-use crate::asyncio::executor::LoopExecutor;
+use crate::arguments::convert;
+use crate::arguments::timestamps::seconds_left;
 use crate::bulk::get_many::{OnError, Reads, get_many};
-use crate::convert;
 use crate::engine::Engine;
 use crate::handle::Cache;
 use crate::pickle::decode::FetchedValue;
-use crate::timestamps::seconds_left;
+use crate::runners::asyncio::answer::Timed;
+use crate::runners::asyncio::executor::LoopExecutor;
 use dcc_core::model::key::Key;
 use dcc_core::store::Store;
 use dcc_core::telemetry::counters::Call;

@@ -2,10 +2,10 @@
 //! operation of the engine, and converts the result. The public methods in `cache/` pass no executor; `AsyncCache` passes its loop's.
 
 mod batches;
-pub(super) mod caller;
+pub(crate) mod caller;
 mod edits;
 mod get;
 mod guarded_set;
-pub(super) mod nodes;
+pub(crate) mod nodes;
 mod put;
 mod remove;

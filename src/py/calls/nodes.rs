@@ -6,13 +6,14 @@ use std::future::ready;
 
 use pyo3::prelude::*;
 
+use crate::arguments::convert;
+use crate::arguments::timestamps;
 use crate::bulk::stopped::saying;
 use crate::errors::raise;
-use crate::green::wait_for;
 use crate::handle::Handle;
 use crate::pickle::objects::LARGE_BYTES;
+use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
-use crate::{convert, timestamps};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;

@@ -6,9 +6,9 @@ use pyo3::types::{PyBool, PyString, PyTuple};
 
 use super::lead::{Lead, TagStamp, is_usual};
 use crate::errors::{is_cache_error, is_unreadable};
-use crate::fill::Fill;
 use crate::handle::Cache;
-use crate::read_through::NoHit;
+use crate::hit::read_through::NoHit;
+use crate::miss::fill::Fill;
 use crate::runtime::once::intern;
 use crate::runtime::unwinding::Run;
 

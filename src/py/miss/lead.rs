@@ -9,10 +9,10 @@ use pyo3::types::{PyDict, PyString, PyTuple};
 use pyo3::{PyTraverseError, PyVisit, ffi};
 
 use super::stand_in::StandIn;
-use crate::convert;
-use crate::dependencies::note_recording_getter;
-use crate::fill::{Fill, serialized};
+use crate::arguments::convert;
 use crate::handle::Cache;
+use crate::miss::dependencies::note_recording_getter;
+use crate::miss::fill::{Fill, serialized};
 use crate::pickle::serialized_once::SerializedOnce;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::once::intern;

@@ -16,9 +16,11 @@
 //! Invariant: no user code runs twice. `Computation` is given the outcomes of the factory and of the serialization.
 
 mod blocking;
+pub(crate) mod dependencies;
+pub(crate) mod fill;
 mod lead;
 mod stand_in;
 
-pub(super) use blocking::{Ended, Missed};
-pub(super) use lead::Lead;
-pub(super) use stand_in::StandIn;
+pub(crate) use blocking::{Ended, Missed};
+pub(crate) use lead::Lead;
+pub(crate) use stand_in::StandIn;

@@ -21,8 +21,8 @@ use super::objects::{
 use super::opcodes::{number_opcodes, text_head};
 use super::records;
 use super::serialized_once::{SerializedOnce, SharedBytes};
+use crate::arguments::repr::type_name;
 use crate::errors::{raise, serialization};
-use crate::given::type_name;
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::error::{Error, Need};
 use dcc_core::model::value::{Form, Value};

@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 
 use super::native::WithoutGil;
 use super::unwinding::Run;
-use crate::green::{hub_sleep, outside, wait_and_catch};
+use crate::runners::green::{hub_sleep, outside, wait_and_catch};
 use dcc_core::store::ShouldContinue;
 use dcc_core::system::{fork, signals, stack};
 

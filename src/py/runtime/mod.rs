@@ -1,10 +1,10 @@
 //! Coexistence with the interpreter: `fork`, shutdown, Ctrl-C, logging, small stacks, and calls into Python code.
 
-pub(super) mod interpreter;
-pub(super) mod interrupts;
-pub(super) mod logging;
-pub(super) mod native;
-pub(super) mod once;
-pub(super) mod process;
-pub(super) mod refcounts;
-pub(super) mod unwinding;
+pub(crate) mod interpreter;
+pub(crate) mod interrupts;
+pub(crate) mod logging;
+pub(crate) mod native;
+pub(crate) mod once;
+pub(crate) mod process;
+pub(crate) mod refcounts;
+pub(crate) mod unwinding;

@@ -12,9 +12,9 @@ use pyo3::types::{PyBytes, PyString, PyTuple};
 
 use super::report::ScenarioReport;
 use super::seeds::{self, NODES_MAX, Violation, quietly, seconds};
-use crate::convert;
+use crate::arguments::convert;
+use crate::arguments::repr::shown;
 use crate::errors::raise;
-use crate::given::shown;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::config::{Config, Quorum, check_node_bytes};

@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicBool;
 
 use pyo3::prelude::*;
 
-use crate::convert;
+use crate::arguments::convert;
 use crate::runtime::unwinding::Run;
 use dcc_core::system::workers;
 use dcc_simulation::servers::{Workload, deployment, fleet};

@@ -1,0 +1,199 @@
+//! Functions for `dccache fleet` that `Cache` has no method for. `status` uses `look_at_servers`, `check` uses
+//! `check_servers`, and `repair`, `add` and `remove` use `repair_servers`. `dccache report` uses `list_caches` and
+//! `survey_servers`.
+
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyDict};
+
+use crate::arguments::connect::{Arguments, connect, urls_of};
+use crate::arguments::convert::{self, Given};
+use crate::errors::raise;
+use crate::handle::Cache;
+use crate::runtime::interrupts::{interruptible, watched};
+use crate::runtime::unwinding::Run;
+use crate::views::reports::SyncReport;
+use dcc_core::model::error::Error;
+use dcc_core::model::tokens;
+use dcc_core::store::{ShouldContinue, Store};
+use dcc_remote::client::check::Copies;
+use dcc_remote::engine::Servers;
+use dcc_remote::targets::parse_urls;
+
+/// Connects read-only: it creates no cache where none exists, and runs no
+/// background repair.
+///
+/// urls, prefix: as for `Cache.connect`. Raises as that does, and
+/// NoLiveNodeError if no cache has this prefix.
+#[pyfunction]
+#[pyo3(signature = (urls, *, prefix))]
+pub(crate) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &Bound<'_, PyAny>) -> PyResult<Cache> {
+    let plain = "plain".into_pyobject(py)?.into_any();
+    let arguments = Arguments {
+        replicas: None,
+        prefix: Some(prefix),
+        near: Given(None),
+        staleness: None,
+        near_ttl: None,
+        near_adaptive: None,
+        timeout: None,
+        connect_timeout: Given(None),
+        write_quorum: None,
+        read_quorum: None,
+        remember_removes: None,
+        default_ttl: None,
+        serializer: None,
+        decode: Some(&plain),
+        compression: Given(None),
+        signing_key: Given(None),
+        unsigned: None,
+        clock: None,
+        credentials: None,
+        on_data_loss: None,
+        copy: None,
+        guard_sets: None,
+        report_interval: Given(None),
+        report_keys: None,
+        read_only: true,
+    };
+    connect(py, urls, arguments)
+}
+
+/// Scans the servers for caches, and returns their prefixes.
+///
+/// urls: as for `Cache.connect`. Raises ValueError for an invalid URL, and
+/// NoLiveNodeError if no server can be scanned.
+#[pyfunction]
+pub(crate) fn list_caches(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+    let targets = urls_of(urls)?
+        .iter()
+        .map(|url| parse_urls(url))
+        .collect::<Result<Vec<_>, _>>();
+    let targets = targets
+        .map_err(|why| raise(Error::Url { why: why.to_string() }))?
+        .concat();
+    interruptible(py, |should_continue| Servers::list_caches(&targets, should_continue))?.map_err(raise)
+}
+
+/// Reads the summaries that the processes of a cache have published.
+///
+/// Returns a dict: `prefix`; `since_ms` and `time_ms`, the time that they
+/// cover; `info`, each server's id and INFO text; and `summaries`, each with
+/// its period, its process and its unchecked bytes.
+///
+/// Raises CacheError for an in-process cache, and ClosedError.
+#[pyfunction]
+pub(crate) fn survey_servers<'py>(py: Python<'py>, cache: &Bound<'py, Cache>) -> PyResult<Bound<'py, PyDict>> {
+    let servers = cache.get().on_servers()?;
+    let survey = interruptible(py, |should_continue| servers.survey(should_continue))?.map_err(raise)?;
+    let summaries = survey
+        .summaries
+        .iter()
+        .map(|(period, id, text)| (period, PyBytes::new(py, id), PyBytes::new(py, text)));
+    let found = PyDict::new(py);
+    found.set_item("summaries", summaries.collect::<Vec<_>>())?;
+    found.set_item("prefix", survey.prefix)?;
+    found.set_item("since_ms", survey.since_ms)?;
+    found.set_item("time_ms", survey.time_ms)?;
+    found.set_item("info", survey.info)?;
+    Ok(found)
+}
+
+/// Runs an operation that compares all keys. `progress` receives each increase in percentage points.
+fn with_progress<T: Send>(
+    py: Python<'_>,
+    cache: &Bound<'_, Cache>,
+    progress: Option<&Bound<'_, PyAny>>,
+    run: impl FnOnce(&Servers, ShouldContinue<'_>) -> T + Send,
+) -> PyResult<T> {
+    let servers = cache.get().on_servers()?;
+    if let Some(progress) = progress.filter(|progress| !progress.is_callable()) {
+        return Err(convert::wrong_type("progress", "a callable or None", progress));
+    }
+    let progress = progress.map(|progress| progress.clone().unbind());
+    let mut reported = 0;
+    let mut report_progress = |py: Python<'_>, done: u32| match &progress {
+        Some(progress) if done > reported => progress
+            .bind(py)
+            .run((done - std::mem::replace(&mut reported, done),))
+            .map(drop),
+        _ => Ok(()),
+    };
+    let percent = || (servers.progress() * 100.0) as u32;
+    // Until the operation starts, the progress is that of the previous one.
+    let mut has_begun = false;
+    let watch = |py: Python<'_>| {
+        has_begun |= percent() < 100;
+        if has_begun {
+            report_progress(py, percent())
+        } else {
+            Ok(())
+        }
+    };
+    match watched(py, watch, |go_on| run(servers, go_on)) {
+        (_, Some(raised)) => Err(raised),
+        (done, None) => report_progress(py, 100).map(|()| done),
+    }
+}
+
+/// Compares the replicas of all keys without changing them.
+///
+/// progress: called periodically with the percentage points completed since
+/// its last call. An exception from it stops the check.
+///
+/// Returns a dict that counts the keys that `agree`, are `missing` on an
+/// owner, are `older` on one, or are `unknown` because an owner did not
+/// respond. `named` lists up to ten keys that do not agree, each with its
+/// category and servers.
+///
+/// Raises CacheError for an in-process cache, and ClosedError.
+#[pyfunction]
+#[pyo3(signature = (cache, *, progress=None))]
+pub(crate) fn check_servers<'py>(
+    py: Python<'py>,
+    cache: &Bound<'py, Cache>,
+    progress: Option<&Bound<'py, PyAny>>,
+) -> PyResult<Bound<'py, PyDict>> {
+    const NAMES: [(Copies, &str); 4] = [
+        (Copies::Agree, "agree"),
+        (Copies::Missing, "missing"),
+        (Copies::Older, "older"),
+        (Copies::Unknown, "unknown"),
+    ];
+    let checked = with_progress(py, cache, progress, |servers, go_on| servers.check(go_on))?.map_err(raise)?;
+    let report = PyDict::new(py);
+    for (copies, name) in NAMES {
+        report.set_item(name, checked.count(copies))?;
+    }
+    let name = |copies: Copies| {
+        NAMES
+            .iter()
+            .find(|(other, _)| *other == copies)
+            .map_or("", |(_, name)| name)
+    };
+    let named = checked.named.iter().map(|(key, copies, servers)| {
+        let servers: Vec<u32> = servers.iter().map(|&server| server.into()).collect();
+        (
+            tokens::mask(&String::from_utf8_lossy(key)).into_owned(),
+            name(*copies),
+            servers,
+        )
+    });
+    report.set_item("named", named.collect::<Vec<_>>())?;
+    Ok(report)
+}
+
+/// Reconciles all servers, as `Cache.sync` does.
+///
+/// progress: as for `check_servers`. Returns and raises as `Cache.sync`
+/// does, and raises CacheError for an in-process cache.
+#[pyfunction]
+#[pyo3(signature = (cache, *, progress=None))]
+pub(crate) fn repair_servers(
+    py: Python<'_>,
+    cache: &Bound<'_, Cache>,
+    progress: Option<&Bound<'_, PyAny>>,
+) -> PyResult<SyncReport> {
+    with_progress(py, cache, progress, |servers, go_on| servers.sync(go_on))?
+        .map(SyncReport::from)
+        .map_err(raise)
+}

@@ -1,0 +1,358 @@
+//! Turns the arguments of `Cache.connect` and `Cache.local` into a cache on servers.
+//!
+//! Invariant: values from a network are unpickled only if they are signed, or if the caller passed `unsigned=True`.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyString};
+
+use crate::arguments::convert::{self, Given};
+use crate::arguments::credentials::Refresher;
+use crate::arguments::settings::parse_settings;
+use crate::arguments::timestamps;
+use crate::engine::Engine;
+use crate::errors::{not_on_windows, raise};
+use crate::handle::Cache;
+use crate::pickle::format::Format;
+use crate::runtime::interrupts::connecting;
+use crate::runtime::unwinding::Run;
+use dcc_core::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
+use dcc_core::model::error::Error;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::system::warn_once::log_once;
+use dcc_core::values::ValueCodec;
+use dcc_remote::backend::OnDataLoss;
+use dcc_remote::connect::Options;
+use dcc_remote::engine::Servers;
+use dcc_remote::near;
+use dcc_remote::publisher::Reporting;
+use dcc_remote::targets::{Target, parse_urls};
+
+/// An empty server uses 1 to 2 MiB, and each connected process adds to that.
+const LOCAL_BYTES_MIN: u64 = 8 << 20;
+
+/// The valid range of `staleness`.
+const STALENESS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(86_400);
+
+/// The valid range of `report_interval`, and its default. The report covers at least two minutes.
+const REPORT_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(120);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The arguments of `Cache.connect` other than `urls`.
+pub(crate) struct Arguments<'a, 'py> {
+    pub(crate) replicas: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) prefix: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) near: Given<'py>,
+    pub(crate) staleness: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) near_ttl: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) near_adaptive: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) timeout: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) connect_timeout: Given<'py>,
+    pub(crate) write_quorum: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) read_quorum: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) remember_removes: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) default_ttl: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) serializer: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) decode: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) compression: Given<'py>,
+    pub(crate) signing_key: Given<'py>,
+    pub(crate) unsigned: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) clock: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) credentials: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) on_data_loss: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) copy: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) guard_sets: Option<&'a Bound<'py, PyAny>>,
+    pub(crate) report_interval: Given<'py>,
+    pub(crate) report_keys: Option<&'a Bound<'py, PyAny>>,
+    /// See [`Options::only_looks`].
+    pub(crate) read_only: bool,
+}
+
+pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<'_, '_>) -> PyResult<Cache> {
+    let urls = urls_of(urls)?;
+    let format = Format::new(given.serializer, given.decode)?;
+    let config = values_of(&given)?;
+    let copies = given.copy.map_or(Ok(true), |copy| convert::truth("copy", copy))?;
+    let guards_sets = given
+        .guard_sets
+        .map_or(Ok(false), |guards| convert::truth("guard_sets", guards))?;
+    let near_adaptive = given
+        .near_adaptive
+        .map_or(Ok(true), |adapts| convert::truth("near_adaptive", adapts))?;
+    let unsigned = given.unsigned;
+    let credentials = given.credentials;
+    // `Cache.local` checks its options with an invalid URL, so a bad option is reported first.
+    let targets = urls
+        .iter()
+        .map(|url| parse_urls(url))
+        .collect::<Result<Vec<_>, _>>()
+        .map(|lists| lists.concat());
+    let options = options_of(
+        targets.as_ref().map_or(urls.len(), Vec::len),
+        targets.as_deref().unwrap_or(&[]),
+        given,
+    )?;
+    let mut targets = targets.map_err(|why| raise(Error::Url { why: why.to_string() }))?;
+    if cfg!(windows) && targets.iter().any(Target::is_local) {
+        return Err(not_on_windows(py, "unix://"));
+    }
+    let only_local = check_safe(&targets, &format, config.keys().is_empty(), unsigned)?;
+    let options = Options { only_local, ..options };
+    let refresher = credentials
+        .map(|given| Refresher::start(given, options.connect_timeout.is_some()))
+        .transpose()?;
+    if let Some(refresher) = &refresher {
+        targets = targets
+            .into_iter()
+            .map(|target| target.with_credentials(refresher.provider()))
+            .collect();
+    }
+    let servers = connecting(py, move |go_on| {
+        Servers::connect_with(targets, options, near_adaptive, go_on)
+    })?;
+    let engine = Engine::Servers(servers.map_err(raise)?);
+    let codec = Arc::new(ValueCodec::new(&config));
+    let cache = Cache::of(py, engine, format, codec, copies, guards_sets)?;
+    if let Some(refresher) = refresher {
+        cache.background()?.credentials.get_or_init(|| refresher);
+    }
+    Ok(cache)
+}
+
+/// `Cache.local`. The Python module `_local` starts the servers unless they are running.
+pub(crate) fn connect_locally<'py>(
+    name: &Bound<'py, PyAny>,
+    memory: Option<&Bound<'py, PyAny>>,
+    options: Option<&Bound<'py, PyDict>>,
+) -> PyResult<Bound<'py, PyAny>> {
+    let py = name.py();
+    if cfg!(windows) {
+        return Err(not_on_windows(py, "Cache.local"));
+    }
+    if !name.is_instance_of::<PyString>() {
+        return Err(convert::wrong_type("name", "str", name));
+    }
+    let options = options.map_or_else(|| Ok(PyDict::new(py)), |options| options.copy())?;
+    let mut bytes = memory.map(local_memory).transpose()?;
+
+    if options.contains("nodes")?
+        && let Some(capacity) = options.get_item("node_capacity")?
+    {
+        options.del_item("node_capacity")?;
+        let node_capacity = Some(&capacity).filter(|capacity| bytes.is_none() && !capacity.is_none());
+        parse_settings!(optional: node_capacity);
+        bytes = node_capacity.map(local_capacity).transpose()?.or(bytes);
+    }
+
+    py.import("distributed_consistent_cache._local")?
+        .run_method("connect", (name, bytes, options))
+}
+
+fn local_memory(memory: &Bound<'_, PyAny>) -> PyResult<u64> {
+    let bytes = convert::size("memory", memory)?;
+    let is_fit = (LOCAL_BYTES_MIN..=NODE_BYTES_MAX).contains(&bytes);
+    if is_fit {
+        Ok(bytes)
+    } else {
+        Err(convert::out_of_range("memory", memory, "from 8 MiB to 1 TiB"))
+    }
+}
+
+/// A server's memory for a `node_capacity`. It accepts what in-process nodes accept, so that only the URL has to change.
+fn local_capacity(capacity: &Bound<'_, PyAny>) -> PyResult<u64> {
+    let bytes = convert::size("node_capacity", capacity)?;
+    Config::new(1, None)
+        .and_then(|config| config.node_bytes(bytes))
+        .map_err(raise)?;
+
+    if bytes < LOCAL_BYTES_MIN {
+        log_once(
+            log::Level::Warn,
+            "node_capacity is too small for a server, so each gets 8 MiB: pass at least that",
+        );
+    }
+    Ok(bytes.max(LOCAL_BYTES_MIN))
+}
+
+/// The texts in the `urls` argument. Each may be a list of URLs.
+pub(crate) fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+    if let Ok(text) = urls.cast::<PyString>() {
+        return Ok(vec![text.to_string_lossy().into_owned()]);
+    }
+    convert::check_iterable("urls", "a str or an iterable of str", urls)?;
+    let text = |url: PyResult<Bound<'_, PyAny>>| {
+        let url = url?;
+        let text = url.cast::<PyString>().map(|text| text.to_string_lossy().into_owned());
+        text.map_err(|_| convert::wrong_type("urls", "a str or an iterable of str", &url))
+    };
+    let all = urls.iterate()?.map(text).collect::<PyResult<Vec<_>>>()?;
+    if all.is_empty() {
+        Err(PyValueError::new_err(
+            "urls is empty: pass at least one server URL; nothing was connected",
+        ))
+    } else {
+        Ok(all)
+    }
+}
+
+/// Compression and signing. Dictionaries are off, because other processes could not read what one has trained.
+fn values_of(given: &Arguments<'_, '_>) -> PyResult<Config> {
+    let mut config = Config::new(1, None).map_err(raise)?;
+    if let Given(Some(compression)) = &given.compression {
+        let compression = match convert::compression(compression)? {
+            Compression::ZstdDict => Compression::Zstd,
+            compression => compression,
+        };
+        config = config.compression(compression);
+    }
+    if let Given(Some(key)) = &given.signing_key {
+        config = config.signing_keys(convert::signing_keys(key)?).map_err(raise)?;
+    }
+    Ok(config)
+}
+
+/// Refuses to unpickle unsigned values from a network. Returns whether the cache is safe only while all servers are local.
+fn check_safe(
+    targets: &[Target],
+    format: &Format,
+    has_no_key: bool,
+    unsigned: Option<&Bound<'_, PyAny>>,
+) -> PyResult<bool> {
+    let is_unsigned = unsigned.map_or(Ok(false), |unsigned| convert::truth("unsigned", unsigned))?;
+    if !format.runs_pickles() || !has_no_key || is_unsigned {
+        return Ok(false);
+    }
+    if targets.iter().all(Target::is_local) {
+        return Ok(true);
+    }
+    Err(PyValueError::new_err(
+        "values from a network are pickles, so anyone who can write to the servers could run code in this process: \
+         pass signing_key=, decode=\"plain\" or a serializer=, or accept the risk with unsigned=True; nothing was \
+         connected",
+    ))
+}
+
+fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> PyResult<Options> {
+    let clock = timestamps::given_clock(given.clock)?;
+    let near = near_of(&given)?;
+    let reporting = reporting_of(&given)?;
+    let mut options = Options {
+        only_looks: given.read_only,
+        clock,
+        near,
+        reporting,
+        ..Options::default()
+    };
+    options.timeout = targets.iter().find_map(Target::timeout).unwrap_or(options.timeout);
+    options.connect_timeout = targets
+        .iter()
+        .find_map(Target::connect_timeout)
+        .or(options.connect_timeout);
+    if let Some(replicas) = given.replicas {
+        let most = servers.min(100) as u64;
+        let count = convert::whole("replicas", replicas, 1..=most, &format!("from 1 to {most}"))?;
+        options.replicas = Some(count as u8);
+    }
+    let replicas = options.replicas.unwrap_or(servers.min(2) as u8);
+    if let Some(prefix) = given.prefix {
+        let Ok(text) = prefix.cast::<PyString>() else {
+            return Err(convert::wrong_type("prefix", "str", prefix));
+        };
+        options.prefix = text.to_string_lossy().into_owned();
+    }
+    let seconds = |argument, given: &Bound<'_, PyAny>| {
+        let time = convert::duration(argument, given)?;
+        let is_fit = (Duration::from_millis(1)..=Duration::from_secs(10 * 365 * 86_400)).contains(&time);
+        if is_fit {
+            Ok(time)
+        } else {
+            Err(convert::out_of_range(argument, given, "from 0.001 seconds to 10 years"))
+        }
+    };
+    if let Some(timeout) = given.timeout {
+        options.timeout = seconds("timeout", timeout)?;
+    }
+    if let Given(Some(timeout)) = given.connect_timeout {
+        options.connect_timeout = if timeout.is_none() {
+            None
+        } else {
+            Some(seconds("connect_timeout", &timeout)?)
+        };
+    }
+    if let Some(choice) = given.on_data_loss {
+        let text = choice
+            .cast::<PyString>()
+            .map_err(|_| convert::wrong_type("on_data_loss", "str", choice))?;
+        options.on_data_loss = match &*text.to_string_lossy() {
+            "replay" => OnDataLoss::Replay,
+            "clear" => OnDataLoss::Clear,
+            _ => return Err(convert::out_of_range("on_data_loss", choice, "\"replay\" or \"clear\"")),
+        };
+    }
+    if let Some(time) = given.remember_removes {
+        options.remember_removes = seconds("remember_removes", time)?;
+    }
+    let quorum = |argument, given: Option<&Bound<'_, PyAny>>| {
+        given.map_or(Ok(Quorum::One), |given| convert::quorum(argument, given, replicas))
+    };
+    options.write_quorum = quorum("write_quorum", given.write_quorum)?;
+    options.read_quorum = quorum("read_quorum", given.read_quorum)?;
+    if let Some(ttl) = given.default_ttl
+        && let Ttl::For(ttl) = convert::given_ttl("default_ttl", ttl)?
+    {
+        options.default_ttl = Some(ttl);
+    }
+    Ok(options)
+}
+
+/// How summaries are published; `None` if that is turned off.
+fn reporting_of(given: &Arguments<'_, '_>) -> PyResult<Option<Reporting>> {
+    let shows_keys = given
+        .report_keys
+        .map_or(Ok(true), |shows| convert::truth("report_keys", shows))?;
+    let interval = match &given.report_interval {
+        Given(None) => REPORT_INTERVAL,
+        Given(Some(given)) if given.is_none() => return Ok(None),
+        Given(Some(given)) => Some(convert::duration("report_interval", given)?)
+            .filter(|interval| REPORT_INTERVALS.contains(interval))
+            .ok_or_else(|| convert::out_of_range("report_interval", given, "from 0.1 to 120 seconds, or None"))?,
+    };
+    Ok(Some(Reporting { interval, shows_keys }))
+}
+
+/// The near cache's settings; `None` if it is turned off.
+fn near_of(given: &Arguments<'_, '_>) -> PyResult<Option<near::Settings>> {
+    let mut settings = near::Settings::default();
+    if let Some(staleness) = given.staleness {
+        settings.staleness = convert::duration("staleness", staleness)?;
+        if !STALENESS.contains(&settings.staleness) {
+            return Err(convert::out_of_range(
+                "staleness",
+                staleness,
+                "from 0.1 seconds to a day",
+            ));
+        }
+    }
+    if let Some(ttl) = given.near_ttl
+        && let Ttl::For(ttl) = convert::given_ttl("near_ttl", ttl)?
+    {
+        settings.ttl = Some(ttl);
+    }
+    let Given(Some(bytes)) = &given.near else {
+        return Ok(Some(settings));
+    };
+    if bytes.is_none() {
+        return Ok(None);
+    }
+    settings.bytes = convert::size("near", bytes)?;
+    let is_fit = (64 << 10..=1 << 40).contains(&settings.bytes);
+    if is_fit {
+        Ok(Some(settings))
+    } else {
+        Err(convert::out_of_range("near", bytes, "from 64 KiB to 1 TiB, or None"))
+    }
+}

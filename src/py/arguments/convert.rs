@@ -1,0 +1,527 @@
+//! Converts Python arguments to the core's types. An error names the argument, its value and what it must be, and says that
+//! nothing was done.
+
+use std::ffi::OsString;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use pyo3::Borrowed;
+use pyo3::exceptions::{PyOverflowError, PyTypeError, PyUnicodeEncodeError, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyIterator, PyList, PyString, PyTuple};
+
+use crate::arguments::repr::{shown, type_name};
+use crate::errors::{made, raise};
+use crate::runtime::unwinding::Run;
+use dcc_core::model::config::{
+    Compression, NODE_BYTES_MAX, NODE_BYTES_MIN, Quorum, SigningKey, check_signing_key_count, parse_bytes,
+};
+use dcc_core::model::error::Error;
+use dcc_core::model::ids::NodeId;
+use dcc_core::model::key::{KEY_BYTES_MAX, Key};
+use dcc_core::model::lifetime::{Ttl, check_ttl};
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Condition;
+use dcc_embedded::cluster::Cluster;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_remote::engine::Servers;
+
+/// A key: a `str` that UTF-8 can encode, at most 64 KiB of it.
+#[inline]
+pub(crate) fn key<'a>(key: &'a Bound<'_, PyAny>) -> PyResult<Key<'a>> {
+    let Ok(text) = key.cast::<PyString>() else {
+        return Err(wrong_type("key", "str", key));
+    };
+    Key::new(text.to_str().map_err(|error| no_utf8(key, error))?.as_bytes()).map_err(raise)
+}
+
+/// Python's error for a key that UTF-8 cannot encode, extended by what happened to the cache.
+#[cold]
+fn no_utf8(key: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
+    if error.is_instance_of::<PyUnicodeEncodeError>(key.py()) {
+        // If the reason cannot be set, the error is raised without it.
+        let _ = error
+            .value(key.py())
+            .setattr("reason", "surrogates not allowed in a key; nothing was done");
+    }
+    error
+}
+
+/// A key's text, to be hashed later.
+pub(crate) fn text_of_key(key: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyString>> {
+    let text = key
+        .cast_into::<PyString>()
+        .map_err(|error| wrong_type("key", "str", &error.into_inner()))?;
+    match text.to_str().map_err(|error| no_utf8(text.as_any(), error))?.len() {
+        ..=KEY_BYTES_MAX => Ok(text),
+        bytes => Err(raise(Error::KeyTooLarge {
+            bytes,
+            bytes_max: KEY_BYTES_MAX,
+        })),
+    }
+}
+
+/// A timestamp: a non-negative `int` up to 2**63-1.
+#[inline]
+pub(crate) fn timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
+    if given.is_exact_instance_of::<PyInt>()
+        && let Ok(Ok(number)) = given.extract::<i64>().map(u64::try_from)
+    {
+        return Ok(Timestamp::new(number).unwrap_or(Timestamp::MAX));
+    }
+    unusual_timestamp(given)
+}
+
+/// The argument of `clear`, which is often mistaken for a pattern or a prefix.
+pub(crate) fn timestamp_of_clear(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
+    if index(given)?.is_some() || may_be_time(given)? {
+        return timestamp(given);
+    }
+    Err(PyTypeError::new_err(format!(
+        "{}. clear() takes no pattern. To delete a group of keys, store them in cache.namespace(name) and clear that, or \
+         use remove_many(key for key in cache if key.startswith(..))",
+        wrong_type("timestamp", "int or None", given).value(given.py())
+    )))
+}
+
+/// An expected timestamp: the one that `get` returned, or -1 for a miss.
+pub(crate) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
+    let Some(number) = index(given)? else {
+        let expected = if may_be_time(given)? {
+            "the int timestamp that get() returned"
+        } else {
+            "int"
+        };
+        return Err(wrong_type("expected", expected, given));
+    };
+    match number.extract::<i64>() {
+        Ok(-1) => Ok(Condition::IfAbsent),
+        Ok(seen @ 0..) => Ok(Condition::IfNothingSince(
+            Timestamp::new(seen.unsigned_abs()).unwrap_or_default(),
+        )),
+        _ => Err(out_of_range(
+            "expected",
+            given,
+            "a timestamp from 0 to 2**63-1, or -1 for no value",
+        )),
+    }
+}
+
+/// Whether a value that is not an int may be a reading of a clock: a float, a `datetime` or a `date`.
+#[cold]
+fn may_be_time(given: &Bound<'_, PyAny>) -> PyResult<bool> {
+    let is_float = given.is_instance_of::<PyFloat>();
+    Ok(is_float || is_of_numpy(given, &["datetime64"]) || given.get_type().hasattr("timetuple")?)
+}
+
+/// A time is not converted, because the other writes of the key may use any unit, and the finest unit would always win.
+const TIME_ADVICE: &str = "Pass cache.now(), or microseconds since 1970: int(time.time() * 1e6), or \
+                           int(when.timestamp() * 1e6) for a datetime. For a put's TTL in seconds, pass ttl=";
+
+#[cold]
+fn unusual_timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
+    let Some(number) = index(given)? else {
+        let error = wrong_type("timestamp", "int or None", given);
+        let advice = if may_be_time(given)? {
+            TIME_ADVICE
+        } else {
+            "For an expiry time, pass ttl="
+        };
+        return Err(PyTypeError::new_err(format!("{}. {advice}", error.value(given.py()))));
+    };
+    if let Some(timestamp) = number.extract::<u64>().ok().and_then(Timestamp::new) {
+        return Ok(timestamp);
+    }
+    let said = format!(
+        "timestamp is {}, but must be from 0 to 2**63-1; nothing was done",
+        shown(&number)
+    );
+    let error = if number.lt(0)? {
+        PyValueError::new_err(said)
+    } else {
+        PyOverflowError::new_err(said)
+    };
+    Err(made(given.py(), error))
+}
+
+/// A path: `str`, `bytes` or `os.PathLike`.
+pub(crate) fn path(given: &Bound<'_, PyAny>) -> PyResult<PathBuf> {
+    let os = given.py().import("os")?;
+    let is_path = given.is_instance_of::<PyString>() || given.is_instance_of::<PyBytes>();
+    if !is_path && !given.hasattr("__fspath__")? {
+        return Err(wrong_type("path", "str, bytes or os.PathLike", given));
+    }
+    // Decode as the system's file names are decoded, so that any bytes are accepted.
+    let text = os.run_method("fsdecode", (given,))?;
+    let path: PathBuf = text.extract::<OsString>()?.into();
+    if path.as_os_str().as_encoded_bytes().contains(&0) {
+        return Err(out_of_range("path", &text, "without null characters"));
+    }
+    Ok(path)
+}
+
+/// A size: bytes, or text such as `"1MiB"`.
+pub(crate) fn size(argument: &'static str, size: &Bound<'_, PyAny>) -> PyResult<u64> {
+    let range = || format!("from {NODE_BYTES_MIN} bytes (16KiB) to {NODE_BYTES_MAX} (1TiB)");
+    let example = "bytes, or text such as \"64KiB\", \"1MiB\" or \"2GB\"";
+    if let Ok(text) = size.cast::<PyString>() {
+        return parse_bytes(&text.to_string_lossy()).ok_or_else(|| out_of_range(argument, size, example));
+    }
+    let Some(bytes) = index(size)? else {
+        return Err(wrong_type(argument, "int or str", size));
+    };
+    bytes
+        .extract::<u64>()
+        .map_err(|_| out_of_range(argument, &bytes, &range()))
+}
+
+/// A count: an int. One that is negative or beyond 2**32 is out of any range: `expected` says which.
+pub(crate) fn count(argument: &'static str, count: &Bound<'_, PyAny>, expected: &str) -> PyResult<usize> {
+    whole(argument, count, 0..=u64::from(u32::MAX), expected).map(|count| count as usize)
+}
+
+/// An int within a range. `expected` says the range.
+pub(crate) fn whole(
+    argument: &str,
+    number: &Bound<'_, PyAny>,
+    range: RangeInclusive<u64>,
+    expected: &str,
+) -> PyResult<u64> {
+    let number = int(argument, number)?;
+    let within = number.extract::<u64>().ok().filter(|number| range.contains(number));
+    within.ok_or_else(|| out_of_range(argument, &number, expected))
+}
+
+/// A number within a range, whole or not. `expected` says the range.
+pub(crate) fn real(
+    argument: &str,
+    given: &Bound<'_, PyAny>,
+    range: RangeInclusive<f64>,
+    expected: &str,
+) -> PyResult<f64> {
+    let Some((number, given)) = number(given)? else {
+        return Err(wrong_type(argument, "float or int", given));
+    };
+    if range.contains(&number) {
+        Ok(number)
+    } else {
+        Err(out_of_range(argument, &given, expected))
+    }
+}
+
+/// The number of a node of this cluster.
+pub(crate) fn node(cluster: &Cluster<Embedded>, node: &Bound<'_, PyAny>) -> PyResult<usize> {
+    let node = int("node", node)?;
+    let number = node.extract::<u32>().map_or(usize::MAX, |number| number as usize);
+    let view = cluster.view();
+    let nodes = || view.members().map(|member| member.peer.node).collect();
+    view.find(number).map_err(|_| {
+        raise(Error::NoSuchNode {
+            node: shown(&node),
+            nodes: nodes(),
+        })
+    })?;
+    Ok(number)
+}
+
+/// The id of one of the servers.
+pub(crate) fn server(servers: &Servers, node: &Bound<'_, PyAny>) -> PyResult<NodeId> {
+    let node = int("node", node)?;
+    let nodes: Vec<_> = servers.status().iter().map(|server| server.id).collect();
+    let id = node.extract::<NodeId>().ok().filter(|id| nodes.contains(id));
+    id.ok_or_else(|| {
+        raise(Error::NoSuchNode {
+            node: shown(&node),
+            nodes,
+        })
+    })
+}
+
+/// A quorum: `"one"`, `"majority"`, `"all"`, or how many.
+pub(crate) fn quorum(argument: &'static str, quorum: &Bound<'_, PyAny>, replicas: u8) -> PyResult<Quorum> {
+    if let Ok(text) = quorum.cast::<PyString>() {
+        return match &*text.to_string_lossy() {
+            "one" => Ok(Quorum::One),
+            "majority" => Ok(Quorum::Majority),
+            "all" => Ok(Quorum::All),
+            _ => Err(out_of_range(
+                argument,
+                quorum,
+                "\"one\", \"majority\", \"all\" or an int",
+            )),
+        };
+    }
+    let Some(quorum) = index(quorum)? else {
+        return Err(wrong_type(argument, "int or str", quorum));
+    };
+    let range = 1..=u64::from(replicas);
+    // At most the replicas, of which there are at most 100.
+    whole(argument, &quorum, range, &format!("from 1 to {replicas}")).map(|count| Quorum::Count(count as u8))
+}
+
+/// An optional argument that tells an explicit `None` from an omitted one.
+pub(crate) struct Given<'py>(pub(crate) Option<Bound<'py, PyAny>>);
+
+impl<'py> FromPyObject<'_, 'py> for Given<'py> {
+    type Error = std::convert::Infallible;
+
+    fn extract(given: Borrowed<'_, 'py, PyAny>) -> Result<Self, Self::Error> {
+        Ok(Self(Some(given.to_owned())))
+    }
+}
+
+/// True or false: a `bool`, also one of numpy's.
+pub(crate) fn truth(argument: &str, given: &Bound<'_, PyAny>) -> PyResult<bool> {
+    if given.is_instance_of::<PyBool>() || is_of_numpy(given, &["bool", "bool_"]) {
+        return given.is_truthy();
+    }
+    Err(wrong_type(argument, "bool", given))
+}
+
+/// Seconds between two rounds of gossip, or `None`.
+pub(crate) fn interval(given: &Bound<'_, PyAny>) -> PyResult<Option<Duration>> {
+    if given.is_none() {
+        return Ok(None);
+    }
+    let Some((seconds, given)) = seconds(given)? else {
+        return Err(wrong_type("gossip_interval", "float, int, timedelta or None", given));
+    };
+    let wrong = || out_of_range("gossip_interval", &given, "from 0.001 to 3600 seconds, or None");
+    Duration::try_from_secs_f64(seconds).map(Some).map_err(|_| wrong())
+}
+
+/// A compression method: a name, or `None`.
+pub(crate) fn compression(name: &Bound<'_, PyAny>) -> PyResult<Compression> {
+    if name.is_none() {
+        return Ok(Compression::None);
+    }
+    let Ok(text) = name.cast::<PyString>() else {
+        return Err(wrong_type("compression", "a str or None", name));
+    };
+    match &*text.to_string_lossy() {
+        "lz4" => Ok(Compression::Lz4),
+        "zstd" => Ok(Compression::Zstd),
+        "zstd-dict" => Ok(Compression::ZstdDict),
+        _ => Err(out_of_range(
+            "compression",
+            name,
+            "\"lz4\", \"zstd\", \"zstd-dict\" or None",
+        )),
+    }
+}
+
+/// Signing keys: `bytes` or `str`, a list or tuple of one or two, or `None`. They never appear in a message.
+pub(crate) fn signing_keys(given: &Bound<'_, PyAny>) -> PyResult<Vec<SigningKey>> {
+    let key = |given: &Bound<'_, PyAny>| {
+        let kind = type_name(given);
+        let wrong = || {
+            let said = format!(
+                "signing_key must be bytes or str, a list or tuple of those, or None, not {kind}; nothing was done"
+            );
+            PyTypeError::new_err(said)
+        };
+        if let Ok(text) = given.cast::<PyString>() {
+            let text = text.to_string_lossy();
+            // A secret in text is often longer than a key in bytes may be.
+            let hash = (text.len() > *SigningKey::BYTES.end()).then(|| blake3::hash(text.as_bytes()));
+            return SigningKey::new(hash.as_ref().map_or(text.as_bytes(), |hash| hash.as_bytes())).map_err(raise);
+        }
+        SigningKey::new(given.cast::<PyBytes>().map_err(|_| wrong())?.as_bytes()).map_err(raise)
+    };
+    if given.is_none() {
+        return Ok(Vec::new());
+    }
+    let listed: Vec<_> = match (given.cast::<PyList>(), given.cast::<PyTuple>()) {
+        (Ok(list), _) => list.iter().collect(),
+        (_, Ok(tuple)) => tuple.iter().collect(),
+        _ => vec![given.clone()],
+    };
+    // Before any key is hashed, because the list may be huge.
+    check_signing_key_count(listed.len()).map_err(raise)?;
+    let keys = listed.iter().map(key).collect::<PyResult<Vec<_>>>()?;
+    if keys.is_empty() {
+        return Err(PyValueError::new_err(
+            "signing_key is empty, but must have one key or two, or be None; nothing was done",
+        ));
+    }
+    Ok(keys)
+}
+
+/// The valid TTLs, for messages.
+const TTL_EXPECTED: &str = "above 0 and at most 3153600000 seconds (100 years), or math.inf for no expiry";
+
+/// A TTL in seconds: a number or a `timedelta`, infinity for no expiry, or `None` for the cache's default.
+#[inline]
+pub(crate) fn ttl(given: Option<&Bound<'_, PyAny>>) -> PyResult<Ttl> {
+    given.map_or(Ok(Ttl::OfCache), |given| given_ttl("ttl", given))
+}
+
+/// A TTL that is not `None`.
+pub(crate) fn given_ttl(argument: &'static str, given: &Bound<'_, PyAny>) -> PyResult<Ttl> {
+    let Some((number, given)) = seconds(given)? else {
+        return Err(wrong_type(argument, "float, int, timedelta or None", given));
+    };
+    if number == f64::INFINITY {
+        return Ok(Ttl::Forever);
+    }
+    // A positive TTL below a nanosecond must not become 0.
+    let ttl = Duration::try_from_secs_f64(number).ok().filter(|_| number > 0.0);
+    let ttl = ttl
+        .map(|ttl| ttl.max(Duration::from_nanos(1)))
+        .filter(|&ttl| check_ttl(argument, ttl).is_ok());
+    ttl.map(Ttl::For)
+        .ok_or_else(|| out_of_range(argument, &given, TTL_EXPECTED))
+}
+
+/// A length of time of 0 or more: seconds, or a `timedelta`.
+pub(crate) fn duration(argument: &'static str, given: &Bound<'_, PyAny>) -> PyResult<Duration> {
+    let Some((number, given)) = seconds(given)? else {
+        return Err(wrong_type(argument, "float, int or timedelta", given));
+    };
+    Duration::try_from_secs_f64(number).map_err(|_| out_of_range(argument, &given, "0 or more seconds"))
+}
+
+/// Many keys: any iterable, but not a single `str`, whose letters would each be taken for a key.
+pub(crate) fn keys<'py>(keys: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyIterator>> {
+    if keys.is_instance_of::<PyString>() {
+        return Err(wrong_type("keys", "an iterable of str", keys));
+    }
+    check_iterable("keys", "an iterable of str", keys)?;
+    keys.iterate().map(|keys| keys.0)
+}
+
+/// Checks that an argument is iterable. Errors during the iteration are not handled here.
+pub(crate) fn check_iterable(argument: &str, expected: &str, given: &Bound<'_, PyAny>) -> PyResult<()> {
+    let class = given.get_type();
+    let is_iterable = match class.getattr_opt("__iter__")? {
+        Some(method) => !method.is_none(),
+        None => class.hasattr("__getitem__")?,
+    };
+    if is_iterable {
+        Ok(())
+    } else {
+        Err(wrong_type(argument, expected, given))
+    }
+}
+
+/// An int: an `int` or an object with `__index__`, but not a `bool`.
+fn int<'py>(argument: &str, given: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    index(given)?.ok_or_else(|| wrong_type(argument, "int", given))
+}
+
+/// An int argument as an exact `int`; `None` if it is not an int.
+fn index<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> {
+    if given.is_exact_instance_of::<PyInt>() {
+        return Ok(Some(given.clone()));
+    }
+    if is_none_of_ours(given) || !given.get_type().hasattr("__index__")? {
+        return Ok(None);
+    }
+    let py = given.py();
+    let index = match py.import("operator")?.run_method("index", (given,)) {
+        // An array of two numbers raises this.
+        Err(error) if error.is_instance_of::<PyTypeError>(py) => return Ok(None),
+        index => index?,
+    };
+    // A user's subclass could override its conversions.
+    py.get_type::<PyInt>().run_method("__int__", (index,)).map(Some)
+}
+
+/// A number, and the object to show in a message; `None` if it is not a number. One that no float can represent becomes NaN,
+/// which is out of every range.
+fn number<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, PyAny>)>> {
+    if let Ok(float) = given.cast_exact::<PyFloat>() {
+        return Ok(Some((float.value(), given.clone())));
+    }
+    if let Some(int) = index(given)? {
+        return Ok(Some((int.extract().unwrap_or(f64::NAN), int)));
+    }
+    if is_none_of_ours(given) || !given.get_type().hasattr("__float__")? {
+        return Ok(None);
+    }
+    let py = given.py();
+    match py.get_type::<PyFloat>().run((given,)) {
+        Err(error) if error.is_instance_of::<PyTypeError>(py) => Ok(None),
+        Err(error) if error.is_instance_of::<PyOverflowError>(py) || error.is_instance_of::<PyValueError>(py) => {
+            Ok(Some((f64::NAN, given.clone())))
+        }
+        float => {
+            let float = float?;
+            let number: f64 = float.extract()?;
+            // A `Decimal` beyond the range of floats silently becomes infinity. A value that cannot be compared is trusted.
+            let is = |inside: PyResult<bool>| inside.unwrap_or(false);
+            let is_beyond = number.is_infinite() && (is(given.lt(&float)) || is(given.gt(&float)));
+            Ok(Some(if is_beyond {
+                (f64::NAN, given.clone())
+            } else {
+                (number, float)
+            }))
+        }
+    }
+}
+
+/// Seconds: a number, or a `timedelta`, also one of numpy's.
+fn seconds<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, PyAny>)>> {
+    if let Some(number) = number(given)? {
+        return Ok(Some(number));
+    }
+    let py = given.py();
+    let class = py.import("datetime")?.getattr("timedelta")?;
+    let item = if is_of_numpy(given, &["timedelta64"]) {
+        // Without a unit, the number has no meaning.
+        if given.getattr("dtype")?.getattr("name")?.eq("timedelta64")? {
+            return Ok(None);
+        }
+        given
+            .run_method("astype", ("timedelta64[us]",))?
+            .run_method("item", ())?
+    } else {
+        given.clone()
+    };
+    if !item.is_instance(&class)? {
+        return Ok(None);
+    }
+    let seconds = class.run_method("total_seconds", (item,))?;
+    Ok(Some((seconds.extract()?, seconds)))
+}
+
+/// Whether a value converts to a number but is not one: a `bool`, numpy text, or a value that numpy converts with a warning or
+/// by dropping its unit.
+fn is_none_of_ours(given: &Bound<'_, PyAny>) -> bool {
+    const OF_NUMPY: [&str; 7] = [
+        "bool",
+        "bool_",
+        "timedelta64",
+        "datetime64",
+        "complex64",
+        "complex128",
+        "clongdouble",
+    ];
+    given.is_instance_of::<PyBool>()
+        || given.is_instance_of::<PyString>()
+        || given.is_instance_of::<PyBytes>()
+        || is_of_numpy(given, &OF_NUMPY)
+}
+
+fn is_of_numpy(given: &Bound<'_, PyAny>, names: &[&str]) -> bool {
+    let class = given.get_type();
+    class.module().is_ok_and(|module| module == "numpy")
+        && class.name().is_ok_and(|name| names.contains(&&*name.to_string_lossy()))
+}
+
+pub(crate) fn out_of_range(argument: &str, given: &Bound<'_, PyAny>, expected: &str) -> PyErr {
+    let said = format!(
+        "{argument} is {}, but must be {expected}; nothing was done",
+        shown(given)
+    );
+    made(given.py(), PyValueError::new_err(said))
+}
+
+pub(crate) fn wrong_type(argument: &str, expected: &str, given: &Bound<'_, PyAny>) -> PyErr {
+    let said = format!(
+        "{argument} must be {expected}, not {}; nothing was done",
+        type_name(given)
+    );
+    made(given.py(), PyTypeError::new_err(said))
+}

@@ -1,0 +1,188 @@
+//! The `credentials=` callable of `Cache.connect`. A Python daemon thread calls it (`_credentials.py`) and stores the result
+//! here, where connections read it.
+//!
+//! Invariant: no call runs the callable. There is no lock, so a fork at any moment is safe.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::thread::Thread;
+use std::time::{Duration, Instant};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use pyo3::prelude::*;
+
+use crate::arguments::convert;
+use crate::runtime::native::WithoutGil;
+use crate::runtime::unwinding::Run;
+use dcc_core::system::signals::held_back;
+use dcc_remote::targets::{CredentialProvider, Credentials};
+
+const LOG_TARGET: &str = "distributed_consistent_cache::py::credentials";
+
+const MODULE: &str = "distributed_consistent_cache._credentials";
+
+/// How often a rejected connection looks whether the fetch has finished.
+const POLL: Duration = Duration::from_millis(2);
+
+/// The pause between fetches doubles up to this while servers reject the credentials. A secret store may limit and bill requests.
+const REJECTED_PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// The latest credentials, shared by the connections and the refresh thread.
+struct Latest {
+    credentials: ArcSwap<Credentials>,
+    version: AtomicU64,
+    /// Counts finished fetches, successful or not.
+    fetches: AtomicU64,
+    /// A server has rejected the credentials.
+    is_wanted: AtomicBool,
+    /// Counts the fetches after a rejection, since a server last accepted a login.
+    futile_fetches: AtomicU32,
+    is_stopped: AtomicBool,
+    thread: ArcSwapOption<Thread>,
+}
+
+impl Latest {
+    fn wake(&self, flag: &AtomicBool) {
+        flag.store(true, Ordering::SeqCst);
+        self.thread.load().iter().for_each(|thread| thread.unpark());
+    }
+}
+
+impl CredentialProvider for Latest {
+    fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    fn credentials(&self) -> Credentials {
+        Credentials::clone(&self.credentials.load())
+    }
+
+    fn refresh(&self, deadline: Instant) {
+        let fetches = self.fetches.load(Ordering::Acquire);
+        self.wake(&self.is_wanted);
+        let is_pending = || self.fetches.load(Ordering::Acquire) == fetches && !self.is_stopped.load(Ordering::SeqCst);
+        while is_pending() && Instant::now() < deadline {
+            std::thread::sleep(POLL);
+        }
+    }
+
+    fn accepted(&self) {
+        self.futile_fetches.store(0, Ordering::Relaxed);
+    }
+}
+
+/// Owns the refresh thread of one cache. Dropping it stops the thread.
+pub(crate) struct Refresher {
+    callable: Py<PyAny>,
+    latest: Arc<Latest>,
+}
+
+impl Refresher {
+    /// Calls `callable` once and starts the thread.
+    ///
+    /// # Errors
+    /// `TypeError` if it is not callable. If `must_succeed`, also whatever the first call raises; otherwise that is logged.
+    pub(crate) fn start(callable: &Bound<'_, PyAny>, must_succeed: bool) -> PyResult<Self> {
+        if !callable.is_callable() {
+            return Err(convert::wrong_type("credentials", "a callable or None", callable));
+        }
+        let latest = Arc::new(Latest {
+            credentials: ArcSwap::from_pointee(Credentials {
+                username: None,
+                password: String::new(),
+            }),
+            version: AtomicU64::new(0),
+            fetches: AtomicU64::new(0),
+            is_wanted: AtomicBool::new(false),
+            futile_fetches: AtomicU32::new(0),
+            is_stopped: AtomicBool::new(false),
+            thread: ArcSwapOption::empty(),
+        });
+        let slot = CredentialSlot(Arc::clone(&latest));
+        let refresher = Self {
+            callable: callable.clone().unbind(),
+            latest,
+        };
+        callable
+            .py()
+            .import(MODULE)?
+            .run_method("start", (callable, slot, must_succeed))?;
+        Ok(refresher)
+    }
+
+    pub(crate) fn provider(&self) -> Arc<dyn CredentialProvider> {
+        self.latest.clone()
+    }
+
+    /// Starts the thread again in a forked child.
+    pub(crate) fn restart(&self, py: Python<'_>) {
+        let arguments = (self.callable.bind(py), CredentialSlot(Arc::clone(&self.latest)));
+        if let Err(error) = py
+            .import(MODULE)
+            .and_then(|module| module.run_method("restart", arguments))
+        {
+            log::warn!(target: LOG_TARGET, "credentials are not refreshed in this process: {}", error.value(py));
+        }
+    }
+
+    /// Forgets the parent's thread, in a forked child.
+    pub(crate) fn in_child(&self) {
+        std::mem::forget(self.latest.thread.swap(None));
+    }
+
+    pub(crate) fn stop(&self) {
+        self.latest.wake(&self.latest.is_stopped);
+    }
+}
+
+impl Drop for Refresher {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Where the refresh thread stores credentials.
+#[pyclass(frozen, name = "_CredentialSlot", module = "distributed_consistent_cache._core")]
+pub(crate) struct CredentialSlot(Arc<Latest>);
+
+#[pymethods]
+impl CredentialSlot {
+    /// Store the result of a fetch.
+    fn store(&self, username: Option<String>, password: String) {
+        let credentials = Credentials { username, password };
+        if **self.0.credentials.load() != credentials {
+            self.0.credentials.store(Arc::new(credentials));
+            self.0.version.fetch_add(1, Ordering::AcqRel);
+        }
+    }
+
+    /// Mark a fetch as finished, and wait until the next one is due: after
+    /// `most` seconds, or after `least` if a server rejects the credentials.
+    /// `least` doubles with each rejection in a row. Returns False when the cache is closed.
+    fn wait(&self, py: Python<'_>, least: f64, most: f64) -> bool {
+        let latest = &*self.0;
+        let [least, most] = [least, most].map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default());
+        py.without_gil(|| {
+            let _signals = held_back();
+            let began = Instant::now();
+            latest.thread.store(Some(Arc::new(std::thread::current())));
+            latest.fetches.fetch_add(1, Ordering::AcqRel);
+            while !latest.is_stopped.load(Ordering::SeqCst) {
+                let backoff = least.saturating_mul(2_u32.saturating_pow(latest.futile_fetches.load(Ordering::Relaxed)));
+                let is_wanted = latest.is_wanted.load(Ordering::SeqCst);
+                let due = if is_wanted {
+                    backoff.min(REJECTED_PAUSE_MAX).min(most)
+                } else {
+                    most
+                };
+                let Some(left) = due.checked_sub(began.elapsed()) else {
+                    latest.futile_fetches.fetch_add(is_wanted.into(), Ordering::Relaxed);
+                    latest.is_wanted.store(false, Ordering::SeqCst);
+                    return true;
+                };
+                std::thread::park_timeout(left);
+            }
+            false
+        })
+    }
+}

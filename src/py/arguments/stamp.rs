@@ -1,0 +1,51 @@
+//! The parts of a put besides its key and value, and a put that owns those for an event loop.
+
+use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::{Condition, Write};
+
+/// When a put is made, when it expires, and on what condition.
+#[derive(Clone, Copy)]
+pub(crate) struct Stamp {
+    pub(crate) timestamp: Timestamp,
+    /// The cache's clock made the timestamp.
+    pub(crate) by_clock: bool,
+    pub(crate) only: Condition,
+    pub(crate) lifetime: Lifetime,
+}
+
+impl Stamp {
+    /// The write. It hashes the value, so a large one is passed here without the GIL.
+    #[inline]
+    pub(crate) fn put<'a>(self, key: Key<'a>, value: Value<'a>) -> Write<'a> {
+        Write::put_expiring(key, self.timestamp, value, self.lifetime)
+            .only(self.only)
+            .by_clock(self.by_clock)
+    }
+}
+
+/// A put that runs to its end even if its task is cancelled.
+pub(crate) struct OwnedPut {
+    pub(crate) key: Vec<u8>,
+    value: (Vec<u8>, Form),
+    stamp: Stamp,
+}
+
+impl OwnedPut {
+    pub(crate) fn new(key: Key<'_>, value: Value<'_>, stamp: Stamp) -> Self {
+        Self {
+            key: key.bytes().to_vec(),
+            value: (value.bytes().to_vec(), value.form()),
+            stamp,
+        }
+    }
+
+    pub(crate) fn write(&self) -> Result<Write<'_>, Error> {
+        Ok(self
+            .stamp
+            .put(Key::new(&self.key)?, Value::stored(&self.value.0, self.value.1)))
+    }
+}

@@ -1,0 +1,266 @@
+//! The class `ManualClock`, and the handling of rejected writes: a retry after clock skew, and a one-time warning when
+//! a write is lost for a reason that is hard to see, or when timestamps in two units meet.
+
+use std::ffi::CString;
+use std::future::ready;
+use std::time::Duration;
+
+use pyo3::prelude::*;
+
+use crate::arguments::convert;
+use crate::errors::timestamp_warning;
+use crate::runners::green::wait_and_catch;
+use dcc_core::model::hybrid_clock;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::shown::Quoted;
+use dcc_core::model::version::{Kind, Timestamp};
+use dcc_core::model::write::Condition;
+use dcc_core::snapshot::restore::Ahead;
+use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
+use dcc_core::store::{Outcome, RejectReason, Store};
+use dcc_core::system::block_on::block_on;
+
+/// A clock that is further ahead than this causes a warning.
+const AHEAD_MIN: Duration = Duration::from_secs(60);
+
+/// A clock for tests that moves only when it is advanced.
+///
+/// ManualClock()
+///
+/// `Cache(clock=ManualClock())` measures TTLs and idle times with it, so
+/// `advance` expires entries without waiting. It starts at the current
+/// time. Timestamps do not come from it.
+///
+/// >>> from distributed_consistent_cache import ManualClock
+/// >>> clock = ManualClock()
+/// >>> with Cache(clock=clock) as cache:
+/// ...     _ = cache.put("session:1", "Ada", ttl=60)
+/// ...     clock.advance(60)
+/// ...     cache.get("session:1")
+/// (None, -1)
+#[pyclass(frozen, weakref, module = "distributed_consistent_cache")]
+#[derive(Default)]
+pub(crate) struct ManualClock(pub(crate) hybrid_clock::ManualClock);
+
+#[pymethods]
+impl ManualClock {
+    #[new]
+    fn new() -> Self {
+        Self::default()
+    }
+
+    /// Moves the clock forward. seconds: a number from 0, or a timedelta.
+    /// Raises TypeError or ValueError, and the clock is unchanged.
+    fn advance(&self, seconds: &Bound<'_, PyAny>) -> PyResult<()> {
+        self.0.advance(convert::duration("seconds", seconds)?);
+        Ok(())
+    }
+
+    /// Returns the clock's time in seconds since 1970.
+    fn now(&self) -> f64 {
+        self.0.now_ms() as f64 / 1000.0
+    }
+
+    fn __repr__(&self) -> String {
+        format!("<ManualClock: {:.3} s>", self.now())
+    }
+}
+
+/// The arguments of `get_or_compute` that are durations.
+const DURATION_ARGUMENTS: [&str; 4] = ["ttl", "stale", "timeout", "negative_ttl"];
+
+/// Parses the duration argument `name` as `put` parses its ttl. Returns
+/// seconds, or math.inf for no expiry.
+#[pyfunction(name = "_seconds")]
+pub(crate) fn seconds(name: &str, given: &Bound<'_, PyAny>) -> PyResult<f64> {
+    let name = DURATION_ARGUMENTS
+        .into_iter()
+        .find(|known| *known == name)
+        .unwrap_or("seconds");
+    match convert::given_ttl(name, given)? {
+        Ttl::For(time) => Ok(time.as_secs_f64()),
+        Ttl::Forever | Ttl::OfCache => Ok(f64::INFINITY),
+    }
+}
+
+/// A remaining TTL for Python: seconds, `None` for no expiry, or -1.0 for a miss.
+pub(crate) fn seconds_left(left: Option<Option<Duration>>) -> Option<f64> {
+    left.map_or(Some(-1.0), |left| left.map(|left| left.as_secs_f64()))
+}
+
+/// Parses the `clock` argument.
+pub(crate) fn given_clock(clock: Option<&Bound<'_, PyAny>>) -> PyResult<Option<hybrid_clock::ManualClock>> {
+    let Some(given) = clock else { return Ok(None) };
+    match given.cast::<ManualClock>() {
+        Ok(clock) => Ok(Some(clock.get().0.clone())),
+        Err(_) => Err(convert::wrong_type("clock", "a ManualClock or None", given)),
+    }
+}
+
+/// Finds out why a write was rejected, and warns if the reason is likely a mistake. The result is an error if warnings are
+/// errors.
+#[cold]
+pub(crate) fn explain_rejection(
+    py: Python<'_>,
+    store: &dyn Store,
+    key: Key<'_>,
+    tried: Timestamp,
+    by_clock: bool,
+) -> (RejectReason, PyResult<()>) {
+    let (reason, thrown) = wait_and_catch(py, || store.why_refused(key, tried, by_clock));
+    (
+        reason,
+        thrown.map_or_else(|| tell(py, store, key, tried, by_clock, reason), Err),
+    )
+}
+
+/// Repeats an unconditional put that was rejected, if it lost only to clock skew: see [`retry_after_skew`].
+///
+/// `write_at` writes with a new timestamp. `warned` gets the result of each warning with its reason, and can stop the retries
+/// with an error.
+#[cold]
+pub(crate) fn retry_put<E>(
+    (py, store): (Python<'_>, &dyn Store),
+    key: Key<'_>,
+    first: Attempt,
+    mut warned: impl FnMut(PyResult<()>, RejectReason) -> Result<(), E>,
+    mut write_at: impl FnMut(Timestamp) -> Result<Outcome, E>,
+) -> Result<Outcome, E> {
+    let why = |tried: Attempt| {
+        let (reason, warning) = explain_rejection(py, store, key, tried.timestamp, tried.by_clock);
+        ready(warned(warning, reason).map(|()| reason))
+    };
+    let again = || {
+        let timestamp = store.now();
+        ready(write_at(timestamp).map(|outcome| Attempt {
+            timestamp,
+            by_clock: true,
+            outcome,
+        }))
+    };
+    block_on(retry_after_skew(first, Condition::Always, why, again)).map(|(last, _)| last.outcome)
+}
+
+/// Warns about a write if it was rejected for a reason that deserves it.
+#[inline]
+pub(crate) fn tell_written(py: Python<'_>, store: &dyn Store, key: Key<'_>, (tried, reason): &Written) -> PyResult<()> {
+    reason.map_or(Ok(()), |reason| {
+        tell(py, store, key, tried.timestamp, tried.by_clock, reason)
+    })
+}
+
+/// Warns once if a put with a clock's timestamp has replaced a value with a small one. Fails if warnings are errors.
+#[inline]
+pub(crate) fn tell_replaced(py: Python<'_>, store: &dyn Store, key: Key<'_>, put: Attempt) -> PyResult<()> {
+    let Outcome {
+        newest,
+        was_live,
+        was_numbered,
+        ..
+    } = put.outcome;
+    let is_mixed = was_numbered && was_live && newest && hybrid_clock::was_of_clock(put.timestamp);
+    if is_mixed {
+        warn_replaced(py, store, key, put.timestamp)
+    } else {
+        Ok(())
+    }
+}
+
+#[cold]
+fn warn_replaced(py: Python<'_>, store: &dyn Store, key: Key<'_>, timestamp: Timestamp) -> PyResult<()> {
+    if !store.told().is_first_overwrite() {
+        return Ok(());
+    }
+    let what = format!(
+        "a clock's timestamp has replaced a small one: {} was stored with {timestamp}, and later puts with small \
+         timestamps will be refused. Give every write of a key a timestamp, or none. The third argument of put is a \
+         timestamp: for a TTL, use set(key, value, ttl)",
+        Quoted(&String::from_utf8_lossy(key.bytes()))
+    );
+    warn(py, &what)
+}
+
+/// Warns about a rejected write, once per reason, if the reason deserves it. Fails if warnings are errors.
+#[cold]
+fn tell(
+    py: Python<'_>,
+    store: &dyn Store,
+    key: Key<'_>,
+    tried: Timestamp,
+    by_clock: bool,
+    refused: RejectReason,
+) -> PyResult<()> {
+    let name = String::from_utf8_lossy(key.bytes());
+    let name = Quoted(&name);
+    let what = match refused {
+        RejectReason::ByClockAhead(by) if by_clock && by > AHEAD_MIN => format!(
+            "the entry of {name} has a timestamp {} ahead of this machine's clock; writes without a timestamp continue from it",
+            format_duration(by)
+        ),
+        RejectReason::Older | RejectReason::ByClockAhead(_) => return Ok(()),
+        RejectReason::Tied => format!(
+            "the put of {name} was rejected, because the key has a different value with the same timestamp {tried}; nothing \
+             changed. The third argument of put is a timestamp: for a TTL, use set(key, value, ttl) or put(key, value, ttl=..)"
+        ),
+        RejectReason::ByOtherUnit(known) => format!(
+            "the write of {name} with the clock's timestamp {tried} (microseconds since 1970) was refused: {} has {}, of \
+             another unit; it changed nothing. Give every write of a key a timestamp, or none",
+            what_is_there(known.kind()),
+            known.timestamp
+        ),
+        RejectReason::ByClock(known) => format!(
+            "the write of {name} with timestamp {tried} was refused: {} has the clock's timestamp {} (microseconds \
+             since 1970); it changed nothing. Give every write of a key a timestamp, or none; cache.now() returns \
+             the clock's timestamp, and a TTL is passed as ttl=",
+            what_is_there(known.kind()),
+            known.timestamp
+        ),
+        RejectReason::ByLater(known, by) => format!(
+            "the write of {name} with the clock's timestamp {tried} (microseconds since 1970) was refused: {} has {}, {} ahead \
+             of the clock here; it changed nothing. Set the clock that is wrong, or give every write of a key a timestamp",
+            what_is_there(known.kind()),
+            known.timestamp,
+            format_duration(by)
+        ),
+    };
+    if store.told().is_first(refused) {
+        warn(py, &what)
+    } else {
+        Ok(())
+    }
+}
+
+/// Warns that a snapshot came from a machine whose clock was ahead.
+pub(crate) fn tell_ahead(py: Python<'_>, ahead: &Ahead) -> PyResult<()> {
+    let key = Quoted(&ahead.key);
+    let by = format_duration(ahead.by);
+    let what = format!(
+        "the snapshot was saved with a clock that was ahead: {key} was written {by} from now by this machine's \
+         clock, and new timestamps continue from there; everything was restored"
+    );
+    warn(py, &what)
+}
+
+const fn what_is_there(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Put => "the current entry",
+        Kind::Remove => "the previous remove",
+    }
+}
+
+/// Formats a duration for a message.
+fn format_duration(by: Duration) -> String {
+    match by.as_secs() {
+        seconds @ ..120 => format!("{seconds} seconds"),
+        seconds @ ..7200 => format!("{} minutes", seconds / 60),
+        seconds @ ..172_800 => format!("{:.1} hours", seconds as f64 / 3600.0),
+        seconds => format!("{:.1} days", seconds as f64 / 86_400.0),
+    }
+}
+
+fn warn(py: Python<'_>, what: &str) -> PyResult<()> {
+    // The message has no NUL bytes, because keys are escaped.
+    let what = CString::new(what).unwrap_or_default();
+    crate::runtime::unwinding::warn(timestamp_warning(py)?, &what)
+}

@@ -1,4 +1,0 @@
-//! The native side of `AsyncCache`: calls to servers that run on an event loop and never block it.
-
-pub(super) mod answer;
-pub(super) mod executor;

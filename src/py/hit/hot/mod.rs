@@ -1,0 +1,415 @@
+//! Hot values: decoded objects of entries that are read often, so that a hit verifies, decompresses and unpickles nothing.
+//!
+//! `lookup.rs` asks here after the engine has found an entry, so TTLs, invalidation, LRU order and statistics stay the
+//! engine's. The memory comes out of the engine's capacity: nodes lend free space, and later writes evict to keep it free.
+//!
+//! Invariant: an object is returned only for the stored value that it was decoded from, and a mutable one only to callers
+//! that asked for no copy. No Python code runs under the lock, so no object is dropped there. Only threads that are attached
+//! to Python touch a table, and none detaches while it holds one.
+//!
+//! On free-threaded Python, the first contention splits the table: one for large values, and one for each core. A thread
+//! then has its own objects, so that threads do not contend for their reference counts either.
+
+mod calls;
+mod table;
+mod weigh;
+
+use std::num::NonZero;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use pyo3::prelude::*;
+use pyo3::{PyTraverseError, PyVisit};
+
+use crate::engine::Engine;
+use crate::pickle::decode::{FetchedValue, Unpacker};
+use crate::pickle::format::Format;
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::key::Key;
+use dcc_core::model::value::Value;
+use dcc_core::model::version::Version;
+use dcc_core::system::lock::{Mutex, MutexGuard, RawLock, raw};
+use dcc_core::system::stripes::{self, FREE_THREADED, Padded, STRIPES};
+use dcc_core::values::{layout, tags};
+use table::{Content, Entry, Identity, Table};
+
+pub(crate) use calls::{Atoms, Call};
+pub(crate) use table::{Stamps, TagMarker};
+pub(crate) use weigh::prepare;
+
+/// Hot values take at most one part in this many of the nodes' capacity, where they displace entries.
+const NODES_PART: u64 = 16;
+
+/// They take at most one part in this many of a near cache, whose entries can be fetched again.
+const NEAR_PART: u64 = 8;
+
+/// Space is borrowed in this many steps, so that few admissions have to ask the engine.
+const STEPS: usize = 64;
+
+/// The allocator's overhead for an entry's key, head and markers.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+
+/// After the split, values with this many stored bytes stay in the common table, because a copy per core takes too much.
+const COMMON_FROM_BYTES: usize = 16 << 10;
+
+/// A read tries the common table this often, because decoding a large value costs far more.
+const COMMON_TRIES: usize = 64;
+
+/// The markers of a value's tags, or `None` if it has none.
+pub(crate) type Markers = Option<Arc<Stamps>>;
+
+/// The result of [`HotValues::find`].
+pub(crate) enum Heat {
+    /// The object, or bytes that need only be decoded.
+    Hot(FetchedValue, Markers),
+    /// The value should be passed to [`HotValues::decode_and_admit`].
+    Warm,
+    Cold,
+}
+
+/// The entry of a call. While this lives, the rules of the table's lock apply, and the thread must not use the hot values again.
+pub(crate) struct HotCall<'a> {
+    entry: &'a mut Entry,
+    /// `None` where the GIL guards the table.
+    _lock: Option<MutexGuard<'a, Table>>,
+}
+
+impl HotCall<'_> {
+    #[inline(always)]
+    pub(crate) fn key(&self) -> Key<'_> {
+        self.entry.identity.key()
+    }
+
+    /// Whether the entry was decoded from this stored value.
+    #[inline(always)]
+    pub(crate) fn has_value(&self, version: Version, stored: Value<'_>) -> bool {
+        self.entry.identity.has_value(version, stored)
+    }
+
+    /// Marks the entry as used, and returns what [`Heat::Hot`] would.
+    #[inline(always)]
+    pub(crate) fn take(&mut self, py: Python<'_>) -> (FetchedValue, Markers) {
+        self.entry.is_used = true;
+        let content = match &self.entry.content {
+            Content::Immutable(object) | Content::Mutable(object) => FetchedValue::Object(object.clone_ref(py)),
+            Content::Unpacked(bytes) => FetchedValue::Bytes(bytes.clone_ref(py)),
+        };
+        (content, self.entry.markers.clone())
+    }
+}
+
+/// The hot values of one cache.
+pub(crate) struct HotValues {
+    common: Mutex<Table>,
+    /// The tables for small values after the split. Their number is a power of two, or 0 with a GIL.
+    per_core: Box<[Padded<Mutex<Table>>]>,
+    is_split: AtomicBool,
+    /// A large value was admitted, so a call must look in the common table too.
+    has_large: AtomicBool,
+    /// The bytes that the engine has set aside for all tables. It is locked after a table.
+    granted: Mutex<usize>,
+    limit: usize,
+}
+
+impl HotValues {
+    pub(crate) fn new(engine: &Engine) -> Self {
+        let limit = match engine {
+            Engine::Nodes(cluster) => {
+                cluster.config().bytes_of_a_node() * u64::from(cluster.config().nodes()) / NODES_PART
+            }
+            Engine::Servers(servers) => servers.near().map_or(0, |near| near.settings().bytes / NEAR_PART),
+        };
+        let cores = || {
+            std::thread::available_parallelism()
+                .map_or(1, NonZero::get)
+                .next_power_of_two()
+                .min(STRIPES)
+        };
+        Self {
+            common: Mutex::default(),
+            per_core: (0..if FREE_THREADED { cores() } else { 0 })
+                .map(|_| Padded::default())
+                .collect(),
+            is_split: AtomicBool::new(false),
+            has_large: AtomicBool::new(false),
+            granted: Mutex::new(0),
+            limit: usize::try_from(limit).unwrap_or(usize::MAX / 2),
+        }
+    }
+
+    /// The calling thread's table for a value with this many stored bytes, and the table's limit.
+    #[inline(always)]
+    fn table_for(&self, stored_bytes: usize) -> (&Mutex<Table>, usize) {
+        if !FREE_THREADED || !self.is_split.load(Ordering::Relaxed) {
+            return (&self.common, self.limit);
+        }
+        if stored_bytes >= COMMON_FROM_BYTES {
+            return (&self.common, self.limit / 2);
+        }
+        let tables = self.per_core.len();
+        (
+            &self.per_core[stripes::stripe() & (tables - 1)].value,
+            self.limit >> (1 + tables.trailing_zeros()),
+        )
+    }
+
+    /// Locks the table of [`Self::table_for`] without waiting.
+    #[inline(always)]
+    fn try_table(&self, stored_bytes: usize) -> Option<MutexGuard<'_, Table>> {
+        let contended = || {
+            if FREE_THREADED {
+                self.contended(stored_bytes)
+            } else {
+                None
+            }
+        };
+        self.table_for(stored_bytes).0.try_lock().or_else(contended)
+    }
+
+    /// Handles a table that another thread has locked.
+    #[cold]
+    fn contended(&self, stored_bytes: usize) -> Option<MutexGuard<'_, Table>> {
+        if stored_bytes >= COMMON_FROM_BYTES {
+            return (0..COMMON_TRIES).find_map(|_| {
+                std::hint::spin_loop();
+                self.common.try_lock()
+            });
+        }
+        match self.is_split.load(Ordering::Relaxed) {
+            true => stripes::move_on(),
+            false => self.is_split.store(true, Ordering::Relaxed),
+        }
+        None
+    }
+
+    fn tables(&self) -> impl Iterator<Item = &Mutex<Table>> {
+        std::iter::once(&self.common).chain(self.per_core.iter().map(|padded| &padded.value))
+    }
+
+    /// Looks for a stored value. It may be called under a node's lock, because it never waits.
+    ///
+    /// `shares`: the caller accepts a mutable object that others have too.
+    #[inline]
+    pub(crate) fn find(&self, py: Python<'_>, key: Key<'_>, version: Version, stored: Value<'_>, shares: bool) -> Heat {
+        let Some(mut table) = self.try_table(stored.bytes().len()) else {
+            return Heat::Cold;
+        };
+        if let Some(entry) = table.find(key, version, stored) {
+            match (&entry.content, shares) {
+                (Content::Immutable(object), _) | (Content::Mutable(object), true) => {
+                    return Heat::Hot(FetchedValue::Object(object.clone_ref(py)), entry.markers.clone());
+                }
+                (Content::Mutable(_), false) => return Heat::Cold,
+                (Content::Unpacked(bytes), false) => {
+                    return Heat::Hot(FetchedValue::Bytes(bytes.clone_ref(py)), entry.markers.clone());
+                }
+                (Content::Unpacked(_), true) => {}
+            }
+        }
+        self.note_read(&mut table, key.hash().0, version, stored, shares)
+    }
+
+    /// [`Self::find`] for a call that has no entry for this stored value. Never [`Heat::Hot`].
+    pub(crate) fn note_call(&self, call: &Call<'_, '_>, version: Version, stored: Value<'_>, shares: bool) -> Heat {
+        self.try_table(stored.bytes().len()).map_or(Heat::Cold, |mut table| {
+            self.note_read(&mut table, call.hash, version, stored, shares)
+        })
+    }
+
+    fn note_read(&self, table: &mut Table, place: u64, version: Version, stored: Value<'_>, shares: bool) -> Heat {
+        let (_, limit) = self.table_for(stored.bytes().len());
+        let fits = stored.bytes().len() <= value_bytes_max(limit);
+        if fits && table.note_read(place, version, limit, shares) {
+            Heat::Warm
+        } else {
+            Heat::Cold
+        }
+    }
+
+    /// Finds the entry of a call, and holds the table while the caller reads its key from the engine without waiting.
+    #[inline(always)]
+    pub(crate) fn find_call<'a>(&'a self, py: Python<'a>, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
+        let own = self.hold_call(py, 0, call);
+        if FREE_THREADED && own.is_none() {
+            self.find_large_call(py, call)
+        } else {
+            own
+        }
+    }
+
+    /// Looks in the table of [`Self::table_for`]. The GIL, where there is one, spares the two atomic operations of its lock.
+    #[inline(always)]
+    fn hold_call<'a>(&'a self, _: Python<'a>, stored_bytes: usize, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
+        let lock = match FREE_THREADED {
+            true => Some(self.try_table(stored_bytes)?),
+            false if self.common.is_locked() => return None,
+            false => None,
+        };
+        let table = lock.as_ref().map_or(&self.common, MutexGuard::mutex).data_ptr();
+        // Safety: the table is locked, and not used through its guard. Or it has no guard, and this thread keeps the GIL, which
+        // every user of a table needs. The fork handler may take the lock without the GIL, but does not touch the table.
+        #[expect(unsafe_code, reason = "the GIL guards the table")]
+        let table = unsafe { &mut *table };
+        Some(HotCall {
+            entry: table.find_call(call)?,
+            _lock: lock,
+        })
+    }
+
+    fn find_large_call<'a>(&'a self, py: Python<'a>, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
+        if !(self.has_large.load(Ordering::Relaxed) && self.is_split.load(Ordering::Relaxed)) {
+            return None;
+        }
+        self.hold_call(py, COMMON_FROM_BYTES, call)
+    }
+
+    /// Decodes a value as [`Format::decode`] does, and keeps the result if it can be shared and there is room.
+    #[inline(never)]
+    pub(crate) fn decode_and_admit<'py>(
+        &self,
+        py: Python<'py>,
+        (engine, format, unpacker): (&Engine, &Format, Unpacker<'_>),
+        (key, call): (Key<'_>, Option<&Call<'_, '_>>),
+        fetched: FetchedValue,
+        shares: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let Some((stored, version)) = fetched.stored() else {
+            return format.decode(py, unpacker, fetched, key);
+        };
+        let identity = Identity::of(key, call, version, stored);
+        let markers = markers_of(stored);
+        let (table, limit) = self.table_for(stored.bytes().len());
+        if FREE_THREADED && stored.bytes().len() >= COMMON_FROM_BYTES {
+            self.has_large.store(true, Ordering::Relaxed);
+            // A call would find the entry of its earlier, smaller value first.
+            let outdated = self.table_for(0).0.lock().remove(&identity);
+            drop(outdated);
+        }
+        let unpacked = fetched.unpacked(py, unpacker, key)?;
+        let encoded = unpacked.duplicate(py, value_bytes_max(limit));
+        let value = format.decode_unpacked(py, unpacked, key)?;
+        let content = match encoded.filter(|_| identity.has_call() == call.is_some()) {
+            Some(encoded) => Self::content_of(format, &value, encoded, (shares, limit))?,
+            None => None,
+        };
+        match content {
+            Some((content, bytes)) => {
+                let marker_bytes = |marker: &TagMarker| size_of::<TagMarker>() + marker.key.len();
+                let tag_bytes: usize = markers
+                    .iter()
+                    .flat_map(|all| all.markers.iter().map(marker_bytes))
+                    .sum();
+                let bytes = bytes + identity.bytes() + tag_bytes + ENTRY_OVERHEAD_BYTES;
+                self.insert(
+                    engine,
+                    (table, limit),
+                    Entry {
+                        identity,
+                        content,
+                        markers,
+                        bytes,
+                        is_used: true,
+                    },
+                );
+            }
+            None => table.lock().reject(&identity, shares),
+        }
+        Ok(value)
+    }
+
+    /// Chooses what to keep of a value, and returns that with its size.
+    fn content_of(
+        format: &Format,
+        value: &Bound<'_, PyAny>,
+        encoded: FetchedValue,
+        (shares, limit): (bool, usize),
+    ) -> PyResult<Option<(Content, usize)>> {
+        let py = value.py();
+        let encoded_bytes = encoded.encoded_bytes(value.py());
+        let Some(weight) = weigh::weigh(value, value_bytes_max(limit), shares)? else {
+            return Ok(match encoded {
+                FetchedValue::Bytes(bytes) if !shares => Some((Content::Unpacked(bytes), encoded_bytes)),
+                _ => None,
+            });
+        };
+        // A pickle that calls a function may give another result each time, even if each is immutable.
+        let is_constant = weight.is_immutable && (!format.runs_pickles() || encoded.into_object(py, true).is_ok());
+        let object = value.clone().unbind();
+        Ok(match is_constant {
+            true => Some((Content::Immutable(object), weight.bytes)),
+            // An extension type may own memory that it does not report.
+            false => shares.then(|| (Content::Mutable(object), weight.bytes.max(encoded_bytes))),
+        })
+    }
+
+    fn insert(&self, engine: &Engine, (table, limit): (&Mutex<Table>, usize), entry: Entry) {
+        // Before the split, the common table may have taken the space that the others need.
+        if limit < self.limit && self.common.lock().granted > self.limit / 2 {
+            self.clear_table(engine, &self.common);
+        }
+        let mut table = table.lock();
+        let wanted = table
+            .bytes_with(&entry)
+            .next_multiple_of(limit.div_ceil(STEPS))
+            .min(limit);
+        if wanted > table.granted {
+            // `lend` only tries the nodes' locks, so it cannot deadlock with a read that holds one.
+            let mut granted = self.granted.lock();
+            let to_others = *granted - table.granted;
+            *granted = engine.lend((to_others + wanted).min(self.limit)).max(*granted);
+            table.granted = *granted - to_others;
+        }
+        let removed = table.insert(entry);
+        drop(table);
+        drop(removed);
+    }
+
+    /// Drops all objects, and returns their space to the engine.
+    pub(crate) fn clear(&self, engine: &Engine) {
+        self.tables().for_each(|table| self.clear_table(engine, table));
+    }
+
+    fn clear_table(&self, engine: &Engine, table: &Mutex<Table>) {
+        let (mut table, mut granted) = (table.lock(), self.granted.lock());
+        let old = std::mem::take(&mut *table);
+        *granted -= old.granted;
+        engine.lend(*granted);
+        drop((granted, table));
+        drop(old);
+    }
+
+    /// For the garbage collector: a mutable value may refer to its cache. Other contents cannot be part of a cycle.
+    pub(crate) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
+        self.tables().try_for_each(|table| {
+            table.lock().contents().try_for_each(|content| match content {
+                Content::Mutable(object) => visit.call(object),
+                Content::Immutable(_) | Content::Unpacked(_) => Ok(()),
+            })
+        })
+    }
+
+    /// Visits its locks, for the fork handler.
+    pub(crate) fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
+        self.tables().for_each(|table| each(raw(table)));
+        each(raw(&self.granted));
+    }
+}
+
+/// The most that one value may take of a table with this limit.
+const fn value_bytes_max(limit: usize) -> usize {
+    limit / 2
+}
+
+/// Parses the tags of a value whose tags were found valid.
+fn markers_of(stored: Value<'_>) -> Markers {
+    let tags = tags::read(layout::tags_of(stored)).filter(|tags| !tags.is_empty())?;
+    let marker = |(key, expected): (Vec<u8>, _)| TagMarker {
+        hash: KeyHash::of(&key),
+        key: key.into(),
+        expected,
+    };
+    Some(Arc::new(Stamps {
+        markers: tags.into_iter().map(marker).collect(),
+        checked: 0.into(),
+    }))
+}

@@ -1,0 +1,116 @@
+//! Lookups by the arguments of a call. The engine is read as for any key, but a hot call needs no key built or hashed.
+
+use pyo3::prelude::*;
+
+use super::{Lookup, Options, Reader, Then};
+use crate::errors::raise;
+use crate::hit::hot::{Call, Heat};
+use crate::hit::key_text::KeyText;
+use crate::pickle::decode::FetchedValue;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Read;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::version::Timestamp;
+use dcc_core::values::lent::BorrowedValue;
+use dcc_embedded::cluster::get::Answer;
+
+/// Writes the cache key of a call to an empty text. Returns false if it cannot.
+type WriteKey<'a> = &'a dyn Fn(&mut KeyText) -> PyResult<bool>;
+
+/// What the engine has for the key of a hot call, if that is not simply its object.
+enum Stored {
+    /// The value that the entry has as unpacked bytes.
+    Unpacked(FetchedValue),
+    /// The entry's value, but one of its tags was invalidated.
+    Invalidated,
+    /// Another value.
+    Changed(FetchedValue),
+}
+
+impl<'py> Reader<'_, 'py> {
+    /// Looks a call up, and passes the result on. It is [`Lookup::Unknown`] if its key cannot be written. `options` must
+    /// have no quorum, and the same `needs_function_tag` for all calls of a function.
+    #[inline(always)]
+    pub(crate) fn get_call<R>(
+        &self,
+        call: &Call<'_, 'py>,
+        write_key: WriteKey<'_>,
+        options: Options,
+        then: impl Then<'py, R>,
+    ) -> R {
+        let _timer = self.timer(options.asks_servers);
+        let Some(mut entry) = self.cache.hot.find_call(self.py, call) else {
+            return then(self.get_by_key(call, write_key, options));
+        };
+        let mut lifetime = Lifetime::NONE;
+        let mut other = None;
+        let compare = &mut |read: Read, lent: BorrowedValue<'_>| {
+            let Some(version) = read.known.version() else { return };
+            lifetime = version.lifetime;
+            other = (!entry.has_value(version, lent.value())).then(|| FetchedValue::keep(read, lent));
+        };
+        let answer = self.read(entry.key(), None, compare);
+        let Answer::Hit(timestamp) = answer else {
+            drop(entry);
+            return then(match answer {
+                Answer::Busy => self.get_by_key(call, write_key, options),
+                answer => answer.found().map(|_| Lookup::Miss).map_err(raise),
+            });
+        };
+        let stored = if let Some(fetched) = other {
+            drop(entry);
+            Stored::Changed(fetched)
+        } else {
+            let (hot, markers) = entry.take(self.py);
+            drop(entry);
+            let is_current = markers.is_none_or(|markers| self.are_current(&markers));
+            match hot {
+                _ if !is_current => Stored::Invalidated,
+                FetchedValue::Object(object) => {
+                    return then(Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime)));
+                }
+                unpacked => Stored::Unpacked(unpacked),
+            }
+        };
+        then(self.finish_call(call, write_key, (stored, timestamp, lifetime), options))
+    }
+
+    #[inline(never)]
+    fn finish_call(
+        &self,
+        call: &Call<'_, 'py>,
+        write_key: WriteKey<'_>,
+        (stored, timestamp, lifetime): (Stored, Timestamp, Lifetime),
+        options: Options,
+    ) -> PyResult<Lookup<'py>> {
+        self.with_key(write_key, |key| match stored {
+            Stored::Unpacked(unpacked) => Ok(Lookup::Hit(self.decode(key, unpacked)?, timestamp, lifetime)),
+            Stored::Invalidated => self.or_from_servers(key, options, Ok(self.discard(key, timestamp))),
+            Stored::Changed(fetched) => {
+                let note = |(stored, version)| self.cache.hot.note_call(call, version, stored, options.shares);
+                let is_warm = matches!(fetched.stored().map(note), Some(Heat::Warm));
+                let found = self.finish_stored((key, Some(call)), (timestamp, lifetime), fetched, is_warm, options);
+                self.or_from_servers(key, options, found)
+            }
+        })
+    }
+
+    #[inline(never)]
+    fn get_by_key(&self, call: &Call<'_, 'py>, write_key: WriteKey<'_>, options: Options) -> PyResult<Lookup<'py>> {
+        self.with_key(write_key, |key| self.lookup((key, Some(call)), options, |found| found))
+    }
+
+    /// Builds the key for a lookup.
+    #[inline(always)]
+    fn with_key(
+        &self,
+        write_key: WriteKey<'_>,
+        lookup: impl FnOnce(Key<'_>) -> PyResult<Lookup<'py>>,
+    ) -> PyResult<Lookup<'py>> {
+        let mut text = KeyText::new();
+        if !write_key(&mut text)? {
+            return Ok(Lookup::Unknown);
+        }
+        lookup(Key::new(text.bytes()).map_err(raise)?)
+    }
+}

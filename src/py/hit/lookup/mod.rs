@@ -1,0 +1,398 @@
+//! The hit path: reads a key from in-process nodes or the near cache, checks its tags and decodes its value. Used by `get`,
+//! `get_or_compute`, namespaces and memoized functions. It does no I/O, and keeps the GIL unless a node is busy.
+
+mod calls;
+mod stamps;
+
+use std::cell::Cell;
+use std::time::Instant;
+
+use pyo3::prelude::*;
+use pyo3::types::PyTuple;
+
+use crate::arguments::convert;
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::handle::{Cache, miss};
+use crate::hit::hot::{Call, Heat, Markers};
+use crate::pickle::decode::{FetchedValue, Unpacker, hit};
+use crate::runners::green::wait_for;
+use crate::runtime::native::WithoutGil;
+use dcc_core::model::config::Quorum;
+use dcc_core::model::key::Key;
+use dcc_core::model::known::Read;
+use dcc_core::model::lifetime::Lifetime;
+use dcc_core::model::marker;
+use dcc_core::model::version::Timestamp;
+use dcc_core::store::Store;
+use dcc_core::store::Visit;
+use dcc_core::store::tags::{all_markers_match, stale_value_removal};
+use dcc_core::system::block_on::block_on;
+use dcc_core::telemetry::counters::{self, Counters};
+use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::lent::entry;
+use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::runtime::{Runtime, Wait};
+use dcc_remote::near::Here;
+
+/// A shorter string or number that is stored as it is is decoded each time: in a large working set, a copy costs less
+/// than the processor cache misses of the hot values.
+const HOT_FROM_BYTES: usize = 4096;
+
+/// How to read a value.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Options {
+    pub(crate) quorum: Option<Quorum>,
+    /// `copy=False`: a mutable value may be shared with other callers.
+    pub(crate) shares: bool,
+    /// A value without the tag of a memoized function is [`Lookup::Unknown`].
+    pub(crate) needs_function_tag: bool,
+    /// What this process does not have is read from the servers, instead of being [`Lookup::Unknown`].
+    pub(crate) asks_servers: bool,
+}
+
+impl Cache {
+    /// Parses the `read_quorum` and `copy` arguments of a read.
+    #[inline(always)]
+    pub(crate) fn read_options(
+        &self,
+        read_quorum: Option<&Bound<'_, PyAny>>,
+        copy: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Options> {
+        let copies = copy.map_or(Ok(self.copies), |copy| convert::truth("copy", copy))?;
+        Ok(Options {
+            quorum: self.quorum("read_quorum", read_quorum)?,
+            shares: !copies,
+            needs_function_tag: false,
+            asks_servers: false,
+        })
+    }
+}
+
+/// The result of a lookup.
+pub(crate) enum Lookup<'py> {
+    Hit(Bound<'py, PyAny>, Timestamp, Lifetime),
+    Miss,
+    /// The servers must be asked.
+    Unknown,
+}
+
+/// Takes the result of a lookup. It is inlined where a hit is found, so that a hit is not copied through a large `Result`,
+/// which would add a tenth to its time.
+pub(crate) trait Then<'py, R>: FnOnce(PyResult<Lookup<'py>>) -> R {}
+impl<'py, R, F: FnOnce(PyResult<Lookup<'py>>) -> R> Then<'py, R> for F {}
+
+/// A key, and the call that it belongs to.
+type Target<'a, 'py> = (Key<'a>, Option<&'a Call<'a, 'py>>);
+
+/// What a read has taken from a node.
+struct Taken {
+    fetched: FetchedValue,
+    /// An object here is the value itself, even with a serializer.
+    hot: Option<(FetchedValue, Markers)>,
+    lifetime: Lifetime,
+    source: Source,
+}
+
+/// Where in [`Taken`] the value is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// In `fetched`, and decoded already.
+    Atom,
+    /// In `fetched`.
+    Stored,
+    /// In `fetched`, and it should become a hot value.
+    Warm,
+    /// In `hot`.
+    Hot,
+}
+
+/// The reads of one call. They share one reading of the clock, which costs as much as a read.
+pub(crate) struct Reader<'c, 'py> {
+    pub(crate) py: Python<'py>,
+    pub(crate) cache: &'c Cache,
+    pub(crate) engine: &'c Engine,
+    /// For nodes, milliseconds that may be ahead. For servers, exact microseconds. 0 until it is needed.
+    now: Cell<u64>,
+}
+
+impl<'c, 'py> Reader<'c, 'py> {
+    #[inline]
+    pub(crate) fn new(py: Python<'py>, cache: &'c Cache) -> PyResult<Self> {
+        Ok(Self {
+            py,
+            cache,
+            engine: cache.engine()?,
+            now: Cell::new(0),
+        })
+    }
+
+    #[inline(always)]
+    fn now(&self) -> u64 {
+        if self.now.get() == 0 {
+            self.now.set(match self.engine {
+                Engine::Nodes(cluster) => cluster.runtime().now_ms_at_most(),
+                Engine::Servers(servers) => servers.now_us(),
+            });
+        }
+        self.now.get()
+    }
+
+    /// Whether an entry lives for more than this many milliseconds.
+    #[inline(always)]
+    pub(crate) fn outlives(&self, lifetime: Lifetime, margin_ms: u64) -> bool {
+        let outlives = |now_ms| lifetime.expires_at_ms().saturating_sub(now_ms) > margin_ms;
+        !lifetime.expires()
+            || match self.engine {
+                Engine::Nodes(cluster) => outlives(self.now()) || outlives(cluster.runtime().now_ms()),
+                Engine::Servers(servers) => outlives(servers.lifetime_ms(self.now())),
+            }
+    }
+
+    /// Reads a key without waiting, which counts as a use. [`Answer::Busy`] also means that the servers must be asked.
+    #[inline(always)]
+    pub(crate) fn read(&self, key: Key<'_>, quorum: Option<Quorum>, visit: Visit<'_>) -> Answer {
+        match self.engine {
+            Engine::Nodes(cluster) => cluster.read_as_of(key, true, quorum, Wait::Never, || self.now(), visit),
+            Engine::Servers(_) if quorum.is_some() => Answer::Busy,
+            Engine::Servers(servers) => match servers.client.get_near_at(key, true, false, self.now(), visit) {
+                Here::Value(timestamp) => Answer::Hit(timestamp),
+                Here::Nothing(_) => Answer::Miss,
+                Here::Unknown | Here::Busy => Answer::Busy,
+            },
+        }
+    }
+
+    /// Looks a key up. Its value becomes hot under `call`, if there is one. The errors are those of `Cache.get`.
+    #[inline(always)]
+    fn lookup<R>(&self, (key, call): Target<'_, 'py>, options: Options, then: impl Then<'py, R>) -> R {
+        let mut taken = Taken {
+            fetched: FetchedValue::Nothing,
+            hot: None,
+            lifetime: Lifetime::NONE,
+            source: Source::Stored,
+        };
+        let take = &mut |read, lent: BorrowedValue<'_>| self.take((key, call), options.shares, read, lent, &mut taken);
+        let answer = self.read(key, options.quorum, take);
+        let Taken {
+            fetched,
+            hot,
+            lifetime,
+            source,
+        } = taken;
+        let found = match (answer, source, fetched, hot) {
+            (Answer::Hit(timestamp), Source::Atom, FetchedValue::Object(object), _)
+            | (Answer::Hit(timestamp), Source::Hot, _, Some((FetchedValue::Object(object), None)))
+                if !options.needs_function_tag =>
+            {
+                return then(Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime)));
+            }
+            (Answer::Miss, ..) => return then(Ok(Lookup::Miss)),
+            (Answer::Hit(timestamp), Source::Hot, _, Some(hot)) => {
+                self.finish_hot(key, (timestamp, lifetime), hot, options)
+            }
+            (Answer::Hit(timestamp), _, fetched, _) => self.finish_stored(
+                (key, call),
+                (timestamp, lifetime),
+                fetched,
+                source == Source::Warm,
+                options,
+            ),
+            (Answer::Busy, ..) if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
+            (Answer::Busy, ..) => self.lookup_waiting(key, options.quorum),
+            (answer, ..) => answer.found().map(|_| Lookup::Miss).map_err(raise),
+        };
+        then(self.or_from_servers(key, options, found))
+    }
+
+    #[inline(always)]
+    fn or_from_servers(&self, key: Key<'_>, options: Options, found: PyResult<Lookup<'py>>) -> PyResult<Lookup<'py>> {
+        match found {
+            Ok(Lookup::Unknown) if options.asks_servers => self.lookup_waiting(key, options.quorum),
+            found => found,
+        }
+    }
+
+    /// Takes a value under its node's lock. A read of several owners may call this again with a newer value.
+    #[inline(always)]
+    fn take(&self, (key, call): Target<'_, 'py>, shares: bool, read: Read, lent: BorrowedValue<'_>, taken: &mut Taken) {
+        let Some(version) = read.known.version() else { return };
+        let Cache { format, codec, hot, .. } = self.cache;
+        taken.lifetime = version.lifetime;
+        let of_call = call.map(|call| hot.note_call(call, version, lent.value(), shares));
+        if let (BorrowedValue::Now(value), None | Some(Heat::Cold)) = (&lent, &of_call)
+            && value.bytes().len() < HOT_FROM_BYTES
+            && let Some(object) = format.take_atom(self.py, codec, *value)
+        {
+            taken.fetched = FetchedValue::Object(object);
+            taken.source = Source::Atom;
+            return;
+        }
+        // A hot object stays in `taken.hot` until the lock is released, because dropping it could run Python code.
+        let heat = match of_call {
+            None if !shares && format.is_plainly_mutable(codec, lent.value()) => Heat::Cold,
+            None if taken.hot.is_none() => hot.find(self.py, key, version, lent.value(), shares),
+            heat => heat.unwrap_or(Heat::Cold),
+        };
+        match heat {
+            Heat::Hot(fetched, markers) => (taken.hot, taken.source) = (Some((fetched, markers)), Source::Hot),
+            Heat::Warm => (taken.fetched, taken.source) = (FetchedValue::keep(read, lent), Source::Warm),
+            Heat::Cold => (taken.fetched, taken.source) = (format.take(self.py, codec, read, lent), Source::Stored),
+        }
+    }
+
+    /// Checks the tags of a hot value, and decodes it unless it is an object.
+    #[inline(never)]
+    fn finish_hot(
+        &self,
+        key: Key<'_>,
+        (timestamp, lifetime): (Timestamp, Lifetime),
+        (hot, markers): (FetchedValue, Markers),
+        options: Options,
+    ) -> PyResult<Lookup<'py>> {
+        if markers.as_ref().is_some_and(|stamps| !self.are_current(stamps)) {
+            return Ok(self.discard(key, timestamp));
+        }
+        let mut markers = markers.iter().flat_map(|stamps| &stamps.markers);
+        if options.needs_function_tag && !markers.any(|of| marker::is_function(of.key().bytes())) {
+            return Ok(Lookup::Unknown);
+        }
+        let value = match hot {
+            FetchedValue::Object(object) => object.into_bound(self.py),
+            unpacked => self.decode(key, unpacked)?,
+        };
+        Ok(Lookup::Hit(value, timestamp, lifetime))
+    }
+
+    #[inline(never)]
+    fn finish_stored(
+        &self,
+        (key, call): Target<'_, 'py>,
+        (timestamp, lifetime): (Timestamp, Lifetime),
+        fetched: FetchedValue,
+        is_warm: bool,
+        options: Options,
+    ) -> PyResult<Lookup<'py>> {
+        let mut has_function_tag = false;
+        let timestamp_of = |marker: &[u8]| {
+            has_function_tag |= marker::is_function(marker);
+            self.timestamp_of(Key::new(marker).ok()?)
+        };
+        if fetched
+            .tagged()
+            .is_some_and(|value| !all_markers_match(value, timestamp_of))
+        {
+            return Ok(self.discard(key, timestamp));
+        }
+        if options.needs_function_tag && !has_function_tag {
+            return Ok(Lookup::Unknown);
+        }
+        if !is_warm {
+            return Ok(Lookup::Hit(self.decode(key, fetched)?, timestamp, lifetime));
+        }
+        self.now.set(0);
+        let parts = (self.engine, &self.cache.format, self.unpacker());
+        let value = self
+            .cache
+            .hot
+            .decode_and_admit(self.py, parts, (key, call), fetched, options.shares)?;
+        Ok(Lookup::Hit(value, timestamp, lifetime))
+    }
+
+    /// Verifies, decompresses and decodes a value.
+    pub(crate) fn decode(&self, key: Key<'_>, fetched: FetchedValue) -> PyResult<Bound<'py, PyAny>> {
+        // This may take any time, so later reads need the clock again.
+        self.now.set(0);
+        self.cache.format.decode(self.py, self.unpacker(), fetched, key)
+    }
+
+    fn unpacker(&self) -> Unpacker<'c> {
+        Unpacker {
+            codec: &self.cache.codec,
+            library: self.engine.store(),
+        }
+    }
+
+    /// Handles a value whose tags do not match. Nodes remove it, so that every method misses. Servers are asked again.
+    #[cold]
+    fn discard(&self, key: Key<'_>, seen: Timestamp) -> Lookup<'py> {
+        if let Engine::Servers(servers) = self.engine {
+            servers.profile().add(key, "near_repeats", 1);
+            return Lookup::Unknown;
+        }
+        let store = self.engine.store();
+        // An unreachable replica keeps the value, but its tags are invalid there too.
+        let _ = self
+            .py
+            .without_gil(|| store.write(stale_value_removal(key, seen), None));
+        Lookup::Miss
+    }
+
+    /// Looks a key up with the GIL released: waits for a busy node, or asks the servers. Never [`Lookup::Unknown`].
+    #[inline(never)]
+    fn lookup_waiting(&self, key: Key<'_>, quorum: Option<Quorum>) -> PyResult<Lookup<'py>> {
+        let engine = self.engine;
+        let read = || match engine {
+            Engine::Nodes(cluster) => {
+                let (store, mut kept): (&dyn Store, _) = (&**cluster, None);
+                let found = store.read(key, true, quorum, &mut |read, lent| {
+                    kept = entry::<FetchedValue>(read, lent)
+                })?;
+                Ok(found.and(kept).filter(|(version, of)| {
+                    of.tagged()
+                        .is_none_or(|value| store.keep_current(key, version.timestamp, value))
+                }))
+            }
+            Engine::Servers(servers) => block_on(servers.client.get(key, true, quorum)),
+        };
+        Ok(match wait_for(self.py, read)?.map_err(raise)? {
+            Some((version, fetched)) => Lookup::Hit(self.decode(key, fetched)?, version.timestamp, version.lifetime),
+            None => Lookup::Miss,
+        })
+    }
+
+    /// Turns a hit or a miss into the result of `get`.
+    #[inline(always)]
+    pub(crate) fn entry(
+        &self,
+        lookup: Lookup<'py>,
+        default: Option<&Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyTuple>> {
+        match (lookup, default) {
+            (Lookup::Hit(value, timestamp, _), _) => hit(self.py, value, timestamp),
+            (_, None) => Ok(self.cache.miss.bind(self.py).clone()),
+            (_, Some(default)) => miss(self.py, default),
+        }
+    }
+
+    /// Looks a key up, and passes the result on.
+    #[inline(always)]
+    pub(crate) fn get<R>(&self, key: Key<'_>, options: Options, then: impl Then<'py, R>) -> R {
+        let _timer = self.timer(options.asks_servers);
+        self.lookup((key, None), options, then)
+    }
+
+    /// Times a sample of the gets. On servers, a caller that does not ask them has not made the whole call.
+    #[inline(always)]
+    fn timer(&self, asks_servers: bool) -> Option<Timer<'c>> {
+        let counters = self.engine.counters();
+        let is_whole = asks_servers || matches!(self.engine, Engine::Nodes(_));
+        (is_whole && counters.is_timed(counters::Call::Get)).then(|| Timer {
+            counters,
+            began: Instant::now(),
+        })
+    }
+}
+
+/// Records the time of a get when it is dropped.
+struct Timer<'c> {
+    counters: &'c Counters,
+    began: Instant,
+}
+
+impl Drop for Timer<'_> {
+    #[cold]
+    fn drop(&mut self) {
+        self.counters.took(counters::Call::Get, self.began.elapsed());
+    }
+}

@@ -1,0 +1,317 @@
+//! The native base classes of memoized functions and their bound methods: the hit path.
+//!
+//! ```text
+//!   report("ada")  ->  its key, shop.report('ada')                ->  a fresh hit: the result
+//!                      from a hot value, plan.rs, or else `_text`      the usual miss: miss/
+//!                                                                      anything else: `_resolve` in _memoize.py
+//! ```
+
+mod plan;
+mod text;
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyString, PyTuple};
+use pyo3::{PyTraverseError, PyVisit};
+
+use crate::engine::Engine;
+use crate::handle::Cache;
+use crate::hit::generations::Levels;
+use crate::hit::hot::Atoms;
+use crate::hit::key_text::KeyText;
+use crate::hit::lookup::Options;
+use crate::hit::read_through::{Freshness, NoHit, ReadThrough};
+use crate::miss::{Ended, Missed};
+use crate::runtime::native::check_room_for_miss;
+use crate::runtime::once::intern;
+use crate::runtime::refcounts::ForeignCalls;
+use crate::runtime::unwinding::Run;
+use dcc_core::system::stripes::Striped;
+use plan::{Arguments, Plan};
+
+/// The number of the next memoized function. 0 stands for the `get` of a namespace.
+static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
+
+/// The base class of memoized functions. It builds keys and serves hits.
+#[pyclass(frozen, subclass, name = "_Memo", module = "distributed_consistent_cache")]
+pub(crate) struct Memo {
+    cache: Py<Cache>,
+    /// Identifies it among the hot values.
+    number: u64,
+    levels: Levels,
+    freshness: Freshness,
+    options: Options,
+    /// For a coroutine function: makes the coroutine of a call from the memoized function, the key and the arguments.
+    awaiting: Option<Py<PyAny>>,
+    bound_class: Py<PyAny>,
+    plan: OnceLock<Plan>,
+    /// The function and its `Recipe`, if its misses can run natively.
+    recipe: OnceLock<(Py<PyAny>, Py<PyAny>)>,
+    hits: Striped<AtomicU64>,
+    misses: AtomicU64,
+    foreign_calls: ForeignCalls,
+}
+
+impl Memo {
+    #[inline(always)]
+    fn has_slots(&self) -> bool {
+        self.cache.get()._has_slots()
+    }
+
+    #[inline(always)]
+    fn read_through(&self) -> ReadThrough<'_> {
+        let levels = Some(&self.levels).filter(|levels| !levels.is_empty());
+        ReadThrough {
+            levels,
+            freshness: self.freshness,
+            options: self.options,
+            hits: Some(&self.hits),
+        }
+    }
+
+    #[inline(always)]
+    fn call<'py>(slf: &Bound<'py, Self>, arguments: Arguments<'_, 'py>) -> PyResult<Bound<'py, PyAny>> {
+        let memo = slf.get();
+        let mut atoms = Atoms::new();
+        memo.foreign_calls.note(slf.as_any());
+        if let (Some(plan), None, None) = (memo.plan.get(), &memo.awaiting, arguments.instance)
+            && atoms.add_all(arguments.args, arguments.kwargs).is_some()
+        {
+            let cache = memo.cache.bind(slf.py());
+            let write_key = |text: &mut KeyText| plan.write(arguments, memo.has_slots(), text);
+            let resume = |no_hit| Self::call_by_key(slf, arguments, Some(no_hit));
+            return memo
+                .read_through()
+                .find_call(cache, (memo.number, &atoms), write_key, resume);
+        }
+        Self::call_by_key(slf, arguments, None)
+    }
+
+    /// Builds the key of a call, and looks it up unless `no_hit` is the result of that.
+    #[inline(never)]
+    fn call_by_key<'py>(
+        slf: &Bound<'py, Self>,
+        arguments: Arguments<'_, 'py>,
+        no_hit: Option<Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = slf.py();
+        let memo = slf.get();
+        let mut text = KeyText::new();
+        let is_written = memo
+            .plan
+            .get()
+            .map_or(Ok(false), |plan| plan.write(arguments, memo.has_slots(), &mut text))?;
+        if is_written && no_hit.is_none() && memo.awaiting.is_none() {
+            let resume = |no_hit| Self::call_python(slf, arguments, Some(text.bytes()), Some(no_hit));
+            return memo.read_through().find(memo.cache.bind(py), text.bytes(), resume);
+        }
+        Self::call_python(slf, arguments, is_written.then(|| text.bytes()), no_hit)
+    }
+
+    /// Continues a call in Python code, with its key and its `_NoHit` as far as they are known.
+    #[inline(never)]
+    fn call_python<'py>(
+        slf: &Bound<'py, Self>,
+        arguments: Arguments<'_, 'py>,
+        key: Option<&[u8]>,
+        no_hit: Option<Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = slf.py();
+        let memo = slf.get();
+        let (args, kwargs) = arguments.objects()?;
+        let key = match key {
+            Some(key) => PyString::from_bytes(py, key)?.into_any(),
+            None => slf.getattr(intern!(py, "_text"))?.run((&args, &kwargs))?,
+        };
+        if let Some(awaiting) = &memo.awaiting {
+            // The lookup waits until the coroutine runs, so that it sees what was invalidated before.
+            return awaiting.bind(py).run((slf, key, args, kwargs));
+        }
+        let mut found = no_hit.map_or_else(|| memo.read_through().find_object(memo.cache.bind(py), &key), Ok)?;
+        if !found.is_exact_instance_of::<NoHit>() {
+            return Ok(found);
+        }
+
+        check_room_for_miss()?;
+        if let Some((function, recipe)) = memo.recipe.get() {
+            let factory = || {
+                memo.misses.fetch_add(1, Ordering::Relaxed);
+                function.bind(py).run_with(&args, arguments.kwargs)
+            };
+            let missed = Missed {
+                cache: memo.cache.bind(py),
+                key: key.cast()?,
+                recipe: recipe.bind(py),
+            };
+            match missed.run(found, factory)? {
+                Ended::Value(value) => return Ok(value),
+                Ended::Unusual(read) => found = read,
+            }
+        }
+        // Two calls in a row, so that a recursive function has one Python frame less for each level.
+        let coroutine = slf.getattr(intern!(py, "_resolve"))?.run((key, found, args, kwargs))?;
+        slf.getattr(intern!(py, "_run"))?.run((coroutine,))
+    }
+}
+
+#[pymethods]
+impl Memo {
+    /// names: those of its namespaces, outermost first. policy: `ttl`,
+    /// `stale`, `refresh_ahead` and `copy`. awaiting: for a coroutine
+    /// function, makes the coroutine of a call. bound_class: its bound form.
+    #[new]
+    fn new<'py>(
+        cache: Bound<'py, Cache>,
+        names: Vec<Bound<'py, PyString>>,
+        policy: [Bound<'py, PyAny>; 4],
+        awaiting: Option<Py<PyAny>>,
+        bound_class: Py<PyAny>,
+    ) -> PyResult<Self> {
+        let [_, stale, refresh_ahead, copy] = policy.each_ref().map(|given| (!given.is_none()).then_some(given));
+        // On servers, a result without its function's tag needs another check, in Python.
+        let needs_function_tag = matches!(cache.get().engine, Some(Engine::Servers(_)));
+        Ok(Self {
+            number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
+            levels: Levels::new(&names),
+            freshness: Freshness::of(&policy[0], stale, refresh_ahead),
+            options: Options {
+                needs_function_tag,
+                ..cache.get().read_options(None, copy)?
+            },
+            cache: cache.unbind(),
+            awaiting,
+            bound_class,
+            plan: OnceLock::new(),
+            recipe: OnceLock::new(),
+            hits: Striped::default(),
+            misses: AtomicU64::new(0),
+            foreign_calls: ForeignCalls::new(),
+        })
+    }
+
+    /// Builds keys natively from now on, by this `KeyPlan`.
+    fn _use_plan(&self, plan: Plan) {
+        // Two threads may both make the first call. Their plans are equal.
+        let _ = self.plan.set(plan);
+    }
+
+    /// Runs the usual miss natively from now on, by this `Recipe`.
+    fn _use_recipe(&self, function: Py<PyAny>, recipe: Py<PyAny>) {
+        let _ = self.recipe.set((function, recipe));
+    }
+
+    /// Returns the key of a call if it can be built natively, or None.
+    fn _native_text(&self, args: &Bound<'_, PyTuple>, kwargs: &Bound<'_, PyDict>) -> PyResult<Option<String>> {
+        let arguments = Arguments {
+            instance: None,
+            args,
+            kwargs: Some(kwargs),
+        };
+        let mut text = KeyText::new();
+        let is_written = self
+            .plan
+            .get()
+            .map_or(Ok(false), |plan| plan.write(arguments, self.has_slots(), &mut text))?;
+        Ok(is_written.then(|| String::from_utf8_lossy(text.bytes()).into_owned()))
+    }
+
+    /// Returns the fresh result with this key, or a `_NoHit`.
+    fn _find<'py>(&self, text: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        self.read_through().find_object(self.cache.bind(text.py()), text)
+    }
+
+    /// The number of calls that were served natively.
+    #[getter]
+    fn _hits(&self) -> u64 {
+        self.hits.sum()
+    }
+
+    /// The number of calls whose function was run natively.
+    #[getter]
+    fn _native_misses(&self) -> u64 {
+        self.misses.load(Ordering::Relaxed)
+    }
+
+    /// Return the cached result for these arguments, or call the function.
+    #[pyo3(signature = (*args, **kwargs))]
+    fn __call__<'py>(
+        slf: &Bound<'py, Self>,
+        args: &Bound<'py, PyTuple>,
+        kwargs: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        Self::call(
+            slf,
+            Arguments {
+                instance: None,
+                args,
+                kwargs,
+            },
+        )
+    }
+
+    fn __get__<'py>(
+        slf: &Bound<'py, Self>,
+        instance: &Bound<'py, PyAny>,
+        _owner: Option<&Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        if instance.is_none() {
+            return Ok(slf.clone().into_any());
+        }
+        slf.get().bound_class.bind(slf.py()).run((slf, instance))
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.cache)?;
+        visit.call(&self.awaiting)?;
+        visit.call(&self.bound_class)?;
+        self.recipe.get().map_or(Ok(()), |(function, recipe)| {
+            visit.call(function).and_then(|()| visit.call(recipe))
+        })?;
+        self.plan.get().map_or(Ok(()), |plan| plan.traverse(&visit))
+    }
+}
+
+/// The base class of memoized methods that are bound to an instance.
+#[pyclass(frozen, subclass, name = "_BoundMemo", module = "distributed_consistent_cache")]
+pub(crate) struct BoundMemo {
+    #[pyo3(get, name = "__func__")]
+    function: Py<Memo>,
+    #[pyo3(get, name = "__self__")]
+    instance: Py<PyAny>,
+}
+
+#[pymethods]
+impl BoundMemo {
+    #[new]
+    const fn new(memoized: Py<Memo>, instance: Py<PyAny>) -> Self {
+        Self {
+            function: memoized,
+            instance,
+        }
+    }
+
+    /// Call the method through the cache.
+    #[pyo3(signature = (*args, **kwargs))]
+    fn __call__<'py>(
+        &self,
+        args: &Bound<'py, PyTuple>,
+        kwargs: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = args.py();
+        Memo::call(
+            self.function.bind(py),
+            Arguments {
+                instance: Some(self.instance.bind(py)),
+                args,
+                kwargs,
+            },
+        )
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.function)?;
+        visit.call(&self.instance)
+    }
+}
