@@ -15,7 +15,7 @@ WITH_SERVER := $(BIN)/python tools/with_server.py
 RUN_TESTS := $(WITH_SERVER) tools/run-tests
 # Each step lists here what it left out, for the end of the run.
 export LEFT_OUT := $(CURDIR)/target/stages/left-out
-SOURCES := Cargo.toml build.rs $(wildcard Cargo.lock) pyproject.toml $(wildcard README.md LICENSE THIRD-PARTY.txt) \
+SOURCES := Cargo.toml $(wildcard Cargo.lock) pyproject.toml $(wildcard README.md LICENSE THIRD-PARTY.txt) \
   $(shell find src python -type f -not -path '*/__pycache__/*' -not -name '*.so')
 
 # cargo asks this interpreter what to link against.
@@ -30,8 +30,8 @@ ifndef PARALLEL
 endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
-  mutants fuzz docs wheel release-check constraints clean tools lint-python clippy lint-rust build-rust-tests \
-  bench-replication test-package test-timing test-left-out cross-check
+  mutants fuzz docs wheel release-check constraints clean tools lint-python clippy lint-rust develop \
+  bench-replication test-package test-timing test-left-out cross-check sanitize
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -42,14 +42,17 @@ demo: $(VENV)/installed ## build the package, install it into .venv and run it o
 
 test: | tools ## the everyday check: lints, types and the deterministic tests, on a quick build
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) test-package lint-python clippy build-rust-tests
+	@$(MAKE) $(IN_PARALLEL) test-package lint-python clippy
 	@$(RUN_TESTS) rust python
 	@$(STAGE) --report
 	@echo "== make test passed; make test-full and make test-timing run the remaining tests"
 
 check: test
 
-# The release build ends with minutes of link-time optimisation on one core. The other builds use the idle cores.
+develop: $(VENV)/dev-tools ## install the package into .venv as editable; run it again after a change in Rust
+	@rm -f $(VENV)/installed
+	@VIRTUAL_ENV=$(abspath $(VENV)) $(BIN)/maturin develop --target-dir target/develop
+
 test-full: | tools ## the slow deterministic tests, on the release wheel: browser, foreign suites, other Pythons
 	@$(STAGE) --begin
 	@$(MAKE) $(IN_PARALLEL) dist/.built lint-rust cross-check target/free-threaded/installed $(VENV)/uwsgi \
@@ -61,7 +64,7 @@ test-full: | tools ## the slow deterministic tests, on the release wheel: browse
 
 test-timing: | tools ## the tests that assert on elapsed time or inject random faults; needs an idle machine
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) dist/.built build-rust-tests $(VENV)/uwsgi
+	@$(MAKE) $(IN_PARALLEL) dist/.built target/quick-package/installed $(VENV)/uwsgi
 	@$(MAKE) --no-print-directory $(VENV)/installed
 	@$(RUN_TESTS) timing simulators
 	@$(STAGE) --report
@@ -94,6 +97,8 @@ collide: tools ## run Rust tests and the simulator with 3-bit key hashes, so tha
 	@tools/collide $(or $(FIRST_SEED),0) $(or $(SEEDS),1000)
 mutants: $(VENV)/dev-tools ## mutation testing: break one rule at a time and expect a failure; takes an hour or two
 	@$(WITH_SERVER) $(BIN)/python tests_rs/mutants.py $(MUTANTS)
+sanitize: ## run the tests of the heap under AddressSanitizer; needs nightly Rust
+	@tools/sanitize
 fuzz: ## fuzz the nodes and the decoders; needs nightly Rust and cargo-fuzz
 	@tools/fuzz
 
@@ -107,7 +112,7 @@ release-check: $(VENV)/build-tools ## build the release files and test them on e
 constraints: $(VENV)/made ## pin the newest versions of the test, lint and docs tools in constraints.txt
 	@tools/constraints
 clean: ## remove everything that was built, including .venv
-	rm -rf target fuzz/target dist $(VENV) .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	rm -rf python/*/*.so target fuzz/target dist $(VENV) .hypothesis .mypy_cache .pytest_cache .ruff_cache
 	find python tests_py benches -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # ---- Steps of the targets above. A file target is a stamp: it is made again when one of its inputs has changed.
@@ -119,13 +124,11 @@ lint-python: $(VENV)/dev-tools
 	@$(STAGE) "mutants: each still applies" sh -c '$(BIN)/python tests_rs/mutants.py --list >/dev/null'
 clippy: $(VENV)/made
 	@$(STAGE) "rustfmt" tools/lint-rust fmt
-	@$(STAGE) "clippy: with the Python binding" tools/lint-rust clippy --features python
+	@$(STAGE) "clippy" tools/lint-rust clippy --workspace
 lint-rust: | tools
-	@$(STAGE) "clippy: without the Python binding" tools/lint-rust clippy
+	@$(STAGE) "cargo check: each feature alone" tools/check-features
 	@$(STAGE) "cargo check: the fuzz targets" \
 	  cargo check --quiet --manifest-path fuzz/Cargo.toml --no-default-features --target-dir target
-build-rust-tests: | tools
-	@$(STAGE) "cargo: build the Rust tests" cargo test --quiet --no-run --lib --tests
 # After the lints, because stubtest and mypy share a cache.
 test-package: target/quick-package/installed lint-python
 	@tools/run-tests package
@@ -149,7 +152,7 @@ $(VENV)/uwsgi: $(VENV)/dev-tools
 	@$(STAGE) ".venv: uwsgi, if it compiles here" sh -c '$(INSTALL) --group uwsgi >$(VENV)/uwsgi.log 2>&1 || true'
 	@touch $@
 
-# .venv only ever holds the release build. The tests find the other two through PYTHONPATH.
+# .venv holds the release build, except after `make develop`. The tests find the other two through PYTHONPATH.
 $(VENV)/installed: dist/.built
 	@echo "== .venv: the wheel is installed"
 	@$(PIP) install --force-reinstall --no-deps dist/*.whl

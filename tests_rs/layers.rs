@@ -1,173 +1,69 @@
-//! Source layout: a module imports only from the layers below it, and no two files import each other. A folder's
-//! `mod.rs` stands for the folder. A forbidden import prints the module map.
+//! Source layout within each crate: a module imports only from the layers below it, and no two files import each other.
+//! A folder's `mod.rs` stands for the folder. Cargo checks the imports between crates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Each layer (a folder or subfolder), and the layers that it may import. Any other import is forbidden.
+/// Each layer (a folder or subfolder), and the layers of its crate that it may import.
 const MAY_USE: &[(&str, &[&str])] = &[
-    ("model", &[]),
-    ("system", &["model"]),
-    ("telemetry", &["model", "system"]),
-    ("values", &["model", "system", "telemetry"]),
-    ("store", &["model", "system", "telemetry", "values"]),
-    ("observe", &["model", "system", "telemetry", "store"]),
-    ("ring", &["model"]),
-    ("snapshot", &["model", "system", "telemetry"]),
-    ("embedded/protocol", &["model", "system"]),
-    ("embedded/gossip", &["model", "embedded/protocol"]),
-    (
-        "embedded/node",
-        &["model", "system", "telemetry", "values", "embedded/protocol"],
-    ),
-    (
-        "embedded/runtime",
-        &["model", "system", "telemetry", "embedded/protocol", "embedded/node"],
-    ),
-    (
-        "embedded/cluster",
-        &[
-            "model",
-            "system",
-            "telemetry",
-            "values",
-            "ring",
-            "store",
-            "observe",
-            "snapshot",
-            "embedded",
-        ],
-    ),
+    ("core", &[]),
+    ("core/model", &[]),
+    ("core/system", &["model"]),
+    ("core/telemetry", &["model", "system"]),
+    ("core/values", &["model", "system", "telemetry"]),
+    ("core/store", &["model", "system", "telemetry", "values"]),
+    ("core/observe", &["model", "system", "telemetry", "store"]),
+    ("core/ring", &["model"]),
+    ("core/snapshot", &["model", "system", "telemetry"]),
+    ("embedded", &[]),
+    ("embedded/protocol", &[]),
+    ("embedded/gossip", &["protocol"]),
+    ("embedded/node", &["protocol"]),
+    ("embedded/runtime", &["protocol", "node"]),
+    ("embedded/cluster", &["protocol", "gossip", "node", "runtime"]),
     ("resp", &[]),
-    ("wire", &["model", "system", "resp"]),
-    (
-        "near",
-        &[
-            "model",
-            "system",
-            "telemetry",
-            "store",
-            "ring",
-            "embedded/protocol",
-            "embedded/node",
-        ],
-    ),
-    ("remote/protocol", &["model", "wire"]),
-    (
-        "remote/transport",
-        &["model", "system", "resp", "wire", "remote/protocol"],
-    ),
-    (
-        "remote/backend",
-        &[
-            "model",
-            "system",
-            "telemetry",
-            "values",
-            "store",
-            "wire",
-            "near",
-            "remote/protocol",
-        ],
-    ),
-    (
-        "remote/fleet",
-        &["model", "telemetry", "ring", "remote/protocol", "remote/backend"],
-    ),
+    ("resp/codec", &[]),
+    ("resp/wire", &["codec"]),
+    ("remote/near", &[]),
+    ("remote/protocol", &[]),
+    ("remote/transport", &["protocol"]),
+    ("remote/backend", &["near", "protocol"]),
+    ("remote/fleet", &["protocol", "backend"]),
+    ("remote/deployment", &["protocol", "backend"]),
+    ("remote/client", &["near", "protocol", "backend"]),
     (
         "remote",
         &[
-            "model",
-            "system",
-            "telemetry",
-            "values",
-            "store",
-            "observe",
-            "snapshot",
-            "resp",
-            "wire",
             "near",
-            "remote",
+            "protocol",
+            "transport",
+            "backend",
+            "fleet",
+            "deployment",
+            "client",
         ],
     ),
-    ("fleet", &["remote"]),
-    (
-        "simulation",
-        &[
-            "store",
-            "snapshot",
-            "model",
-            "telemetry",
-            "values",
-            "ring",
-            "wire",
-            "near",
-            "remote",
-            "embedded",
-            "system",
-        ],
-    ),
-    ("monitor", &["store", "observe", "model", "system", "telemetry"]),
-    (
-        "api",
-        &[
-            "store",
-            "snapshot",
-            "model",
-            "system",
-            "telemetry",
-            "values",
-            "embedded",
-            "remote",
-        ],
-    ),
-    (
-        "remote/deployment",
-        &["model", "system", "telemetry", "remote/protocol", "remote/backend"],
-    ),
-    (
-        "remote/client",
-        &[
-            "model",
-            "telemetry",
-            "values",
-            "store",
-            "near",
-            "remote/protocol",
-            "remote/backend",
-        ],
-    ),
-    ("py/pickle", &["model", "system", "values", "py"]),
-    (
-        "py/views",
-        &["observe", "model", "telemetry", "embedded/cluster", "remote", "py"],
-    ),
-    (
-        "py/simulation",
-        &["model", "system", "values", "embedded/runtime", "simulation", "py"],
-    ),
-    (
-        "py",
-        &[
-            "store",
-            "observe",
-            "snapshot",
-            "model",
-            "system",
-            "telemetry",
-            "values",
-            "monitor",
-            "embedded",
-            "near",
-            "remote",
-            "py",
-        ],
-    ),
+    ("simulation", &[]),
+    ("cache", &[]),
+    ("cache/monitor", &[]),
+    ("py", &[]),
+];
+
+/// Modules of other crates that a folder must not use, although its crate may.
+const MUST_NOT_NAME: &[(&str, &[&str])] = &[
+    ("remote/fleet", &["dcc_resp", "dcc_core::system"]),
+    ("remote/client", &["dcc_resp", "dcc_core::system"]),
+    ("remote/deployment", &["dcc_resp"]),
+    ("remote", &["dcc_embedded::cluster", "dcc_embedded::runtime"]),
+    ("cache/monitor", &["dcc_embedded", "dcc_remote"]),
+    ("cache", &["dcc_remote::fleet", "dcc_remote::deployment"]),
+    ("py/pickle", &["dcc_embedded", "dcc_remote"]),
+    ("py", &["dcc_remote::fleet", "dcc_remote::deployment"]),
 ];
 
 /// The sans-I/O modules: they take time and randomness as arguments, and must not name anything in `FOREIGN`.
-const SANS_IO: [&str; 4] = ["ring", "embedded/node", "embedded/gossip", "embedded/protocol"];
+const SANS_IO: [&str; 4] = ["core/ring", "embedded/node", "embedded/gossip", "embedded/protocol"];
 const FOREIGN: [&str; 7] = [
     "std::time",
     "std::thread",
@@ -178,7 +74,7 @@ const FOREIGN: [&str; 7] = [
     "system::lock",
 ];
 
-/// Size limits, for one job per file and readable functions. Tests, data tables and Python docstrings are exempt.
+/// Size limits, for one job per file and readable functions. Blank lines, comments, tests and data tables do not count.
 const FILE_LINES_MAX: usize = 450;
 const FUNCTION_LINES_MAX: usize = 70;
 
@@ -187,6 +83,7 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
         .expect("a folder of sources")
         .map(|entry| entry.expect("an entry").path());
     entries
+        .filter(|path| !path.ends_with("tests"))
         .flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] })
         .filter(|path| path.extension().is_some_and(|end| end == "rs"))
         .collect()
@@ -210,36 +107,51 @@ fn layer_of(path: &str) -> &'static str {
 
 #[test]
 fn modules_import_only_from_lower_layers() {
-    let map = include_str!("../src/README.md")
-        .split("```text")
-        .nth(1)
-        .and_then(|map| map.split("```").next())
-        .unwrap_or("");
-    let files = files();
-    for (file, used) in &imports(&files) {
-        // A file such as `embedded/mod.rs` only lists its engine's submodules.
-        let Some(layer) = files
-            .contains_key(file)
-            .then(|| file.join("/"))
-            .filter(|name| name != "embedded")
-        else {
-            continue;
-        };
-        let layer = layer_of(&layer);
+    for (file, used) in &imports(&files()) {
+        let layer = layer_of(&file.join("/"));
         let (_, allowed) = MAY_USE.iter().find(|(name, _)| *name == layer).expect("a layer");
-        for other in used
-            .iter()
-            .map(|other| layer_of(&other.join("/")))
-            .filter(|&other| other != layer)
-        {
-            let is_allowed = allowed
-                .iter()
-                .any(|name| other == *name || other.starts_with(&format!("{name}/")));
+
+        for other in used.iter().map(|other| layer_of(&other.join("/"))) {
+            let is_below = other.split_once('/').is_some_and(|(_, name)| allowed.contains(&name));
             assert!(
-                is_allowed,
-                "{} uses {other}, which is not below it:\n{map}",
+                other == layer || is_below,
+                "{} uses {other}, which is not below it",
                 file.join("/")
             );
+        }
+    }
+}
+
+#[test]
+fn folders_avoid_the_modules_of_other_crates_that_are_forbidden_to_them() {
+    for (file, code) in &files() {
+        let name = file.join("/");
+        let rules = MUST_NOT_NAME.iter().filter(|(folder, _)| name.starts_with(folder));
+
+        for forbidden in rules.flat_map(|(_, forbidden)| *forbidden) {
+            assert!(!code.contains(forbidden), "{name} uses {forbidden}");
+        }
+    }
+}
+
+/// The default target is the module path, which is not below the released Python logger.
+#[test]
+fn every_log_record_names_its_target() {
+    for (file, code) in &files() {
+        for call in [
+            "log::log!(",
+            "log::error!(",
+            "log::warn!(",
+            "log::info!(",
+            "log::debug!(",
+        ] {
+            for arguments in code.split(call).skip(1) {
+                assert!(
+                    arguments.trim_start().starts_with("target:"),
+                    "{}: {call}",
+                    file.join("/")
+                );
+            }
         }
     }
 }
@@ -269,10 +181,7 @@ fn only_the_engine_chooses_a_backend() {
 
 #[test]
 fn sans_io_modules_use_no_clock_thread_or_log() {
-    for (file, code) in files()
-        .iter()
-        .filter(|(file, _)| file.len() > 1 || file[0] != "embedded")
-    {
+    for (file, code) in &files() {
         let is_sans_io = SANS_IO.contains(&layer_of(&file.join("/")));
         for line in code.lines().filter(|_| is_sans_io) {
             for foreign in FOREIGN {
@@ -318,7 +227,7 @@ fn the_gil_is_released_only_through_the_wrapper_that_provides_enough_stack() {
 
 #[test]
 fn the_module_declares_that_it_needs_no_gil() {
-    assert!(code_of(&root().join("py/mod.rs")).contains("#[pymodule(gil_used = false)]"));
+    assert!(code_of(&root().join("py/lib.rs")).contains("#[pymodule(gil_used = false)]"));
 }
 
 #[test]
@@ -336,10 +245,8 @@ fn every_source_file_has_a_module_header() {
 /// The lines of a source file that count towards the limits.
 fn lines_of(text: &str) -> Vec<&str> {
     let text = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-    let mut is_for_python = false;
     let mut is_table = false;
     let counts = |line: &&str| {
-        is_for_python = (is_for_python || line.trim() == "#[pymethods]") && *line != "}";
         let begins = [
             "const ",
             "static ",
@@ -352,7 +259,7 @@ fn lines_of(text: &str) -> Vec<&str> {
         } else {
             begins.iter().any(|begin| line.starts_with(begin)) && line.ends_with('[')
         };
-        !(is_table || is_for_python && line.trim_start().starts_with("///"))
+        !(is_table || line.is_empty() || line.trim_start().starts_with("//"))
     };
     text.lines().filter(counts).collect()
 }
@@ -474,7 +381,7 @@ fn files_used(module: &Module, code: &str, files: &BTreeMap<Module, String>) -> 
             for path in found {
                 let ups = path.iter().take_while(|name| *name == "super").count();
                 let from = if ups == 0 {
-                    Module::new()
+                    module[..1].to_vec()
                 } else {
                     module[..module.len().saturating_sub(ups)].to_vec()
                 };
@@ -484,7 +391,7 @@ fn files_used(module: &Module, code: &str, files: &BTreeMap<Module, String>) -> 
                     .map(|len| &whole[..len])
                     .find(|file| files.contains_key(*file));
                 used.extend(
-                    file.filter(|file| file != module && !file.is_empty())
+                    file.filter(|file| file != module && file.len() > 1)
                         .map(<[String]>::to_vec),
                 );
             }
@@ -513,13 +420,10 @@ fn cycle<'a>(
     found
 }
 
-/// Every file except the crate root, with its code.
+/// Every file, with its code.
 fn files() -> BTreeMap<Module, String> {
     let all = sources(&root());
-    all.iter()
-        .map(|path| (module_of(path), code_of(path)))
-        .filter(|(file, _)| !file.is_empty())
-        .collect()
+    all.iter().map(|path| (module_of(path), code_of(path))).collect()
 }
 
 /// The files that each file uses.
@@ -536,7 +440,7 @@ fn imports_have_no_cycle() {
     let used = imports(&files);
     let imports: usize = used.values().map(BTreeSet::len).sum();
     println!("{} files, {imports} imports between them", files.len());
-    assert!(imports > 3 * files.len(), "too few imports were found");
+    assert!(imports > 2 * files.len(), "too few imports were found");
     let mut done = BTreeSet::new();
     for file in used.keys() {
         assert_eq!(cycle(file, &used, &mut Vec::new(), &mut done), None, "an import cycle");

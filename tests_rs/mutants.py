@@ -30,7 +30,7 @@ CRATE: Final = ROOT / "target" / "mutants" / "crate"
 BUILT: Final = ROOT / os.environ.get("CARGO_TARGET_DIR", "target/mutants/built")
 # Everything that cargo and the tests read.
 COPIED: Final = (
-    "Cargo.toml", "Cargo.lock", "build.rs", "README.md", "CHANGELOG.md", "LICENSE", "pyproject.toml", "src", "examples",
+    "Cargo.toml", "Cargo.lock", ".cargo", "README.md", "CHANGELOG.md", "LICENSE", "pyproject.toml", "src", "examples",
     "tests_rs", "tests_py", "python", "docs", "benches", "fuzz/README.md",
 )  # fmt: skip
 ENVIRONMENT: Final = {
@@ -42,15 +42,12 @@ ENVIRONMENT: Final = {
     "RUST_BACKTRACE": "0",
 }
 
-# Optimising a test takes longer than running it.
-TEST_PROFILE: Final = tuple(
-    f"--config=profile.test.package.distributed-consistent-cache.{setting}" for setting in ("opt-level=0", "debug=0")
+# With small codegen units and no line numbers, a mutant rebuilds only the units that it changes.
+SIMULATOR_PROFILE: Final = (
+    "--profile=simulation",
+    "--config=profile.simulation.codegen-units=256",
+    "--config=profile.simulation.debug=0",
 )
-# With small codegen units and no line numbers, a mutant rebuilds only the unit that it changes.
-SIMULATOR_PROFILE: Final = "--profile=simulation", *(
-    f"--config=profile.simulation.package.distributed-consistent-cache.{setting}"
-    for setting in ("codegen-units=256", "debug=0")
-)  # fmt: skip
 
 BASELINE_SEEDS: Final = 2_000
 # The first batch catches most mutants. Later ones double in size.
@@ -108,7 +105,7 @@ class Mutant:
         """The example that runs the seeds for this mutant, followed by its options."""
         if self.edits[0].file.startswith("src/remote/deployment/") or re.match(r"D\d", self.breaks):
             return "fleet_days --deployment"
-        return "fleet_days" if self.edits[0].file.startswith(("src/remote/", "src/remote/near/")) else "simulate"
+        return "fleet_days" if self.edits[0].file.startswith("src/remote/") else "simulate"
 
     def mutated_files(self) -> dict[str, str]:
         """Returns the mutated text of each file that it changes."""
@@ -159,8 +156,6 @@ def copy_crate(mutated: dict[str, str]) -> None:
     sources = [path for path in paths if path.is_file() and "__pycache__" not in path.parts and path.suffix != ".so"]
     contents = {CRATE / path.relative_to(ROOT): path.read_bytes() for path in sources}
     contents |= {CRATE / file: text.encode() for file, text in mutated.items()}
-    # Skip linking the shared library. The Python tests ask for it explicitly.
-    contents[CRATE / "Cargo.toml"] = contents[CRATE / "Cargo.toml"].replace(b'["cdylib", "rlib"]', b'["rlib"]')
     for path, content in contents.items():
         if not path.is_file() or path.read_bytes() != content:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -201,18 +196,26 @@ def build_test(test: str, scripts: dict[str, str]) -> list[str]:
     """Builds a test, with these texts of Lua scripts. Returns the command that runs it."""
     file, name = test.split("::", 1)
     if file.startswith("tests_py/"):
-        cargo("rustc", "--profile=quick", "--features=python", "--lib", "--crate-type=cdylib")
-        libraries = (BUILT / "quick").glob("libdistributed_consistent_cache.*")
+        cargo("build", "--package=dcc-py")
+        libraries = (BUILT / "debug").glob("libdcc_py.*")
         library = next(path for path in libraries if path.suffix in {".so", ".dylib"})
         copy_with_scripts(library, CRATE / "python" / "distributed_consistent_cache" / "_core.abi3.so", scripts)
         return [sys.executable, "-m", "pytest", "-x", "-p", "no:cacheprovider", test]
     if file.startswith("src/"):
-        module = "::".join(Path(file).with_suffix("").parts[1:]).removesuffix("::mod")
-        target, name = "--lib", f"{module}::tests::{name}"
+        _, crate, *modules = Path(file).with_suffix("").parts
+        if modules[0] == "tests":
+            target = "--test=integration"
+            name = f"{modules[1]}::{name}"
+        else:
+            target = "--lib"
+            name = f"{'::'.join(modules).removesuffix('::mod')}::tests::{name}"
+        options = [f"--package=dcc-{crate}", target]
     else:
-        target, name = "--test=tests_rs", test
+        options = ["--test=tests_rs"]
+        name = test
+
     # Run the executable directly, so that a timeout kills the test and not just cargo.
-    (executable,) = re.findall(r"Executable .* \((.+)\)", cargo("test", "--no-run", target, *TEST_PROFILE))
+    (executable,) = re.findall(r"Executable .* \((.+)\)", cargo("test", "--no-run", "--profile=unoptimised", *options))
     copy_with_scripts(CRATE / executable, CRATE / "test", scripts)
     return [str(CRATE / "test"), "--exact", name]
 

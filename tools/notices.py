@@ -13,7 +13,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 NOTICES = ROOT / "THIRD-PARTY.txt"
-OURS = "distributed-consistent-cache"
 
 HEAD = """The native module of distributed_consistent_cache is made of its own code, of Rust's standard library
 (https://github.com/rust-lang/rust, MIT or Apache-2.0) and of the crates below: some of them on some systems only.
@@ -22,8 +21,8 @@ Above each text are the crates that it is of. `python tools/notices.py` writes t
 
 
 def cargo(command: str, *options: str) -> str:
-    """What cargo says of the crate with its Python side."""
-    words = ["cargo", command, "--locked", "--features", "python", *options]
+    """Runs a cargo command on the extension module, and returns its output."""
+    words = ["cargo", command, "--locked", "--manifest-path", "src/py/Cargo.toml", *options]
     return subprocess.run(words, cwd=ROOT, stdout=subprocess.PIPE, encoding="utf-8", check=True).stdout
 
 
@@ -34,7 +33,7 @@ def notices() -> str:
     users: dict[str, list[str]] = defaultdict(list)
     for package in json.loads(cargo("metadata", "--format-version", "1"))["packages"]:
         name, version = package["name"], package["version"]
-        if (name, f"v{version}") not in crates or name == OURS:
+        if (name, f"v{version}") not in crates or package["source"] is None:
             continue
         folder = Path(package["manifest_path"]).parent
         files = [*folder.rglob("LICENSE*"), *folder.rglob("license-*")]

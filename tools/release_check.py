@@ -143,7 +143,8 @@ def wheel_of_sdist() -> str:
     """What pip makes of the source distribution is that wheel."""
     (sources,) = UNPACKED.iterdir()
     # Its files have an old date: cargo would take them for those that it has just built.
-    (sources / "src/cache/lib.rs").touch()
+    for crate_root in sources.glob("src/*/lib.rs"):
+        crate_root.touch()
     run(*PIP, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", AGAIN, sources)
     here, again = (contents(built) for folder in (DIST, AGAIN) for built in folder.glob("*.whl"))
     if other := sorted(name for name in here | again if here.get(name) != again.get(name)):
