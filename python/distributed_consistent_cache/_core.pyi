@@ -85,6 +85,7 @@ __all__ = [
     "_deliver_pending",
     "_is_stack_low",
     "_parse_setting",
+    "_run_background_tick",
     "_seconds",
     "check_servers",
     "key_hash",
@@ -252,6 +253,9 @@ def _is_stack_low() -> bool:
 
 def _break_down(detached: bool) -> None:
     """Raises InternalError, as a bug in this package would. For tests."""
+
+def _run_background_tick(cache: Cache[Any]) -> None:
+    """Runs one tick of the cache's background work to its end. For tests."""
 
 @disjoint_base
 class _Memo:

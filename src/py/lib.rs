@@ -117,6 +117,7 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(arguments::settings::parse_setting, module)?)?;
     module.add_function(wrap_pyfunction!(arguments::timestamps::seconds, module)?)?;
     module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;
+    module.add_function(wrap_pyfunction!(test_hooks::run_background_tick, module)?)?;
     Ok(())
 }
 

@@ -47,6 +47,19 @@ impl Servers {
         }
     }
 
+    /// Runs one round of background work on the calling thread, with repair and audit even if they are not due. For tests.
+    #[doc(hidden)]
+    pub fn run_background_tick(self: &Arc<Self>) {
+        if self.backend().shared().settings.read_only {
+            return;
+        }
+
+        let _turn = self.tick_turn.lock();
+        let states: Vec<_> = self.status().iter().map(|server| (server.id, server.state)).collect();
+        self.tick(&states, &mut None, &mut Instant::now());
+        block_on(self.audit());
+    }
+
     /// One round of background work. `initial` holds the servers' states when the thread was started.
     fn tick(self: &Arc<Self>, initial: &[(NodeId, State)], last_repair_us: &mut Option<u64>, last_audit: &mut Instant) {
         let backend = self.backend();
@@ -125,7 +138,10 @@ fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) 
     let mut last_repair_us = None;
     let mut last_audit = Instant::now();
     while let Some(servers) = open(weak) {
+        let turn = servers.tick_turn.lock();
         servers.tick(initial, &mut last_repair_us, &mut last_audit);
+        drop(turn);
+
         let ticked = Instant::now();
         let pause = heartbeat_pause(&servers.backend().shared().settings);
         drop(servers);

@@ -28,7 +28,7 @@ use dcc_core::observe::recent::Recent;
 use dcc_core::observe::services::Services;
 use dcc_core::store::{ShouldContinue, WarnOnce, throttled};
 use dcc_core::system::block_on::{block_on, block_on_while};
-use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw};
+use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw, renew_turn};
 use dcc_core::telemetry::events::Events;
 use dcc_core::telemetry::profile::Profile;
 use dcc_resp::wire::ConnectionError;
@@ -51,6 +51,8 @@ pub struct Servers {
     pub(super) snapshot_dictionaries: ArcSwap<Vec<Dictionary>>,
     /// The server states that were last reported as events. A forked child continues from them.
     pub(super) reported: Mutex<Option<ServerEvents>>,
+    /// Held during a background tick, so that one run by a test does not overlap the thread's. A fork does not wait for it.
+    pub(super) tick_turn: Mutex<()>,
 }
 
 impl Servers {
@@ -72,6 +74,7 @@ impl Servers {
             publisher: Publisher::new(reporting),
             snapshot_dictionaries: ArcSwap::default(),
             reported: Mutex::new(None),
+            tick_turn: Mutex::new(()),
         }
     }
 
@@ -272,6 +275,7 @@ impl Servers {
         self.services.in_child();
         self.recent.in_child(alone);
         self.events.in_child(alone);
+        renew_turn(&self.tick_turn, alone);
         *self.backend().shared().background.lock() = None;
     }
 }

@@ -79,6 +79,13 @@ impl<R: Runtime + 'static> Cluster<R> {
 }
 
 impl<R: Runtime> Cluster<R> {
+    /// Runs one tick of the gossip thread on the calling thread. For tests.
+    #[doc(hidden)]
+    pub fn run_background_tick(&self) {
+        self.tell_time();
+        self.round();
+    }
+
     /// Runs one training step, if no background thread does the training.
     pub(super) fn train_if_due(&self) {
         if let Some(train_if_due) = self.train_if_due.get() {
