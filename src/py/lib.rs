@@ -21,6 +21,7 @@ mod pickle;
 mod runners;
 mod runtime;
 mod simulation;
+mod test_hooks;
 mod views;
 
 use dcc_core::system::shortage::WithReserve;
