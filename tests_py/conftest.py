@@ -20,10 +20,9 @@ from typing import Any, Protocol
 import pytest
 from hypothesis import HealthCheck, settings
 
-import outside
-import servers
 from distributed_consistent_cache import _local
-from reporting import Reporter
+from support import outside, servers
+from support.reporting import Reporter
 
 # Every run tries the same examples, and none fails because the machine is slow.
 settings.register_profile(

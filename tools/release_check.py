@@ -42,9 +42,9 @@ PROMISES = [
     "tests_py/embedded/test_nodes_fail.py",
     "tests_py/embedded/test_snapshot.py",
     "tests_py/embedded/test_processes.py",
-    "tests_py/face/test_interpreter.py",
-    "tests_py/face/test_gil.py",
-    "tests_py/face/test_parallel_reads.py",
+    "tests_py/interpreter/test_lifecycle.py",
+    "tests_py/interpreter/test_gil.py",
+    "tests_py/interpreter/test_parallel_reads.py",
 ]
 TESTERS = [
     needed for needed in PROJECT["dependency-groups"]["test"] if str(needed).startswith(("hypothesis", "pytest"))

@@ -1,5 +1,5 @@
 # Types of the native module. `distributed_consistent_cache` re-exports what users need. The docstrings are those of the
-# module, for editors: `python tests_py/stub_docstrings.py` writes them.
+# module, for editors: `python tests_py/support/stub_docstrings.py` writes them.
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-import servers
 from distributed_consistent_cache import AsyncCache, Cache
+from support import servers
 
 
 @pytest.fixture(params=["nodes", "servers"])

@@ -2,9 +2,9 @@
 
 import asyncio
 
-import servers
 from distributed_consistent_cache import AsyncCache, Cache
 from distributed_consistent_cache._aio.thread_fallback import ThreadFallback
+from support import servers
 
 
 def test_every_request_of_an_event_loop_also_runs_in_a_thread() -> None:

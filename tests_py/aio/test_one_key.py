@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-import servers
 from distributed_consistent_cache import AsyncCache
+from support import servers
 
 
 @pytest.fixture

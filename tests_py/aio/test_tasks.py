@@ -12,12 +12,11 @@ from typing import Any
 
 import pytest
 
-import outside
-import servers
 from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import AsyncCache, Cache
 from faults.proxy import Proxy
-from helpers import wait_until
+from support import outside, servers
+from support.helpers import wait_until
 
 
 def _run_under_uvloop(main: Coroutine[Any, Any, Any]) -> Any:
@@ -37,7 +36,7 @@ def server() -> Iterator[servers.Server]:
     """One of its own, which a test may kill."""
     started = servers.Server()
     yield started
-    started.go_on()
+    started.resume()
     started.kill()
 
 
@@ -134,7 +133,7 @@ def test_a_server_that_says_nothing_ends_calls_in_time_and_others_answer(run: An
             async with asyncio.timeout(60):
                 found = await asyncio.gather(*(cache.get(f"key {number}") for number in range(300)))
             assert found == [(number, 1) for number in range(300)]
-            three[1].go_on()
+            three[1].resume()
         for server in three:
             server.kill()
 
@@ -253,7 +252,7 @@ def test_a_near_cache_hit_returns_at_once(server: servers.Server) -> None:
 def test_a_forked_child_goes_on_in_a_loop_of_its_own(run_program: RunProgram) -> None:
     output = run_program("""
         import asyncio, os, sys
-        import servers
+        from support import servers
         from distributed_consistent_cache import AsyncCache, Cache
 
         server = servers.Server()

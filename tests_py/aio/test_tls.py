@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import AsyncCache
-from face.test_fleet_page import certificates
+from support import outside, servers
+from support.tls import certificates
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed")

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-import outside
 from comparison import report
 from comparison.rows import Result, Target, figure, ratio_max
+from support import outside
 
 RUN = Path(__file__).parents[2] / "benches" / "run.py"
 

@@ -21,7 +21,7 @@ import pytest
 
 from commands.in_process import dccache
 from distributed_consistent_cache import Cache
-from servers import free_port
+from support.servers import free_port
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache"]
 CLEAR = b"\x1b[H\x1b[J"

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-import outside
 from distributed_consistent_cache._cli import demo_cluster, demo_servers
+from support import outside
 
 pytestmark = pytest.mark.slow
 

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-import servers
 from commands.in_process import dccache
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._cli import loopback
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache", "fleet"]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("DCCACHE_")}

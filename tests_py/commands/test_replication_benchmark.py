@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-import outside
+from support import outside
 
 BENCHMARK = Path(__file__).parents[2] / "benches" / "replication.py"
 

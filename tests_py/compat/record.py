@@ -84,7 +84,7 @@ def _record_servers(folder):
 
 
 def _record_nested(path, facts):
-    from helpers import wait_until
+    from support.helpers import wait_until
 
     from . import server_dump
 

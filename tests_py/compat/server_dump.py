@@ -5,8 +5,8 @@ import re
 
 import xxhash
 
-import servers
 from distributed_consistent_cache import Cache
+from support import servers
 
 from .sample_data import YEAR
 

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from distributed_consistent_cache import Cache, simulation
-from outside import needs
+from support.outside import needs
 
 from . import breaks, surface
 from .record import FIXTURES

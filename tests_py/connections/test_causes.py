@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-import topologies
 from distributed_consistent_cache import AsyncCache, NoLiveNodeError
 from faults.proxy import Proxy
-from helpers import wait_until
+from support import topologies
+from support.helpers import wait_until
 
 WRONG = "the user or the password is wrong"
 

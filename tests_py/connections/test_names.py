@@ -10,12 +10,11 @@ from pathlib import Path
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import AsyncCache, CacheError, NoLiveNodeError
 from fleet.test_tls import CA, self_signed
-from helpers import wait_until
-from topologies import HOST, Cluster, Node, poll
+from support import outside, servers
+from support.helpers import wait_until
+from support.topologies import HOST, Cluster, Node, poll
 
 pytestmark = [
     pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed"),

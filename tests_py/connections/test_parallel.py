@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-import topologies
 from faults.proxy import Proxy
-from topologies import HOST, Cluster, poll
+from support import topologies
+from support.topologies import HOST, Cluster, poll
 
 pytestmark = [pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")]
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-import topologies
 from distributed_consistent_cache import AsyncCache, CacheError, NoLiveNodeError, ValueTooLargeError, _credentials
-from helpers import wait_until
+from support import topologies
+from support.helpers import wait_until
 
 MANUAL = Path(__file__).parents[2].joinpath("docs/servers.md").read_text(encoding="utf-8")
 RULE = re.search(r"user app on \S+ \S+ (.*)", MANUAL)[1].split()

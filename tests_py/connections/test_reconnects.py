@@ -8,8 +8,8 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache
 from faults.proxy import Proxy
-from helpers import wait_until
-from topologies import HOST
+from support.helpers import wait_until
+from support.topologies import HOST
 
 
 @pytest.mark.parametrize("closed", [1, 2])

@@ -6,7 +6,7 @@ from urllib.parse import quote
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError, _credentials
-from helpers import wait_until
+from support.helpers import wait_until
 
 
 @pytest.fixture

@@ -10,11 +10,10 @@ import threading
 
 import pytest
 
-import servers
-import topologies
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib._http import Request
 from faults.proxy import Proxy
+from support import servers, topologies
 
 
 @dataclasses.dataclass

@@ -20,12 +20,10 @@ from typing import Any, ClassVar, TypeAlias
 
 import pytest
 
-import helpers
-import servers
-import topologies
 from aio.awaited import Awaited, Loops
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
+from support import helpers, servers, topologies
 
 MakeCache: TypeAlias = Callable[..., Cache[Any]]
 State: TypeAlias = Callable[[Cache[Any]], Any]

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from helpers import wait_until
+from support.helpers import wait_until
 
 
 def upper(keys):

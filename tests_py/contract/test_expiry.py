@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, ManualClock
-from helpers import wait_until
+from support.helpers import wait_until
 
 from .conftest import MakeCache
 

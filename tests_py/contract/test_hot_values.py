@@ -8,7 +8,7 @@ import itertools
 import pytest
 
 from distributed_consistent_cache import AsyncCache, ManualClock
-from helpers import wait_until
+from support.helpers import wait_until
 
 PAGE = "".join(f"<p>row {number}</p>" for number in range(800))
 READS = 8

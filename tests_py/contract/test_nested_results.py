@@ -11,7 +11,7 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, ManualClock
 from distributed_consistent_cache._compute import dependencies
-from helpers import wait_until
+from support.helpers import wait_until
 
 
 class Shop:

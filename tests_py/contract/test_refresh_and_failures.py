@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from helpers import wait_until
+from support.helpers import wait_until
 
 tenant = contextvars.ContextVar("tenant")
 

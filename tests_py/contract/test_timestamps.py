@@ -33,14 +33,14 @@ def test_a_remove_without_a_timestamp_shuts_out_no_later_version(cache: Cache, l
 def test_a_late_fill_loses_to_a_put_or_remove_during_its_computation(
     cache: Cache, meanwhile: str, was_there: bool
 ) -> None:
-    computing, go_on = threading.Event(), threading.Event()
+    computing, resume = threading.Event(), threading.Event()
     accepted = []
 
     def fill() -> None:
         as_of = cache.now()
         value = "computed from the old row"
         computing.set()
-        assert go_on.wait(60)
+        assert resume.wait(60)
         accepted.append(cache.put("row", value, as_of))
 
     if was_there:
@@ -53,7 +53,7 @@ def test_a_late_fill_loses_to_a_put_or_remove_during_its_computation(
         assert cache.remove("row") is False, "nothing is there, and that is remembered"
     else:
         cache.put("row", "the new row")
-    go_on.set()
+    resume.set()
     thread.join()
     assert accepted == [False]
     assert cache.get("row")[0] == (None if meanwhile == "remove" else "the new row")

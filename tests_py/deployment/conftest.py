@@ -5,8 +5,8 @@ import itertools
 
 import pytest
 
-import topologies
 from distributed_consistent_cache import Cache
+from support import topologies
 
 _numbers = itertools.count()
 

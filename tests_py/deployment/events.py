@@ -6,7 +6,7 @@ import time
 
 from distributed_consistent_cache import CacheError
 from faults.proxy import HOST, Proxy
-from topologies import poll
+from support.topologies import poll
 
 KEYS = [f"row:{number}" for number in range(30)]
 # A running client may take this much longer than a new one. It is also the default staleness bound.

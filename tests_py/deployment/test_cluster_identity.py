@@ -6,11 +6,10 @@ import time
 
 import pytest
 
-import outside
-import servers
 from deployment.events import IMPATIENT, KEYS, Endpoint, assert_follows, values, writes_all
 from distributed_consistent_cache import CacheError, NoLiveNodeError
-from topologies import HOST, SLOTS, Cluster, Node, poll, slot_of
+from support import outside, servers
+from support.topologies import HOST, SLOTS, Cluster, Node, poll, slot_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
 

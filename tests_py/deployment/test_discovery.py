@@ -2,9 +2,9 @@
 
 import pytest
 
-import servers
 from distributed_consistent_cache import NoLiveNodeError
-from topologies import HOST, Cluster, Node, Sentinels, poll
+from support import servers
+from support.topologies import HOST, Cluster, Node, Sentinels, poll
 
 ENTRIES = {f"key-{number}": number for number in range(30)}
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from distributed_consistent_cache import AsyncCache
-from topologies import slot_of
+from support.topologies import slot_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
 
@@ -32,7 +32,7 @@ def test_calls_to_other_shards_finish_while_calls_to_a_frozen_shard_wait(cluster
                 assert [(await async_cache.get(key))[0] for key in others] == [version + 1] * len(others)
             assert not any(call.done() for call in waiting)
         finally:
-            frozen.go_on()
+            frozen.resume()
         assert await asyncio.gather(*waiting) == [True, True]
 
     asyncio.run(main())

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from deployment.events import IMPATIENT, writes_all
-from topologies import SLOTS, Cluster, poll
+from support.topologies import SLOTS, Cluster, poll
 
 pytestmark = pytest.mark.timing
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-import topologies
+from support import topologies
 
 VALUE = random.Random(1).randbytes(100_000)
 KEYS = ["plain", "{tag}ged", "open{brace", "{}empty", "~ours"]

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache
-from topologies import poll
+from support.topologies import poll
 
 ENTRIES = {f"key-{number}": number for number in range(60)}
 

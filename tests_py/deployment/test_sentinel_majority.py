@@ -5,10 +5,10 @@ import time
 
 import pytest
 
-import servers
 from deployment.events import IMPATIENT, Endpoint, assert_follows, writes_all
 from distributed_consistent_cache import NoLiveNodeError
-from topologies import HOST, Node, poll
+from support import servers
+from support.topologies import HOST, Node, poll
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from distributed_consistent_cache import AsyncCache
-from topologies import poll
+from support.topologies import poll
 
 KEYS = [
     *("plain", "{user}:1", "{user}:2", "a{b}c{d}", "{}", "{}x{y}", "{{x}}", "}{", "{", "}", "{x", "x}", "x}{y}"),
@@ -76,7 +76,7 @@ def test_get_many_asks_each_shard_without_waiting_for_the_others(cluster, get_ma
     before = hits()
     with ThreadPoolExecutor() as pool, contextlib.ExitStack() as frozen:
         for other in set(cluster.primaries) - {node}:
-            frozen.callback(other.go_on)
+            frozen.callback(other.resume)
             other.stop()
         call = pool.submit(get_many)
         poll(lambda: hits() >= before + 20, "the running shard to be read", seconds=15)

@@ -7,7 +7,7 @@ import pytest
 
 from contract.test_arguments import Call, Like, Number, Text, check_refused
 from distributed_consistent_cache import Cache, KeyTooLargeError
-from helpers import state
+from support.helpers import state
 
 SIZE = r'text such as "64KiB", "1MiB" or "2GB"'
 INTERVALS = "from 0.001.* to 3600.*, or None"

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache
-from helpers import copies, wait_until
+from support import outside
+from support.helpers import copies, wait_until
 
 KEYS = [f"key {number}" for number in range(50)]
 

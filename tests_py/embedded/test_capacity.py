@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from distributed_consistent_cache import Cache, CacheError, ValueTooLargeError
-from helpers import copies, owners_hold, state
+from support.helpers import copies, owners_hold, state
 
 
 def check_bound(cache: Cache) -> None:

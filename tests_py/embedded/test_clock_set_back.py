@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from shifted_clock import NEEDS_A_SHIM, run_shifted
+from support.shifted_clock import NEEDS_A_SHIM, run_shifted
 
 SCRIPT = """
     import os, sys, time

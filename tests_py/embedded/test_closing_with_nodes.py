@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-import outside
 from conftest import RunProgram
 from distributed_consistent_cache import Cache, ClosedError
+from support import outside
 
 CALLS: dict[str, Callable[[Cache], Any]] = {
     "fail_node": lambda cache: cache.fail_node(0),

@@ -12,7 +12,7 @@ import pytest
 
 from conftest import RunProgram
 from distributed_consistent_cache import Cache, ClosedError, Event, ValueTooLargeError
-from helpers import wait_until
+from support.helpers import wait_until
 
 
 def test_node_events_arrive_in_order() -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from distributed_consistent_cache import Cache
-from helpers import wait_until
+from support.helpers import wait_until
 
 SHORT = 0.05
 

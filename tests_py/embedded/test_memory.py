@@ -13,8 +13,8 @@ from random import Random
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache, ValueTooLargeError
+from support import outside
 
 pytestmark = [
     outside.needs("/proc"),

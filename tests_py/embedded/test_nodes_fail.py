@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, NodeDownError, NoLiveNodeError
-from helpers import copies, owners_hold
+from support.helpers import copies, owners_hold
 
 KEYS = [f"key {number}" for number in range(60)]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from distributed_consistent_cache import Cache
-from helpers import copies, owners_hold
+from support.helpers import copies, owners_hold
 
 KEYS = [f"key {number}" for number in range(200)]
 

@@ -20,7 +20,7 @@ from contract.test_serialization_errors import UNPICKLABLE, FailsToUnpickle
 from contract.test_values import LENGTHS, LONG_LENGTHS, MUTABLE, OBJECTS, change, is_same
 from contract.test_values_that_change import MUTATIONS, Runs
 from distributed_consistent_cache import Cache, SerializationError
-from helpers import state
+from support.helpers import state
 
 NODES = 3
 

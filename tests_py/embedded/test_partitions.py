@@ -7,7 +7,7 @@ import pytest
 
 from conftest import seeds
 from distributed_consistent_cache import Cache
-from helpers import owners_hold
+from support.helpers import owners_hold
 
 KEYS = [f"key {number}" for number in range(50)]
 

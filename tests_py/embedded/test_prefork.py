@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from conftest import RunProgram
-from outside import needs
-from servers import free_port
+from support.outside import needs
+from support.servers import free_port
 
 pytestmark = [pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork here"), pytest.mark.slow]
 

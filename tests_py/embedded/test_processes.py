@@ -575,7 +575,7 @@ def test_threads_of_a_cache_leave_signals_to_the_program(run_program: RunProgram
         import os, signal
         from pathlib import Path
         from distributed_consistent_cache import Cache
-        from helpers import wait_until
+        from support.helpers import wait_until
 
         cache = Cache(gossip_interval=0.01)
         cache.serve()

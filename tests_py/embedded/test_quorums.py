@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, CacheError, QuorumError
-from helpers import copies, owners_hold
+from support.helpers import copies, owners_hold
 
 # The quorum and how many of five owners have the write when the call returns.
 QUORUMS: list[tuple[Any, int]] = [("one", 1), ("majority", 3), ("all", 5), (1, 1), (2, 2), (3, 3), (4, 4), (5, 5)]

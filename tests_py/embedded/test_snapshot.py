@@ -23,7 +23,7 @@ from commands.in_process import dccache
 from conftest import RunProgram, RunThreads
 from contract.test_large_values import LooksAtReads
 from distributed_consistent_cache import Cache, CacheError, ClosedError, RestoreReport, SaveReport, SnapshotError
-from helpers import copies, state, wait_until
+from support.helpers import copies, state, wait_until
 
 forks = pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork here")
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache", "snapshot"]

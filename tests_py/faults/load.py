@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from faults.history import Call, Fault, History
-from topologies import poll
+from support.topologies import poll
 
 # Clients run in folders of their own.
 _IMPORT_PATH = os.pathsep.join([str(Path(__file__).parents[1]), *map(os.path.abspath, sys.path)])

@@ -2,10 +2,10 @@
 
 import pytest
 
-import outside
 from faults import oracle
 from faults.report import Settings
 from faults.scenarios import SCENARIOS, invalidation
+from support import outside
 
 pytestmark = pytest.mark.timing
 

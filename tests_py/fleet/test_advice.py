@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache, CacheError, NoLiveNodeError
-from face.manual import block
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
+from support.manual import block
 
 ABSENT_PRIMARY_PORT = str(servers.free_port())
 

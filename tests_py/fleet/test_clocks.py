@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-import servers
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, TimestampWarning
-from helpers import wait_until
 from single.rewriting_proxy import RewritingProxy
+from support import servers
+from support.helpers import wait_until
 
 SECOND = 1_000_000
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache, CacheError, NoLiveNodeError
-from helpers import wait_until
-from servers import free_port
+from support import servers
+from support.helpers import wait_until
+from support.servers import free_port
 
 # Longer than the hang guard: a call that waits for this timeout fails the run.
 NEVER = 600
@@ -207,7 +207,7 @@ def test_a_bulk_call_does_not_claim_progress_that_is_unknown() -> None:
         server.stop()
         with pytest.raises(CacheError, match="0 items are written before it, those after it may be"):
             cache.put_many({"a": 1, "b": 2, "c": 3})
-        server.go_on()
+        server.resume()
     server.kill()
 
 

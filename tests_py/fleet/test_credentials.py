@@ -7,9 +7,9 @@ import threading
 
 import pytest
 
-import servers
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError, _credentials
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 
 class Provider:

@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-import outside
 from distributed_consistent_cache import AsyncCache, Cache
-from helpers import wait_until
+from support import outside
+from support.helpers import wait_until
 
 KEYS = [f"key:{number}" for number in range(60)]
 HOUR = 3600

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache
 from faults.proxy import Proxy
+from support import servers
 
 # Each line of input is an expression. `incr` must not run twice, so it is never retried after a lost connection.
 WORKER = """

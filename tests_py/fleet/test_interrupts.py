@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache
+from support import servers
 
 pytestmark = pytest.mark.timing
 
@@ -29,7 +29,7 @@ def interrupt(alarm):
         pressed.append(time.monotonic())
         signal.raise_signal(signal.SIGALRM)
         for server in servers.three():
-            server.go_on()
+            server.resume()
 
     def run(call):
         alarm(PressedError())

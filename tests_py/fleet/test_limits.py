@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-import servers
 from conftest import RunThreads
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, ValueTooLargeError
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 pytestmark = pytest.mark.timing
 
@@ -29,7 +29,7 @@ def test_a_server_that_hangs_costs_a_moment_and_no_key(run_threads: RunThreads) 
             for _ in range(3):
                 all_of_them[0].stop()
                 time.sleep(0.7)
-                all_of_them[0].go_on()
+                all_of_them[0].resume()
                 time.sleep(1.2)
             over.set()
 
@@ -51,7 +51,7 @@ def test_what_cannot_reach_all_keys_says_so() -> None:
         for what in (lambda: cache.clear(1), lambda: len(cache), lambda: list(cache)):
             with pytest.raises(CacheError, match="may have keys that no other server has"):
                 what()
-        server.go_on()
+        server.resume()
         wait_until(lambda: cache.get(KEYS[0]) == ("value", 1))
         assert cache.clear(1) == len(KEYS)
     server.kill()

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, Event
-from helpers import wait_until
-from servers import Server
+from support.helpers import wait_until
+from support.servers import Server
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache"]
 
@@ -84,7 +84,7 @@ def test_a_lagging_server_is_reported_until_it_is_in_sync(cache: Cache, servers:
         wait_until(lambda: kinds(heard, node) == ["server_down"])
         wait_until(lambda: cache.gauges().unseen_writes > 0)
     finally:
-        servers[2].go_on()
+        servers[2].resume()
     wait_until(lambda: kinds(heard, node)[-1:] == ["server_caught_up"])
     assert kinds(heard, node) == ["server_down", "server_up", "server_behind", "server_caught_up"]
     assert cache.gauges().unseen_writes == 0
@@ -211,7 +211,7 @@ def test_a_forked_child_serves_its_own(run_program: Callable[..., str]) -> None:
     source = """
         import os, urllib.request
         from distributed_consistent_cache import Cache
-        from servers import Server
+        from support.servers import Server
         server = Server()
         cache = Cache.connect(server.url, timeout=20)
         served = cache.serve()

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-import servers
 from conftest import RunProgram
 from distributed_consistent_cache import Cache, NearStats
 from embedded.test_clock_set_back import NEEDS_A_SHIM, run_shifted
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 Connect = Callable[..., Cache[Any]]
 

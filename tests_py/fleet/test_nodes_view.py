@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from distributed_consistent_cache import Cache, _core
-from helpers import wait_until
+from support.helpers import wait_until
 
 KEYS = [f"row:{number}" for number in range(300)]
 HOUR = 3600

@@ -9,9 +9,9 @@ import time
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 # What it does last is the second argument.
 SHORT = """

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache, CacheError, ManualClock, SnapshotError
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 SAMPLES: dict[str, Any] = {
     "int": 7,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import servers
+from support import servers
 
 # Each process says that it is ready, waits until it is told to begin, and says how often it computed.
 PROGRAM = """

@@ -8,10 +8,9 @@ from urllib.parse import quote
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError
 from faults.proxy import Proxy
+from support import outside, servers
 
 pytestmark = [
     pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed"),

@@ -8,10 +8,10 @@ import time
 
 import pytest
 
-import outside
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError
 from distributed_consistent_cache.contrib._shared import Shared, wants_key
-from servers import free_port
+from support import outside
+from support.servers import free_port
 
 pytestmark = outside.needs("server")
 

@@ -3,7 +3,7 @@
 import pytest
 
 from distributed_consistent_cache import Cache
-from shifted_clock import NEEDS_A_SHIM, run_shifted
+from support.shifted_clock import NEEDS_A_SHIM, run_shifted
 
 pytestmark = [NEEDS_A_SHIM, pytest.mark.slow, pytest.mark.timing]
 

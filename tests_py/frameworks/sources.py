@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-import outside
+from support import outside
 
 PLACE = Path(__file__).parents[2] / "target" / "frameworks"
 CONSTRAINTS = Path(__file__).parents[2] / "constraints.txt"

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import pytest
 
-import outside
 from frameworks.sources import beside, released
+from support import outside
 
 pytestmark = pytest.mark.slow
 

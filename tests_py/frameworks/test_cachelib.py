@@ -14,14 +14,13 @@ import pytest
 from flask import Flask
 from flask_caching import Cache as FlaskCaching
 
-import outside
-import servers
 from distributed_consistent_cache import ManualClock
 from distributed_consistent_cache.contrib.cachelib import Cache
 from frameworks.sources import PLACES, passed, released
-from helpers import wait_until
 from local.test_examples import runs
-from servers import free_port
+from support import outside, servers
+from support.helpers import wait_until
+from support.servers import free_port
 
 HERE = Path(__file__).parent
 EXAMPLE = HERE.parents[1] / "examples" / "flask"

@@ -14,14 +14,13 @@ import pytest
 from celery import Celery, states
 from celery.app.backends import by_url
 
-import outside
-import servers
 from conftest import RunProgram
 from distributed_consistent_cache import Cache, ManualClock, NoLiveNodeError
 from distributed_consistent_cache.contrib.celery import Backend
 from frameworks.sources import passed, released
-from helpers import wait_until
 from local.test_examples import runs
+from support import outside, servers
+from support.helpers import wait_until
 
 HERE = Path(__file__).parent
 EXAMPLE = HERE.parents[1] / "examples" / "celery"

@@ -12,9 +12,9 @@ from celery import Celery, chord, group, states
 from celery.app.task import Context
 from celery.exceptions import BackendStoreError, ChordError
 
-import servers
 from distributed_consistent_cache.contrib import celery as backend_module
 from distributed_consistent_cache.contrib._chord import Chord
+from support import servers
 
 
 class Killed(BaseException):

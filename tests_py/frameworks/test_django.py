@@ -17,13 +17,11 @@ import pytest
 from django.conf import settings
 from django.test import override_settings
 
-import helpers
-import outside
-import servers
 from distributed_consistent_cache.contrib.django import Cache
 from frameworks.sources import released
 from local.test_examples import ask, runs
-from servers import free_port
+from support import helpers, outside, servers
+from support.servers import free_port
 
 
 @pytest.fixture(scope="module", autouse=True)

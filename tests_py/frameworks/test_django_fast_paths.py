@@ -11,9 +11,9 @@ from django.db import OperationalError
 from django.utils.asyncio import async_unsafe
 from django.utils.functional import SimpleLazyObject
 
-import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache.contrib.django import Cache
+from support import servers
 from waits.test_fast_paths import RUNS, Lazy, counted, fail
 
 

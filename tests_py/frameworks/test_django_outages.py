@@ -12,11 +12,11 @@ from django.http import HttpRequest, HttpResponse
 from django.test import override_settings
 from django.views.decorators.cache import cache_page
 
-import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import CacheError, NoLiveNodeError
 from distributed_consistent_cache.contrib.django import Cache, _outages
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 BACKEND = "distributed_consistent_cache.contrib.django.Cache"
 # Beyond any test's time limit: a call that waits hangs.
@@ -65,7 +65,7 @@ def test_session_is_read_during_a_stall(server, style, wait):
     wait(60)
     session = SessionStore(log_in())
     server.stop()
-    threading.Timer(1, server.go_on).start()
+    threading.Timer(1, server.resume).start()
     assert call(style, session, "load") == {"user": "ada"}
 
 
@@ -78,7 +78,7 @@ def test_session_that_cannot_be_read_raises_and_keeps_its_key(server, style, wai
         call(style, session, "get", "user")
     # Django deletes the cookie of an empty session.
     assert (session.session_key, session.is_empty()) == (key, False)
-    server.go_on()
+    server.resume()
     wait(60)
     assert call(style, session, "get", "user") == "ada"
 
@@ -88,7 +88,7 @@ def test_session_is_saved_during_a_stall(server, style, wait):
     session = SessionStore(log_in())
     session["user"] += " lovelace"
     server.stop()
-    threading.Timer(1, server.go_on).start()
+    threading.Timer(1, server.resume).start()
     call(style, session, "save")
     assert SessionStore(session.session_key)["user"] == "ada lovelace"
 

@@ -12,13 +12,12 @@ import django
 import pytest
 from django.conf import settings
 
-import outside
-import servers
 from distributed_consistent_cache import CacheError, ManualClock
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.contrib.django._patterns import compile_pattern
 from distributed_consistent_cache.contrib.django.lock import LockError, LockNotOwnedError
 from frameworks.sources import PLACES, passed, released
+from support import outside, servers
 
 
 @pytest.fixture(scope="module", autouse=True)

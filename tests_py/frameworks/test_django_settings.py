@@ -12,11 +12,9 @@ from django.conf import settings
 from django.core.cache.backends.redis import RedisSerializer
 from django.core.exceptions import ImproperlyConfigured
 
-import outside
-import servers
-import topologies
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.contrib.django._redis_options import Translation
+from support import outside, servers, topologies
 
 PASSWORD = "p@ss w/rd?x=1&%+"
 

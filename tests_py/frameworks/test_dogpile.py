@@ -8,11 +8,10 @@ import pytest
 from dogpile.cache import CacheRegion, register_backend
 from dogpile.cache.api import NO_VALUE
 
-import outside
-import servers
 from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import ManualClock
 from frameworks.sources import PLACES, passed
+from support import outside, servers
 
 BACKEND = "distributed_consistent_cache"
 register_backend(BACKEND, "distributed_consistent_cache.contrib.dogpile", "Backend")
@@ -43,7 +42,7 @@ def test_concurrent_misses_call_the_creator_once(run_program: RunProgram, run_th
         import threading, uuid
         from distributed_consistent_cache import Cache
         from frameworks.test_dogpile import region
-        from helpers import wait_until
+        from support.helpers import wait_until
 
         asking = Cache.local("{name}", **{options})
         shared = region("local:{name}", arguments={options})

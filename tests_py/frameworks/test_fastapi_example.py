@@ -10,12 +10,12 @@ import httpx
 import pytest
 from fastapi import Depends, FastAPI
 
-import outside
 from distributed_consistent_cache import Cache
 from frameworks.web import at_once
-from helpers import wait_until
 from local.test_examples import ask, runs
-from servers import free_port
+from support import outside
+from support.helpers import wait_until
+from support.servers import free_port
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "fastapi"
 

@@ -19,13 +19,12 @@ from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache.backends.redis import RedisCache
 from django.core.exceptions import ImproperlyConfigured
 
-import servers
-import topologies
 from distributed_consistent_cache import AsyncCache, Cache, CacheError
 from distributed_consistent_cache.contrib import cachelib
 from distributed_consistent_cache.contrib.django import Cache as Backend
 from faults.proxy import Proxy
-from helpers import wait_until
+from support import servers, topologies
+from support.helpers import wait_until
 
 NUMBERS = itertools.count()
 PLACES = ["process", "server", "cluster", "fleet"]

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache
 from frameworks.sources import PLACE, fetch
 from frameworks.web import Said, serving
-from helpers import wait_until
 from local.test_examples import ask, runs
-from servers import free_port
+from support import outside
+from support.helpers import wait_until
+from support.servers import free_port
 
 GOOD = {"Cache-Control": "max-age=60"}
 SIGNED_IN = {"Authorization": "Bearer 1"}

@@ -10,11 +10,11 @@ import pytest
 from celery import Celery
 from django.conf import settings
 
-import servers
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib import cachelib, celery, dogpile
 from distributed_consistent_cache.contrib import django as django_backend
 from distributed_consistent_cache.contrib.starlette import CacheMiddleware
+from support import servers
 
 CENTURY = 100 * 365 * 86_400
 centuries = pytest.mark.parametrize("timeout", [CENTURY + 1, 9_999_999_999, sys.maxsize, 10**30, timedelta.max])

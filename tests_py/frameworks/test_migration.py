@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache
-from face.manual import page
+from support import outside
+from support.manual import page
 
 pytestmark = [outside.needs("django_redis"), pytest.mark.slow]
 

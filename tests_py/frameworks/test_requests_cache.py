@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from requests_cache import CachedSession
 
-import servers
 from distributed_consistent_cache import ManualClock
 from distributed_consistent_cache.contrib.requests_cache import Cache
 from frameworks.sources import PLACES, passed, released
 from frameworks.test_applications import beside
+from support import servers
 
 HERE = Path(__file__).parent
 THEIR_TOOLS = ("requests-mock", "rich", "markdown-it-py", "mdurl", "time-machine", "pytest-httpbin", "httpbin")

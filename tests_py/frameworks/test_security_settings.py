@@ -14,13 +14,12 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
-import outside
-import servers
 from distributed_consistent_cache.contrib import cachelib, celery, dogpile, requests_cache
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.contrib.django._redis_options import Translation
 from fleet.test_tls import CA, self_signed
-from topologies import HOST, Node
+from support import outside, servers
+from support.topologies import HOST, Node
 
 redis = pytest.importorskip("redis", reason=f"{outside.LEFT_OUT} redis-py is not installed")
 

@@ -16,13 +16,12 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-import outside
-import servers
 from distributed_consistent_cache import AsyncCache, Cache
 from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 from distributed_consistent_cache.testing import failing
 from frameworks.web import Said, at_once, serving
-from helpers import wait_until
+from support import outside, servers
+from support.helpers import wait_until
 
 
 @pytest.fixture(params=["nodes", pytest.param("local", marks=outside.needs("server"))])

@@ -8,12 +8,12 @@ from celery import Celery
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
-import servers
 from distributed_consistent_cache import Cache, SerializationError
 from distributed_consistent_cache.contrib import cachelib, celery, dogpile, requests_cache
 from distributed_consistent_cache.contrib.django import Cache as DjangoBackend
 from distributed_consistent_cache.contrib.django._settings import TrackedShared
 from distributed_consistent_cache.contrib.starlette import CacheMiddleware
+from support import servers
 
 
 @pytest.fixture(scope="module", autouse=True)

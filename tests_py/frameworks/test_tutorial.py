@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
-import outside
-from helpers import wait_until
-from servers import free_port
+from support import outside
+from support.helpers import wait_until
+from support.servers import free_port
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from starlette.routing import Route
 
 from distributed_consistent_cache import AsyncCache, Cache
 from distributed_consistent_cache.contrib.starlette import CacheMiddleware
-from helpers import wait_until
+from support.helpers import wait_until
 
 Endpoint = Callable[[Request], Awaitable[Response]]
 

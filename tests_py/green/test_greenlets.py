@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-import outside
-import servers
 from single.rewriting_proxy import RewritingProxy
+from support import outside, servers
 
 pytestmark = outside.needs("server")
 

@@ -12,8 +12,8 @@ import httpx
 import pytest
 
 from distributed_consistent_cache import Cache
-from servers import listens
-from topologies import poll
+from support.servers import listens
+from support.topologies import poll
 
 from .test_greenlets import server  # noqa: F401 - a fixture
 

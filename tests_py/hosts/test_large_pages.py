@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import outside
+from support import outside
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it needs LD_PRELOAD")

@@ -5,9 +5,8 @@ import sys
 
 import pytest
 
-import outside
-import servers
-from face.test_fleet_page import certificates
+from support import outside, servers
+from support.tls import certificates
 
 
 @pytest.mark.parametrize("workload", ["blocking", "awaited"])
@@ -52,7 +51,7 @@ def test_greenlets_work_on_a_small_stack(run_program, start_server):
 def test_the_threads_of_the_package_work_on_a_small_stack(run_program, start_server):
     run_program(f"""
         import itertools
-        from helpers import wait_until
+        from support.helpers import wait_until
         from hosts.workloads import *
 
         # The size also applies to every later thread.

@@ -10,11 +10,10 @@ import sys
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import Cache, ValueTooLargeError, _local
 from distributed_consistent_cache._local import supervisor
-from topologies import poll
+from support import outside, servers
+from support.topologies import poll
 
 MEMORY = 8 << 20
 OPTIONS = {"near": None, "timeout": 30}

@@ -4,8 +4,8 @@ import json
 import subprocess
 import sys
 
-import outside
 from distributed_consistent_cache import Cache
+from support import outside
 
 pytestmark = outside.needs("server")
 

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-import outside
-from helpers import wait_until
-from servers import free_port
+from support import outside
+from support.helpers import wait_until
+from support.servers import free_port
 
 pytestmark = [outside.needs("server"), pytest.mark.slow]
 

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-import outside
 from commands.in_process import dccache
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, NodeDownError, NoLiveNodeError, _local
 from distributed_consistent_cache._cli.local import look
-from helpers import wait_until
+from support import outside
+from support.helpers import wait_until
 
 pytestmark = outside.needs("server")
 

@@ -4,9 +4,8 @@ import asyncio
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import AsyncCache, Cache, ValueTooLargeError
+from support import outside, servers
 
 OPTIONS = {"signing_key": b"k" * 32, "prefix": "shop:", "replicas": 1, "node_capacity": "1MiB", "default_ttl": 60}
 

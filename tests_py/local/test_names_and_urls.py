@@ -2,9 +2,9 @@
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.__main__ import main
+from support import outside
 
 SERVER_URL = "unix://:sesame@/nonexistent/socket"
 

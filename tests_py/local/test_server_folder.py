@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache, CacheError, _local
 from distributed_consistent_cache._local import supervisor
+from support import outside
 
 needs_server = outside.needs("server")
 

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-import outside
 from conftest import RunProgram
 from distributed_consistent_cache import Cache, CacheError, _local
 from distributed_consistent_cache._local import supervisor
 from fleet.test_stampede import computations
-from helpers import wait_until
+from support import outside
+from support.helpers import wait_until
 
 pytestmark = outside.needs("server")
 

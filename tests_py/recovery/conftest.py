@@ -6,10 +6,10 @@ import socket
 
 import pytest
 
-import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 
 class Site:

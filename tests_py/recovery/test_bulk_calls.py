@@ -7,7 +7,7 @@ import time
 import pytest
 
 from distributed_consistent_cache import CacheError
-from helpers import wait_until
+from support.helpers import wait_until
 
 from .conftest import wait_until_live
 

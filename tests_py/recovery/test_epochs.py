@@ -7,7 +7,7 @@ import pytest
 
 from distributed_consistent_cache import Cache
 from faults.proxy import Proxy
-from helpers import wait_until
+from support.helpers import wait_until
 
 METADATA = "dcc:~ledger"
 WITHOUT_INFO = ("--user", "default", "on", "nopass", "~*", "&*", "+@all", "-info")

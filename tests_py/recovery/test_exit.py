@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from distributed_consistent_cache import CacheError
-from helpers import wait_until
+from support.helpers import wait_until
 
 # The server refuses the remove. It takes writes again afterwards, but the next retry is a heartbeat away.
 PROGRAM = """

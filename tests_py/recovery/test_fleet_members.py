@@ -4,10 +4,9 @@ import contextlib
 
 import pytest
 
-import servers
-import topologies
 from distributed_consistent_cache import Cache
-from helpers import wait_until
+from support import servers, topologies
+from support.helpers import wait_until
 
 from .conftest import wait_until_live
 
@@ -66,7 +65,7 @@ def test_clients_agree_on_who_decides_incr_after_a_pause(start, run_threads):
             client.put("written meanwhile", 1)
             wait_until(lambda client=client: "down" in [server.state for server in client.servers()])
         clients[0].incr("visits")
-        paused.go_on()
+        paused.resume()
         wait_until(lambda: all(server.state != "down" for client in clients for server in client.servers()))
 
         def count(number):

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from distributed_consistent_cache import Cache
-from helpers import wait_until
+from support.helpers import wait_until
 
 
 def test_late_result_loses_when_a_server_has_evicted_the_tombstone(site, style):

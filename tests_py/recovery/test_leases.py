@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from helpers import wait_until
+from support.helpers import wait_until
 
 pytestmark = pytest.mark.slow
 

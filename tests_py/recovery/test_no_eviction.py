@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache, CacheError
 from single.rewriting_proxy import RewritingProxy
+from support import outside
 
 VALUE = random.Random(0).randbytes(2000)
 

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from distributed_consistent_cache import Cache
-from helpers import wait_until
+from support.helpers import wait_until
 
 from .conftest import wait_until_live
 

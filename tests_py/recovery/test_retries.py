@@ -3,7 +3,7 @@
 import pytest
 
 from distributed_consistent_cache import CacheError
-from helpers import wait_until
+from support.helpers import wait_until
 
 from .conftest import wait_until_live
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import distributed_consistent_cache
-import outside
-from helpers import wait_until
+from support import outside
+from support.helpers import wait_until
 
 TESTS = Path(__file__).parent.parent
 

@@ -8,7 +8,7 @@ import pytest
 
 from compat import server_dump
 from compat.sample_data import SIGNING_KEY, VALUES
-from helpers import wait_until
+from support.helpers import wait_until
 
 from .builds import MARKS, NEW, OLD, Worker
 from .kinds import COUNTERS, KINDS

@@ -12,9 +12,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-import outside
-from helpers import wait_until
-from servers import listens
+from support import outside
+from support.helpers import wait_until
+from support.servers import listens
 
 from .builds import MARKS, NEW, OLD, environment
 

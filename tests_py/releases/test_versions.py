@@ -6,10 +6,10 @@ import tomllib
 
 import pytest
 
-import outside
 from distributed_consistent_cache import __version__
 from distributed_consistent_cache.__main__ import main
-from helpers import wait_until
+from support import outside
+from support.helpers import wait_until
 
 from .builds import NEW, OLD, TESTS, Worker
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from topologies import poll
+from support.topologies import poll
 
 
 @pytest.fixture

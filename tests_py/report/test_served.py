@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 import pytest
 
 from distributed_consistent_cache.__main__ import main
-from outside import CHROMIUM, needs
 from served.test_dashboard import ARGUMENTS, LAPTOP, PHONE
-from topologies import poll
+from support.outside import CHROMIUM, needs
+from support.topologies import poll
 
 HOSTILE = "<img src=x onerror=alert(1)></script>\u202e" + "W" * 150
 

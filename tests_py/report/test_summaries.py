@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-import topologies
 from distributed_consistent_cache import Cache, __version__
 from distributed_consistent_cache._report import metrics
-from topologies import poll
+from support import topologies
+from support.topologies import poll
 
 HOSTILE = '<img src=x onerror=alert(1)>"\\\x1b[2J\n\u202e'
 

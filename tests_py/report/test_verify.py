@@ -10,8 +10,8 @@ import threading
 import pytest
 from freezegun import freeze_time
 
-import servers
 from distributed_consistent_cache import AsyncCache, Cache
+from support import servers
 
 _numbers = itertools.count()
 

@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache, Server
-from outside import CHROMIUM, needs
+from support import servers
+from support.outside import CHROMIUM, needs
 
 pytestmark = [needs("browser"), pytest.mark.slow]
 

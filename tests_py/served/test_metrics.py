@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, ClosedError
-from outside import needs
+from support.outside import needs
 
 DOCS = Path(__file__).parents[2] / "docs"
 

@@ -21,7 +21,7 @@ import pytest
 
 from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import Cache, ClosedError, Server
-from helpers import wait_until
+from support.helpers import wait_until
 
 PATHS = {
     "/": "text/html; charset=utf-8",

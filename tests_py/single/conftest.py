@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-import outside
+from support import outside
 
 
 @pytest.fixture

@@ -10,11 +10,10 @@ import warnings
 
 import pytest
 
-import servers
-import topologies
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.__main__ import main
-from helpers import wait_until
+from support import servers, topologies
+from support.helpers import wait_until
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from distributed_consistent_cache import Cache
-from helpers import wait_until
+from support.helpers import wait_until
 
 METADATA = b"dcc:~ledger"
 

@@ -7,8 +7,8 @@ import uuid
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache, SerializationError
+from support import servers
 
 from .rewriting_proxy import RewritingProxy
 

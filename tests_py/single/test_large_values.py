@@ -9,7 +9,7 @@ import pytest
 
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache, CacheError
-from helpers import wait_until
+from support.helpers import wait_until
 
 from .counting import CountingProxy, calls
 

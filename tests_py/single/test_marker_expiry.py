@@ -2,8 +2,8 @@
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache
+from support import servers
 
 
 @pytest.mark.parametrize("options", [{}, {"ttl": lambda _: 60}], ids=["default ttl", "ttl function"])

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from distributed_consistent_cache import Cache, CacheError
-from helpers import wait_until
+from support.helpers import wait_until
 
 from .counting import CountingProxy, calls
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 from .test_round_trips import CountingProxy
 

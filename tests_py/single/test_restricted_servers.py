@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-import outside
 from distributed_consistent_cache import AsyncCache, Cache, CacheError
-from helpers import wait_until
+from support import outside
+from support.helpers import wait_until
 
 from .rewriting_proxy import RewritingProxy
 

@@ -6,11 +6,11 @@ import django
 import pytest
 from django.conf import settings
 
-import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib.django import Cache as Backend
-from helpers import functions_called, wait_until
+from support import servers
+from support.helpers import functions_called, wait_until
 
 from .counting import NUMBERS, CountingProxy
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from distributed_consistent_cache import Cache, NoLiveNodeError
-from helpers import wait_until
+from support.helpers import wait_until
 
 
 def restore(source, target):

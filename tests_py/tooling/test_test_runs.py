@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-import outside
+from support import outside
 
 TESTS = Path(__file__).parent.parent
 
 pytestmark = pytest.mark.slow
 
 UNMARKED_TESTS = """
-import topologies
+from support import topologies
 from distributed_consistent_cache import Cache
 
 def test_server(start_server):

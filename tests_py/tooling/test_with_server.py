@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-import servers
+from support import servers
 
 TOOL = Path(__file__).parents[2] / "tools/with_server.py"
 FIND_SERVER = ("/bin/sh", "-c", "command -v redis-server || echo no server")

@@ -17,8 +17,8 @@ import django
 from django.conf import settings
 from sqlalchemy.orm import Session
 
-import servers
 from distributed_consistent_cache import Cache
+from support import servers
 
 from . import databases, postgres
 from .races import INVALIDATIONS, RACES, memoized_read, read_from_old_snapshot

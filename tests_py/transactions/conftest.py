@@ -4,9 +4,8 @@ import re
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import Cache
+from support import outside, servers
 
 from . import databases, postgres
 

@@ -22,7 +22,7 @@ from django.conf import settings
 from django.core.cache import caches
 from django.db import connection, transaction
 
-import servers
+from support import servers
 
 from .guarded_reference import Guarded
 from .reference import RESULTS, Reference

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psycopg
 
-import servers
+from support import servers
 
 
 def programs():

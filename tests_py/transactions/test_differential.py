@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import outside
+from support import outside
 
 from . import guarded_reference, reference
 

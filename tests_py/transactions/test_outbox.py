@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache, CacheError
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 from . import postgres
 

@@ -11,9 +11,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-import outside
-import servers
-from helpers import wait_until
+from support import outside, servers
+from support.helpers import wait_until
 
 from . import postgres
 

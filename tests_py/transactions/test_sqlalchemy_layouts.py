@@ -13,10 +13,10 @@ from fastapi import Depends, FastAPI
 from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
-import servers
 from distributed_consistent_cache import Cache, QuorumError
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 from .databases import READ, WRITE, Counter, SQLAlchemy, make_engine
 
@@ -284,7 +284,7 @@ def test_set_that_times_out_in_a_stall_is_not_turned_into_a_delete():
         server.stop()
         with pytest.raises(QuorumError):
             cache.set("key", "new")
-        server.go_on()
+        server.resume()
         wait_until(lambda: cache.get_value("key") == "new")
         assert cache.stats().journal["pending"] == 0
     engine.dispose()

@@ -4,7 +4,7 @@ import contextlib
 import threading
 from concurrent.futures import Future
 
-from helpers import wait_until
+from support.helpers import wait_until
 
 GUARD_SECONDS = 30
 

@@ -4,10 +4,10 @@ import itertools
 
 import pytest
 
-import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._compute import computation, patience
+from support import servers
 
 _numbers = itertools.count()
 

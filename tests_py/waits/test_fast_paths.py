@@ -11,8 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
-import servers
 from distributed_consistent_cache import AsyncCache, Cache
+from support import servers
 
 RUNS = Counter()
 

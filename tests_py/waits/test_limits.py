@@ -13,7 +13,7 @@ from distributed_consistent_cache._compute.patience import Patience
 from distributed_consistent_cache._compute.policy import Policy
 from distributed_consistent_cache._compute.sync_driver import SyncDriver, run_sync
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
-from helpers import wait_until
+from support.helpers import wait_until
 
 from .callers import GUARD_SECONDS, hanging, start, unexpected, wait_for_waiters
 

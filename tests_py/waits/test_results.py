@@ -8,7 +8,7 @@ import pytest
 
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._compute.singleflight import SingleFlight, singleflight_of
-from helpers import wait_until
+from support.helpers import wait_until
 
 from .callers import GUARD_SECONDS, start, wait_for_waiters
 

@@ -11,7 +11,7 @@ import pytest
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._compute.computation import Computation
 from distributed_consistent_cache._compute.singleflight import singleflight_of
-from helpers import functions_called
+from support.helpers import functions_called
 
 from .callers import start, unexpected, wait_for_waiters
 

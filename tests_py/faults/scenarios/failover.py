@@ -14,7 +14,7 @@ from faults.load import Load
 from faults.oracle import Oracle
 from faults.report import Report, Settings
 from faults.workloads.values import OwnedValues, next_value
-from topologies import Cluster, Node, Sentinels, poll, slot_of
+from support.topologies import Cluster, Node, Sentinels, poll, slot_of
 
 PREFIX = "load:"
 KEYS, QUIET_KEYS = OwnedValues.KEYS, OwnedValues.QUIET_KEYS
@@ -134,7 +134,7 @@ def cluster_failover(fault: str, settings: Settings, *, full_coverage: bool = Fa
                 load.write(QUIET_KEYS)
             if fault == "freeze":
                 # Until it learns of the failover, it considers itself a primary.
-                old.go_on()
+                old.resume()
                 poll(lambda: not old.is_primary(), "the old primary's demotion")
                 load.wait_for_calls(50, "calls after the demotion")
             return _judge_failover(load, affected, promoted)

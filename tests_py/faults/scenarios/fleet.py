@@ -19,7 +19,7 @@ from faults.oracle import STALENESS, Oracle
 from faults.proxy import Proxy
 from faults.replicas import Contents, Replicas
 from faults.report import Report, Settings
-from servers import Server, free_port
+from support.servers import Server, free_port
 
 CLIENTS = ("0", "1", "2", "3")
 WORKLOAD = "values:SharedValues"
@@ -171,7 +171,7 @@ class Run:
             case "pause":
                 server.stop()
                 silent = wait(0.05, 3)
-                server.go_on()
+                server.resume()
             case "full" | "eviction":
                 policy, limit = "noeviction", 1
                 if kind == "eviction":

@@ -8,8 +8,8 @@ from functools import partial
 
 from distributed_consistent_cache import Cache
 from faults.report import Findings, Settings
-from helpers import wait_until
-from servers import Server
+from support.helpers import wait_until
+from support.servers import Server
 
 # About 1,600 values fit.
 MAXMEMORY = "6mb"

@@ -17,7 +17,7 @@ from faults.proxy import Proxy
 from faults.report import Report
 from faults.workloads.nested_rows import LEVELS
 from faults.workloads.rows import KINDS, READ_RATES, WRITERS
-from topologies import HOST, NEVER_MS, Cluster, Node, Sentinels, poll
+from support.topologies import HOST, NEVER_MS, Cluster, Node, Sentinels, poll
 
 WARM_UP_SECONDS = 1.5
 # Long enough for each row to change and rest.
@@ -94,7 +94,7 @@ def _stall(server, seconds, note):
     server.stop()
     note("SIGSTOP")
     time.sleep(seconds)
-    server.go_on()
+    server.resume()
     note("SIGCONT")
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from faults.load import Load
 from faults.oracle import STALENESS, Oracle
 from faults.report import Report, Settings
-from topologies import HOST, Node, Sentinels, poll
+from support.topologies import HOST, Node, Sentinels, poll
 
 OURS, THEIRS = "distributed_consistent_cache.contrib.django.Cache", "django_redis.cache.RedisCache"
 # Our site's URL, the settings of django-redis, and the faults.
@@ -26,7 +26,7 @@ def single_server(load: Load) -> SetUp:
             for method in methods:
                 load.ask(method)
             time.sleep(seconds)
-            server.go_on()
+            server.resume()
 
         def restart() -> None:
             # A clean shutdown, which completes the append-only file.

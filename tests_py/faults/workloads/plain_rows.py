@@ -14,7 +14,7 @@ from redis.retry import Retry
 from faults.history import Log
 from faults.workloads import run_blocking
 from faults.workloads.rows import TTL_SECONDS, Rows, kind_of
-from topologies import HOST, Sentinels
+from support.topologies import HOST, Sentinels
 
 ERRORS = (redis.RedisError, redis.exceptions.RedisClusterException)
 # The cache's default timeout.

@@ -9,7 +9,7 @@ from typing import Any
 from faults.history import Fault, Log
 from faults.oracle import STALENESS
 from faults.workloads import Workload
-from topologies import poll
+from support.topologies import poll
 
 # Turns `time.monotonic()` into the time since 1970.
 EPOCH_OFFSET = time.time() - time.monotonic()

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 import distributed_consistent_cache as package
-import stub_docstrings
 from distributed_consistent_cache import (
     Cache,
     CacheError,
@@ -24,6 +23,7 @@ from distributed_consistent_cache import (
     SyncReport,
     simulation,
 )
+from support import stub_docstrings
 
 PUBLIC = [name for name in package.__all__ if name != "__version__"]
 MEMBERS = [
@@ -63,7 +63,7 @@ def test_a_method_has_the_arguments_that_the_types_say(cls: Any, name: str) -> N
 
 def test_the_types_have_the_docstrings_that_help_shows() -> None:
     stub = stub_docstrings.STUB.read_text(encoding="utf-8")
-    assert stub == stub_docstrings.with_docstrings(stub), "python tests_py/stub_docstrings.py writes them"
+    assert stub == stub_docstrings.with_docstrings(stub), "python tests_py/support/stub_docstrings.py writes them"
 
 
 @pytest.mark.parametrize(

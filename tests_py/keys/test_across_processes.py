@@ -8,9 +8,8 @@ import textwrap
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import Cache
+from support import outside, servers
 
 FACTORIES = """
 def single():

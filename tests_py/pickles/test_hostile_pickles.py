@@ -32,7 +32,7 @@ def test_a_class_that_stands_in_for_a_plain_one_is_not_used(run_program: RunProg
 
 HOSTILE = """
     import resource, time
-    from raw_pickles import get_of, Cache
+    from support.raw_pickles import get_of, Cache
     from distributed_consistent_cache import SerializationError
 
     cache = Cache(1, node_capacity="64MiB", gossip_interval=None, decode="plain")
@@ -108,6 +108,6 @@ def test_made_up_pickles_are_read_as_pickle_reads_them_or_refused(seed: int, run
     output = run_program(f"""
         import os, runpy
         os.environ.update(SEED="{seed}", COUNT="10000")
-        runpy.run_module("fuzz_plain_pickles", run_name="__main__")
+        runpy.run_module("support.fuzz_plain_pickles", run_name="__main__")
     """)
     assert output.startswith("accepted"), output

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from outside import LEFT_OUT
+from support.outside import LEFT_OUT
 
 
 class Reporter:

@@ -32,7 +32,7 @@ PRIME = 2**61 - 1  # an int's hash is its remainder
 
 
 def seconds(pickled: bytes, buffers: tuple[bytes, ...] = ()) -> float:
-    from raw_pickles import get_of  # it changes what `pickle` is, for the whole process
+    from support.raw_pickles import get_of  # it changes what `pickle` is, for the whole process
 
     cache = Cache(1, 1, "64MiB", gossip_interval=None, decode="plain")
     began = time.process_time()

@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 from test import pickletester
 
 from distributed_consistent_cache import Cache, SerializationError
-from raw_pickles import Bytes
+from support.raw_pickles import Bytes
 
 # These put buffers beside a pickle by arguments of `pickle.dumps` and `pickle.loads`, or read pickles of Python 2 by
 # them: put and get have no such arguments.

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 import distributed_consistent_cache as package
-import outside
 from distributed_consistent_cache import simulation, testing
-from outside import CHROMIUM
+from support import outside
+from support.outside import CHROMIUM
 
 pytestmark = [outside.needs("mkdocs"), pytest.mark.slow]
 

@@ -9,7 +9,7 @@ import subprocess
 import time
 from pathlib import Path
 
-import servers
+from support import servers
 
 HOST = "127.0.0.1"
 SLOTS = 16384

@@ -112,10 +112,10 @@ class Server:
                 return read_reply(answer)
 
     def stop(self) -> None:
-        """Pauses it with SIGSTOP, until `go_on`."""
+        """Pauses it with SIGSTOP, until `resume`."""
         self.process.send_signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resumes it after `stop`."""
         self.process.send_signal(signal.SIGCONT)
 

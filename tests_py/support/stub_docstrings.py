@@ -1,6 +1,6 @@
 """The docstrings of the native module, written into its types: editors look for them there.
 
-python tests_py/stub_docstrings.py     writes them again, when one has changed
+python tests_py/support/stub_docstrings.py     writes them again, when one has changed
 """
 
 import ast
@@ -67,5 +67,5 @@ def with_docstrings(stub: str) -> str:
 
 if __name__ == "__main__":
     # That of the sources, and not the one that is installed.
-    source = Path(__file__).parents[1] / "python" / STUB.parent.name / STUB.name
+    source = Path(__file__).parents[2] / "python" / STUB.parent.name / STUB.name
     source.write_text(with_docstrings(source.read_text(encoding="utf-8")), encoding="utf-8")

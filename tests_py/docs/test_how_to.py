@@ -11,10 +11,9 @@ from pathlib import Path
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import Cache
-from face.manual import block, commands, dccache, page
+from support import outside, servers
+from support.manual import block, commands, dccache, page
 
 
 @pytest.fixture

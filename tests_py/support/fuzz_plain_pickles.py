@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any
 
 from distributed_consistent_cache import Cache, SerializationError
-from raw_pickles import get_of
+from support.raw_pickles import get_of
 
 PLAIN = {
     *(("datetime", name) for name in ("date", "time", "datetime", "timedelta", "timezone")),

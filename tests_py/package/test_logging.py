@@ -10,10 +10,9 @@ from typing import Any
 
 import pytest
 
-import outside
-import servers
 from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import Cache
+from support import outside, servers
 
 NAME = "distributed_consistent_cache"
 

@@ -19,10 +19,9 @@ from typing import Any
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import AsyncCache, Cache
-from face.manual import block
+from support import outside, servers
+from support.manual import block
 
 PAGE = Path(__file__).parents[2] / "docs" / "migrate.md"
 ROW = re.compile(r"^\| `(.+)` \| `(.+)` \|$", re.MULTILINE)

@@ -33,7 +33,7 @@ def test_cpythons_own_suite_passes(suite: str, least: int, run_program: RunProgr
     output = run_program(f"""
         import runpy, sys
         sys.argv[1:] = ["{suite}"]
-        runpy.run_module("cpython_pickle_suite", run_name="__main__")
+        runpy.run_module("support.cpython_pickle_suite", run_name="__main__")
     """)
     *_, last = lines = output.splitlines()
     ran, count, outcome = last.split()
@@ -51,6 +51,6 @@ def test_errors_of_pickling_pass_where_the_suite_has_them(run_program: RunProgra
             print("ok")
         else:
             sys.argv[1:] = ["Errors"]
-            runpy.run_module("cpython_pickle_suite", run_name="__main__")
+            runpy.run_module("support.cpython_pickle_suite", run_name="__main__")
     """)
     assert output.split()[-1] == "ok", output

@@ -11,7 +11,7 @@ from conftest import RunProgram
 # `Pickled(value)` has the bytes of `pickle.dumps(value, 5)` however the cache writes `value` itself.
 PROGRAM = """
 import math, pickle, random, struct
-from raw_pickles import Bytes, Cache
+from support.raw_pickles import Bytes, Cache
 
 def Pickled(value):
     return Bytes(pickle.dumps(value, 5))

@@ -2,15 +2,14 @@
 
 import re
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import Cache
-from face.manual import block, commands, dccache, page
+from support import outside, servers
+from support.manual import block, commands, dccache, page
+from support.tls import certificates
 
 
 @outside.needs("server")
@@ -39,17 +38,6 @@ def test_many_concurrent_iterations_each_list_every_key() -> None:
         iterations = [iter(cache) for _ in range(12)]
         begun = [{next(iteration)} for iteration in iterations]
         assert all(first | set(rest) == keys for first, rest in zip(begun, iterations, strict=True))
-
-
-def certificates(folder: Path) -> None:
-    """A CA certificate, and certificates signed by it for a server and a client."""
-    for name in ("ca", "cache", "me"):
-        signed = [] if name == "ca" else ["-CA", folder / "ca.pem", "-CAkey", folder / "ca.key"]
-        is_ca = "critical,CA:TRUE" if name == "ca" else "CA:FALSE"
-        made = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", f"/CN={name}"]
-        made += ["-addext", f"basicConstraints={is_ca}", "-addext", "subjectAltName=DNS:localhost"]
-        files = ["-keyout", folder / f"{name}.key", "-out", folder / f"{name}.pem"]
-        subprocess.run([*made, *signed, *files], check=True, capture_output=True)
 
 
 @outside.needs("server")

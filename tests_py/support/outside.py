@@ -27,7 +27,7 @@ REDIS_6_2 = os.environ.get("DCC_REDIS_6_2")
 REDIS_8 = os.environ.get("DCC_REDIS_8")
 
 # The package of the previous release. `make test-full` builds it from the git history.
-PREVIOUS_RELEASE = Path(__file__).parent.parent / "target/released/1fe3eda/site"
+PREVIOUS_RELEASE = Path(__file__).parents[2] / "target/released/1fe3eda/site"
 
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",

@@ -14,11 +14,10 @@ from contextlib import ExitStack
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import Cache, CacheError
 from distributed_consistent_cache._context import context_variable
 from distributed_consistent_cache.contrib._shared import Shared
+from support import outside, servers
 
 
 @pytest.fixture(params=["memory", pytest.param("near", marks=outside.needs("server"))])

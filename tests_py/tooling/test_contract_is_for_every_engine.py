@@ -19,7 +19,7 @@ MEMBERS = {
     *("node", "nodes", "owners", "partitions", "fail_node", "recover_node", "add_node", "remove_node"),
     *("cut", "heal", "gossip", "load", "restored", "advise"),
 }
-HELPERS = {"helpers.state", "helpers.copies", "helpers.owners_hold"}
+HELPERS = {"support.helpers.state", "support.helpers.copies", "support.helpers.owners_hold"}
 MADE = "Cache(..)"
 
 
@@ -54,7 +54,7 @@ def test_no_test_of_the_contract_knows_an_engine(path: Path) -> None:
         "cache.fail_node(0)",
         "make_cache(node_capacity=1)",
         "match='the node is down'",
-        "from helpers import copies, state",
+        "from support.helpers import copies, state",
     ],
 )
 def test_such_a_word_is_found(source: str) -> None:

@@ -12,9 +12,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-import outside
-import servers
 from distributed_consistent_cache import Cache
+from support import outside, servers
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"

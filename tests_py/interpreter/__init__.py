@@ -1,0 +1,1 @@
+"""The cache inside the interpreter: the GIL, reentrancy, garbage collection and shutdown."""

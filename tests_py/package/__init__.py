@@ -1,0 +1,1 @@
+"""The Python package: its imports, types, settings, logging and test utilities."""

@@ -1,0 +1,1 @@
+"""The native pickle writer and readers, compared with the `pickle` module."""

@@ -1,0 +1,1 @@
+"""Helpers and programs that tests of several folders use. It contains no tests."""
