@@ -22,7 +22,7 @@ __path__.append(str(_Path(__path__[0], "_compat")))
 
 try:
     from . import _exit as _exit
-    from . import _verbs as _verbs
+    from . import _methods as _methods
     from . import namespace as namespace
     from ._core import (
         Advice,

@@ -119,7 +119,7 @@ class AsyncCache(Generic[_Value]):
         self.cache = cache
         self._drivers: LoopDrivers | None = None
         # Import here, so that programs without an event loop do not load asyncio. It must not be left to the first call
-        # of a method either: see the note on forks in _verbs.py.
+        # of a method either: see the note on forks in _methods.py.
         from ._compute import async_driver  # noqa: F401
 
         if _Conversations.are_for(cache):

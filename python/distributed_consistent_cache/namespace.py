@@ -12,8 +12,8 @@ import inspect
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from . import (
+    _methods,  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
     _recent,
-    _verbs,  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
 )
 from ._compute import generations, markers
 from ._compute.generations import Guess, Markers, Path, Purpose, find_path
@@ -56,7 +56,7 @@ def _prefixed_items(prefix: str, items: Any) -> Any:
 
 # The methods that a namespace forwards to its cache, with its prefix before the keys of their first argument.
 _FORWARDED: Final = {
-    # Without a marker there is no value that these could change.
+    # Without a generation key there is no value that these could change.
     **dict.fromkeys(("get_many", "ttl", "explain", "touch", "get_and_touch", "replace"), Purpose.READ),
     **dict.fromkeys(("add", "incr", "compare_and_put"), Purpose.WRITE),
     **dict.fromkeys(("put", "put_many", "set"), Purpose.INVALIDATE),
@@ -97,6 +97,7 @@ class _NamespaceBase(_Scope):
             raise TypeError(f"name must be a str, not {type(name).__name__}")
         if not name:
             raise ValueError("a namespace needs a name")
+
         if isinstance(cache, _NamespaceBase):
             return super().__new__(cls, cache._driver.cache, (*cache._names, name))
         return super().__new__(cls, cache.cache if isinstance(cache, AsyncCache) else cache, (name,))
@@ -107,6 +108,7 @@ class _NamespaceBase(_Scope):
     def __init__(self, cache: Any, name: str) -> None:
         self.cache = cache
         self.name = name
+
         is_nested = isinstance(cache, _NamespaceBase)
         # The names from the outermost namespace on, and the `Cache` or `AsyncCache` around them.
         self._names: tuple[str, ...] = (*cache._names, name) if is_nested else (name,)
@@ -117,22 +119,24 @@ class _NamespaceBase(_Scope):
         return await find_path(self._driver, self._names, purpose)
 
     async def _prefix_call(self, method: str, args: list[Any], kwargs: dict[str, Any]) -> str:
-        """Prefix the keys among a call's arguments, and return the prefix. Makes the markers outlive what it writes."""
+        """Prefix the keys of a call, and return the prefix. Makes the generation keys outlive what it writes."""
         path = await find_path(self._driver, self._names, _FORWARDED[method])
         if method in _TTL_POSITIONS:
             position = _TTL_POSITIONS[method]
             ttl = args[position] if position is not None and position < len(args) else kwargs.get("ttl")
             await markers.outlast(self._driver, path.markers, None if ttl is None else _seconds("ttl", ttl))
-        first, prefixed = _BULK_ARGUMENTS.get(method, ("key", _prefixed))
+
+        parameter, add_prefix = _BULK_ARGUMENTS.get(method, ("key", _prefixed))
         if args:
-            args[0] = prefixed(path.prefix, args[0])
-        elif first in kwargs:
-            kwargs[first] = prefixed(path.prefix, kwargs[first])
+            args[0] = add_prefix(path.prefix, args[0])
+        elif parameter in kwargs:
+            kwargs[parameter] = add_prefix(path.prefix, kwargs[parameter])
         return path.prefix
 
     async def _own_prefix(self) -> str:
         path = await self._path(Purpose.FILL)
-        return f"{self.name}:{path.prefix.rsplit(':', 2)[1]}:"
+        generation = path.prefix.rsplit(":", 2)[1]
+        return f"{self.name}:{generation}:"
 
     async def _compute(self, key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
         path = await find_path(self._driver, self._names, Purpose.FILL, no_hit.markers)
@@ -176,7 +180,7 @@ def _refuse_pattern(timestamp: object) -> None:
         )
 
 
-def _given(**arguments: Any) -> dict[str, Any]:
+def _without_none(**arguments: Any) -> dict[str, Any]:
     # The `get` of a subclass may not know them all.
     return {name: value for name, value in arguments.items() if value is not None}
 
@@ -192,14 +196,15 @@ class _SyncNamespace(_NamespaceBase):
         guess = Guess.of(self._driver.cache, self._names, key) if read_quorum is None else None
         if guess and (found := guess.result(self._root.get_many(guess.keys(), on_error="return"), default)):
             return found
+
         prefix = run_sync(find_path(self._driver, self._names, Purpose.READ, seen)).prefix
-        return self._root.get(_prefixed(prefix, key), default, **_given(read_quorum=read_quorum, copy=copy))
+        return self._root.get(_prefixed(prefix, key), default, **_without_none(read_quorum=read_quorum, copy=copy))
 
     def prefix(self, *, only_reads: bool = False) -> str:
         """Return the current prefix of its keys. Each `clear` changes it.
 
-        If the marker was signed with a key that has since been dropped, the
-        namespace is cleared. With `only_reads`, SerializationError is raised
+        If its generation key was signed with a key that has since been dropped,
+        the namespace is cleared. With `only_reads`, SerializationError is raised
         instead.
         """
         if only_reads:
@@ -276,11 +281,15 @@ class _AsyncNamespace(_NamespaceBase):
         found = self._get_here(key, default, read_quorum, copy)
         if type(found) is not _NoHit:
             return found
+
         guess = Guess.of(self._driver.cache, self._names, key) if read_quorum is None else None
         if guess and (entry := guess.result(await self._root.get_many(guess.keys(), on_error="return"), default)):
             return entry
+
         prefix = (await find_path(self._driver, self._names, Purpose.READ, found.markers)).prefix
-        return await self._root.get(_prefixed(prefix, key), default, **_given(read_quorum=read_quorum, copy=copy))
+        return await self._root.get(
+            _prefixed(prefix, key), default, **_without_none(read_quorum=read_quorum, copy=copy)
+        )
 
     async def get_value(self, key: str, default: Any = None) -> Any:
         """See `Cache.get_value`."""
@@ -321,7 +330,8 @@ class _AsyncNamespace(_NamespaceBase):
 
     async def contains(self, key: str) -> bool:
         """See `AsyncCache.contains`."""
-        return await self._driver.contains(_prefixed((await self._path(Purpose.READ)).prefix, key))
+        path = await self._path(Purpose.READ)
+        return await self._driver.contains(_prefixed(path.prefix, key))
 
     async def count(self) -> int:
         """See `AsyncCache.count`. It looks at every key of the cache."""
@@ -341,21 +351,27 @@ def _without_prefix(method: str, prefix: str, result: Any) -> Any:
 
 
 def _sync_method(name: str) -> Any:
-    def call(self: _SyncNamespace, /, *given: Any, **kwargs: Any) -> Any:
+    def call(self: _SyncNamespace, /, *args: Any, **kwargs: Any) -> Any:
         if name in _GUARDED and self._driver.cache._guards_sets:
-            return run_sync(getattr(GuardedCalls(self._driver, self._names), name)(*given, **kwargs))
-        prefix = run_sync(self._prefix_call(name, args := list(given), kwargs))
-        return _without_prefix(name, prefix, getattr(self._root, name)(*args, **kwargs))
+            return run_sync(getattr(GuardedCalls(self._driver, self._names), name)(*args, **kwargs))
+
+        prefixed_args = list(args)
+        prefix = run_sync(self._prefix_call(name, prefixed_args, kwargs))
+        result = getattr(self._root, name)(*prefixed_args, **kwargs)
+        return _without_prefix(name, prefix, result)
 
     return call
 
 
 def _async_method(name: str) -> Any:
-    async def call(self: _AsyncNamespace, /, *given: Any, **kwargs: Any) -> Any:
+    async def call(self: _AsyncNamespace, /, *args: Any, **kwargs: Any) -> Any:
         if name in _GUARDED and self._driver.cache._guards_sets:
-            return await getattr(GuardedCalls(self._driver, self._names), name)(*given, **kwargs)
-        prefix = await self._prefix_call(name, args := list(given), kwargs)
-        return _without_prefix(name, prefix, await getattr(self._root, name)(*args, **kwargs))
+            return await getattr(GuardedCalls(self._driver, self._names), name)(*args, **kwargs)
+
+        prefixed_args = list(args)
+        prefix = await self._prefix_call(name, prefixed_args, kwargs)
+        result = await getattr(self._root, name)(*prefixed_args, **kwargs)
+        return _without_prefix(name, prefix, result)
 
     return call
 
@@ -364,21 +380,25 @@ def _signature_of(method: Callable[..., Any]) -> inspect.Signature:
     signature = inspect.signature(method)
     if method.__name__ not in _BULK_ARGUMENTS:
         return signature
+
     # Their released signatures end with `**kwargs`, which reach the method of a subclass of the cache.
     kwargs = inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD)
     return signature.replace(parameters=[*signature.parameters.values(), kwargs])
 
 
-for _own, _cache_class, _forwarding in (
+for _namespace_class, _cache_class, _make_method in (
     (_SyncNamespace, Cache, _sync_method),
     (_AsyncNamespace, AsyncCache, _async_method),
 ):
     for _name in _FORWARDED:
-        setattr(_own, _name, _forwarding(_name))
+        setattr(_namespace_class, _name, _make_method(_name))
+
     for _name in (*_FORWARDED, "get_value", "get_or_compute", "get_or_compute_many"):
-        _model = getattr(_cache_class, _name)
-        _copy = getattr(_own, _name)
-        _copy.__name__, _copy.__doc__, _copy.__signature__ = _name, _model.__doc__, _signature_of(_model)
+        _original = getattr(_cache_class, _name)
+        _forwarder = getattr(_namespace_class, _name)
+        _forwarder.__name__ = _name
+        _forwarder.__doc__ = _original.__doc__
+        _forwarder.__signature__ = _signature_of(_original)
 
 
 if TYPE_CHECKING:
@@ -452,5 +472,6 @@ def _async_cache_namespace(self: AsyncCache[Any], name: str) -> AsyncNamespace[A
 
 # Namespaces are built on both classes, so the method is added from here: the imports then point one way only.
 for _class, _method in ((Cache, _cache_namespace), (AsyncCache, _async_cache_namespace)):
-    _method.__name__, _method.__qualname__ = "namespace", f"{_class.__name__}.namespace"
+    _method.__name__ = "namespace"
+    _method.__qualname__ = f"{_class.__name__}.namespace"
     setattr(_class, _method.__name__, _method)

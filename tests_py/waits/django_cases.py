@@ -14,7 +14,7 @@ from django.core.cache import caches
 from django.db import OperationalError, connections, transaction
 
 from distributed_consistent_cache import AsyncCache, Cache, ManualClock
-from distributed_consistent_cache.contrib.django import _backend, track_transactions
+from distributed_consistent_cache.contrib.django import _get_or_set, track_transactions
 
 from .callers import GUARD_SECONDS, hanging, start, unexpected
 
@@ -67,7 +67,7 @@ def manual_transaction():
 @pytest.mark.parametrize("method", ["get_or_set", "aget_or_set", "memoize"])
 def test_caller_in_an_untracked_transaction_computes_for_itself(backend, limits, monkeypatch, begin, method):
     limits(holder=0.05)
-    monkeypatch.setattr(_backend, "_TAKEOVER_SECONDS", 3600)
+    monkeypatch.setattr(_get_or_set, "_TAKEOVER_SECONDS", 3600)
     memoized = backend.cache.memoize(ttl=60)(lambda: "own")
     call = {
         "get_or_set": lambda: backend.get_or_set("key", lambda: "own"),
@@ -105,8 +105,8 @@ def test_task_outside_a_transaction_keeps_waiting(limits, monkeypatch, is_databa
 @pytest.mark.usefixtures("limits")
 @pytest.mark.parametrize("is_async", [False, True])
 def test_get_or_set_has_its_own_takeover_time(backend, monkeypatch, is_async):
-    assert _backend._TAKEOVER_SECONDS == 10
-    monkeypatch.setattr(_backend, "_TAKEOVER_SECONDS", 0.05)
+    assert _get_or_set._TAKEOVER_SECONDS == 10
+    monkeypatch.setattr(_get_or_set, "_TAKEOVER_SECONDS", 0.05)
     get_or_set = async_to_sync(backend.aget_or_set) if is_async else backend.get_or_set
     with hanging(backend.cache, backend.make_key("key")):
         assert start(get_or_set, "key", lambda: "own")() == "own"

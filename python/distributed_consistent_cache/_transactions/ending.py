@@ -38,38 +38,40 @@ class Ending:
 
     def __init__(self, transaction: Transaction, cache: Cache[Any], changes: Changes, outcome: Outcome) -> None:
         self.cache = cache
-        self._dated = transaction.committing.get(cache)
+        self._commit_timestamp = transaction.committing.get(cache)
         has_changed = transaction.has_written and outcome is not Outcome.ROLLED_BACK
         self._repeats = [step for step, if_changed in changes.repeats.values() if has_changed or not if_changed]
         self._clears = changes.clears if has_changed else {}
+
         for put in changes.puts:
             put.uncommitted.discard(changes)
             put.is_discarded |= outcome is not Outcome.COMMITTED
         ready = {put for put in changes.puts if not (put.uncommitted or put.is_discarded)}
+
         # Each put with whether the transaction had deleted its key before.
         self._puts: dict[Put, bool] = {}
         self._removed: list[str] = []
         self._stored: list[str] = []
-        for key, of_key in changes.keys.items() if has_changed else ():
-            was_deleted = of_key[0] is Applied.INVALIDATION
-            if puts := [change for change in of_key if isinstance(change, Put) and change in ready]:
+        for key, key_changes in changes.keys.items() if has_changed else ():
+            was_deleted = key_changes[0] is Applied.INVALIDATION
+            if puts := [change for change in key_changes if isinstance(change, Put) and change in ready]:
                 self._puts[puts[-1]] = was_deleted
             elif changes.is_final(key):
                 self._stored.append(key)
             elif was_deleted:
                 self._removed.append(key)
+
         # A timestamp after the last repeated clear, and the prefixes of all of them.
         self._cleared_at = -1
         self._cleared: list[str] = []
 
     def steps(self) -> list[Step]:
         """Return what is to be done, in order."""
-        return [
-            *([self._remove_again] if self._removed else []),
-            *self._repeats,
-            *(functools.partial(self._clear_again, prefix, clear) for prefix, clear in self._clears.items()),
-            *(functools.partial(self._publish, put, was_deleted) for put, was_deleted in self._puts.items()),
-        ]
+        steps: list[Step] = [self._remove_again] if self._removed else []
+        steps += self._repeats
+        steps += (functools.partial(self._clear_again, prefix, clear) for prefix, clear in self._clears.items())
+        steps += (functools.partial(self._publish, put, was_deleted) for put, was_deleted in self._puts.items())
+        return steps
 
     async def run(self, driver: Driver) -> None:
         """Run the steps. Errors are logged: the caller must not take its commit for failed."""
@@ -102,29 +104,35 @@ class Ending:
         """Repeat a clear, and carry over what the transaction has stored since the first one."""
         keys = [key for key in self._stored if key.startswith(prefix)]
         # Clearing a namespace leaves its old entries readable, and is rarely needed. So they are read afterwards.
-        kept = {} if prefix else await _entries(driver, keys)
+        kept = {} if prefix else await _read_entries(driver, keys)
         if (new_prefix := await clear(driver)) is None:
             return
+
         self._cleared_at = self.cache.now()
         self._cleared.append(new_prefix)
         for put in self._puts:
             if put.key.startswith(prefix):
                 put.key = new_prefix + put.key.removeprefix(prefix)
-        for key, (value, ttl) in (await _entries(driver, keys) if prefix else kept).items():
+
+        if prefix:
+            kept = await _read_entries(driver, keys)
+        for key, (value, ttl) in kept.items():
             await driver.compare_and_put(new_prefix + key.removeprefix(prefix), value, view.MISS, ttl, None)
 
     async def _publish(self, put: Put, was_deleted: bool, driver: Driver) -> None:
         """Store a deferred value."""
         key = put.key
-        left = (put.expires_ms - self.cache._ttl_clock_ms()) / 1000
-        ttl = max(left, _TTL_MIN_SECONDS)
+        remaining_seconds = (put.expires_ms - self.cache._ttl_clock_ms()) / 1000
+        ttl = max(remaining_seconds, _TTL_MIN_SECONDS)
+
         try:
             value = put.load()
         except Exception:
             await driver.remove(key, None)
             raise
+
         try:
-            if left > 0 and not put.has_own_timestamp:
+            if remaining_seconds > 0 and not put.has_own_timestamp:
                 await self._store(driver, put, value, ttl, was_deleted=was_deleted)
             # A value that has expired replaces only what was there at the call.
             elif not await driver.put(key, value, put.timestamp, ttl) and was_deleted:
@@ -136,28 +144,31 @@ class Ending:
 
     async def _store(self, driver: Driver, put: Put, value: Any, ttl: float, *, was_deleted: bool) -> None:
         """Store a value over any other, even one filled during the commit. Only a later delete or commit beats it."""
-        # A hook of the commit may have made the put after the transaction was dated.
         key = put.key
-        dated = max(self._dated or self.cache.now(), put.timestamp)
+        # A hook of the commit may have made the put after the transaction got its timestamp.
+        commit_timestamp = max(self._commit_timestamp or self.cache.now(), put.timestamp)
+
         if was_deleted:
             await single_trip.record_deletes(driver, [key], [False])
         with contextlib.suppress(CacheError):
             for event in (Event.COMMITTED, Event.DELETED) if was_deleted else (Event.COMMITTED,):
-                await driver.remove(history.record_key(event, key), dated)
+                await driver.remove(history.record_key(event, key), commit_timestamp)
+
         await history.put_unless_lost(
             driver,
             key,
-            Guard(deletes_after=max(dated, self._cleared_at), commits_after=dated),
-            lambda seen: driver.compare_and_put(key, value, seen, ttl, None),
+            Guard(deletes_after=max(commit_timestamp, self._cleared_at), commits_after=commit_timestamp),
+            lambda expected: driver.compare_and_put(key, value, expected, ttl, None),
             lambda: driver.put(key, value, None, ttl),
         )
 
 
-async def _entries(driver: Driver, keys: list[str]) -> dict[str, tuple[Any, float]]:
+async def _read_entries(driver: Driver, keys: list[str]) -> dict[str, tuple[Any, float]]:
     """Return the value and the remaining TTL of those keys that have a value."""
     entries = {}
     with contextlib.suppress(CacheError):
-        for key, (value, _) in (await driver.get_many(keys) if keys else {}).items():
+        found = await driver.get_many(keys) if keys else {}
+        for key, (value, _) in found.items():
             if (ttl := await driver.ttl(key)) != view.MISS:
                 entries[key] = value, math.inf if ttl is None else max(ttl, _TTL_MIN_SECONDS)
     return entries
@@ -167,9 +178,12 @@ def end(transaction: Transaction, outcome: Outcome) -> list[Ending]:
     """Mark a transaction as ended. Returns the work for its caches, which the caller must run."""
     if outcome is Outcome.COMMITTED and transaction.has_failed:
         outcome = Outcome.UNKNOWN
-    transaction.is_open, transaction.is_committed = False, outcome is Outcome.COMMITTED
-    ended, transaction.changes = transaction.changes, {}
-    endings = (Ending(transaction, cache, changes, outcome) for cache, changes in ended.items())
+    transaction.is_open = False
+    transaction.is_committed = outcome is Outcome.COMMITTED
+
+    changes_by_cache = transaction.changes
+    transaction.changes = {}
+    endings = (Ending(transaction, cache, changes, outcome) for cache, changes in changes_by_cache.items())
     return [ending for ending in endings if ending.steps()]
 
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 # After this many conflicts with other puts, a put is made without a condition.
 _TRIES_MAX: Final = 8
 # No correct clock is further ahead. An entry beyond that is left to `put`, which warns of it.
-_AHEAD_MAX_US: Final = 5_000_000
+_CLOCK_SKEW_MAX_US: Final = 5_000_000
 
 
 class Event(enum.StrEnum):
@@ -57,8 +57,8 @@ async def record(driver: Driver, event: Event, keys: Iterable[str]) -> None:
 
 async def _last_writes(driver: Driver, keys: list[str]) -> tuple[list[LastWrite], int]:
     """Return the last write of each key, and the timestamp of the last clear."""
-    writes, cleared = await driver.native(driver.cache._last_writes, keys)
-    return [LastWrite(*write) for write in writes], cleared
+    writes, cleared_at = await driver.native(driver.cache._last_writes, keys)
+    return [LastWrite(*write) for write in writes], cleared_at
 
 
 async def locks_among(driver: Driver, keys: list[str]) -> set[str]:
@@ -68,6 +68,7 @@ async def locks_among(driver: Driver, keys: list[str]) -> set[str]:
         writes, _ = await _last_writes(driver, [*records, *keys])
     except CacheError:
         return set()
+
     # The last delete may have been dated by a faster clock. The value and its record are dated by the same one.
     return {
         key
@@ -86,9 +87,10 @@ class Guard(NamedTuple):
 async def expected_timestamp(driver: Driver, key: str, guard: Guard) -> int | None:
     """Return what a compare-and-swap must expect to replace the key's entry, or None if the put has lost."""
     records = [record_key(event, key) for event in (Event.DELETED, Event.COMMITTED)]
-    (last, deleted, committed), cleared = await _last_writes(driver, [key, *records])
+    (last, deleted, committed), cleared_at = await _last_writes(driver, [key, *records])
+
     # A cache that is not tracked leaves only the key's own tombstone.
-    last_delete = max(cleared, deleted.timestamp, last.timestamp if last.is_remove else -1)
+    last_delete = max(cleared_at, deleted.timestamp, last.timestamp if last.is_remove else -1)
     if last_delete > guard.deletes_after or committed.timestamp > guard.commits_after:
         return None
     return max(guard.deletes_after, last.timestamp + last.is_remove)
@@ -112,9 +114,10 @@ async def put_unless_lost(
         if overrides(driver.cache, "put"):
             return await expected_timestamp(driver, key, guard) is not None and bool(await put())
         for _ in range(_TRIES_MAX):
-            if expected is None or expected > driver.cache.now() + _AHEAD_MAX_US:
+            if expected is None or expected > driver.cache.now() + _CLOCK_SKEW_MAX_US:
                 break
             if await swap(expected):
                 return True
             expected = await expected_timestamp(driver, key, guard)
+
     return expected is not None and bool(await put())

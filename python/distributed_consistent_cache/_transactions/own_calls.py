@@ -45,14 +45,16 @@ class DeleteLog:
 
     def last(self, key: str, latest: float = math.inf) -> int:
         """Return the time of the last delete or clear of a key up to `latest`, or -1."""
-        clears = [at for prefix, at in list(self._prefixes.items()) if key.startswith(prefix)]
-        return max((at for at in (self._keys.get(key, -1), *clears) if at <= latest), default=-1)
+        clears = [deleted_at for prefix, deleted_at in list(self._prefixes.items()) if key.startswith(prefix)]
+        return max(
+            (deleted_at for deleted_at in (self._keys.get(key, -1), *clears) if deleted_at <= latest), default=-1
+        )
 
     def until(self, latest: int) -> DeleteLog:
         """Return a copy without the deletes after `latest`."""
         copy = DeleteLog()
-        copy._keys.update(item for item in list(self._keys.items()) if item[1] <= latest)
-        copy._prefixes.update(item for item in list(self._prefixes.items()) if item[1] <= latest)
+        copy._keys.update((key, time) for key, time in list(self._keys.items()) if time <= latest)
+        copy._prefixes.update((prefix, time) for prefix, time in list(self._prefixes.items()) if time <= latest)
         return copy
 
 
@@ -80,9 +82,11 @@ def note_deletes(cache: Cache[Any], names: Iterable[str], now: int, oldest: int,
     logs, latest = deletes.get()
     if logs is None or not logs.is_own():
         inherited = [] if logs is None else list(logs.by_cache.items())
-        logs = _Logs({owner: log.until(latest) for owner, log in inherited})
+        logs = _Logs({cache_id: log.until(latest) for cache_id, log in inherited})
+
     deletes.set((logs, max(latest, now)))
-    logs.by_cache.setdefault(id(cache), DeleteLog()).add(names, now, are_prefixes=are_prefixes, oldest=oldest)
+    log = logs.by_cache.setdefault(id(cache), DeleteLog())
+    log.add(names, now, are_prefixes=are_prefixes, oldest=oldest)
 
 
 def last_delete(cache: Cache[Any], key: str) -> int:
@@ -105,10 +109,10 @@ def note_query() -> None:
 
 def take_fill(key: str) -> bool:
     """Return whether the caller has missed this key and then queried the database. That counts for one `add`."""
-    own = [miss for miss in _misses.get() if key in miss.keys]
-    for miss in own:
+    misses = [miss for miss in _misses.get() if key in miss.keys]
+    for miss in misses:
         miss.keys.discard(key)
-    return any(miss.has_queried for miss in own)
+    return any(miss.has_queried for miss in misses)
 
 
 def reset(**_: Any) -> None:

@@ -59,16 +59,18 @@ class Transaction:
         self.has_rows: Callable[[], bool] | None = None
         # It was open before tracking began, so its snapshot may be of any age.
         self.has_unknown_snapshot = False
+
         self.changes: dict[Cache[Any], Changes] = {}
         self._owner = weakref.ref(owner)
         self._savepoints: dict[str, dict[Cache[Any], int]] = {}
         # Savepoints that take effect only with the next write.
         self._waiting_savepoints: list[str] = []
+
         self._began_us = time.time_ns() // 1000
-        self._began: dict[Cache[Any], int] = {}
+        self._begin_timestamps: dict[Cache[Any], int] = {}
         # For each cache, the timestamp just before the commit.
         self.committing: dict[Cache[Any], int] = {}
-        _read_clocks(self.lags, self._began)
+        _read_clocks(self.lags, self._begin_timestamps)
 
     def join(self, lags: Lags) -> None:
         """Extend the transaction to another database."""
@@ -76,11 +78,11 @@ class Transaction:
             merged = weakref.WeakKeyDictionary(self.lags)
             merged.update({cache: max(lag, merged.get(cache, 0)) for cache, lag in list(lags.items())})
             self.lags = merged
-            _read_clocks(merged, self._began)
+            _read_clocks(merged, self._begin_timestamps)
 
     def as_of(self, cache: Cache[Any]) -> int:
         """Return the timestamp up to which its reads include every commit."""
-        return max(0, self._began.get(cache, self._began_us) - self.lags.get(cache, 0))
+        return max(0, self._begin_timestamps.get(cache, self._began_us) - self.lags.get(cache, 0))
 
     def is_running(self) -> bool:
         """Return whether it can still read and commit."""
@@ -106,9 +108,9 @@ class Transaction:
 
     def enter(self) -> None:
         """Record that the current thread or task uses this transaction."""
-        known = _transactions.get()
-        if self not in known:
-            _transactions.set((*(other for other in known if other.is_readable()), self))
+        entered = _transactions.get()
+        if self not in entered:
+            _transactions.set((*(other for other in entered if other.is_readable()), self))
         for reads in _reads.get():
             reads.transactions.add(self)
 
@@ -132,9 +134,13 @@ class Transaction:
 
     def roll_back_to(self, savepoint: str) -> None:
         """Discard the puts since a savepoint. Invalidations stay, and the transaction still counts as written."""
-        counts, self.has_failed = self._savepoints.get(savepoint, {}), False
-        for cache, changes in self.changes.items() if savepoint not in self._waiting_savepoints else ():
-            changes.discard_puts(since=counts.get(cache, 0))
+        self.has_failed = False
+        if savepoint in self._waiting_savepoints:
+            return
+
+        put_counts = self._savepoints.get(savepoint, {})
+        for cache, changes in self.changes.items():
+            changes.discard_puts(since=put_counts.get(cache, 0))
 
     def prepare(self) -> None:
         """Date the deferred puts. Call it just before the commit: the row locks then order them among transactions."""
@@ -156,19 +162,23 @@ def is_tracking(cache: Cache[Any]) -> bool:
 
 def open_for(cache: Cache[Any]) -> list[Transaction]:
     """Return the open transactions of this thread or task that the cache tracks."""
-    known = _transactions.get()
-    return [one for one in known if one.is_running() and cache in one.lags] if known else []
+    entered = _transactions.get()
+    return (
+        [transaction for transaction in entered if transaction.is_running() and cache in transaction.lags]
+        if entered
+        else []
+    )
 
 
 def is_in_transaction() -> bool:
     """Return whether this thread or task has an open transaction that any cache tracks."""
-    return any(one.is_running() for one in _transactions.get())
+    return any(transaction.is_running() for transaction in _transactions.get())
 
 
 def has_written(cache: Cache[Any]) -> bool:
     """Return whether the caller has uncommitted writes, which a cached result would hide."""
-    for one in _transactions.get():  # noqa: SIM110 - a generator would slow every hit down
-        if one.is_open and one.is_dirty() and one.is_running() and cache in one.lags:
+    for transaction in _transactions.get():  # A generator would slow every hit down.
+        if transaction.is_open and transaction.is_dirty() and transaction.is_running() and cache in transaction.lags:
             return True
     return False
 
@@ -210,7 +220,11 @@ class Reads:
         self.transactions: set[Transaction] = set()
 
     def __enter__(self) -> None:
-        self.transactions.update(one for one in _transactions.get() if self.cache in one.lags and one.is_readable())
+        self.transactions.update(
+            transaction
+            for transaction in _transactions.get()
+            if self.cache in transaction.lags and transaction.is_readable()
+        )
         self._token = _reads.set((*_reads.get(), self))
 
     def __exit__(self, *_: object) -> None:
@@ -219,10 +233,12 @@ class Reads:
 
     def is_dirty(self) -> bool:
         """Return whether the result may include changes that are not committed."""
-        return any(self.cache in one.lags and one.is_dirty() for one in list(self.transactions))
+        return any(self.cache in transaction.lags and transaction.is_dirty() for transaction in list(self.transactions))
 
     def as_of(self, started: int) -> int:
         """Return the timestamp up to which the result includes every commit. started: when the computation began."""
-        read = [one for one in list(self.transactions) if self.cache in one.lags]
-        begins = [0 if one.has_unknown_snapshot else one.as_of(self.cache) for one in read]
-        return min([max(0, started - self.lag_us), *begins])
+        sources = [transaction for transaction in list(self.transactions) if self.cache in transaction.lags]
+        snapshots = [
+            0 if transaction.has_unknown_snapshot else transaction.as_of(self.cache) for transaction in sources
+        ]
+        return min([max(0, started - self.lag_us), *snapshots])

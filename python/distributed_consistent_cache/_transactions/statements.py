@@ -55,24 +55,27 @@ def kind_of(sql: object) -> Kind:
     """Return what a statement does. One that is not text counts as a write."""
     if not isinstance(sql, str):
         return Kind.WRITE
-    return _cached_kind(sql) if len(sql) <= _CACHED_LENGTH_MAX else _kind(sql)
+    return _classify_cached(sql) if len(sql) <= _CACHED_LENGTH_MAX else _classify(sql)
 
 
-def _kind(sql: str) -> Kind:
+def _classify(sql: str) -> Kind:
     # A quoted name stays a name, so that a call of it is seen.
-    text = _QUOTED.sub(lambda found: " quoted " if found[0][0] in '"`' else " ", sql.lower())
-    first = _FIRST_WORDS.match(text)
-    kind = Kind.BEGIN if _BEGIN.match(text) else _KINDS.get(first[1] if first else "", Kind.WRITE)
+    text = _QUOTED.sub(lambda match: " quoted " if match[0][0] in '"`' else " ", sql.lower())
+    start = _FIRST_WORDS.match(text)
+    first_word = start[1] if start else ""
+
+    kind = Kind.BEGIN if _BEGIN.match(text) else _KINDS.get(first_word, Kind.WRITE)
     if kind is Kind.WRITE or _WRITE.search(text):
         return Kind.WRITE
     if kind is Kind.ROLLBACK and "to" in text.split():
         return Kind.ROLLBACK_TO
+
     names = (name for keyword, cast, name in _CALL.findall(text) if not (keyword or cast))
     is_known = all(name in READ_ONLY_CALLS or name.isdigit() for name in names)
-    return kind if is_known or (first and first[1] == "pragma") else Kind.WRITE
+    return kind if is_known or first_word == "pragma" else Kind.WRITE
 
 
-_cached_kind: Final = functools.lru_cache(maxsize=1024)(_kind)
+_classify_cached: Final = functools.lru_cache(maxsize=1024)(_classify)
 
 
 def note_statement(transaction: Transaction, sql: object, kind: Kind) -> None:
@@ -85,9 +88,9 @@ def note_statement(transaction: Transaction, sql: object, kind: Kind) -> None:
     elif kind is Kind.COMMIT:
         transaction.prepare()
     elif kind is Kind.SAVEPOINT:
-        transaction.set_savepoint(_last_name(str(sql)))
+        transaction.set_savepoint(_savepoint_name(str(sql)))
     elif kind is Kind.ROLLBACK_TO:
-        transaction.roll_back_to(_last_name(str(sql)))
+        transaction.roll_back_to(_savepoint_name(str(sql)))
 
 
 def note_autocommit(lags: Lags, kind: Kind) -> None:
@@ -104,9 +107,10 @@ def note_failure(transaction: Transaction, vendor: str, error: BaseException) ->
     has_no_state = getattr(error.__cause__ or error, "sqlstate", "") is None and "OperationalError" not in classes
     was_not_sent = isinstance(error, Exception) and ("Error" not in classes or has_no_state)
     is_survived = "IntegrityError" in classes and vendor in ("mysql", "mariadb", "oracle", "mssql")
+
     if not (vendor == "sqlite" or was_not_sent or is_survived):
         transaction.has_failed = True
 
 
-def _last_name(sql: str) -> str:
+def _savepoint_name(sql: str) -> str:
     return sql.lower().rstrip("; \n").split()[-1].strip('"`')

@@ -38,15 +38,17 @@ def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
     lag_us = parse_lag(lag)
     cache = cache.cache if isinstance(cache, AsyncCache) else cache
     if not isinstance(cache, Cache):
-        kind = type(cache)
+        cls = type(cache)
         raise TypeError(
-            f"cache must be a Cache or an AsyncCache, not {kind.__module__}.{kind.__name__}; nothing is tracked. "
+            f"cache must be a Cache or an AsyncCache, not {cls.__module__}.{cls.__name__}; nothing is tracked. "
             "A namespace is tracked with its cache"
         )
+
     cache._call_memoized_in_python()
     if not isinstance(cache, Tracked):
         base: type = type(cache)
         cache.__class__ = _tracked_class(base)
+
     tracked[cache] = max(lag_us, tracked.get(cache, 0))
     lags[cache] = lag_us
 
@@ -75,6 +77,7 @@ class Tracked(_Base):  # type: ignore[misc]
     def get(self, key: str, default: Any = None, *, read_quorum: Any = None, **kwargs: Any) -> Any:
         if is_hidden(self, key):
             return own_entry(self, key, default)
+
         found = super().get(key, default, read_quorum=read_quorum, **kwargs)
         if found[1] == MISS:
             note_misses([key])
@@ -83,6 +86,7 @@ class Tracked(_Base):  # type: ignore[misc]
     def _get_here(self, key: str, default: Any, read_quorum: Any, copy: Any = None) -> Any:
         if is_hidden(self, key):
             return own_entry(self, key, default)
+
         found = super()._get_here(key, default, read_quorum, copy)
         if found is None or found[1] == MISS:
             note_misses([key])
@@ -122,6 +126,7 @@ class Tracked(_Base):  # type: ignore[misc]
             view.clear_at_end(self, "", clear_again)
         else:
             repeat_at_end(self, ("clear", timestamp), clear_again, only_if_written=True)
+
         try:
             return super().clear(timestamp)
         finally:

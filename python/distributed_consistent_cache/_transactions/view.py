@@ -30,26 +30,31 @@ def is_key(key: object) -> bool:
 
 def is_hidden(cache: Cache[Any], key: object) -> bool:
     """Return whether the commit will change a key, so that the caller sees `own_put` instead of the cache's value."""
-    for one in _transactions.get():
-        changes = one.changes.get(cache)
-        if changes is None or not isinstance(key, str) or not one.is_running():
+    for transaction in _transactions.get():
+        changes = transaction.changes.get(cache)
+        if changes is None or not isinstance(key, str) or not transaction.is_running():
             continue
-        if isinstance(changes.last(key), Put) or (changes.invalidates(key) and one.is_dirty()):
+        if isinstance(changes.last(key), Put) or (changes.invalidates(key) and transaction.is_dirty()):
             return True
     return False
 
 
 def own_put(cache: Cache[Any], key: str) -> Put | None:
     """Return the caller's deferred put of a key, unless it has removed the key since or the value has expired."""
-    for one in open_for(cache):
-        if cache in one.changes and isinstance(put := one.changes[cache].last(key), Put):
+    for transaction in open_for(cache):
+        if cache in transaction.changes and isinstance(put := transaction.changes[cache].last(key), Put):
             return put if put.expires_ms > cache._ttl_clock_ms() else None
     return None
 
 
 def deferred_keys(cache: Cache[Any]) -> set[str]:
     """Return the keys for which the caller has deferred a put."""
-    return {put.key for one in open_for(cache) if cache in one.changes for put in one.changes[cache].puts}
+    return {
+        put.key
+        for transaction in open_for(cache)
+        if cache in transaction.changes
+        for put in transaction.changes[cache].puts
+    }
 
 
 def own_entry(cache: Cache[Any], key: str, default: Any) -> tuple[Any, int]:
@@ -74,26 +79,28 @@ def expiry_ms(cache: Cache[Any], ttl: float | None) -> float:
 def defer_put(cache: Cache[Any], key: str, load: Callable[[], Any], timestamp: int | None, ttl: float | None) -> None:
     """Record a put that waits for the commit of every open transaction that has written."""
     transactions = open_for(cache)
-    uncommitted = {one.changes_of(cache) for one in transactions if one.is_dirty()}
-    shown = cache.now() if timestamp is None else timestamp
-    put = Put(key, load, expiry_ms(cache, ttl), shown, timestamp is not None, uncommitted)
-    for one in transactions:
-        one.changes_of(cache).defer(put)
+    uncommitted = {transaction.changes_of(cache) for transaction in transactions if transaction.is_dirty()}
+    put_timestamp = cache.now() if timestamp is None else timestamp
+    put = Put(key, load, expiry_ms(cache, ttl), put_timestamp, timestamp is not None, uncommitted)
+
+    for transaction in transactions:
+        transaction.changes_of(cache).defer(put)
 
 
 def note_applied(cache: Cache[Any], key: str, change: Applied = Applied.FINAL) -> None:
     """Record a change that acts at once."""
-    for one in open_for(cache):
-        one.changes_of(cache).apply(key, change, has_written=one.has_written)
+    for transaction in open_for(cache):
+        transaction.changes_of(cache).apply(key, change, has_written=transaction.has_written)
 
 
 def note_swap(cache: Cache[Any], key: str) -> Put | None:
     """Record a compare-and-swap. Returns the deferred put that it applies to, or None if it applies to the cache."""
     if not is_hidden(cache, key):
         return None
+
     if (put := own_put(cache, key)) is None:
-        for one in open_for(cache):
-            changes = one.changes_of(cache)
+        for transaction in open_for(cache):
+            changes = transaction.changes_of(cache)
             if isinstance(changes.last(key), Put):
                 # The put has expired.
                 changes.apply(key, Applied.INVALIDATION, has_written=True)
@@ -103,45 +110,49 @@ def note_swap(cache: Cache[Any], key: str) -> Put | None:
 
 def note_clear(cache: Cache[Any], prefix: str) -> None:
     """Record that the caller invalidates all keys with this prefix."""
-    for one in open_for(cache):
-        one.changes_of(cache).clear(prefix)
+    for transaction in open_for(cache):
+        transaction.changes_of(cache).clear(prefix)
 
 
 def clear_at_end(cache: Cache[Any], prefix: str, clear: Clear, *, replaces: bool = True) -> None:
     """Clear a prefix again after each open transaction, if that changes the database."""
-    for one in open_for(cache):
-        clears = one.changes_of(cache).clears
+    for transaction in open_for(cache):
+        clears = transaction.changes_of(cache).clears
         if replaces or prefix not in clears:
             clears[prefix] = clear
 
 
-def note_namespace(cache: Cache[Any], prefix: str, cleared: int) -> None:
+def note_namespace(cache: Cache[Any], prefix: str, cleared_at: int) -> None:
     """Record when a namespace was last cleared, so that no put from an older snapshot gets into it."""
-    for one in open_for(cache):
-        if cleared >= one.as_of(cache):
-            one.changes_of(cache).outdated[prefix] = cleared
+    for transaction in open_for(cache):
+        if cleared_at >= transaction.as_of(cache):
+            transaction.changes_of(cache).outdated[prefix] = cleared_at
 
 
 def note_deleted(cache: Cache[Any], names: Collection[str], *, are_prefixes: bool = False) -> None:
     """Record deletes that the caller has just made, so that its puts do not lose to them."""
     if not is_tracking(cache):
         return
+
     # The cache may be closed.
     with contextlib.suppress(CacheError):
         now = cache.now()
         transactions = open_for(cache)
-        for one in transactions:
-            one.changes_of(cache).deletes.add(names, now, are_prefixes=are_prefixes)
+        for transaction in transactions:
+            transaction.changes_of(cache).deletes.add(names, now, are_prefixes=are_prefixes)
+
         if lag_us := tracked[cache]:
-            oldest = min([now - lag_us, *(one.as_of(cache) for one in transactions)])
+            oldest = min([now - lag_us, *(transaction.as_of(cache) for transaction in transactions)])
             own_calls.note_deletes(cache, names, now, oldest, are_prefixes=are_prefixes)
 
 
 def deletes_after(cache: Cache[Any], key: str) -> int | None:
     """Return the timestamp after which a delete beats the caller's put, or None if a namespace's clear has done so."""
     transactions = open_for(cache)
-    all_changes = [one.changes[cache] for one in transactions if cache in one.changes]
-    own = [own_calls.last_delete(cache, key), *(changes.deletes.last(key) for changes in all_changes)]
-    since = max(min(one.as_of(cache) for one in transactions), *own)
+    all_changes = [transaction.changes[cache] for transaction in transactions if cache in transaction.changes]
+    own_deletes = [own_calls.last_delete(cache, key), *(changes.deletes.last(key) for changes in all_changes)]
+    since = max(min(transaction.as_of(cache) for transaction in transactions), *own_deletes)
+
     clears = [item for changes in all_changes for item in changes.outdated.items()]
-    return None if any(cleared > since and key.startswith(prefix) for prefix, cleared in clears) else since
+    is_cleared = any(cleared_at > since and key.startswith(prefix) for prefix, cleared_at in clears)
+    return None if is_cleared else since

@@ -36,9 +36,9 @@ _Result = TypeVar("_Result")
 Native: TypeAlias = "Callable[..., Awaitable[Any]]"
 
 
-def is_timestamp(given: Any) -> bool:
+def is_timestamp(value: Any) -> bool:
     """Return whether the cache accepts this as the timestamp of a write."""
-    return given is None or (hasattr(given, "__index__") and 0 <= given < 2**63)
+    return value is None or (hasattr(value, "__index__") and 0 <= value < 2**63)
 
 
 async def put(
@@ -53,14 +53,17 @@ async def put(
 ) -> Any:
     """Put a value while a transaction is open."""
     cache = driver.cache
-    plain = functools.partial(native, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
+    native_put = functools.partial(native, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
     if not (view.is_key(key) and is_timestamp(timestamp)):
         with suspended():
-            return await plain()
+            return await native_put()
+
     if has_written(cache):
         seconds = None if ttl is None else _seconds("ttl", ttl)
-        view.defer_put(cache, key, _freeze(cache, key, value), None if timestamp is None else index(timestamp), seconds)
+        load = _freeze(cache, key, value)
+        view.defer_put(cache, key, load, None if timestamp is None else index(timestamp), seconds)
         return True
+
     if (since := view.deletes_after(cache, key)) is None:
         return False
     with suspended():
@@ -69,12 +72,14 @@ async def put(
                 driver,
                 key,
                 Guard(since),
-                lambda seen: driver.compare_and_put(key, value, seen, ttl, write_quorum),
-                plain,
+                lambda expected: driver.compare_and_put(key, value, expected, ttl, write_quorum),
+                native_put,
             )
         else:
             # An older timestamp, such as a version number, decides by itself.
-            is_stored = not (timestamp > since and await _is_deleted(driver, key, since)) and await plain()
+            has_lost = timestamp > since and await _is_deleted(driver, key, since)
+            is_stored = not has_lost and await native_put()
+
     if is_stored:
         view.note_applied(cache, key)
     return is_stored
@@ -93,6 +98,7 @@ def _freeze(cache: Cache[Any], key: str, value: Any) -> Callable[[], Any]:
         return functools.partial(pickle.loads, pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
     except Exception:  # noqa: BLE001 - the cache may have another serializer, and has the better message
         pass
+
     (fill,) = cache._begin_fills([key])
     try:
         fill.set(cache, value, fill.timestamp, None, [])
@@ -105,50 +111,59 @@ async def put_many(driver: Driver, native: Native, items: Any, timestamp: Any = 
     """Put values while a transaction is open. Returns the keys that were rejected."""
     if isinstance(items, (str, bytes)):
         return await native(items, timestamp, **options)
+
     rejected = []
     for item in items.items() if hasattr(items, "items") else items:
         if not (isinstance(item, (tuple, list)) and len(item) in (2, 3)):
             with suspended():
                 await native([item], timestamp, **options)
-        elif not await driver.forward("put", item[0], item[1], item[2] if len(item) == 3 else timestamp, **options):
-            rejected.append(item[0])
+            continue
+
+        key, value = item[:2]
+        item_timestamp = item[2] if len(item) == 3 else timestamp
+        if not await driver.forward("put", key, value, item_timestamp, **options):
+            rejected.append(key)
     return rejected
 
 
 async def remove(
-    driver: Driver, given: Iterable[Any], timestamp: Any, native: Callable[[], Awaitable[_Result]]
+    driver: Driver, raw_keys: Iterable[Any], timestamp: Any, native: Callable[[], Awaitable[_Result]]
 ) -> tuple[_Result, int]:
     """Remove keys. Returns the result of `native`, and how many of the keys had a deferred put."""
     cache = driver.cache
-    keys = [key for key in given if view.is_key(key) and is_timestamp(timestamp)]
-    is_open = bool(open_for(cache))
+    keys = [key for key in raw_keys if view.is_key(key) and is_timestamp(timestamp)]
+    is_in_transaction = bool(open_for(cache))
     locks = set()
-    had_puts = sum(view.own_put(cache, key) is not None for key in set(keys)) if is_open else 0
+    deferred_count = sum(view.own_put(cache, key) is not None for key in set(keys)) if is_in_transaction else 0
+
     try:
         with suspended():
-            if keys and is_open:
+            if keys and is_in_transaction:
                 locks = await history.locks_among(driver, keys)
             # The record comes first: a caller that sees a refill of the key must also find the record.
             if keys and timestamp is None:
                 await history.record(driver, Event.DELETED, keys)
-            return await native(), had_puts
+            return await native(), deferred_count
     finally:
-        for key in keys if is_open else ():
+        for key in keys if is_in_transaction else ():
             view.note_applied(cache, key, Applied.LOCK if key in locks else Applied.INVALIDATION)
         view.note_deleted(cache, keys)
 
 
 async def remove_one(driver: Driver, native: Native, key: str, timestamp: Any = None, **options: Any) -> bool:
     """Remove a key. Returns whether it had a value or a deferred put."""
-    return any(await remove(driver, [key], timestamp, lambda: native(key, timestamp, **options)))
+    is_removed, deferred_count = await remove(driver, [key], timestamp, lambda: native(key, timestamp, **options))
+    return bool(is_removed or deferred_count)
 
 
 async def remove_many(driver: Driver, native: Native, keys: Any, timestamp: Any = None, **options: Any) -> Any:
     """Remove keys. Returns how many had a value or a deferred put."""
     if isinstance(keys, (str, bytes)):
         return await native(keys, timestamp, **options)
+
     keys = list(keys)
-    return max(await remove(driver, keys, timestamp, lambda: native(keys, timestamp, **options)))
+    removed_count, deferred_count = await remove(driver, keys, timestamp, lambda: native(keys, timestamp, **options))
+    return max(removed_count, deferred_count)
 
 
 async def compare_and_put(
@@ -157,6 +172,7 @@ async def compare_and_put(
     """Compare-and-swap while a transaction is open."""
     if (deferred := view.note_swap(driver.cache, key)) is not None:
         return expected == deferred.timestamp and await driver.put(key, value, None, ttl)
+
     with suspended():
         is_stored = await driver.compare_and_put(key, value, expected, ttl, write_quorum)
     if is_stored:
@@ -168,6 +184,7 @@ async def compare_and_remove(driver: Driver, _: Native, key: str, expected: Any,
     """Remove a key if it is unchanged. That is not repeated, unless it applies to a deferred put."""
     if (deferred := view.note_swap(driver.cache, key)) is not None:
         return expected == deferred.timestamp and await driver.remove(key, None)
+
     with suspended():
         is_removed = await driver.compare_and_remove(key, expected, write_quorum)
     if is_removed or expected == view.MISS:

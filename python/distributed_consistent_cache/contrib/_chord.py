@@ -39,10 +39,10 @@ def _unpack(counter: int) -> tuple[int, int]:
 
 
 class Chord:
-    """The entries of one chord: a counter, a marker for each finished member, and the claim to finish it.
+    """The entries of one chord: a counter, a flag for each finished member, and the claim to finish it.
 
     call: calls a method of the cache by name, with retries. read: `get_many`, without false misses. key: the key of
-    the counter. counter_ttl, marker_ttl: seconds; 0 or None for no expiry. Markers and the claim outlive the counter,
+    the counter. counter_ttl, flag_ttl: seconds; 0 or None for no expiry. Flags and the claim outlive the counter,
     to recognize late deliveries.
     """
 
@@ -52,14 +52,14 @@ class Chord:
         read: Callable[[list[str]], dict[str, tuple[Any, int]]],
         key: str,
         counter_ttl: float | None,
-        marker_ttl: float | None,
+        flag_ttl: float | None,
     ) -> None:
         self._call = call
         self._read = read
         self.key = key
         self._claim_key = f"{key}.claim"
         self._counter_ttl = as_ttl(counter_ttl or None)
-        self._marker_ttl = as_ttl(marker_ttl or None)
+        self._flag_ttl = as_ttl(flag_ttl or None)
         self.has_claim = False
 
     def start(self, results: int) -> None:
@@ -80,7 +80,7 @@ class Chord:
 
     def mark(self, task_id: str) -> bool:
         """Record that a member has finished. Returns False if it had before."""
-        return bool(self._call("add", f"{self.key}.member.{task_id}", "", ttl=self._marker_ttl))
+        return bool(self._call("add", f"{self.key}.member.{task_id}", "", ttl=self._flag_ttl))
 
     def count(self, *, is_repeat: bool) -> tuple[int, int]:
         """Count a delivery. Returns the members and repeats so far. Raises ChordError if the counter was lost."""
@@ -118,4 +118,4 @@ class Chord:
 
     def finish(self) -> None:
         """Record that the callback has been sent or failed."""
-        self._call("put", self._claim_key, _FINISHED, ttl=self._marker_ttl)
+        self._call("put", self._claim_key, _FINISHED, ttl=self._flag_ttl)

@@ -78,20 +78,21 @@ def directives(headers: Mapping[str, str]) -> dict[str, str]:
     return {name.lower(): value.strip('"') for name, value in reversed(found)}
 
 
-def _names(listed: str) -> list[str]:
-    return [name.strip() for name in listed.split(",") if name.strip()]
+def _split_list(header: str) -> list[str]:
+    return [name.strip() for name in header.split(",") if name.strip()]
 
 
-def _seconds(text: str) -> float:
+def _parse_seconds(text: str) -> float:
     """Parse a number of seconds. Anything but a non-negative integer counts as 0."""
     return min(float(text), _SECONDS_MAX) if text.isdecimal() else 0.0
 
 
-def _lifetime(cache_control: Mapping[str, str], headers: Mapping[str, str], date: float) -> float:
+def _freshness_lifetime(cache_control: Mapping[str, str], headers: Mapping[str, str], date: float) -> float:
     """Return the freshness lifetime (4.2.1) of a response that is dated `date`, in seconds."""
     seconds = cache_control.get("s-maxage", cache_control.get("max-age"))
     if seconds is not None:
-        return _seconds(seconds)
+        return _parse_seconds(seconds)
+
     expires = parse_date(headers.get("expires", ""), date)
     return 0.0 if expires is None else min(expires - date, _SECONDS_MAX)
 
@@ -178,8 +179,8 @@ class Request:
     @property
     def is_cacheable(self) -> bool:
         """Whether a stored page may answer the request, and its response may be stored."""
-        is_whole = not self.headers.keys() & _CONDITIONS
-        return self.method in {"GET", "HEAD"} and is_whole and "no-store" not in self.cache_control
+        is_unconditional = not self.headers.keys() & _CONDITIONS
+        return self.method in {"GET", "HEAD"} and is_unconditional and "no-store" not in self.cache_control
 
     def matches(self, page: Page) -> bool:
         """Return whether a page of this URL matches the request's headers, according to its Vary header."""
@@ -192,10 +193,14 @@ class Request:
 
     def has_etag_of(self, page: Page) -> bool:
         """Return whether the client already has this page, according to If-None-Match."""
-        known = self.headers.get("if-none-match")
-        if known is None or page.status != 200:
+        client_etags = self.headers.get("if-none-match")
+        if client_etags is None or page.status != 200:
             return False
-        return known == "*" or by_name(page.headers).get("etag", "").removeprefix("W/") in _ETAG.findall(known)
+        if client_etags == "*":
+            return True
+
+        etag = by_name(page.headers).get("etag", "").removeprefix("W/")
+        return etag in _ETAG.findall(client_etags)
 
     def has(self, page: Page, now: float) -> bool:
         """Return whether the client already has a stored page (4.3.2). If-None-Match overrides If-Modified-Since."""
@@ -216,29 +221,33 @@ class Request:
         """
         headers = by_name(raw_headers)
         cache_control = directives(headers)
-        varies = {name.lower() for name in _names(headers.get("vary", ""))}
+        varies = {name.lower() for name in _split_list(headers.get("vary", ""))}
+
         if status not in _STATUSES or "set-cookie" in headers or "*" in varies or not _has_plain_framing(headers):
             return None
         if cache_control.keys() & {"no-store", "private", "no-cache"}:
             return None
+
         # Stricter than 3.5, which also accepts s-maxage: apps send that for its lifetime, on protected routes too.
         if "public" not in cache_control:
             if "authorization" in self.credentials or not varies.issuperset(self.credentials):
                 return None
             varies.add(_CREDENTIALS)
+
         # A missing Date is not added: ASGI servers such as uvicorn add theirs regardless, and two would be invalid.
         date = _date_or(headers.get("date", ""), received_at)
         # Of several ages the first counts (5.1). It is relative to the request, and Date may show a higher one (4.2.3).
-        age = _seconds(headers.get("age", "").partition(",")[0].strip())
+        age = _parse_seconds(headers.get("age", "").partition(",")[0].strip())
         made_at = min(requested_at - age, date)
-        stale_at = made_at + _lifetime(cache_control, headers, date)
+        stale_at = made_at + _freshness_lifetime(cache_control, headers, date)
         if stale_at <= received_at:
             return None
+
         modified_at = int(_date_or(headers.get("last-modified", ""), date))
-        unstored = _UNSTORED_HEADERS.union(_names(headers.get("connection", "").lower()))
-        kept = [
+        unstored = _UNSTORED_HEADERS.union(_split_list(headers.get("connection", "").lower()))
+        stored_headers = [
             (bytes(name), bytes(value)) for name, value in raw_headers if name.decode("latin-1").lower() not in unstored
         ]
-        asked = {name: self.headers.get(name, "") for name in sorted(varies)}
-        tags = [ALL_PAGES, self.path, *_names(headers.get("cache-tag", ""))]
-        return Page(status, kept, b"", made_at, stale_at, modified_at, asked, tags)
+        vary_values = {name: self.headers.get(name, "") for name in sorted(varies)}
+        tags = [ALL_PAGES, self.path, *_split_list(headers.get("cache-tag", ""))]
+        return Page(status, stored_headers, b"", made_at, stale_at, modified_at, vary_values, tags)

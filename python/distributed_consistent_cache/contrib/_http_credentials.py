@@ -32,12 +32,12 @@ _HEADER_NAME: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
 _CLIENT_CERTIFICATE: Final = ":client-certificate"
 
 
-def parse_header_names(given: object) -> tuple[str, ...]:
+def parse_header_names(value: object) -> tuple[str, ...]:
     """Validate `credential_headers`, a name or an iterable of names. Raises TypeError or ValueError."""
-    listed = given if isinstance(given, Iterable) and not isinstance(given, str | bytes) else [given]
+    candidates = value if isinstance(value, Iterable) and not isinstance(value, str | bytes) else [value]
     names = set()
 
-    for name in listed:
+    for name in candidates:
         if not (isinstance(name, str) and _HEADER_NAME.fullmatch(name.strip())):
             error = ValueError if isinstance(name, str) else TypeError
             raise error(

@@ -30,18 +30,22 @@ _FORMATS: Final = [
 
 def parse_date(text: str, now: float) -> float | None:
     """Return a date in seconds since 1970, or None if it is invalid. now: decides the century of a two-digit year."""
-    found = next(filter(None, (pattern.fullmatch(text) for pattern in _FORMATS)), None) if text else None
-    if found is None:
+    matches = (pattern.fullmatch(text) for pattern in _FORMATS)
+    match = next(filter(None, matches), None) if text else None
+    if match is None:
         return None
-    year = int(found["year"])
-    month = _MONTHS.index(found["month"].lower()) + 1
-    if len(found["year"]) == 2:
+
+    year = int(match["year"])
+    month = _MONTHS.index(match["month"].lower()) + 1
+    if len(match["year"]) == 2:
         # The latest year with these digits that is at most 50 years ahead.
         latest = time.gmtime(now).tm_year + 50
         year = latest - (latest - year) % 100
+
     try:
-        minute = datetime(year, month, int(found["day"]), int(found["hour"]), int(found["minute"]), tzinfo=UTC)
+        minute = datetime(year, month, int(match["day"]), int(match["hour"]), int(match["minute"]), tzinfo=UTC)
     except ValueError:
         return None
+
     # A leap second is rounded down, so that nothing expires late.
-    return minute.timestamp() + min(int(found["second"]), 59)
+    return minute.timestamp() + min(int(match["second"]), 59)

@@ -26,13 +26,14 @@ async def confirm_misses(
 
     Raises NoLiveNodeError if the server of a key does not answer, or withholds its value for now.
     """
-    stored = await _stored(driver, keys)
+    stored = await _stored_keys(driver, keys)
     if not stored:
         return {}
+
     is_recovering = _is_recovering(driver.cache)
     found = await read(stored)
     # Such a value has expired, unless its server is not trusted yet or has failed again.
-    if await _stored(driver, [key for key in stored if key not in found]) and is_recovering:
+    if await _stored_keys(driver, [key for key in stored if key not in found]) and is_recovering:
         raise NoLiveNodeError("the cache server is recovering, so the key's value cannot be read yet; try again")
     return found
 
@@ -45,10 +46,11 @@ def _is_recovering(cache: Cache[Any]) -> bool:
         return False
 
 
-async def _stored(driver: Driver, keys: list[str]) -> list[str]:
+async def _stored_keys(driver: Driver, keys: list[str]) -> list[str]:
     """Return the keys whose last write was a put."""
     if not keys:
         return []
+
     try:
         writes, _ = await driver.on_server(driver.cache._last_writes, keys)
     except NoLiveNodeError:

@@ -55,10 +55,10 @@ def is_missing(value: Any) -> bool:
 
 def security_word(value: Any) -> str | None:
     """Return a word for TLS or a login in the site's own code of a class, or None if it has none."""
-    own = [base for base in _bases(value) if not is_standard(base)]
+    custom_bases = [base for base in _bases(value) if not is_standard(base)]
     # The name of a TLS connection class asks for nothing but TLS, which is applied.
-    names = [base.__name__ for base in own if inspect.isclass(base) and not is_tls_connection(base)]
-    texts = [*names, *(text for base in own for text in _texts(base))]
+    names = [base.__name__ for base in custom_bases if inspect.isclass(base) and not is_tls_connection(base)]
+    texts = [*names, *(text for base in custom_bases for text in _texts(base))]
     words = (word.lower() for text in texts for word in _WORD.findall(text))
     return next((word for word in words if word in _SECURITY_WORDS), None)
 
@@ -77,7 +77,8 @@ def _texts(value: Any, *, is_member: bool = False) -> Iterator[str]:
     """Yield the names and the string constants in a class or a callable. Prose, such as a docstring, is left out."""
     parts: list[Any] = []
     if isinstance(value, str):
-        yield from [value] * (" " not in value)
+        if " " not in value:
+            yield value
     elif inspect.isclass(value) and is_member:
         parts = [base.__name__ for base in value.__mro__]
     elif inspect.isclass(value):
@@ -92,5 +93,6 @@ def _texts(value: Any, *, is_member: bool = False) -> Iterator[str]:
         parts = [value.co_names, value.co_consts]
     elif isinstance(value, dict | tuple):
         parts = list(value.items() if isinstance(value, dict) else value)
+
     for part in parts:
         yield from _texts(part, is_member=True)

@@ -1,4 +1,4 @@
-//! `Cache.get_or_compute`: its hit path. `miss/` runs the usual miss, and `_verbs.py` everything else.
+//! `Cache.get_or_compute`: its hit path. `miss/` runs the usual miss, and `_methods.py` everything else.
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};

@@ -2,7 +2,6 @@
 
 The backend tries these first on a cache that tracks no transactions. Each makes the call that its operation in
 `_operations.py` or `_guarded.py` begins with. If that does not settle it, it returns the `Call` that continues.
-`guards` is the option `guard_sets`.
 """
 
 from __future__ import annotations
@@ -39,54 +38,58 @@ class Write(NamedTuple):
     fallback: Any = False
 
 
-def _put(cache: Cache[Any], guards: bool, key: str, value: Any, ttl: float) -> Any:
+def _put(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
     if ttl <= 0:
         return UNTRIED
-    if not guards or (miss := _recent.miss_of(cache, key)) is None:
+    if not guards_sets or (miss := _recent.miss_of(cache, key)) is None:
         return cache.put(key, value, ttl=ttl)
     if miss.lost is not None:
         return UNTRIED
-    return _after_miss(cache, key, value, ttl, cache._put_after_misses([(key, value, miss.timestamp)], ttl, False))
+
+    verdicts = cache._put_after_misses([(key, value, miss.timestamp)], ttl, False)
+    return _finish_guarded_put(cache, key, value, ttl, verdicts)
 
 
-async def _put_async(request: Request, cache: Cache[Any], guards: bool, key: str, value: Any, ttl: float) -> Any:
+async def _put_async(request: Request, cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
     if ttl <= 0:
         return UNTRIED
-    if not guards or (miss := _recent.miss_of(cache, key)) is None:
+    if not guards_sets or (miss := _recent.miss_of(cache, key)) is None:
         return await request(cache._run_put, key, value, None, ttl, None)
     if miss.lost is not None:
         return UNTRIED
+
     verdicts = await request(cache._put_after_misses, [(key, value, miss.timestamp)], ttl, False)
-    return _after_miss(cache, key, value, ttl, verdicts)
+    return _finish_guarded_put(cache, key, value, ttl, verdicts)
 
 
-def _after_miss(cache: Cache[Any], key: str, value: Any, ttl: float, verdicts: list[Any]) -> bool | Call:
+def _finish_guarded_put(cache: Cache[Any], key: str, value: Any, ttl: float, verdicts: list[Any]) -> bool | Call:
     if verdicts[0] == "lost":
         cache._count(key, "sets_lost")
         return Call(guarded.end_lost_put, (key, value, ttl))
+
     _recent.forget_miss(cache, key)
     return verdicts[0] == "stored" or Call(operations.put, (key, value, ttl))
 
 
-def _add(cache: Cache[Any], guards: bool, key: str, value: Any, ttl: float) -> Any:
-    if ttl <= 0 or (guards and _recent.miss_of(cache, key) is not None):
+def _add(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
+    if ttl <= 0 or (guards_sets and _recent.miss_of(cache, key) is not None):
         return UNTRIED
 
     met = cache._read_and_apply([key], "add", value, ttl, True)
     if (timestamp := _unreadable_timestamp(met)) is not None:
-        return cache.compare_and_put(key, value, timestamp, ttl=ttl) and _note_added(cache, guards, key)
-    return _added(cache, guards, key, met)
+        return cache.compare_and_put(key, value, timestamp, ttl=ttl) and _note_added(cache, guards_sets, key)
+    return _finish_add(cache, guards_sets, key, met)
 
 
-async def _add_async(request: Request, cache: Cache[Any], guards: bool, key: str, value: Any, ttl: float) -> Any:
-    if ttl <= 0 or (guards and _recent.miss_of(cache, key) is not None):
+async def _add_async(request: Request, cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
+    if ttl <= 0 or (guards_sets and _recent.miss_of(cache, key) is not None):
         return UNTRIED
 
     met = await request(cache._read_and_apply, [key], "add", value, ttl, True)
     if (timestamp := _unreadable_timestamp(met)) is not None:
         is_added = await request(cache._run_compare_and_put, key, value, timestamp, ttl, None)
-        return is_added and _note_added(cache, guards, key)
-    return _added(cache, guards, key, met)
+        return is_added and _note_added(cache, guards_sets, key)
+    return _finish_add(cache, guards_sets, key, met)
 
 
 def _unreadable_timestamp(met: list[Met] | None) -> int | None:
@@ -97,45 +100,47 @@ def _unreadable_timestamp(met: list[Met] | None) -> int | None:
     return timestamp if isinstance(value, SerializationError) else None
 
 
-def _added(cache: Cache[Any], guards: bool, key: str, met: list[Met] | None) -> Any:
+def _finish_add(cache: Cache[Any], guards_sets: bool, key: str, met: list[Met] | None) -> Any:
     if met is None or not met[0][0]:
         return False if met is not None and operations.is_present(met[0]) else UNTRIED
-    return _note_added(cache, guards, key)
+    return _note_added(cache, guards_sets, key)
 
 
-def _note_added(cache: Cache[Any], guards: bool, key: str) -> bool:
-    if guards:
+def _note_added(cache: Cache[Any], guards_sets: bool, key: str) -> bool:
+    if guards_sets:
         _recent.note_lock(cache, (), key, is_shared=True)
     return True
 
 
-def _delete(cache: Cache[Any], guards: bool, key: str) -> bool | Call:
-    releases = [_recent.note_delete(cache, (), key)] if guards else None
-    return _deleted(key, releases, cache._read_and_apply([key], "remove", releases, None, True))
+def _delete(cache: Cache[Any], guards_sets: bool, key: str) -> bool | Call:
+    releases = [_recent.note_delete(cache, (), key)] if guards_sets else None
+    return _finish_delete(key, releases, cache._read_and_apply([key], "remove", releases, None, True))
 
 
-async def _delete_async(request: Request, cache: Cache[Any], guards: bool, key: str) -> bool | Call:
-    releases = [_recent.note_delete(cache, (), key)] if guards else None
-    return _deleted(key, releases, await request(cache._read_and_apply, [key], "remove", releases, None, True))
+async def _delete_async(request: Request, cache: Cache[Any], guards_sets: bool, key: str) -> bool | Call:
+    releases = [_recent.note_delete(cache, (), key)] if guards_sets else None
+    return _finish_delete(key, releases, await request(cache._read_and_apply, [key], "remove", releases, None, True))
 
 
-def _deleted(key: str, releases: list[bool] | None, met: list[Met] | None) -> bool | Call:
+def _finish_delete(key: str, releases: list[bool] | None, met: list[Met] | None) -> bool | Call:
     return Call(operations.delete, (key, releases)) if met is None else met[0][0] and operations.is_present(met[0])
 
 
-def _incr(cache: Cache[Any], guards: bool, key: str, delta: int, creates: bool) -> Any:
-    if type(delta) is not int or (guards and _recent.miss_of(cache, key) is not None):
+def _incr(cache: Cache[Any], guards_sets: bool, key: str, delta: int, creates: bool) -> Any:
+    if type(delta) is not int or (guards_sets and _recent.miss_of(cache, key) is not None):
         return UNTRIED
-    return _counted(key, delta, creates, cache._increment(key, delta, math.inf, creates, None))
+    return _finish_incr(key, delta, creates, cache._increment(key, delta, math.inf, creates, None))
 
 
-async def _incr_async(request: Request, cache: Cache[Any], guards: bool, key: str, delta: int, creates: bool) -> Any:
-    if type(delta) is not int or (guards and _recent.miss_of(cache, key) is not None):
+async def _incr_async(
+    request: Request, cache: Cache[Any], guards_sets: bool, key: str, delta: int, creates: bool
+) -> Any:
+    if type(delta) is not int or (guards_sets and _recent.miss_of(cache, key) is not None):
         return UNTRIED
-    return _counted(key, delta, creates, await request(cache._increment, key, delta, math.inf, creates, None))
+    return _finish_incr(key, delta, creates, await request(cache._increment, key, delta, math.inf, creates, None))
 
 
-def _counted(key: str, delta: int, creates: bool, total: tuple[int | None] | None) -> int | Call | None:
+def _finish_incr(key: str, delta: int, creates: bool, total: tuple[int | None] | None) -> int | Call | None:
     return Call(operations.incr_by_swap, (key, delta, creates), None) if total is None else total[0]
 
 

@@ -36,14 +36,18 @@ async def put(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
         return await delete(cache, key)
     if _recent.miss_of(cache.cache, key) is None:
         return await operations.put(cache, key, value, ttl)
+
     try:
-        verdict = (await GuardedCalls(driver_of(cache)).decide({key: value}, ttl)).get(key, "unguarded")
+        verdicts = await GuardedCalls(driver_of(cache)).decide({key: value}, ttl)
+        verdict = verdicts.get(key, "unguarded")
     except ValueTooLargeError:
         # The plain call removes the old value, and raises this again.
         verdict = "unguarded"
+
     if verdict == "unguarded":
         _recent.forget_miss(cache.cache, key)
         return await operations.put(cache, key, value, ttl)
+
     await _end_miss(cache, key, value, ttl, has_lost=verdict == "lost")
     return verdict == "stored"
 
@@ -66,9 +70,11 @@ async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str
     if ttl <= 0:
         await delete_many(cache, items)
         return []
+
     if not _recent.misses_among(cache.cache, (), items):
         _recent.forget_misses(cache.cache, (), items)
         return await operations.put_many(cache, items, names, ttl)
+
     try:
         return [names[key] for key in await GuardedCalls(driver_of(cache)).set_many(items, ttl)]
     except ValueTooLargeError:
@@ -79,12 +85,16 @@ async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str
 async def add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if ttl <= 0:
         return await operations.add(cache, key, value, ttl)
+
     calls = GuardedCalls(driver_of(cache))
-    verdict = (await calls.decide({key: value}, ttl, is_add=True)).get(key, "unguarded")
+    verdicts = await calls.decide({key: value}, ttl, is_add=True)
+    verdict = verdicts.get(key, "unguarded")
     if verdict == "present":
         # An unreadable value counts as absent.
         entry = await operations.read(cache, key, None)
-        verdict = "unguarded" if entry.timestamp != MISS and not entry.is_present else verdict
+        if entry.timestamp != MISS and not entry.is_present:
+            verdict = "unguarded"
+
     is_added = await operations.add(cache, key, value, ttl) if verdict == "unguarded" else verdict == "stored"
     calls.note_add(key, value, is_added=is_added)
     await _end_miss(cache, key, value, ttl, has_lost=verdict == "lost")
@@ -105,6 +115,7 @@ async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | No
         # The caller has just created this counter, and does not expect an error.
         await operations.add(cache, key, lost.number, lost.ttl)
         total = await operations.incr(cache, key, delta, creates)
+
     if total is not None:
         _recent.forget_miss(cache.cache, key)
     return total

@@ -57,8 +57,10 @@ class Migration(BaseCache):
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(with_parsed_timeout(params))
         self._alias = params.get("FROM", "")
-        self._new, self._old = Cache(location, params), _old_backend(self._alias)
+        self._new = Cache(location, params)
+        self._old = _old_backend(self._alias)
         self._prefix = str(lower_case(params.get("OPTIONS", {})).get("prefix", "dcc:"))
+
         problem = f"the entry of CACHES that migrates from {self._alias!r} is invalid"
         if any(getattr(self, name) != getattr(self._old, name) for name in ("key_prefix", "version", "key_func")):
             raise SettingsError(f"{problem}: give it the KEY_PREFIX, VERSION and KEY_FUNCTION of that entry")
@@ -66,12 +68,14 @@ class Migration(BaseCache):
             raise SettingsError(f"{problem}: its cache is private to each process. Set LOCATION to a server")
         if isinstance(self._new._shared, TrackedShared):
             raise SettingsError(f"{problem}: turn on track_transactions only after the migration")
+
         try:
             self._old_store = OldStore(self._old)
         except (AttributeError, NotImplementedError) as error:
             raise SettingsError(
                 f"{problem}: FROM must name an entry of django-redis or of Django's Redis backend, without sharding"
             ) from error
+
         # redis-py is optional, but the old backend needs it.
         from redis import RedisError
 
@@ -105,7 +109,9 @@ class Migration(BaseCache):
         try:
             old = self._old_store
             new = NewStore(self._new._shared.cache())
-            copy_key(new if is_switched else old, old if is_switched else new, key)
+            source = new if is_switched else old
+            target = old if is_switched else new
+            copy_key(source, target, key)
         except self._errors as error:
             _LOG.warning(
                 "a write was not copied to the %s cache, which may have an older value: %s",
@@ -114,7 +120,7 @@ class Migration(BaseCache):
             )
 
     def set_many(self, data: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
-        keys = [self.make_key(key, _version(1, args, kwargs)) for key in data]
+        keys = [self.make_key(key, _version_argument(1, args, kwargs)) for key in data]
         return self._write(lambda backend: backend.set_many(data, *args, **kwargs), keys)
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> Any:
@@ -123,13 +129,14 @@ class Migration(BaseCache):
         return self._write(lambda backend: backend.delete_many(keys, version=version), full_keys)
 
     def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> Any:
-        old = self.version if version is None else version
-        keys = self.make_key(key, old), self.make_key(key, old + delta)
+        old_version = self.version if version is None else version
+        keys = self.make_key(key, old_version), self.make_key(key, old_version + delta)
         return self._write(lambda backend: backend.incr_version(key, delta, version), keys)
 
     def delete_pattern(self, *args: Any, **kwargs: Any) -> Any:
-        old, new = [backend.delete_pattern(*args, **kwargs) for backend in (self._old, self._new)]
-        return new if self._is_switched() else old
+        deleted_from_old = self._old.delete_pattern(*args, **kwargs)
+        deleted_from_new = self._new.delete_pattern(*args, **kwargs)
+        return deleted_from_new if self._is_switched() else deleted_from_old
 
     def clear(self) -> None:
         self._old_store.clear()
@@ -142,6 +149,7 @@ class Migration(BaseCache):
         # Nothing is known about the keys of a KEY_FUNCTION.
         pattern = f"{escape(self.key_prefix)}:*" if self.key_func is default_key_func else "*"
         new = NewStore(self._new._shared.cache())
+
         # The new cache may be in the same database. Its records cannot be decoded, but its leases read as numbers.
         keys = (key for key in self._old_store.scan(pattern) if not key.startswith(f"{self._prefix}~"))
         return sum(copy_key(self._old_store, new, key) for key in keys if self._old_store.read(key))
@@ -149,14 +157,16 @@ class Migration(BaseCache):
 
 def switch(entries: Mapping[str, Migration]) -> dict[str, int]:
     """Copy and switch the entries that have not switched yet. Returns the number of copied keys for each alias."""
-    waiting = {alias: entry for alias, entry in entries.items() if not entry._old_store.is_switched(entry._prefix)}
+    pending = {alias: entry for alias, entry in entries.items() if not entry._old_store.is_switched(entry._prefix)}
+
     # Old workers did not copy their deletes. Entries may share a cache, so all are cleared before the first is filled.
-    for entry in waiting.values():
+    for entry in pending.values():
         entry._new._shared.cache().clear()
-    if waiting:
+    if pending:
         time.sleep(_CLEAR_SECONDS)
-    copied = {alias: entry._copy_all() for alias, entry in waiting.items()}
-    for entry in waiting.values():
+
+    copied = {alias: entry._copy_all() for alias, entry in pending.items()}
+    for entry in pending.values():
         entry._old_store.set_switched(entry._prefix, is_switched=True)
     return copied
 
@@ -176,7 +186,7 @@ def _old_backend(alias: str) -> Any:
     return caches[alias]
 
 
-def _version(position: int, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+def _version_argument(position: int, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
     return args[position] if len(args) > position else kwargs.get("version")
 
 
@@ -185,7 +195,7 @@ def _read(self: Migration, name: str, /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _write_key(self: Migration, name: str, /, key: str, *args: Any, **kwargs: Any) -> Any:
-    full_key = self.make_key(key, _version(_WRITES[name], args, kwargs))
+    full_key = self.make_key(key, _version_argument(_WRITES[name], args, kwargs))
     return self._write(lambda backend: getattr(backend, name)(key, *args, **kwargs), [full_key])
 
 

@@ -45,6 +45,7 @@ class OldStore:
             client = backend._cache
             self._encode = client._serializer.dumps
             self._decode = client._serializer.loads
+
         self._redis = client.get_client(write=True)
 
     def read(self, key: str) -> Entry | None:
@@ -52,6 +53,7 @@ class OldStore:
         data, ttl_ms = self._redis.pipeline(transaction=False).get(key).pttl(key).execute()
         if data is None or ttl_ms in (0, -2):
             return None
+
         try:
             value = self._decode(data)
         except Exception:  # noqa: BLE001 - a lock's token or another program's data can raise anything
@@ -82,7 +84,10 @@ class OldStore:
         return bool(self._redis.sismember(_SWITCHED_KEY, name))
 
     def set_switched(self, name: str, *, is_switched: bool) -> None:
-        (self._redis.sadd if is_switched else self._redis.srem)(_SWITCHED_KEY, name)
+        if is_switched:
+            self._redis.sadd(_SWITCHED_KEY, name)
+        else:
+            self._redis.srem(_SWITCHED_KEY, name)
 
 
 class NewStore:
@@ -97,6 +102,7 @@ class NewStore:
             value, timestamp = self._cache.get(key, read_quorum="one")
         except SerializationError:
             return None
+
         ttl = as_ttl(self._cache.ttl(key))
         return None if timestamp == MISS or ttl <= 0 else Entry(value, ttl, timestamp)
 

@@ -90,7 +90,8 @@ async def present(cache: AnyCache, keys: Collection[str]) -> list[str]:
 
 async def get_many(cache: AnyCache, names: Mapping[str, str]) -> dict[str, Any]:
     """Return the values that are present. `names` maps each full key to its key in the result."""
-    return {names[key]: value for key, (value, _) in (await cache.get_many(names, on_error="skip")).items()}
+    found = await cache.get_many(names, on_error="skip")
+    return {names[key]: value for key, (value, _) in found.items()}
 
 
 async def has_key(cache: AnyCache, key: str) -> bool:
@@ -125,6 +126,7 @@ async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str
     if ttl <= 0:
         await cache.remove_many(items)
         return []
+
     try:
         return [names[key] for key in await cache.put_many(items, ttl=ttl)]
     except ValueTooLargeError:
@@ -144,6 +146,7 @@ async def get_or_add(cache: AnyCache, key: str, value: Any, ttl: float) -> Any:
         return entry.value
     if await add(cache, key, _SerializedOnce(value), ttl):
         return value
+
     entry = await read(cache, key)
     return entry.value if entry.is_present else value
 
@@ -155,8 +158,11 @@ async def _add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
             return met[0]
         if met is None and await cache.compare_and_put(key, value, MISS, ttl=ttl):
             return True
+
     entry = await read(cache, key)
-    return not entry.is_present and (ttl <= 0 or await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl))
+    if entry.is_present:
+        return False
+    return ttl <= 0 or await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl)
 
 
 async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
@@ -165,7 +171,11 @@ async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
 
     async def attempt() -> bool | None:
         entry = await read(cache, key)
-        return entry.is_present and (await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl) or None)
+        if not entry.is_present:
+            return False
+
+        # None asks for another attempt.
+        return await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl) or None
 
     return await _retry_on_conflict(driver_of(cache), key, attempt)
 
@@ -190,9 +200,11 @@ async def incr_by_swap(cache: AnyCache, key: str, delta: int, creates: bool) -> 
             ttl = None
         else:
             return (None,)
+
         if ttl == MISS:
             # It has expired since the read.
             return None
+
         ttl = math.inf if ttl is None else max(ttl, _TTL_MIN_SECONDS)
         return (total,) if await cache.compare_and_put(key, total, entry.timestamp, ttl=ttl) else None
 
@@ -216,9 +228,11 @@ async def rename(cache: AnyCache, key: str, new_key: str) -> bool:
     """Move a value and its TTL to another key, not atomically. Returns whether it was present."""
     entry = await read(cache, key)
     ttl = await cache.ttl(key)
+
     if entry.is_present and new_key != key:
         # The remove acts at once. So must the put, or a rollback would lose the value.
-        with contextlib.nullcontext() if (is_deferred := view.is_hidden(cache.cache, key)) else suspended():
+        is_deferred = view.is_hidden(cache.cache, key)
+        with contextlib.nullcontext() if is_deferred else suspended():
             await put(cache, new_key, entry.value, math.inf if ttl is None else ttl)
         if not is_deferred:
             view.note_applied(cache.cache, new_key)
@@ -239,6 +253,7 @@ async def delete_many(cache: AnyCache, keys: Collection[str], releases: list[boo
         return None
     if (all_met := await single_trip.remove(driver_of(cache), keys, releases)) is not None:
         return sum(met[0] and is_present(met) for met in all_met)
+
     try:
         found = await cache.get_many(keys, on_error="return")
     finally:
@@ -246,7 +261,9 @@ async def delete_many(cache: AnyCache, keys: Collection[str], releases: list[boo
         if releases is not None:
             await single_trip.record_deletes(driver_of(cache), list(keys), releases)
         removed = await cache.remove_many(keys)
-    return max(0, removed - sum(isinstance(value, SerializationError) for value, _ in found.values()))
+
+    unreadable = sum(isinstance(value, SerializationError) for value, _ in found.values())
+    return max(0, removed - unreadable)
 
 
 async def clear(cache: AnyCache) -> int | None:

@@ -52,9 +52,12 @@ def is_strict_entry(location: object, params: Mapping[str, Any]) -> bool:
 
     if not settings.configured or settings.SESSION_ENGINE != SESSION_ENGINE:
         return False
+
     # Django does not tell a backend its alias. Of two equal entries, neither counts as that of the sessions.
-    own = {**params, "LOCATION": location, "BACKEND": None}
-    aliases = [alias for alias, entry in settings.CACHES.items() if {"LOCATION": "", **entry, "BACKEND": None} == own]
+    this_entry = {**params, "LOCATION": location, "BACKEND": None}
+    aliases = [
+        alias for alias, entry in settings.CACHES.items() if {"LOCATION": "", **entry, "BACKEND": None} == this_entry
+    ]
     return aliases == [settings.SESSION_CACHE_ALIAS]
 
 
@@ -69,7 +72,7 @@ def _is_session(key: object) -> bool:
     return isinstance(key, str) and key.startswith(_SESSION_PREFIX) and not key.startswith(_CACHED_DB_PREFIX)
 
 
-class Confirming:
+class MissConfirmingCache:
     """A cache whose `get_many`, with which the operations read, raises for a key that it cannot reach."""
 
     def __init__(self, cache: operations.AnyCache) -> None:
@@ -82,10 +85,11 @@ class Confirming:
     async def get_many(self, keys: Iterable[str], **options: Any) -> dict[str, Any]:
         read = functools.partial(self._cache.get_many, **options)
         found: dict[str, Any] = await read(keys)
-        return found | await confirm_misses(self.driver, [key for key in keys if key not in found], read)
+        missed = [key for key in keys if key not in found]
+        return found | await confirm_misses(self.driver, missed, read)
 
 
-async def get_after_miss(cache: Confirming, key: str, default: Any) -> Any:
+async def get_after_miss(cache: MissConfirmingCache, key: str, default: Any) -> Any:
     """The operation that continues a `get` that has missed or failed."""
     found = await confirm_misses(cache.driver, [key], cache.driver.get_many)
     return found[key][0] if found else default
@@ -94,29 +98,33 @@ async def get_after_miss(cache: Confirming, key: str, default: Any) -> Any:
 class Failure(NamedTuple):
     """The first try of a call, which the backend has made by itself."""
 
-    began: float
+    started_at: float
     error: CacheError
 
 
-async def run_strictly(cache: operations.AnyCache, call: operations.Call, key: object, first: Failure | None) -> Any:
+async def run_strictly(
+    cache: operations.AnyCache, call: operations.Call, key: object, first_failure: Failure | None
+) -> Any:
     """Run a call until its server answers. Raises its last error when the time is up."""
     operation, args, _ = call
-    confirming = Confirming(cache)
+    confirming = MissConfirmingCache(cache)
     # After a QuorumError, the server may have applied the write.
     retry_on = NoLiveNodeError if operation in _NOT_REPEATABLE else UNREACHABLE
-    seconds = 0.0 if operation in _CREATES_SESSION and _is_session(key) else _WAIT_SECONDS
-    began = time.monotonic() if first is None else first.began
-    slept = 0.0
+    wait_seconds = 0.0 if operation in _CREATES_SESSION and _is_session(key) else _WAIT_SECONDS
+
+    started_at = time.monotonic() if first_failure is None else first_failure.started_at
+    slept_seconds = 0.0
     while True:
         try:
-            if first is not None:
-                raise first.error
+            if first_failure is not None:
+                raise first_failure.error
             return await operation(confirming, *args)
         except retry_on as error:
             # A test may have frozen the clock.
-            if max(time.monotonic() - began, slept) >= seconds:
+            if max(time.monotonic() - started_at, slept_seconds) >= wait_seconds:
                 note_unreachable(error)
                 raise
+
         await confirming.driver.pause(_PAUSE_SECONDS)
-        first = None
-        slept = slept + _PAUSE_SECONDS
+        first_failure = None
+        slept_seconds += _PAUSE_SECONDS

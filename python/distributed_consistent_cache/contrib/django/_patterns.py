@@ -27,10 +27,12 @@ def compile_pattern(pattern: str) -> re.Pattern[str]:
             between_stars[-1] += re.escape(token["character"])
         else:
             between_stars[-1] += _character_class(token["members"], is_negated=bool(token["negated"]))
+
     first, *rest = between_stars
     # Atomic groups keep many stars from causing exponential backtracking.
     middle = "".join(f"(?>.*?{part})" for part in rest[:-1])
-    return re.compile(first + middle + (f".*{rest[-1]}" if rest else ""), re.DOTALL)
+    last = f".*{rest[-1]}" if rest else ""
+    return re.compile(first + middle + last, re.DOTALL)
 
 
 def _character_class(members: str, *, is_negated: bool) -> str:

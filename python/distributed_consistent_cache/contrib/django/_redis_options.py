@@ -70,19 +70,23 @@ class Translation:
         self.urls = list(dict.fromkeys(urls))
         self.options: dict[str, Any] = {}
         self.warnings: list[str] = []
+
         remaining = _flattened(options)
         sentinels = remaining.pop("sentinels", None)
-        of_sentinels = remaining.pop("sentinel_kwargs", None)
+        sentinel_options = remaining.pop("sentinel_kwargs", None)
         # The backend reads this one itself.
         remaining.pop("ignore_exceptions", None)
         provider = remaining.pop("credential_provider", None)
+
         self._query = security_query(remaining, "OPTIONS")
         for name, value in remaining.items():
             self._translate(name, value, options)
+
         if provider is not None:
             if "credentials" in self.options:
                 raise ValueError("credential_provider and credentials exclude each other: remove one")
             self.options["credentials"] = credentials_of(provider)
+
         client = path_of(options.get("client_class") or "")
         if client.startswith("django_redis.") and not client.endswith(".ShardClient"):
             # The other URLs are read replicas. The near cache does their job.
@@ -92,12 +96,14 @@ class Translation:
                 "LOCATION has several URLs, which are used as a fleet or as nodes of a cluster. If they are a primary "
                 "and its read replicas, keep only the primary. Otherwise set the option replicas (None is the default)"
             )
+
         if sentinels:
             self.urls = [_sentinel_url(url, sentinels) for url in self.urls[:1]]
         if any(map(is_sentinel_url, self.urls)):
-            self._query |= sentinel_query(lower_case(of_sentinels or {}), "SENTINEL_KWARGS")
+            self._query |= sentinel_query(lower_case(sentinel_options or {}), "SENTINEL_KWARGS")
         if sentinels and self.urls and "sentinel_ssl" not in self._query:
             self._choose_tls_of_sentinels(remaining)
+
         self.urls = [with_query(url, self._query) for url in self.urls]
 
     def _choose_tls_of_sentinels(self, options: Mapping[str, Any]) -> None:
@@ -133,6 +139,7 @@ class Translation:
                 f"{name.upper()} may set up TLS or a login (it mentions {word!r}), but its code is not run, because "
                 "redis-py is not used: put those settings in LOCATION or CONNECTION_POOL_KWARGS, and remove the option"
             )
+
         self.warnings.append(f"the option {name.upper()} is ignored, because redis-py is not used")
 
 
@@ -144,10 +151,12 @@ def _flattened(options: Mapping[str, Any]) -> dict[str, Any]:
             # `timeout` is the wait for a pooled connection. django-redis itself ignores the first group.
             if name == "timeout" or (group == "connection_pool_class_kwargs" and not is_security_setting(name)):
                 continue
+
             # None is a value of `ssl_cert_reqs`, and False one of `ssl_check_hostname`.
             unsets = is_security_setting(name) and not value and name not in {"ssl_cert_reqs", "ssl_check_hostname"}
             if not (unsets and name in flat):
                 flat[name] = value
+
     if settings.configured and not flat.get("connection_factory"):
         flat["connection_factory"] = getattr(settings, "DJANGO_REDIS_CONNECTION_FACTORY", None)
     return flat
@@ -173,10 +182,12 @@ def _serializer(value: Any, options: Mapping[str, Any]) -> Any:
         return RedisStyleSerializer(value)
     if value == "pickle" or not path_of(value):
         return value
+
     cls: Any = import_string(value) if isinstance(value, str) else value
     if not inspect.isfunction(inspect.getattr_static(cls, "dumps", None)) or inspect.ismodule(cls):
         # A module, or a class with static methods, needs no instance.
         return cls
+
     # django-redis passes the OPTIONS to its serializers. Django passes nothing.
     if "options" in inspect.signature(cls).parameters:
         return RedisStyleSerializer(cls(options={name.upper(): option for name, option in options.items()}))
@@ -188,6 +199,8 @@ def _sentinel_url(url: str, sentinels: Any) -> str:
     parts = re.fullmatch(r"(redis|valkey)(s?)://(.*@)?([^@/?:]+)(?::\d+)?([^@]*)", url)
     if parts is None:
         raise ValueError("with SENTINELS, LOCATION must be redis://SERVICE_NAME/DB")
+
+    _, tls_suffix, login, service, tail = parts.groups(default="")
     hosts = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in sentinels)
-    tail = re.sub(r"(?<=[?&])is_master=\w*&?", "", parts[5]).rstrip("?&")
-    return f"redis{parts[2]}+sentinel://{parts[3] or ''}{hosts}/{parts[4]}{tail}"
+    tail = re.sub(r"(?<=[?&])is_master=\w*&?", "", tail).rstrip("?&")
+    return f"redis{tls_suffix}+sentinel://{login}{hosts}/{service}{tail}"

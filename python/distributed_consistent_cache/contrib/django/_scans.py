@@ -28,8 +28,10 @@ def scan(shared: Shared, matches: Matcher, *, is_strict: bool) -> Iterator[list[
     try:
         cache = shared.cache()
         # A deferred put is not in the cache yet.
-        own = deferred_keys(cache)
-        keys = filter(matches, chain(own, (key for key in cache if key not in own)) if own else cache)
+        deferred = deferred_keys(cache)
+        all_keys = chain(deferred, (key for key in cache if key not in deferred)) if deferred else cache
+
+        keys = filter(matches, all_keys)
         while batch := list(islice(keys, _BATCH_KEYS)):
             yield batch
     except CacheError as error:
@@ -55,4 +57,5 @@ def delete_matching(shared: Shared, matches: Matcher, delete: Callable[[list[str
         cache = shared.cache()
         all_changes = [transaction.changes_of(cache) for transaction in open_for(cache)]
         repeat_at_end(cache, matches, delete_again, only_if_written=True)
+
     return sum(map(delete, scan(shared, matches, is_strict=is_strict)))

@@ -31,11 +31,13 @@ def note_unreachable(error: Exception) -> None:
 def _raising_failures(store: Any) -> Iterator[None]:
     failures: list[Exception] = []
     key = store._session_key
+
     token = _failures.set(failures)
     try:
         yield
     finally:
         _failures.reset(token)
+
     if failures:
         store._session_key = key
         raise failures[0]
@@ -47,8 +49,9 @@ def wrap_session_engine() -> None:
     if hasattr(store, "_dcc_is_wrapped"):
         return
     store._dcc_is_wrapped = True
-    # Django has `aload` from 5.1 on.
+
     plain_load = store.load
+    # Django has `aload` from 5.1 on.
     plain_aload = getattr(store, "aload", None)
 
     @functools.wraps(plain_load)

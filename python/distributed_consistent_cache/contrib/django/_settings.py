@@ -64,16 +64,20 @@ class TrackedShared(Shared):
 def shared_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> Shared:
     """Return the cache for LOCATION and OPTIONS. Raises ImproperlyConfigured if they are invalid."""
     location = location if isinstance(location, str) else list(location or ())
-    entry = location, dict(options), _secrets() if kind_of(location) == "servers" else None
+    secrets = _secrets() if kind_of(location) == "servers" else None
+    entry = (location, dict(options), secrets)
+
     with _lock:
         for known, shared in _resolved:
             if known == entry:
                 return shared
+
         name = _name_of(location, options)
         try:
             shared = _resolve(location, options, name)
         except (ValueError, TypeError, ImportError) as error:
             raise SettingsError(f"{name} is invalid: {error}") from error
+
         _resolved.append((entry, shared))
         return shared
 
@@ -128,19 +132,23 @@ def _name_of(location: str | list[str], options: Mapping[str, Any]) -> str:
     return "an entry of CACHES"
 
 
-def _resolve(location: str | list[str], given: Mapping[str, Any], name: str) -> Shared:
+def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: str) -> Shared:
     kind = kind_of(location)
-    urls = _core.split_urls(location if isinstance(location, str) else " ".join(location)) if kind == "servers" else []
-    given = parse_options(given)
+    urls = []
+    if kind == "servers":
+        urls = _core.split_urls(location if isinstance(location, str) else " ".join(location))
+
+    raw_options = parse_options(raw_options)
     # It is an option of the backend, so entries that differ only in it share their cache.
-    check_guard_sets(given.pop("guard_sets", True))
-    tracking = given.pop("track_transactions", False)
-    lag_us = None if tracking is False or tracking is None else 0 if tracking is True else parse_lag(tracking)
-    translation = Translation(urls, given)
+    check_guard_sets(raw_options.pop("guard_sets", True))
+    lag_us = _tracking_lag_us(raw_options.pop("track_transactions", False))
+    translation = Translation(urls, raw_options)
     _refuse_unknown(translation.options)
+
     # Options for another kind of LOCATION are left out, so that an environment variable alone can switch.
     usable = _OPTIONS[kind] | (local_fleet_options(str(location)) if kind == "host" else set())
     options = {option: value for option, value in translation.options.items() if option in usable}
+
     if kind == "servers":
         location = translation.urls
         # Another backend's serializer may run code when it loads, so its values are signed too.
@@ -151,21 +159,33 @@ def _resolve(location: str | list[str], given: Mapping[str, Any], name: str) -> 
         _check_options(options, servers=len(location))
     elif kind == "host":
         _check_local(str(location), options)
-    shared = (Shared if lag_us is None else TrackedShared).of(location, options)
+
+    shared_class = Shared if lag_us is None else TrackedShared
+    shared = shared_class.of(location, options)
     if isinstance(shared, TrackedShared) and lag_us:
         shared.lag_us = max(shared.lag_us, lag_us)
     if kind == "process":
         shared.cache()
+
     for warning in translation.warnings:
         _LOG.warning("%s: %s", name, warning)
     return shared
+
+
+def _tracking_lag_us(option: object) -> int | None:
+    """Return the lag that the option `track_transactions` asks for, or None if tracking is off."""
+    if option is False or option is None:
+        return None
+    return 0 if option is True else parse_lag(option)
 
 
 def _refuse_unknown(options: Iterable[str]) -> None:
     problems = []
     for option in sorted(set(options) - _ALL_OPTIONS):
         similar = difflib.get_close_matches(option, {*_ALL_OPTIONS, "track_transactions"}, 1, cutoff=0.75)
-        problems.append(f"the option {option!r} is unknown: {f'write {similar[0]!r}' if similar else 'remove it'}")
+        advice = f"write {similar[0]!r}" if similar else "remove it"
+        problems.append(f"the option {option!r} is unknown: {advice}")
+
     if problems:
         raise TypeError("; ".join(problems))
 
@@ -174,9 +194,9 @@ def _check_local(location: str, options: dict[str, Any]) -> None:
     # This raises if the name is missing.
     local_name(location)
 
-    chosen = local_options(location, options)
-    nodes = node_count(chosen.pop("nodes", None))
-    _check_options(chosen, servers=nodes or 1)
+    merged_options = local_options(location, options)
+    nodes = node_count(merged_options.pop("nodes", None))
+    _check_options(merged_options, servers=nodes or 1)
 
 
 def _check_urls(urls: list[str]) -> None:

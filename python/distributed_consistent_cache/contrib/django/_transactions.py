@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from ..._transactions.state import Lags
 
 _LAGS: Final[Lags] = weakref.WeakKeyDictionary()
-_OPEN: Final[weakref.WeakKeyDictionary[Any, Transaction]] = weakref.WeakKeyDictionary()
+_OPEN_TRANSACTIONS: Final[weakref.WeakKeyDictionary[Any, Transaction]] = weakref.WeakKeyDictionary()
 # Attributes of the driver's cursor through which a write can bypass the execute wrapper.
 _RAW_ATTRIBUTES: Final = frozenset(("copy", "copy_expert", "copy_from", "executescript", "stream"))
 _install_lock: Final = threading.Lock()
@@ -46,12 +46,19 @@ def watch_connections() -> None:
     """Start to follow transactions, including those that this thread has open."""
     with _install_lock:
         _install()
+
     for connection in connections.all(initialized_only=True):
         is_new = _execute not in connection.execute_wrappers
         _watch(connection)
-        if is_new and connection.connection is not None and not connection.autocommit and connection not in _OPEN:
+        if (
+            is_new
+            and connection.connection is not None
+            and not connection.autocommit
+            and connection not in _OPEN_TRANSACTIONS
+        ):
             transaction = _begin(connection)
-            transaction.has_written, transaction.has_unknown_snapshot = _may_have_written(connection), True
+            transaction.has_written = _may_have_written(connection)
+            transaction.has_unknown_snapshot = True
 
 
 def _may_have_written(connection: Any) -> bool:
@@ -70,21 +77,23 @@ def _may_have_written(connection: Any) -> bool:
 def _install() -> None:
     connection_created.connect(_watch)
     request_started.connect(own_calls.reset)
+
     wrappers = {"set_autocommit": _set_autocommit, "commit": _commit, "rollback": _discard, "close": _discard}
     for name, wrapper in wrappers.items():
-        setattr(BaseDatabaseWrapper, name, _around(getattr(BaseDatabaseWrapper, name), wrapper))
-    CursorWrapper.callproc = _around(CursorWrapper.callproc, _unseen_write)
+        setattr(BaseDatabaseWrapper, name, _wrap_method(getattr(BaseDatabaseWrapper, name), wrapper))
+
+    CursorWrapper.callproc = _wrap_method(CursorWrapper.callproc, _run_as_write)
     get_attribute = CursorWrapper.__getattr__
 
     def get_raw_attribute(cursor: Any, name: str) -> Any:
         if name in _RAW_ATTRIBUTES:
-            return _unseen_write(cursor, lambda: get_attribute(cursor, name))
+            return _run_as_write(cursor, lambda: get_attribute(cursor, name))
         return get_attribute(cursor, name)
 
     CursorWrapper.__getattr__ = get_raw_attribute
 
 
-def _around(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_method(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     def wrapped(instance: Any, *args: Any, **kwargs: Any) -> Any:
         return wrapper(instance, lambda: method(instance, *args, **kwargs))
@@ -104,17 +113,17 @@ def _watch(connection: Any, **_: Any) -> None:
 def _watch_debug_cursors(cursor_class: type) -> None:
     """With DEBUG, PostgreSQL's cursor has COPY methods of its own."""
     for name in _RAW_ATTRIBUTES & vars(cursor_class).keys():
-        setattr(cursor_class, name, _around(getattr(cursor_class, name), _unseen_write))
+        setattr(cursor_class, name, _wrap_method(getattr(cursor_class, name), _run_as_write))
 
 
 def _begin(connection: Any) -> Transaction:
-    transaction = _OPEN[connection] = Transaction(_LAGS, connection)
+    transaction = _OPEN_TRANSACTIONS[connection] = Transaction(_LAGS, connection)
     transaction.enter()
     return transaction
 
 
 def _end(connection: Any, outcome: Outcome) -> None:
-    if (transaction := _OPEN.pop(connection, None)) is not None:
+    if (transaction := _OPEN_TRANSACTIONS.pop(connection, None)) is not None:
         ending.run_now(ending.end(transaction, outcome))
 
 
@@ -122,14 +131,15 @@ def _set_autocommit(connection: Any, call: Callable[[], None]) -> None:
     call()
     if connection.autocommit:
         _end(connection, Outcome.UNKNOWN)
-    elif connection not in _OPEN:
+    elif connection not in _OPEN_TRANSACTIONS:
         _watch(connection)
         _begin(connection)
 
 
 def _commit(connection: Any, call: Callable[[], None]) -> None:
-    if (transaction := _OPEN.get(connection)) is not None:
+    if (transaction := _OPEN_TRANSACTIONS.get(connection)) is not None:
         transaction.prepare()
+
     outcome = Outcome.UNKNOWN
     try:
         call()
@@ -154,22 +164,24 @@ def _is_only_in_test_case(connection: Any) -> bool:
     return bool(blocks) and all(getattr(block, "_from_testcase", False) for block in blocks)
 
 
-def _unseen_write(cursor: Any, call: Callable[[], Any]) -> Any:
+def _run_as_write(cursor: Any, call: Callable[[], Any]) -> Any:
     return _execute(lambda *_: call(), None, None, False, {"connection": cursor.db})
 
 
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     connection = context["connection"]
     kind = kind_of(sql)
-    transaction = _OPEN.get(connection)
+    transaction = _OPEN_TRANSACTIONS.get(connection)
     if transaction is None and connection.autocommit and kind is not Kind.BEGIN:
         note_autocommit(_LAGS, kind)
         return execute(sql, params, many, context)
+
     # With manual transaction management, the first statement after a commit begins the next transaction.
     transaction = transaction or _begin(connection)
     note_statement(transaction, sql, kind)
     if kind is Kind.SAVEPOINT and _is_only_in_test_case(connection):
         transaction.treat_savepoint_as_begin()
+
     try:
         result = execute(sql, params, many, context)
     except BaseException as error:
@@ -177,6 +189,7 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
         if kind is Kind.COMMIT or (kind is Kind.BEGIN and connection.autocommit):
             _end(connection, Outcome.UNKNOWN)
         raise
+
     if kind in (Kind.COMMIT, Kind.ROLLBACK):
         _end(connection, Outcome.COMMITTED if kind is Kind.COMMIT else Outcome.ROLLED_BACK)
     return result

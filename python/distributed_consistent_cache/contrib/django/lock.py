@@ -94,11 +94,13 @@ class Lock:
         blocking_timeout = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         deadline = math.inf if blocking_timeout is None else time.monotonic() + blocking_timeout
         token = uuid.uuid4().hex if token is None else token
+
         # An unreadable entry blocks the lock: its holder may be a worker that already has the next SECRET_KEY.
         while not self._open_cache().add(self.name, _as_text(token), as_ttl(self.timeout or None)):
             if not blocking or time.monotonic() + sleep > deadline:
                 return False
             _green.sleep(sleep)
+
         self.local.token = token.encode() if isinstance(token, str) else token
         return True
 
@@ -119,6 +121,7 @@ class Lock:
         token = self._token("release")
         timestamp = self._timestamp_if_held(token)
         is_released = timestamp is not None and self._open_cache().compare_and_remove(self.name, timestamp)
+
         # Without thread_local, another thread may have acquired the lock by now.
         if self.local.token == token:
             self.local.token = None
@@ -130,11 +133,13 @@ class Lock:
         token = self._token("extend")
         if not self.timeout:
             raise LockError(f"cannot extend the lock {quoted(self.name)}: it has no timeout")
+
         cache = self._open_cache()
         timestamp = self._timestamp_if_held(token)
         remaining = cache.ttl(self.name)
         if timestamp is None or remaining == MISS:
             raise self._not_owned("extend")
+
         ttl = as_ttl(additional_time if replace_ttl else as_ttl(remaining) + additional_time)
         # `touch` has no condition, so it could extend the next holder's lock.
         if ttl > 0 and not cache.compare_and_put(self.name, _as_text(token), timestamp, ttl=ttl):

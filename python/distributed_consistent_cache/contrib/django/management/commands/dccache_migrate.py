@@ -27,6 +27,7 @@ class Command(BaseCommand):
                 "no entry of CACHES uses the backend distributed_consistent_cache.contrib.django.Migration; nothing "
                 "was copied. Deploy that to every worker first"
             )
+
         try:
             if options["undo"]:
                 switch_back(entries.values())
@@ -35,6 +36,8 @@ class Command(BaseCommand):
             copied = switch(entries)
         except next(iter(entries.values()))._errors as error:
             raise CommandError(f"{shown(str(error))}. No entry of an old cache was lost. Run this again") from error
+
         for alias in entries:
-            self.stdout.write(f"{alias}: {f'copied {copied[alias]} keys' if alias in copied else 'already switched'}")
+            status = f"copied {copied[alias]} keys" if alias in copied else "already switched"
+            self.stdout.write(f"{alias}: {status}")
         self.stdout.write("The new caches are in use. Change BACKEND to end in Cache, and remove FROM.")

@@ -27,6 +27,7 @@ class Command(BaseCommand):
         name = f"CACHES[{mask_urls(options['alias'])!r}]"
         if options["alias"] not in settings.CACHES:
             raise CommandError(f"{name} does not exist. Choose from: {', '.join(settings.CACHES)}")
+
         backend = caches[options["alias"]]
         if not isinstance(backend, Cache):
             raise CommandError(f"{name} does not use the backend distributed_consistent_cache.contrib.django.Cache")
@@ -35,6 +36,7 @@ class Command(BaseCommand):
                 f"{name} is private to each process, so no other can report on it. Call cache.cache.stats() in the "
                 "worker, or set LOCATION to a server or to local://NAME"
             )
+
         try:
             show(backend.cache, options, self._write)
         except (CacheError, ValueError, OSError) as error:

@@ -347,8 +347,8 @@ def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[An
 
 def _set_attribute(self: Cache[Any], name: str, value: object) -> None:
     """Let a test replace a method. Refuse other names, such as options."""
-    kind = type(self)
-    if not hasattr(kind, name) and kind.__module__ == Cache.__module__:
+    cache_class = type(self)
+    if not hasattr(cache_class, name) and cache_class.__module__ == Cache.__module__:
         raise AttributeError(f"a Cache has no attribute {name!r}; nothing was changed. Pass options when you open it")
     super(Cache, self).__setattr__(name, value)
 
@@ -356,8 +356,24 @@ def _set_attribute(self: Cache[Any], name: str, value: object) -> None:
 _set_attribute.__name__ = "__setattr__"
 
 _METHODS: tuple[Callable[..., Any], ...] = (
-    *(set, get_value, delete, _recipe, _compute, get_or_compute_many, memoize, mapping, clear_tag, add_tags),
-    *(add, replace, incr, pop, get_and_touch, clear_tags, _note_clear, _set_attribute),
+    set,
+    get_value,
+    delete,
+    _recipe,
+    _compute,
+    get_or_compute_many,
+    memoize,
+    mapping,
+    clear_tag,
+    add_tags,
+    add,
+    replace,
+    incr,
+    pop,
+    get_and_touch,
+    clear_tags,
+    _note_clear,
+    _set_attribute,
 )
 for _method in _METHODS:
     setattr(Cache, _method.__name__, _method)

@@ -1,0 +1,174 @@
+"""The part of the backend that runs reads and writes on the cache, and decides what a failure returns or raises."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from asgiref.sync import sync_to_async
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import SynchronousOnlyOperation
+
+from ... import _core
+from ..._compute.sync_driver import run_sync
+from ..._core import CacheError, SerializationError, ValueTooLargeError
+from .._shared import TTL_MAX_SECONDS, as_ttl
+from . import _direct as direct
+from . import _guarded as guarded
+from . import _operations as operations
+from ._operations import Call
+from ._outages import Failure, is_strict, run_strictly
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from ... import AsyncCache
+    from .._shared import Shared
+
+MISSED: Final = object()
+
+
+def sync_method(build_call: Callable[..., Call]) -> Callable[..., Any]:
+    """Turn a function that builds a `Call` into a method that runs it."""
+
+    @functools.wraps(build_call)
+    def method(self: _CallRunner, *args: Any, **kwargs: Any) -> Any:
+        return self._run(build_call(self, *args, **kwargs), args[0] if args else kwargs.get("key"))
+
+    return method
+
+
+def async_method(blocking_method: Callable[..., Any]) -> Callable[..., Coroutine[Any, Any, Any]]:
+    """Return the async version of a method that `sync_method` made."""
+    build_call: Callable[..., Call] = blocking_method.__wrapped__  # type: ignore[attr-defined]
+
+    @functools.wraps(build_call)
+    async def method(self: _CallRunner, *args: Any, **kwargs: Any) -> Any:
+        return await self._run_async(build_call(self, *args, **kwargs), args[0] if args else kwargs.get("key"))
+
+    return method
+
+
+class _CallRunner(BaseCache):
+    # `Cache.__init__` sets these.
+    _shared: Shared
+    _is_strict: bool
+    _guards_sets: bool
+    _blocking: operations.Blocking | None
+
+    @property
+    def _operations(self) -> Any:
+        return guarded if self._guards_sets else operations
+
+    def _ttl(self, timeout: Any) -> float:
+        """Convert a timeout to a TTL in seconds. 0 or less means that the value must not be stored."""
+        seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        return seconds if type(seconds) is int and seconds <= TTL_MAX_SECONDS else as_ttl(seconds)
+
+    def _run(self, call: Call, key: object = None, first_failure: Failure | None = None) -> Any:
+        """Run a call. key: the caller's key, if the call has only one. It decides what an outage does."""
+        raises = is_strict(key, by_default=self._is_strict)
+        if first_failure is not None and not raises:
+            return self._fall_back(call, first_failure.error, raises=False)
+
+        try:
+            if (cache := self._blocking) is None:
+                cache = self._blocking = operations.Blocking(self._shared.cache())
+            return run_sync(
+                run_strictly(cache, call, key, first_failure) if raises else call.operation(cache, *call.args)
+            )
+        except CacheError as error:
+            return self._fall_back(call, error, raises=raises)
+
+    async def _run_async(self, call: Call, key: object = None, first_failure: Failure | None = None) -> Any:
+        raises = is_strict(key, by_default=self._is_strict)
+        if first_failure is not None and not raises:
+            return self._fall_back(call, first_failure.error, raises=False)
+
+        try:
+            cache = self._shared.async_cache or await self._open_async_cache()
+            return await (
+                run_strictly(cache, call, key, first_failure) if raises else call.operation(cache, *call.args)
+            )
+        except SynchronousOnlyOperation:
+            # Pickling a queryset queries the database.
+            return await sync_to_async(self._run, thread_sensitive=True)(call, key)
+        except CacheError as error:
+            return self._fall_back(call, error, raises=raises)
+
+    def _read(self, full_key: str) -> Any:
+        """Return a key's value, or `MISSED` after a miss or a failure."""
+        try:
+            return self._shared.cache().get(full_key, MISSED)[0]
+        except CacheError as error:
+            self._shared.record_failure(error)
+            return MISSED
+
+    async def _read_async(self, full_key: str) -> Any:
+        try:
+            cache = self._shared.async_cache or await self._open_async_cache()
+            return (await cache.get(full_key, MISSED))[0]
+        except SynchronousOnlyOperation:
+            # Unpickling may query the database.
+            return await sync_to_async(self._read, thread_sensitive=True)(full_key)
+        except CacheError as error:
+            self._shared.record_failure(error)
+            return MISSED
+
+    def _write(self, write: direct.Write, key: object, *args: Any) -> Any:
+        """Make a write directly, and run what is left of it. key: see `_run`. args: those of its operation."""
+        result = direct.UNTRIED
+        first_failure = None
+
+        # Tracking changes the class of a cache.
+        if type(cache := self._shared.open_cache) is _core.Cache:
+            started_at = time.monotonic()
+            try:
+                result = write.blocking(cache, self._guards_sets, *args)
+            except ValueTooLargeError:
+                # The operation of a put removes the old value.
+                pass
+            except CacheError as error:
+                first_failure = Failure(started_at, error)
+
+        if result is direct.UNTRIED:
+            result = Call(getattr(self._operations, write.operation), args, write.fallback)
+        return self._run(result, key, first_failure) if type(result) is Call else result
+
+    async def _write_async(self, write: direct.Write, key: object, *args: Any) -> Any:
+        result = direct.UNTRIED
+        first_failure = None
+
+        async_cache = self._shared.async_cache
+        if async_cache is not None and async_cache._drivers is not None and type(async_cache.cache) is _core.Cache:
+            started_at = time.monotonic()
+            try:
+                request = async_cache._drivers.current().call
+                result = await write.awaited(request, async_cache.cache, self._guards_sets, *args)
+            except SynchronousOnlyOperation:
+                # Pickling a queryset queries the database.
+                return await sync_to_async(self._write, thread_sensitive=True)(write, key, *args)
+            except ValueTooLargeError:
+                pass
+            except CacheError as error:
+                first_failure = Failure(started_at, error)
+
+        if result is direct.UNTRIED:
+            result = Call(getattr(self._operations, write.operation), args, write.fallback)
+        return await self._run_async(result, key, first_failure) if type(result) is Call else result
+
+    async def _open_async_cache(self) -> AsyncCache[Any]:
+        # Creating the cache may block.
+        return await asyncio.to_thread(self._shared.open_async_cache)
+
+    def _fall_back(self, call: Call, error: CacheError, *, raises: bool) -> Any:
+        if isinstance(error, SerializationError):
+            # A value that cannot be pickled is the caller's mistake.
+            raise error.__cause__ or error
+
+        self._shared.record_failure(error)
+        if raises:
+            raise error
+        return call.fallback

@@ -1,0 +1,114 @@
+"""The backend's `get_or_set`, which adds stampede protection to Django's."""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Any, Final
+
+from django.core.cache.backends.base import DEFAULT_TIMEOUT
+from django.db.models import Model, QuerySet
+from django.db.models.query import RawQuerySet
+
+from ... import _core, _recent
+from ..._compute.dependencies import inheriting
+from ..._compute.get_or_compute import resume
+from ..._compute.refresh import may_hold
+from ..._compute.runner import run_async
+from ..._compute.sync_driver import SyncDriver, run_sync
+from ..._compute.usual_miss import recipe_of
+from ..._core import CacheError, _NoHit
+from ..._transactions.state import has_written
+from ..._transactions.view import own_put
+from . import _operations as operations
+from ._call_runner import MISSED, _CallRunner
+from ._full_keys import _FullKeys
+from ._operations import Call
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from ..._compute.driver import Driver
+
+# Django's own `get_or_set` never waits, and web servers end a request after about 30 s.
+_TAKEOVER_SECONDS: Final = 10.0
+
+
+class _GetOrSet(_FullKeys, _CallRunner):
+    def get_or_set(self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        """Like Django's. A callable `default` has stampede protection: concurrent misses of one key call it once."""
+        full_key = self.make_and_validate_key(key, version=version)
+        ttl = self._ttl(timeout)
+        self._forget_miss(full_key)
+        if not callable(default) and _is_constant(default):
+            return self._run(Call(operations.get_or_add, (full_key, default, ttl), default), key)
+
+        factory = default if callable(default) else lambda: default
+        try:
+            cache = self._shared.cache()
+        except CacheError as error:
+            self._shared.record_failure(error)
+            return factory()
+
+        if ttl <= 0 or (type(cache) is not _core.Cache and own_put(cache, full_key)):
+            found = self._read(full_key)
+            return factory() if found is MISSED else found
+
+        found = cache._find_fresh(full_key, ttl, None, None, None)
+        if type(found) is _NoHit and type(ttl) in (int, float) and isinstance(full_key, str):
+            found = cache._lead_miss(full_key, factory, found, recipe_of(cache, ttl, _TAKEOVER_SECONDS))
+        if type(found) is not _NoHit:
+            return found
+
+        return run_sync(_compute(SyncDriver(cache), full_key, factory, found, ttl))
+
+    async def aget_or_set(
+        self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """See `get_or_set`. `default` may also be a coroutine function."""
+        full_key = self.make_and_validate_key(key, version=version)
+        ttl = self._ttl(timeout)
+        self._forget_miss(full_key)
+        if not callable(default) and _is_constant(default):
+            return await self._run_async(Call(operations.get_or_add, (full_key, default, ttl), default), key)
+
+        if self._needs_read_through(full_key, ttl):
+            # The cache is open, so this does not block.
+            self._shared.open_async_cache()
+        elif (found := await self._read_async(full_key)) is not MISSED:
+            return found
+
+        cache = self._shared.async_cache
+        factory = default if callable(default) else lambda: default
+        if ttl <= 0 or cache is None:
+            value = factory()
+            return await value if inspect.isawaitable(value) else value
+
+        found = cache.cache._find_fresh(full_key, ttl, None, None, None)
+        if type(found) is not _NoHit:
+            return found
+        return await run_async(_compute(cache._driver(), full_key, factory, found, ttl))
+
+    def _needs_read_through(self, full_key: str, ttl: float) -> bool:
+        """Return whether a plain read will not do: a transaction has written, or a computation must learn of it."""
+        cache = self._shared.open_cache
+        if ttl <= 0 or cache is None:
+            return False
+        return (has_written(cache) or inheriting(cache) is not None) and not own_put(cache, full_key)
+
+    def _forget_miss(self, full_key: str) -> None:
+        if (cache := self._shared.open_cache) is not None:
+            _recent.forget_miss(cache, full_key)
+
+
+def _is_constant(default: Any) -> bool:
+    """Return whether a default that is not callable is a plain value. Querysets and rows count as computed results."""
+    if inspect.isawaitable(default):
+        return False
+    return not may_hold([default], lambda part: isinstance(part, Model | QuerySet | RawQuerySet))
+
+
+def _compute(
+    driver: Driver, key: str, factory: Callable[[], Any], no_hit: _NoHit, ttl: float
+) -> Coroutine[Any, Any, Any]:
+    """Continue as `get_or_compute` does after a miss, but with an earlier takeover."""
+    return resume(driver, key, factory, no_hit, {"ttl": ttl}, takeover=_TAKEOVER_SECONDS)

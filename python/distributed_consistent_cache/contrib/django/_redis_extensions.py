@@ -1,0 +1,127 @@
+"""The methods that django-redis adds to Django's cache API: TTLs, key patterns and locks."""
+
+from __future__ import annotations
+
+import time
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final
+
+from django.utils.module_loading import import_string
+
+from . import _operations as operations
+from ._call_runner import _CallRunner, sync_method
+from ._full_keys import _FullKeys
+from ._operations import Call
+from ._patterns import compile_pattern, escape
+from ._scans import delete_matching, scan
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from ... import _core
+    from .lock import Lock
+
+# Stands for the key in a call of KEY_FUNCTION, to find out what that puts around it.
+_PLACEHOLDER: Final = "\0"
+
+
+class _RedisExtensions(_FullKeys, _CallRunner):
+    # The setting REVERSE_KEY_FUNCTION: a function, its import path, or None.
+    _reverse_key_function: Any
+
+    @sync_method
+    def ttl(self, key: str, version: int | None = None) -> Call:
+        """Return the remaining whole seconds: None without an expiry, and 0 for an absent key."""
+        return Call(operations.remaining_seconds, (self.make_and_validate_key(key, version=version),), 0)
+
+    @sync_method
+    def pttl(self, key: str, version: int | None = None) -> Call:
+        """Like `ttl`, in milliseconds."""
+        return Call(operations.remaining_ms, (self.make_and_validate_key(key, version=version),), 0)
+
+    @sync_method
+    def persist(self, key: str, version: int | None = None) -> Call:
+        """Remove a key's TTL. Returns whether it had one."""
+        return Call(operations.persist, (self.make_and_validate_key(key, version=version),))
+
+    def expire(self, key: str, timeout: Any, version: int | None = None) -> bool:
+        """Set a key's TTL, in seconds or as a timedelta. Returns whether the key is present."""
+        return self.touch(key, timeout, version)
+
+    def pexpire(self, key: str, timeout: Any, version: int | None = None) -> bool:
+        """Like `expire`, in milliseconds."""
+        return self.touch(key, timeout / 1000 if isinstance(timeout, int | float) else timeout, version)
+
+    def expire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
+        """Like `expire`, with a datetime or a Unix time in seconds."""
+        expires_at = when.timestamp() if isinstance(when, datetime) else when
+        return self.touch(key, expires_at - time.time(), version)
+
+    def pexpire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
+        """Like `expire_at`, in milliseconds."""
+        return self.expire_at(key, when if isinstance(when, datetime) else when / 1000, version)
+
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        """Return the keys that match a Redis glob pattern. It scans the whole cache, and reads the matching values."""
+        return list(self.iter_keys(search, version=version))
+
+    def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
+        """Like `keys`, lazily. itersize is accepted for django-redis, and has no effect."""
+        reverse = self._reverse_key_function
+        reverse = import_string(reverse) if isinstance(reverse, str) else reverse
+        head, _, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
+        matches = self._matcher(search, version, self.key_prefix)
+
+        for batch in scan(self._shared, matches, is_strict=self._is_strict):
+            for key in self._run(Call(operations.present, (batch,), ())):
+                yield reverse(key) if reverse else key.removeprefix(head).removesuffix(tail)
+
+    def delete_pattern(
+        self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
+    ) -> int:
+        """Delete the keys that `keys` would find, and return their number. prefix: replaces KEY_PREFIX."""
+        matches = self._matcher(pattern, version, self.key_prefix if prefix is None else prefix)
+
+        def delete(keys: list[str]) -> Any:
+            return self._run(Call(self._operations.delete_many, (keys,), 0))
+
+        return delete_matching(self._shared, matches, delete, is_strict=self._is_strict)
+
+    def _matcher(self, pattern: str, version: int | None, prefix: str) -> Callable[[str], object]:
+        """Return a function that tests a full key against a glob pattern."""
+        full_pattern = self.key_func(pattern, escape(prefix), self.version if version is None else version)
+        return compile_pattern(full_pattern).fullmatch
+
+    def lock(
+        self,
+        key: str,
+        version: int | None = None,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        *,
+        thread_local: bool = True,
+    ) -> Lock:
+        """Return a lock with the semantics of redis-py's; see `Lock`. Raises NotImplementedError on a fleet."""
+        # It imports redis-py if that is installed, which is slow.
+        from .lock import Lock
+
+        self._cache_for_locks()
+        return Lock(
+            self._cache_for_locks,
+            self.make_and_validate_key(key, version=version),
+            timeout=timeout,
+            sleep=sleep,
+            blocking=blocking,
+            blocking_timeout=blocking_timeout,
+            thread_local=thread_local,
+        )
+
+    def _cache_for_locks(self) -> _core.Cache[Any]:
+        if self._shared.is_fleet():
+            raise NotImplementedError(
+                "lock() is not supported on a fleet, where two servers could each grant the lock; no lock was taken. "
+                "Add an entry to CACHES with a single server, Sentinel or a Cluster, and take locks there"
+            )
+        return self._shared.cache()
