@@ -22,6 +22,7 @@ from hypothesis import HealthCheck, settings
 
 from distributed_consistent_cache import _local
 from support import outside, servers
+from support.connecting import Connect, open_cache
 from support.reporting import Reporter
 
 # Every run tries the same examples, and none fails because the machine is slow.
@@ -119,6 +120,16 @@ def start_server() -> Iterator[Callable[..., servers.Server]]:
 
 
 @pytest.fixture
+def connect() -> Iterator[Connect]:
+    """`Cache.connect` with a timeout that a busy machine does not reach. The caches are closed after the test.
+
+    A folder or file overrides this fixture to add its own defaults.
+    """
+    with contextlib.ExitStack() as stack:
+        yield lambda urls, **options: stack.enter_context(open_cache(urls, **options))
+
+
+@pytest.fixture
 def ctrl_c() -> Iterator[Callable[[float], threading.Timer]]:
     """Sends this process SIGINT after so many seconds."""
     timers: list[threading.Timer] = []
@@ -183,10 +194,10 @@ def _end_session(leader: int) -> None:
 
 
 def raising(error: BaseException) -> Callable[..., None]:
-    def ring(*_: object) -> None:
+    def handler(*_: object) -> None:
         raise error
 
-    return ring
+    return handler
 
 
 @pytest.fixture
@@ -205,10 +216,10 @@ def alarm() -> Iterator[Callable[[BaseException], None]]:
 @pytest.fixture
 def ignored(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
     """The types of unraisable exceptions. The test fails if any are left at its end."""
-    heard: list[Any] = []
-    monkeypatch.setattr(sys, "unraisablehook", lambda what: heard.append(what.exc_type))
-    yield heard
-    assert heard == []
+    raised: list[Any] = []
+    monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: raised.append(unraisable.exc_type))
+    yield raised
+    assert raised == []
 
 
 class RunThreads(Protocol):

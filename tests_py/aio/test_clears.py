@@ -7,14 +7,15 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache
 from support import servers
+from support.connecting import Connect
 
 
 @pytest.fixture(params=["nodes", "servers"])
-def cache(request: pytest.FixtureRequest) -> Any:
+def cache(request: pytest.FixtureRequest, connect: Connect) -> Any:
     if request.param == "nodes":
         made: Cache[Any] = Cache(nodes=3, replicas=2)
     else:
-        made = Cache.connect([server.url for server in servers.three()], prefix="aio-clears:", timeout=20)
+        made = connect([server.url for server in servers.three()], prefix="aio-clears:")
         made.clear()
     with made:
         yield made

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache
 from support import servers
+from support.connecting import open_async
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def server() -> Iterator[servers.Server]:
 
 def test_concurrent_increments_need_few_writes_each(server: servers.Server) -> None:
     async def main() -> list[int]:
-        async with await AsyncCache.connect(server.url, timeout=20) as cache:
+        async with await open_async(server.url) as cache:
             return await asyncio.gather(*(cache.incr("visits") for _ in range(1200)))
 
     assert sorted(asyncio.run(main())) == list(range(1, 1201))
@@ -29,7 +29,7 @@ def test_concurrent_increments_need_few_writes_each(server: servers.Server) -> N
 
 def test_a_task_that_is_cancelled_at_any_await_keeps_no_lease(server: servers.Server) -> None:
     async def main() -> None:
-        async with await AsyncCache.connect(server.url, timeout=20, near=None) as cache:
+        async with await open_async(server.url, near=None) as cache:
             for turns in range(1, 30):
                 task = asyncio.create_task(cache.get_or_compute("key", lambda: asyncio.sleep(100), ttl=60))
                 for _ in range(turns):

@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from conftest import RunProgram, RunThreads
-from distributed_consistent_cache import AsyncCache, Cache
+from distributed_consistent_cache import AsyncCache
 from faults.proxy import Proxy
 from support import outside, servers
+from support.connecting import open_async, open_cache
 from support.helpers import wait_until
 
 
@@ -41,7 +42,7 @@ def server() -> Iterator[servers.Server]:
 
 
 # Each get asks a server.
-connect = functools.partial(AsyncCache.connect, near=None)
+connect = functools.partial(open_async, near=None)
 
 
 def connections_of(server: servers.Server) -> int:
@@ -56,7 +57,7 @@ def wait_for_connections(server: servers.Server, count: int) -> None:
 @pytest.mark.slow
 def test_ten_thousand_tasks_share_two_connections(run: Any, server: servers.Server) -> None:
     async def main() -> None:
-        async with await connect(server.url, timeout=20) as cache:
+        async with await connect(server.url) as cache:
 
             async def task(number: int) -> None:
                 assert await cache.put(f"key {number}", number, timestamp=1)
@@ -75,7 +76,7 @@ def test_a_reply_reaches_its_task_when_others_are_cancelled(run: Any, server: se
     chance = random.Random(1)
 
     async def main() -> None:
-        async with await connect(server.url, timeout=20) as cache:
+        async with await connect(server.url) as cache:
             await cache.put_many({f"key {number}": f"value {number}" for number in range(1000)}, 1)
 
             async def task() -> None:
@@ -104,7 +105,7 @@ def test_a_reply_reaches_its_task_when_others_are_cancelled(run: Any, server: se
 def test_a_put_whose_task_is_cancelled_is_on_all_owners_or_on_none(run: Any) -> None:
     async def main() -> None:
         urls = [server.url for server in servers.three()]
-        async with await connect(urls, replicas=3, prefix=f"cancelled-{os.getpid()}:", timeout=20) as cache:
+        async with await connect(urls, replicas=3, prefix=f"cancelled-{os.getpid()}:") as cache:
             for number in range(100):
                 task = asyncio.create_task(cache.put(f"key {number}", number, timestamp=1))
                 for _ in range(number % 4):
@@ -144,7 +145,7 @@ def test_a_server_that_dies_in_the_middle_takes_no_answer_with_it(run: Any) -> N
     async def main() -> None:
         three = [servers.Server() for _ in range(3)]
         urls = [server.url for server in three]
-        async with await connect(urls, replicas=2, timeout=20) as cache:
+        async with await connect(urls, replicas=2) as cache:
             await cache.sync()
             await cache.put_many({f"key {number}": number for number in range(300)}, 1)
             is_over = False
@@ -171,7 +172,7 @@ def test_a_server_that_dies_in_the_middle_takes_no_answer_with_it(run: Any) -> N
 
 def test_a_connection_that_is_cut_is_made_again(run: Any, server: servers.Server, tmp_path: Any) -> None:
     async def main() -> None:
-        async with await connect(f"unix://{tmp_path}/line", timeout=20) as cache:
+        async with await connect(f"unix://{tmp_path}/line") as cache:
             await cache.put("key", 1, timestamp=1)
             for _ in range(5):
                 server.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
@@ -184,7 +185,7 @@ def test_a_connection_that_is_cut_is_made_again(run: Any, server: servers.Server
 
 def test_long_values_come_and_go_while_short_ones_do(run: Any, server: servers.Server) -> None:
     async def main() -> None:
-        async with await connect(server.url, timeout=20, compression=None) as cache:
+        async with await connect(server.url, compression=None) as cache:
 
             async def task(number: int) -> None:
                 value = bytes([number]) * (8 << 20 if number % 10 == 0 else 10)
@@ -197,7 +198,7 @@ def test_long_values_come_and_go_while_short_ones_do(run: Any, server: servers.S
 
 
 def test_two_loops_in_two_threads_share_a_cache(run: Any, server: servers.Server, run_threads: RunThreads) -> None:
-    with Cache.connect(server.url, near=None, timeout=20) as cache:
+    with open_cache(server.url, near=None) as cache:
         both = threading.Barrier(2)
 
         async def main(thread: int) -> None:
@@ -212,7 +213,7 @@ def test_two_loops_in_two_threads_share_a_cache(run: Any, server: servers.Server
 
 
 def test_connections_end_with_their_loop_and_with_the_cache(run: Any, server: servers.Server) -> None:
-    cache = Cache.connect(server.url, near=None, timeout=20)
+    cache = open_cache(server.url, near=None)
     before = connections_of(server)
 
     async def main() -> None:
@@ -237,7 +238,7 @@ def test_connections_end_with_their_loop_and_with_the_cache(run: Any, server: se
 
 def test_a_near_cache_hit_returns_at_once(server: servers.Server) -> None:
     async def main() -> None:
-        async with await AsyncCache.connect(server.url, timeout=20) as cache:
+        async with await open_async(server.url) as cache:
             await cache.put("key", 1, timestamp=1)
             while cache.cache._get_here("key", None, None) is None:
                 await cache.get("key")

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache
 from support import outside, servers
+from support.connecting import open_async
 from support.tls import certificates
 
 
@@ -22,7 +22,7 @@ def test_tasks_are_answered_over_tls(tmp_path: Path) -> None:
 
     async def main() -> None:
         url = f"valkeys://localhost:{port}?{query}"
-        async with await AsyncCache.connect(url, near=None, unsigned=True, compression=None, timeout=20) as cache:
+        async with await open_async(url, near=None, unsigned=True, compression=None) as cache:
 
             async def task(number: int) -> None:
                 value = bytes([number]) * (4 << 20 if number % 10 == 0 else 10)

@@ -16,16 +16,16 @@ from pathlib import Path
 import pytest
 
 from commands.in_process import dccache
-from distributed_consistent_cache import Cache
 from distributed_consistent_cache._cli import loopback
 from support import servers
+from support.connecting import open_cache
 from support.helpers import wait_until
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache", "fleet"]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("DCCACHE_")}
 
 # A busy machine can exceed the default timeouts.
-connect = functools.partial(Cache.connect, timeout=20, connect_timeout=60)
+connect = functools.partial(open_cache, connect_timeout=60)
 
 
 def run(*arguments: str, **environment: str) -> "subprocess.CompletedProcess[str]":
@@ -116,7 +116,7 @@ def test_where_there_is_no_cache_none_is_made(three: list[servers.Server], given
 
 
 def test_a_missing_prefix_is_asked_for(three: list[servers.Server]) -> None:
-    Cache.connect(three[0].url, prefix="shop:", timeout=20).close()
+    open_cache(three[0].url, prefix="shop:").close()
     done = run("status", "--server", three[0].url)
     assert (done.returncode, "--prefix" in done.stderr) == (1, True)
     assert "--prefix" not in run("status", "--server", three[0].url, "--prefix", "dcc:").stderr

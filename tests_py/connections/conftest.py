@@ -5,7 +5,7 @@ import uuid
 
 import pytest
 
-from distributed_consistent_cache import Cache
+from support.connecting import open_cache
 
 
 @pytest.fixture
@@ -17,5 +17,5 @@ def stack():
 @pytest.fixture
 def connect(stack):
     """`Cache.connect` with a prefix for this test alone, and timeouts that a busy machine does not reach."""
-    options = {"prefix": f"{uuid.uuid4().hex}:", "unsigned": True, "timeout": 20, "connect_timeout": 60}
-    return lambda url, **others: stack.enter_context(Cache.connect(url, **options | others))
+    options = {"prefix": f"{uuid.uuid4().hex}:", "unsigned": True, "connect_timeout": 60}
+    return lambda url, **others: stack.enter_context(open_cache(url, **options | others))

@@ -5,7 +5,8 @@ from urllib.parse import quote
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError, _credentials
+from distributed_consistent_cache import AsyncCache, NoLiveNodeError, _credentials
+from support.connecting import open_cache
 from support.helpers import wait_until
 
 
@@ -22,22 +23,22 @@ def denied_logins(server):
 
 @pytest.mark.parametrize("password", ["sesame\n", "sesame\r\n", "\ufeffsesame", "\xef\xbb\xbfsesame \r\n"])
 def test_a_password_from_a_file_logs_in(password, server):
-    with Cache.connect(server.url, credentials=lambda: ("app\n", password), timeout=20) as cache:
+    with open_cache(server.url, credentials=lambda: ("app\n", password)) as cache:
         assert cache.set("key", 1)
-    with Cache.connect(f"{server.url}?username=app&password={quote(password)}", timeout=20) as cache:
+    with open_cache(f"{server.url}?username=app&password={quote(password)}") as cache:
         assert cache.get_value("key") == 1
 
 
 def test_a_password_that_really_has_a_line_end_is_sent_unchanged(server):
     server.ask("ACL", "SETUSER", "app", "resetpass", ">sesame\n")
 
-    with Cache.connect(server.url, credentials=lambda: ("app", "sesame\n"), timeout=20) as cache:
+    with open_cache(server.url, credentials=lambda: ("app", "sesame\n")) as cache:
         assert cache.set("key", 1)
     assert denied_logins(server) == 0
 
 
 def test_later_connections_start_with_the_form_that_worked(server):
-    with Cache.connect(server.url, credentials=lambda: ("app", "sesame\n"), near=None, timeout=20) as cache:
+    with open_cache(server.url, credentials=lambda: ("app", "sesame\n"), near=None) as cache:
         for number in range(20):
             assert asyncio.run(AsyncCache(cache).set("key", number))
 
@@ -49,7 +50,7 @@ def test_open_connections_take_a_rotated_password_with_a_line_end(server, monkey
     server.ask("ACL", "SETUSER", "next", "on", ">rotated", "~*", "&*", "+@all")
     logins = [("app", "sesame\n")]
 
-    with Cache.connect(server.url, credentials=lambda: logins[-1], near=None, timeout=20) as cache:
+    with open_cache(server.url, credentials=lambda: logins[-1], near=None) as cache:
         logins.append(("next", "rotated\n"))
         wait_until(lambda: cache.set("key", 1) and b"user=app" not in server.ask("CLIENT", "LIST"))
 
@@ -59,5 +60,5 @@ def test_a_password_in_utf16_names_the_cause_but_not_the_password(encoding, serv
     content = "sesame\r\n".encode(encoding)
 
     with pytest.raises((ValueError, NoLiveNodeError), match="UTF-16") as raised:
-        Cache.connect(server.url, credentials=lambda: ("app", content.decode()), timeout=20)
+        open_cache(server.url, credentials=lambda: ("app", content.decode()))
     assert "sesame" not in repr(raised.value).replace(r"\x00", "")

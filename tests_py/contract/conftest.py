@@ -24,6 +24,7 @@ from aio.awaited import Awaited, Loops
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
 from support import helpers, servers, topologies
+from support.connecting import TIMEOUT_SECONDS
 
 MakeCache: TypeAlias = Callable[..., Cache[Any]]
 State: TypeAlias = Callable[[Cache[Any]], Any]
@@ -98,7 +99,7 @@ class Remote(Engine):
         """The servers that accept writes."""
 
     def _open(self, prefix: str, **arguments: Any) -> Cache[Any]:
-        cache = self.connect(prefix=prefix, **{"timeout": 20} | arguments)
+        cache = self.connect(prefix=prefix, **{"timeout": TIMEOUT_SECONDS} | arguments)
         self.prefixes[id(cache)] = prefix
         return cache
 

@@ -1,12 +1,11 @@
 """Fixtures for the shared Cluster and the shared Sentinel set-up, which are emptied after each test."""
 
-import contextlib
 import itertools
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from support import topologies
+from support.connecting import TIMEOUT_SECONDS
 
 _numbers = itertools.count()
 
@@ -31,11 +30,15 @@ def topology(request):
 @pytest.fixture
 def options():
     """Arguments of `Cache.connect`: a prefix for this test alone, and timeouts that a busy machine does not reach."""
-    return {"prefix": f"deployment-{next(_numbers)}:", "unsigned": True, "timeout": 20, "connect_timeout": 60}
+    return {
+        "prefix": f"deployment-{next(_numbers)}:",
+        "unsigned": True,
+        "timeout": TIMEOUT_SECONDS,
+        "connect_timeout": 60,
+    }
 
 
 @pytest.fixture
-def connect(options):
+def connect(connect, options):
     """`Cache.connect` with `options`. The caches are closed after the test."""
-    with contextlib.ExitStack() as stack:
-        yield lambda url, **others: stack.enter_context(Cache.connect(url, **options | others))
+    return lambda url, **others: connect(url, **options | others)

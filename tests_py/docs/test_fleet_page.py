@@ -6,18 +6,20 @@ from pathlib import Path
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from support import outside, servers
+from support.connecting import Connect
 from support.manual import block, commands, dccache, page
 from support.tls import certificates
 
 
 @outside.needs("server")
-def test_the_documented_configuration_needs_no_advice_and_admits_only_its_user(tmp_path: Path) -> None:
+def test_the_documented_configuration_needs_no_advice_and_admits_only_its_user(
+    tmp_path: Path, connect: Connect
+) -> None:
     configuration = tmp_path / "valkey.conf"
     configuration.write_text(block("servers", "text").replace("port 6379", "port 0"), encoding="utf-8")
     server = servers.Server("--include", str(configuration))
-    with Cache.connect(server.url.replace("unix://", "unix://app:change-me@"), prefix="shop:", timeout=20) as cache:
+    with connect(server.url.replace("unix://", "unix://app:change-me@"), prefix="shop:") as cache:
         assert cache.put("key", 1, 1)
         assert cache.get("key") == (1, 1)
         assert list(cache) == ["key"]
@@ -31,8 +33,8 @@ def test_the_documented_configuration_needs_no_advice_and_admits_only_its_user(t
 
 
 @outside.needs("server")
-def test_many_concurrent_iterations_each_list_every_key() -> None:
-    with Cache.connect(servers.three()[0].url, prefix="iterations:", timeout=20) as cache:
+def test_many_concurrent_iterations_each_list_every_key(connect: Connect) -> None:
+    with connect(servers.three()[0].url, prefix="iterations:") as cache:
         keys = {f"key {number}" for number in range(9000)}
         cache.put_many(dict.fromkeys(keys, 1))
         iterations = [iter(cache) for _ in range(12)]
@@ -42,7 +44,7 @@ def test_many_concurrent_iterations_each_list_every_key() -> None:
 
 @outside.needs("server")
 @pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed")
-def test_a_server_with_tls_is_reached_as_it_says(tmp_path: Path) -> None:
+def test_a_server_with_tls_is_reached_as_it_says(tmp_path: Path, connect: Connect) -> None:
     certificates(tmp_path)
     (options,) = commands("servers", "valkey-server")
     port = servers.free_port()
@@ -50,7 +52,7 @@ def test_a_server_with_tls_is_reached_as_it_says(tmp_path: Path) -> None:
     server = servers.Server(*here)
     (query,) = re.findall(r"valkeys://app\S+(\?cacert=\S+)`", page("servers"))
     url = f"valkeys://localhost:{port}{query.replace('/etc/', f'{tmp_path}/')}"
-    with Cache.connect(url, unsigned=True, timeout=20) as cache:
+    with connect(url, unsigned=True) as cache:
         assert cache.put("key", 1, 1)
         assert cache.get("key") == (1, 1)
     server.kill()
@@ -58,12 +60,12 @@ def test_a_server_with_tls_is_reached_as_it_says(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @outside.needs("server")
-def test_the_documented_fleet_commands_succeed() -> None:
+def test_the_documented_fleet_commands_succeed(connect: Connect) -> None:
     started = [servers.Server() for _ in range(3)]
     where = {"DCCACHE_SERVERS": f"{started[0].url},{started[1].url}", "DCCACHE_PREFIX": "shop:"}
     calls = commands("fleet", "dccache")
     assert [call[1] for call in calls] == ["status", "add", "remove", "check", "repair"]
-    with Cache.connect([server.url for server in started[:2]], prefix="shop:", timeout=20) as cache:
+    with connect([server.url for server in started[:2]], prefix="shop:") as cache:
         cache.put("key", 1)
         for call in calls:
             assert dccache([started[2].url if "://" in word else word for word in call], where) == (0, ""), call

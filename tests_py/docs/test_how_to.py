@@ -13,13 +13,14 @@ import pytest
 
 from distributed_consistent_cache import Cache
 from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS
 from support.manual import block, commands, dccache, page
 
 
 @pytest.fixture
 def url() -> Iterator[str]:
     server = servers.Server()
-    yield f"{server.url}?socket_timeout=20"
+    yield f"{server.url}?socket_timeout={TIMEOUT_SECONDS}"
     server.kill()
 
 

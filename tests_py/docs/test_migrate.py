@@ -21,6 +21,7 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache
 from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS
 from support.manual import block
 
 PAGE = Path(__file__).parents[2] / "docs" / "migrate.md"
@@ -166,7 +167,9 @@ print(cache.expire("visits", 0), cache.get("visits"), cache.set("a", 1), cache.d
 @outside.needs("server")
 def test_a_django_redis_site_behaves_the_same_after_only_its_backend_changed() -> None:
     server = servers.Server()
-    after = block("migrate", "python").replace("redis://localhost:6379", f"{server.url}?socket_timeout=20")
+    after = block("migrate", "python").replace(
+        "redis://localhost:6379", f"{server.url}?socket_timeout={TIMEOUT_SECONDS}"
+    )
     before = after.replace("distributed_consistent_cache.contrib.django.Cache", "django_redis.cache.RedisCache")
     assert before != after
     printed = [subprocess.check_output([sys.executable, "-c", text + SITE], timeout=100) for text in (before, after)]

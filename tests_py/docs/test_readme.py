@@ -14,6 +14,7 @@ import pytest
 
 from distributed_consistent_cache import Cache
 from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
@@ -108,14 +109,14 @@ def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: py
     monkeypatch.chdir(tmp_path)
     # Each example has a local server of its own, and a timeout that a busy machine does not reach.
     source = block.source.replace('"local://shop?', '"local://shop&')
-    source = source.replace('"local://shop', f'"local://{tmp_path.name}?timeout=20')
+    source = source.replace('"local://shop', f'f"local://{tmp_path.name}?timeout={TIMEOUT_SECONDS}')
     monkeypatch.setenv("CACHE_KEY", "a secret of 16 to 64 bytes")
     with ExitStack() as stack:
         urls = {}
         for name in set(SERVER.findall(source)):
             server = servers.Server()
             stack.callback(server.kill)
-            urls[name] = f"{server.url}?socket_timeout=20"
+            urls[name] = f"{server.url}?socket_timeout={TIMEOUT_SECONDS}"
         if "REDIS_URL" in urls:
             monkeypatch.setenv("REDIS_URL", urls.pop("REDIS_URL"))
         source = SERVER.sub(lambda name: urls.get(name[0], name[0]), source)

@@ -8,6 +8,7 @@ import pytest
 
 from distributed_consistent_cache import Cache, CacheError, NoLiveNodeError
 from support import servers
+from support.connecting import Connect
 from support.helpers import wait_until
 from support.manual import block
 
@@ -23,9 +24,9 @@ def logged(caplog: pytest.LogCaptureFixture, server: servers.Server) -> list[str
     return [record.getMessage() for record in caplog.records if server.socket in record.getMessage()]
 
 
-def test_a_server_says_what_memory_it_has_and_nothing_is_wrong_with_it(start_server: Start) -> None:
+def test_a_server_says_what_memory_it_has_and_nothing_is_wrong_with_it(start_server: Start, connect: Connect) -> None:
     server = start_server("--maxmemory", "200mb", "--maxmemory-policy", "allkeys-lfu")
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         (status,) = cache.servers()
         assert (status.address, status.state, status.trouble, status.missed) == (server.url, "live", "", 0)
         assert (status.bytes_max, status.policy, status.advice) == (200 << 20, "allkeys-lfu", [])
@@ -44,12 +45,12 @@ def test_a_server_says_what_memory_it_has_and_nothing_is_wrong_with_it(start_ser
     ],
 )
 def test_advice_is_logged_once(
-    options: tuple[str, ...], advice: str, start_server: Start, caplog: pytest.LogCaptureFixture
+    options: tuple[str, ...], advice: str, start_server: Start, caplog: pytest.LogCaptureFixture, connect: Connect
 ) -> None:
     server = start_server(*options)
     with (
-        Cache.connect(server.url, timeout=20) as cache,
-        Cache.connect(server.url, prefix="another:", timeout=20) as another,
+        connect(server.url) as cache,
+        connect(server.url, prefix="another:") as another,
     ):
         assert [of.advice for of in cache.servers() + another.servers()] == [[advice]] * 2
         wait_until(lambda: logged(caplog, server) != [])
@@ -84,10 +85,10 @@ def test_keys_that_are_not_allowed_are_named(start_server: Start) -> None:
 
 
 def test_a_missing_write_permission_is_reported_on_an_open_cache(
-    start_server: Start, caplog: pytest.LogCaptureFixture
+    start_server: Start, caplog: pytest.LogCaptureFixture, connect: Connect
 ) -> None:
     server = start_server("--user", "app", "on", ">sesame", *RIGHTS)
-    with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:", timeout=20) as cache:
+    with connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:") as cache:
         assert cache.put("key", 1, 1)
         server.ask("ACL", "SETUSER", "app", "-set")
         with pytest.raises(CacheError, match="ACL SETUSER"):
@@ -96,9 +97,9 @@ def test_a_missing_write_permission_is_reported_on_an_open_cache(
         wait_until(lambda: any("the rule +" in line for line in logged(caplog, server)))
 
 
-def test_the_cache_works_without_permission_to_read_memory_info(start_server: Start) -> None:
+def test_the_cache_works_without_permission_to_read_memory_info(start_server: Start, connect: Connect) -> None:
     server = start_server("--user", "app", "on", ">sesame", *RIGHTS, "-info", "+info|server")
-    with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:", timeout=20) as cache:
+    with connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:") as cache:
         assert cache.put("key", 1, 1)
         (status,) = cache.servers()
         assert (status.state, status.bytes_used, status.bytes_max, status.policy) == ("live", None, None, None)
@@ -114,20 +115,22 @@ def test_the_cache_works_without_permission_to_read_memory_info(start_server: St
     ],
 )
 def test_a_replica_and_a_node_of_a_cluster_are_of_no_use(
-    options: tuple[str, ...], advice: str, start_server: Start
+    options: tuple[str, ...], advice: str, start_server: Start, connect: Connect
 ) -> None:
     server, good = start_server(*options), start_server()
     with pytest.raises(NoLiveNodeError, match=advice):
         Cache.connect(server.url, connect_timeout=0.5, unsigned=True)
-    with Cache.connect([server.url, good.url], timeout=20) as cache:
+    with connect([server.url, good.url]) as cache:
         of_no_use = next(status for status in cache.servers() if status.address == server.url)
         assert of_no_use.state == "down"
         assert any(advice in one for one in of_no_use.advice)
 
 
-def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(start_server: Start) -> None:
+def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(
+    start_server: Start, connect: Connect
+) -> None:
     server = start_server()
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         server.ask("REPLICAOF", "127.0.0.1", ABSENT_PRIMARY_PORT)
         wait_until(lambda: any("name the primary" in advice for advice in cache.servers()[0].advice))
         # A refused write gives the advice at once. The state follows with the next heartbeat.
@@ -138,9 +141,11 @@ def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(sta
         assert cache.servers()[0].advice == []
 
 
-def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start_server: Start) -> None:
+def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(
+    start_server: Start, connect: Connect
+) -> None:
     server = start_server("--maxmemory-policy", "noeviction")
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         assert cache.put_many((f"key {number}", random.randbytes(100_000)) for number in range(100)) == []
         server.ask("CONFIG", "SET", "maxmemory", "8mb")
         cache.clear()
@@ -150,12 +155,12 @@ def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start_
 
 
 def test_asking_for_more_replicas_than_the_fleet_has_is_logged(
-    start_server: Start, caplog: pytest.LogCaptureFixture
+    start_server: Start, caplog: pytest.LogCaptureFixture, connect: Connect
 ) -> None:
     urls = [start_server().url, start_server().url]
-    Cache.connect(urls, replicas=1, timeout=20).close()
+    connect(urls, replicas=1).close()
     assert "keeps its replicas" not in caplog.text
-    with Cache.connect(urls, replicas=2, timeout=20):
+    with connect(urls, replicas=2):
         wait_until(lambda: "keeps its replicas=1 (asked for: 2)" in caplog.text)
 
 

@@ -11,6 +11,7 @@ import pytest
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, TimestampWarning
 from single.rewriting_proxy import RewritingProxy
 from support import servers
+from support.connecting import Connect
 from support.helpers import wait_until
 
 SECOND = 1_000_000
@@ -47,21 +48,21 @@ def told_ahead() -> Iterator[Callable[[int], str]]:
 
 
 @pytest.mark.parametrize("verb", BY_THE_CLOCK)
-def test_a_server_refuses_a_clock_that_is_ahead(verb: str, told_ahead: Callable[[int], str]) -> None:
-    with Cache.connect(told_ahead(3600), timeout=20) as cache:
+def test_a_server_refuses_a_clock_that_is_ahead(verb: str, told_ahead: Callable[[int], str], connect: Connect) -> None:
+    with connect(told_ahead(3600)) as cache:
         with pytest.raises(CacheError, match="its clock is more than 5 seconds behind"):
             BY_THE_CLOCK[verb](cache)
         assert cache.put("key", "still writable", 1)
         assert cache.put("key", "the user's timestamp is taken as it is", cache.now())
-    with Cache.connect(told_ahead(3), timeout=20) as cache:
+    with connect(told_ahead(3)) as cache:
         BY_THE_CLOCK[verb](cache)
 
 
 def test_servers_with_wrong_clocks_are_reported(
-    told_ahead: Callable[[int], str], caplog: pytest.LogCaptureFixture
+    told_ahead: Callable[[int], str], caplog: pytest.LogCaptureFixture, connect: Connect
 ) -> None:
     urls = [told_ahead(seconds) for seconds in (-60, 0, 60)]
-    with Cache.connect(urls, timeout=20) as cache:
+    with connect(urls) as cache:
         advice = {server.address: "".join(server.advice) for server in cache.servers()}
         assert "5 seconds behind" in advice[urls[0]]
         assert not advice[urls[1]]
@@ -70,27 +71,27 @@ def test_servers_with_wrong_clocks_are_reported(
         assert cache.put("key", "by the middle one")
 
 
-def test_a_write_by_the_clock_goes_on_from_one_that_is_some_seconds_ahead() -> None:
+def test_a_write_by_the_clock_goes_on_from_one_that_is_some_seconds_ahead(connect: Connect) -> None:
     server = servers.Server()
     for number in range(3):
         prefix = f"{number}:"
-        with Cache.connect(server.url, prefix=prefix, timeout=20) as ahead:
+        with connect(server.url, prefix=prefix) as ahead:
             assert ahead.put_many(dict.fromkeys("abc", "old"), ahead.now() + (number + 1) * SECOND) == []
         # Each new one has seen nothing yet.
-        with Cache.connect(server.url, prefix=prefix, timeout=20) as cache:
+        with connect(server.url, prefix=prefix) as cache:
             assert cache.put("a", "new")
             assert cache.get("a")[0] == "new"
-        with Cache.connect(server.url, prefix=prefix, timeout=20) as cache:
+        with connect(server.url, prefix=prefix) as cache:
             assert cache.put_many({"b": "new"}) == []
             assert cache.get("b")[0] == "new"
-        with Cache.connect(server.url, prefix=prefix, timeout=20) as cache:
+        with connect(server.url, prefix=prefix) as cache:
             assert asyncio.run(AsyncCache(cache).put("c", "new"))
             assert cache.get("c")[0] == "new"
 
 
-def test_an_entry_from_a_wrong_clock_gives_a_warning_and_can_be_removed() -> None:
+def test_an_entry_from_a_wrong_clock_gives_a_warning_and_can_be_removed(connect: Connect) -> None:
     server = servers.Server()
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         assert cache.put("key", "old", cache.now() + 36 * 3600 * SECOND)
         with pytest.warns(TimestampWarning, match=r"36\.0 hours ahead of the clock here"):
             assert not cache.put("key", "new")
@@ -101,14 +102,16 @@ def test_an_entry_from_a_wrong_clock_gives_a_warning_and_can_be_removed() -> Non
 
 @pytest.mark.parametrize("seconds", [-60, 60])
 def test_of_two_servers_the_one_is_right_that_agrees_with_this_process(
-    seconds: int, told_ahead: Callable[[int], str]
+    seconds: int, told_ahead: Callable[[int], str], connect: Connect
 ) -> None:
-    with Cache.connect([told_ahead(seconds), told_ahead(0)], timeout=20) as cache:
+    with connect([told_ahead(seconds), told_ahead(0)]) as cache:
         assert abs(cache.now() / SECOND - time.time()) < 30
 
 
-def test_a_clear_from_a_clock_far_ahead_does_not_block_later_writes(told_ahead: Callable[[int], str]) -> None:
-    with Cache.connect(told_ahead(3600), timeout=20) as cache:
+def test_a_clear_from_a_clock_far_ahead_does_not_block_later_writes(
+    told_ahead: Callable[[int], str], connect: Connect
+) -> None:
+    with connect(told_ahead(3600)) as cache:
         assert cache.put("before", 1, time.time_ns() // 1000)
         cache.clear()
         assert cache.put("after", 2, time.time_ns() // 1000), "as a right clock stamps it"
@@ -117,9 +120,11 @@ def test_a_clear_from_a_clock_far_ahead_does_not_block_later_writes(told_ahead: 
 
 @pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
 @pytest.mark.parametrize("is_awaited", [False, True])
-def test_tags_and_namespaces_are_cleared_though_their_notes_are_from_the_future(*, is_awaited: bool) -> None:
+def test_tags_and_namespaces_are_cleared_though_their_notes_are_from_the_future(
+    connect: Connect, *, is_awaited: bool
+) -> None:
     server = servers.Server()
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         users = cache.namespace("users")
         users.clear()
         cache.clear_tag("news")
@@ -138,9 +143,11 @@ def test_tags_and_namespaces_are_cleared_though_their_notes_are_from_the_future(
 
 
 @pytest.mark.parametrize("timestamp", [None, 7])
-def test_incr_does_not_continue_from_a_value_that_an_unseen_clear_removed(timestamp: int | None) -> None:
+def test_incr_does_not_continue_from_a_value_that_an_unseen_clear_removed(
+    timestamp: int | None, connect: Connect
+) -> None:
     server = servers.Server()
-    with Cache.connect(server.url, timeout=20) as one, Cache.connect(server.url, timeout=20) as other:
+    with connect(server.url) as one, connect(server.url) as other:
         for _ in range(5):
             one.clear()
             assert other.put("visits", 100, timestamp)

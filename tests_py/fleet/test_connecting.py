@@ -12,6 +12,7 @@ import pytest
 
 from distributed_consistent_cache import Cache, CacheError, NoLiveNodeError
 from support import servers
+from support.connecting import Connect
 from support.helpers import wait_until
 from support.servers import free_port
 
@@ -29,7 +30,7 @@ def address() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("more", [[], ["unix:///nowhere"]], ids=["tcp", "tcp and a socket"])
-def test_over_a_network_one_says_why_values_can_be_trusted(more: list[str], address: str) -> None:
+def test_over_a_network_one_says_why_values_can_be_trusted(more: list[str], address: str, connect: Connect) -> None:
     urls = [f"valkey://:sesame@{address}", *more]
     not_enough: dict[str, Any]
     for not_enough in ({}, {"unsigned": False}, {"serializer": "pickle"}, {"decode": "pickle"}):
@@ -42,7 +43,7 @@ def test_over_a_network_one_says_why_values_can_be_trusted(more: list[str], addr
         {"unsigned": True},
     ]
     for number, reason in enumerate(enough):
-        with Cache.connect(urls, replicas=1, prefix=f"{len(urls)}-{number}:", timeout=20, **reason) as cache:
+        with connect(urls, replicas=1, prefix=f"{len(urls)}-{number}:", **reason) as cache:
             assert f"valkey://{address}" in [server.address for server in cache.servers()]
 
 
@@ -55,10 +56,10 @@ def test_over_a_network_one_says_why_values_can_be_trusted(more: list[str], addr
     ],
 )
 def test_a_wrong_password_is_reported_but_not_shown(
-    login: str, says: str, address: str, caplog: pytest.LogCaptureFixture
+    login: str, says: str, address: str, caplog: pytest.LogCaptureFixture, connect: Connect
 ) -> None:
     with pytest.raises(NoLiveNodeError, match=says) as raised:
-        Cache.connect(f"valkey://{login}{address}", unsigned=True, timeout=20, connect_timeout=NEVER)
+        connect(f"valkey://{login}{address}", unsigned=True, connect_timeout=NEVER)
     assert address in str(raised.value)
     assert "open-it" not in str(raised.value) + caplog.text
 
@@ -68,13 +69,13 @@ def test_a_wrong_password_is_reported_but_not_shown(
     [("valkey", "neither Valkey nor Redis: check the host and port"), ("valkeys", "whether it speaks TLS")],
 )
 def test_a_service_that_is_neither_valkey_nor_redis_is_reported(
-    scheme: str, says: str, caplog: pytest.LogCaptureFixture
+    scheme: str, says: str, caplog: pytest.LogCaptureFixture, connect: Connect
 ) -> None:
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as web:
         threading.Thread(target=web.serve_forever, args=(0.01,), daemon=True).start()
         url = f"{scheme}://:sesame@127.0.0.1:{web.server_port}"
         with pytest.raises(NoLiveNodeError, match=says) as raised:
-            Cache.connect(url, unsigned=True, timeout=20, connect_timeout=NEVER)
+            connect(url, unsigned=True, connect_timeout=NEVER)
         web.shutdown()
     assert "sesame" not in str(raised.value) + caplog.text
 
@@ -110,9 +111,9 @@ def test_an_invalid_url_is_reported_before_other_errors() -> None:
         Cache.connect(f"localhost:{free_port()}")
 
 
-def test_several_urls_may_be_words_of_one_text() -> None:
+def test_several_urls_may_be_words_of_one_text(connect: Connect) -> None:
     one, two = servers.Server(), servers.Server()
-    with Cache.connect(f"{one.url}  {two.url}", timeout=20) as cache:
+    with connect(f"{one.url}  {two.url}") as cache:
         assert {server.address for server in cache.servers()} == {one.url, two.url}
 
 
@@ -145,12 +146,12 @@ def test_a_wrong_argument_is_named_before_anything_is_connected(
         Cache.connect(**given)
 
 
-def test_the_first_client_of_a_fleet_sets_the_ttl_of_tombstones() -> None:
+def test_the_first_client_of_a_fleet_sets_the_ttl_of_tombstones(connect: Connect) -> None:
     urls = [server.url for server in servers.three()]
     with (
-        Cache.connect(urls, prefix="short:", timeout=20, remember_removes=1.0),
-        Cache.connect(urls, prefix="short:", timeout=20, remember_removes=3600) as short,
-        Cache.connect(urls, prefix="long:", timeout=20) as long,
+        connect(urls, prefix="short:", remember_removes=1.0),
+        connect(urls, prefix="short:", remember_removes=3600) as short,
+        connect(urls, prefix="long:") as long,
     ):
         began = time.monotonic()
         for cache in (short, long):
@@ -161,20 +162,20 @@ def test_the_first_client_of_a_fleet_sets_the_ttl_of_tombstones() -> None:
         assert not long.put("key", "late", 2)
 
 
-def test_on_a_single_server_each_client_sets_the_ttl_of_its_tombstones() -> None:
+def test_on_a_single_server_each_client_sets_the_ttl_of_its_tombstones(connect: Connect) -> None:
     server = servers.Server()
     for seconds in (3600, 60):
-        with Cache.connect(server.url, timeout=20, remember_removes=seconds) as cache:
+        with connect(server.url, remember_removes=seconds) as cache:
             cache.remove(f"key {seconds}", 3)
         assert seconds - 30 < server.ask("TTL", f"dcc:key {seconds}") <= seconds
     server.kill()
 
 
 @pytest.mark.slow
-def test_a_cache_of_this_machine_reads_no_unsigned_pickles_of_a_network(address: str) -> None:
+def test_a_cache_of_this_machine_reads_no_unsigned_pickles_of_a_network(address: str, connect: Connect) -> None:
     server, tcp = servers.Server("--requirepass", "sesame"), f"valkey://{address}"
     named = server.url.replace("unix://", "unix://:sesame@")
-    with Cache.connect(named, timeout=20) as local, Cache.connect(named, timeout=20, unsigned=True) as trusting:
+    with connect(named) as local, connect(named, unsigned=True) as trusting:
         with pytest.raises(CacheError, match="reads unsigned pickles: pass signing_key="):
             local.add_server(tcp)
         trusting.add_server(tcp)
@@ -185,13 +186,13 @@ def test_a_cache_of_this_machine_reads_no_unsigned_pickles_of_a_network(address:
     server.kill()
 
 
-def test_one_server_with_two_names_is_reported() -> None:
+def test_one_server_with_two_names_is_reported(connect: Connect) -> None:
     port = free_port()
     server = servers.Server("--port", str(port))
     tcp = f"valkey://127.0.0.1:{port}"
-    with Cache.connect([server.url, tcp], unsigned=True, timeout=20) as cache:
+    with connect([server.url, tcp], unsigned=True) as cache:
         wait_until(lambda: any("it is the same server as" in line for line in cache.servers()[1].advice))
-    with Cache.connect(server.url, unsigned=True, timeout=20, prefix="other:") as cache:
+    with connect(server.url, unsigned=True, prefix="other:") as cache:
         with pytest.raises(CacheError, match="it is the same server as"):
             cache.add_server(tcp)
         assert len(cache.servers()) == 1
@@ -212,9 +213,9 @@ def test_a_bulk_call_does_not_claim_progress_that_is_unknown() -> None:
 
 
 @pytest.mark.slow
-def test_the_nodes_of_a_cache_on_servers_are_its_servers() -> None:
+def test_the_nodes_of_a_cache_on_servers_are_its_servers(connect: Connect) -> None:
     first, second = servers.Server(), servers.Server()
-    with Cache.connect(first.url, timeout=20) as cache:
+    with connect(first.url) as cache:
         cache.put("key", "value", 1)
         assert cache.add_node(second.url) == 1
         cache.sync()

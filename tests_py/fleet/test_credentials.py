@@ -7,8 +7,9 @@ import threading
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError, _credentials
+from distributed_consistent_cache import AsyncCache, NoLiveNodeError, _credentials
 from support import servers
+from support.connecting import open_async, open_cache
 from support.helpers import wait_until
 
 
@@ -46,9 +47,9 @@ def connections(server):
     )
 
 
-def test_a_password_alone_is_for_the_user_in_the_url_and_calls_never_fetch(server):
+def test_a_password_alone_is_for_the_user_in_the_url_and_calls_never_fetch(server, connect):
     provider = Provider("secret-two")
-    with Cache.connect(server.url.replace("//", "//two@"), credentials=provider, timeout=20) as cache:
+    with connect(server.url.replace("//", "//two@"), credentials=provider) as cache:
         assert all(cache.put(f"key {number}", number) for number in range(100))
         assert set(connections(server).values()) == {"two"}
     assert provider.callers == [threading.current_thread()]
@@ -59,7 +60,7 @@ def test_open_connections_authenticate_again_without_failing_a_call(server):
     provider = Provider(("one", "secret-one"))
 
     async def main():
-        async with await AsyncCache.connect(server.url, credentials=provider, timeout=20) as cache:
+        async with await open_async(server.url, credentials=provider) as cache:
             assert await cache.put("key", 0)
             # The shared connection, the event loop's and the near cache's listener.
             wait_until(lambda: len(connections(server)) >= 3)
@@ -74,9 +75,9 @@ def test_open_connections_authenticate_again_without_failing_a_call(server):
     asyncio.run(main())
 
 
-def test_rejected_credentials_are_fetched_again_at_once(server):
+def test_rejected_credentials_are_fetched_again_at_once(server, connect):
     provider = Provider(("one", "secret-one"))
-    with Cache.connect(server.url, credentials=provider, near=None, timeout=20) as cache:
+    with connect(server.url, credentials=provider, near=None) as cache:
         cache.put("key", 1)
         provider.result = ("one", "rotated")
         server.ask("ACL", "SETUSER", "one", "resetpass", ">rotated")
@@ -87,9 +88,9 @@ def test_rejected_credentials_are_fetched_again_at_once(server):
 
 
 @pytest.mark.usefixtures("often")
-def test_a_provider_that_raises_is_logged_and_the_last_credentials_are_kept(server, caplog):
+def test_a_provider_that_raises_is_logged_and_the_last_credentials_are_kept(server, caplog, connect):
     provider = Provider(("one", "secret-one"))
-    with Cache.connect(server.url, credentials=provider, near=None, timeout=20) as cache:
+    with connect(server.url, credentials=provider, near=None) as cache:
         cache.put("key", 1)
         provider.result = OSError("the vault is sealed")
         wait_until(lambda: "the vault is sealed" in caplog.text)
@@ -108,16 +109,16 @@ def test_a_provider_that_raises_is_logged_and_the_last_credentials_are_kept(serv
         (Provider(("one", "sesame")), NoLiveNodeError, "the user or the password is wrong"),
     ],
 )
-def test_connect_raises_when_the_first_credentials_are_unusable(credentials, error, message, server, caplog):
+def test_connect_raises_when_the_first_credentials_are_unusable(credentials, error, message, server, caplog, connect):
     with pytest.raises(error, match=message) as raised:
-        Cache.connect(server.url, credentials=credentials, timeout=20)
+        connect(server.url, credentials=credentials)
     assert "sesame" not in str(raised.value) + caplog.text
 
 
-def test_a_cache_that_starts_without_a_server_also_starts_without_credentials(server, caplog):
+def test_a_cache_that_starts_without_a_server_also_starts_without_credentials(server, caplog, connect):
     server.ask("ACL", "SETUSER", "default", "off")
     provider = Provider(OSError("the vault is sealed"))
-    with Cache.connect(server.url, credentials=provider, connect_timeout=None, timeout=20) as cache:
+    with connect(server.url, credentials=provider, connect_timeout=None) as cache:
         assert "the vault is sealed" in caplog.text
         provider.result = ("one", "secret-one")
         wait_until(lambda: cache.servers()[0].state == "live")
@@ -125,9 +126,9 @@ def test_a_cache_that_starts_without_a_server_also_starts_without_credentials(se
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_child_fetches_its_own_credentials(server):
+def test_a_forked_child_fetches_its_own_credentials(server, connect):
     provider = Provider(("one", "secret-one"))
-    with Cache.connect(server.url, credentials=provider, near=None, timeout=20) as cache:
+    with connect(server.url, credentials=provider, near=None) as cache:
         cache.put("key", 1)
         server.ask("ACL", "SETUSER", "one", "resetpass", ">rotated")
         if (child := os.fork()) == 0:
@@ -142,7 +143,7 @@ def test_a_forked_child_fetches_its_own_credentials(server):
 @pytest.mark.parametrize("is_closed", [True, False])
 def test_the_thread_ends_when_the_cache_is_closed_or_collected(is_closed, server):
     before = set(threading.enumerate())
-    cache = Cache.connect(server.url, credentials=Provider(("one", "secret-one")), timeout=20)
+    cache = open_cache(server.url, credentials=Provider(("one", "secret-one")))
     (thread,) = (thread for thread in set(threading.enumerate()) - before if thread.name == "cache-credentials")
     if is_closed:
         cache.close()

@@ -8,8 +8,9 @@ import sys
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, Cache
+from distributed_consistent_cache import AsyncCache
 from support import outside
+from support.connecting import open_cache
 from support.helpers import wait_until
 
 KEYS = [f"key:{number}" for number in range(60)]
@@ -39,7 +40,7 @@ class Fleet:
         self._stack = stack
 
     def connect(self, **options):
-        cache = self._stack.enter_context(Cache.connect(self.urls, timeout=20, **options))
+        cache = self._stack.enter_context(open_cache(self.urls, **options))
         wait_until(lambda: cache.sync().converged and all(server.state == "live" for server in cache.servers()))
         return cache
 
@@ -98,22 +99,22 @@ def idle_fleet(start_fleet):
 
 @pytest.mark.parametrize("near", [None, "1MB"])
 @pytest.mark.parametrize("is_bulk", [False, True])
-def test_read_is_a_use_on_every_replica(idle_fleet, near, is_bulk):
+def test_read_is_a_use_on_every_replica(idle_fleet, near, is_bulk, connect):
     keys = [key for key in KEYS if key.startswith("key:1")]
 
-    with Cache.connect(idle_fleet.urls, near=near, timeout=20) as cache:
+    with connect(idle_fleet.urls, near=near) as cache:
         assert cache.get_many(keys) if is_bulk else list(map(cache.get, keys))
         wait_until(lambda: max(idle_fleet.usages("key:1*")) < RECENTLY)
 
     assert min(idle_fleet.usages("key:[^1]*")) > RECENTLY
 
 
-def test_awaited_read_is_a_use_on_every_replica(idle_fleet):
+def test_awaited_read_is_a_use_on_every_replica(idle_fleet, connect):
     async def read(cache):
         for key in KEYS:
             await cache.get(key)
 
-    with Cache.connect(idle_fleet.urls, timeout=20) as cache:
+    with connect(idle_fleet.urls) as cache:
         asyncio.run(read(AsyncCache(cache)))
         wait_until(lambda: max(idle_fleet.usages(ENTRIES)) < RECENTLY)
 
@@ -133,10 +134,10 @@ cache.get_many({KEYS})
     wait_until(lambda: max(idle_fleet.usages(ENTRIES)) < RECENTLY)
 
 
-def test_reads_reach_every_replica_if_touch_is_denied(idle_fleet):
+def test_reads_reach_every_replica_if_touch_is_denied(idle_fleet, connect):
     idle_fleet.ask("ACL", "SETUSER", "default", "-touch")
 
-    with Cache.connect(idle_fleet.urls, timeout=20) as cache:
+    with connect(idle_fleet.urls) as cache:
         for digit in "12":
             cache.get_many(key for key in KEYS if key.startswith(f"key:{digit}"))
             wait_until(lambda digit=digit: max(idle_fleet.usages(f"key:{digit}*")) < RECENTLY)
@@ -186,8 +187,8 @@ def test_reads_cost_no_touch_while_no_server_can_evict(start_fleet, options):
     assert sum(seconds > RECENTLY for seconds in fleet.usages(ENTRIES)) == len(KEYS)
 
 
-def test_key_in_use_gets_its_evicted_replica_back(idle_fleet):
-    with Cache.connect(idle_fleet.urls, timeout=20) as cache:
+def test_key_in_use_gets_its_evicted_replica_back(idle_fleet, connect):
+    with connect(idle_fleet.urls) as cache:
         addresses = {server.id: server.address for server in cache.servers()}
         second = idle_fleet.servers[idle_fleet.urls.index(addresses[cache.owners("key:0")[1]])]
         assert second.ask("DEL", "dcc:key:0") == 1

@@ -7,7 +7,6 @@ import time
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from faults.proxy import Proxy
 from support import servers
 
@@ -28,7 +27,7 @@ CALLS = {
 
 @pytest.mark.timing
 @pytest.mark.parametrize("loss", ["closed", "dropped silently"])
-def test_the_first_call_after_a_freeze_works_and_is_not_stale(loss):
+def test_the_first_call_after_a_freeze_works_and_is_not_stale(loss, connect):
     port = servers.free_port()
     server = servers.Server("--port", str(port))
     with Proxy(port) as proxy:
@@ -49,7 +48,7 @@ def test_the_first_call_after_a_freeze_works_and_is_not_stale(loss):
                         server.ask("CLIENT", "KILL", "TYPE", "normal")
                     else:
                         proxy.drop_silently()
-                    with Cache.connect(url, unsigned=True, timeout=20) as other:
+                    with connect(url, unsigned=True) as other:
                         other.put("row", caller)
                     time.sleep(2.5)
                     worker.send_signal(signal.SIGCONT)

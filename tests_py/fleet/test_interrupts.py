@@ -9,6 +9,7 @@ import pytest
 
 from distributed_consistent_cache import Cache
 from support import servers
+from support.connecting import open_cache
 
 pytestmark = pytest.mark.timing
 
@@ -48,7 +49,7 @@ def interrupt(alarm):
 
 
 def connect(prefix):
-    return Cache.connect([server.url for server in servers.three()], prefix=prefix, timeout=20)
+    return open_cache([server.url for server in servers.three()], prefix=prefix)
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, Event
+from support.connecting import Connect
 from support.helpers import wait_until
 from support.servers import Server
 
@@ -166,10 +167,10 @@ def test_keys_are_counted_exactly_or_by_a_sample_that_costs_the_same_for_any_num
     assert samples(cache, "dcc_keys")[""] == pytest.approx(15_000, rel=0.15)
 
 
-def test_no_password_is_seen_anywhere() -> None:
+def test_no_password_is_seen_anywhere(connect: Connect) -> None:
     server = Server("--requirepass", "sesame")
     heard: list[Event] = []
-    with Cache.connect(server.url.replace("unix://", "unix://:sesame@"), timeout=20) as cache, cache.serve() as served:
+    with connect(server.url.replace("unix://", "unix://:sesame@")) as cache, cache.serve() as served:
         cache.on_event(heard.append)
         server.kill()
         wait_until(lambda: heard != [])

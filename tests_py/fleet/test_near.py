@@ -6,7 +6,6 @@ acknowledged two seconds before: tests_py/faults.
 
 import os
 import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,25 +15,19 @@ from conftest import RunProgram
 from distributed_consistent_cache import Cache, NearStats
 from embedded.test_clock_set_back import NEEDS_A_SHIM, run_shifted
 from support import servers
+from support.connecting import Connect
 from support.helpers import wait_until
-
-Connect = Callable[..., Cache[Any]]
 
 
 @pytest.fixture
-def connect() -> Iterator[Connect]:
+def connect(connect: Connect) -> Connect:
     """Caches that share their entries, as those of other processes do."""
-    opened: list[Cache[Any]] = []
     prefix = f"near-{os.getpid()}-{time.monotonic_ns()}:"
 
-    def open_one(*urls: str, **arguments: Any) -> Cache[Any]:
-        found = urls or [server.url for server in servers.three()]
-        opened.append(Cache.connect(found, prefix=prefix, timeout=20, **arguments))
-        return opened[-1]
+    def connect_shared(*urls: str, **options: Any) -> Cache[Any]:
+        return connect(urls or [server.url for server in servers.three()], prefix=prefix, **options)
 
-    yield open_one
-    for cache in opened:
-        cache.close()
+    return connect_shared
 
 
 def near(cache: Cache[Any]) -> NearStats:

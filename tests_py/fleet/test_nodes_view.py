@@ -4,7 +4,8 @@ from collections import Counter
 
 import pytest
 
-from distributed_consistent_cache import Cache, _core
+from distributed_consistent_cache import _core
+from support.connecting import TIMEOUT_SECONDS
 from support.helpers import wait_until
 
 KEYS = [f"row:{number}" for number in range(300)]
@@ -18,8 +19,8 @@ def servers(start_server):
 
 
 @pytest.fixture
-def cache(servers):
-    with Cache.connect([server.url for server in servers], timeout=20, unsigned=True) as opened:
+def cache(servers, connect):
+    with connect([server.url for server in servers], unsigned=True) as opened:
         opened.sync()
         opened.put_many(dict.fromkeys(KEYS, 1), 1)
         yield opened
@@ -73,7 +74,7 @@ def test_gauge_finds_that_the_keys_in_use_have_one_replica(cache, servers):
     for key in KEYS[150:]:
         make_idle(servers[owners[key][0]], f"dcc:{key}")
 
-    with _core.look_at_servers(f"{servers[0].url}?socket_timeout=20", prefix="dcc:") as observer:
+    with _core.look_at_servers(f"{servers[0].url}?socket_timeout={TIMEOUT_SECONDS}", prefix="dcc:") as observer:
         stats = observer.stats()
 
     assert stats.effective_copies == 1.5
@@ -81,11 +82,11 @@ def test_gauge_finds_that_the_keys_in_use_have_one_replica(cache, servers):
 
 
 @pytest.mark.parametrize("count", [1, 20])
-def test_gauge_does_not_affect_lru_order(servers, count):
+def test_gauge_does_not_affect_lru_order(servers, count, connect):
     if "NO-TOUCH" not in repr(servers[0].ask("CLIENT", "HELP")):
         pytest.skip("before Redis 7.2, every read counts as a use")
 
-    with Cache.connect([server.url for server in servers], replicas=3, timeout=20, unsigned=True) as cache:
+    with connect([server.url for server in servers], replicas=3, unsigned=True) as cache:
         cache.sync()
         cache.put_many(dict.fromkeys(KEYS[:count], 1), 1)
         for server in servers:

@@ -9,8 +9,8 @@ import time
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from support import servers
+from support.connecting import Connect
 from support.helpers import wait_until
 
 # What it does last is the second argument.
@@ -47,7 +47,7 @@ with Cache.connect(sys.argv[1], staleness=0.5, timeout=20) as cache:
 
 
 @pytest.mark.slow
-def test_processes_that_come_and_go_leave_no_connection_behind() -> None:
+def test_processes_that_come_and_go_leave_no_connection_behind(connect: Connect) -> None:
     server = servers.Server()
 
     def connected() -> int:
@@ -56,7 +56,7 @@ def test_processes_that_come_and_go_leave_no_connection_behind() -> None:
 
     baseline = connected()
     ends = {"cache.close()": 0, "pass": 0, "os._exit(0)": 0, "os.kill(os.getpid(), signal.SIGKILL)": -signal.SIGKILL}
-    with Cache.connect(server.url, timeout=20):
+    with connect(server.url):
         # One connection each for reads, writes and invalidations.
         wait_until(lambda: connected() == baseline + 3)
         for _ in range(3):
@@ -68,11 +68,11 @@ def test_processes_that_come_and_go_leave_no_connection_behind() -> None:
 
 
 @pytest.mark.slow
-def test_a_process_that_was_stopped_does_not_begin_with_an_old_answer() -> None:
+def test_a_process_that_was_stopped_does_not_begin_with_an_old_answer(connect: Connect) -> None:
     server = servers.Server()
     # One round is not enough: the invalidation may arrive before the read.
     keys = "abcd"
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         cache.put_many(dict.fromkeys(keys, "old"))
         reader = subprocess.Popen([sys.executable, "-c", READER, server.url, keys], stdout=subprocess.PIPE, text=True)
         with reader:

@@ -1,7 +1,7 @@
 """Snapshots go from servers to nodes in this process and back: the newest wins, lifetimes and removes stay."""
 
-import time
-from collections.abc import Callable, Iterator
+import uuid
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +9,7 @@ import pytest
 
 from distributed_consistent_cache import Cache, CacheError, ManualClock, SnapshotError
 from support import servers
+from support.connecting import Connect, open_cache
 from support.helpers import wait_until
 
 SAMPLES: dict[str, Any] = {
@@ -22,19 +23,14 @@ SAMPLES: dict[str, Any] = {
 
 
 @pytest.fixture
-def connect(request: pytest.FixtureRequest) -> Iterator[Callable[..., Cache]]:
+def connect(connect: Connect) -> Connect:
     """Caches on servers, each with a prefix of its own."""
-    made: list[Cache] = []
 
-    def make(**arguments: Any) -> Cache:
+    def connect_separate(**options: Any) -> Cache:
         urls = [server.url for server in servers.three()]
-        prefix = f"{request.node.name}-{len(made)}-{time.time_ns()}:"
-        made.append(Cache.connect(urls, **{"prefix": prefix, "timeout": 20} | arguments))
-        return made[-1]
+        return connect(urls, **{"prefix": f"{uuid.uuid4().hex}:"} | options)
 
-    yield make
-    for cache in made:
-        cache.close()
+    return connect_separate
 
 
 def fill(cache: Cache) -> None:
@@ -131,7 +127,7 @@ def test_no_file_is_written_while_servers_are_away_that_may_have_more(tmp_path: 
     started = [servers.Server() for _ in range(3)]
     path = tmp_path / "snapshot"
     path.write_text("what was there")
-    with Cache.connect([server.url for server in started], replicas=2, timeout=20) as cache:
+    with open_cache([server.url for server in started], replicas=2) as cache:
         wait_until(lambda: all(server.state == "live" for server in cache.servers()))
         cache.put_many({f"key {number}": number for number in range(300)}, 1)
         started[0].kill()

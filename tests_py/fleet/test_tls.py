@@ -11,6 +11,7 @@ import pytest
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError
 from faults.proxy import Proxy
 from support import outside, servers
+from support.connecting import open_cache
 
 pytestmark = [
     pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed"),
@@ -47,7 +48,7 @@ def serve():
 
 
 def works(url):
-    with Cache.connect(url, unsigned=True, timeout=20, prefix=f"{os.urandom(4).hex()}:") as cache:
+    with open_cache(url, unsigned=True, prefix=f"{os.urandom(4).hex()}:") as cache:
         return cache.put("key", 1) and asyncio.run(AsyncCache(cache).put("other", 2))
 
 
@@ -137,12 +138,12 @@ def test_a_misplaced_or_malformed_private_key_is_not_shown(serve, tmp_path):
         works(f"{url}&key={tmp_path}/one-line.key")
 
 
-def test_a_connection_closed_during_the_handshake_is_retried(serve, tmp_path):
+def test_a_connection_closed_during_the_handshake_is_retried(serve, tmp_path, connect):
     certificate = self_signed(tmp_path, "server", f"{NAMED} {CA}")
     with Proxy(serve(certificate)) as proxy:
         proxy.to_close = 5
         url = f"rediss://localhost:{proxy.port}?cacert={certificate}"
-        with Cache.connect(url, unsigned=True, near=None, timeout=20, connect_timeout=60) as cache:
+        with connect(url, unsigned=True, near=None, connect_timeout=60) as cache:
             cache.put("key", 1)
             proxy.to_close = 2
             assert asyncio.run(AsyncCache(cache).get("key"))[0] == 1

@@ -11,6 +11,7 @@ import pytest
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError
 from distributed_consistent_cache.contrib._shared import Shared, wants_key
 from support import outside
+from support.connecting import TIMEOUT_SECONDS
 from support.servers import free_port
 
 pytestmark = outside.needs("server")
@@ -38,9 +39,9 @@ def start(start_server):
         ("redis://{host}/5?health_check_interval=30&max_connections=8&retry_on_timeout=true", 5),
     ],
 )
-def test_threads_and_tasks_use_the_database_in_the_url(url, database, start):
+def test_threads_and_tasks_use_the_database_in_the_url(url, database, start, connect):
     server, host = start()
-    with Cache.connect(url.format(host=host, socket=server.socket), unsigned=True, near=None, timeout=20) as cache:
+    with connect(url.format(host=host, socket=server.socket), unsigned=True, near=None) as cache:
         cache.put("thread", 1)
         asyncio.run(AsyncCache(cache).put("task", 2))
         assert (cache.get("thread")[0], cache.get("task")[0]) == (1, 2)
@@ -48,10 +49,10 @@ def test_threads_and_tasks_use_the_database_in_the_url(url, database, start):
     assert used == [b"db%d" % database]
 
 
-def test_a_database_out_of_range_is_reported_at_once(start):
+def test_a_database_out_of_range_is_reported_at_once(start, connect):
     _, host = start()
     with pytest.raises(NoLiveNodeError, match=r"refuses the database number.*out of range"):
-        Cache.connect(f"redis://{host}/99", unsigned=True, timeout=20, connect_timeout=600)
+        connect(f"redis://{host}/99", unsigned=True, connect_timeout=600)
 
 
 @pytest.mark.parametrize(
@@ -62,23 +63,23 @@ def test_a_database_out_of_range_is_reported_at_once(start):
         "redis://{host}?username=app&password=a%2Fb%3Fc%23d%40e%2Cf%3Bg%20h%3A",
     ],
 )
-def test_a_password_may_contain_punctuation(url, start):
+def test_a_password_may_contain_punctuation(url, start, connect):
     server, host = start()
     server.ask("ACL", "SETUSER", "app", "on", f">{PASSWORD}", "~*", "+@all")
     server.ask("ACL", "SETUSER", "default", "off")
     url = url.format(password=PASSWORD, host=host)
-    with Cache.connect(url, unsigned=True, timeout=20) as cache:
+    with connect(url, unsigned=True) as cache:
         assert cache.put("key", 1)
-    with Shared(url, {"unsigned": True, "timeout": 20, "connect_timeout": 20}).cache() as cache:
+    with Shared(url, {"unsigned": True, "timeout": TIMEOUT_SECONDS, "connect_timeout": 20}).cache() as cache:
         assert cache.get("key")[0] == 1
 
 
 @pytest.mark.parametrize("form", ["{},{}", "{}, {},", "{};{}", " {}\n{}\n"])
-def test_the_api_the_backends_and_the_command_split_a_list_alike(form, start):
+def test_the_api_the_backends_and_the_command_split_a_list_alike(form, start, connect):
     urls = [f"valkey://{start()[1]}" for _ in range(2)]
     text = form.format(*urls)
     for given in (text, [text]):
-        with Cache.connect(given, unsigned=True, timeout=20) as cache:
+        with connect(given, unsigned=True) as cache:
             assert {server.address for server in cache.servers()} == set(urls)
     with Shared(text, {"unsigned": True}).cache() as cache:
         assert {server.address for server in cache.servers()} == set(urls)

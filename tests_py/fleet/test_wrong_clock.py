@@ -2,7 +2,6 @@
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from support.shifted_clock import NEEDS_A_SHIM, run_shifted
 
 pytestmark = [NEEDS_A_SHIM, pytest.mark.slow, pytest.mark.timing]
@@ -18,9 +17,9 @@ SCRIPT = """
 
 
 @pytest.mark.parametrize("silent", [0, 2])
-def test_silent_member_does_not_put_a_new_client_behind(start_server, tmp_path, silent):
+def test_silent_member_does_not_put_a_new_client_behind(start_server, tmp_path, silent, connect):
     members = [start_server() for _ in range(3)]
     urls = [member.url for member in members]
-    Cache.connect(urls, unsigned=True, timeout=20).close()
+    connect(urls, unsigned=True).close()
     members[silent].ask("CLIENT", "PAUSE", 20_000, "WRITE")
     run_shifted(SCRIPT, tmp_path, *urls)

@@ -19,6 +19,7 @@ from distributed_consistent_cache.contrib.cachelib import Cache
 from frameworks.sources import PLACES, passed, released
 from local.test_examples import runs
 from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS
 from support.helpers import wait_until
 from support.servers import free_port
 
@@ -87,7 +88,7 @@ def test_a_value_without_room_leaves_no_older_one_behind() -> None:
 
 def test_an_unreachable_cache_is_a_miss() -> None:
     server = servers.Server()
-    cache = Cache(server.url, timeout=20)
+    cache = Cache(server.url, timeout=TIMEOUT_SECONDS)
     assert cache.set("key", 1)
     server.kill()
     answers = [cache.get("none"), cache.get_many("none"), cache.has("none"), cache.add("none", 1), cache.inc("none")]
@@ -108,7 +109,8 @@ def test_what_flask_caching_has_on_a_network_is_signed_with_a_key_made_of_the_ap
         app.config.update(SECRET_KEY=secret, SECRET_KEY_FALLBACKS=list(older))
         kind = "distributed_consistent_cache.contrib.flask.cache"
         return FlaskCaching(
-            app, config={"CACHE_TYPE": kind, "CACHE_ARGS": [f"valkey://127.0.0.1:{port}?socket_timeout=20"]}
+            app,
+            config={"CACHE_TYPE": kind, "CACHE_ARGS": [f"valkey://127.0.0.1:{port}?socket_timeout={TIMEOUT_SECONDS}"]},
         ).cache
 
     cache("first").set("key", 1)

@@ -15,11 +15,12 @@ from celery import Celery, states
 from celery.app.backends import by_url
 
 from conftest import RunProgram
-from distributed_consistent_cache import Cache, ManualClock, NoLiveNodeError
+from distributed_consistent_cache import ManualClock, NoLiveNodeError
 from distributed_consistent_cache.contrib.celery import Backend
 from frameworks.sources import passed, released
 from local.test_examples import runs
 from support import outside, servers
+from support.connecting import Connect
 from support.helpers import wait_until
 
 HERE = Path(__file__).parent
@@ -106,12 +107,14 @@ def test_the_example_runs(worker: Path, run_program: RunProgram, monkeypatch: py
 
 @pytest.mark.slow
 @outside.needs("server")
-def test_a_chord_outlives_a_server(tmp_path: Path, run_program: RunProgram, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_chord_outlives_a_server(
+    tmp_path: Path, run_program: RunProgram, monkeypatch: pytest.MonkeyPatch, connect: Connect
+) -> None:
     fleet = [servers.Server() for _ in range(3)]
     urls = [server.url for server in fleet]
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("URLS", ",".join(urls))
-    results = Cache.connect(urls, prefix="celery:", timeout=20)
+    results = connect(urls, prefix="celery:")
 
     def kill_one() -> None:
         wait_until(lambda: len(results) > 10, seconds=60)

@@ -15,6 +15,7 @@ from celery.exceptions import BackendStoreError, ChordError
 from distributed_consistent_cache.contrib import celery as backend_module
 from distributed_consistent_cache.contrib._chord import Chord
 from support import servers
+from support.connecting import TIMEOUT_SECONDS
 
 
 class Killed(BaseException):
@@ -77,7 +78,7 @@ def url(request):
         yield "memory://"
         return
     server = servers.Server()
-    yield f"{server.url}?socket_timeout=20"
+    yield f"{server.url}?socket_timeout={TIMEOUT_SECONDS}"
     server.kill()
 
 

@@ -21,6 +21,7 @@ from distributed_consistent_cache.contrib.django import Cache
 from frameworks.sources import released
 from local.test_examples import ask, runs
 from support import helpers, outside, servers
+from support.connecting import TIMEOUT_SECONDS
 from support.servers import free_port
 
 
@@ -33,7 +34,9 @@ def _settings() -> None:
 
 @pytest.fixture(params=["nodes", pytest.param("local", marks=outside.needs("server"))])
 def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
-    cache = Cache(f"{'local:' if request.param == 'local' else ''}{uuid.uuid4().hex}", {"OPTIONS": {"timeout": 20}})
+    cache = Cache(
+        f"{'local:' if request.param == 'local' else ''}{uuid.uuid4().hex}", {"OPTIONS": {"timeout": TIMEOUT_SECONDS}}
+    )
     yield cache
     cache.clear()
 
@@ -132,7 +135,7 @@ def test_a_cache_that_nobody_can_reach_is_a_miss_and_comes_back() -> None:
 def test_values_on_a_network_are_signed_with_a_key_made_of_the_secret_one() -> None:
     port = free_port()
     servers.Server("--port", str(port))
-    url = f"valkey://127.0.0.1:{port}?socket_timeout=20"
+    url = f"valkey://127.0.0.1:{port}?socket_timeout={TIMEOUT_SECONDS}"
 
     def cache(**site: Any) -> Cache:
         with override_settings(**site):

@@ -14,6 +14,7 @@ from django.utils.functional import SimpleLazyObject
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache.contrib.django import Cache
 from support import servers
+from support.connecting import TIMEOUT_SECONDS
 from waits.test_fast_paths import RUNS, Lazy, counted, fail
 
 
@@ -27,7 +28,7 @@ def backend(request):
     if request.param == "process":
         backend = Cache(name, {"OPTIONS": {"node_capacity": "1MiB"}})
     else:
-        backend = Cache(servers.three()[0].url, {"OPTIONS": {"prefix": f"{name}:", "timeout": 20}})
+        backend = Cache(servers.three()[0].url, {"OPTIONS": {"prefix": f"{name}:", "timeout": TIMEOUT_SECONDS}})
 
     # Awaited writes are direct from the second call on.
     asyncio.run(backend.aget("other"))

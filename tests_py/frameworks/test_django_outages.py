@@ -16,6 +16,7 @@ from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import CacheError, NoLiveNodeError
 from distributed_consistent_cache.contrib.django import Cache, _outages
 from support import servers
+from support.connecting import TIMEOUT_SECONDS
 from support.helpers import wait_until
 
 BACKEND = "distributed_consistent_cache.contrib.django.Cache"
@@ -141,7 +142,7 @@ def test_creating_a_session_in_an_outage_fails_at_the_first_call(server, style, 
 
 def test_creating_a_session_on_a_full_server_fails_at_the_first_call(server, wait):
     wait(FOREVER)
-    cache = Cache(server.url, {"OPTIONS": {"timeout": 20}})
+    cache = Cache(server.url, {"OPTIONS": {"timeout": TIMEOUT_SECONDS}})
     server.ask("CONFIG", "SET", "maxmemory-policy", "noeviction")
     server.ask("CONFIG", "SET", "maxmemory", 1)
     with pytest.raises(CacheError, match="no room"):

@@ -18,6 +18,7 @@ from distributed_consistent_cache.contrib.django._patterns import compile_patter
 from distributed_consistent_cache.contrib.django.lock import LockError, LockNotOwnedError
 from frameworks.sources import PLACES, passed, released
 from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -33,7 +34,7 @@ def connect():
     prefix, caches = f"{uuid.uuid4().hex}:", []
 
     def connect(location=None, **options):
-        options = {"prefix": prefix, "timeout": 20, **options}
+        options = {"prefix": prefix, "timeout": TIMEOUT_SECONDS, **options}
         caches.append(Cache(location or servers.three()[0].url, {"OPTIONS": options}))
         return caches[-1]
 

@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.contrib.django._redis_options import Translation
 from support import outside, servers, topologies
+from support.connecting import TIMEOUT_SECONDS
 
 PASSWORD = "p@ss w/rd?x=1&%+"
 
@@ -85,7 +86,7 @@ def test_usual_options_work_without_a_warning(server, options, caplog):
 @outside.needs("server")
 def test_read_replicas_of_django_redis_are_not_a_fleet():
     urls = [server.url for server in servers.three()]
-    assert works(urls, {"CLIENT_CLASS": "django_redis.client.DefaultClient", "timeout": 20}) == urls[:1]
+    assert works(urls, {"CLIENT_CLASS": "django_redis.client.DefaultClient", "timeout": TIMEOUT_SECONDS}) == urls[:1]
 
 
 @outside.needs("server")
@@ -108,7 +109,7 @@ def test_the_sentinel_settings_of_django_redis_work():
 @pytest.mark.slow
 def test_a_lock_works_on_a_cluster():
     cluster = topologies.shared_cluster()
-    assert len(works(cluster.url, {"timeout": 20})) == 3
+    assert len(works(cluster.url, {"timeout": TIMEOUT_SECONDS})) == 3
     cluster.flush()
 
 
@@ -128,7 +129,7 @@ def test_connection_options_go_into_the_url_which_takes_precedence(url, options,
 
 @outside.needs("server")
 def test_values_of_another_backends_serializer_are_signed(server):
-    options = {"username": "app", "password": PASSWORD, "timeout": 20, "prefix": "signed:"}
+    options = {"username": "app", "password": PASSWORD, "timeout": TIMEOUT_SECONDS, "prefix": "signed:"}
     forger = Cache(server.address, {"OPTIONS": {**options, "serializer": pickle}})
     cache = Cache(server.address, {"OPTIONS": {**options, "serializer": Serializer}})
     with forger.cache, cache.cache:

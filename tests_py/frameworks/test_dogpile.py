@@ -12,6 +12,7 @@ from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import ManualClock
 from frameworks.sources import PLACES, passed
 from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS
 
 BACKEND = "distributed_consistent_cache"
 register_backend(BACKEND, "distributed_consistent_cache.contrib.dogpile", "Backend")
@@ -103,7 +104,7 @@ def test_a_region_has_the_arguments_of_a_cache() -> None:
 @outside.needs("server")
 def test_an_unreachable_region_calls_the_creator() -> None:
     server = servers.Server()
-    one = region(server.url, arguments={"timeout": 20})
+    one = region(server.url, arguments={"timeout": TIMEOUT_SECONDS})
     one.set("key", 1)
     assert one.get("key") == 1
     server.kill()

@@ -24,6 +24,7 @@ from distributed_consistent_cache.contrib import cachelib
 from distributed_consistent_cache.contrib.django import Cache as Backend
 from faults.proxy import Proxy
 from support import servers, topologies
+from support.connecting import TIMEOUT_SECONDS
 from support.helpers import wait_until
 
 NUMBERS = itertools.count()
@@ -57,7 +58,11 @@ class Site:
     def __init__(self, api, url, **options):
         self.api, self.runner = api, asyncio.Runner()
         if not url.startswith("memory"):
-            options |= {"prefix": f"guarded{next(NUMBERS)}:", "timeout": 20, "signing_key": "a key for these tests"}
+            options |= {
+                "prefix": f"guarded{next(NUMBERS)}:",
+                "timeout": TIMEOUT_SECONDS,
+                "signing_key": "a key for these tests",
+            }
         else:
             # Backends with equal options share their cache.
             options["node_capacity"] = (1 << 24) + next(NUMBERS)
@@ -298,8 +303,8 @@ def test_delete_records_are_invisible(site):
 
 
 @pytest.mark.parametrize("prefix", ["plain:", "{tagged}:", "open{"])
-def test_delete_record_is_in_the_slot_of_its_key_and_expires_soon(cluster, prefix):
-    with Cache.connect(cluster.url, prefix=prefix, guard_sets=True, unsigned=True, timeout=20) as cache:
+def test_delete_record_is_in_the_slot_of_its_key_and_expires_soon(cluster, prefix, connect):
+    with connect(cluster.url, prefix=prefix, guard_sets=True, unsigned=True) as cache:
         for key in ("key", "{user}:1", "a}b", "é"):
             cache.delete(key)
             [(node, record)] = [
@@ -325,7 +330,7 @@ def test_delete_that_is_retried_after_an_outage_still_counts():
 
 
 def test_retried_delete_counts_although_its_key_was_filled_before_the_retry(server):
-    options = {"prefix": f"guarded{next(NUMBERS)}:", "guard_sets": True, "decode": "plain", "timeout": 20}
+    options = {"prefix": f"guarded{next(NUMBERS)}:", "guard_sets": True, "decode": "plain", "timeout": TIMEOUT_SECONDS}
     with (
         Proxy(str(server.socket)) as proxy,
         Cache.connect(server.url, **options) as cache,

@@ -15,6 +15,7 @@ from distributed_consistent_cache.contrib import cachelib, celery, dogpile
 from distributed_consistent_cache.contrib import django as django_backend
 from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 from support import servers
+from support.connecting import TIMEOUT_SECONDS
 
 CENTURY = 100 * 365 * 86_400
 centuries = pytest.mark.parametrize("timeout", [CENTURY + 1, 9_999_999_999, sys.maxsize, 10**30, timedelta.max])
@@ -34,7 +35,7 @@ def url():
 
 @pytest.fixture
 def options():
-    return {"prefix": f"{uuid.uuid4().hex}:", "timeout": 20}
+    return {"prefix": f"{uuid.uuid4().hex}:", "timeout": TIMEOUT_SECONDS}
 
 
 @pytest.fixture

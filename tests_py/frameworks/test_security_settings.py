@@ -19,6 +19,7 @@ from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.contrib.django._redis_options import Translation
 from fleet.test_tls import CA, self_signed
 from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS
 from support.topologies import HOST, Node
 
 redis = pytest.importorskip("redis", reason=f"{outside.LEFT_OUT} redis-py is not installed")
@@ -265,7 +266,7 @@ def test_a_class_without_security_settings_is_only_warned_about():
 
 def celery_stores(url, **conf):
     app = Celery(set_as_current=False)
-    app.conf.update(cache_backend_options={"prefix": f"{uuid.uuid4().hex}:", "timeout": 20}, **conf)
+    app.conf.update(cache_backend_options={"prefix": f"{uuid.uuid4().hex}:", "timeout": TIMEOUT_SECONDS}, **conf)
     backend = celery.Backend(app, url)
     with backend.cache:
         backend.set("key", "value")

@@ -21,12 +21,17 @@ from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 from distributed_consistent_cache.testing import failing
 from frameworks.web import Said, at_once, serving
 from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS, Connect
 from support.helpers import wait_until
 
 
 @pytest.fixture(params=["nodes", pytest.param("local", marks=outside.needs("server"))])
 def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
-    url = "memory://?node_capacity=8MiB" if request.param == "nodes" else f"local://{uuid.uuid4().hex}?timeout=20"
+    url = (
+        "memory://?node_capacity=8MiB"
+        if request.param == "nodes"
+        else f"local://{uuid.uuid4().hex}?timeout={TIMEOUT_SECONDS}"
+    )
     with Cache.from_url(url) as cache:
         yield cache
 
@@ -365,7 +370,7 @@ def test_page_is_invalidated_with_a_result_that_it_has_used(cache: Cache, how: s
 
 
 @outside.needs("server")
-def test_page_is_a_guarded_fill_and_marked_as_a_computed_result() -> None:
+def test_page_is_a_guarded_fill_and_marked_as_a_computed_result(connect: Connect) -> None:
     server, said = servers.Server(), Said()
 
     async def answer(request: Request) -> Response:
@@ -375,7 +380,7 @@ def test_page_is_a_guarded_fill_and_marked_as_a_computed_result() -> None:
         return await said.answer(request)
 
     try:
-        with Cache.connect(server.url, unsigned=True, timeout=20) as cache, serving(answer, cache) as client:
+        with connect(server.url, unsigned=True) as cache, serving(answer, cache) as client:
             assert [client.get("/", params=GOOD).text for _ in range(3)] == ["1", "2", "2"]
             [key] = server.ask("KEYS", "dcc:page*")
             # The top bit of the lifetime, which follows the 10 bytes of the mark and the timestamp.

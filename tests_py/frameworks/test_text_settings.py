@@ -62,12 +62,12 @@ def test_the_middleware_takes_text():
     assert (middleware._inherit, middleware._body_max) == (False, 5)
 
 
-def test_django_signs_values_when_unsigned_is_false(tcp_url):
+def test_django_signs_values_when_unsigned_is_false(tcp_url, connect):
     options = {"UNSIGNED": "False", "DECODE": "", "SERIALIZER": "", "SSL": "False", "TIMEOUT": "20"}
     with DjangoBackend(tcp_url, {"OPTIONS": options | {"CONNECT_TIMEOUT": "20"}}).cache as cache:
         cache.set("key", 1)
 
-    with Cache.connect(tcp_url, unsigned="True", timeout=20) as other, pytest.raises(SerializationError):
+    with connect(tcp_url, unsigned="True") as other, pytest.raises(SerializationError):
         other.get("key")
     with pytest.raises(ValueError, match="signing_key"):
         Cache.connect(tcp_url, unsigned="False")

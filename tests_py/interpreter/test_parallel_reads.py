@@ -21,11 +21,11 @@ from support import outside, servers
 
 
 @pytest.fixture(params=["memory", pytest.param("near", marks=outside.needs("server"))])
-def cache(request):
+def cache(request, connect):
     if request.param == "memory":
         opened = Cache.from_url("memory://")
     else:
-        opened = Cache.connect(servers.three()[0].url, prefix=f"parallel-{time.monotonic_ns()}:", timeout=20)
+        opened = connect(servers.three()[0].url, prefix=f"parallel-{time.monotonic_ns()}:")
     with opened:
         yield opened
 

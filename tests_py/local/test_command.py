@@ -6,6 +6,7 @@ import sys
 
 from distributed_consistent_cache import Cache
 from support import outside
+from support.connecting import open_local
 
 pytestmark = outside.needs("server")
 
@@ -18,7 +19,7 @@ def run(*arguments: str) -> "subprocess.CompletedProcess[str]":
 def test_a_server_that_was_started_stays_until_it_is_stopped() -> None:
     done = run("start", "shop", "--memory", "64MiB")
     assert (done.returncode, done.stderr) == (0, "")
-    with Cache.local("shop", timeout=20) as cache:
+    with open_local("shop") as cache:
         cache.put("key", "value")
         used = run("stop", "shop")
         assert (used.returncode, used.stdout) == (3, "The server is in use. It stops 10 seconds after its last user.\n")

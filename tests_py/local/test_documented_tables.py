@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from distributed_consistent_cache import Cache, CacheError, QuorumError
+from distributed_consistent_cache import CacheError, QuorumError
+from support.connecting import open_url
 
 DOCS = Path(__file__).parents[2] / "docs"
 
@@ -64,7 +65,7 @@ def test_table_says_which_methods_a_deployment_has(deployment, start_server):
     if deployment in {"local", "fleet"}:
         arguments |= {"add_server": [start_server().url], "add_node": [start_server().url]}
 
-    with Cache.from_url(url, timeout=20, unsigned=True) as cache:
+    with open_url(url, unsigned=True) as cache:
         for name, cells in documented_methods().items():
             cell = cells[DEPLOYMENTS.index(deployment)]
             if not cell.startswith("[see"):
@@ -87,7 +88,7 @@ def test_table_says_when_a_quorum_is_met(location):
             return "`QuorumError`"
         return "succeeds"
 
-    with Cache.from_url(f"{location}?nodes=3&replicas=3", timeout=20) as cache:
+    with open_url(f"{location}?nodes=3&replicas=3") as cache:
         cache.put("read", 1)
 
         for failed in range(3):

@@ -17,12 +17,13 @@ from commands.in_process import dccache
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, NodeDownError, NoLiveNodeError, _local
 from distributed_consistent_cache._cli.local import look
 from support import outside
+from support.connecting import TIMEOUT_SECONDS, open_local, open_url
 from support.helpers import wait_until
 
 pytestmark = outside.needs("server")
 
-URL = "local://shop?nodes=3&replicas=2&timeout=20"
-PLAIN_URL = "local://shop?timeout=20"
+URL = f"local://shop?nodes=3&replicas=2&timeout={TIMEOUT_SECONDS}"
+PLAIN_URL = f"local://shop?timeout={TIMEOUT_SECONDS}"
 ROWS = {f"row:{number}": number for number in range(100)}
 
 
@@ -52,7 +53,7 @@ def run_worker(url, code, **variables):
 @pytest.mark.parametrize("lose_memory", [True, False])
 @pytest.mark.parametrize("location", ["memory://", "local://shop"])
 def test_program_for_nodes_runs_unchanged(location, lose_memory):
-    with Cache.from_url(f"{location}?nodes=5&replicas=3", node_capacity="1MB", timeout=20) as cache:
+    with open_url(f"{location}?nodes=5&replicas=3", node_capacity="1MB") as cache:
         cache.put_many(ROWS, 2)
         assert not cache.put("row:1", "outdated", 1)
         owners = cache.owners("row:1")
@@ -100,7 +101,7 @@ def test_node_that_is_cut_off_keeps_its_process(cache):
 
 @pytest.mark.slow
 def test_node_gets_its_entries_back_while_another_is_down():
-    with Cache.local("shop", nodes=3, replicas=3, timeout=20) as cache:
+    with open_local("shop", nodes=3, replicas=3) as cache:
         cache.put_many(ROWS, 1)
         cache.fail_node(0)
         cache.fail_node(1)
@@ -162,7 +163,7 @@ def test_second_process_finds_a_node_failed_and_can_recover_it(cache, url):
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_cache_opens_and_recovers_with_all_nodes_failed(nodes):
-    with Cache.local("shop", nodes=nodes, timeout=20) as first:
+    with open_local("shop", nodes=nodes) as first:
         for node in range(nodes):
             first.fail_node(node)
 
@@ -191,7 +192,7 @@ def test_concurrent_starts_share_one_fleet():
 
 def test_one_of_two_concurrent_layouts_wins():
     with ThreadPoolExecutor(2) as pool:
-        openings = [pool.submit(Cache.local, "shop", nodes=nodes, timeout=20) for nodes in (2, 3)]
+        openings = [pool.submit(Cache.local, "shop", nodes=nodes, timeout=TIMEOUT_SECONDS) for nodes in (2, 3)]
 
     (winner,) = [opening.result() for opening in openings if not isinstance(opening.exception(), CacheError)]
     with winner:
@@ -210,7 +211,7 @@ def test_other_layout_is_refused_while_the_cache_is_open(cache, query):
 def test_other_layout_replaces_idle_servers_and_their_faults():
     run_worker(URL, "cache.fail_node(0)")
 
-    with Cache.local("shop", nodes=2, timeout=20):
+    with open_local("shop", nodes=2):
         assert of_nodes("state") == ["up", "up"]
 
 
@@ -269,7 +270,7 @@ def test_async_cache_fails_and_recovers_a_node():
 )
 @pytest.mark.parametrize("in_django", [False, True])
 def test_options_for_nodes_apply_only_with_nodes_in_the_url(in_django, query, options, nodes, replicas, mebibytes):
-    url = f"local://shop?timeout=20&{query}"
+    url = f"local://shop?timeout={TIMEOUT_SECONDS}&{query}"
     if in_django:
         settings = pytest.importorskip("distributed_consistent_cache.contrib.django._settings")
         cache = settings.shared_cache(url, {name.upper(): value for name, value in options.items()}).cache()

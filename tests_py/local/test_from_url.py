@@ -6,6 +6,7 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, ValueTooLargeError
 from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS, open_local, open_url
 
 OPTIONS = {"signing_key": b"k" * 32, "prefix": "shop:", "replicas": 1, "node_capacity": "1MiB", "default_ttl": 60}
 
@@ -41,14 +42,14 @@ def assert_shared(url):
 def test_server_url_is_shared():
     server = servers.Server()
     try:
-        assert_shared(f"{server.url}?socket_timeout=20")
+        assert_shared(f"{server.url}?socket_timeout={TIMEOUT_SECONDS}")
     finally:
         server.kill()
 
 
 @outside.needs("server")
 def test_local_url_is_shared():
-    assert_shared("local://shop?memory=16MiB&timeout=20")
+    assert_shared(f"local://shop?memory=16MiB&timeout={TIMEOUT_SECONDS}")
 
 
 @pytest.mark.parametrize(
@@ -74,6 +75,6 @@ def test_bad_input_is_refused(url, options, error, message):
 
 @outside.needs("server")
 def test_local_name_without_slashes_opens_the_same_cache_as_in_the_backends():
-    with Cache.from_url("local:a?b%20", timeout=20) as one, Cache.local("a?b%20", timeout=20) as other:
+    with open_url("local:a?b%20") as one, open_local("a?b%20") as other:
         one.set("a", 1)
         assert other.get_value("a") == 1

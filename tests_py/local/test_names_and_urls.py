@@ -5,6 +5,7 @@ import pytest
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.__main__ import main
 from support import outside
+from support.connecting import open_local
 
 SERVER_URL = "unix://:sesame@/nonexistent/socket"
 
@@ -12,7 +13,7 @@ SERVER_URL = "unix://:sesame@/nonexistent/socket"
 @outside.needs("server")
 @pytest.mark.parametrize("url", ["local://shop", "local:shop", "\ufeffLOCAL://shop/?near=off\r\n"])
 def test_the_url_of_a_local_cache_stands_for_its_name(url):
-    with Cache.local("shop", memory="64MB", timeout="20") as by_name, Cache.local(url, timeout=20) as by_url:
+    with Cache.local("shop", memory="64MB", timeout="20") as by_name, open_local(url) as by_url:
         by_name.set("key", 1)
 
         assert by_url.get_value("key") == 1

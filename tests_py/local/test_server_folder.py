@@ -12,20 +12,21 @@ import pytest
 from distributed_consistent_cache import Cache, CacheError, _local
 from distributed_consistent_cache._local import supervisor
 from support import outside
+from support.connecting import open_local
 
 needs_server = outside.needs("server")
 
 
 def setting(name: str, what: str) -> str:
     """What the server of a name says of how it is set up."""
-    with Cache.local(name, timeout=20) as cache:
+    with open_local(name) as cache:
         told = supervisor.send_command(Path(cache.servers()[0].address.removeprefix("unix://")), "INFO")
     return dict(line.split(":", 1) for line in (told or "").splitlines() if ":" in line)[what]
 
 
 @needs_server
 def test_other_users_cannot_reach_it_and_it_saves_nothing(temporary: Path) -> None:
-    with Cache.local("shop", timeout=20) as cache:
+    with open_local("shop") as cache:
         cache.put("key", "value")
         (status,) = cache.servers()
         assert (status.policy, status.bytes_max, status.advice) == ("allkeys-lru", 256 << 20, [])
@@ -48,18 +49,18 @@ def test_other_users_cannot_reach_it_and_it_saves_nothing(temporary: Path) -> No
 
 @needs_server
 def test_the_last_client_that_gives_a_memory_limit_sets_it() -> None:
-    with Cache.local("shop", "64MiB", timeout=20) as first:
+    with open_local("shop", "64MiB") as first:
         assert first.servers()[0].bytes_max == 64 << 20
-        with Cache.local("shop", timeout=20):
+        with open_local("shop"):
             assert setting("shop", "maxmemory") == str(64 << 20)
-        with Cache.local("shop", memory=100 << 20, timeout=20):
+        with open_local("shop", memory=100 << 20):
             assert setting("shop", "maxmemory") == str(100 << 20)
 
 
 @needs_server
 @pytest.mark.parametrize("name", ["", "a/../b", "\0", "sh op", "カート", "\udcff", "x" * 5000])
 def test_any_text_is_a_name(name: str) -> None:
-    with Cache.local(name, timeout=20) as cache, Cache.local(name, timeout=20) as again:
+    with open_local(name) as cache, open_local(name) as again:
         cache.put("name", name.encode(errors="surrogatepass"))
         assert again.get("name")[0] == name.encode(errors="surrogatepass")
 
@@ -70,7 +71,7 @@ def test_any_temporary_folder_will_do(folder: str, temporary: Path, monkeypatch:
     where = temporary / folder
     where.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(where))
-    with Cache.local("shop", timeout=20) as cache:
+    with open_local("shop") as cache:
         assert cache.put("key", 1)
     home = _local.home()
     assert home.parent == Path("/tmp")
@@ -125,7 +126,7 @@ def test_the_servers_of_the_system_come_before_that_of_the_extra(
     assert _local.program() == of_system
     monkeypatch.setenv("PATH", "")
     assert _local.program() == str(of_package)
-    with Cache.local("shop", timeout=20) as cache:
+    with open_local("shop") as cache:
         assert cache.put("key", 1, 1)
 
 
@@ -143,7 +144,7 @@ def test_a_program_that_has_python_in_it_finds_an_interpreter(
     executable: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", executable)
-    with Cache.local("shop", timeout=20) as cache:
+    with open_local("shop") as cache:
         assert cache.put("key", 1)
 
 
@@ -166,7 +167,7 @@ def test_a_wrong_argument_is_named_and_nothing_is_started(
 @needs_server
 def test_the_arguments_of_connect_are_taken() -> None:
     key = b"0123456789abcdef"
-    with Cache.local("shop", decode="plain", default_ttl=100, prefix="a:", signing_key=key, timeout=20) as cache:
+    with open_local("shop", decode="plain", default_ttl=100, prefix="a:", signing_key=key) as cache:
         cache.put("key", (1, "two"))
         assert cache.get("key")[0] == (1, "two")
         assert 0 < (cache.ttl("key") or 0) <= 100

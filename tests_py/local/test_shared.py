@@ -17,6 +17,7 @@ from distributed_consistent_cache import Cache, CacheError, _local
 from distributed_consistent_cache._local import supervisor
 from fleet.test_stampede import computations
 from support import outside
+from support.connecting import open_local
 from support.helpers import wait_until
 
 pytestmark = outside.needs("server")
@@ -76,7 +77,7 @@ sys.stdin.read()
         for process in all_of_them:
             assert process.stdout is not None
             assert process.stdout.readline() == "ready\n"
-        with Cache.local("shop", timeout=20) as cache, Cache.local("another", timeout=20) as another:
+        with open_local("shop") as cache, open_local("another") as another:
             assert set(cache) == {str(process.pid) for process in all_of_them}
             assert list(another) == []
 
@@ -185,7 +186,7 @@ def test_ctrl_c_in_the_starting_process_does_not_reach_the_server(run_program: R
     """
     # What it started holds none of its files: its output ends with it.
     assert run_program(program) == "interrupted\n"
-    with Cache.local("shop", timeout=20) as cache:
+    with open_local("shop") as cache:
         assert cache.get("key")[0] == "value"
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, ManualClock, SerializationError
 from distributed_consistent_cache._options import parse_values
+from support.connecting import open_url
 
 VERBATIM = {"urls", "prefix", "signing_key", "credentials", "clock"}
 PARAMETERS = {**inspect.signature(Cache).parameters, **inspect.signature(Cache.connect).parameters}
@@ -143,13 +144,13 @@ def test_a_time_as_timestamp_is_refused_with_its_conversion(call, when):
 
 def test_a_line_end_is_part_of_a_signing_key(start_server):
     url = start_server().url
-    with Cache.from_url(url, signing_key="0123456789abcdef\n", timeout=20) as cache:
+    with open_url(url, signing_key="0123456789abcdef\n") as cache:
         cache.set("key", 1)
 
-    with Cache.from_url(url, signing_key=b"0123456789abcdef\n", timeout=20) as cache:
+    with open_url(url, signing_key=b"0123456789abcdef\n") as cache:
         assert cache.get_value("key") == 1
     with (
-        Cache.from_url(url, signing_key="0123456789abcdef", timeout=20) as cache,
+        open_url(url, signing_key="0123456789abcdef") as cache,
         pytest.raises(SerializationError, match="line end"),
     ):
         cache.get_value("key")

@@ -7,8 +7,8 @@ import socket
 import pytest
 
 from aio.styles import style_fixture  # noqa: F401 - a fixture
-from distributed_consistent_cache import Cache
 from support import servers
+from support.connecting import open_cache
 from support.helpers import wait_until
 
 
@@ -22,8 +22,8 @@ class Site:
             stack.callback(self.servers[-1].kill)
 
     def connect(self, **options):
-        options = {"timeout": 20, "replicas": len(self.servers)} | options
-        cache = self._stack.enter_context(Cache.connect([server.url for server in self.servers], **options))
+        options = {"replicas": len(self.servers)} | options
+        cache = self._stack.enter_context(open_cache([server.url for server in self.servers], **options))
         wait_until_live(cache)
         return cache
 

@@ -5,7 +5,6 @@ import socket
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from faults.proxy import Proxy
 from support.helpers import wait_until
 
@@ -40,12 +39,12 @@ def check_recovery(reader):
     wait_until(lambda: reader.get_or_compute("price", lambda: "new", ttl=600) == "new" == reader.get_value("price"))
 
 
-def test_new_client_notices_a_snapshot_on_a_server_without_a_run_id(start, tmp_path_factory):
+def test_new_client_notices_a_snapshot_on_a_server_without_a_run_id(start, tmp_path_factory, connect):
     site, path = start(1), str(tmp_path_factory.mktemp("p") / "s")
     with WithoutRunId(site.servers[0].socket, path):
-        lose_a_remove(site, lambda: Cache.connect(f"unix://{path}", timeout=20))
+        lose_a_remove(site, lambda: connect(f"unix://{path}"))
         restart(site)
-        with Cache.connect(f"unix://{path}", timeout=20, connect_timeout=60) as reader:
+        with connect(f"unix://{path}", connect_timeout=60) as reader:
             check_recovery(reader)
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from distributed_consistent_cache import Cache
 from support import servers, topologies
+from support.connecting import TIMEOUT_SECONDS
 from support.helpers import wait_until
 
 from .conftest import wait_until_live
@@ -22,7 +23,10 @@ def test_member_with_older_data_under_the_same_run_id_is_resynced():
             stack.enter_context(contextlib.closing(topologies.Node('save ""', "repl-diskless-sync-delay 0")))
             for _ in range(3)
         )
-        urls, options = [first.url, second.url], {"replicas": 2, "unsigned": True, "timeout": 20, "near": None}
+        urls, options = (
+            [first.url, second.url],
+            {"replicas": 2, "unsigned": True, "timeout": TIMEOUT_SECONDS, "near": None},
+        )
         cache, keys = stack.enter_context(Cache.connect(urls, **options)), [f"row {number}" for number in range(100)]
         wait_until_live(cache)
         cache.put_many(dict.fromkeys(keys, "old"), 1)

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from distributed_consistent_cache import Cache, CacheError
+from distributed_consistent_cache import CacheError
 from single.rewriting_proxy import RewritingProxy
 from support import outside
 
@@ -97,11 +97,11 @@ class AlwaysFull(RewritingProxy):
 @pytest.mark.parametrize(
     "error", [b"ERR Out of memory", b"ERR DB capacity quota exceeded"], ids=["dragonfly", "upstash"]
 )
-def test_other_kinds_of_full_server_remove_and_give_advice(start, error):
+def test_other_kinds_of_full_server_remove_and_give_advice(start, error, connect):
     site = start(1)
     reader = site.connect(near=None)
     reader.put_many(dict.fromkeys(rows(0, 3), "old"))
-    with AlwaysFull(site.servers[0], error) as proxy, Cache.connect(proxy.url, timeout=20) as cache:
+    with AlwaysFull(site.servers[0], error) as proxy, connect(proxy.url) as cache:
         assert cache.remove("row 0")
         with pytest.raises(CacheError, match="no room"):
             cache.put("row 1", "new")

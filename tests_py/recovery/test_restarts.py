@@ -189,10 +189,10 @@ def test_journal_is_reported_in_stats_and_metrics(site):
         assert in_process.stats().journal is None
 
 
-def test_swapdb_reaches_the_near_cache_and_drops_only_results(start):
+def test_swapdb_reaches_the_near_cache_and_drops_only_results(start, connect):
     site = start(1)
     url, cache = site.servers[0].url, site.connect()
-    with Cache.connect(f"{url}?db=1", timeout=20) as job:
+    with connect(f"{url}?db=1") as job:
         job.put("price", "new")
         job.get_or_compute("page", lambda: "old", ttl=600)
     cache.put("price", "old")

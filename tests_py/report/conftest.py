@@ -1,11 +1,10 @@
 """Servers, caches that publish quickly, and the command."""
 
-import contextlib
+import functools
 import json
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from distributed_consistent_cache.__main__ import main
 
 
@@ -15,11 +14,10 @@ def server(start_server):
 
 
 @pytest.fixture
-def connect():
-    """`Cache.connect` with timeouts that a busy machine does not reach. The caches are closed after the test."""
-    options = {"prefix": "shop:", "unsigned": True, "timeout": 20, "connect_timeout": 60, "report_interval": 0.1}
-    with contextlib.ExitStack() as stack:
-        yield lambda url, **others: stack.enter_context(Cache.connect(url, **options | others))
+def connect(connect):
+    """Connects caches that publish their summaries quickly."""
+    options = {"prefix": "shop:", "unsigned": True, "connect_timeout": 60, "report_interval": 0.1}
+    return functools.partial(connect, **options)
 
 
 @pytest.fixture

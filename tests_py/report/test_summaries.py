@@ -11,6 +11,7 @@ import pytest
 from distributed_consistent_cache import Cache, __version__
 from distributed_consistent_cache._report import metrics
 from support import topologies
+from support.connecting import open_local
 from support.topologies import poll
 
 HOSTILE = '<img src=x onerror=alert(1)>"\\\x1b[2J\n\u202e'
@@ -316,7 +317,7 @@ def test_server_evictions_are_in_status_and_metrics(start_server, connect, dccac
 def test_local_cache_is_reported_by_its_name(report, dccache):
     name = f"reported-{os.getpid()}"
     assert "dccache local list" in dccache("report", "--server", f"local://{name}", "--json", code=1)
-    with Cache.local(name, report_interval=0.1, staleness=0.2, timeout=20) as cache:
+    with open_local(name, report_interval=0.1, staleness=0.2) as cache:
         cache.get("key")
         poll(lambda: report(f"local://{name}")["calls"] == 1, "the summary")
 

@@ -11,7 +11,7 @@ import pytest
 
 from distributed_consistent_cache import Cache, NodeStats, Stats
 
-DECLARED = Path(__file__).parents[2] / "src" / "telemetry" / "counters" / "declared.rs"
+DECLARED = Path(__file__).parents[2] / "src" / "core" / "telemetry" / "counters" / "declared.rs"
 
 
 class Counter(NamedTuple):

@@ -1,26 +1,24 @@
 """A near cache drops the keys whose invalidations cost more than their hits save, and tries them again.
 
-The rules and their times are tested in src/remote/near, without a clock. These tests wait for what real listeners then do.
+The rules and their times are tested in src/remote/near, without a clock. These tests use real listeners.
 """
 
-import contextlib
+import functools
 import json
 import os
 import warnings
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from distributed_consistent_cache.__main__ import main
 from support import servers, topologies
 from support.helpers import wait_until
 
 
 @pytest.fixture
-def connect(request):
-    options = {"prefix": f"{request.node.name}-{os.getpid()}:", "unsigned": True, "timeout": 20, "report_interval": 0.1}
-    with contextlib.ExitStack() as stack:
-        yield lambda urls, **others: stack.enter_context(Cache.connect(urls, **options | others))
+def connect(connect, request):
+    options = {"prefix": f"{request.node.name}-{os.getpid()}:", "unsigned": True, "report_interval": 0.1}
+    return functools.partial(connect, **options)
 
 
 def near(cache):

@@ -5,7 +5,6 @@ import time
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from support.helpers import wait_until
 
 METADATA = b"dcc:~ledger"
@@ -17,10 +16,10 @@ def calls(server):
     return {name: int(count) for name, count in found}
 
 
-def test_connecting_scans_nothing_and_stores_no_address(start):
+def test_connecting_scans_nothing_and_stores_no_address(start, connect):
     server = start()
     server.ask("SET", "other", 1)
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         assert cache.servers()[0].state == "live"
         assert cache.sync().converged
     assert "scan" not in calls(server)
@@ -31,9 +30,9 @@ def test_connecting_scans_nothing_and_stores_no_address(start):
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_idle_client_sends_at_most_ten_commands_a_second(start):
+def test_idle_client_sends_at_most_ten_commands_a_second(start, connect):
     server = start()
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         cache.put_many({f"key {number}": number for number in range(2000)})
         wait_until(lambda: cache.stats().near.hears_all)
         began = time.monotonic()
@@ -44,15 +43,15 @@ def test_idle_client_sends_at_most_ten_commands_a_second(start):
         assert sum(commands.values()) - 1 <= 10 * (time.monotonic() - began), commands
 
 
-def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start):
+def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start, connect):
     server = start()
     server.ask("SET", "other", 1)
-    with Cache.connect(server.url, timeout=20, report_interval=None) as cache:
+    with connect(server.url, report_interval=None) as cache:
         cache.put_many({f"key {number}": number for number in range(3000)})
         cache.clear()
         assert cache.put("after", 1)
     # Another client finishes what the first one left.
-    with Cache.connect(server.url, timeout=20):
+    with connect(server.url):
         wait_until(lambda: re.fullmatch(rb"\d{13} 0", server.ask("HGET", METADATA, "sweep")))
         assert set(server.ask("KEYS", "*")) - {b"dcc:~repairs"} == {b"other", b"dcc:after", METADATA}
         before = calls(server)
@@ -60,18 +59,18 @@ def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start):
         assert calls(server)["scan"] == before["scan"]
 
 
-def test_clear_marker_is_stored_again_when_the_server_has_lost_it(start):
+def test_clear_marker_is_stored_again_when_the_server_has_lost_it(start, connect):
     server = start()
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         cache.clear()
         marker = server.ask("HGET", METADATA, "cleared")
         server.ask("FLUSHALL")
         wait_until(lambda: server.ask("HGET", METADATA, "cleared") == marker)
 
 
-def test_clear_and_flush_of_another_database_leave_this_one_alone(start):
+def test_clear_and_flush_of_another_database_leave_this_one_alone(start, connect):
     server = start()
-    with Cache.connect(server.url, timeout=20) as zero, Cache.connect(f"{server.url}?db=1", timeout=20) as one:
+    with connect(server.url) as zero, connect(f"{server.url}?db=1") as one:
         assert (zero.put("key", 0), one.put("key", 1)) == (True, True)
         zero.clear()
         server.ask("FLUSHDB")

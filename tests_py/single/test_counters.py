@@ -31,15 +31,15 @@ def options(request, server):
 
 
 @pytest.fixture
-def cache(server, options):
-    with Cache.connect(server.url, timeout=20, near=None, **options) as cache:
+def cache(server, options, connect):
+    with connect(server.url, near=None, **options) as cache:
         yield cache
 
 
 @pytest.fixture
-def signed(server):
+def signed(server, connect):
     server.ask("FLUSHALL")
-    with Cache.connect(server.url, timeout=20, near=None, signing_key=KEY) as cache:
+    with connect(server.url, near=None, signing_key=KEY) as cache:
         yield cache
 
 
@@ -64,9 +64,9 @@ def test_counter_keeps_its_ttl_and_counts_its_versions(cache, server):
     assert cache.put("count", "next", 2**31 + 2)
 
 
-def test_counter_restarts_after_a_clear_that_the_client_has_not_seen(cache, server, options):
+def test_counter_restarts_after_a_clear_that_the_client_has_not_seen(cache, server, options, connect):
     assert cache.incr("count", 10) == 10
-    with Cache.connect(server.url, timeout=20, **options) as other:
+    with connect(server.url, **options) as other:
         other.clear()
         assert [cache.incr("count"), other.incr("count"), cache.incr("count")] == [1, 2, 3]
 
@@ -86,7 +86,7 @@ def test_counter_survives_a_snapshot(cache, options, tmp_path):
         assert nodes.incr("count") == 43
 
 
-def test_distant_client_is_not_starved_by_a_near_one(cache, server, options):
+def test_distant_client_is_not_starved_by_a_near_one(cache, server, options, connect):
     class Distant(RewritingProxy):
         def forward(self, data):
             time.sleep(0.01)
@@ -102,7 +102,7 @@ def test_distant_client_is_not_starved_by_a_near_one(cache, server, options):
     thread = threading.Thread(target=count)
     thread.start()
     try:
-        with Distant(server, rb"(?!)", b"") as proxy, Cache.connect(proxy.url, timeout=20, **options) as distant:
+        with Distant(server, rb"(?!)", b"") as proxy, connect(proxy.url, **options) as distant:
             counts = [distant.incr("count") for _ in range(10)]
     finally:
         done.set()
@@ -110,9 +110,9 @@ def test_distant_client_is_not_starved_by_a_near_one(cache, server, options):
     assert sorted(counts + near_counts) == list(range(1, 11 + len(near_counts)))
 
 
-def test_fleet_adds_on_one_replica_and_copies_the_sum(options):
+def test_fleet_adds_on_one_replica_and_copies_the_sum(options, connect):
     started, prefix = servers.three(), f"{uuid.uuid4().hex}:"
-    with Cache.connect([of.url for of in started], replicas=3, prefix=prefix, timeout=20, **options) as fleet:
+    with connect([of.url for of in started], replicas=3, prefix=prefix, **options) as fleet:
         assert [fleet.incr("count", ttl=100, write_quorum="all") for _ in range(4)] == [1, 2, 3, 4]
         records = [of.ask("GET", f"{prefix}count") for of in started]
         assert {record[-13:] for record in records} == {b"\x80\x05\x8a\x08\x04" + bytes(7) + b"."}
@@ -122,11 +122,11 @@ def test_fleet_adds_on_one_replica_and_copies_the_sum(options):
             assert fleet.incr("count", 0, write_quorum="all") == 4, "another replica still has it"
 
 
-def test_counter_is_readable_with_the_next_signing_key_and_then_signed_with_it(signed, server):
+def test_counter_is_readable_with_the_next_signing_key_and_then_signed_with_it(signed, server, connect):
     signed.incr("count", 5)
-    with Cache.connect(server.url, timeout=20, signing_key=["the next key of the site", KEY]) as both:
+    with connect(server.url, signing_key=["the next key of the site", KEY]) as both:
         assert both.incr("count") == 6
-    with Cache.connect(server.url, timeout=20, signing_key="the next key of the site") as only_next:
+    with connect(server.url, signing_key="the next key of the site") as only_next:
         assert only_next.incr("count") == 7
 
 

@@ -52,11 +52,11 @@ def store_in_every_way(cache):
     return ["put", "version", "add", "many 1", "many 2", "fill", "refill"]
 
 
-def test_no_way_to_store_passes_a_large_value_to_a_script_under_the_advised_rule(each_release):
+def test_no_way_to_store_passes_a_large_value_to_a_script_under_the_advised_rule(each_release, connect):
     server = each_release
     server.ask("ACL", "SETUSER", "app", "on", ">sesame", "~dcc:*", *RULE.split())
     log_commands(server)
-    with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), timeout=20, near=None) as cache:
+    with connect(server.url.replace("unix://", "unix://app:sesame@"), near=None) as cache:
         assert {cache.get_value(key) for key in store_in_every_way(cache)} == {VALUE}
     assert (large_script_calls(server), staged(server)) == ([], [])
     # Redis 6.2 denies the handshake's CLIENT NO-TOUCH, which it does not know.
@@ -65,9 +65,9 @@ def test_no_way_to_store_passes_a_large_value_to_a_script_under_the_advised_rule
     assert server.ask("TTL", "dcc:put") in range(500, 611)
 
 
-def test_large_values_are_staged_on_each_replica_of_a_fleet(start):
+def test_large_values_are_staged_on_each_replica_of_a_fleet(start, connect):
     members = [start(), start()]
-    with Cache.connect([member.url for member in members], replicas=2, timeout=20, near=None) as cache:
+    with connect([member.url for member in members], replicas=2, near=None) as cache:
         for member in members:
             log_commands(member)
         assert {cache.get_value(key) for key in store_in_every_way(cache)} == {VALUE}
@@ -76,9 +76,9 @@ def test_large_values_are_staged_on_each_replica_of_a_fleet(start):
         assert (large_script_calls(member), staged(member)) == ([], [])
 
 
-def test_scripts_read_only_the_header_of_a_large_record(start):
+def test_scripts_read_only_the_header_of_a_large_record(start, connect):
     server = start()
-    with Cache.connect(server.url, timeout=20, near=None) as cache:
+    with connect(server.url, near=None) as cache:
         assert cache.put_many(dict.fromkeys("abcde", VALUE)) == []
         log_commands(server)
         assert cache.put_many({"a": 1, "b": 2}) == []
@@ -89,9 +89,9 @@ def test_scripts_read_only_the_header_of_a_large_record(start):
     assert [words for words in commands if words[0] in (b"get", b"mget")] == [[b"get", b"dcc:c"]]
 
 
-def test_full_server_refuses_a_large_value_and_deletes_the_old_one(start):
+def test_full_server_refuses_a_large_value_and_deletes_the_old_one(start, connect):
     server = start("--maxmemory-policy", "noeviction")
-    with Cache.connect(server.url, timeout=20, near=None) as cache:
+    with connect(server.url, near=None) as cache:
         assert cache.put("key", "old")
         assert cache.put_many({f"ballast {number}": VALUE for number in range(10)}) == []
         server.ask("CONFIG", "SET", "maxmemory", "2mb")
@@ -103,9 +103,9 @@ def test_full_server_refuses_a_large_value_and_deletes_the_old_one(start):
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-random", "volatile-ttl"])
-def test_server_that_evicts_accepts_every_large_value(start, policy):
+def test_server_that_evicts_accepts_every_large_value(start, policy, connect):
     server = start("--maxmemory", "8mb", "--maxmemory-policy", policy)
-    with Cache.connect(server.url, timeout=20, near=None) as cache:
+    with connect(server.url, near=None) as cache:
         assert all(cache.put(f"key {number}", VALUE, ttl=600) for number in range(60))
     assert staged(server) == []
 
@@ -122,24 +122,24 @@ class BeforeScript(CountingProxy):
         return before + found + self.then(after) if found else data
 
 
-def test_evicted_staging_key_is_made_up_for(start):
+def test_evicted_staging_key_is_made_up_for(start, connect):
     server, evictions = start(), []
 
     def evict(rest):
         evictions.append(rest)
         return rest.replace(b"~staged:", b"~absent:")
 
-    with BeforeScript(server, evict) as proxy, Cache.connect(proxy.url, timeout=20, near=None) as cache:
+    with BeforeScript(server, evict) as proxy, connect(proxy.url, near=None) as cache:
         assert cache.put("key", VALUE)
         assert cache.get_value("key") == VALUE
     assert len(evictions) == 1
 
 
-def test_client_that_dies_before_its_script_changes_nothing_and_leaves_a_key_that_expires(start):
+def test_client_that_dies_before_its_script_changes_nothing_and_leaves_a_key_that_expires(start, connect):
     server = start()
-    with BeforeScript(server, lambda rest: b"") as proxy, Cache.connect(server.url, timeout=20, near=None) as other:
+    with BeforeScript(server, lambda rest: b"") as proxy, connect(server.url, near=None) as other:
         assert other.put("key", "old")
-        with ThreadPoolExecutor(1) as pool, Cache.connect(proxy.url, timeout=20, near=None) as cache:
+        with ThreadPoolExecutor(1) as pool, connect(proxy.url, near=None) as cache:
             put = pool.submit(cache.add, "new", VALUE)
             wait_until(lambda: staged(server))
             assert 0 < server.ask("PTTL", staged(server)[0]) <= 10_000
@@ -154,9 +154,9 @@ def test_client_that_dies_before_its_script_changes_nothing_and_leaves_a_key_tha
     [("--rename-command", "RENAME", ""), ("--user", "default", "on", "nopass", "~*", "+@all", "-rename")],
     ids=["unknown", "denied"],
 )
-def test_server_without_rename_is_asked_once(start, option):
+def test_server_without_rename_is_asked_once(start, option, connect):
     server = start(*option)
-    with Cache.connect(server.url, timeout=20, near=None) as cache:
+    with connect(server.url, near=None) as cache:
         for number in range(5):
             assert cache.put(f"key {number}", VALUE)
             assert cache.get_value(f"key {number}") == VALUE
@@ -164,13 +164,13 @@ def test_server_without_rename_is_asked_once(start, option):
 
 
 @pytest.mark.timing
-def test_value_of_200_megabytes_is_stored_with_the_default_timeout(start, style):
+def test_value_of_200_megabytes_is_stored_with_the_default_timeout(start, style, connect):
     server, value = start("--maxmemory", "2gb"), random.randbytes(1 << 20) * 200
     with Cache.connect(server.url, near=None) as cache:
         caller = style.of(cache)
         for _ in range(2):
             assert style.run(caller.put("key", value))
-    with Cache.connect(server.url, timeout=20, near=None) as cache:
+    with connect(server.url, near=None) as cache:
         assert style.run(style.of(cache).get("key"))[0] == value
     spent_us = re.search(rb"cmdstat_evalsha:calls=2,usec=(\d+)", server.ask("INFO", "commandstats"))[1]
     # Most of it is for freeing the first value.

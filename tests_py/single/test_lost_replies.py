@@ -2,12 +2,12 @@
 
 import pytest
 
-from distributed_consistent_cache import Cache, QuorumError
+from distributed_consistent_cache import QuorumError
 
 from .rewriting_proxy import RewritingProxy
 
 
-def test_put_that_was_applied_raises_quorum_error_when_its_retry_cannot_connect(start):
+def test_put_that_was_applied_raises_quorum_error_when_its_retry_cannot_connect(start, connect):
     server = start()
 
     def drop_reply_and_close(_):
@@ -17,7 +17,7 @@ def test_put_that_was_applied_raises_quorum_error_when_its_retry_cannot_connect(
     # The put script's reply for a new key.
     with (
         RewritingProxy(server, rb"\*1\r\n\$0\r\n\r\n", drop_reply_and_close) as proxy,
-        Cache.connect(proxy.url, timeout=20, near=None) as cache,
+        connect(proxy.url, near=None) as cache,
         pytest.raises(QuorumError),
     ):
         cache.put("key", 1)

@@ -2,15 +2,14 @@
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from support import servers
 
 
 @pytest.mark.parametrize("options", [{}, {"ttl": lambda _: 60}], ids=["default ttl", "ttl function"])
-def test_marker_of_invalidate_all_expires_when_the_cache_has_a_default_ttl(options):
+def test_marker_of_invalidate_all_expires_when_the_cache_has_a_default_ttl(options, connect):
     server = servers.Server()
     try:
-        with Cache.connect(server.url, default_ttl=60, timeout=20) as cache:
+        with connect(server.url, default_ttl=60) as cache:
             memoized = cache.memoize(**options)(lambda number: number)
             memoized(1)
             memoized.invalidate_all()

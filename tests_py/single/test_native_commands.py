@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from distributed_consistent_cache import Cache, CacheError
+from distributed_consistent_cache import CacheError
 from support.helpers import wait_until
 
 from .counting import CountingProxy, calls
@@ -15,8 +15,8 @@ def has_set_if_equal(cache):
     return tuple(map(int, version.split(".")[:2])) >= {"valkey": (8, 1), "redis": (8, 4)}[software]
 
 
-def test_adds_of_new_keys_and_of_present_ones_need_no_script(each_release):
-    with Cache.connect(each_release.url, timeout=20) as cache:
+def test_adds_of_new_keys_and_of_present_ones_need_no_script(each_release, connect):
+    with connect(each_release.url) as cache:
         assert all(cache.add(f"first {number}", 1) for number in range(8))
         scripts = calls(each_release, "evalsha")
         assert (cache.add("key", 1, ttl=600), cache.add("key", 2), cache.add("for ever", 3)) == (True, False, True)
@@ -25,8 +25,8 @@ def test_adds_of_new_keys_and_of_present_ones_need_no_script(each_release):
         assert each_release.ask("TTL", "dcc:key") in range(500, 611)
 
 
-def test_lock_takes_a_second_round_trip_at_most_once(start):
-    with CountingProxy(start()) as proxy, Cache.connect(proxy.url, timeout=20, near=None) as cache:
+def test_lock_takes_a_second_round_trip_at_most_once(start, connect):
+    with CountingProxy(start()) as proxy, connect(proxy.url, near=None) as cache:
         assert all(cache.add(f"first {number}", 1) for number in range(8))
         for number in range(100):
             assert (cache.add("lock", number, ttl=60), cache.add("lock", -1, ttl=60)) == (True, False)
@@ -34,23 +34,23 @@ def test_lock_takes_a_second_round_trip_at_most_once(start):
         assert sum(b"dcc:lock" in message for message in proxy.messages) == 300 + 1
 
 
-def test_add_replaces_a_cleared_value_and_leaves_a_foreign_key(start):
+def test_add_replaces_a_cleared_value_and_leaves_a_foreign_key(start, connect):
     server = start()
-    with Cache.connect(server.url, timeout=20, near=None) as cache:
+    with connect(server.url, near=None) as cache:
         assert all(cache.add(f"first {number}", 1) for number in range(8))
         server.ask("SET", "dcc:foreign", "")
         with pytest.raises(CacheError, match="choose another prefix"):
             cache.add("foreign", 1)
         assert server.ask("GET", "dcc:foreign") == b""
-    with Cache.connect(server.url, timeout=20, near=None) as cache, Cache.connect(server.url, timeout=20) as other:
+    with connect(server.url, near=None) as cache, connect(server.url) as other:
         assert all(cache.add(f"second {number}", 1) for number in range(8))
         other.clear()
         assert cache.add("second 0", 2)
         assert other.get_value("second 0") == 2
 
 
-def test_fill_of_a_new_key_releases_no_lease(each_release):
-    with Cache.connect(each_release.url, timeout=20) as cache:
+def test_fill_of_a_new_key_releases_no_lease(each_release, connect):
+    with connect(each_release.url) as cache:
         assert [cache.get_or_compute(f"key {number}", lambda: 7, ttl=600) for number in range(10)] == [7] * 10
         assert calls(each_release, "evalsha") == (10 if has_set_if_equal(cache) else 20)
         assert cache.get_value("key 9") == 7
@@ -59,9 +59,9 @@ def test_fill_of_a_new_key_releases_no_lease(each_release):
 
 @pytest.mark.parametrize("before", ["nothing", "a tombstone"])
 @pytest.mark.parametrize("meanwhile", ["remove", "put", "clear", "eviction"])
-def test_fill_loses_to_a_change_and_leaves_no_lease(start, before, meanwhile):
+def test_fill_loses_to_a_change_and_leaves_no_lease(start, before, meanwhile, connect):
     server = start()
-    with Cache.connect(server.url, timeout=20, near=None) as cache, Cache.connect(server.url, timeout=20) as other:
+    with connect(server.url, near=None) as cache, connect(server.url) as other:
         changes = {
             "remove": lambda: other.remove("key"),
             "put": lambda: other.put("key", "new"),
@@ -80,9 +80,9 @@ def test_fill_loses_to_a_change_and_leaves_no_lease(start, before, meanwhile):
         assert server.ask("KEYS", "*~fills*") == []
 
 
-def test_fills_that_learn_of_a_clear_when_they_begin_leave_no_lease(start):
+def test_fills_that_learn_of_a_clear_when_they_begin_leave_no_lease(start, connect):
     server, keys = start(), ["a", "b"]
-    with Cache.connect(server.url, timeout=20, near=None) as cache, Cache.connect(server.url, timeout=20) as other:
+    with connect(server.url, near=None) as cache, connect(server.url) as other:
         cache.remove_many(keys)
         other.clear()
         assert cache.get_or_compute_many(keys, lambda missing: dict.fromkeys(missing, 7), ttl=60) == {"a": 7, "b": 7}
@@ -103,17 +103,17 @@ class WithoutIfEqual(CountingProxy):
         return re.sub(rb"\$7\r\nversion\r\n\$\d+\r\n[\d.]+", b"$7\r\nversion\r\n$5\r\n9.0.0", data)
 
 
-def test_proxy_without_set_if_equal_is_asked_once(start):
-    with WithoutIfEqual(start()) as proxy, Cache.connect(proxy.url, timeout=20, near=None) as cache:
+def test_proxy_without_set_if_equal_is_asked_once(start, connect):
+    with WithoutIfEqual(start()) as proxy, connect(proxy.url, near=None) as cache:
         for number in range(10):
             assert cache.get_or_compute(f"key {number}", lambda: 7, ttl=60) == cache.get_value(f"key {number}") == 7
         assert proxy.rejections == 1
 
 
 @pytest.mark.parametrize("ttl", [None, 600])
-def test_batch_is_stored_with_its_ttl_and_invalidates_near_caches(each_release, ttl):
+def test_batch_is_stored_with_its_ttl_and_invalidates_near_caches(each_release, ttl, connect):
     url, keys = each_release.url, [f"key {number}" for number in range(20)]
-    with Cache.connect(url, timeout=20, near=None) as cache, Cache.connect(url, timeout=20, staleness=600) as other:
+    with connect(url, near=None) as cache, connect(url, staleness=600) as other:
         assert cache.put_many(dict.fromkeys(keys[:10], "old"), ttl=60) == []
         assert len(other.get_many(keys)) == 10
         assert cache.put_many(dict.fromkeys(keys, "new"), ttl=ttl) == []
@@ -125,9 +125,9 @@ def test_batch_is_stored_with_its_ttl_and_invalidates_near_caches(each_release, 
         assert (each_release.ask("GET", "dcc:foreign"), cache.get_value("key 0")) == (b"", "newer")
 
 
-def test_batch_causes_no_denial_without_mset(start):
+def test_batch_causes_no_denial_without_mset(start, connect):
     server = start("--user", "default", "on", "nopass", "~*", "+@all", "-mset")
-    with Cache.connect(server.url, timeout=20, near=None) as cache:
+    with connect(server.url, near=None) as cache:
         assert cache.put_many(dict.fromkeys("abcde", 1)) == []
         assert len(cache.get_many(list("abcde"))) == 5
     assert server.ask("ACL", "LOG") == []

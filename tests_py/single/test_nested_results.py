@@ -4,11 +4,12 @@ import pytest
 
 from distributed_consistent_cache import Cache
 from support import servers
+from support.connecting import TIMEOUT_SECONDS
 from support.helpers import wait_until
 
 from .test_round_trips import CountingProxy
 
-OPTIONS = {"signing_key": "a key for these tests", "timeout": 20, "connect_timeout": 60}
+OPTIONS = {"signing_key": "a key for these tests", "timeout": TIMEOUT_SECONDS, "connect_timeout": 60}
 
 
 @pytest.fixture

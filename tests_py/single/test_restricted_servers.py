@@ -9,6 +9,7 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, CacheError
 from support import outside
+from support.connecting import open_cache
 from support.helpers import wait_until
 
 from .rewriting_proxy import RewritingProxy
@@ -16,7 +17,7 @@ from .rewriting_proxy import RewritingProxy
 
 def check_every_kind_of_call(url):
     """Two clients use one cache, and each sees the other's writes and invalidations."""
-    with Cache.connect(url, timeout=20, staleness=0.5) as one, Cache.connect(url, timeout=20, staleness=0.5) as other:
+    with open_cache(url, staleness=0.5) as one, open_cache(url, staleness=0.5) as other:
         assert one.put_many({f"key {number}": number for number in range(150)}) == []
         assert len(other.get_many([f"key {number}" for number in range(150)])) == len(other) == 150
         assert (one.add("new", 1), other.add("new", 2), one.incr("new"), other.touch("new", 60)) == (
@@ -54,17 +55,17 @@ def test_cache_works_without_an_optional_command(start, denied):
     check_every_kind_of_call(as_user(start(*user(denied))))
 
 
-def test_server_without_info_stays_usable_when_it_cannot_start_a_fleet(start):
-    with Cache.connect(as_user(start(*user("-info"))), timeout=20) as cache:
+def test_server_without_info_stays_usable_when_it_cannot_start_a_fleet(start, connect):
+    with connect(as_user(start(*user("-info")))) as cache:
         with pytest.raises(CacheError, match="run_id"):
             cache.add_server(as_user(start(*user())))
         assert cache.put("key", 1)
 
 
-def test_cache_works_without_time_and_says_so(start):
+def test_cache_works_without_time_and_says_so(start, connect):
     server = start("--rename-command", "TIME", "")
     check_every_kind_of_call(server.url)
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         assert any("TIME is unavailable" in advice for advice in cache.servers()[0].advice)
 
 
@@ -73,11 +74,11 @@ def test_cache_works_without_time_and_says_so(start):
     [(rb"run_id:", rb"xxx_id:"), (rb"\*2\r\n\$10\r\n(\d{10})\r\n\$\d\r\n(\d+)\r\n", rb"*2\r\n:\1\r\n:\2\r\n")],
     ids=["no run_id", "TIME as integers"],
 )
-def test_cache_works_on_a_server_with_other_replies(start, pattern, replacement):
+def test_cache_works_on_a_server_with_other_replies(start, pattern, replacement, connect):
     with RewritingProxy(start(), pattern, replacement) as proxy:
         check_every_kind_of_call(proxy.url)
         assert proxy.rewrites > 0
-        with Cache.connect(proxy.url, timeout=20) as cache:
+        with connect(proxy.url) as cache:
             assert cache.servers()[0].advice == []
 
 
@@ -93,10 +94,10 @@ def test_cache_works_behind_a_proxy_that_looks_standalone_and_enforces_slots(sta
 
 
 @outside.needs("redis 6.2")
-def test_cache_works_on_redis_6_2(start):
+def test_cache_works_on_redis_6_2(start, connect):
     server = start("--maxmemory-policy", "noeviction", executable=outside.REDIS_6_2)
     check_every_kind_of_call(server.url)
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         assert cache.servers()[0].version.startswith("redis 6.2")
         assert cache.put("kept", 1)
         server.ask("CONFIG", "SET", "maxmemory", 1)
@@ -125,10 +126,10 @@ def is_full(server):
     ("trouble", "advice"),
     [(cannot_save, "stop-writes-on-bgsave-error"), (lacks_replicas, "min-replicas-to-write"), (is_full, "maxmemory")],
 )
-def test_server_that_refuses_writes_is_still_read(start, servers_in_use, trouble, advice):
+def test_server_that_refuses_writes_is_still_read(start, servers_in_use, trouble, advice, connect):
     all_servers = [start() for _ in range(servers_in_use)]
     urls = [server.url for server in all_servers]
-    with Cache.connect(urls, timeout=20, near=None) as cache:
+    with connect(urls, near=None) as cache:
         assert cache.put("kept", "Ada")
         for server in all_servers:
             trouble(server)
@@ -138,14 +139,14 @@ def test_server_that_refuses_writes_is_still_read(start, servers_in_use, trouble
         assert cache.get_or_compute("computed", lambda: 7, ttl=60) == 7
         wait_until(lambda: any(advice in line for line in cache.servers()[0].advice))
         assert [server.state for server in cache.servers()] == ["live"] * servers_in_use
-    with Cache.connect(urls, timeout=20) as late:
+    with connect(urls) as late:
         assert late.get("kept")[0] == "Ada"
 
 
-def test_read_only_client_gets_advice_about_refused_writes(start):
+def test_read_only_client_gets_advice_about_refused_writes(start, connect):
     server = start()
     lacks_replicas(server)
-    with Cache.connect(server.url, timeout=20) as cache:
+    with connect(server.url) as cache:
         wait_until(lambda: any("min-replicas-to-write" in line for line in cache.servers()[0].advice))
 
 
@@ -164,9 +165,9 @@ def test_reads_do_not_wait_behind_a_paused_write(start):
         assert "new" in cache
 
 
-def test_denied_read_is_a_miss_with_advice_and_other_calls_go_on(start):
+def test_denied_read_is_a_miss_with_advice_and_other_calls_go_on(start, connect):
     server = start(*user())
-    with Cache.connect(as_user(server), timeout=20, near=None) as cache:
+    with connect(as_user(server), near=None) as cache:
         assert cache.put("kept", "Ada")
         server.ask("ACL", "SETUSER", "app", "-getrange")
         assert cache.ttl("kept") == -1

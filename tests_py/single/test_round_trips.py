@@ -10,6 +10,7 @@ from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib.django import Cache as Backend
 from support import servers
+from support.connecting import TIMEOUT_SECONDS
 from support.helpers import functions_called, wait_until
 
 from .counting import NUMBERS, CountingProxy
@@ -24,8 +25,8 @@ def proxy():
 
 
 @pytest.fixture
-def cache(proxy):
-    with Cache.connect(proxy.url, signing_key="a key for these tests", timeout=20, staleness=60) as cache:
+def cache(proxy, connect):
+    with connect(proxy.url, signing_key="a key for these tests", staleness=60) as cache:
         yield cache
 
 
@@ -97,8 +98,8 @@ def test_fill_takes_two_round_trips_and_a_hit_one(proxy, cache, style, kind, bef
 
 @pytest.mark.parametrize("near", [True, False])
 @pytest.mark.parametrize("ttl", [60, None, lambda value: 86_400], ids=["60", "none", "function"])
-def test_fill_with_new_tags_takes_three_round_trips(proxy, style, ttl, near):
-    with Cache.connect(proxy.url, timeout=20, near="1MiB" if near else None) as cache:
+def test_fill_with_new_tags_takes_three_round_trips(proxy, style, ttl, near, connect):
+    with connect(proxy.url, near="1MiB" if near else None) as cache:
         caller, keys = style.of(cache), []
 
         def fill(key):
@@ -137,7 +138,7 @@ def test_django_call_takes_one_round_trip(proxy, style, name):
         settings.configure(SECRET_KEY="of tests")
         django.setup()
     prepare, arguments_for, expected = DJANGO_CALLS[name]
-    backend = Backend(proxy.url, {"OPTIONS": {"prefix": f"django{next(NUMBERS)}:", "timeout": 20}})
+    backend = Backend(proxy.url, {"OPTIONS": {"prefix": f"django{next(NUMBERS)}:", "timeout": TIMEOUT_SECONDS}})
 
     def check(key):
         method, *arguments = arguments_for(key)
@@ -152,7 +153,10 @@ def test_django_writes_and_misses_run_few_python_functions(proxy, key):
     if not settings.configured:
         settings.configure(SECRET_KEY="of tests")
         django.setup()
-    backend, results = Backend(proxy.url, {"OPTIONS": {"prefix": f"django{next(NUMBERS)}:", "timeout": 20}}), []
+    backend, results = (
+        Backend(proxy.url, {"OPTIONS": {"prefix": f"django{next(NUMBERS)}:", "timeout": TIMEOUT_SECONDS}}),
+        [],
+    )
     calls = [("add", 1), ("set", 2), ("incr",), ("delete",), ("get_or_set", int), ("delete",)]
 
     def count(method, *arguments):
@@ -182,7 +186,12 @@ def test_lease_of_a_new_key_is_not_a_key_of_its_own(proxy, cache):
 
 @pytest.mark.parametrize("near", [None, "1MiB"])
 def test_get_in_nested_namespaces_takes_one_round_trip(proxy, style, near):
-    options = {"signing_key": "a key for these tests", "timeout": 20, "staleness": 60, "prefix": f"nested-{near}:"}
+    options = {
+        "signing_key": "a key for these tests",
+        "timeout": TIMEOUT_SECONDS,
+        "staleness": 60,
+        "prefix": f"nested-{near}:",
+    }
     with Cache.connect(proxy.url, near=near, **options) as cache, Cache.connect(proxy.url, **options) as other:
         space, caller = cache, style.of(cache)
         for level in range(6):

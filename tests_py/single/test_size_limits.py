@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache, Cache, ValueTooLargeError
+from distributed_consistent_cache import AsyncCache, ValueTooLargeError
 
 MIB = 1 << 20
 
@@ -21,9 +21,9 @@ def is_async(request):
 
 @pytest.mark.parametrize("limit", ["--proto-max-bulk-len", "--client-query-buffer-limit"])
 @pytest.mark.parametrize("hidden", [(), ("--rename-command", "CONFIG", "")], ids=["known", "hidden"])
-def test_value_above_the_servers_limit_is_too_large_and_harms_no_other_call(start, limit, hidden, is_async):
+def test_value_above_the_servers_limit_is_too_large_and_harms_no_other_call(start, limit, hidden, is_async, connect):
     server = start(limit, "1mb", *hidden)
-    with Cache.connect(server.url, timeout=20, near=None) as cache:
+    with connect(server.url, near=None) as cache:
         assert cache.put("small", 1)
         with pytest.raises(ValueTooLargeError):
             run(cache, "put", "large", random.randbytes(3 * MIB), is_async=is_async)
@@ -34,20 +34,20 @@ def test_value_above_the_servers_limit_is_too_large_and_harms_no_other_call(star
         assert cache.servers()[0].state == "live"
 
 
-def test_bulk_write_is_cut_to_fit_the_query_buffer(start, is_async):
+def test_bulk_write_is_cut_to_fit_the_query_buffer(start, is_async, connect):
     server = start("--client-query-buffer-limit", "1mb")
     values = {f"key {number}": random.randbytes(100_000) for number in range(80)}
-    with Cache.connect(server.url, timeout=20, near=None) as cache:
+    with connect(server.url, near=None) as cache:
         assert run(cache, "put_many", values, is_async=is_async) == []
         assert {key: value for key, (value, _) in cache.get_many(values).items()} == values
 
 
 @pytest.mark.parametrize("small_first", [0, 300], ids=["all large", "small ones first"])
-def test_bulk_read_finds_everything_despite_an_output_buffer_limit(start, small_first, is_async):
+def test_bulk_read_finds_everything_despite_an_output_buffer_limit(start, small_first, is_async, connect):
     server = start("--client-output-buffer-limit", "normal", "1mb", "0", "0")
     values = {f"small {number}": number for number in range(small_first)}
     values |= {f"large {number}": random.randbytes(15_000) for number in range(600)}
-    with Cache.connect(server.url, timeout=20, near=None) as cache:
+    with connect(server.url, near=None) as cache:
         assert cache.put_many(values) == []
         for _ in range(4):
             found = run(cache, "get_many", list(values), is_async=is_async)
@@ -56,8 +56,8 @@ def test_bulk_read_finds_everything_despite_an_output_buffer_limit(start, small_
 
 
 @pytest.mark.slow
-def test_value_of_50_megabytes_is_stored(start, is_async):
+def test_value_of_50_megabytes_is_stored(start, is_async, connect):
     value = random.randbytes(50_000_000)
-    with Cache.connect(start().url, timeout=20, near=None) as cache:
+    with connect(start().url, near=None) as cache:
         assert run(cache, "put", "large", value, is_async=is_async)
         assert run(cache, "get", "large", is_async=is_async)[0] == value

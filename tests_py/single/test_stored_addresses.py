@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from distributed_consistent_cache import Cache, NoLiveNodeError
+from distributed_consistent_cache import NoLiveNodeError
+from support.connecting import open_cache
 from support.helpers import wait_until
 
 
@@ -24,42 +25,42 @@ def connections_ever(server):
 
 def fleet_of_one(server, spare):
     """Leave a membership record with only `server` on it, as earlier releases did on every single server."""
-    with Cache.connect(server.url, timeout=20) as cache:
+    with open_cache(server.url) as cache:
         cache.remove_server(cache.add_server(spare.url))
         assert cache.sync().converged
         assert [status.address for status in cache.servers()] == [server.url]
 
 
-def test_client_of_a_restored_single_server_stays_on_it(start):
+def test_client_of_a_restored_single_server_stays_on_it(start, connect):
     production, staging, added = start(), start(), start()
     fleet_of_one(production, start())
-    with Cache.connect(production.url, timeout=20) as live:
+    with connect(production.url) as live:
         live.put("price", 100)
     restore(production, staging)
     before = connections_ever(production)
-    with Cache.connect(staging.url, timeout=20) as trial:
+    with connect(staging.url) as trial:
         assert trial.get("price")[0] == 100
         trial.clear()
         trial.add_server(added.url)
         assert trial.put("price", 1)
         assert {status.address for status in trial.servers()} == {staging.url, added.url}
     assert connections_ever(production) == before + 1
-    with Cache.connect(production.url, timeout=20) as live:
+    with connect(production.url) as live:
         assert live.get("price")[0] == 100
 
 
 @pytest.mark.parametrize("restored", [1, 2])
-def test_restored_members_of_a_fleet_are_refused_until_the_record_is_deleted(start, restored):
+def test_restored_members_of_a_fleet_are_refused_until_the_record_is_deleted(start, restored, connect):
     production, staging = [start(), start()], [start() for _ in range(restored)]
-    with Cache.connect([server.url for server in production], timeout=20) as live:
+    with connect([server.url for server in production]) as live:
         live.put("price", 100)
     for source, target in zip(production, staging, strict=False):
         restore(source, target)
     before = [connections_ever(server) for server in production]
     urls = [server.url for server in staging]
     with pytest.raises(NoLiveNodeError, match=r"fleet that it does not belong to .* delete the key <prefix>~ring"):
-        Cache.connect(urls, timeout=20)
-    with Cache.connect(urls, timeout=20, connect_timeout=None) as trial:
+        connect(urls)
+    with connect(urls, connect_timeout=None) as trial:
         with pytest.raises(NoLiveNodeError):
             trial.clear()
         for server in staging:
@@ -69,12 +70,12 @@ def test_restored_members_of_a_fleet_are_refused_until_the_record_is_deleted(sta
     assert [connections_ever(server) for server in production] == [count + 1 for count in before]
 
 
-def test_running_client_does_not_follow_a_backup_that_is_restored_under_it(start):
+def test_running_client_does_not_follow_a_backup_that_is_restored_under_it(start, connect):
     production, staging = [start(), start()], [start(), start()]
-    with Cache.connect(production[0].url, timeout=20) as live:
+    with connect(production[0].url) as live:
         live.add_server(production[1].url)
         assert live.sync().converged
-    with Cache.connect([server.url for server in staging], timeout=20) as trial:
+    with connect([server.url for server in staging]) as trial:
         before = connections_ever(production[1])
         restore(production[0], staging[0])
         wait_until(lambda: any("does not belong to" in status.trouble for status in trial.servers()))
@@ -83,21 +84,21 @@ def test_running_client_does_not_follow_a_backup_that_is_restored_under_it(start
     assert connections_ever(production[1]) == before + 1
 
 
-def test_member_under_another_name_is_reached_by_the_given_url(start):
+def test_member_under_another_name_is_reached_by_the_given_url(start, connect):
     one, other = start(), start()
-    with Cache.connect([one.url, other.url], timeout=20) as first:
+    with connect([one.url, other.url]) as first:
         assert first.sync().converged
         first.put("price", 100)
     # Only the new name leads to the server now.
     Path(one.socket).rename(f"{one.socket}-renamed")
-    with Cache.connect(f"{one.url}-renamed", timeout=20) as second:
+    with connect(f"{one.url}-renamed") as second:
         assert [status.state for status in second.servers()] == ["live", "live"]
         assert second.get("price", read_quorum="all")[0] == 100
 
 
-def test_other_clients_follow_when_a_single_server_becomes_a_fleet(start):
+def test_other_clients_follow_when_a_single_server_becomes_a_fleet(start, connect):
     one, other = start(), start()
-    with Cache.connect(one.url, timeout=20) as admin, Cache.connect(one.url, timeout=20) as worker:
+    with connect(one.url) as admin, connect(one.url) as worker:
         values = {f"key {number}": number for number in range(200)}
         worker.put_many(values)
         admin.add_server(other.url)
@@ -107,40 +108,40 @@ def test_other_clients_follow_when_a_single_server_becomes_a_fleet(start):
         assert {key: value for key, (value, _) in worker.get_many(values).items()} == values
 
 
-def test_added_server_is_reached_with_its_own_password_which_is_not_stored(start):
+def test_added_server_is_reached_with_its_own_password_which_is_not_stored(start, connect):
     one, other = start("--requirepass", "first"), start("--requirepass", "second")
     urls = [one.url.replace("//", "//:first@"), other.url.replace("//", "//:second@")]
-    with Cache.connect(urls[0], timeout=20) as cache:
+    with connect(urls[0]) as cache:
         cache.add_server(urls[1])
         wait_until(lambda: cache.sync().converged)
         assert "second" not in repr(cache.servers())
-    with Cache.connect(urls, timeout=20, replicas=1) as cache:
+    with connect(urls, replicas=1) as cache:
         assert [status.state for status in cache.servers()] == ["live", "live"]
 
 
-def test_given_server_that_the_fleet_does_not_use_is_named_in_a_warning(start, caplog):
+def test_given_server_that_the_fleet_does_not_use_is_named_in_a_warning(start, caplog, connect):
     kept, gone, new = start(), start(), start()
-    Cache.connect([kept.url, gone.url], timeout=20).close()
-    with Cache.connect([kept.url, new.url], timeout=20):
+    connect([kept.url, gone.url]).close()
+    with connect([kept.url, new.url]):
         wait_until(lambda: f"{new.url}: not used" in caplog.text)
     assert "add_server" in caplog.text
     assert f"{kept.url}: not used" not in caplog.text
 
 
-def test_longer_list_of_urls_does_not_merge_a_single_server_into_a_fleet(start, caplog):
+def test_longer_list_of_urls_does_not_merge_a_single_server_into_a_fleet(start, caplog, connect):
     one, other = start(), start()
-    with Cache.connect(one.url, timeout=20) as single:
+    with connect(one.url) as single:
         single.put("who", "one")
-        with Cache.connect([one.url, other.url], timeout=20) as both:
+        with connect([one.url, other.url]) as both:
             assert ([status.address for status in both.servers()], both.get("who")[0]) == ([one.url], "one")
         wait_until(lambda: f"{other.url}: not used" in caplog.text)
         assert single.sync().converged
         assert (len(single.servers()), other.ask("DBSIZE")) == (1, 0)
 
 
-def test_clear_that_the_server_has_lost_still_holds_when_it_becomes_a_fleet(start):
+def test_clear_that_the_server_has_lost_still_holds_when_it_becomes_a_fleet(start, connect):
     one = start()
-    with Cache.connect(one.url, timeout=20) as cache:
+    with connect(one.url) as cache:
         cache.put("old", 1)
         record = one.ask("GET", "dcc:old")
         cache.clear()

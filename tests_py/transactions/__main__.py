@@ -19,6 +19,7 @@ from sqlalchemy.orm import Session
 
 from distributed_consistent_cache import Cache
 from support import servers
+from support.connecting import open_cache
 
 from . import databases, postgres
 from .races import INVALIDATIONS, RACES, memoized_read, read_from_old_snapshot
@@ -69,7 +70,7 @@ def main():
         django.setup()
         for framework, place, is_tracked in itertools.product(frameworks, ["process", "server"], [False, True]):
             db = databases.Django(level) if framework == "django" else databases.SQLAlchemy(level, port, Session)
-            cache = Cache(nodes=1) if place == "process" else Cache.connect(server.url, timeout=20)
+            cache = Cache(nodes=1) if place == "process" else open_cache(server.url)
             with contextlib.closing(db), cache:
                 if is_tracked:
                     db.track(cache)

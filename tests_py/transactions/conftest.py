@@ -6,6 +6,7 @@ import pytest
 
 from distributed_consistent_cache import Cache
 from support import outside, servers
+from support.connecting import open_cache
 
 from . import databases, postgres
 
@@ -59,8 +60,8 @@ def cache(request, place):
     if place == "process":
         cache = Cache(nodes=1)
     elif place == "fleet":
-        cache = Cache.connect([one.url for one in servers.three()], prefix=f"tracked {next(_numbers)}:", timeout=20)
+        cache = open_cache([one.url for one in servers.three()], prefix=f"tracked {next(_numbers)}:")
     else:
-        cache = Cache.connect(request.getfixturevalue("server").url, prefix=f"{next(_numbers)}:", timeout=20)
+        cache = open_cache(request.getfixturevalue("server").url, prefix=f"{next(_numbers)}:")
     with cache:
         yield cache

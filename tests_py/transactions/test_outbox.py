@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from distributed_consistent_cache import Cache, CacheError
+from distributed_consistent_cache import CacheError
 from support import servers
 from support.helpers import wait_until
 
@@ -39,8 +39,8 @@ def own_server():
 
 
 @pytest.fixture
-def shop(own_server):
-    with Cache.connect(own_server.url, signing_key=KEY, timeout=20) as cache:
+def shop(own_server, connect):
+    with connect(own_server.url, signing_key=KEY) as cache:
         yield cache
 
 

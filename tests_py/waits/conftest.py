@@ -8,6 +8,7 @@ from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._compute import computation, patience
 from support import servers
+from support.connecting import open_cache
 
 _numbers = itertools.count()
 
@@ -24,7 +25,7 @@ def connect(request):
         prefix = f"waits-{next(_numbers)}:"
 
         def new():
-            return stack.enter_context(Cache.connect(urls, prefix=prefix, timeout=20))
+            return stack.enter_context(open_cache(urls, prefix=prefix))
 
         yield functools.cache(new) if request.param == "client" else new
 

@@ -13,6 +13,7 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache
 from support import servers
+from support.connecting import open_cache
 
 RUNS = Counter()
 
@@ -31,7 +32,7 @@ def new_cache(request):
             return stack.enter_context(Cache(nodes=1, node_capacity="1MiB", **options))
 
         urls = [server.url for server in servers.three()[: 3 if request.param == "fleet" else 1]]
-        return stack.enter_context(Cache.connect(urls, prefix=f"{uuid.uuid4().hex}:", timeout=20, **options))
+        return stack.enter_context(open_cache(urls, prefix=f"{uuid.uuid4().hex}:", **options))
 
     with contextlib.ExitStack() as stack:
         yield new

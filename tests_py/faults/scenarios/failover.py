@@ -14,6 +14,7 @@ from faults.load import Load
 from faults.oracle import Oracle
 from faults.report import Report, Settings
 from faults.workloads.values import OwnedValues, next_value
+from support.connecting import TIMEOUT_SECONDS
 from support.topologies import Cluster, Node, Sentinels, poll, slot_of
 
 PREFIX = "load:"
@@ -50,7 +51,7 @@ class Traffic(Load):
     def write(self, keys: Iterable[str]) -> dict[str, tuple[str, int]]:
         """Overwrites these keys from a new client, and returns their values."""
         log, values = Log(self.folder, "scenario"), {}
-        with log.file, self.connect(timeout=20, connect_timeout=60, near=None) as cache:
+        with log.file, self.connect(timeout=TIMEOUT_SECONDS, connect_timeout=60, near=None) as cache:
             for key in keys:
                 with next_value(log, key) as values[key]:
                     cache.put(key, values[key])
@@ -87,7 +88,7 @@ def resharding(settings: Settings) -> Report:
     with Cluster() as cluster:
         source, targets = cluster.primaries[0], (cluster.primaries[1], cluster.add_primary())
         moving = _keys_of(source)
-        with Traffic(cluster.url, settings, rate=500, timeout=20).running() as load:
+        with Traffic(cluster.url, settings, rate=500, timeout=TIMEOUT_SECONDS).running() as load:
 
             def migrate(slots: list[int], target: Node) -> None:
                 asked = source.errors("ASK")

@@ -8,6 +8,7 @@ from functools import partial
 
 from distributed_consistent_cache import Cache
 from faults.report import Findings, Settings
+from support.connecting import open_cache
 from support.helpers import wait_until
 from support.servers import Server
 
@@ -71,7 +72,7 @@ def run(fault: Callable[[Cache, list[Server]], None], settings: Settings) -> Fin
         for server in servers:
             stack.callback(server.kill)
         near = "16MB" if settings.seed % 2 else None
-        cache = stack.enter_context(Cache.connect([server.url for server in servers], near=near, timeout=20))
+        cache = stack.enter_context(open_cache([server.url for server in servers], near=near))
         _wait_for_live(cache, len(servers))
 
         used = _turn_over(cache, settings)

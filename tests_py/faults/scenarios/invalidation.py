@@ -10,13 +10,13 @@ import time
 from functools import partial
 from pathlib import Path
 
-from distributed_consistent_cache import Cache
 from faults.load import Load
 from faults.oracle import STALENESS, Oracle
 from faults.proxy import Proxy
 from faults.report import Report
 from faults.workloads.nested_rows import LEVELS
 from faults.workloads.rows import KINDS, READ_RATES, WRITERS
+from support.connecting import open_cache
 from support.topologies import HOST, NEVER_MS, Cluster, Node, Sentinels, poll
 
 WARM_UP_SECONDS = 1.5
@@ -251,7 +251,7 @@ def run(set_up, faults, settings, *, life=None, keeps_results=False, is_nested=F
         workload, readers = "nested_rows:NestedRows", dict(zip(LEVELS, (False, True, False), strict=True))
     with Load(settings.seed) as load, set_up(load.note) as (url, fault):
         add = partial(load.add, url=url, **{"workload": workload} | OPTIONS | options)
-        with Cache.connect(url, timeout=20, **OPTIONS) as cache:
+        with open_cache(url, **OPTIONS) as cache:
             cache.get_or_compute_many(IDLE_RESULTS, dict.fromkeys, ttl=3600)
         for name in WRITERS:
             add(name, workers=1, rate=20, life=None if settings.is_plain else life)
@@ -268,7 +268,7 @@ def run(set_up, faults, settings, *, life=None, keeps_results=False, is_nested=F
         load.history.update()
         load.ask("ping")
         report = _judge(load, ended, writers_exit=life == "exiting")
-        with Cache.connect(url, timeout=20, **OPTIONS) as cache:
+        with open_cache(url, **OPTIONS) as cache:
             kept = report.figures["idle results kept"] = len(cache.get_many(IDLE_RESULTS)) / len(IDLE_RESULTS)
         report.expect(kept >= 0.99 or not keeps_results, "the fault has emptied the cache")
         return report
