@@ -64,12 +64,12 @@ except ImportError as _error:
     # The native module refuses to load in a subinterpreter. Let the import succeed, and fail on first use.
     if not getattr(_error, "is_refused", False):
         raise
-    _why = str(_error)
+    _reason = str(_error)
 
     def __getattr__(name: str) -> object:
         if name.startswith("__") and name != "__version__":
             raise AttributeError(name)
-        raise ImportError(_why)
+        raise ImportError(_reason)
 
 
 __all__ = [

@@ -126,6 +126,7 @@ class _Parser(argparse.ArgumentParser):
 def _parser() -> argparse.ArgumentParser:
     parser = _Parser(prog="dccache", description="Monitor, administer and test a distributed-consistent-cache.")
     parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
+
     commands = parser.add_subparsers(dest="command", metavar="command", required=True)
     for name, command in COMMANDS.items():
         command.add_arguments(commands.add_parser(name, help=command.HELP, description=command.HELP))

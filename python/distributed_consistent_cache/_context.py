@@ -22,9 +22,10 @@ _owner_probe: Final[ContextVar[None]] = ContextVar("dcc_owner_probe")
 def _is_in_initial_context() -> bool:
     """Return whether the caller runs in the context that its thread was started with, and not in a copy."""
     initial = getattr(threading.current_thread(), "_context", None)
-    token = _probe.set(mark := object())
+    sentinel = object()
+    token = _probe.set(sentinel)
     try:
-        return initial is not None and initial.get(_probe) is mark
+        return initial is not None and initial.get(_probe) is sentinel
     finally:
         _probe.reset(token)
 

@@ -29,6 +29,7 @@ def start(provider: Callable[[], object], slot: "_CredentialSlot", must_succeed:
             raise
         log_raised("the credentials callable raised; the cache starts without credentials and tries again")
         pause = _RETRY_SECONDS
+
     _start_thread(provider, slot, pause)
 
 

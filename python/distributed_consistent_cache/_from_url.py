@@ -45,9 +45,9 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
         raise TypeError(f'url must be a str, such as "memory://", not {type(url).__name__}; no cache was opened')
 
     options = parse_options(options)
-    in_process = inspect.signature(Cache).parameters.keys()
-    on_servers = inspect.signature(Cache.connect).parameters.keys() - {"urls"}
-    if unknown := options.keys() - in_process - on_servers - {"memory"}:
+    in_process_options = inspect.signature(Cache).parameters.keys()
+    server_options = inspect.signature(Cache.connect).parameters.keys() - {"urls"}
+    if unknown := options.keys() - in_process_options - server_options - {"memory"}:
         raise TypeError(
             f"from_url() has no option {min(unknown)!r}; no cache was opened. "
             "Use the arguments of Cache, Cache.local or Cache.connect"
@@ -60,19 +60,24 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
         raise ValueError(
             'the URL has no scheme; no cache was opened. Use "memory://", "local://name" or "redis://host:6379"'
         )
+
     if scheme.lower() == "memory":
         if name.strip("/"):
             raise ValueError('memory:// takes no name; no cache was opened. For a shared cache, use "local://name"')
+
         from_query = _parse_query(query, _MEMORY_QUERY)
-        chosen: dict[str, Any] = {"nodes": 1, "node_capacity": "64MiB"} | _only(options, in_process) | from_query
-        if "replicas" not in from_query and type(chosen.get("replicas")) is type(chosen["nodes"]) is int:
+        merged: dict[str, Any] = (
+            {"nodes": 1, "node_capacity": "64MiB"} | _select(options, in_process_options) | from_query
+        )
+        if "replicas" not in from_query and type(merged.get("replicas")) is type(merged["nodes"]) is int:
             # The option may be meant for a fleet.
-            chosen["replicas"] = min(chosen["replicas"], chosen["nodes"])
-        return Cache(**chosen)
+            merged["replicas"] = min(merged["replicas"], merged["nodes"])
+        return Cache(**merged)
+
     if scheme.lower() == "local":
-        usable = on_servers - {"replicas"} | {"memory"} | local_fleet_options(url)
-        return Cache.local(local_name(url), **local_options(url, _only(options, usable)))
-    return Cache.connect(url, **_only(options, on_servers))
+        usable = server_options - {"replicas"} | {"memory"} | local_fleet_options(url)
+        return Cache.local(local_name(url), **local_options(url, _select(options, usable)))
+    return Cache.connect(url, **_select(options, server_options))
 
 
 def local_query(url: str) -> dict[str, Any]:
@@ -88,17 +93,17 @@ def local_fleet_options(url: str) -> set[str]:
 def local_options(url: str, options: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of `Cache.local`: the options, overridden by the URL's query."""
     from_query = local_query(url)
-    chosen = options | from_query
+    merged = options | from_query
 
     if "node_capacity" in from_query:
-        if chosen.get("nodes") is None:
+        if merged.get("nodes") is None:
             raise ValueError("the URL has node_capacity but no nodes; no cache was opened. Add nodes, or use memory")
-        chosen["memory"] = from_query.get("memory")
+        merged["memory"] = from_query.get("memory")
 
-    if "replicas" not in from_query and type(chosen.get("replicas")) is type(from_query.get("nodes")) is int:
+    if "replicas" not in from_query and type(merged.get("replicas")) is type(from_query.get("nodes")) is int:
         # The option may be meant for a larger fleet.
-        chosen["replicas"] = min(chosen["replicas"], chosen["nodes"])
-    return chosen
+        merged["replicas"] = min(merged["replicas"], merged["nodes"])
+    return merged
 
 
 def node_count(nodes: Any) -> int | None:
@@ -128,7 +133,7 @@ def _normalized(url: str) -> str:
     return url
 
 
-def _only(options: dict[str, Any], names: Any) -> dict[str, Any]:
+def _select(options: dict[str, Any], names: Any) -> dict[str, Any]:
     return {name: value for name, value in options.items() if name in names}
 
 

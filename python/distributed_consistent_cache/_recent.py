@@ -71,10 +71,11 @@ _records: Final[ContextVar[_Records | None]] = context_variable("dcc_recent", de
 _shared_locks: Final[list[dict[_Entry, bool]]] = [{}, {}]
 
 
-def _own() -> _Records:
+def _own_records() -> _Records:
     records = _records.get()
     if records is None or not records.is_own():
-        _records.set(records := _Records(records))
+        records = _Records(records)
+        _records.set(records)
     return records
 
 
@@ -89,11 +90,13 @@ def note_misses(cache: Cache[Any], names: Names, keys: Iterable[str], lost: Lost
         miss = _Miss(cache.now(), lost)
     except CacheError:
         return
-    owner = id(cache)
-    misses = _own().misses
+
+    cache_id = id(cache)
+    misses = _own_records().misses
     for key in keys:
-        misses.pop((owner, names, key), None)
-        misses[owner, names, key] = miss
+        misses.pop((cache_id, names, key), None)
+        misses[cache_id, names, key] = miss
+
     oldest = miss.timestamp - _AGE_MAX_US
     while misses and (len(misses) > _MISSES_MAX or next(iter(misses.values())).timestamp < oldest):
         misses.popitem(last=False)
@@ -115,17 +118,18 @@ def note_reads(cache: Cache[Any], names: Names, keys: Collection[str], found: Co
         note_misses(cache, names, (key for key in keys if key not in found))
 
 
-def _find(cache: Cache[Any], names: Names, keys: Iterable[Any]) -> dict[str, _Miss]:
+def _find_misses(cache: Cache[Any], names: Names, keys: Iterable[Any]) -> dict[str, _Miss]:
     if (records := _records.get()) is None or not records.misses:
         return {}
-    owner = id(cache)
+
+    cache_id = id(cache)
     find = records.misses.get
-    return {key: miss for key in keys if isinstance(key, str) and (miss := find((owner, names, key)))}
+    return {key: miss for key in keys if isinstance(key, str) and (miss := find((cache_id, names, key)))}
 
 
 def misses_among(cache: Cache[Any], names: Names, keys: Iterable[str]) -> dict[str, int]:
     """Return the timestamps of the caller's misses of these keys."""
-    return {key: miss.timestamp for key, miss in _find(cache, names, keys).items() if miss.lost is None}
+    return {key: miss.timestamp for key, miss in _find_misses(cache, names, keys).items() if miss.lost is None}
 
 
 def miss_of(cache: Cache[Any], key: str) -> _Miss | None:
@@ -136,34 +140,38 @@ def miss_of(cache: Cache[Any], key: str) -> _Miss | None:
 def forget_miss(cache: Cache[Any], key: str, names: Names = ()) -> None:
     """`forget_misses` for one key."""
     if (records := _records.get()) is not None and (entry := (id(cache), names, key)) in records.misses:
-        _own().misses.pop(entry, None)
+        _own_records().misses.pop(entry, None)
 
 
 def forget_misses(cache: Cache[Any], names: Names, keys: Iterable[str]) -> None:
     """Record that the caller has found, written or deleted these keys."""
-    if found := _find(cache, names, keys):
-        misses = _own().misses
+    if found := _find_misses(cache, names, keys):
+        misses = _own_records().misses
         for key in found:
             misses.pop((id(cache), names, key), None)
 
 
 def forget_all(cache: Cache[Any], names: Names = ()) -> None:
     """Record that the caller has cleared a cache or a namespace."""
-    own: list[dict[_Entry, Any]] = [] if _records.get() is None else [_own().misses, _own().locks]
-    for table in (*own, *_shared_locks):
+    own_tables: list[dict[_Entry, Any]] = (
+        [] if _records.get() is None else [_own_records().misses, _own_records().locks]
+    )
+    for table in (*own_tables, *_shared_locks):
         for entry in table.copy():
-            if entry[0] == id(cache) and entry[1][: len(names)] == names:
+            cache_id, entry_names, _ = entry
+            if cache_id == id(cache) and entry_names[: len(names)] == names:
                 table.pop(entry, None)
 
 
 def note_lock(cache: Cache[Any], names: Names, key: str, *, is_shared: bool) -> None:
     """Record that an `add` of the caller may have taken a lock. is_shared: any delete in this process releases it."""
-    locks = _own().locks
+    locks = _own_records().locks
     entry = (id(cache), names, key)
     locks.pop(entry, None)
     locks[entry] = True
     if len(locks) > _LOCKS_MAX:
         locks.popitem(last=False)
+
     if is_shared:
         _shared_locks[0][entry] = True
         if len(_shared_locks[0]) > _LOCKS_MAX:
@@ -175,9 +183,10 @@ def note_delete(cache: Cache[Any], names: Names, key: str) -> bool:
     entry = (id(cache), names, key)
     is_release = False
     if (records := _records.get()) is not None and (entry in records.misses or entry in records.locks):
-        records = _own()
+        records = _own_records()
         records.misses.pop(entry, None)
         is_release = records.locks.pop(entry, False)
+
     for table in _shared_locks:
         is_release |= table.pop(entry, False)
     return is_release

@@ -14,8 +14,8 @@ def overrides(cache: object, method: str) -> bool:
 @functools.lru_cache(maxsize=16)
 def overrides_writes(*classes: type) -> bool:
     """Return whether one of these classes has a method from outside this package that is given values."""
-    return any(_class_overrides(kind, method) for kind in classes for method in ("put", "put_many", "compare_and_put"))
+    return any(_class_overrides(cls, method) for cls in classes for method in ("put", "put_many", "compare_and_put"))
 
 
-def _class_overrides(kind: type, method: str) -> bool:
-    return any(method in vars(base) and not base.__module__.startswith(_PACKAGE) for base in kind.__mro__)
+def _class_overrides(cls: type, method: str) -> bool:
+    return any(method in vars(base) and not base.__module__.startswith(_PACKAGE) for base in cls.__mro__)

@@ -15,7 +15,7 @@ WIDTH: Final = 80
 
 # Unicode categories that move the cursor, change the reading direction or are invisible: controls, formats, surrogates,
 # private use, and line and paragraph separators.
-_UNSEEN = frozenset({"Cc", "Cf", "Cs", "Co", "Zl", "Zp"})
+_INVISIBLE_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Co", "Zl", "Zp"})
 
 
 def shown(text: str, *, keep: str = "") -> str:
@@ -26,27 +26,29 @@ def shown(text: str, *, keep: str = "") -> str:
     if text.isascii() and text.isprintable():
         return text
     return "".join(
-        char if char in keep or unicodedata.category(char) not in _UNSEEN else ascii(char)[1:-1] for char in text
+        char if char in keep or unicodedata.category(char) not in _INVISIBLE_CATEGORIES else ascii(char)[1:-1]
+        for char in text
     )
 
 
 def quoted(value: object) -> str:
     """Return the shortened and escaped `repr` of a key or argument, for a message. Random tokens are masked."""
-    short = reprlib.Repr()
-    short.maxstring = short.maxother = WIDTH
-    short.maxlevel = 1
+    shortener = reprlib.Repr()
+    shortener.maxstring = shortener.maxother = WIDTH
+    shortener.maxlevel = 1
     # A string is masked before it is shortened, which could split a token.
-    return shown(mask_tokens(short.repr(mask_tokens(value) if isinstance(value, str) else value)))
+    masked = mask_tokens(value) if isinstance(value, str) else value
+    return shown(mask_tokens(shortener.repr(masked)))
 
 
-def all_shown(value: Any) -> Any:
+def escape_strings(value: Any) -> Any:
     """Apply `shown` to every string in a JSON value, including object keys."""
     if isinstance(value, str):
         return shown(value)
     if isinstance(value, list):
-        return [all_shown(item) for item in value]
+        return [escape_strings(item) for item in value]
     if isinstance(value, dict):
-        return {shown(name): all_shown(item) for name, item in value.items()}
+        return {shown(name): escape_strings(item) for name, item in value.items()}
     return value
 
 
@@ -55,7 +57,7 @@ def wrapped(line: str, width: int = WIDTH) -> str:
     return textwrap.fill(line, width, subsequent_indent="  ", break_on_hyphens=False)
 
 
-def tell_error(error: Exception, *, as_json: bool) -> None:
+def print_error(error: Exception, *, as_json: bool) -> None:
     """Print a command's error: as JSON on stdout, or as text on stderr."""
     if as_json:
         print(json.dumps({"error": str(error)}))
@@ -65,17 +67,25 @@ def tell_error(error: Exception, *, as_json: bool) -> None:
 
 def tables(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int = 1, width: int = WIDTH) -> str:
     """Format a table within `width`. A wider one is split into several, each repeating the first column."""
-    most = width // 2 - 2
-    lines = [[cell if len(cell) <= most else f"{cell[: most - 3]}..." for cell in line] for line in (headers, *rows)]
+    cell_width_max = width // 2 - 2
+    lines = [
+        [cell if len(cell) <= cell_width_max else f"{cell[: cell_width_max - 3]}..." for cell in line]
+        for line in (headers, *rows)
+    ]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+
     parts = [[0]]
     for column in range(1, len(widths)):
         if sum(widths[other] + 2 for other in parts[-1]) + widths[column] > width:
             parts.append([0])
         parts[-1].append(column)
-    of = [[[line[column] for column in part] for line in lines] for part in parts]
-    lefts = [sum(column < left for column in part) for part in parts]
-    return "\n\n".join(table(some[0], some[1:], left=count) for some, count in zip(of, lefts, strict=True))
+
+    formatted = []
+    for part in parts:
+        part_headers, *part_rows = ([line[column] for column in part] for line in lines)
+        left_aligned = sum(column < left for column in part)
+        formatted.append(table(part_headers, part_rows, left=left_aligned))
+    return "\n\n".join(formatted)
 
 
 def table(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int = 1) -> str:
@@ -83,13 +93,15 @@ def table(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int = 
     lines = [list(headers), *map(list, rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     lines.insert(1, ["-" * width for width in widths])
-    return "\n".join(
-        "  ".join(
+
+    def format_line(line: list[str]) -> str:
+        cells = (
             cell.ljust(width) if column < left else cell.rjust(width)
             for column, (cell, width) in enumerate(zip(line, widths, strict=True))
-        ).rstrip()
-        for line in lines
-    )
+        )
+        return "  ".join(cells).rstrip()
+
+    return "\n".join(map(format_line, lines))
 
 
 def size(count: float) -> str:
@@ -105,8 +117,10 @@ def duration(seconds: float) -> str:
     """Format a duration in a suitable unit: `5.1 s`, `21.3 ms`, `140 ns`."""
     if seconds <= 0:
         return "0 s"
-    for unit, scale, least in (("d", 86_400.0, 2), ("h", 3_600.0, 2), ("s", 1.0, 1), ("ms", 1e-3, 1), ("us", 1e-6, 1)):
-        if seconds >= least * scale:
+
+    units = (("d", 86_400.0, 2), ("h", 3_600.0, 2), ("s", 1.0, 1), ("ms", 1e-3, 1), ("us", 1e-6, 1))
+    for unit, scale, minimum in units:
+        if seconds >= minimum * scale:
             return f"{seconds / scale:.1f} {unit}"
     return f"{seconds / 1e-9:.0f} ns"
 

@@ -27,7 +27,8 @@ def start_thread(name: str, target: Callable[..., object], *args: Any) -> None:
     """Start a daemon thread. It is a real thread even after monkey-patching, so it may block in native code."""
     if (start := unpatched("_thread", "start_new_thread")) is _thread.start_new_thread:
         # On free-threaded Python it would inherit the caller's context variables, and keep their values alive.
-        contextvars.Context().run(threading.Thread(target=target, args=args, name=name, daemon=True).start)
+        thread = threading.Thread(target=target, args=args, name=name, daemon=True)
+        contextvars.Context().run(thread.start)
     else:
         start(target, args)
 
@@ -49,7 +50,7 @@ def _call_all(feed: "_Feed", event: "Event") -> None:
             log_raised("a callback of Cache.on_event raised")
 
 
-def log_raised(what: str, error: BaseException | None = None) -> None:
+def log_raised(message: str, error: BaseException | None = None) -> None:
     """Log a message with an exception, by default the one being handled.
 
     Control characters are escaped, except line breaks.
@@ -57,10 +58,11 @@ def log_raised(what: str, error: BaseException | None = None) -> None:
     logger = logging.getLogger("distributed_consistent_cache")
     if not logger.isEnabledFor(logging.ERROR):
         return
-    raised = sys.exc_info() if error is None else (type(error), error, error.__traceback__)
-    record = logger.makeRecord(logger.name, logging.ERROR, __file__, 0, "%s", (shown(what),), raised)
+
+    exc_info = sys.exc_info() if error is None else (type(error), error, error.__traceback__)
+    record = logger.makeRecord(logger.name, logging.ERROR, __file__, 0, "%s", (shown(message),), exc_info)
     # A formatter uses `exc_text` instead of formatting the exception itself.
-    record.exc_text = shown("".join(traceback.format_exception(*raised)).rstrip("\n"), keep="\n")
+    record.exc_text = shown("".join(traceback.format_exception(*exc_info)).rstrip("\n"), keep="\n")
     logger.handle(record)
 
 
@@ -69,6 +71,7 @@ def is_of_signal(error: BaseException, raised_in: "TracebackType | None") -> boo
     if not isinstance(error, Exception):
         # Logging itself never raises SystemExit or KeyboardInterrupt.
         return True
+
     handlers = [handler for number in signal.valid_signals() if callable(handler := signal.getsignal(number))]
     codes = {getattr(getattr(handler, "__func__", handler), "__code__", None) for handler in handlers}
     return any(frame.f_code in codes for frame, _ in traceback.walk_tb(raised_in))

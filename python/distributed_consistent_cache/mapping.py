@@ -61,11 +61,12 @@ class CacheMapping(MutableMapping[str, _Value]):
         """Store a value. Raises ValueError, and changes nothing, if the key's timestamp is over 1 s in the future."""
         if self.cache.put(key, value, ttl=self.ttl):
             return
+
         # Losing to a concurrent write is not an error: that write is ordered after this one.
         newest = max((owner.timestamp or 0 for owner in self.cache.explain(key).owners), default=0)
         cache: Any = self.cache
-        whole = cache if isinstance(cache, Cache) else cache._root
-        if newest > whole.now() + _SKEW_MICROSECONDS:
+        root = cache if isinstance(cache, Cache) else cache._root
+        if newest > root.now() + _SKEW_MICROSECONDS:
             raise ValueError(
                 f"{quoted(key)} has a timestamp in the future; nothing changed. Use `put` with a higher timestamp"
             )

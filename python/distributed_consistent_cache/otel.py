@@ -51,7 +51,7 @@ class _CachedStats:
         self._cache = weakref.ref(cache)
         self.name = name
         self._stats: Stats | None = None
-        self._until = 0.0
+        self._fresh_until = 0.0
 
     def is_alive(self) -> bool:
         return self._cache() is not None
@@ -59,13 +59,13 @@ class _CachedStats:
     def stats(self) -> Stats | None:
         """Return the statistics, or None once the cache is closed or collected."""
         now = time.monotonic()
-        if now >= self._until:
+        if now >= self._fresh_until:
             cache = self._cache()
             try:
                 self._stats = None if cache is None else cache.stats()
             except CacheError:
                 self._stats = None
-            self._until = now + _STATS_CACHE_SECONDS
+            self._fresh_until = now + _STATS_CACHE_SECONDS
         return self._stats
 
 
@@ -134,6 +134,7 @@ def instrument(
             caches = _caches[provider] = []
             _create_instruments(metrics.get_meter(_SCOPE, __version__, provider), caches)
         caches[:] = [*(known for known in caches if known.is_alive()), _CachedStats(cache, name)]
+
     if spans:
         tracer = trace.get_tracer(_SCOPE, __version__, tracer_provider)
         singleflight_of(cache).span = lambda key: tracer.start_as_current_span(

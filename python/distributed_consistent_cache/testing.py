@@ -30,8 +30,8 @@ else:
     @pytest.fixture
     def cache(clock: ManualClock) -> Iterator[Cache[Any]]:
         """An empty in-process cache with one node, which is closed after the test."""
-        with Cache(nodes=1, clock=clock) as made:
-            yield made
+        with Cache(nodes=1, clock=clock) as empty_cache:
+            yield empty_cache
 
 
 @contextlib.contextmanager
@@ -56,6 +56,7 @@ def failing(cache: Cache[Any]) -> Iterator[None]:
     live = [node.id for node in cache.nodes() if node.state == "live"] if was_cut_off is None else []
     for node in live:
         cache.fail_node(node, lose_memory=False)
+
     try:
         yield
     finally:

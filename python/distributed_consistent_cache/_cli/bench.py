@@ -49,37 +49,39 @@ def _seconds(text: str) -> float:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the benchmark and print the results."""
-    parts = measurements()
+    benchmarks = measurements()
     results: list[dict[str, Any]] = []
-    each = arguments.seconds / (len(parts) + 1)
+    seconds_each = arguments.seconds / (len(benchmarks) + 1)
 
     def measure(step: Callable[[], object]) -> tuple[float, float]:
-        for what, sides in parts.items():
-            cache_ns, dict_ns = _fastest_of_interleaved(each, *sides)
-            results.append({"what": what, "cache_ns": cache_ns, "dict_ns": dict_ns, "ratio": cache_ns / dict_ns})
+        for name, sides in benchmarks.items():
+            cache_ns, dict_ns = _fastest_of_interleaved(seconds_each, *sides)
+            results.append({"what": name, "cache_ns": cache_ns, "dict_ns": dict_ns, "ratio": cache_ns / dict_ns})
             step()
-        rates = threads_rates(each)
+        rates = threads_rates(seconds_each)
         step()
         return rates
 
     if arguments.json:
-        rates = measure(lambda: None)
+        cache_rate, dict_rate = measure(lambda: None)
     else:
-        with Progress("measuring", len(parts) + 1) as progress:
-            rates = measure(progress.step)
+        with Progress("measuring", len(benchmarks) + 1) as progress:
+            cache_rate, dict_rate = measure(progress.step)
+
     if arguments.json:
-        mix = {"threads": THREADS, "cache_a_second": rates[0], "dict_a_second": rates[1]}
+        mix = {"threads": THREADS, "cache_a_second": cache_rate, "dict_a_second": dict_rate}
         print(json.dumps({"calls": results, "mix": mix}))
         return 0
+
     rows = [
-        [one["what"], f"{one['cache_ns']:,.0f} ns", f"{one['dict_ns']:,.0f} ns", f"{one['ratio']:.2f} x"]
-        for one in results
+        [result["what"], f"{result['cache_ns']:,.0f} ns", f"{result['dict_ns']:,.0f} ns", f"{result['ratio']:.2f} x"]
+        for result in results
     ]
     print()
     print(table(["call", "cache", "dict + pickle", "ratio"], rows))
     print(
-        f"\n{THREADS} threads, 95 gets to 5 puts of a small record: {rates[0]:,.0f} calls/s,\n"
-        f"{rates[0] / rates[1]:.2f} x the dict's rate. The cache has three nodes and two replicas.\n"
+        f"\n{THREADS} threads, 95 gets to 5 puts of a small record: {cache_rate:,.0f} calls/s,\n"
+        f"{cache_rate / dict_rate:.2f} x the dict's rate. The cache has three nodes and two replicas.\n"
         "The dict has no replication and no eviction."
     )
     return 0
@@ -95,16 +97,18 @@ def measurements() -> dict[str, tuple[Side, Side]]:
         "get, 100 bytes": [f"{index:0100d}".encode() for index in range(KEYS)],
         "get, dict of 5 fields": [record(index) for index in range(KEYS)],
     }
-    parts: dict[str, tuple[Side, Side]] = {}
-    for what, held in values.items():
-        cache, data = filled(held)
-        parts[what] = (_gets(cache.get), _loads(data))
+
+    benchmarks: dict[str, tuple[Side, Side]] = {}
+    for name, stored in values.items():
+        cache, data = filled(stored)
+        benchmarks[name] = (_time_gets(cache.get), _time_loads(data))
+
     cache, data = filled(values["get, int"])
     absent = [f"absent:{index}" for index in range(KEYS)]
-    parts["get, a miss (beside dict.get)"] = (_calls(cache.get, absent), _calls(data.get, absent))
+    benchmarks["get, a miss (beside dict.get)"] = (_time_calls(cache.get, absent), _time_calls(data.get, absent))
     pairs = list(zip(names(), values["get, 100 bytes"], strict=True))
-    parts["put, 100 bytes"] = (_puts(cache, pairs), _dumps(data, pairs))
-    return parts
+    benchmarks["put, 100 bytes"] = (_time_puts(cache, pairs), _time_dumps(data, pairs))
+    return benchmarks
 
 
 def names() -> list[str]:
@@ -124,7 +128,7 @@ def filled(values: Sequence[Any]) -> tuple[Cache, dict[str, bytes]]:
     return cache, {key: pickle.dumps(value, PROTOCOL) for key, value in zip(names(), values, strict=True)}
 
 
-def _calls(get: Callable[[str], object], keys: Sequence[str]) -> Side:
+def _time_calls(get: Callable[[str], object], keys: Sequence[str]) -> Side:
     def side() -> float:
         started = perf_counter_ns()
         for key in keys:
@@ -134,11 +138,11 @@ def _calls(get: Callable[[str], object], keys: Sequence[str]) -> Side:
     return side
 
 
-def _gets(get: Callable[[str], object]) -> Side:
-    return _calls(get, names())
+def _time_gets(get: Callable[[str], object]) -> Side:
+    return _time_calls(get, names())
 
 
-def _loads(data: dict[str, bytes]) -> Side:
+def _time_loads(data: dict[str, bytes]) -> Side:
     keys = names()
     loads = pickle.loads
 
@@ -151,7 +155,7 @@ def _loads(data: dict[str, bytes]) -> Side:
     return side
 
 
-def _puts(cache: Cache, pairs: Sequence[tuple[str, bytes]]) -> Side:
+def _time_puts(cache: Cache, pairs: Sequence[tuple[str, bytes]]) -> Side:
     def side() -> float:
         put = cache.put
         started = perf_counter_ns()
@@ -162,7 +166,7 @@ def _puts(cache: Cache, pairs: Sequence[tuple[str, bytes]]) -> Side:
     return side
 
 
-def _dumps(data: dict[str, bytes], pairs: Sequence[tuple[str, bytes]]) -> Side:
+def _time_dumps(data: dict[str, bytes], pairs: Sequence[tuple[str, bytes]]) -> Side:
     dumps = pickle.dumps
 
     def side() -> float:
@@ -177,11 +181,11 @@ def _dumps(data: dict[str, bytes], pairs: Sequence[tuple[str, bytes]]) -> Side:
 def _fastest_of_interleaved(seconds: float, *sides: Side) -> list[float]:
     """Run the sides in alternating rounds, and return the fastest round of each."""
     fastest = [float("inf")] * len(sides)
-    ends = perf_counter() + seconds
+    deadline = perf_counter() + seconds
     while True:
         for index, side in enumerate(sides):
             fastest[index] = min(fastest[index], side())
-        if perf_counter() >= ends:
+        if perf_counter() >= deadline:
             return fastest
 
 
@@ -194,17 +198,17 @@ def threads_rates(seconds: float) -> tuple[float, float]:
     order = random.Random(1).choices(keys, k=KEYS)
 
     def on_cache() -> int:
-        for at, key in enumerate(order):
-            if at % 20 == 0:
-                cache.put(key, record(at))
+        for index, key in enumerate(order):
+            if index % 20 == 0:
+                cache.put(key, record(index))
             else:
                 cache.get(key)
         return len(order)
 
     def on_dict() -> int:
-        for at, key in enumerate(order):
-            if at % 20 == 0:
-                data[key] = dumps(record(at), PROTOCOL)
+        for index, key in enumerate(order):
+            if index % 20 == 0:
+                data[key] = dumps(record(index), PROTOCOL)
             else:
                 loads(data[key])
         return len(order)
@@ -213,12 +217,12 @@ def threads_rates(seconds: float) -> tuple[float, float]:
 
 
 def _rate(work: Callable[[], int], seconds: float) -> float:
-    ends = perf_counter() + seconds
-    done = [0] * THREADS
+    deadline = perf_counter() + seconds
+    calls = [0] * THREADS
 
     def run(index: int) -> None:
-        while perf_counter() < ends:
-            done[index] += work()
+        while perf_counter() < deadline:
+            calls[index] += work()
 
     started = perf_counter()
     threads = [threading.Thread(target=run, args=(index,), daemon=True) for index in range(THREADS)]
@@ -226,4 +230,4 @@ def _rate(work: Callable[[], int], seconds: float) -> float:
         thread.start()
     for thread in threads:
         thread.join()
-    return sum(done) / (perf_counter() - started)
+    return sum(calls) / (perf_counter() - started)

@@ -107,15 +107,18 @@ class _Demo:
         self.claim(bool(modules), "the source of Python's standard library is on this machine", quiet=True)
         print(f"An index of the standard library of Python {platform.python_version()}: {len(modules):,} source files.")
         print(f"A cache of {NODES} nodes of {NODE_CAPACITY}, with {REPLICAS} replicas of every entry.")
+
         cold = self.fill(modules)
         self.fail(modules, cold.known)
         modules, known = self.touch(modules, cold.known)
         self.recover(modules, known)
-        self.look_at_nodes()
+        self.check_nodes()
+
         heading("A fleet of three servers, shared by four processes")
         demo_servers.tell(known, self.folder, self.claim)
         heading("A Cluster of three shards loses a primary")
         demo_cluster.show(known, self.folder, self.claim)
+
         print(f"\nAll {self.claims} claims hold.")
         demo_servers.print_left_out()
 
@@ -123,11 +126,13 @@ class _Demo:
         """Parse every module into the cache, then read them all back."""
         heading("Cold pass: the cache is empty, so every file is read and parsed")
         cold = self.look_up(modules, "cold pass")
+
         unparsed = sum("error" in index for index, _ in cold.known.values())
         if unparsed:
             print(f"  {unparsed} files are not valid Python (test data): their index holds the error.")
         pickled = sum(len(pickle.dumps(index, protocol=5)) for index, _ in cold.known.values())
         print(f"  The indexes take {_text.size(pickled)} pickled, before replication.")
+
         self.claim(cold.hits == 0, "every module was a miss")
         self.claim(len(self.cache) == len(modules), "every module is in the cache now")
 
@@ -145,10 +150,12 @@ class _Demo:
         self.cache.fail_node(FAILING_NODE)
         print(f"  It held {held:,} entries. Its state is now {self.status(FAILING_NODE).state!r}.")
         self.claim(self.status(FAILING_NODE).state == "failed", "the cache reports the node as failed")
+
         found = self.look_up(modules, "with a node down")
         self.claim(found.hits == len(modules) and found.known == known, "no entry is lost: every module was a hit")
+
         self.sync()
-        self.claim_copies(known, f"the other nodes took over: {REPLICAS} replicas of every entry again")
+        self.claim_replicas(known, f"the other nodes took over: {REPLICAS} replicas of every entry again")
 
     def touch(self, modules: Sequence[Module], known: Known) -> tuple[list[Module], Known]:
         """Modify copies of some files. The newer index must win, and a late write of the older one must be rejected."""
@@ -157,18 +164,20 @@ class _Demo:
         touched = {module.key: self.modified_copy(module) for module in parsed[::step][:TOUCHED_FILES]}
         heading(f"{len(touched)} files are modified (copies of them, in a temporary folder)")
         modules = [touched.get(module.key, module) for module in modules]
-        now = self.look_up(modules, "after the change")
-        self.claim(now.hits == len(modules) - len(touched), "only the modified files were parsed again")
+
+        updated = self.look_up(modules, "after the change")
+        self.claim(updated.hits == len(modules) - len(touched), "only the modified files were parsed again")
         self.claim(
-            all(TOUCHED_FUNCTION in now.known[key][0]["functions"] for key in touched),
+            all(TOUCHED_FUNCTION in updated.known[key][0]["functions"] for key in touched),
             "the new indexes have the function that was added",
         )
+
         late = [self.cache.put(key, *known[key]) for key in touched]
         self.claim(not any(late), f"{len(late)} late writes of the older version were all rejected")
         self.claim(
-            all(self.cache.get(key) == now.known[key] for key in touched), "reads still return the newer version"
+            all(self.cache.get(key) == updated.known[key] for key in touched), "reads still return the newer version"
         )
-        return modules, now.known
+        return modules, updated.known
 
     def recover(self, modules: Sequence[Module], known: Known) -> None:
         """Recover the node with empty memory, and let it resynchronize."""
@@ -180,6 +189,7 @@ class _Demo:
             f"  It recovered in {_text.duration(seconds)} and pulled"
             f" {self.status(FAILING_NODE).entries:,} entries from the others."
         )
+
         self.sync()
         owned = [key for key in known if FAILING_NODE in self.cache.owners(key)]
         node = self.cache.node(FAILING_NODE)
@@ -188,11 +198,12 @@ class _Demo:
             all(node.get(key) == known[key] for key in owned),
             "read directly, it has the newest version of each",
         )
-        self.claim_copies(known, f"all {REPLICAS} replicas of every module agree")
+        self.claim_replicas(known, f"all {REPLICAS} replicas of every module agree")
+
         found = self.look_up(modules, "after the recovery")
         self.claim(found.hits == len(modules) and found.known == known, "every module was a hit, in its newest version")
 
-    def look_at_nodes(self) -> None:
+    def check_nodes(self) -> None:
         """Print and check the final state of the nodes."""
         heading("The nodes")
         nodes = self.cache.nodes()
@@ -206,6 +217,7 @@ class _Demo:
         known = {}
         hits = 0
         started = time.perf_counter()
+
         with Progress(f"  {label}", len(modules)) as progress:
             for module in modules:
                 modified = module.timestamp()
@@ -227,6 +239,7 @@ class _Demo:
         path = self.folder / module.key
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(module.path.read_bytes() + f"\n\ndef {TOUCHED_FUNCTION}(): pass\n".encode())
+
         # At least a second newer, even if the original's modification time is ahead of this machine's clock.
         modified_ns = max(time.time_ns(), module.path.stat().st_mtime_ns + 1_000_000_000)
         os.utime(path, ns=(modified_ns, modified_ns))
@@ -246,13 +259,13 @@ class _Demo:
         """Return the status of one node."""
         return next(status for status in self.cache.nodes() if status.id == node)
 
-    def claim_copies(self, known: Known, text: str) -> None:
+    def claim_replicas(self, known: Known, text: str) -> None:
         """Check every replica of every module separately."""
         owners = {key: set(self.cache.owners(key)) for key in known}
         self.claim(
             all(
-                len(owners[key]) == REPLICAS and all(self.cache.node(owner).get(key) == answer for owner in owners[key])
-                for key, answer in known.items()
+                len(owners[key]) == REPLICAS and all(self.cache.node(owner).get(key) == entry for owner in owners[key])
+                for key, entry in known.items()
             ),
             text,
         )
@@ -285,6 +298,7 @@ def describe(source: bytes) -> Index:
             tree = ast.parse(source)
     except (SyntaxError, ValueError, RecursionError) as error:
         return {"error": str(error), "lines": lines}
+
     classes = [node for node in tree.body if isinstance(node, ast.ClassDef)]
     return {
         "functions": _functions(tree.body),

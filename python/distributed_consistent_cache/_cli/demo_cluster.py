@@ -39,20 +39,23 @@ def show(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[
     if sys.platform == "win32":
         print("  Skipped: the demo starts no servers on Windows.")
         return
-    found = program()
-    if found is None:
+    server_program = program()
+    if server_program is None:
         print("  Skipped: this needs valkey-server or redis-server on the PATH.")
         return
+
     # The demo reports the killed primary itself, so suppress the warning.
     logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
+
     options = [word for name, value in OPTIONS.items() for word in (f"--{name}", value)]
     with (
-        loopback.cluster(found, folder / "cluster", *options, with_replicas=True) as cluster,
+        loopback.cluster(server_program, folder / "cluster", *options, with_replicas=True) as cluster,
         # Without a near cache, every read reaches a server. Other users can reach the ports, so nothing is unpickled.
         Cache.connect(cluster.primaries[0].url, near=None, decode="plain", timeout=10, connect_timeout=30) as cache,
     ):
         print(f"  3 primaries and 3 replicas on {loopback.HOST}. The cache is given one URL.")
-        claim(loopback.eventually(lambda: _uses(cache, cluster.primaries)), "the cache found all 3 primaries")
+        claim(loopback.eventually(lambda: _uses_primaries(cache, cluster.primaries)), "the cache found all 3 primaries")
+
         cache.put_many((key, *entry) for key, entry in entries.items())
         claim(cache.get_many(entries) == entries, "every module is in the Cluster now")
         _fail_over(cache, cluster, entries, claim)
@@ -67,12 +70,13 @@ def _fail_over(
     primary = cluster.primaries[KILLED]
     replica = cluster.replicas[KILLED]
     shard = next(server.id for server in cache.servers() if _is_at(server.address, primary))
-    others = {key: entry for key, entry in entries.items() if cache.explain(key).owners[0].node != shard}
-    affected = [key for key in entries if key not in others]
+    unaffected = {key: entry for key, entry in entries.items() if cache.explain(key).owners[0].node != shard}
+    affected = [key for key in entries if key not in unaffected]
+
     # Replication is asynchronous: a failover loses the writes that the replica has not received.
-    written = int(primary.info("master_repl_offset"))
+    primary_offset = int(primary.info("master_repl_offset"))
     claim(
-        loopback.eventually(lambda: int(replica.info("slave_repl_offset")) >= written),
+        loopback.eventually(lambda: int(replica.info("slave_repl_offset")) >= primary_offset),
         f"the replica of shard {KILLED} has caught up with its primary",
     )
 
@@ -81,7 +85,10 @@ def _fail_over(
     primary.process.wait()
     killed_at = time.perf_counter()
     print(f"  The primary of shard {KILLED} is killed. It held {len(affected):,} modules.", flush=True)
-    claim(cache.get_many(others) == others, f"the other shards keep answering: {len(others):,} reads, all hits")
+    claim(
+        cache.get_many(unaffected) == unaffected,
+        f"the other shards keep answering: {len(unaffected):,} reads, all hits",
+    )
 
     key = affected[0]
     update = ("written after the failover", entries[key][1] + 1)
@@ -90,8 +97,9 @@ def _fail_over(
         f"  That took {_text.duration(time.perf_counter() - killed_at)},"
         f" with a cluster-node-timeout of {_text.duration(NODE_TIMEOUT_MS / 1000)}."
     )
+
     promoted = [replica if server is primary else server for server in cluster.primaries]
-    claim(loopback.eventually(lambda: _uses(cache, promoted)), "the cache now uses the promoted replica")
+    claim(loopback.eventually(lambda: _uses_primaries(cache, promoted)), "the cache now uses the promoted replica")
     claim(cache.get_many(entries) == {**entries, key: update}, "every entry survived the failover")
 
 
@@ -99,7 +107,7 @@ def _is_at(address: str, server: loopback.Server) -> bool:
     return address.endswith(f"{loopback.HOST}:{server.port}")
 
 
-def _uses(cache: Cache[Any], primaries: list[loopback.Server]) -> bool:
+def _uses_primaries(cache: Cache[Any], primaries: list[loopback.Server]) -> bool:
     """Return whether all these primaries are live servers of the cache."""
     live = [server.address for server in cache.servers() if server.state == "live"]
     return all(any(_is_at(address, primary) for address in live) for primary in primaries)

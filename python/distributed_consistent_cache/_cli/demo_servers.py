@@ -63,8 +63,10 @@ def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[
     if program() is None:
         print(NO_SERVER)
         return
+
     # The demo reports the killed server itself, so suppress the warning.
     logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
+
     with contextlib.ExitStack() as stack:
         # The folder's name is unique to this run.
         url = f"local://{folder.name}?nodes={SERVERS}&replicas=2"
@@ -72,6 +74,7 @@ def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[
         cache = stack.enter_context(_connect([url]))
         print(f'  Cache.from_url("{url}")')
         print(f"  {SERVERS} x {cache.servers()[0].version}, {WORKERS} worker processes, 2 replicas of every entry.")
+
         claim(_are_live(cache), "the servers are live")
         cache.put_many((key, *entry) for key, entry in entries.items())
         claim(len(cache) == len(entries), "every module is on the servers now")
@@ -80,39 +83,43 @@ def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[
         for worker in workers:
             assert worker.stdout is not None
             worker.stdout.readline()
+
         time.sleep(SECONDS)
         cache.fail_node(KILLED)
         print(f"  Server {KILLED} is killed while the workers run.", flush=True)
         time.sleep(SECONDS)
-        reads, misses, writes, lost, slowest = zip(
-            *(json.loads(worker.communicate()[0]) for worker in workers), strict=True
-        )
+
+        results = [json.loads(worker.communicate()[0]) for worker in workers]
+        reads, misses, writes, lost, slowest = zip(*results, strict=True)
         claim(sum(misses) == 0, f"all {sum(reads):,} reads by the workers were hits")
         claim(sum(lost) == 0, f"all {sum(writes):,} writes were read back")
         print(f"  The slowest call took {_text.duration(max(slowest))}.")
 
-        began = time.perf_counter()
+        started = time.perf_counter()
         cache.recover_node(KILLED)
         claim(_are_live(cache) and cache.sync().converged, "the server restarts empty and is resynced from the others")
-        print(f"  That took {_text.duration(time.perf_counter() - began)}.")
+        print(f"  That took {_text.duration(time.perf_counter() - started)}.")
 
 
 def work(urls: list[str], number: int) -> None:
     """Run a worker: read and write entries until stdin closes, then print the counts as JSON."""
-    over = threading.Thread(target=sys.stdin.read, daemon=True)
-    over.start()
+    stdin_reader = threading.Thread(target=sys.stdin.read, daemon=True)
+    stdin_reader.start()
+
     reads = misses = writes = 0
     slowest = 0.0
     with _connect(urls) as cache:
         keys = [key for key in cache if not key.startswith("worker")]
         print("ready", flush=True)
-        while over.is_alive():
-            began = time.perf_counter()
+
+        while stdin_reader.is_alive():
+            started = time.perf_counter()
             misses += cache.get(keys[reads % len(keys)])[1] < 0
             cache.put(f"worker {number}: {writes}", writes, 1)
-            slowest = max(slowest, time.perf_counter() - began)
-            reads = reads + 1
-            writes = writes + 1
+            slowest = max(slowest, time.perf_counter() - started)
+            reads += 1
+            writes += 1
+
         written = {f"worker {number}: {write}": (write, 1) for write in range(writes)}
         lost = writes - len(written.items() & cache.get_many(written).items())
     print(json.dumps([reads, misses, writes, lost, slowest]))

@@ -30,10 +30,10 @@ def run(arguments: argparse.Namespace) -> int:
     except UnicodeEncodeError:
         arguments.parser.error("KEY is not valid Unicode")
 
-    def code(explained: dict[str, Any]) -> int:
+    def exit_code(explained: dict[str, Any]) -> int:
         return 0 if explained["hit"] else EXIT_MISS
 
-    return http_client.ask(arguments, "/api/explain.json", summary, code, key=arguments.key)
+    return http_client.ask(arguments, "/api/explain.json", summary, exit_code, key=arguments.key)
 
 
 def summary(explained: dict[str, Any]) -> str:
@@ -53,9 +53,10 @@ def summary(explained: dict[str, Any]) -> str:
         ]
         for owner in explained["owners"]
     ]
-    answer = wrapped(f"partition {explained['partition']}: {explained['sentence']}")
-    return f"{answer}\n\n{tables(headers, rows, left=4)}"
+
+    headline = wrapped(f"partition {explained['partition']}: {explained['sentence']}")
+    return f"{headline}\n\n{tables(headers, rows, left=4)}"
 
 
-def _or_dash(value: Any, text: Any) -> str:
-    return "-" if value is None else str(text(value))
+def _or_dash(value: Any, format_value: Any) -> str:
+    return "-" if value is None else str(format_value(value))

@@ -22,10 +22,10 @@ from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError, ServerStatus, _core
 from .._options import is_local_url, local_name, trim
-from .._text import all_shown, duration, quoted, size, tables, tell_error, wrapped
+from .._text import duration, escape_strings, print_error, quoted, size, tables, wrapped
 from .progress import Progress
 
-# The result of an action, and the function that formats it as text. Its `well` field decides the exit code.
+# The result of an action, and the function that formats it as text. Its `is_healthy` field decides the exit code.
 Said: TypeAlias = tuple[dict[str, Any], Callable[[dict[str, Any]], str]]
 
 HELP: Final = "administer the Valkey or Redis servers of a cache"
@@ -40,7 +40,7 @@ EXIT_NOT_ALL_WELL: Final = 3
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's actions and their options."""
     actions = parser.add_subparsers(dest="action", metavar="action", required=True)
-    for action, what in (
+    for action, description in (
         (
             "status",
             "show the state and configuration problems of each server; with Sentinel or a Cluster, of each primary",
@@ -50,11 +50,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         ("repair", "copy missing and outdated entries to every replica in a fleet"),
         ("check", "compare the replicas of all keys in a fleet; changes nothing"),
     ):
-        subparser = actions.add_parser(action, help=what, description=what)
+        subparser = actions.add_parser(action, help=description, description=description)
         if action == "add":
             subparser.add_argument("url", metavar="URL", help="the new server; it uses the same login as the others")
         if action == "remove":
             subparser.add_argument("server", metavar="ID", type=_server_id, help="the server's id in `status`")
+
         subparser.add_argument(
             "--server",
             action="append",
@@ -66,6 +67,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         subparser.add_argument("--prefix", help=f"the cache's key prefix (default: ${PREFIX_VARIABLE}, or dcc:)")
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
         subparser.set_defaults(parser=subparser)
+
     parser.epilog = (
         "Sentinel and Cluster manage their own members and replicas: `add` and `remove` are refused there, and `check` "
         "and `repair` reach only the primaries. Exit code: 0 if healthy, 3 if a server is not live or replicas "
@@ -119,8 +121,9 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the action and print its result. Returns 3 if the cache is unhealthy, 1 if the action fails."""
     parser: argparse.ArgumentParser = arguments.parser
     urls = start_server_command(arguments)
-    given = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE)
-    prefix = "dcc:" if given is None else given
+    explicit_prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE)
+    prefix = "dcc:" if explicit_prefix is None else explicit_prefix
+
     try:
         urls = [server_url(url) for url in urls]
 
@@ -133,22 +136,22 @@ def run(arguments: argparse.Namespace) -> int:
     except ValueError as error:
         parser.error(str(error))
     except CacheError as error:
-        is_guess_wrong = given is None and f'prefix "{prefix}"' in str(error)
+        is_guess_wrong = explicit_prefix is None and f'prefix "{prefix}"' in str(error)
         hint = f". For another prefix, pass --prefix or set {PREFIX_VARIABLE}" if is_guess_wrong else ""
-        tell_error(CacheError(f"{error}{hint}"), as_json=arguments.json)
+        print_error(CacheError(f"{error}{hint}"), as_json=arguments.json)
         return EXIT_FAILED
 
 
-def _report(arguments: argparse.Namespace, said: dict[str, Any], text: Callable[[dict[str, Any]], str]) -> int:
+def _report(arguments: argparse.Namespace, result: dict[str, Any], format_text: Callable[[dict[str, Any]], str]) -> int:
     # JSON escapes control characters itself.
-    print(json.dumps(said) if arguments.json else text(all_shown(said)))
-    return 0 if said["well"] else EXIT_NOT_ALL_WELL
+    print(json.dumps(result) if arguments.json else format_text(escape_strings(result)))
+    return 0 if result["well"] else EXIT_NOT_ALL_WELL
 
 
 def _status(_: argparse.Namespace, cache: Cache[Any]) -> Said:
     servers = [as_json(server) for server in cache.servers()]
-    well = all(server["state"] == "live" for server in servers)
-    return {"well": well, "replicas": cache.replicas, "servers": servers}, status_text
+    is_healthy = all(server["state"] == "live" for server in servers)
+    return {"well": is_healthy, "replicas": cache.replicas, "servers": servers}, status_text
 
 
 def as_json(server: ServerStatus) -> dict[str, Any]:
@@ -160,7 +163,8 @@ def as_json(server: ServerStatus) -> dict[str, Any]:
 def status_text(said: dict[str, Any]) -> str:
     """Format a table of the servers, followed by the address and the problems of each."""
     servers = said["servers"]
-    unwell = sum(server["state"] != "live" for server in servers)
+    not_live = sum(server["state"] != "live" for server in servers)
+
     rows = [
         [
             str(server["id"]),
@@ -175,18 +179,20 @@ def status_text(said: dict[str, Any]) -> str:
         ]
         for server in servers
     ]
+
     lines = [
-        _headline(len(servers), said["replicas"], unwell),
+        _headline(len(servers), said["replicas"], not_live),
         "",
         tables(
             ["server", "state", "round trip", "used", "limit", "policy", "evictions", "missed", "version"], rows, left=2
         ),
         "",
     ]
+
     for server in servers:
         lines.append(wrapped(f"{server['id']} is {server['address']}"))
-        wrong = [server["trouble"], *(advice for advice in server["advice"] if advice not in server["trouble"])]
-        lines.extend(wrapped(f"  {what}") for what in wrong if what)
+        problems = [server["trouble"], *(advice for advice in server["advice"] if advice not in server["trouble"])]
+        lines.extend(wrapped(f"  {problem}") for problem in problems if problem)
     return "\n".join(lines)
 
 
@@ -198,40 +204,42 @@ def _headline(servers: int, replicas: int, not_live: int) -> str:
     return f"{servers:,} servers, {placement}; " + (f"{not_live} not live" if not_live else "all live")
 
 
-def _or_dash(value: float | None, text: Callable[[float], str]) -> str:
-    return "-" if value is None else text(value)
+def _or_dash(value: float | None, format_value: Callable[[float], str]) -> str:
+    return "-" if value is None else format_value(value)
 
 
-def _counted(count: int, what: str) -> str:
-    return f"{count:,} {what}{'' if count == 1 else 's'}"
+def _pluralize(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     found = _with_progress(arguments, lambda progress: _core.check_servers(cache, progress=progress))
-    counts = {what: found[what] for what in ("agree", "missing", "older", "unknown")}
+    counts = {kind: found[kind] for kind in ("agree", "missing", "older", "unknown")}
     keys = sum(counts.values())
-    named = [{"key": key, "is": what, "on": servers} for key, what, servers in found["named"]]
-    said = {"well": keys == counts["agree"], "keys": keys, **counts, "named": named}
-    if cache.replicas > 1 or not said["well"]:
-        return said, check_text
+    samples = [{"key": key, "is": kind, "on": servers} for key, kind, servers in found["named"]]
+    result = {"well": keys == counts["agree"], "keys": keys, **counts, "named": samples}
+
+    if cache.replicas > 1 or not result["well"]:
+        return result, check_text
     # No other server lists the keys of one that is down, so the counts do not show that some were left out.
-    return said | {"well": all(server.state != "down" for server in cache.servers())}, _unreplicated_text
+    return result | {"well": all(server.state != "down" for server in cache.servers())}, _unreplicated_text
 
 
-def _unreplicated_text(said: dict[str, Any]) -> str:
-    text = f"{_counted(said['keys'], 'key')}, each written to one server: there are no replicas to compare"
-    return wrapped(text) + ("" if said["well"] else "\nA server is down, and its keys were not counted.")
+def _unreplicated_text(result: dict[str, Any]) -> str:
+    text = f"{_pluralize(result['keys'], 'key')}, each written to one server: there are no replicas to compare"
+    return wrapped(text) + ("" if result["well"] else "\nA server is down, and its keys were not counted.")
 
 
 def check_text(said: dict[str, Any]) -> str:
     """Format the number of consistent keys, and a sample of the inconsistent ones."""
     if said["well"]:
-        return f"{_counted(said['keys'], 'key')}: all replicas agree"
+        return f"{_pluralize(said['keys'], 'key')}: all replicas agree"
+
     width = len(f"{said['keys']:,}")
-    counts = [f"{said[what]:>{width},} {text}" for what, text in KINDS.items() if said[what]]
-    rows = [[of["key"], of["is"], ", ".join(map(str, of["on"]))] for of in said["named"]]
-    named = tables(["sample key", "replicas", "on servers"], rows, left=3)
-    return "\n".join([f"{said['keys']:,} keys:", *counts, "", named, "", HOW_TO_MEND])
+    counts = [f"{said[kind]:>{width},} {text}" for kind, text in KINDS.items() if said[kind]]
+    rows = [[sample["key"], sample["is"], ", ".join(map(str, sample["on"]))] for sample in said["named"]]
+    samples = tables(["sample key", "replicas", "on servers"], rows, left=3)
+    return "\n".join([f"{said['keys']:,} keys:", *counts, "", samples, "", HOW_TO_MEND])
 
 
 KINDS: Final[Mapping[str, str]] = {
@@ -246,8 +254,8 @@ HOW_TO_MEND: Final = "`dccache fleet repair` updates the replicas, if their serv
 def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     report = _with_progress(arguments, lambda progress: _core.repair_servers(cache, progress=progress))
     servers = [as_json(server) for server in cache.servers()]
-    said = {"well": report.converged, "replicas": cache.replicas, "servers": servers}
-    return said, lambda said: f"{ENDS[said['well']]}\n\n{status_text(said)}"
+    result = {"well": report.converged, "replicas": cache.replicas, "servers": servers}
+    return result, lambda result: f"{ENDS[result['well']]}\n\n{status_text(result)}"
 
 
 ENDS: Final[Mapping[bool, str]] = {
@@ -270,8 +278,8 @@ def _rebalance(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     try:
         return _repair(arguments, cache)
     except KeyboardInterrupt:
-        why = "The change is made. Clients of the cache finish the rebalancing, or run `dccache fleet repair`."
-        print(wrapped(why), file=sys.stderr)
+        message = "The change is made. Clients of the cache finish the rebalancing, or run `dccache fleet repair`."
+        print(wrapped(message), file=sys.stderr)
         raise
 
 
@@ -281,6 +289,7 @@ def _with_progress(arguments: argparse.Namespace, work: Callable[[Callable[[int]
     stream = sys.stderr if arguments.json else sys.stdout
     if not stream.isatty():
         return work(None)
+
     with Progress("percent of all keys", 100, stream) as progress:
         found = work(progress.step)
     print(file=stream)

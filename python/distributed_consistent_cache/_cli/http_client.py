@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from .._core import urls_use_network
 from .._options import is_local_url, trim
-from .._text import all_shown, shown
+from .._text import escape_strings, shown
 
 URL_VARIABLE: Final = "DCCACHE_URL"
 # The timeout of each read, and the deadline of the whole response.
@@ -58,19 +58,20 @@ def _url(text: str) -> str:
             "For servers, use `dccache report --server URL` or `dccache fleet status --server URL`"
         )
 
-    wrong = argparse.ArgumentTypeError(f"{shown(text)!r} is not a URL like http://127.0.0.1:8080")
+    invalid_url = argparse.ArgumentTypeError(f"{shown(text)!r} is not a URL like http://127.0.0.1:8080")
     try:
         parts = urllib.parse.urlsplit(text)
         if "@" in parts.netloc:
             # Do not print the URL: it may contain a password.
-            why = "a served cache takes no user name or password: leave them out of the URL"
-            raise argparse.ArgumentTypeError(why)
+            message = "a served cache takes no user name or password: leave them out of the URL"
+            raise argparse.ArgumentTypeError(message)
         is_url = parts.scheme in {"http", "https"} and bool(parts.hostname) and parts.port != 0
     except ValueError as error:
         # An invalid port, or invalid brackets.
-        raise wrong from error
+        raise invalid_url from error
+
     if not is_url:
-        raise wrong
+        raise invalid_url
     return text
 
 
@@ -94,6 +95,7 @@ def _connectable(url: str) -> str:
         return url
     if not ip.is_unspecified:
         return url
+
     host = "127.0.0.1" if ip.version == 4 else "[::1]"
     return parts._replace(netloc=host if parts.port is None else f"{host}:{parts.port}").geturl()
 
@@ -115,8 +117,8 @@ def ask(
         with understood(url):
             # Format first, so that a malformed response prints nothing. JSON escapes control characters itself.
             exit_code = code(result)
-            plain = summary(all_shown(result))
-        print(json.dumps(result) if arguments.json else plain)
+            text = summary(escape_strings(result))
+        print(json.dumps(result) if arguments.json else text)
     except UnreachableError as error:
         print(f"error: {error}", file=sys.stderr)
         return EXIT_UNREACHABLE
@@ -139,19 +141,20 @@ def fetch(url: str, path: str, **query: str) -> str:
     """
     # Percent-encoded UTF-8, because a key may contain any character.
     encoded = f"?{urllib.parse.urlencode(query)}" if query else ""
-    where = shown(url)
+    escaped_url = shown(url)
+
     try:
-        with _opener(url).open(f"{url}{path}{encoded}", timeout=TIMEOUT_SECONDS) as answer:
-            return _read(answer).decode()
+        with _opener(url).open(f"{url}{path}{encoded}", timeout=TIMEOUT_SECONDS) as response:
+            return _read(response).decode()
     except urllib.error.HTTPError as error:
         # An HTTPError is a response, and holds a socket.
         error.close()
-        raise UnreachableError(f"{where} answers {error.code} {shown(str(error.reason))} to {path}") from error
+        raise UnreachableError(f"{escaped_url} answers {error.code} {shown(str(error.reason))} to {path}") from error
     except UnicodeDecodeError as error:
-        raise UnreachableError(f"unexpected response from {where}: not UTF-8") from error
+        raise UnreachableError(f"unexpected response from {escaped_url}: not UTF-8") from error
     except (OSError, http.client.HTTPException, ValueError) as error:
         reason = getattr(error, "reason", None) or error
-        raise UnreachableError(f"no cache answers at {where}: {shown(str(reason))}") from error
+        raise UnreachableError(f"no cache answers at {escaped_url}: {shown(str(reason))}") from error
 
 
 def _opener(url: str) -> urllib.request.OpenerDirector:
@@ -171,6 +174,7 @@ def _is_loopback(host: str) -> bool:
     name = host.rstrip(".").lower()
     if name == "localhost" or name.endswith(".localhost"):
         return True
+
     try:
         ip = ipaddress.ip_address(name.partition("%")[0])
     except ValueError:
@@ -179,25 +183,27 @@ def _is_loopback(host: str) -> bool:
     return ip.is_loopback or bool(mapped and mapped.is_loopback)
 
 
-def _read(answer: Any) -> bytes:
+def _read(response: Any) -> bytes:
     """Read a whole response, within the limits on time and size."""
     parts: list[bytes] = []
-    room = ANSWER_BYTES_MAX
-    until = time.monotonic() + ANSWER_SECONDS_MAX
-    while part := answer.read1(min(room + 1, 65_536)):
+    remaining_bytes = ANSWER_BYTES_MAX
+    deadline = time.monotonic() + ANSWER_SECONDS_MAX
+
+    while part := response.read1(min(remaining_bytes + 1, 65_536)):
         parts.append(part)
-        room -= len(part)
-        if room < 0:
+        remaining_bytes -= len(part)
+        if remaining_bytes < 0:
             raise UnreachableError("unexpected response: more than 16 MiB")
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise UnreachableError(f"no complete response within {ANSWER_SECONDS_MAX:g} s")
-    if answer.length:
-        raise http.client.IncompleteRead(b"".join(parts), answer.length)
+
+    if response.length:
+        raise http.client.IncompleteRead(b"".join(parts), response.length)
     return b"".join(parts)
 
 
 def fetch_json(url: str, path: str, **query: str) -> dict[str, Any]:
-    """Return the response as a JSON object. Its strings are not escaped yet: see `all_shown`.
+    """Return the response as a JSON object. Its strings are not escaped yet: see `escape_strings`.
 
     Raises UnreachableError, also if the response is not a JSON object.
     """

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError
 from .._options import local_name
-from .._text import all_shown, duration, size, tables, tell_error
+from .._text import duration, escape_strings, print_error, size, tables
 
 if sys.platform != "win32":
     from .. import _local
@@ -38,13 +38,13 @@ SECONDS_TO_END: Final = 0.25
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's actions and their options."""
     actions = parser.add_subparsers(dest="action", metavar="action", required=True)
-    for action, what in (
+    for action, description in (
         ("list", "list the running servers"),
         ("status", "show the state of a server"),
         ("start", "start a server, or a fleet of them, and keep it running until `stop`, even while it is unused"),
         ("stop", "stop an unused server; one that is in use stops after its last user"),
     ):
-        subparser = actions.add_parser(action, help=what, description=what)
+        subparser = actions.add_parser(action, help=description, description=description)
         if action != "list":
             subparser.add_argument("location", metavar="NAME", help="a name as for Cache.local, or local://NAME")
         if action == "start":
@@ -59,6 +59,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             )
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
         subparser.set_defaults(parser=subparser)
+
     parser.epilog = (
         "Exit code: 0 on success, 3 if `status` finds a server down or `stop` finds it in use, 1 on failure, "
         "2 for wrong usage, 130 if interrupted."
@@ -79,8 +80,9 @@ def run(arguments: argparse.Namespace) -> int:
     except (TypeError, ValueError) as error:
         parser.error(str(error))
     except CacheError as error:
-        tell_error(error, as_json=arguments.json)
+        print_error(error, as_json=arguments.json)
         return EXIT_FAILED
+
     print(json.dumps(result) if arguments.json else text)
     return code
 
@@ -95,19 +97,19 @@ def look(folder: Path) -> dict[str, Any]:
 
     nodes = [supervisor.NodeFiles(folder, node) for node in range(running.nodes)]
     infos = [_info(node.socket) for node in nodes]
-    answers = [info for info in infos if info]
-    if not answers and not supervisor.is_running(folder):
+    live_infos = [info for info in infos if info]
+    if not live_infos and not supervisor.is_running(folder):
         return result
 
     return result | {
         "runs": True,
         "url": ",".join(node.url for node in nodes),
-        "version": _version(answers[0]) if answers else "",
-        "seconds": max((int(info["uptime_in_seconds"]) for info in answers), default=0),
+        "version": _version(live_infos[0]) if live_infos else "",
+        "seconds": max((int(info["uptime_in_seconds"]) for info in live_infos), default=0),
         "caches": max(supervisor.count_clients(node.socket) for node in nodes),
-        "bytes_used": sum(int(info["used_memory"]) for info in answers),
-        "bytes_max": sum(int(info["maxmemory"]) for info in answers),
-        "evicted": sum(int(info["evicted_keys"]) for info in answers),
+        "bytes_used": sum(int(info["used_memory"]) for info in live_infos),
+        "bytes_max": sum(int(info["maxmemory"]) for info in live_infos),
+        "evicted": sum(int(info["evicted_keys"]) for info in live_infos),
         "replicas": running.replicas,
         "nodes": [_node_status(number, node, infos[number]) for number, node in enumerate(nodes)],
     }
@@ -133,13 +135,14 @@ def _node_status(number: int, node: "supervisor.NodeFiles", info: dict[str, str]
 def _list(_: argparse.Namespace) -> Said:
     folders = sorted(_local.home().glob(f"*/{supervisor.SETTINGS}"))
     servers = [server for server in (look(path.parent) for path in folders) if server["runs"]]
-    return {"servers": servers}, list_text(all_shown(servers)), 0
+    return {"servers": servers}, list_text(escape_strings(servers)), 0
 
 
 def list_text(servers: list[dict[str, Any]]) -> str:
     """Format a table of the running servers."""
     if not servers:
         return "No Cache.local server is running for this user."
+
     headers = ["name", "caches", "used", "limit", "evicted", "uptime", "kept running", "nodes"]
     rows = [
         [
@@ -168,7 +171,7 @@ def _status(arguments: argparse.Namespace) -> Said:
         return server | {"name": arguments.name}, "The server is not running. Cache.local starts it.", EXIT_NOT_SO
 
     is_up = all(node["state"] == "up" for node in server["nodes"])
-    return server, _status_text(all_shown(server)), 0 if is_up else EXIT_NOT_SO
+    return server, _status_text(escape_strings(server)), 0 if is_up else EXIT_NOT_SO
 
 
 def _status_text(cache: dict[str, Any]) -> str:

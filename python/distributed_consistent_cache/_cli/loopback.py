@@ -51,6 +51,7 @@ class Server:
                 reply = replies.readline().decode().rstrip()
                 if reply.startswith("$"):
                     return replies.read(int(reply[1:])).decode()
+
         if not reply.startswith(("+", ":")):
             raise OSError(f"{line} failed on {self.url}: {reply or 'the connection was closed'}")
         return reply[1:]
@@ -72,7 +73,7 @@ class Cluster:
 @contextlib.contextmanager
 def process(*command: str) -> Iterator[subprocess.Popen[str]]:
     """Run a process, and kill it at the end of the block. It does not receive the terminal's Ctrl-C."""
-    started = subprocess.Popen(
+    child = subprocess.Popen(
         command,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -80,11 +81,11 @@ def process(*command: str) -> Iterator[subprocess.Popen[str]]:
         text=True,
         start_new_session=True,
     )
-    with started:
+    with child:
         try:
-            yield started
+            yield child
         finally:
-            started.kill()
+            child.kill()
 
 
 def eventually(condition: Callable[[], bool]) -> bool:
@@ -105,13 +106,15 @@ def server(program: str, folder: Path, *options: str) -> Iterator[Server]:
     log.touch()
     files = ["--dir", str(folder), "--unixsocket", str(folder / "socket"), "--logfile", str(log), "--save", ""]
     memory = ["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"]
+
     for _ in range(START_ATTEMPTS):
         port = _free_port()
-        with process(program, "--bind", HOST, "--port", str(port), *files, *memory, *options) as started:
-            candidate = Server(started, port, folder)
+        with process(program, "--bind", HOST, "--port", str(port), *files, *memory, *options) as child:
+            candidate = Server(child, port, folder)
             if _has_started(candidate):
                 yield candidate
                 return
+
     last_line = log.read_text(errors="replace").strip().rpartition("\n")[2]
     raise OSError(f"{program} did not start: {last_line or 'it wrote no log'}")
 
@@ -127,20 +130,24 @@ def cluster(program: str, folder: Path, *options: str, with_replicas: bool = Fal
         ]
         primaries = nodes[:SHARDS]
         replicas = nodes[SHARDS:]
+
         for number, primary in enumerate(primaries):
             slots = range(number * SLOTS // SHARDS, (number + 1) * SLOTS // SHARDS)
             primary.command(f"CLUSTER ADDSLOTS {' '.join(map(str, slots))}")
+
         # Distinct epochs, and an introduction of every pair, save several rounds of gossip.
         for epoch, node in enumerate(nodes, 1):
             node.command(f"CLUSTER SET-CONFIG-EPOCH {epoch}")
         for node, other in itertools.combinations(nodes, 2):
             node.command(f"CLUSTER MEET {HOST} {other.port}")
         ids = [node.command("CLUSTER MYID") for node in nodes]
-        _wait_for_all(nodes, lambda node: all(known in node.command("CLUSTER NODES") for known in ids))
+        _wait_for_all(nodes, lambda node: all(node_id in node.command("CLUSTER NODES") for node_id in ids))
+
         for replica, primary_id in zip(replicas, ids, strict=False):
             replica.command(f"CLUSTER REPLICATE {primary_id}")
         _wait_for_all(replicas, lambda node: node.info("master_link_status") == "up")
         _wait_for_all(nodes, lambda node: _is_ready(node, len(replicas)))
+
         yield Cluster(primaries, replicas)
 
 
@@ -159,13 +166,13 @@ def _wait_for_all(nodes: list[Server], condition: Callable[[Server], bool]) -> N
 
 
 def _has_started(candidate: Server) -> bool:
-    def answers() -> bool:
+    def responds() -> bool:
         try:
             return candidate.command("PING") == "PONG"
         except OSError:
             return False
 
-    return eventually(lambda: candidate.process.poll() is not None or answers()) and answers()
+    return eventually(lambda: candidate.process.poll() is not None or responds()) and responds()
 
 
 def _free_port() -> int:

@@ -29,7 +29,7 @@ class Progress:
         self.note = ""  # appended to the final line
         self.stream = stream or sys.stdout
         self.on_terminal = self.stream.isatty() and os.environ.get("TERM") != "dumb"
-        self._started = self._drawn = time.monotonic()
+        self._started = self._drawn_at = time.monotonic()
 
     @property
     def seconds(self) -> float:
@@ -39,7 +39,7 @@ class Progress:
     def step(self, count: int = 1) -> None:
         """Record that `count` more steps are done."""
         self.done += count
-        if self.on_terminal and time.monotonic() - self._drawn >= REDRAW_INTERVAL_SECONDS:
+        if self.on_terminal and time.monotonic() - self._drawn_at >= REDRAW_INTERVAL_SECONDS:
             self._draw()
 
     def __enter__(self) -> Self:
@@ -61,7 +61,7 @@ class Progress:
             print(f"{self.label}: {self.done:,} done in {duration(seconds)}{note}", file=self.stream, flush=True)
 
     def _draw(self) -> None:
-        self._drawn = time.monotonic()
+        self._drawn_at = time.monotonic()
         # Leave the last column empty: writing to it makes some terminals wrap.
         columns = min(COLUMNS_MAX, shutil.get_terminal_size().columns) - 1
         total = f"{self.total:,}"
@@ -69,5 +69,6 @@ class Progress:
         width = columns - len(self.label) - len(counts) - 4
         filled = width * self.done // max(self.total, 1)
         line = f"{self.label} [{'#' * filled:.<{width}}] {counts}" if width > 0 else counts
+
         self.stream.write(f"\r{line[:columns]}\x1b[K")
         self.stream.flush()

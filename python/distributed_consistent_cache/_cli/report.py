@@ -10,7 +10,7 @@ from typing import Final
 
 from .. import CacheError, _core
 from .._report.command import add_output_arguments, show
-from .._text import shown, tell_error
+from .._text import print_error, shown
 from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_url, start_server_command
 
 HELP: Final = "explain the hit rate of a cache on servers, across all its processes"
@@ -47,24 +47,26 @@ def run(arguments: argparse.Namespace) -> int:
     parser: argparse.ArgumentParser = arguments.parser
     urls = start_server_command(arguments)
     prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE)
+
     try:
         urls = [server_url(url) for url in urls]
         listed = {"caches": _find_caches(urls)} if prefix is None else {}
         if listed and len(listed["caches"]) != 1:
             return _list(arguments, listed["caches"])
+
         with _core.look_at_servers(urls, prefix=listed["caches"][0] if prefix is None else prefix) as cache:
             show(cache, vars(arguments), functools.partial(print, flush=True), **listed)
     except ValueError as error:
         parser.error(str(error))
     except CacheError as error:
-        tell_error(error, as_json=arguments.json)
+        print_error(error, as_json=arguments.json)
         return EXIT_FAILED
     return 0
 
 
 def _find_caches(urls: list[str]) -> list[str]:
-    until = time.monotonic() + _SEARCH_SECONDS
-    while not (prefixes := _core.list_caches(urls)) and time.monotonic() < until:
+    deadline = time.monotonic() + _SEARCH_SECONDS
+    while not (prefixes := _core.list_caches(urls)) and time.monotonic() < deadline:
         time.sleep(_SEARCH_SECONDS / 8)
     return prefixes
 

@@ -44,7 +44,9 @@ class Run:
     @property
     def flag(self) -> str | None:
         """The option that selects the simulator, or None for in-process nodes."""
-        return "--fleet" if self.fleet else "--deployment" if self.deployment else None
+        if self.fleet:
+            return "--fleet"
+        return "--deployment" if self.deployment else None
 
     def simulate(self, step: Callable[[int], object] | None) -> simulation.SimulationReport:
         """Run all seeds."""
@@ -73,6 +75,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--seeds", type=_count, default=SEEDS, metavar="COUNT", help=f"number of seeds (default: {SEEDS})"
     )
     parser.add_argument("--first-seed", type=int, default=0, metavar="S", help="the first seed (default: 0)")
+
     servers = parser.add_mutually_exclusive_group()
     servers.add_argument(
         "--fleet", action="store_true", help="simulate a fleet of independent servers; each seed picks the sizes"
@@ -80,6 +83,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     servers.add_argument(
         "--deployment", action="store_true", help="simulate a single server, Sentinel or a Cluster, as each seed picks"
     )
+
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     # For usage errors that are detected after parsing.
     parser.set_defaults(parser=parser)
@@ -100,36 +104,40 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the simulation and print the report. Returns 1 if an invariant was violated."""
     # A caller's own Namespace may lack the newer option.
     deployment = getattr(arguments, "deployment", False)
-    what = Run(arguments.first_seed, arguments.seeds, arguments.nodes, arguments.replicas, arguments.fleet, deployment)
-    if what.flag and what.sizes():
-        arguments.parser.error(f"--nodes and --replicas are not for {what.flag}, whose seeds pick the sizes")
+    plan = Run(arguments.first_seed, arguments.seeds, arguments.nodes, arguments.replicas, arguments.fleet, deployment)
+    if plan.flag and plan.sizes():
+        arguments.parser.error(f"--nodes and --replicas are not for {plan.flag}, whose seeds pick the sizes")
+
     try:
         # Run zero seeds to validate the sizes, whose ranges depend on each other.
-        simulation.simulate(what.first_seed, 0, nodes=what.nodes, replicas=what.replicas)
+        simulation.simulate(plan.first_seed, 0, nodes=plan.nodes, replicas=plan.replicas)
     except ValueError as error:
         arguments.parser.error(str(error))
+
     started = time.perf_counter()
-    report = _simulate(what, show=not arguments.json)
+    report = _simulate(plan, show=not arguments.json)
     seconds = time.perf_counter() - started
+
     if arguments.json:
-        print(json.dumps(as_json(what, report, seconds)))
+        print(json.dumps(as_json(plan, report, seconds)))
     else:
-        print(f"\n{summary(what, report, seconds)}")
-        print(f"\n{verdict(what, report)}")
+        print(f"\n{summary(plan, report, seconds)}")
+        print(f"\n{verdict(plan, report)}")
     return EXIT_BROKEN if report.violations else 0
 
 
-def _simulate(what: Run, *, show: bool) -> simulation.SimulationReport:
+def _simulate(plan: Run, *, show: bool) -> simulation.SimulationReport:
     if show:
-        with Progress("seeds", what.seeds) as progress:
-            report = what.simulate(progress.step)
+        with Progress("seeds", plan.seeds) as progress:
+            report = plan.simulate(progress.step)
             progress.note = "no violations" if not report.violations else f"{len(report.violations):,} violated"
             return report
+
     # With --json, stdout carries only the result, so the bar goes to stderr.
     if sys.stderr.isatty():
-        with Progress("seeds", what.seeds, sys.stderr) as progress:
-            return what.simulate(progress.step)
-    return what.simulate(None)
+        with Progress("seeds", plan.seeds, sys.stderr) as progress:
+            return plan.simulate(progress.step)
+    return plan.simulate(None)
 
 
 def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> str:
@@ -137,6 +145,7 @@ def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> s
     rounds = " / ".join(map(str, percentiles(report.rounds).values())) if report.rounds else "-"
     convergence = "repairs to converge" if what.fleet else "rounds to converge, p50 / p99 / max"
     recent_loss = ["recently used keys lost when full", f"{report.recent_keys_lost:,} of {report.recent_keys:,}"]
+
     rows = [
         ["seeds", f"{report.seeds:,}"],
         ["events", f"{report.events:,}"],
@@ -159,17 +168,19 @@ def verdict(what: Run, report: simulation.SimulationReport) -> str:
     """Format the violations with their replay commands, or say that there were none."""
     if not report.violations:
         return "Every invariant held."
-    shown = report.violations[:VIOLATIONS_SHOWN]
-    blocks = [f"{_described(violation)}\nreplay: {what.replay(violation.seed)}" for violation in shown]
+
+    listed = report.violations[:VIOLATIONS_SHOWN]
+    blocks = [f"{_describe(violation)}\nreplay: {what.replay(violation.seed)}" for violation in listed]
     if what.seeds == 1 and not what.flag:
-        blocks += _shrunken(what)
-    more = len(report.violations) - len(shown)
-    if more:
-        blocks.append(f"{more:,} more seeds violated an invariant; --json lists them all.")
+        blocks += _describe_shrunk(what)
+
+    omitted = len(report.violations) - len(listed)
+    if omitted:
+        blocks.append(f"{omitted:,} more seeds violated an invariant; --json lists them all.")
     return "\n\n".join(blocks)
 
 
-def _described(violation: simulation.Violation) -> str:
+def _describe(violation: simulation.Violation) -> str:
     lines = [f"VIOLATED: {violation.invariant}, seed {violation.seed}, at {violation.at_seconds:.6f} s of virtual time"]
     for line in violation.what.splitlines():
         lines += textwrap.wrap(line, COLUMNS_MAX - 1, initial_indent="  ", subsequent_indent="    ")
@@ -178,11 +189,12 @@ def _described(violation: simulation.Violation) -> str:
     return "\n".join(lines)
 
 
-def _shrunken(what: Run) -> list[str]:
+def _describe_shrunk(plan: Run) -> list[str]:
     """Format a minimal set of faults that still causes the seed's violation, if shrinking finds one."""
-    faults = _core.shrink(what.first_seed, **what.sizes())
+    faults = _core.shrink(plan.first_seed, **plan.sizes())
     if faults is None:
         return []
+
     lines = [f"It reproduces with {len(faults):,} of its faults:"]
     for fault in faults:
         lines += textwrap.wrap(fault, COLUMNS_MAX - 1, initial_indent="  ", subsequent_indent="    ")
@@ -231,16 +243,16 @@ def as_json(what: Run, report: simulation.SimulationReport, seconds: float) -> d
 def percentiles(counted: Mapping[int, int]) -> dict[str, int]:
     """Return p50, p99 and max of a non-empty histogram, which maps each number to its count."""
     total = sum(counted.values())
-    found = {}
+    results = {}
     for name, percent in {"p50": 50, "p99": 99, "max": 100}.items():
-        below = 0
+        cumulative = 0
         for number in sorted(counted):
-            below += counted[number]
+            cumulative += counted[number]
             # The nearest-rank method, in integers to avoid rounding.
-            if 100 * below >= percent * total:
-                found[name] = number
+            if 100 * cumulative >= percent * total:
+                results[name] = number
                 break
-    return found
+    return results
 
 
 def virtual_time(seconds: float) -> str:

@@ -23,13 +23,14 @@ EXIT_BROKEN: Final = 1
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's actions and their options."""
     actions = parser.add_subparsers(dest="action", metavar="action", required=True)
-    for action, what in (
+    for action, description in (
         ("info", "show what it holds; reads only the header and the footer"),
         ("verify", "read the whole file and check its integrity"),
     ):
-        subparser = actions.add_parser(action, help=what, description=what)
+        subparser = actions.add_parser(action, help=description, description=description)
         subparser.add_argument("path", metavar="PATH", type=_path, help="a file that Cache.save wrote")
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
+
     parser.epilog = (
         "Nothing is restored, and no value is unpickled. Exit code: 0 if the file is a snapshot (and intact, for "
         "verify), 1 if it is not or cannot be read, 2 for wrong usage, 130 if interrupted."
@@ -56,11 +57,13 @@ def run(arguments: argparse.Namespace) -> int:
         else:
             print(f"error: {_text.shown(str(error))}", file=sys.stderr)
         return EXIT_BROKEN
+
     seconds = time.perf_counter() - started
     if arguments.json:
         result = {"path": arguments.path, "valid": True} | as_json(info)
         print(json.dumps(result if arguments.action == "info" else result | {"wall_seconds": seconds}))
         return 0
+
     if arguments.action == "verify":
         print()
     print(summary(info))
@@ -76,6 +79,7 @@ def _verify(path: str, *, show: bool) -> _core.SnapshotInfo:
     if show:
         with Progress("blocks", blocks) as progress:
             return _core.verify_snapshot(path, progress=progress.step)
+
     # With --json, stdout carries only the result, so the bar goes to stderr.
     if sys.stderr.isatty():
         with Progress("blocks", blocks, sys.stderr) as progress:

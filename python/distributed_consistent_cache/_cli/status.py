@@ -26,10 +26,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Fetch and print the status."""
 
-    def code(stats: dict[str, Any]) -> int:
+    def exit_code(stats: dict[str, Any]) -> int:
         return 0 if all(node["live"] for node in stats["nodes"]) else EXIT_NODE_DOWN
 
-    return http_client.ask(arguments, "/api/stats.json", summary, code)
+    return http_client.ask(arguments, "/api/stats.json", summary, exit_code)
 
 
 def summary(stats: dict[str, Any]) -> str:
@@ -37,19 +37,25 @@ def summary(stats: dict[str, Any]) -> str:
     on_servers = is_on_servers(stats)
     gets = stats["hits"] + stats["misses"]
     down = sum(not node["live"] for node in stats["nodes"])
+
     reasons = sorted(stats["misses_by_reason"].items(), key=lambda pair: -pair[1])
-    why = ", ".join(f"{name.replace('_', ' ')} {count:,}" for name, count in reasons if count)
-    unseen = "missed writes awaiting repair" if on_servers else "writes not yet on every replica"
-    beside = f"{stats['evictions']:,} evictions" + (f", {stats['fleet']['retries']:,} retries" if on_servers else "")
+    miss_reasons = ", ".join(f"{name.replace('_', ' ')} {count:,}" for name, count in reasons if count)
+    unseen_label = "missed writes awaiting repair" if on_servers else "writes not yet on every replica"
+    unseen = f"{counted(stats, 'unseen_writes')} {unseen_label}"
+    event_counts = f"{stats['evictions']:,} evictions" + (
+        f", {stats['fleet']['retries']:,} retries" if on_servers else ""
+    )
+    noun = "server" if on_servers else "node"
+    plural = "s" if len(stats["nodes"]) > 1 else ""
+
     lines = [
-        f"{len(stats['nodes'])} {'server' if on_servers else 'node'}{'s' if len(stats['nodes']) > 1 else ''}, "
-        + _health(stats["nodes"], down),
-        f"{gets:,} gets, {percent(stats['hits'], gets)} hits" + (f"; misses: {why}" if why else ""),
-        f"{counted(stats, 'keys')} keys, {copies(stats)} replicas of each; {counted(stats, 'unseen_writes')} {unseen}",
-        f"{size(stats['bytes_used'])} of {limit(stats)} used; {beside}",
+        f"{len(stats['nodes'])} {noun}{plural}, {_health(stats['nodes'], down)}",
+        f"{gets:,} gets, {percent(stats['hits'], gets)} hits" + (f"; misses: {miss_reasons}" if miss_reasons else ""),
+        f"{counted(stats, 'keys')} keys, {copies(stats)} replicas of each; {unseen}",
+        f"{size(stats['bytes_used'])} of {limit(stats)} used; {event_counts}",
         *([EVICTED] if on_servers and stats["evictions"] else []),
         process(stats),
-        *(f"server {node['id']}: {why}" for node in stats["nodes"] for why in troubles(node)),
+        *(f"server {node['id']}: {problem}" for node in stats["nodes"] for problem in troubles(node)),
     ]
     return "\n".join(wrapped(line) for line in lines) + "\n\n" + nodes_table(stats["nodes"])
 
@@ -62,13 +68,13 @@ def is_on_servers(stats: dict[str, Any]) -> bool:
 def _health(nodes: list[dict[str, Any]], down: int) -> str:
     if down:
         return f"{down} of them down"
-    late = sum(node["state"] != "live" for node in nodes)
-    return f"{late} of them catching up" if late else "all live"
+    lagging = sum(node["state"] != "live" for node in nodes)
+    return f"{lagging} of them catching up" if lagging else "all live"
 
 
 def troubles(node: dict[str, Any]) -> list[str]:
     """Return the reason that a server is down, and its configuration problems."""
-    return [why for why in (node.get("trouble"), *node.get("advice", [])) if why]
+    return [problem for problem in (node.get("trouble"), *node.get("advice", [])) if problem]
 
 
 def counted(stats: dict[str, Any], name: str) -> str:
@@ -88,14 +94,15 @@ def limit(stats: dict[str, Any]) -> str:
 
 def process(stats: dict[str, Any]) -> str:
     """Name the process that responded. With several workers, each has its own cache."""
-    of = stats["process"]
-    return f"process {of['id']:d}" + (f", {of['program']}" if of["program"] else "")
+    info = stats["process"]
+    return f"process {info['id']:d}" + (f", {info['program']}" if info["program"] else "")
 
 
 def nodes_table(nodes: list[dict[str, Any]]) -> str:
     """Format a table with one row per node or server."""
     if any("address" in node for node in nodes):
         return _servers_table(nodes)
+
     headers = ["node", "state", "hits", "misses", "entries", "evictions", "used", "limit"]
     rows = [
         [

@@ -11,7 +11,7 @@ import sys
 import time
 from typing import Any, Final
 
-from .._text import all_shown, duration, percent, shown, size, table, tables, wrapped
+from .._text import duration, escape_strings, percent, shown, size, table, tables, wrapped
 from . import http_client
 from .status import copies, counted, is_on_servers, limit, nodes_table, process
 
@@ -61,6 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Poll and print until the count is reached or the user interrupts."""
     url = http_client.address(arguments)
     on_terminal = not arguments.json and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
+
     try:
         if on_terminal:
             sys.stdout.write(HIDE_CURSOR)
@@ -74,29 +75,31 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _watch(arguments: argparse.Namespace, url: str, *, on_terminal: bool) -> int:
-    before: dict[str, Any] | None = None
+    previous: dict[str, Any] | None = None
     previously_sampled_at = 0.0
     samples = 0
+
     while True:
         try:
             stats = http_client.fetch_json(url, "/api/stats.json")
             sampled_at = time.monotonic()
             with http_client.understood(url):
-                plain = page(shown(url), all_shown(stats), before, sampled_at - previously_sampled_at)
+                plain = page(shown(url), escape_strings(stats), previous, sampled_at - previously_sampled_at)
             text = json.dumps(stats) if arguments.json else plain
         except http_client.UnreachableError as error:
-            if before is None or not on_terminal:
+            if previous is None or not on_terminal:
                 print(f"error: {error}", file=sys.stderr)
                 return http_client.EXIT_UNREACHABLE
             # On a terminal, keep polling: the cache may come back.
             sys.stdout.write(f"{CLEAR}{error}\n\nretrying every {arguments.interval:g} s; Ctrl-C to quit\n")
         else:
-            before = stats
+            previous = stats
             previously_sampled_at = sampled_at
             if on_terminal:
-                sys.stdout.write(CLEAR + _fitted(text))
+                sys.stdout.write(CLEAR + _crop(text))
             else:
                 print(text if arguments.json or samples == 0 else f"\n{text}")
+
         sys.stdout.flush()
         samples += 1
         if samples == arguments.count:
@@ -104,7 +107,7 @@ def _watch(arguments: argparse.Namespace, url: str, *, on_terminal: bool) -> int
         time.sleep(arguments.interval)
 
 
-def _fitted(text: str) -> str:
+def _crop(text: str) -> str:
     """Crop a page to the size of the terminal."""
     columns, lines = shutil.get_terminal_size()
     kept = text.splitlines()
@@ -116,33 +119,34 @@ def _fitted(text: str) -> str:
 
 def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds: float) -> str:
     """Format one sample: rates since the previous one, or totals since the cache was created if it is the first."""
-    now = _counts(stats)
+    counts = _counts(stats)
     on_servers = is_on_servers(stats)
     if before is None:
         title = "since it was created"
-        since = dict.fromkeys(now, 0)
-        per = 1.0
+        baseline = dict.fromkeys(counts, 0)
+        interval = 1.0
     else:
         title = f"per second, over the last {duration(seconds)}"
-        since = _counts(before)
-        per = seconds
+        baseline = _counts(before)
+        interval = seconds
 
     def rate(count: int) -> str:
-        a_second = count / per
-        return f"{a_second:,.1f}" if 0 < a_second < 10 and before is not None else f"{a_second:,.0f}"
+        per_second = count / interval
+        return f"{per_second:,.1f}" if 0 < per_second < 10 and before is not None else f"{per_second:,.0f}"
 
     # The counters of a restarted cache start again at 0.
-    moved = {name: max(count - since[name], 0) for name, count in now.items()}
-    gets = moved["hits"] + moved["misses"]
+    deltas = {name: max(count - baseline[name], 0) for name, count in counts.items()}
+    gets = deltas["hits"] + deltas["misses"]
     calls = [
         ["gets", rate(gets)],
-        ["  hit rate", percent(moved["hits"], gets)],
-        ["puts", rate(moved["puts"])],
-        ["removes", rate(moved["removes"])],
-        ["retries", rate(moved["retries"])] if on_servers else ["evictions", rate(moved["evictions"])],
-        ["gossip", size(moved["gossip_bytes"] / per)],
+        ["  hit rate", percent(deltas["hits"], gets)],
+        ["puts", rate(deltas["puts"])],
+        ["removes", rate(deltas["removes"])],
+        ["retries", rate(deltas["retries"])] if on_servers else ["evictions", rate(deltas["evictions"])],
+        ["gossip", size(deltas["gossip_bytes"] / interval)],
     ]
-    held = [
+
+    contents = [
         ["keys", counted(stats, "keys")],
         ["replicas per key", copies(stats)],
         ["missed writes" if on_servers else "unseen writes", counted(stats, "unseen_writes")],
@@ -152,15 +156,17 @@ def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds
     ]
     if on_servers:
         # Only in-process nodes gossip.
-        del calls[5], held[3]
+        del calls[5], contents[3]
+
     latencies = [
         [call, *(duration(times[name]) for name in ("p50", "p90", "p99", "p999", "max"))]
         for call, times in stats["latency"].items()
         if times["count"]
     ]
+
     parts = [
         f"{url}  {time.strftime('%H:%M:%S')}  {title}\n{wrapped(process(stats))}",
-        _side_by_side(table(["calls", ""], calls), table(["contents", ""], held)),
+        _side_by_side(table(["calls", ""], calls), table(["contents", ""], contents)),
     ]
     if latencies:
         parts.append(tables(["latency", "p50", "p90", "p99", "p99.9", "max"], latencies))
@@ -177,4 +183,7 @@ def _counts(stats: dict[str, Any]) -> dict[str, int]:
 def _side_by_side(left: str, right: str) -> str:
     rows = left.splitlines()
     width = max(map(len, rows))
-    return "\n".join(f"{a:<{width}}    {b}".rstrip() for a, b in zip(rows, right.splitlines(), strict=True))
+    return "\n".join(
+        f"{left_row:<{width}}    {right_row}".rstrip()
+        for left_row, right_row in zip(rows, right.splitlines(), strict=True)
+    )

@@ -40,18 +40,19 @@ def _text_of_bound(function: Any) -> str:
         return ""
     if isinstance(bound, type) or hasattr(type(bound), "__cache_key__"):
         return f"[{_text_of_setting('the result of __cache_key__', bound)}]"
+
     try:
         return f"[{identity_of(bound)}]"
     except TypeError:
         return f"[#{uuid.uuid4().hex}]"
 
 
-def _text_of_setting(what: str, value: Any) -> str:
+def _text_of_setting(setting: str, value: Any) -> str:
     try:
         return text_of(value)
     except UnkeyableError as error:
         raise TypeError(
-            f"cannot build a cache key from {error}, in {what}; nothing was done. "
+            f"cannot build a cache key from {error}, in {setting}; nothing was done. "
             "Use plain data, or an object with a __cache_key__ method"
         ) from None
 
@@ -63,6 +64,7 @@ def _fixed_text_of_default(default: Any) -> str | None:
     # Other objects may run code of the program, which must wait for a call.
     if type(default).__module__ not in {"builtins", "datetime", "decimal"} and not isinstance(default, enum.Enum):
         return None
+
     try:
         text_of_immutable(default)
         return text_of(default)
@@ -118,6 +120,7 @@ class KeyBuilder:
         self._function = function
         self._key = key
         self._ignore = ignore
+
         self._signature = signature_of(function)
         self._wrapper_signature = None
         if hasattr(function, "__wrapped__"):
@@ -126,10 +129,12 @@ class KeyBuilder:
                 self._wrapper_signature = signature_of(function, follow_wrapped=False)
         parameters = self._signature.parameters.values()
         self._names = tuple(parameter.name for parameter in parameters)
+
         # The captured objects that need no warning: the key function captured them too, or they have been compared.
         self._checked = set(getattr(getattr(key, "__code__", None), "co_freevars", ()))
         captured = self._capture()
         self._check_ignore(captured.names)
+
         own_name = unique_name_of(function)
         name = own_name + _text_of_bound(function)
         name += "" if version is None else f"@{_text_of_setting('version', version)}"
@@ -137,35 +142,47 @@ class KeyBuilder:
         self.prefix = f"{self.name}("
         # The prefixes in processes that import this script, or run this module as a script.
         self.other_prefixes = [other + self.prefix.removeprefix(own_name) for other in other_names_of(function)]
+
         # Only the first result of `key` is checked for a Django backend's KEY_FUNCTION, so that hits stay fast.
         self._is_key_unchecked = True
         if key is None:
             self._check_key_function("")
+
         self._captured_text = captured.text
         # Captured values that were assigned between the definition and the first call. None until that call.
         self._late_text = None if captured.may_change and "<" in function.__qualname__ else ""
+
         positional = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
         self._is_method = bool(self._names) and self._names[0] == "self"
         self.takes_class = bool(self._names) and self._names[0].strip("_") in {"cls", "klass", "class", "mcs"}
+
         # By number of positional arguments: the key text of the remaining defaults, or None if one is missing.
         self._default_suffixes: list[str | None] = [None] * (len(self._names) + 1)
-        if key is None and ignore.isdisjoint(self._names) and all(one.kind in positional for one in parameters):
+        is_all_positional = all(parameter.kind in positional for parameter in parameters)
+        if key is None and ignore.isdisjoint(self._names) and is_all_positional:
             self._find_default_suffixes()
 
     def plan(self) -> KeyPlan | None:
         """Return the plan for the native key builder, or None if only `text` can build the next key."""
-        every = list(self._signature.parameters.values())
-        starred = {one.name for one in every if one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)}
-        if self._key is not None or self._late_text is None or not starred.isdisjoint({"self", *self._ignore}):
+        parameters = list(self._signature.parameters.values())
+        variadic = {
+            parameter.name
+            for parameter in parameters
+            if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        }
+        if self._key is not None or self._late_text is None or not variadic.isdisjoint({"self", *self._ignore}):
             return None
-        named = [one for one in every if one.name not in starred]
+
+        named = [parameter for parameter in parameters if parameter.name not in variadic]
         return KeyPlan(
             prefix=self.prefix + self._late_text,
-            parameters=[self._plan_parameter(one) for one in named],
-            positional=sum(one.kind is not one.KEYWORD_ONLY for one in named),
-            positional_only=sum(one.kind is one.POSITIONAL_ONLY for one in named),
-            args_name=next((one.name for one in every if one.kind is one.VAR_POSITIONAL), None),
-            takes_kwargs=any(one.kind is one.VAR_KEYWORD for one in every),
+            parameters=[self._plan_parameter(parameter) for parameter in named],
+            positional=sum(parameter.kind is not parameter.KEYWORD_ONLY for parameter in named),
+            positional_only=sum(parameter.kind is parameter.POSITIONAL_ONLY for parameter in named),
+            args_name=next(
+                (parameter.name for parameter in parameters if parameter.kind is parameter.VAR_POSITIONAL), None
+            ),
+            takes_kwargs=any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters),
             ignore=list(self._ignore),
             is_method=self._is_method,
             text_of=text_of,
@@ -176,9 +193,13 @@ class KeyBuilder:
         )
 
     def _plan_parameter(self, parameter: inspect.Parameter) -> PlannedParameter:
-        name, default, is_ignored = parameter.name, None, parameter.name in self._ignore
+        name = parameter.name
+        is_ignored = name in self._ignore
+
+        default = None
         if parameter.default is not parameter.empty:
             default = "" if is_ignored else _fixed_text_of_default(parameter.default)
+
         label = f"{name}=" if parameter.kind is parameter.KEYWORD_ONLY else ""
         return PlannedParameter(sys.intern(name), label, is_ignored, default)
 
@@ -195,8 +216,8 @@ class KeyBuilder:
         return "" if captured.text == self._captured_text else f"{captured.text}; "
 
     def _check_ignore(self, captured_names: set[str]) -> None:
-        takes_any = any(one.kind is one.VAR_KEYWORD for one in self._signature.parameters.values())
-        if not takes_any and (unknown := self._ignore - {*self._names, *captured_names}):
+        takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in self._signature.parameters.values())
+        if not takes_kwargs and (unknown := self._ignore - {*self._names, *captured_names}):
             raise ValueError(
                 f"ignore names {quoted(min(unknown))}, but the parameters of {self._function.__qualname__} are "
                 f"({', '.join(self._names)}); nothing was done"
@@ -209,15 +230,17 @@ class KeyBuilder:
     def _find_default_suffixes(self) -> None:
         suffix = ""
         self._default_suffixes[len(self._names)] = suffix
-        for place, parameter in reversed(list(enumerate(self._signature.parameters.values()))):
+
+        for position, parameter in reversed(list(enumerate(self._signature.parameters.values()))):
             if parameter.default is parameter.empty:
                 break
             try:
                 default = text_of(parameter.default)
             except TypeError:
                 break
-            suffix = f"{', ' if place else ''}{default}{suffix}"
-            self._default_suffixes[place] = suffix
+
+            suffix = f"{', ' if position else ''}{default}{suffix}"
+            self._default_suffixes[position] = suffix
 
     def text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Return the key of a call. Raises TypeError for arguments that do not fit the function or a key."""
@@ -236,7 +259,7 @@ class KeyBuilder:
         """
         texts = [text, *(prefix + text.removeprefix(self.prefix) for prefix in self.other_prefixes)]
         if "{" in text and _Conversations.are_for(self._cache):
-            texts += [without_hash_tag(one) for one in texts]
+            texts += [without_hash_tag(form) for form in texts]
         return texts
 
     def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -248,8 +271,10 @@ class KeyBuilder:
                 # The text of a string has escapes that the string does not have.
                 self._check_key_function(key if isinstance(key, str) else text)
             return text
+
         if not kwargs and len(args) <= len(self._names) and (suffix := self._default_suffixes[len(args)]) is not None:
             return ", ".join(map(self._argument, self._names, args)) + suffix
+
         try:
             bound = self._signature.bind(*args, **kwargs)
         except TypeError:
@@ -258,13 +283,15 @@ class KeyBuilder:
             # A decorator supplies one of the arguments.
             bound = self._wrapper_signature.bind(*args, **kwargs)
         bound.apply_defaults()
+
         texts: list[str] = []
         for name, value in bound.arguments.items():
             if name in self._ignore:
                 continue
+
             parameter = bound.signature.parameters[name]
             if parameter.kind is parameter.VAR_POSITIONAL:
-                texts.extend(f"*{self._argument(name, one)}" for one in value)
+                texts.extend(f"*{self._argument(name, item)}" for item in value)
             elif parameter.kind is parameter.VAR_KEYWORD:
                 texts.extend(
                     f"{key if key.isidentifier() else repr(key)}={self._argument(key, value[key])}"

@@ -26,7 +26,7 @@ _NAMES_MAX: Final = 1024
 # Larger captured collections are compared by identity only, so that decorating stays fast.
 _ITEMS_MAX: Final = 1000
 _COLLECTIONS: Final = frozenset({list, dict, set, tuple, bytearray, *FROZEN_DICTS})
-_RECORD_MARKS: Final = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields__")
+_RECORD_ATTRIBUTES: Final = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields__")
 # Stands for a variable that is assigned after the function is defined.
 _UNASSIGNED: Final = object()
 
@@ -40,18 +40,21 @@ class Captured:
         self.objects: list[tuple[str, Any]] = []
         # Whether `text` may be different at the first call.
         self.may_change = False
+
         parts: list[str] = []
         functions = [function]
         seen = {id(function): 0}
         innermost = inspect.unwrap(function)
-        for one in functions:
-            for name, value in _variables(one, is_memoized=one is innermost):
+
+        for current in functions:
+            for name, value in _variables(current, is_memoized=current is innermost):
                 self.names.add(name)
                 if name in ignored or name == "__class__":
                     continue
                 if name == function.__name__ and (value is _UNASSIGNED or _wraps(value, innermost)):
                     # A recursive function captures itself.
                     continue
+
                 if value is _UNASSIGNED:
                     self.may_change = True
                 elif id(value) in seen:
@@ -59,17 +62,18 @@ class Captured:
                 elif _is_function(value):
                     seen[id(value)] = len(functions)
                     functions.append(value)
-                    kind = type(value)
-                    parts.append(
-                        f"{name}={name_of_helper(value, innermost) if kind is FunctionType else kind.__name__}"
-                    )
+                    cls = type(value)
+                    helper_name = name_of_helper(value, innermost) if cls is FunctionType else cls.__name__
+                    parts.append(f"{name}={helper_name}")
                 elif (text := _text_if_immutable(value)) is not None:
                     self.may_change = True
                     parts.append(f"{name}={text}")
                 elif type(value) is not object:
                     self.objects.append((name, value))
-            if type(one) is FunctionType and hasattr(one, "__wrapped__"):
-                parts.append(f"@{one.__code__.co_qualname}")
+
+            if type(current) is FunctionType and hasattr(current, "__wrapped__"):
+                parts.append(f"@{current.__code__.co_qualname}")
+
         self.text = f"[{bounded(', '.join(parts))}]" if parts else ""
 
 
@@ -85,21 +89,22 @@ def _wraps(value: Any, function: Any) -> bool:
 
 
 def _variables(function: Any, *, is_memoized: bool) -> Iterator[tuple[str, Any]]:
-    kind = type(function)
-    if kind is functools.partial:
+    cls = type(function)
+    if cls is functools.partial:
         yield "func", function.func
-        yield from ((f"args[{place}]", value) for place, value in enumerate(function.args))
+        yield from ((f"args[{position}]", value) for position, value in enumerate(function.args))
         yield from sorted(function.keywords.items())
-    elif kind is MethodType and not is_memoized:
+    elif cls is MethodType and not is_memoized:
         yield "__func__", function.__func__
         yield "__self__", function.__self__
-    elif kind is FunctionType:
+    elif cls is FunctionType:
         code = function.__code__
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             try:
                 yield name, cell.cell_contents
             except ValueError:
                 yield name, _UNASSIGNED
+
         if "<" in code.co_qualname:
             # A default is another way to capture a value, as in `lambda tenant=tenant: ..`.
             names = reversed(code.co_varnames[: code.co_argcount])
@@ -107,6 +112,7 @@ def _variables(function: Any, *, is_memoized: bool) -> Iterator[tuple[str, Any]]
             for name, value in (*positional, *(function.__kwdefaults__ or {}).items()):
                 if not (is_memoized and _has_text(value)):
                     yield name, value
+
     if hasattr(function, "__wrapped__"):
         yield "__wrapped__", function.__wrapped__
 
@@ -130,14 +136,15 @@ def _text_if_immutable(value: Any) -> str | None:
 
 def _fingerprint(value: Any) -> str | None:
     """Return a text that only the same or an equal object has, or None if there is none."""
-    kind = type(value)
-    if (kind in _COLLECTIONS and len(value) <= _ITEMS_MAX) or any(hasattr(kind, mark) for mark in _RECORD_MARKS):
+    cls = type(value)
+    is_small_collection = cls in _COLLECTIONS and len(value) <= _ITEMS_MAX
+    if is_small_collection or any(hasattr(cls, attribute) for attribute in _RECORD_ATTRIBUTES):
         with suppress(Exception):
             return digest(text_of(value))
     return None
 
 
-class _Object(NamedTuple):
+class _CapturedObject(NamedTuple):
     """A captured object, without a reference that would keep it alive."""
 
     address: int
@@ -145,7 +152,7 @@ class _Object(NamedTuple):
     fingerprint: str | None
 
     @classmethod
-    def of(cls, value: Any) -> _Object:
+    def of(cls, value: Any) -> _CapturedObject:
         identity = identity_of(value) if type(value).__weakrefoffset__ else None
         return cls(id(value), identity, _fingerprint(value))
 
@@ -160,35 +167,40 @@ class _Object(NamedTuple):
         return self.fingerprint is not None and self.fingerprint == _fingerprint(value)
 
 
-class _First(NamedTuple):
+class _FirstDefinition(NamedTuple):
     """The first function that was memoized under a name."""
 
     function: weakref.ref[Any]
     text: str
-    objects: list[_Object]
+    objects: list[_CapturedObject]
 
 
-_first_by_cache: weakref.WeakKeyDictionary[Any, dict[str, _First]] = weakref.WeakKeyDictionary()
+_first_by_cache: weakref.WeakKeyDictionary[Any, dict[str, _FirstDefinition]] = weakref.WeakKeyDictionary()
 
 
 def distinct_name(cache: Any, name: str, function: Any, captured: Captured) -> str:
     """Return a name for a function that includes what it captured. Warns if that cannot tell it from another one."""
     if not type(function).__weakrefoffset__:
         return name
-    known = _first_by_cache.setdefault(cache, {})
+
+    first_by_name = _first_by_cache.setdefault(cache, {})
     if "<" in function.__qualname__:
         name += captured.text
-    elif known.get(name, captured).text != captured.text:
+    elif first_by_name.get(name, captured).text != captured.text:
         # A function of a module keeps its name, unless it is memoized again with other decorators.
         name += captured.text or "[]"
-    first = known.get(name)
+
+    first = first_by_name.get(name)
     if first is None:
-        if len(known) >= _NAMES_MAX:
-            for old in [old for old in list(known) if "<" in old][: _NAMES_MAX // 2]:
-                known.pop(old, None)
-        objects = [_Object.of(value) for _, value in captured.objects]
-        known[name] = _First(weakref.ref(function), captured.text, objects)
+        if len(first_by_name) >= _NAMES_MAX:
+            nested_names = [known_name for known_name in list(first_by_name) if "<" in known_name]
+            for nested_name in nested_names[: _NAMES_MAX // 2]:
+                first_by_name.pop(nested_name, None)
+
+        objects = [_CapturedObject.of(value) for _, value in captured.objects]
+        first_by_name[name] = _FirstDefinition(weakref.ref(function), captured.text, objects)
         return name
+
     is_alive = first.function() is not None
     pairs = zip(first.objects, captured.objects, strict=False)
     if differing := [variable for old, (variable, value) in pairs if not old.matches(value, is_alive=is_alive)]:
@@ -210,5 +222,5 @@ def _caller_level() -> int:
     level = 1
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).partition(".")[0] == package:
         frame = frame.f_back
-        level = level + 1
+        level += 1
     return level

@@ -25,14 +25,14 @@ _EARLIER_MAX: Final = 8
 _KEY_ADVICE: Final = "Pass cache.make_key(key) as the key, or call cache.get_or_set"
 MEMOIZE_ADVICE: Final = 'Pass a key= that calls make_key, such as key=lambda number: cache.make_key(f"order:{number}")'
 
-_recent: Final[ContextVar[tuple[str, ...]]] = ContextVar("dcc_made_keys", default=())
+_recent_keys: Final[ContextVar[tuple[str, ...]]] = ContextVar("dcc_made_keys", default=())
 # The caches whose keys must come from `make_key`, and the calls that each has warned about.
 _warned: Final[weakref.WeakKeyDictionary[Any, set[str]]] = weakref.WeakKeyDictionary()
 
 
 def record(key: str) -> str:
     """Tell `check_keys` that a backend has made this key, and return it."""
-    _recent.set((key, *_recent.get()[:_EARLIER_MAX]))
+    _recent_keys.set((key, *_recent_keys.get()[:_EARLIER_MAX]))
     return key
 
 
@@ -51,8 +51,9 @@ def check_keys(cache: object, call: str, keys: Collection[object], advice: str =
     warned = _warned.get(cache)
     if warned is None or call in warned or not keys:
         return
-    if any(str(made) in str(key) for key in keys for made in _recent.get()):
+    if any(str(made_key) in str(key) for key in keys for made_key in _recent_keys.get()):
         return
+
     warned.add(call)
     _LOG.warning(
         "%s does not apply the KEY_FUNCTION or make_key of the Django backend, so tenants that it keeps apart "

@@ -19,27 +19,28 @@ if TYPE_CHECKING:
 
 
 def _pydantic_model(model: Any) -> object:
-    kind = type(model)
+    cls = type(model)
     parts: tuple[Any, ...]
-    if hasattr(kind, "model_fields"):
-        fields = kind.model_fields
-        given = model.model_fields_set
+    if hasattr(cls, "model_fields"):
+        fields = cls.model_fields
+        fields_set = model.model_fields_set
         values = {name: getattr(model, name, ...) for name in fields}
         parts = values, model.__pydantic_extra__ or None, model.__pydantic_private__ or None
     else:
         # pydantic 1
-        fields = kind.__fields__
-        given = model.__fields_set__
+        fields = cls.__fields__
+        fields_set = model.__fields_set__
         values = vars(model)
-        parts = values, {name: getattr(model, name, ...) for name in kind.__private_attributes__}
+        parts = values, {name: getattr(model, name, ...) for name in cls.__private_attributes__}
+
     # `exclude_unset` tells a field that was given from one that was not. Usually the value shows which it is, so only
     # the exceptions are listed, and other models keep the keys that earlier releases gave them.
-    is_given = {
-        name: name in given
+    set_exceptions = {
+        name: name in fields_set
         for name, field in fields.items()
-        if values.get(name, ...) is not ... and (name in given) == _is_default(values[name], field)
+        if values.get(name, ...) is not ... and (name in fields_set) == _is_default(values[name], field)
     }
-    return (*parts, is_given) if is_given else parts
+    return (*parts, set_exceptions) if set_exceptions else parts
 
 
 def _is_default(value: Any, field: Any) -> bool:
@@ -49,10 +50,12 @@ def _is_default(value: Any, field: Any) -> bool:
     if factory is not None:
         # Another factory may have side effects, or give a new value each time.
         return factory in (list, dict, set, tuple, frozenset) and type(value) is factory and not value
-    kind: Any = type(default)
-    if default is not None and kind.__eq__ is object.__eq__ and not isinstance(default, enum.Enum):
+
+    cls: Any = type(default)
+    if default is not None and cls.__eq__ is object.__eq__ and not isinstance(default, enum.Enum):
         # It equals only itself, though another object may have its key text.
         return False
+
     try:
         return bool(value == default)
     except Exception:  # noqa: BLE001 - an array has no truth value, and a program's own `__eq__` may raise anything
@@ -68,11 +71,11 @@ def _pydantic_secret(secret: Any) -> object:
 
 
 def _attrs_instance(instance: Any) -> object:
-    kind = type(instance)
-    fields = kind.__attrs_attrs__
+    cls = type(instance)
+    fields = cls.__attrs_attrs__
     # Attributes that are not fields count too, as a subclass or `__attrs_post_init__` may set them.
     others = getattr(instance, "__dict__", {}).keys() - {field.name for field in fields} - {"_attrs_cached_hash"}
-    names = [name for name in others if not isinstance(getattr(kind, name, None), functools.cached_property)]
+    names = [name for name in others if not isinstance(getattr(cls, name, None), functools.cached_property)]
     return {name: getattr(instance, name, ...) for name in (*names, *(field.name for field in fields if field.eq))}
 
 
@@ -95,6 +98,7 @@ def _numpy_array(array: Any) -> object:
     if type(array).__module__.partition(".")[0] != "numpy":
         # A subclass may have more state, such as a unit.
         raise UnkeyableError(class_name(type(array)))
+
     dtype = array.dtype
     if dtype.names:
         # By field, because the padding between fields is arbitrary.
@@ -159,25 +163,25 @@ _REDUCERS: Final[dict[tuple[str, str], Callable[[Any], object]]] = {
 }
 
 
-def _bases(kind: type) -> list[tuple[str, str]]:
-    return [(str(base.__module__).partition(".")[0], base.__name__) for base in kind.__mro__]
+def _bases(cls: type) -> list[tuple[str, str]]:
+    return [(str(base.__module__).partition(".")[0], base.__name__) for base in cls.__mro__]
 
 
-def reducer_of(kind: type) -> Callable[[Any], object] | None:
+def reducer_of(cls: type) -> Callable[[Any], object] | None:
     """Return the function that reduces instances of a class to what identifies them, or None."""
-    known = next((_REDUCERS[base] for base in _bases(kind) if base in _REDUCERS), None)
-    return _attrs_instance if known is None and hasattr(kind, "__attrs_attrs__") else known
+    reducer = next((_REDUCERS[base] for base in _bases(cls) if base in _REDUCERS), None)
+    return _attrs_instance if reducer is None and hasattr(cls, "__attrs_attrs__") else reducer
 
 
-def is_django_proxy(kind: type) -> bool:
+def is_django_proxy(cls: type) -> bool:
     """Return whether a class is one of Django's lazy objects, such as that of `request.user`."""
-    return ("django", "LazyObject") in _bases(kind)
+    return ("django", "LazyObject") in _bases(cls)
 
 
-def has_fixed_key(kind: type) -> bool:
+def has_fixed_key(cls: type) -> bool:
     """Return whether an instance keeps its key while it lives: it is frozen, or it is a Django row or visitor."""
-    if ("pydantic", "BaseModel") in _bases(kind):
-        return bool(getattr(kind, "model_config", {}).get("frozen"))
-    if not {("django", "Model"), ("django", "AnonymousUser")}.isdisjoint(_bases(kind)):
+    if ("pydantic", "BaseModel") in _bases(cls):
+        return bool(getattr(cls, "model_config", {}).get("frozen"))
+    if not {("django", "Model"), ("django", "AnonymousUser")}.isdisjoint(_bases(cls)):
         return True
-    return getattr(kind.__setattr__, "__name__", "") == "_frozen_setattrs"
+    return getattr(cls.__setattr__, "__name__", "") == "_frozen_setattrs"

@@ -29,15 +29,18 @@ def module_name(module: str) -> str:
     """Return the importable name of a module. Resolves `__main__`, also in a spawned process."""
     if module not in _MAIN:
         return module
+
     main = sys.modules.get(module)
     spec = getattr(main, "__spec__", None)
     path = getattr(main, "__file__", None)
-    return spec.name if spec is not None else Path(path).stem if path else "__main__"
+    if spec is not None:
+        return str(spec.name)
+    return Path(path).stem if path else "__main__"
 
 
-def class_name(kind: type) -> str:
+def class_name(cls: type) -> str:
     """Return the module and qualified name of a class."""
-    return f"{module_name(kind.__module__)}.{kind.__qualname__}"
+    return f"{module_name(cls.__module__)}.{cls.__qualname__}"
 
 
 def name_of(function: Any) -> str:
@@ -47,14 +50,16 @@ def name_of(function: Any) -> str:
     code = getattr(inner, "__code__", None)
     if code is None:
         return f"{module}.{function.__qualname__}"
+
     origin = _origin_suffix(_origin(inner), code)
     if _is_from_file(inner):
         return f"{module}.{_name_in_file(function, code)}{origin}"
+
     # There is no file in which to look for other functions of this name.
     line, column = _position(code)
-    place = f":{line}" if "<" in function.__qualname__ else ""
-    place += f".{column}" if "<lambda>" in function.__qualname__ else ""
-    return f"{module}.{function.__qualname__}{place}{origin}"
+    location = f":{line}" if "<" in function.__qualname__ else ""
+    location += f".{column}" if "<lambda>" in function.__qualname__ else ""
+    return f"{module}.{function.__qualname__}{location}{origin}"
 
 
 def name_of_helper(helper: FunctionType, user: Any) -> str:
@@ -64,8 +69,8 @@ def name_of_helper(helper: FunctionType, user: Any) -> str:
     depend on whether the file was run or imported.
     """
     inner = inspect.unwrap(helper)
-    is_beside = type(inner) is FunctionType and inner.__globals__ is getattr(user, "__globals__", None)
-    if not (is_beside and "<" in user.__qualname__ and _is_from_file(inner)):
+    is_in_same_module = type(inner) is FunctionType and inner.__globals__ is getattr(user, "__globals__", None)
+    if not (is_in_same_module and "<" in user.__qualname__ and _is_from_file(inner)):
         return name_of(helper)
     return helper.__qualname__ + _namesake_suffix(inner.__code__, inner.__code__.co_filename, helper.__qualname__)
 
@@ -81,6 +86,7 @@ def other_names_of(function: Any) -> list[str]:
     path = getattr(inner, "__globals__", {}).get("__file__")
     if code is None or not path or not has_main_guard(code.co_filename):
         return []
+
     name = _name_in_file(function, code)
     if _script_of(inner) is None:
         return [f"{Path(path).stem}.{name}{_origin_suffix(os.path.realpath(path), code)}"]
@@ -116,9 +122,11 @@ def _namesake_suffix(code: CodeType, filename: str, qualname: str) -> str:
     namesakes = definitions(filename, code.co_qualname)
     if len(namesakes) == 1 and code.co_qualname == qualname and not qualname.endswith("<lambda>"):
         return ""
-    text = _constant(code)
-    earlier = sum(_position(other) < _position(code) and _constant(other) == text for other in namesakes)
-    return f":{digest(text, 8)}{f'.{earlier}' if earlier else ''}"
+
+    text = _stable_text(code)
+    earlier = sum(_position(other) < _position(code) and _stable_text(other) == text for other in namesakes)
+    ordinal = f".{earlier}" if earlier else ""
+    return f":{digest(text, 8)}{ordinal}"
 
 
 def _position(code: CodeType) -> tuple[int, int]:
@@ -127,7 +135,7 @@ def _position(code: CodeType) -> tuple[int, int]:
 
 
 def _origin_suffix(origin: object, code: CodeType) -> str:
-    return "" if origin is None else f"~{digest(repr((origin, _constant(code))), 8)}"
+    return "" if origin is None else f"~{digest(repr((origin, _stable_text(code))), 8)}"
 
 
 def _is_from_file(function: Any) -> bool:
@@ -152,9 +160,11 @@ def _origin(function: Any) -> object:
     """Return what identifies the program that defined a function, or None if the name of its module does."""
     namespace = getattr(function, "__globals__", {})
     source = function.__code__.co_filename
+
     if "get_ipython" in namespace and namespace.get("__name__") in _MAIN:
         path = namespace.get("__vsc_ipynb_file__") or namespace.get("__session__") or os.getenv("JPY_SESSION_NAME")
         return str(path or namespace.get("__file__") or Path.cwd()), _globals_read(function)
+
     if namespace.get("__name__") in _MAIN:
         if (script := _script_of(function)) is not None:
             return os.path.realpath(script)
@@ -163,6 +173,7 @@ def _origin(function: Any) -> object:
         # Workers that run one `python -c` program share results, as those of a script do.
         is_program = namespace is getattr(sys.modules.get("__main__"), "__dict__", None) and not hasattr(sys, "ps1")
         return "" if is_program else _globals_read(function)
+
     is_generated = source.startswith("<") and not source.startswith("<frozen ")
     return _globals_read(function) if is_generated else None
 
@@ -174,6 +185,7 @@ def _globals_read(function: Any) -> list[tuple[str, object]]:
     # The function's own name still refers to its previous definition.
     seen = {function.__name__}
     pending = [function.__code__]
+
     while pending:
         for name in {name for code in nested_code(pending.pop()) for name in code.co_names} - seen:
             seen.add(name)
@@ -181,29 +193,31 @@ def _globals_read(function: Any) -> list[tuple[str, object]]:
             if inspect.getattr_static(value, "__wrapped__", None) is not None:
                 value = inspect.unwrap(value)
             if type(value) is FunctionType and value.__globals__ is namespace:
-                found[name] = _constant(value.__code__), _constant(value.__defaults__)
+                found[name] = _stable_text(value.__code__), _stable_text(value.__defaults__)
                 pending.append(value.__code__)
             elif value is not None:
-                found[name] = _constant(value)
+                found[name] = _stable_text(value)
+
     return sorted(found.items())
 
 
-def _constant(value: Any) -> str:
+def _stable_text(value: Any) -> str:
     """Return a text for code or a constant that is the same in every process. Other objects give only their class."""
-    kind = type(value)
-    if kind is CodeType:
+    cls = type(value)
+    if cls is CodeType:
         names = (value.co_names, value.co_varnames, value.co_freevars)
-        return digest(_constant((value.co_code, value.co_exceptiontable, value.co_consts, names)))
-    if kind is tuple:
-        return digest(repr(list(map(_constant, value))))
-    if kind is frozenset:
-        return digest(f"frozenset{sorted(map(_constant, value))}")
-    if kind in FROZEN_DICTS:
-        return digest(f"frozendict{sorted(map(_constant, value.items()))}")
-    if kind is int:
+        return digest(_stable_text((value.co_code, value.co_exceptiontable, value.co_consts, names)))
+    if cls is tuple:
+        return digest(repr(list(map(_stable_text, value))))
+    if cls is frozenset:
+        return digest(f"frozenset{sorted(map(_stable_text, value))}")
+    if cls in FROZEN_DICTS:
+        return digest(f"frozendict{sorted(map(_stable_text, value.items()))}")
+    if cls is int:
         return hex(value)
-    is_constant = kind in _CONSTANTS or kind.__module__.partition(".")[0] in {"datetime", "decimal", "pathlib", "uuid"}
-    return repr(value) if is_constant else kind.__qualname__
+
+    is_constant = cls in _CONSTANTS or cls.__module__.partition(".")[0] in {"datetime", "decimal", "pathlib", "uuid"}
+    return repr(value) if is_constant else cls.__qualname__
 
 
 # The live functions that use each name without a line number, by id. They all come from one place in the source.
@@ -217,17 +231,18 @@ def unique_name_of(function: Any) -> str:
     if "~" in name:
         # The name has a digest of the code.
         return name
+
     users = _functions_by_name.setdefault(name, weakref.WeakValueDictionary())
     first = next((user for reference in users.valuerefs() if (user := reference()) is not None), function)
     other = getattr(inspect.unwrap(first), "__code__", None)
-    if code is None or other is None or _place(code) == _place(other):
+    if code is None or other is None or _definition_site(code) == _definition_site(other):
         with suppress(TypeError):
             users[id(function)] = function
         return name
     return f"{name}:{code.co_firstlineno}"
 
 
-def _place(code: Any) -> tuple[str, int]:
+def _definition_site(code: Any) -> tuple[str, int]:
     return code.co_filename, code.co_firstlineno
 
 
@@ -241,16 +256,17 @@ if hasattr(os, "register_at_fork"):
 
 def identity_of(instance: Any) -> str:
     """Return a name that only this object has, in this process. Raises UnkeyableError if it has no weak references."""
-    number = id(instance)
-    known = identities.get(number)
-    if known is None or known[0]() is not instance:
+    instance_id = id(instance)
+    identity = identities.get(instance_id)
+    if identity is None or identity[0]() is not instance:
         try:
-            reference = weakref.ref(instance, lambda _: identities.pop(number, None))
+            reference = weakref.ref(instance, lambda _: identities.pop(instance_id, None))
         except TypeError:
             raise UnkeyableError(class_name(type(instance))) from None
-        fresh = (reference, f"{type(instance).__qualname__}#{uuid.uuid4().hex}", 0)
+
+        new_identity = (reference, f"{type(instance).__qualname__}#{uuid.uuid4().hex}", 0)
         # Threads that make the first call together must agree on one name.
-        known = identities.setdefault(number, fresh)
-        if known[0]() is not instance:
-            known = identities[number] = fresh
-    return known[1]
+        identity = identities.setdefault(instance_id, new_identity)
+        if identity[0]() is not instance:
+            identity = identities[instance_id] = new_identity
+    return identity[1]

@@ -34,7 +34,7 @@ _IMMUTABLE: Final = (str, bytes, int, float, tuple, frozenset, slice, enum.Enum,
 _DEPTH_MAX: Final = 200
 # After writing this many characters, start again and hash each long part. Otherwise a value that refers to one part
 # many times would have a text far larger than itself.
-_WRITTEN_MAX: Final = 2**25
+_WRITTEN_CHARS_MAX: Final = 2**25
 # A sequence of up to this many plain values needs none of these checks.
 _FLAT_MAX: Final = 32
 
@@ -48,18 +48,18 @@ class _TooLongError(Exception):
 
 def text_of(value: Any) -> str:
     """Return the key text of a value. Raises UnkeyableError if instances of its class cannot be told apart."""
-    kind = type(value)
+    cls = type(value)
     try:
-        if kind in _PLAIN:
+        if cls in _PLAIN:
             return repr(value)
-        if (kind is tuple or kind is list) and len(value) <= _FLAT_MAX and _PLAIN.issuperset(map(type, value)):
-            return repr(value) if kind is list else f"({', '.join(map(repr, value))},)"
+        if (cls is tuple or cls is list) and len(value) <= _FLAT_MAX and _PLAIN.issuperset(map(type, value)):
+            return repr(value) if cls is list else f"({', '.join(map(repr, value))},)"
     except ValueError:
         # An int with too many digits.
         pass
 
     # The first argument of every class method.
-    if issubclass(kind, type) and not hasattr(kind, "__cache_key__"):
+    if issubclass(cls, type) and not hasattr(cls, "__cache_key__"):
         return _text_of_class(value)
     return _write(_Writer, value)
 
@@ -70,15 +70,17 @@ def _text_of_class(value: type) -> str:
 
 def text_of_self(instance: Any) -> str:
     """Return the key text of the `self` of a method: that of its value, or else a name for this one object."""
-    kind: Any = type(instance)
-    if hasattr(kind, "__cache_key__") or kind not in _opaque_classes:
+    cls: Any = type(instance)
+    if hasattr(cls, "__cache_key__") or cls not in _opaque_classes:
         with suppress(TypeError):
             return text_of(instance)
         return identity_of(instance)
+
     name = identity_of(instance)
     # The native key builder looks for a `__cache_key__` on the instance, which must not run its code.
-    if not hasattr(kind, "__getattr__") and kind.__getattribute__ is object.__getattribute__:
-        identities[id(instance)] = identities[id(instance)][0], name, id(kind)
+    if not hasattr(cls, "__getattr__") and cls.__getattribute__ is object.__getattribute__:
+        reference = identities[id(instance)][0]
+        identities[id(instance)] = (reference, name, id(cls))
     return name
 
 
@@ -110,101 +112,114 @@ class _Writer:
         self._seen: dict[int, tuple[object, str | None, int]] = {}
 
     def text(self, value: Any) -> str:
-        kind = type(value)
-        if kind in _SCALARS or (kind is str and len(value) <= CHARS_MAX):
+        cls = type(value)
+        if cls in _SCALARS or (cls is str and len(value) <= CHARS_MAX):
             try:
                 return repr(value)
             except ValueError:
                 # Python limits decimal digits, because they take quadratic time.
                 return hex(value)
+
         if (seen := self._seen.get(id(value))) is not None:
             _, text, cost = seen
             if text is None:
-                raise UnkeyableError(f"a {class_name(kind)} that contains itself (a cycle)")
+                raise UnkeyableError(f"a {class_name(cls)} that contains itself (a cycle)")
             # Count it again, so that the key does not depend on whether equal parts are one object.
             self._written += cost
         else:
             if self._depth >= _DEPTH_MAX:
                 raise UnkeyableError(f"a value that is nested more than {_DEPTH_MAX} levels deep")
-            before, self._seen[id(value)] = self._written, (value, None, 0)
+
+            written_before = self._written
+            self._seen[id(value)] = (value, None, 0)
             self._depth += 1
-            text = self._describe(value, kind)
+            text = self._describe(value, cls)
             self._depth -= 1
+
             text = bounded(text) if self._is_hashing else text
             self._written += len(text)
-            self._seen[id(value)] = value, text, self._written - before
-        if self._written > _WRITTEN_MAX and not self._is_hashing:
+            self._seen[id(value)] = value, text, self._written - written_before
+
+        if self._written > _WRITTEN_CHARS_MAX and not self._is_hashing:
             raise _TooLongError
         return text
 
-    def _describe(self, value: Any, kind: Any) -> str:
+    def _describe(self, value: Any, cls: Any) -> str:
         # Recurse only through list comprehensions. `map` and generators use the C stack, which may be small.
         text = self.text
-        if kind is tuple or kind is list:
+        if cls is tuple or cls is list:
             inner = ", ".join([text(item) for item in value])
-            return f"[{inner}]" if kind is list else f"({inner},)"
-        if kind is dict or kind in FROZEN_DICTS:
+            return f"[{inner}]" if cls is list else f"({inner},)"
+        if cls is dict or cls in FROZEN_DICTS:
             inner = "{" + ", ".join(sorted([f"{text(key)}: {text(item)}" for key, item in value.items()])) + "}"
-            return inner if kind is dict else f"frozendict({inner})"
-        if kind in _STRINGS:
+            return inner if cls is dict else f"frozendict({inner})"
+        if cls in _STRINGS:
             return repr(value)
-        if kind is set or kind is frozenset:
-            return f"{kind.__name__}({', '.join(sorted([text(item) for item in value]))})"
-        if kind is defaultdict or kind is Counter:
-            return f"{kind.__name__}({text(dict(value))})"
-        if kind is OrderedDict or kind is deque:
-            return f"{kind.__name__}({text(list(value.items() if kind is OrderedDict else value))})"
-        if kind is slice:
+        if cls is set or cls is frozenset:
+            return f"{cls.__name__}({', '.join(sorted([text(item) for item in value]))})"
+        if cls is defaultdict or cls is Counter:
+            return f"{cls.__name__}({text(dict(value))})"
+        if cls is OrderedDict or cls is deque:
+            return f"{cls.__name__}({text(list(value.items() if cls is OrderedDict else value))})"
+        if cls is slice:
             return f"slice({text(value.start)}, {text(value.stop)}, {text(value.step)})"
-        cache_key = getattr(kind, "__cache_key__", None)
+
+        cache_key = getattr(cls, "__cache_key__", None)
         if cache_key is not None:
-            return f"{class_name(kind)}({text(cache_key(value))})"
-        if issubclass(kind, enum.Enum):
-            return f"{class_name(kind)}.{value.name}" if value.name else f"{class_name(kind)}({value.value!r})"
+            return f"{class_name(cls)}({text(cache_key(value))})"
+        if issubclass(cls, enum.Enum):
+            return f"{class_name(cls)}.{value.name}" if value.name else f"{class_name(cls)}({value.value!r})"
+
         for base in (str, int, float, bytes):
-            if issubclass(kind, base):
+            if issubclass(cls, base):
                 # Ignore the repr of the subclass. A numpy scalar gets the key of the equal Python value.
                 plain = base.__repr__(value)
-                return plain if kind.__module__ == "numpy" else f"{class_name(kind)}({plain})"
-        if kind.__module__ in _PLAIN_MODULES:
+                return plain if cls.__module__ == "numpy" else f"{class_name(cls)}({plain})"
+
+        if cls.__module__ in _PLAIN_MODULES:
             zone = getattr(value, "tzinfo", None)
             if zone is not None and _has_no_repr(zone):
-                return f"{kind.__name__}({value.isoformat()!r}, {class_name(type(zone))})"
+                return f"{cls.__name__}({value.isoformat()!r}, {class_name(type(zone))})"
             return repr(value)
-        if issubclass(kind, PurePath):
-            return f"{kind.__name__}({str(value)!r})"
-        if "__dataclass_fields__" in kind.__dict__ and _is_described_by_fields(value):
+        if issubclass(cls, PurePath):
+            return f"{cls.__name__}({str(value)!r})"
+
+        if "__dataclass_fields__" in cls.__dict__ and _is_described_by_fields(value):
             names = [field.name for field in dataclasses.fields(value) if field.compare]
-            return f"{class_name(kind)}({', '.join([f'{name}={text(getattr(value, name))}' for name in names])})"
-        if issubclass(kind, tuple):
+            return f"{class_name(cls)}({', '.join([f'{name}={text(getattr(value, name))}' for name in names])})"
+        if issubclass(cls, tuple):
             # Include the field names: the row classes of different queries may share one name.
             inner = ", ".join([text(item) for item in value])
-            return f"{class_name(kind)}{list(getattr(kind, '_fields', ()))}({inner})"
-        return self._describe_other(value, kind)
+            return f"{class_name(cls)}{list(getattr(cls, '_fields', ()))}({inner})"
+        return self._describe_other(value, cls)
 
-    def _describe_other(self, value: Any, kind: Any) -> str:
-        if kind.__module__ == "numpy" and getattr(value, "shape", None) == () and hasattr(value, "dtype"):
+    def _describe_other(self, value: Any, cls: Any) -> str:
+        if cls.__module__ == "numpy" and getattr(value, "shape", None) == () and hasattr(value, "dtype"):
             if value.dtype.kind in "OV":
                 return f"{value.dtype}({self.text(value.item())})"
             # A numpy number gets the key of the equal Python number. Dates and durations need their unit.
             number = value.item()
             is_plain = type(number) in _PLAIN and value.dtype.kind not in "mM"
             return self.text(number) if is_plain else f"{value.dtype}({value!s})"
-        if (reduce := _reduce_time if issubclass(kind, _TIMES) else reducer_of(kind)) is not None:
-            return f"{class_name(kind)}({self.text(reduce(value))})"
-        if is_django_proxy(kind):
+
+        reduce = _reduce_time if issubclass(cls, _TIMES) else reducer_of(cls)
+        if reduce is not None:
+            return f"{class_name(cls)}({self.text(reduce(value))})"
+        if is_django_proxy(cls):
             # Reading `__class__` loads the object.
             _ = value.__class__
             return self.text(value._wrapped)
-        if kind is functools.partial:
+
+        if cls is functools.partial:
             return f"partial{self.text((value.func, value.args, value.keywords))}"
         if isinstance(value, type) or (inspect.isroutine(value) and hasattr(value, "__qualname__")):
             return self._describe_routine(value)
-        if any(base.__module__ in {"decimal", "fractions", "uuid"} for base in kind.__mro__):
-            return f"{class_name(kind)}({str(value)!r})"
-        if not dataclasses.is_dataclass(kind):
-            _opaque_classes.add(kind)
-        raise UnkeyableError(class_name(kind))
+        if any(base.__module__ in {"decimal", "fractions", "uuid"} for base in cls.__mro__):
+            return f"{class_name(cls)}({str(value)!r})"
+
+        if not dataclasses.is_dataclass(cls):
+            _opaque_classes.add(cls)
+        raise UnkeyableError(class_name(cls))
 
     def _describe_routine(self, value: Any) -> str:
         name = value.__qualname__
@@ -224,20 +239,22 @@ class _ImmutableWriter(_Writer):
 
     __slots__ = ()
 
-    def _describe(self, value: Any, kind: Any) -> str:
-        if hasattr(kind, "__cache_key__") or has_fixed_key(kind):
+    def _describe(self, value: Any, cls: Any) -> str:
+        if hasattr(cls, "__cache_key__") or has_fixed_key(cls):
             return text_of(value)
-        if issubclass(kind, type):
+
+        if issubclass(cls, type):
             is_fixed = "<" not in value.__qualname__
-        elif kind is BuiltinFunctionType:
+        elif cls is BuiltinFunctionType:
             is_fixed = True
         else:
-            is_frozen = getattr(getattr(kind, "__dataclass_params__", None), "frozen", False)
-            is_number = kind.__module__ == "numpy" and hasattr(kind, "__float__") and kind.__hash__ is not None
-            is_fixed = is_frozen or is_number or issubclass(kind, _IMMUTABLE) or kind.__module__ in _PLAIN_MODULES
+            is_frozen = getattr(getattr(cls, "__dataclass_params__", None), "frozen", False)
+            is_number = cls.__module__ == "numpy" and hasattr(cls, "__float__") and cls.__hash__ is not None
+            is_fixed = is_frozen or is_number or issubclass(cls, _IMMUTABLE) or cls.__module__ in _PLAIN_MODULES
+
         if not is_fixed:
-            raise UnkeyableError(class_name(kind))
-        return super()._describe(value, kind)
+            raise UnkeyableError(class_name(cls))
+        return super()._describe(value, cls)
 
 
 def _has_no_repr(value: object) -> bool:
@@ -250,6 +267,7 @@ def _reduce_time(value: Any) -> object:
     state = {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
     if isinstance(value, datetime.timedelta):
         return value.days, value.seconds, value.microseconds, repr(value), state
+
     zone = getattr(value, "tzinfo", None)
     zone_name = class_name(type(zone)) if _has_no_repr(zone) else repr(zone)
     return value.isoformat(), zone_name, getattr(value, "fold", 0), state

@@ -45,6 +45,7 @@ def change_lock(folder: Path) -> Iterator[None]:
                     f"another process holds {folder / supervisor.CHANGE_LOCK}; nothing was done. Resume or end it"
                 )
             sleep(0.005)
+
         yield
     finally:
         if lock in _open_change_locks:

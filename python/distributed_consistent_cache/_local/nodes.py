@@ -66,12 +66,12 @@ class LocalNodes:
             with change_lock(self._folder):
                 self._start(self._folder)
 
-                before = files.fault()
+                previous_fault = files.fault()
                 # Cutting off a killed server does not bring its memory back.
-                files.set_fault(KILLED if before == KILLED and fault == CUT_OFF else fault)
+                files.set_fault(KILLED if previous_fault == KILLED and fault == CUT_OFF else fault)
                 if supervisor.apply_faults(self._folder):
                     return
-                files.set_fault(before)
+                files.set_fault(previous_fault)
         except OSError as error:
             raise CacheError(f"cannot change the node: {error}; nothing was done. Try again") from error
 

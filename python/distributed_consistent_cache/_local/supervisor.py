@@ -72,9 +72,14 @@ def send_command(path: Path, command: str, *, seconds: float = 1.0) -> str | Non
         connection.settimeout(seconds)
         connection.connect(str(path))
         connection.sendall(f"{command}\r\n".encode())
+
         with connection.makefile("rb") as reply:
-            first = reply.readline().decode(errors="replace")
-            return reply.read(int(first[1:])).decode(errors="replace") if first.startswith("$") else first.strip()
+            first_line = reply.readline().decode(errors="replace")
+            if not first_line.startswith("$"):
+                return first_line.strip()
+
+            bulk_length = int(first_line[1:])
+            return reply.read(bulk_length).decode(errors="replace")
     return None
 
 
@@ -89,7 +94,8 @@ def limit_clients(path: Path, bytes_max: int) -> None:
     Invalidations queue up for a stopped process, and the server evicts entries to make room for them. At these limits
     it disconnects the process instead.
     """
-    hard, soft = (bytes_max * percent // 100 for percent in (OUTPUT_PERCENT, OUTPUT_SOFT_PERCENT))
+    hard = bytes_max * OUTPUT_PERCENT // 100
+    soft = bytes_max * OUTPUT_SOFT_PERCENT // 100
     send_command(path, f'CONFIG SET client-output-buffer-limit "normal {hard} {soft} {OUTPUT_SOFT_SECONDS}"')
     # Redis 6 refuses this, and has only the limit for each client.
     send_command(path, f"CONFIG SET maxmemory-clients {CLIENTS_PERCENT}%")
@@ -154,9 +160,9 @@ class NodeFiles:
             self.fault_file.unlink(missing_ok=True)
             return
 
-        draft = self.fault_file.with_suffix(".new")
-        draft.write_text(fault, encoding="utf-8")
-        draft.replace(self.fault_file)
+        temporary = self.fault_file.with_suffix(".new")
+        temporary.write_text(fault, encoding="utf-8")
+        temporary.replace(self.fault_file)
 
 
 def nodes_of(folder: Path) -> list[NodeFiles]:
@@ -171,8 +177,8 @@ def apply_faults(folder: Path) -> bool:
 
 def is_running(folder: Path) -> bool:
     """Return whether a server answers, or the supervisor does if all nodes have been failed."""
-    wanted = [node for node in nodes_of(folder) if node.fault() is None]
-    return any(is_ready(node.socket) for node in wanted) if wanted else apply_faults(folder)
+    healthy = [node for node in nodes_of(folder) if node.fault() is None]
+    return any(is_ready(node.socket) for node in healthy) if healthy else apply_faults(folder)
 
 
 class Server:
@@ -228,11 +234,11 @@ class Server:
 
     def set_reachable(self, *, is_reachable: bool) -> None:
         """Cut the server off from its clients, or undo that. Unlike SIGSTOP, this makes no call wait for a timeout."""
-        wanted = self.files.socket if is_reachable else self.files.hidden_socket
-        if self.socket == wanted:
+        target = self.files.socket if is_reachable else self.files.hidden_socket
+        if self.socket == target:
             return
 
-        self.socket = self.socket.replace(wanted)
+        self.socket = self.socket.replace(target)
         if not is_reachable:
             for kind in ("normal", "pubsub"):
                 send_command(self.socket, f"CLIENT KILL TYPE {kind}", seconds=START_TIMEOUT_SECONDS)
@@ -292,7 +298,7 @@ class Supervisor:
 
     def _step(self) -> bool:
         """Wait for a command, a server's exit or a timer, and react. Returns whether to keep running."""
-        restarts = [self.next_start[node] - time.monotonic() for node in self._missing()]
+        restarts = [self.next_start[node] - time.monotonic() for node in self._missing_nodes()]
         seconds = max(0.0, min([POLL_SECONDS, *restarts]))
         exit_pipes = [server.exit_pipe for server in self.servers.values()]
         readable = select.select([self.control.fileno(), *exit_pipes], [], [], seconds)[0]
@@ -343,13 +349,13 @@ class Supervisor:
         # A server that does not start must not cost the others their entries. With none left, the users try again.
         return self._start_missing() or bool(self.servers)
 
-    def _missing(self) -> list[NodeFiles]:
+    def _missing_nodes(self) -> list[NodeFiles]:
         return [node for node in self.nodes if node not in self.servers and node.fault() is None]
 
     def _start_missing(self) -> bool:
         """Start the servers that are due, all at once. Returns False if one does not start."""
         now = time.monotonic()
-        due = [node for node in self._missing() if self.next_start[node] <= now]
+        due = [node for node in self._missing_nodes() if self.next_start[node] <= now]
 
         for node in due:
             self.next_start[node] = now + RESTART_INTERVAL_SECONDS
@@ -377,7 +383,9 @@ class Supervisor:
         now = time.monotonic()
         users_mtime = os.fstat(self.users).st_mtime_ns
         if self._is_used() or users_mtime != self.last_users_mtime:
-            self.last_users_mtime, self.last_used = users_mtime, now
+            self.last_users_mtime = users_mtime
+            self.last_used = now
+
         if now - self.last_used > IDLE_SECONDS:
             return False
         fcntl.flock(self.users, fcntl.LOCK_UN)
@@ -405,10 +413,10 @@ def count_clients(path: Path) -> int:
 def file_id(file: int | Path) -> tuple[int, int] | None:
     """Return the device and inode of a file, or None if it does not exist."""
     try:
-        found = os.fstat(file) if isinstance(file, int) else file.stat()
+        status = os.fstat(file) if isinstance(file, int) else file.stat()
     except OSError:
         return None
-    return found.st_dev, found.st_ino
+    return status.st_dev, status.st_ino
 
 
 def _dies_with_parent() -> Callable[[], None] | None:
@@ -421,6 +429,7 @@ def _dies_with_parent() -> Callable[[], None] | None:
         library = ctypes.CDLL(None)
     except (ImportError, OSError):
         return None
+
     pr_set_pdeathsig = 1
     return lambda: library.prctl(pr_set_pdeathsig, signal.SIGKILL, 0, 0, 0)
 
@@ -433,12 +442,14 @@ def main(folder: Path, program: str) -> int:
         if is_running(folder):
             return 0
         time.sleep(0.005)
+
     child = os.fork()
     if child == 0:
         # Unblock signals that the parent process had blocked. SIGTERM then stops the server too.
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
         return Supervisor(folder, program, lock).run()
+
     while not apply_faults(folder):
         if os.waitpid(child, os.WNOHANG) != (0, 0):
             return 1
@@ -450,6 +461,7 @@ if __name__ == "__main__":
     # Leave the caller's session, so that signals such as Ctrl-C do not reach the server. A group leader cannot.
     if os.getpgrp() != os.getpid():
         os.setsid()
+
     # Keep neither the caller's files nor its working directory in use.
     os.closerange(3, min(os.sysconf("SC_OPEN_MAX"), 1 << 20))
     arguments = Path(sys.argv[1]).absolute(), str(Path(sys.argv[2]).absolute())

@@ -44,23 +44,25 @@ _UNTRACED: Final = {"never_seen": "unknown", "expired": "expired"}
 def read_report(cache: Cache[Any]) -> Report:
     """Return the report on a cache on servers. Raises CacheError for any other."""
     surveys = [_core.survey_servers(cache)]
-    if any(is_full(_server(server, "")) for server in cache.servers()):
+    if any(is_full(_server_row(server, "")) for server in cache.servers()):
         for _ in range(_REREADS_WHEN_FULL):
             time.sleep(_REREAD_SECONDS)
             surveys.append(_core.survey_servers(cache))
+
     survey = surveys[-1]
-    info = dict(surveys[-1]["info"])
-    servers = [_server(server, info.get(server.id, "")) for server in cache.servers()]
-    summaries, malformed = _newest({stored for one in surveys for stored in one["summaries"]})
+    info = dict(survey["info"])
+    servers = [_server_row(server, info.get(server.id, "")) for server in cache.servers()]
+    summaries, malformed = _newest({stored for reading in surveys for stored in reading["summaries"]})
     has_evicted = any(server["evictions"] != 0 for server in servers)
+
     report = {
         "prefix": survey["prefix"],
         "time": survey["time_ms"] / 1000,
         "window_seconds": (survey["time_ms"] - survey["since_ms"]) / 1000,
         "malformed_summaries": malformed,
-        **_of_processes(summaries),
-        **_of_releases(summaries),
-        **_of_groups(summaries, has_evicted=has_evicted),
+        **_process_totals(summaries),
+        **_release_totals(summaries),
+        **_group_totals(summaries, has_evicted=has_evicted),
         **_top_keys(summaries),
         "client_replicas": cache.replicas,
         "servers": servers,
@@ -79,19 +81,21 @@ def _newest(stored: Iterable[tuple[int, bytes, bytes]]) -> tuple[list[Summary], 
             malformed.add((period, process))
         elif known is None or known.time_ms < summary.time_ms:
             newest[period, process] = summary
+
     return sorted(newest.values(), key=lambda summary: summary.time_ms), len(malformed)
 
 
-def _server(status: ServerStatus, info: str) -> dict[str, Any]:
+def _server_row(status: ServerStatus, info: str) -> dict[str, Any]:
     fields = {name: value for name, _, value in (line.partition(":") for line in info.splitlines())}
     replicas = fields.get("connected_slaves", "")
+    is_valid_count = replicas.isascii() and replicas.isdigit() and len(replicas) < 10
+
     names = "id address state trouble version bytes_used bytes_max policy evictions missed advice"
-    return {name: getattr(status, name) for name in names.split()} | {
-        "replicas": int(replicas) if replicas.isascii() and replicas.isdigit() and len(replicas) < 10 else None
-    }
+    row = {name: getattr(status, name) for name in names.split()}
+    return row | {"replicas": int(replicas) if is_valid_count else None}
 
 
-def _of_processes(summaries: list[Summary]) -> dict[str, Any]:
+def _process_totals(summaries: list[Summary]) -> dict[str, Any]:
     latest = {summary.process: summary for summary in summaries}.values()
     return {
         "processes": len(latest),
@@ -101,12 +105,12 @@ def _of_processes(summaries: list[Summary]) -> dict[str, Any]:
             "stale": sum(summary.stale for summary in latest),
             "max_seconds": max((summary.stale_max_seconds for summary in latest), default=0.0),
         },
-        "near_scope": _of_near_scopes([summary.near_scope for summary in latest if summary.near_scope]),
+        "near_scope": _near_scope_totals([summary.near_scope for summary in latest if summary.near_scope]),
     }
 
 
-def _of_near_scopes(scopes: list[NearScope]) -> dict[str, Any]:
-    def commonest(prefixes: Iterable[str]) -> list[str]:
+def _near_scope_totals(scopes: list[NearScope]) -> dict[str, Any]:
+    def most_common(prefixes: Iterable[str]) -> list[str]:
         return [prefix for prefix, _ in Counter(filter(None, prefixes)).most_common(_TOP_KEYS)]
 
     return {
@@ -114,46 +118,54 @@ def _of_near_scopes(scopes: list[NearScope]) -> dict[str, Any]:
         "narrowed": sum(bool(scope.prefixes) for scope in scopes),
         "hits": sum(scope.hits for scope in scopes),
         "pushes": sum(scope.pushes for scope in scopes),
-        "kept": commonest(prefix for scope in scopes for prefix in scope.prefixes),
-        "most_pushed": commonest(scope.most_pushed for scope in scopes),
+        "kept": most_common(prefix for scope in scopes for prefix in scope.prefixes),
+        "most_pushed": most_common(scope.most_pushed for scope in scopes),
     }
 
 
-def _of_releases(summaries: list[Summary]) -> dict[str, Any]:
+def _release_totals(summaries: list[Summary]) -> dict[str, Any]:
     latest = {summary.process: summary for summary in summaries}.values()
     counts = Counter(summary.version for summary in latest)
     times = {summary.version: summary.time_ms / 1000 for summary in summaries}
     # The rarest release comes first, so that a forgotten worker is listed however many others there are.
     workers = sorted(latest, key=lambda summary: (counts[summary.version], summary.version, -summary.time_ms))
+
     return {
         "releases": [
             {"version": version, "processes": count, "time": times[version]}
             for version, count in counts.most_common(_RELEASES_MAX)
         ],
         "workers": [
-            {"pid": one.pid, "version": one.version, "time": one.time_ms / 1000} for one in workers[:_WORKERS_MAX]
+            {"pid": worker.pid, "version": worker.version, "time": worker.time_ms / 1000}
+            for worker in workers[:_WORKERS_MAX]
         ],
     }
 
 
-def _of_groups(summaries: list[Summary], *, has_evicted: bool) -> dict[str, Any]:
+def _group_totals(summaries: list[Summary], *, has_evicted: bool) -> dict[str, Any]:
     by_name: defaultdict[GroupName, list[tuple[bytes, Group]]] = defaultdict(list)
     for summary in summaries:
         for group in summary.groups:
             by_name[group.name].append((summary.process, group))
+
     clears = {summary.cleared_ms for summary in summaries}
-    groups = [_group(name, found, clears, has_evicted=has_evicted) for name, found in by_name.items()]
+    groups = [
+        _group_row(name, process_groups, clears, has_evicted=has_evicted) for name, process_groups in by_name.items()
+    ]
+
     # The digest in the name of a script's function is noise, unless it tells two versions apart.
-    short = Counter(_DIGEST.sub("", one["name"]) for one in groups)
-    for one in groups:
-        if one["function"] and short[plain := _DIGEST.sub("", one["name"])] == 1:
-            one["name"] = plain
+    short_name_counts = Counter(_DIGEST.sub("", row["name"]) for row in groups)
+    for row in groups:
+        if row["function"] and short_name_counts[plain := _DIGEST.sub("", row["name"])] == 1:
+            row["name"] = plain
     groups.sort(key=lambda group: (not group["mismatches"], -group["calls"]))
+
     by_namespace: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
-    for one in groups:
-        by_namespace[one["namespace"]].append(one)
+    for row in groups:
+        by_namespace[row["namespace"]].append(row)
     namespaces = [{"name": name, **_sum(parts)} for name, parts in by_namespace.items() if name]
     namespaces.sort(key=lambda namespace: -namespace["calls"])
+
     return {
         **_sum(groups),
         "functions": [group for group in groups if group["function"]][:_ROWS_MAX],
@@ -162,27 +174,33 @@ def _of_groups(summaries: list[Summary], *, has_evicted: bool) -> dict[str, Any]
     }
 
 
-def _group(
-    name: GroupName, found: list[tuple[bytes, Group]], clears_ms: set[int], *, has_evicted: bool
+def _group_row(
+    name: GroupName, process_groups: list[tuple[bytes, Group]], clears_ms: set[int], *, has_evicted: bool
 ) -> dict[str, Any]:
     counts: Counter[str] = Counter()
     invalidated_by: Counter[str] = Counter()
-    for _, group in found:
+    for _, group in process_groups:
         counts.update(group.counts)
         for dependency, count in group.invalidated_by.items():
             invalidated_by[_DIGEST.sub("", dependency)] += count
-    causes = explain(((process, group.trace) for process, group in found if group.trace is not None), clears_ms)
-    misses = _misses(counts, causes)
+
+    traces = ((process, group.trace) for process, group in process_groups if group.trace is not None)
+    causes = explain(traces, clears_ms)
+    misses = _misses_by_cause(counts, causes)
     if not has_evicted and "evicted" in misses:
         misses["lost"] = misses.pop("evicted")
     if name.prefix.startswith(_PAGES_PREFIX):
         # The middleware looks up every request, but stores only cacheable responses. The others are no misses.
         misses |= {"never_stored": 0, "new_key": min(misses.get("new_key", 0), counts["writes"])}
         misses = {cause: count for cause, count in misses.items() if count}
+
     # Reads that repeat a call's first one, or found a value with a cleared tag, were counted as hits.
-    near = counts["near_hits"] - counts["near_repeats"] - counts["invalidated"]
-    server = counts["server_hits"] - counts["repeats"]
-    near, server = max(0, near + min(0, server)), max(0, server + min(0, near))
+    net_near = counts["near_hits"] - counts["near_repeats"] - counts["invalidated"]
+    net_server = counts["server_hits"] - counts["repeats"]
+    # A negative count is taken from the other one.
+    near = max(0, net_near + min(0, net_server))
+    server = max(0, net_server + min(0, net_near))
+
     compute_seconds = counts["compute_us"] / 1e6
     totals = {
         "near_hits": near,
@@ -191,48 +209,54 @@ def _group(
         "compute_seconds": compute_seconds,
         "saved_seconds": compute_seconds / counts["computed"] * (near + server) if counts["computed"] else 0.0,
         "bytes_written": counts["bytes"],
-        **{what: counts[what] for what in ("writes", "computed", "fills_lost", "verified", "mismatches")},
+        **{counter: counts[counter] for counter in ("writes", "computed", "fills_lost", "verified", "mismatches")},
     }
+
     return {
         "name": _label(name),
         **name._asdict(),
         **_sum([totals]),
         "invalidated_by": dict(invalidated_by.most_common(_TOP_KEYS)),
-        "missed_keys": list({group.missed: None for _, group in reversed(found) if group.missed})[:4],
+        "missed_keys": list({group.missed: None for _, group in reversed(process_groups) if group.missed})[:4],
         "timings": {
             cause: causes.timings[cause]._asdict() for cause in ("evicted", "expired") if cause in causes.timings
         },
     }
 
 
-def _misses(counts: Counter[str], causes: Causes) -> dict[str, int]:
+def _misses_by_cause(counts: Counter[str], causes: Causes) -> dict[str, int]:
     misses: Counter[str] = Counter()
     for reason, cause in (_CAUSES if causes.shares else _CAUSES | _UNTRACED).items():
         misses[cause] += counts[reason]
+
     traced = sum(counts[reason] for reason in _UNTRACED)
-    given = 0
+    assigned = 0
     share_so_far = 0.0
     for cause, share in causes.shares.items():
         # Rounding the running sum keeps the total exact.
         share_so_far += share
-        part = round(traced * share_so_far) - given
+        part = round(traced * share_so_far) - assigned
         misses[cause] += part
-        given += part
+        assigned += part
     return dict(+misses)
 
 
 def _label(name: GroupName) -> str:
     if name.function:
         return f"{name.function} in {name.namespace}" if name.namespace else name.function
-    return f"namespace {name.namespace}" if name.namespace else f"{name.prefix}*" if name.prefix else "other keys"
+    if name.namespace:
+        return f"namespace {name.namespace}"
+    return f"{name.prefix}*" if name.prefix else "other keys"
 
 
 def _sum(parts: list[dict[str, Any]]) -> dict[str, Any]:
     added = "near_hits server_hits computed compute_seconds saved_seconds writes bytes_written"
     total = {name: sum(part[name] for part in parts) for name in f"{added} fills_lost verified mismatches".split()}
+
     causes: Counter[str] = Counter()
     for part in parts:
         causes.update(part["misses_by_cause"])
+
     hits = total["near_hits"] + total["server_hits"]
     misses = causes.total()
     return {
@@ -253,6 +277,7 @@ def _top_keys(summaries: list[Summary]) -> dict[str, Any]:
             reads[key] += count
         for key, size in summary.largest:
             sizes[key] = max(sizes[key], size)
+
     return {
         "hottest_keys": [{"key": key, "reads": count} for key, count in reads.most_common(_TOP_KEYS)],
         "largest_keys": [{"key": key, "bytes": size} for key, size in sizes.most_common(_TOP_KEYS)],

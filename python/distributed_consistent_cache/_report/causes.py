@@ -47,6 +47,7 @@ def explain(traces: Iterable[tuple[bytes, Trace]], clears_ms: Iterable[int]) -> 
         latest[process] = trace
         for key, traced in trace.keys.items():
             weights[key] += traced.misses
+
     # Only these keys are traced by every process.
     threshold = min((trace.threshold for trace in latest.values()), default=0)
     by_key: defaultdict[int, list[TracedKey]] = defaultdict(list)
@@ -54,52 +55,59 @@ def explain(traces: Iterable[tuple[bytes, Trace]], clears_ms: Iterable[int]) -> 
         for key, traced in trace.keys.items():
             if key <= threshold:
                 by_key[key].append(traced)
+
     clears = sorted(clears_ms)
-    explained = {key: misses for key, traced in by_key.items() if (misses := list(_misses(traced, clears)))}
+    explained = {key: misses for key, traced in by_key.items() if (misses := list(_explain_key(traced, clears)))}
     if any(weights[key] for key in explained):
         # The others were missed only before the time that the report covers.
         explained = {key: misses[-weights[key] :] for key, misses in explained.items() if weights[key]}
+
     amounts: defaultdict[str, float] = defaultdict(float)
     by_cause: defaultdict[str, list[_Miss]] = defaultdict(list)
     for key, misses in explained.items():
         for miss in misses:
             amounts[miss.cause] += (weights[key] or 1) / len(misses)
             by_cause[miss.cause].append(miss)
+
     total = sum(amounts.values())
     shares = {cause: amount / total for cause, amount in amounts.items()}
     return Causes(shares, {cause: _timing(misses) for cause, misses in by_cause.items()})
 
 
-def _misses(traced: list[TracedKey], clears_ms: list[int]) -> Iterator[_Miss]:
+def _explain_key(traced: list[TracedKey], clears_ms: list[int]) -> Iterator[_Miss]:
     """Explain the misses of one key, oldest first. Those whose previous write may be unknown are left out."""
-    events = sorted(event for one in traced for event in one.events)
+    events = sorted(event for history in traced for event in history.events)
     writes = [event for event in events if event.code != MISS]
     misses = [event for event in events if event.code == MISS]
     # From here on, no event is missing.
-    complete_ms = max((one.events[0].time_ms for one in traced if one.is_truncated), default=None)
-    before = 0
+    complete_ms = max((history.events[0].time_ms for history in traced if history.is_truncated), default=None)
+
+    earlier_writes = 0
     for miss in misses:
-        while before < len(writes) and writes[before].time_ms < miss.time_ms - _TOLERANCE_MS:
-            before += 1
+        while earlier_writes < len(writes) and writes[earlier_writes].time_ms < miss.time_ms - _TOLERANCE_MS:
+            earlier_writes += 1
         if not writes:
             yield _Miss("never_stored" if len(misses) > 1 else "new_key")
-        elif before == 0:
+        elif earlier_writes == 0:
             if complete_ms is None:
                 yield _Miss("new_key")
-        elif complete_ms is None or writes[before - 1].time_ms >= complete_ms:
-            yield _after(writes[before - 1], miss, clears_ms)
+        elif complete_ms is None or writes[earlier_writes - 1].time_ms >= complete_ms:
+            yield _explain_miss(writes[earlier_writes - 1], miss, clears_ms)
 
 
-def _after(write: Event, miss: Event, clears_ms: list[int]) -> _Miss:
+def _explain_miss(write: Event, miss: Event, clears_ms: list[int]) -> _Miss:
     age_ms = miss.time_ms - write.time_ms
     ttl_ms = write.code if write.code > 0 else None
     is_cleared = any(write.time_ms <= cleared <= miss.time_ms for cleared in clears_ms)
     if write.code == REMOVE or write.generation != miss.generation or is_cleared:
         return _Miss("invalidated", age_ms)
-    return _Miss("expired" if ttl_ms is not None and age_ms >= ttl_ms - _TOLERANCE_MS else "evicted", age_ms, ttl_ms)
+
+    is_expired = ttl_ms is not None and age_ms >= ttl_ms - _TOLERANCE_MS
+    return _Miss("expired" if is_expired else "evicted", age_ms, ttl_ms)
 
 
 def _timing(misses: list[_Miss]) -> Timing:
     ages = sorted(miss.age_ms / 1000 for miss in misses)
     ttls = [miss.ttl_ms / 1000 for miss in misses if miss.ttl_ms is not None]
-    return Timing(ages[len(ages) // 4], median(ages), median(ttls) if 2 * len(ttls) > len(misses) else None)
+    mostly_have_ttl = 2 * len(ttls) > len(misses)
+    return Timing(early=ages[len(ages) // 4], typical=median(ages), ttl=median(ttls) if mostly_have_ttl else None)

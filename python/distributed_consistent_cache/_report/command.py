@@ -33,15 +33,16 @@ def _port(text: str) -> int:
     return int(text)
 
 
-def show(cache: Cache[Any], options: Mapping[str, Any], write: Callable[[str], object], **more: Any) -> None:
-    """Write the report, or serve it until interrupted. more: further fields for JSON.
+def show(cache: Cache[Any], options: Mapping[str, Any], write: Callable[[str], object], **extra: Any) -> None:
+    """Write the report, or serve it until interrupted. extra: further fields for JSON.
 
     Raises ValueError for a remote host that is not allowed, OSError if it cannot listen, and CacheError.
     """
     if not options["serve"]:
         report = read_report(cache)
-        write(json.dumps(report | more) if options["json"] else as_text(report))
+        write(json.dumps(report | extra) if options["json"] else as_text(report))
         return
+
     # `http.server` is slow to import, and every other command would pay for it.
     from .server import ReportServer, is_local
 
@@ -50,6 +51,7 @@ def show(cache: Cache[Any], options: Mapping[str, Any], write: Callable[[str], o
             f"other machines can reach {quoted(options['host'])}, and could read keys; nothing was started. "
             "Pass --allow-remote if that is intended"
         )
+
     with ReportServer(cache, options["host"], options["port"]) as server:
         write(f"Serving the report at {server.url} (Ctrl-C stops it)")
         server.serve_forever()

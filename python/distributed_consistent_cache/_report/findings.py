@@ -40,10 +40,15 @@ class _Finding(NamedTuple):
 def findings(report: Mapping[str, Any]) -> list[dict[str, str]]:
     """Return the findings, most important first. Each has a `kind`, a `text` and an `action`."""
     groups = [*report["functions"], *report["key_groups"]]
-    found = [*_of_servers(report), *_of_lost_entries(report, groups), *_of_processes(report), *_of_near(report)]
-    found += [finding for group in groups for finding in _of_group(group, report["time"])]
+    found = [
+        *_server_findings(report),
+        *_lost_entry_findings(report, groups),
+        *_process_findings(report),
+        *_near_cache_findings(report),
+    ]
+    found += [finding for group in groups for finding in _group_findings(group, report["time"])]
     found.sort(key=lambda finding: (finding.rank, -finding.misses))
-    return [{"kind": one.kind, "text": one.text, "action": one.action} for one in found[:_FINDINGS_MAX]]
+    return [{"kind": finding.kind, "text": finding.text, "action": finding.action} for finding in found[:_FINDINGS_MAX]]
 
 
 def is_full(server: Mapping[str, Any]) -> bool:
@@ -51,7 +56,7 @@ def is_full(server: Mapping[str, Any]) -> bool:
     return bool(server["bytes_max"]) and server["bytes_used"] >= 0.75 * server["bytes_max"]
 
 
-def _of_group(group: Mapping[str, Any], now: float) -> Iterator[_Finding]:
+def _group_findings(group: Mapping[str, Any], now: float) -> Iterator[_Finding]:
     name = group["name"]
     calls = group["calls"]
     if group["mismatches"]:
@@ -63,13 +68,14 @@ def _of_group(group: Mapping[str, Any], now: float) -> Iterator[_Finding]:
             "from a new result, and no invalidation explains that.",
             "Add the missing invalidation where its data changes, or lower its TTL. The process's log names a key.",
         )
+
     for cause, misses in group["misses_by_cause"].items():
         examples = group["missed_keys"]
-        timed = [key for key in examples if _contains_time(key, now)] if cause == "new_key" else []
-        has_time = 2 * len(timed) > len(examples)
+        keys_with_time = [key for key in examples if _contains_time(key, now)] if cause == "new_key" else []
+        has_time = 2 * len(keys_with_time) > len(examples)
         share_min = _SHARE_OF_TIME_KEYS_MIN if has_time else _SHARES_MIN.get(cause)
         if share_min is not None and misses >= max(_MISSES_MIN, share_min * calls):
-            kind, text, action = _describe("time_in_key" if has_time else cause, group, timed or examples)
+            kind, text, action = _describe("time_in_key" if has_time else cause, group, keys_with_time or examples)
             yield _Finding(
                 _MISSES, misses, kind, f"{percent(misses, calls)} of the calls of {name} miss {text}.", action
             )
@@ -79,6 +85,7 @@ def _describe(cause: str, group: Mapping[str, Any], keys: list[str]) -> tuple[st
     """Return the kind of finding for a cause, the end of its sentence, and the action."""
     example = f", as in {keys[0]}" if keys else ""
     timing = group["timings"].get("expired")
+
     match cause:
         case "time_in_key":
             text = f"because the key contains the current time{example}"
@@ -110,6 +117,7 @@ def _describe(cause: str, group: Mapping[str, Any], keys: list[str]) -> tuple[st
                 "distributed_consistent_cache says why."
             )
             return cause, f"because no process stores a value for the key{example}", action
+
     text = "because the value was invalidated before it was read again"
     if dependency := next(iter(group["invalidated_by"]), None):
         text += f", most often through {dependency}"
@@ -121,11 +129,12 @@ def _contains_time(key: str, now: float) -> bool:
     for digits in re.findall(r"[0-9]{10,19}", key):
         if len(digits) % 3 == 1 and abs(int(digits[:10]) - now) < 86_400:
             return True
+
     year = datetime.fromtimestamp(now, UTC).year
     return re.search(rf"{year}(\D{{1,2}}\d\d?){{4}}|{year}\d{{4}}\D?\d{{4}}|\b\d\d:\d\d:\d\d\b", key) is not None
 
 
-def _of_lost_entries(report: Mapping[str, Any], groups: list[Mapping[str, Any]]) -> Iterator[_Finding]:
+def _lost_entry_findings(report: Mapping[str, Any], groups: list[Mapping[str, Any]]) -> Iterator[_Finding]:
     """Report the causes that lie with the servers, for all groups together."""
     calls = report["calls"]
     servers = report["servers"]
@@ -134,13 +143,15 @@ def _of_lost_entries(report: Mapping[str, Any], groups: list[Mapping[str, Any]])
         for cause, count in report["misses_by_cause"].items()
         if count >= max(_MISSES_MIN, _SHARE_OF_SERVER_CAUSES_MIN * calls)
     }
+
     evicting = [server for server in servers if server["evictions"]]
     limits = ", ".join(sorted({size(server["bytes_max"]) for server in evicting if server["bytes_max"]}))
     action = f"Raise maxmemory{f' (now {limits})' if limits else ''}, or store fewer or smaller values."
-    who = "The server evicts" if len(servers) == 1 else "The servers evict"
+    subject = "The server evicts" if len(servers) == 1 else "The servers evict"
+
     if count := misses.get("evicted"):
         worst = max(groups, key=lambda group: group["misses_by_cause"].get("evicted", 0))
-        text = f"{who} entries"
+        text = f"{subject} entries"
         if timing := worst["timings"].get("evicted"):
             ttl = f"their TTL is {duration(timing['ttl'])}" if timing["ttl"] else "they have no TTL"
             text += f" within about {duration(timing['early'])} after they are written, although {ttl}"
@@ -149,17 +160,19 @@ def _of_lost_entries(report: Mapping[str, Any], groups: list[Mapping[str, Any]])
         yield _Finding(_MISSES, count, "evictions", text, action)
     elif any(map(is_full, evicting)) and (not calls or "unknown" in misses):
         evictions = sum(server["evictions"] for server in evicting)
-        text = f"{who} entries because memory is full: {evictions:,} evictions since the start."
+        text = f"{subject} entries because memory is full: {evictions:,} evictions since the start."
         yield _Finding(_MISSES, misses.get("unknown", 0), "evictions", text, action)
+
     if count := misses.get("lost"):
         text = f"{percent(count, calls)} of all calls miss a value that vanished before its TTL without an eviction."
         yield _Finding(_MISSES, count, "lost_entries", text, "Check for server restarts, failovers and FLUSHALL.")
+
     if count := misses.get("server_unavailable"):
         text = f"{percent(count, calls)} of all calls miss because a server was down or catching up."
         yield _Finding(_MISSES, count, "server_unavailable", text, "Check the servers' logs and the network.")
 
 
-def _of_servers(report: Mapping[str, Any]) -> Iterator[_Finding]:
+def _server_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
     for server in report["servers"]:
         name = f"Server {server['address']}"
         if server["state"] == "down":
@@ -167,19 +180,23 @@ def _of_servers(report: Mapping[str, Any]) -> Iterator[_Finding]:
         elif server["state"] != "live":
             text = f"{name} is {server['state']}: it lacks recent writes."
             yield _Finding(_NOTICE, 0, "server_not_live", text, "Wait, or run `dccache fleet repair`.")
+
         if server["policy"] == "noeviction" and is_full(server) and server["bytes_used"] > 0.95 * server["bytes_max"]:
             text = f"{name} is full and rejects writes, including the summaries for this report."
             yield _Finding(_OUTAGE, 0, "server_full", text, "Set maxmemory-policy to allkeys-lru, or raise maxmemory.")
+
         for advice in server["advice"]:
             problem, _, action = advice.rpartition(": ") if ": " in advice else (advice, "", "correct its settings")
             yield _Finding(_SETTING, 0, "server_setting", f"{name}: {problem}.", f"{action[:1].upper()}{action[1:]}.")
 
 
-def _of_near(report: Mapping[str, Any]) -> Iterator[_Finding]:
+def _near_cache_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
     scope = report["near_scope"]
-    kept, pushed = (", ".join(f"{prefix}*" for prefix in scope[name]) for name in ("kept", "most_pushed"))
+    kept = ", ".join(f"{prefix}*" for prefix in scope["kept"])
+    pushed = ", ".join(f"{prefix}*" for prefix in scope["most_pushed"])
+
     decisions = {"is paused": scope["paused"], f"keeps only {kept or 'some keys'}": scope["narrowed"]}
-    if decided := " and ".join(f"{what} in {count:,}" for what, count in decisions.items() if count):
+    if decided := " and ".join(f"{decision} in {count:,}" for decision, count in decisions.items() if count):
         text = (
             f"The near cache {decided} of {report['processes']:,} processes: they had {scope['hits']:,} near hits for "
             f"{scope['pushes']:,} invalidations{f', most for {pushed}' if pushed else ''}."
@@ -191,30 +208,34 @@ def _of_near(report: Mapping[str, Any]) -> Iterator[_Finding]:
         yield _Finding(_NOTICE, 0, "near_cache_reduced", text, action)
 
 
-def _of_processes(report: Mapping[str, Any]) -> Iterator[_Finding]:
+def _process_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
     if pending := report["pending_invalidations"]:
         text = f"{pending:,} invalidations have not reached a server, so other processes may read outdated values."
         action = "Keep the processes running until their servers are reachable: they retry."
         yield _Finding(_WRONG_DATA, 0, "pending_invalidations", text, action)
+
     if len(report["releases"]) > 1:
-        each = ", ".join(
-            f"{one['processes']:,} of {one['version']} (last seen {ago(report, one['time'])})"
-            for one in report["releases"]
+        releases = ", ".join(
+            f"{release['processes']:,} of {release['version']} (last seen {ago(report, release['time'])})"
+            for release in report["releases"]
         )
-        text = f"Workers of different releases share this cache: {each}."
+        text = f"Workers of different releases share this cache: {releases}."
         action = (
             "Finish the upgrade or rollback. Until then, a memoized function whose keys differ between the releases is "
             "invalidated in only one of them: see the changelog. A stopped worker leaves the report within 4 minutes."
         )
         yield _Finding(_WRONG_DATA, 0, "mixed_releases", text, action)
+
     if not report["processes"]:
         text = f"No process has published a summary in the last {duration(report['window_seconds'])}."
         action = "Use the cache and wait 10 seconds. Check that the application does not set report_interval=None."
         yield _Finding(_NOTICE, 0, "no_summaries", text, action)
+
     if malformed := report["malformed_summaries"]:
         text = f"Malformed summaries were skipped: {malformed:,}."
         action = "Run this command with the application's version, and check what else writes under the prefix."
         yield _Finding(_NOTICE, 0, "malformed_summaries", text, action)
+
     for largest in report["largest_keys"][:1]:
         if largest["bytes"] >= _LARGE_VALUE_BYTES:
             text = (

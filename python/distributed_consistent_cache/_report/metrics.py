@@ -32,7 +32,7 @@ _COUNTS: Final = {
     "verified": "Hits that were recomputed and compared",
     "mismatches": "Verified hits that were outdated",
 }
-_OF_SERVERS: Final = {
+_SERVER_GAUGES: Final = {
     "bytes_used": "Memory in use",
     "bytes_max": "The memory limit, or 0",
     "evictions": "Keys evicted since the server started, of any program",
@@ -58,15 +58,22 @@ def _families(report: Mapping[str, Any]) -> Iterator[tuple[str, str, Iterable[_S
         yield name, description, [({}, report[name])]
     yield "misses", "Misses by cause", [({"cause": cause}, report["misses_by_cause"].get(cause, 0)) for cause in CAUSES]
     yield "stale_max_seconds", "The worst staleness of a sampled near hit", [({}, report["staleness"]["max_seconds"])]
+
     kinds = [finding["kind"] for finding in report["findings"]]
     yield "findings", "Findings by kind", [({"kind": kind}, kinds.count(kind)) for kind in kinds]
-    for what in ("function", "namespace"):
-        groups = report[f"{what}s"][:GROUPS_MAX]
+
+    for label in ("function", "namespace"):
+        groups = report[f"{label}s"][:GROUPS_MAX]
         for name, description in _COUNTS.items():
-            yield f"{what}_{name}", description, [({what: group["name"]}, group[name]) for group in groups]
+            yield f"{label}_{name}", description, [({label: group["name"]}, group[name]) for group in groups]
+
     servers = [({"server": server["address"]}, server) for server in report["servers"]]
-    yield "server_up", "1 if the server answers", [(labels, int(of["state"] != "down")) for labels, of in servers]
-    for name, description in _OF_SERVERS.items():
+    yield (
+        "server_up",
+        "1 if the server answers",
+        [(labels, int(server["state"] != "down")) for labels, server in servers],
+    )
+    for name, description in _SERVER_GAUGES.items():
         yield f"server_{name}", description, [(labels, server[name]) for labels, server in servers]
 
 

@@ -22,39 +22,48 @@ def as_page(report: Mapping[str, Any], nonce: str) -> str:
 def as_parts(report: Mapping[str, Any]) -> dict[str, str]:
     """Return the HTML of the elements that change, by their id."""
     tiles = "".join(
-        f'<div><dt>{_text(name)}</dt><dd class="value">{_text(value)}</dd><dd class="note">{_text(note)}</dd></div>'
+        f'<div><dt>{_escape(name)}</dt><dd class="value">{_escape(value)}</dd>'
+        f'<dd class="note">{_escape(note)}</dd></div>'
         for name, value, note in facts(report)
     )
+
     items = "".join(
-        f'<li data-kind="{_text(one["kind"])}"><p>{_text(one["text"])}</p>'
-        f'<p class="action">{_text(one["action"])}</p></li>'
-        for one in report["findings"]
+        f'<li data-kind="{_escape(finding["kind"])}"><p>{_escape(finding["text"])}</p>'
+        f'<p class="action">{_escape(finding["action"])}</p></li>'
+        for finding in report["findings"]
     )
-    found = f"<ol>{items}</ol>" if items else "<p>No findings.</p>"
+    findings = f"<ol>{items}</ol>" if items else "<p>No findings.</p>"
+
     main = (
-        f'<section class="card" id="findings"><h2>Findings</h2>{found}</section>'
+        f'<section class="card" id="findings"><h2>Findings</h2>{findings}</section>'
         f'<dl class="card tiles">{tiles}</dl>{"".join(map(_table, tables(report)))}'
     )
-    return {"headline": _text(headline(report)), "main": main}
+    return {"headline": _escape(headline(report)), "main": main}
 
 
-def _text(text: str) -> str:
+def _escape(text: str) -> str:
     return html.escape(shown(text))
 
 
-def _table(table: Table) -> str:
-    head = "".join(f'<th scope="col">{_text(header)}</th>' for header in table.headers)
-    rows = "".join(
-        f'<tr><th scope="row">{_text(name)}</th>'
-        + "".join(
-            f'<td data-label="{_text(header)}">{_text(cell)}</td>'
-            for header, cell in zip(table.headers[1:], cells, strict=True)
-        )
-        + "</tr>"
-        for name, *cells in table.rows
+def _row(headers: list[str], row: list[str]) -> str:
+    name, *values = row
+    cells = "".join(
+        f'<td data-label="{_escape(header)}">{_escape(value)}</td>'
+        for header, value in zip(headers[1:], values, strict=True)
     )
-    kind = "wide" if len(table.headers) > _NARROW_COLUMNS_MAX else "half" if table.headers[0] == "key" else "narrow"
+    return f'<tr><th scope="row">{_escape(name)}</th>{cells}</tr>'
+
+
+def _table(table: Table) -> str:
+    head = "".join(f'<th scope="col">{_escape(header)}</th>' for header in table.headers)
+    rows = "".join(_row(table.headers, row) for row in table.rows)
+
+    if len(table.headers) > _NARROW_COLUMNS_MAX:
+        css_class = "wide"
+    else:
+        css_class = "half" if table.headers[0] == "key" else "narrow"
+
     return (
-        f'<section class="card {kind}"><h2>{_text(table.title)}</h2>'
+        f'<section class="card {css_class}"><h2>{_escape(table.title)}</h2>'
         f"<table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table></section>"
     )

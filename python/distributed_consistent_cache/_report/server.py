@@ -49,14 +49,16 @@ class ReportServer(socketserver.ThreadingTCPServer):
         self.url = f"http://{f'[{host}]' if ':' in host else host}:{self.server_address[1]}/"
         self._cache = cache
         self._lock = threading.Lock()
-        self._recent: tuple[Report, float] | None = None
+        self._report: Report | None = None
+        self._read_at = 0.0
 
     def report(self) -> Report:
         """Return a recent report."""
         with self._lock:
-            if self._recent is None or time.monotonic() - self._recent[1] > _REPORT_AGE_MAX_SECONDS:
-                self._recent = read_report(self._cache), time.monotonic()
-            return self._recent[0]
+            if self._report is None or time.monotonic() - self._read_at > _REPORT_AGE_MAX_SECONDS:
+                self._report = read_report(self._cache)
+                self._read_at = time.monotonic()
+            return self._report
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         # A client that disconnects is not an error.
@@ -71,28 +73,32 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         nonce = secrets.token_urlsafe()
         try:
-            status, kind, text = self._answer(nonce)
+            status, content_type, text = self._route(nonce)
         except CacheError as error:
             status = HTTPStatus.SERVICE_UNAVAILABLE
-            kind = _TEXT
+            content_type = _TEXT
             text = str(error)
+
         body = text.encode(errors="backslashreplace")
-        self.send_response(status)
-        for name, value in {
-            "Content-Type": kind,
+        headers = {
+            "Content-Type": content_type,
             "Content-Length": str(len(body)),
             "Cache-Control": "no-store",
             "X-Content-Type-Options": "nosniff",
             "Content-Security-Policy": f"default-src 'none'; style-src 'nonce-{nonce}'; script-src 'nonce-{nonce}'; "
             "connect-src 'self'; img-src data:; frame-ancestors 'none'",
-        }.items():
+        }
+
+        self.send_response(status)
+        for name, value in headers.items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(body)
 
-    def _answer(self, nonce: str) -> tuple[HTTPStatus, str, str]:
-        if self.server.is_local and not self._names_this_machine():
+    def _route(self, nonce: str) -> tuple[HTTPStatus, str, str]:
+        if self.server.is_local and not self._has_local_host_header():
             return HTTPStatus.FORBIDDEN, _TEXT, "this server answers only to localhost and loopback addresses"
+
         match self.path.partition("?")[0]:
             case "/":
                 return HTTPStatus.OK, "text/html; charset=utf-8", as_page(self.server.report(), nonce)
@@ -104,7 +110,7 @@ class _Handler(BaseHTTPRequestHandler):
                 return HTTPStatus.OK, metrics.CONTENT_TYPE, metrics.as_metrics(self.server.report())
         return HTTPStatus.NOT_FOUND, _TEXT, "not found: try /, /report.json or /metrics"
 
-    def _names_this_machine(self) -> bool:
+    def _has_local_host_header(self) -> bool:
         try:
             return is_local(urlsplit(f"//{self.headers.get('Host', '')}").hostname or "")
         except ValueError:

@@ -105,65 +105,68 @@ def parse(process: bytes, data: bytes) -> Summary | None:
     """Return the summary, or None if it is malformed or has an unknown format."""
     if len(data) > _BYTES_MAX:
         return None
+
     try:
-        found = json.loads(data)
-        if found["format"] != _FORMAT:
+        fields = json.loads(data)
+        if fields["format"] != _FORMAT:
             return None
-        time_ms = _whole(found["time_ms"])
-        staleness = found["staleness"]
-        keys = found["keys"]
+
+        time_ms = _integer(fields["time_ms"])
+        staleness = fields["staleness"]
+        keys = fields["keys"]
         return Summary(
-            process,
-            _version(found.get("version", _UNVERSIONED)),
-            _whole(found["pid"]) if "pid" in found else None,
-            time_ms,
-            _whole(found["cleared_ms"]),
-            _whole(found["pending"]),
-            _whole(staleness["compared"]),
-            _whole(staleness["stale"]),
-            _seconds(staleness["max"]),
-            [_group(group, time_ms) for group in _list(keys["groups"])],
-            [(_key(key), _whole(reads)) for key, reads in _list(keys["hottest"])],
-            [(_key(key), _whole(size)) for key, size in _list(keys["largest"])],
-            _near_scope(found.get("near_scope")),
+            process=process,
+            version=_version(fields.get("version", _UNVERSIONED)),
+            pid=_integer(fields["pid"]) if "pid" in fields else None,
+            time_ms=time_ms,
+            cleared_ms=_integer(fields["cleared_ms"]),
+            pending=_integer(fields["pending"]),
+            compared=_integer(staleness["compared"]),
+            stale=_integer(staleness["stale"]),
+            stale_max_seconds=_seconds(staleness["max"]),
+            groups=[_group(group, time_ms) for group in _list(keys["groups"])],
+            hottest=[(_key(key), _integer(reads)) for key, reads in _list(keys["hottest"])],
+            largest=[(_key(key), _integer(size)) for key, size in _list(keys["largest"])],
+            near_scope=_near_scope(fields.get("near_scope")),
         )
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError, OverflowError):
         return None
 
 
-def _near_scope(found: Any) -> NearScope | None:
-    if found is None:
+def _near_scope(fields: Any) -> NearScope | None:
+    if fields is None:
         return None
-    prefixes = [_key(prefix) for prefix in _list(found["prefixes"])]
-    return NearScope(prefixes, _whole(found["hits"]), _whole(found["pushes"]), _key(found["most_pushed"]))
+    prefixes = [_key(prefix) for prefix in _list(fields["prefixes"])]
+    return NearScope(prefixes, _integer(fields["hits"]), _integer(fields["pushes"]), _key(fields["most_pushed"]))
 
 
-def _group(found: Any, time_ms: int) -> Group:
-    name = GroupName(_key(found["namespace"]), _text(found["function"]), _key(found["prefix"]))
-    counts = Counter({_text(what): _whole(count) for what, count in _list(list(found["counts"].items()))})
-    trace = None if found["trace"] is None else _trace(found["trace"], time_ms)
+def _group(fields: Any, time_ms: int) -> Group:
+    name = GroupName(_key(fields["namespace"]), _text(fields["function"]), _key(fields["prefix"]))
+    counts = Counter({_text(counter): _integer(count) for counter, count in _list(list(fields["counts"].items()))})
+    trace = None if fields["trace"] is None else _trace(fields["trace"], time_ms)
+
     # Workers of earlier releases publish no dependencies.
-    dependencies = _list(found.get("invalidated_by", []))
+    dependencies = _list(fields.get("invalidated_by", []))
     invalidated_by = {
-        _text(name) if kind == "function" else f"{_text(kind)} {_key(name)}": _whole(count)
+        _text(name) if kind == "function" else f"{_text(kind)} {_key(name)}": _integer(count)
         for kind, name, count in dependencies
     }
-    return Group(name, counts, _key(found["missed"]), trace, invalidated_by)
+    return Group(name, counts, _key(fields["missed"]), trace, invalidated_by)
 
 
-def _trace(found: Any, time_ms: int) -> Trace:
+def _trace(fields: Any, time_ms: int) -> Trace:
     keys = {}
-    for key, misses, is_truncated, listed in _list(found["keys"]):
+    for key, misses, is_truncated, raw_events in _list(fields["keys"]):
         events = [
-            Event(time_ms - _whole(age), _whole(code, WRITE_WITHOUT_TTL), _whole(generation))
-            for age, code, generation in _list(listed)
+            Event(time_ms - _integer(age), _integer(code, WRITE_WITHOUT_TTL), _integer(generation))
+            for age, code, generation in _list(raw_events)
         ]
-        keys[_whole(key)] = TracedKey(_whole(misses), bool(is_truncated and events), events)
-    return Trace(_whole(found["threshold"]), keys)
+        keys[_integer(key)] = TracedKey(_integer(misses), bool(is_truncated and events), events)
+    return Trace(_integer(fields["threshold"]), keys)
 
 
-def _whole(value: object, least: int = 0) -> int:
-    if type(value) is not int or not least <= value <= _NUMBER_MAX:
+def _integer(value: object, minimum: int = 0) -> int:
+    if type(value) is not int or not minimum <= value <= _NUMBER_MAX:
         raise ValueError
     return value
 

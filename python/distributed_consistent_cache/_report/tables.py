@@ -52,11 +52,12 @@ def facts(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
     """Return the name, the value and a note for each total."""
     calls = report["calls"]
     staleness = report["staleness"]
-    where = f"{percent(report['near_hits'], calls)} near, {percent(report['server_hits'], calls)} server"
+    hit_sources = f"{percent(report['near_hits'], calls)} near, {percent(report['server_hits'], calls)} server"
     stale = f"{staleness['stale']:,} of {staleness['compared']:,} sampled near hits were stale"
     verified = f"of {report['verified']:,} verified hits" if report["verified"] else "no hit was checked with verify="
+
     return [
-        ("Hit rate", percent(report["hits"], calls) if calls else "-", where),
+        ("Hit rate", percent(report["hits"], calls) if calls else "-", hit_sources),
         ("Calls", f"{calls:,}", f"{report['misses']:,} misses"),
         ("Compute time saved", duration(report["saved_seconds"]), f"{duration(report['compute_seconds'])} spent"),
         (
@@ -75,28 +76,29 @@ def tables(report: Mapping[str, Any]) -> Iterator[Table]:
         [CAUSES[cause], f"{count:,}", percent(count, report["misses"])]
         for cause, count in report["misses_by_cause"].items()
     ]
-    hot = [one for one in report["hottest_keys"] if one["reads"] > 1]
+    hot = [row for row in report["hottest_keys"] if row["reads"] > 1]
     keys = [group for group in report["key_groups"] if not group["namespace"]]
     dependencies = [
         [group["name"], dependency, f"{count:,}"]
         for group in (*report["functions"], *report["key_groups"])
         for dependency, count in group["invalidated_by"].items()
     ]
-    every = [
+
+    all_tables = [
         Table("Misses by cause", ["cause", "misses", "share"], causes),
         _groups("Memoized functions", "function", report["functions"]),
         _groups("Namespaces", "namespace", report["namespaces"]),
         _groups("Other keys, by prefix", "keys", keys),
         Table("Invalidated through a dependency", ["result", "dependency", "misses"], dependencies),
-        Table("Hottest keys", ["key", "reads"], [[one["key"], f"{one['reads']:,}"] for one in hot]),
-        Table("Largest keys", ["key", "size"], [[one["key"], size(one["bytes"])] for one in report["largest_keys"]]),
+        Table("Hottest keys", ["key", "reads"], [[row["key"], f"{row['reads']:,}"] for row in hot]),
+        Table("Largest keys", ["key", "size"], [[row["key"], size(row["bytes"])] for row in report["largest_keys"]]),
         _servers(report),
         _workers(report),
     ]
-    return (table for table in every if table.rows)
+    return (table for table in all_tables if table.rows)
 
 
-def _groups(title: str, what: str, groups: list[Mapping[str, Any]]) -> Table:
+def _groups(title: str, name_header: str, groups: list[Mapping[str, Any]]) -> Table:
     rows = [
         [
             group["name"],
@@ -108,7 +110,7 @@ def _groups(title: str, what: str, groups: list[Mapping[str, Any]]) -> Table:
         ]
         for group in groups
     ]
-    return Table(title, [what, "calls", "hits", "spent", "saved", "written", "main cause"], rows)
+    return Table(title, [name_header, "calls", "hits", "spent", "saved", "written", "main cause"], rows)
 
 
 def _servers(report: Mapping[str, Any]) -> Table:
@@ -124,19 +126,20 @@ def _servers(report: Mapping[str, Any]) -> Table:
         ]
         for server in report["servers"]
     ]
-    copies = report["client_replicas"]
-    title = f"Servers (clients write each entry to {copies})" if copies > 1 else "Servers"
+
+    replicas = report["client_replicas"]
+    title = f"Servers (clients write each entry to {replicas})" if replicas > 1 else "Servers"
     return Table(title, ["server", "state", "used", "limit", "evictions", "policy", "replicas"], rows)
 
 
 def _workers(report: Mapping[str, Any]) -> Table:
     rows = [
-        [one["version"], _or_dash(one["pid"], str), ago(report, one["time"])]
-        for one in report["workers"][:_WORKER_ROWS_MAX]
+        [worker["version"], _or_dash(worker["pid"], str), ago(report, worker["time"])]
+        for worker in report["workers"][:_WORKER_ROWS_MAX]
     ]
     title = "Workers" if len(rows) == report["processes"] else f"Workers ({len(rows)} of {report['processes']:,})"
     return Table(title, ["version", "pid", "last seen"], rows)
 
 
-def _or_dash(value: int | None, text: Callable[[int], str]) -> str:
-    return "-" if value is None else text(value)
+def _or_dash(value: int | None, format_value: Callable[[int], str]) -> str:
+    return "-" if value is None else format_value(value)

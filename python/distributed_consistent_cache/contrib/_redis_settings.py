@@ -35,11 +35,13 @@ def security_query(settings: Mapping[str, Any], source: str) -> dict[str, Any]:
             raise ValueError(f"{name} in {source} is not supported: replace it with username, password and ssl options")
     if is_missing(settings.get("connection_class")):
         raise ValueError(f"connection_class in {source} cannot be imported, and may ask for TLS: replace it with ssl")
+
     query = {name: value for name, value in settings.items() if _TLS_OR_LOGIN.fullmatch(name)}
     if "ssl_cert_reqs" in query and not isinstance(query["ssl_cert_reqs"], str):
         query["ssl_cert_reqs"] = ssl.VerifyMode(query["ssl_cert_reqs"] or 0).name
     if is_tls_connection(settings.get("connection_class")):
         query["ssl"] = True
+
     # False is the default of the OCSP options, which are refused.
     return {name: value for name, value in query.items() if value is not None and (value or "ocsp" not in name)}
 
@@ -72,9 +74,13 @@ def mentions_tls(url: str) -> bool:
 def with_query(url: str, options: Mapping[str, Any]) -> str:
     """Add query options to a URL. As in redis-py, what the URL already says takes precedence."""
     # A password may contain a question mark.
-    address, *own = re.split(r"\?(?=\w+=)", url, maxsplit=1)
+    address, *existing_query = re.split(r"\?(?=\w+=)", url, maxsplit=1)
     has_database = re.search(r"[^/]/\d+/?$", address) is not None
     added = {
         name: value for name, value in options.items() if value is not None and not (name == "db" and has_database)
     }
-    return f"{address}?{'&'.join([urlencode(added, quote_via=quote), *own])}" if added else url
+    if not added:
+        return url
+
+    query = "&".join([urlencode(added, quote_via=quote), *existing_query])
+    return f"{address}?{query}"

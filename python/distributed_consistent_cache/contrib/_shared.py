@@ -46,12 +46,12 @@ def as_ttl(timeout: float | timedelta | None) -> float:
     return math.inf if seconds is None or seconds > TTL_MAX_SECONDS else seconds
 
 
-def check_guard_sets(given: object) -> bool:
+def check_guard_sets(value: object) -> bool:
     """Return a backend's option `guard_sets`. Raises TypeError unless it is a bool, or spells one."""
-    given = _core._parse_setting("guard_sets", given, default=True)
-    if not isinstance(given, bool):
-        raise TypeError(f"guard_sets must be True or False, not {type(given).__name__}")
-    return given
+    value = _core._parse_setting("guard_sets", value, default=True)
+    if not isinstance(value, bool):
+        raise TypeError(f"guard_sets must be True or False, not {type(value).__name__}")
+    return value
 
 
 def kind_of(location: str | Iterable[str]) -> Kind:
@@ -61,7 +61,9 @@ def kind_of(location: str | Iterable[str]) -> Kind:
     scheme, is_url, _ = trim(location).lower().partition("://")
     if not is_url:
         return "host" if is_local_url(location) else "process"
-    return "process" if scheme == "memory" else "host" if scheme == "local" else "servers"
+    if scheme == "memory":
+        return "process"
+    return "host" if scheme == "local" else "servers"
 
 
 def wants_key(location: str | Iterable[str], options: Mapping[str, Any]) -> bool:
@@ -89,13 +91,17 @@ class Shared:
     @classmethod
     def of(cls, location: str | Iterable[str], options: Mapping[str, Any]) -> Shared:
         """Return the instance for these arguments, creating it on first use."""
-        wanted = location if isinstance(location, str) else list(location), dict(options)
+        location = location if isinstance(location, str) else list(location)
+        options = dict(options)
+
         with cls._lock:
             for shared in cls._all:
-                if (shared._location, shared._options) == wanted:
+                if shared._location == location and shared._options == options:
                     return shared
-            cls._all.append(cls(*wanted))
-            return cls._all[-1]
+
+            shared = cls(location, options)
+            cls._all.append(shared)
+            return shared
 
     def __init__(self, location: str | list[str], options: dict[str, Any]) -> None:
         self._location = location
@@ -135,10 +141,12 @@ class Shared:
             if self.open_cache is None:
                 if time.monotonic() < self._retry_at:
                     raise self._error
+
                 try:
                     self.open_cache = self._create()
                 except CacheError as error:
-                    self._error, self._retry_at = error, time.monotonic() + _INTERVAL_SECONDS
+                    self._error = error
+                    self._retry_at = time.monotonic() + _INTERVAL_SECONDS
                     raise
             return self.open_cache
 
@@ -147,6 +155,7 @@ class Shared:
         options = dict(self._options)
         if isinstance(options.get("default_ttl"), int | float | timedelta):
             options["default_ttl"] = as_ttl(options["default_ttl"])
+
         if not isinstance(location, str) or kind_of(location) == "servers":
             # A process that starts while all servers are down runs without them.
             options.setdefault("connect_timeout", None)
@@ -177,6 +186,7 @@ class Shared:
             return getattr(cache, operation)(*args, **kwargs)
         except CacheError as error:
             remove = self.handle_error(operation, error)
+
         if remove is not None:
             self.call(remove, args[0], namespace=namespace)
         return fallback
@@ -188,16 +198,20 @@ class Shared:
         """
         if isinstance(error, SerializationError) and operation in {"add", *_REMOVE_OPERATIONS}:
             raise error.__cause__ or error
+
         self.record_failure(error)
         return _REMOVE_OPERATIONS.get(operation) if isinstance(error, ValueTooLargeError) else None
 
     def record_failure(self, error: CacheError) -> None:
         """Count a failed call, and log it at a limited rate."""
-        kind = type(error).__name__
+        error_type = type(error).__name__
         now = time.monotonic()
+
         with counting():
-            failures = self.failures[kind] = self.failures[kind] + 1
-            if now < self._next_log_at.get(kind, 0.0):
+            self.failures[error_type] += 1
+            failures = self.failures[error_type]
+            if now < self._next_log_at.get(error_type, 0.0):
                 return
-            self._next_log_at[kind] = now + _INTERVAL_SECONDS
+            self._next_log_at[error_type] = now + _INTERVAL_SECONDS
+
         _LOG.warning("a cache call failed and was skipped (%d such failures so far): %s", failures, error)

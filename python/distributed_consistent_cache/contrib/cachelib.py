@@ -73,11 +73,13 @@ class Cache(BaseCache):
         """Make a call that guarded sets change. operation: the name of the plain one."""
         if not self._guards_sets:
             return self._call(operation, *args, fallback=fallback, **kwargs)
+
         try:
             calls = GuardedCalls(SyncDriver(self._shared.cache()), self._names)
             return run_sync(getattr(calls, _GUARDED[operation])(*args, **kwargs))
         except CacheError as error:
             remove = self._shared.handle_error(operation, error)
+
         if remove is not None:
             self._write(remove, args[0])
         return fallback

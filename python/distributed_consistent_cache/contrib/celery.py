@@ -68,6 +68,7 @@ def _with_redis_settings(url: str, conf: Any) -> str:
     if tls := _core._parse_setting("redis_backend_use_ssl", conf.get("redis_backend_use_ssl"), default=None):
         settings |= {**(tls if isinstance(tls, Mapping) else {}), "ssl": True}
     query = security_query(settings, "redis_backend_use_ssl")
+
     if is_sentinel_url(url):
         if tls and not mentions_tls(url):
             # As in Celery, that setting is only for the data nodes.
@@ -95,25 +96,30 @@ class Backend(KeyValueStoreBackend):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         if not url:
             raise ImproperlyConfigured("the result backend needs a URL, such as dccache+local://NAME")
+
         is_local_fleet = is_local_url(url) and local_query(url).get("nodes") not in {None, 1}
         # With several servers, one that dies may lose the latest count. Celery then polls the results instead.
         self.implements_incr = len(_core.split_urls(url)) == 1 and not is_local_fleet
         super().__init__(app, url=url, **kwargs)
+
         scheme, _, name = trim(url).partition("://")
         # `Cache.from_url` reads the options in a query.
         location = url if "?" in name else {"local": LOCAL + name, "memory": ""}.get(scheme, url)
         # Celery encodes results itself. They arrive as str and bytes, so reading them needs no unpickling.
         options = {"decode": "plain", **parse_options(app.conf.cache_backend_options)}
+
         if location:
             # Most results are read once and are worth waiting for. A separate prefix protects them from a clear of the
             # app's own cache.
             timeout = _core.urls_timeout(url) or 5.0
             options = {"near": None, "timeout": timeout, "write_quorum": "all", "prefix": "celery:", **options}
+
         if _core.urls_use_network(url):
-            location = " ".join(_with_redis_settings(one, app.conf) for one in _core.split_urls(url))
+            location = " ".join(_with_redis_settings(server_url, app.conf) for server_url in _core.split_urls(url))
             if provider := app.conf.get("redis_backend_credential_provider"):
                 provider = pkgutil.resolve_name(provider)() if isinstance(provider, str) else provider
                 options.setdefault("credentials", credentials_of(provider))
+
         self._shared = Shared.of(location, options)
 
     @property
@@ -155,7 +161,8 @@ class Backend(KeyValueStoreBackend):
         return {key: value for key, (value, _) in self._read(list(keys)).items()}
 
     def set(self, key: str, value: str | bytes) -> None:
-        if not self._call_with_retry("put", key, value, ttl=as_ttl(self.expires or None)) and self.get(key) != value:
+        is_stored = self._call_with_retry("put", key, value, ttl=as_ttl(self.expires or None))
+        if not is_stored and self.get(key) != value:
             raise BackendStoreError(
                 "the stored result has a newer timestamp, from a clock that is ahead; nothing changed"
             )
@@ -195,6 +202,7 @@ class Backend(KeyValueStoreBackend):
         """Count a member of a chord, however often it is delivered. The last member sends the callback."""
         if not (self.implements_incr and request.group):
             return
+
         chord = self._chord(self.get_key_for_chord(request.group))
         delivery = _Delivery(request, chord)
         token = _delivery.set(delivery)
@@ -207,6 +215,7 @@ class Backend(KeyValueStoreBackend):
                 self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
         finally:
             _delivery.reset(token)
+
         if chord.has_claim:
             chord.finish()
 
@@ -215,6 +224,7 @@ class Backend(KeyValueStoreBackend):
         delivery = _delivery.get()
         if delivery is None:
             return self._chord(key).count(is_repeat=False)[0]
+
         header = self.app.GroupResult.restore(delivery.request.group, backend=self)
         size = delivery.request.chord.get("chord_size") or len(header)
         members, repeats = delivery.chord.count(is_repeat=delivery.is_repeat)
@@ -229,6 +239,7 @@ class Backend(KeyValueStoreBackend):
         delivery = _delivery.get()
         if delivery is None or delivery.request.group != group_id:
             return super().restore_group(group_id, cache)
+
         if delivery.header is None:
             delivery.header = super().restore_group(group_id, cache)
         return delivery.header

@@ -111,29 +111,31 @@ class _Mutex(CacheMutex):
     """A lease on creating a key's value. Not a strict lock: while the cache is unavailable, all callers get it."""
 
     def __init__(self, shared: Shared, key: str, seconds: float) -> None:
-        # A lease must have an expiry.
         self._shared = shared
         self._key = key
-        self._ms = int(min(as_ttl(seconds), TTL_MAX_SECONDS) * 1000)
+        # A lease must have an expiry.
+        self._lease_ms = int(min(as_ttl(seconds), TTL_MAX_SECONDS) * 1000)
         # All threads of a region share one mutex. The first to acquire it is normally the first to release it.
         self._holders: deque[int] = deque()
 
-    def _lease(self, holder: int, ms: int) -> bool:
-        """Take the lease for `ms` milliseconds, or release it with 0. Returns whether this holder has it."""
+    def _lease(self, holder: int, lease_ms: int) -> bool:
+        """Take the lease for `lease_ms` milliseconds, or release it with 0. Returns whether this holder has it."""
         try:
-            return self._shared.cache()._lease_fill(self._key, holder, ms)[0]
+            return self._shared.cache()._lease_fill(self._key, holder, lease_ms)[0]
         except CacheError as error:
             self._shared.record_failure(error)
             return True
 
     def acquire(self, wait: bool = True) -> bool:
         holder = system_random.getrandbits(63) + 1
-        pause = _POLL_SECONDS
-        while not self._lease(holder, self._ms):
+        pause_seconds = _POLL_SECONDS
+
+        while not self._lease(holder, self._lease_ms):
             if not wait:
                 return False
-            _green.sleep(pause)
-            pause = min(2 * pause, _POLL_SECONDS_MAX)
+            _green.sleep(pause_seconds)
+            pause_seconds = min(2 * pause_seconds, _POLL_SECONDS_MAX)
+
         self._holders.append(holder)
         return True
 

@@ -36,6 +36,7 @@ def cache(app: Flask, config: dict[str, Any], args: list[Any] | str, options: di
         # Flask lists the oldest key first.
         older = reversed(app.config.get("SECRET_KEY_FALLBACKS") or [])
         options["signing_key"] = signing_keys((app.secret_key, *older))
+
     # A thread serves one request after another.
     request_tearing_down.connect(_recent.reset, weak=False)
     return Cache(*args, **options)

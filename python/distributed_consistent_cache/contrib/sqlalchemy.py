@@ -56,7 +56,7 @@ _COMMITTING: Final = "distributed_consistent_cache.committing"
 _OUTCOME: Final = "distributed_consistent_cache.outcome"
 _CONNECTIONS: Final = "distributed_consistent_cache.connections"
 # An event loop holds only weak references to its tasks.
-_REPLAYS: Final[set[asyncio.Task[None]]] = set()
+_ENDING_TASKS: Final[set[asyncio.Task[None]]] = set()
 _install_lock: Final = threading.Lock()
 
 
@@ -75,6 +75,7 @@ def track_transactions(
     engine = getattr(engine, "sync_engine", engine)
     if not isinstance(engine, Engine):
         raise TypeError(f"engine must be an Engine or an AsyncEngine, not {type(engine).__name__}; nothing is tracked")
+
     with _install_lock:
         lags = _LAGS.get(engine.dialect, weakref.WeakKeyDictionary())
         track(cache, lags, lag)
@@ -97,6 +98,7 @@ def _listen() -> None:
     event.listen(Engine, "before_cursor_execute", _on_statement)
     event.listen(Engine, "after_cursor_execute", _after_statement)
     event.listen(Engine, "handle_error", _on_error)
+
     event.listen(Session, "after_transaction_create", _on_session_begin)
     event.listen(Session, "after_begin", _on_session_connect)
     event.listen(Session, "transient_to_pending", _on_session_add)
@@ -105,6 +107,7 @@ def _listen() -> None:
     event.listen(Session, "after_commit", _on_session_commit, insert=True)
     event.listen(Session, "after_rollback", _on_session_rollback, insert=True)
     event.listen(Session, "after_transaction_end", _on_session_end)
+
     _wrap_identity_lookup()
     follow_anyio_threads()
 
@@ -112,17 +115,20 @@ def _listen() -> None:
 def _end(owner: Session | Connection, outcome: Outcome) -> None:
     if (transaction := _OPEN.pop(owner, None)) is None:
         return
+
     endings = ending.end(transaction, outcome)
     if not endings or not _is_in_async_call():
         ending.run_now(endings)
         return
+
     # The task is outside every transaction, and finishes even if the caller is cancelled.
     task = asyncio.get_running_loop().create_task(_run_async(endings), context=contextvars.Context())
-    _REPLAYS.add(task)
-    task.add_done_callback(_REPLAYS.discard)
+    _ENDING_TASKS.add(task)
+    task.add_done_callback(_ENDING_TASKS.discard)
     concurrency.await_only(asyncio.shield(task))
-    for one in endings:
-        one.note_deletes()
+
+    for cache_ending in endings:
+        cache_ending.note_deletes()
 
 
 def _is_in_async_call() -> bool:
@@ -135,8 +141,8 @@ def _has_greenlet() -> bool:
 
 
 async def _run_async(endings: list[ending.Ending]) -> None:
-    for one in endings:
-        await one.run(AsyncCache(one.cache)._driver())
+    for cache_ending in endings:
+        await cache_ending.run(AsyncCache(cache_ending.cache)._driver())
 
 
 # ---- connections
@@ -146,6 +152,7 @@ def _is_autocommit(connection: Connection) -> bool:
     # No public method tells this without a query if the level was given to `create_engine`.
     if connection._is_autocommit_isolation():
         return True
+
     # The driver may have been set up directly. Python's sqlite3 has the same switch under another name.
     driver = None if connection.invalidated else connection.connection.dbapi_connection
     is_sqlite_autocommit = connection.dialect.name == "sqlite" and getattr(driver, "isolation_level", "") is None
@@ -160,10 +167,11 @@ def _session_of(connection: Connection) -> Session | None:
 
 def _transactions_of(connection: Connection) -> list[Transaction]:
     """Return the transactions that a statement on this connection is part of. In autocommit mode there are none."""
-    own = _OPEN.get(connection)
+    connection_transaction = _OPEN.get(connection)
     session = _session_of(connection)
-    of_session = _OPEN.get(session) if session is not None and (own or connection in _JOINED) else None
-    return [one for one in (own, of_session) if one is not None]
+    is_in_transaction = connection_transaction or connection in _JOINED
+    session_transaction = _OPEN.get(session) if session is not None and is_in_transaction else None
+    return [transaction for transaction in (connection_transaction, session_transaction) if transaction is not None]
 
 
 def _begin(connection: Connection) -> Transaction:
@@ -181,6 +189,7 @@ def _on_begin(connection: Connection, *_: Any) -> None:
 def _on_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
     if (lags := _LAGS.get(connection.dialect)) is None:
         return
+
     kind = kind_of(sql)
     if not _transactions_of(connection):
         if kind is Kind.BEGIN:
@@ -190,6 +199,7 @@ def _on_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> No
             _begin(connection).has_written = True
         else:
             note_autocommit(lags, kind)
+
     for transaction in _transactions_of(connection):
         note_statement(transaction, sql, kind)
 
@@ -197,6 +207,7 @@ def _on_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> No
 def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
     if connection.dialect not in _LAGS or (kind := kind_of(sql)) is Kind.READ:
         return
+
     session = _session_of(connection)
     is_open = bool(_transactions_of(connection))
     if is_open and kind in (Kind.COMMIT, Kind.ROLLBACK):
@@ -207,7 +218,8 @@ def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) ->
             _restart(session, outcome)
         _on_begin(connection)
     elif not is_open and kind is Kind.WRITE and session is not None and session in _OPEN:
-        was_written, _OPEN[session].has_written = _OPEN[session].has_written, True
+        was_written = _OPEN[session].has_written
+        _OPEN[session].has_written = True
         # Otherwise a flush is running or due, and its end does this.
         if not was_written:
             _restart_after_autocommit(session)
@@ -230,6 +242,7 @@ def _on_commit(connection: Connection, *_: Any) -> None:
         if connection in _JOINED and (session := _session_of(connection)) is not None:
             # It stays so if the commit raises.
             session.info[_OUTCOME] = Outcome.UNKNOWN
+
     if connection in _OPEN and not connection.invalidated:
         connection.info[_COMMITTING] = connection
 
@@ -238,7 +251,7 @@ def _wrap_commits(dialect: Any) -> None:
     def wrap(commit: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(commit)
         def wrapped(target: Any, *args: Any, **kwargs: Any) -> None:
-            connection = _committing(target)
+            connection = _take_committing(target)
             outcome = Outcome.UNKNOWN
             try:
                 commit(target, *args, **kwargs)
@@ -253,7 +266,7 @@ def _wrap_commits(dialect: Any) -> None:
     dialect.do_commit_twophase = wrap(dialect.do_commit_twophase)
 
 
-def _committing(connection: Any) -> Connection | None:
+def _take_committing(connection: Any) -> Connection | None:
     """Return the connection whose commit has begun, given itself or its pooled connection."""
     info = getattr(connection, "info", None)
     committing: Connection | None = info.pop(_COMMITTING, None) if isinstance(info, dict) else None
@@ -278,13 +291,15 @@ def _begin_session(session: Session, lags: Lags) -> Transaction:
     transaction = outer or Transaction(lags, session)
     reference = weakref.ref(session)
 
-    def ask(question: Callable[[Session], bool]) -> bool:
+    def holds_for_session(predicate: Callable[[Session], bool]) -> bool:
         session = reference()
-        return session is not None and question(session)
+        return session is not None and predicate(session)
 
-    transaction.has_unflushed = functools.partial(ask, _has_unflushed)
+    transaction.has_unflushed = functools.partial(holds_for_session, _has_unflushed)
     if (oldest := _OLDEST.get(session)) is None or not oldest.is_readable():
-        transaction.has_rows, _OLDEST[session] = functools.partial(ask, _has_rows), transaction
+        transaction.has_rows = functools.partial(holds_for_session, _has_rows)
+        _OLDEST[session] = transaction
+
     session.info.pop(_OUTCOME, None)
     _OPEN[session] = transaction
     _enter(session)
@@ -320,7 +335,7 @@ def _end_session(session: Session, outcome: Outcome) -> None:
 def _autocommits(session: Session) -> bool:
     """Return whether a session has connections, and none of them is in a transaction."""
     connections = session.info.get(_CONNECTIONS, ())
-    return bool(connections) and not any(one in _OPEN or one in _JOINED for one in connections)
+    return bool(connections) and not any(connection in _OPEN or connection in _JOINED for connection in connections)
 
 
 def _restart(session: Session, outcome: Outcome) -> None:
@@ -348,12 +363,20 @@ def _on_session_begin(session: Session, begun: SessionTransaction) -> None:
 def _on_session_connect(session: Session, _: SessionTransaction, connection: Connection) -> None:
     if (lags := _LAGS.get(connection.dialect)) is None:
         return
-    (_OPEN.get(session) or _begin_session(session, lags)).join(lags)
+
+    transaction = _OPEN.get(session) or _begin_session(session, lags)
+    transaction.join(lags)
     _OLDEST[session].join(lags)
     _SESSIONS[connection] = weakref.ref(session)
     session.info.setdefault(_CONNECTIONS, set()).add(connection)
-    own = _OPEN.get(connection)
-    if own is not None and connection is not session.bind and not own.has_written and not own.changes:
+
+    connection_transaction = _OPEN.get(connection)
+    if (
+        connection_transaction is not None
+        and connection is not session.bind
+        and not connection_transaction.has_written
+        and not connection_transaction.changes
+    ):
         _end(connection, Outcome.COMMITTED)
         _JOINED.add(connection)
 

@@ -86,11 +86,13 @@ class CacheMiddleware:
         if scope["type"] != "http":
             await self.app(scope, receive, send)
             return
+
         request = Request(scope, self._credential_headers)
         if not request.is_cacheable:
             send_response = partial(self._send_and_invalidate, request.path, send) if request.is_unsafe else send
             await self.app(scope, receive, send_response)
             return
+
         key, page = await self._lookup(request)
         if page is not None and "no-cache" not in request.cache_control:
             await _send_stored(page, request, send)
@@ -100,34 +102,41 @@ class CacheMiddleware:
             # The response has no body that other requests could use.
             await self.app(scope, receive, send)
         else:
-            await self._call_app(key, _Call(self.app, scope, receive, send, request, self._body_max), request, send)
+            call = _AppCall(self.app, scope, receive, send, request, self._body_max)
+            await self._call_app(key, call, request, send)
 
     async def _lookup(self, request: Request) -> tuple[str, Page | None]:
         """Return the key for a request, and its stored page if there is one."""
         page = await self._get(request.key)
         if page is None or request.matches(page):
             return request.key, page
+
         key = request.variant_key(page)
         page = await self._get(key)
         return key, page if page is not None and request.matches(page) else None
 
     async def _get(self, key: str) -> Page | None:
         found = await self._or_none(self.cache.get(key))
-        return None if found is None or found[1] < 0 else _if_fresh(Page(*found[0]))
+        if found is None:
+            return None
 
-    async def _call_app(self, key: str, call: _Call, request: Request, send: Send) -> None:
+        fields, timestamp = found
+        return None if timestamp < 0 else _if_fresh(Page(*fields))
+
+    async def _call_app(self, key: str, call: _AppCall, request: Request, send: Send) -> None:
         """Respond with the app's response to this request, or to a concurrent one for the same page."""
         try:
-            await self._answer(key, call, request, send)
+            await self._respond(key, call, request, send)
         finally:
             # The app may keep running after its response.
             if call.task is not None:
                 await call.task
+
         # Only now: after an error, an inner middleware may end a partial body normally and then raise.
         if call.page is not None and call.was_streamed:
             await self._or_none(self._store_late(call, call.page))
 
-    async def _answer(self, key: str, call: _Call, request: Request, send: Send) -> None:
+    async def _respond(self, key: str, call: _AppCall, request: Request, send: Send) -> None:
         # Browsers send their cookies for public pages too. With other credentials, a page is rarely worth waiting for.
         must_call_app = "no-cache" in request.cache_control or request.credentials not in {(), ("cookie",)}
         page = None
@@ -136,46 +145,52 @@ class CacheMiddleware:
             if page is not None and not request.matches(page):
                 key = request.variant_key(page)
                 page = await self._coalesce(key, call)
+
         if call.task is None and page is not None and request.matches(page):
             await _send_stored(page, request, send)
-        elif (page := await self._make(key, call)) is not None:
+        elif (page := await self._generate(key, call)) is not None:
             await _send_new(page, call.headers, request, send)
 
     def _is_uncacheable(self, key: str, request: Request) -> bool:
         return self._uncacheable_until.get((key, request.credentials), 0.0) > time.monotonic()
 
-    async def _coalesce(self, key: str, call: _Call) -> Page | None:
+    async def _coalesce(self, key: str, call: _AppCall) -> Page | None:
         """Return the page that the first of several concurrent misses produces, which may be this call."""
 
-        async def make() -> Page | None:
+        async def generate() -> Page | None:
             # The request that this one waited for may have found the page uncacheable.
-            return None if self._is_uncacheable(key, call.request) else await self._make(key, call)
+            return None if self._is_uncacheable(key, call.request) else await self._generate(key, call)
 
         async def coalesce() -> tuple[Any]:
             # In a tuple, so that the runner does not raise the app's exception among those of the cache.
-            return (await self._or_none(resolve(self._driver, key, make, _COALESCE_ONLY, None)),)
+            return (await self._or_none(resolve(self._driver, key, generate, _COALESCE_ONLY, None)),)
 
         (page,) = await run_async(coalesce())
         if type(page) is Raised:
             raise page.error
         return None if page is None else _if_fresh(Page(*page))
 
-    async def _make(self, key: str, call: _Call) -> Page | None:
+    async def _generate(self, key: str, call: _AppCall) -> Page | None:
         """Call the app unless this request already has, and store the page."""
         if call.task is not None:
-            return await call.decided
+            return await call.outcome
+
         # Take the timestamp before the app reads its data, so that any later invalidation wins.
-        call.key, call.as_of = key, self.cache.cache.now()
+        call.key = key
+        call.as_of = self.cache.cache.now()
+
         async with Fills(self._driver, _STORE) as fills:
             # A response that was uncacheable just now is not worth a lease, which other processes would wait for.
             is_guarded = not self._is_uncacheable(key, call.request)
             if is_guarded:
                 await self._or_none(fills.begin([key]))
+
             page = await call.begin(Dependencies(inherits=self._inherit).recording(self.cache.cache))
             if page is not None:
                 self._uncacheable_until.pop((key, call.request.credentials), None)
                 await self._or_none(self._store(call, page, fills) if is_guarded else self._store_late(call, page))
                 return page
+
         if len(self._uncacheable_until) >= _UNCACHEABLE_KEYS_MAX:
             self._uncacheable_until.clear()
         self._uncacheable_until[key, call.request.credentials] = time.monotonic() + _UNCACHEABLE_SECONDS
@@ -183,7 +198,7 @@ class CacheMiddleware:
 
     # ---- storing and invalidating pages
 
-    async def _store(self, call: _Call, page: Page, fills: Fills) -> None:
+    async def _store(self, call: _AppCall, page: Page, fills: Fills) -> None:
         """Store a page, unless it is stale, or its key, a tag or a result in it was invalidated meanwhile."""
         fills.dependencies = call.dependencies
         await fills.read_markers()
@@ -191,7 +206,7 @@ class CacheMiddleware:
         await fills.stage({call.key: tuple(page)})
         await fills.store()
 
-    async def _store_late(self, call: _Call, page: Page) -> None:
+    async def _store_late(self, call: _AppCall, page: Page) -> None:
         """Store a page that had no fill while the app ran. It loses to invalidations by their timestamps."""
         async with Fills(self._driver, _STORE, since=call.as_of) as fills:
             await fills.begin([call.key])
@@ -203,16 +218,16 @@ class CacheMiddleware:
             await self._or_none(self.cache.clear_tag(path))
         await send(message)
 
-    async def _or_none(self, answer: Coroutine[Any, Any, _Result]) -> _Result | None:
+    async def _or_none(self, cache_call: Coroutine[Any, Any, _Result]) -> _Result | None:
         """Await a cache call. Returns None, and records the failure, if the cache fails."""
         try:
-            return await answer
+            return await cache_call
         except CacheError as error:
             self._shared.record_failure(error)
             return None
 
 
-class _Call:
+class _AppCall:
     """One call of the app.
 
     A cacheable response is buffered until it is complete. An uncacheable response, or one of unknown length, is
@@ -230,14 +245,16 @@ class _Call:
         self._body_max = body_max
         self._requested_at = 0.0
         self._is_disconnected = False
+
         # The headers as the app sent them.
         self.headers: list[tuple[bytes, bytes]] = []
         self._draft: Page | None = None
         self._body = bytearray()
         # The buffered messages, and whether buffering continues.
-        self._held: list[Message] = []
-        self._holds = True
-        self.decided: asyncio.Future[Page | None] = asyncio.get_running_loop().create_future()
+        self._buffered: list[Message] = []
+        self._is_buffering = True
+
+        self.outcome: asyncio.Future[Page | None] = asyncio.get_running_loop().create_future()
         self.key = ""
         self.as_of = 0
         self.page: Page | None = None
@@ -246,15 +263,17 @@ class _Call:
     @property
     def was_streamed(self) -> bool:
         """Whether the response was streamed, so that its page was complete too late for waiting requests."""
-        return not self._holds
+        return not self._is_buffering
 
     async def begin(self, dependencies: Dependencies) -> Page | None:
         """Start the app. Returns the complete page, or None as soon as the response is streamed or there is none."""
-        self.dependencies, self._requested_at = dependencies, time.time()
+        self.dependencies = dependencies
+        self._requested_at = time.time()
+
         # The app may keep running after its response.
         self.task = asyncio.create_task(self._run())
         try:
-            return await self.decided
+            return await self.outcome
         except asyncio.CancelledError:
             self.task.cancel()
             raise
@@ -267,11 +286,11 @@ class _Call:
                 # The app has abandoned its response. The server must see that it is incomplete.
                 await self._flush()
         finally:
-            self._decide(None)
+            self._set_outcome(None)
 
-    def _decide(self, page: Page | None) -> None:
-        if not self.decided.done():
-            self.decided.set_result(page)
+    def _set_outcome(self, page: Page | None) -> None:
+        if not self.outcome.done():
+            self.outcome.set_result(page)
 
     async def _on_receive(self) -> Message:
         message = await self._receive()
@@ -284,39 +303,44 @@ class _Call:
             message["headers"] = self.headers = list(message.get("headers", ()))
             draft = self.request.draft(message["status"], self.headers, self._requested_at, time.time())
             self._draft = None if draft is None or (draft.length or 0) > self._body_max else draft
-            self._holds = self._draft is not None
+            self._is_buffering = self._draft is not None
         elif message["type"] != "http.response.body":
             await self._send(message)
             return
         elif self._draft is not None:
-            self._take(self._draft, message)
-        self._held.append(message)
-        if not self._holds:
-            self._decide(None)
+            self._append_body(self._draft, message)
+
+        self._buffered.append(message)
+        if not self._is_buffering:
+            self._set_outcome(None)
             await self._flush()
         elif self.page is not None:
-            self._decide(self.page)
+            self._set_outcome(self.page)
 
     async def _flush(self) -> None:
-        held, self._held = self._held, []
-        for message in held:
+        buffered = self._buffered
+        self._buffered = []
+        for message in buffered:
             await self._send(message)
 
-    def _take(self, draft: Page, message: Message) -> None:
+    def _append_body(self, draft: Page, message: Message) -> None:
         """Add a part of the body to the draft. The last part makes it a page, if the body is complete."""
         self._body += message.get("body", b"")
         length = draft.length
         is_last = not message.get("more_body", False)
+
         # Without a length, a body that the app cut short when its client left looks complete.
         is_complete = not self._is_disconnected if length is None else len(self._body) == length
         if len(self._body) > self._body_max or (is_last and not is_complete):
-            self._draft, self._holds = None, False
+            self._draft = None
+            self._is_buffering = False
             return
+
         if is_last:
             self.page = draft.with_body(bytes(self._body))
         # An empty body may be a stream that failed before its first part.
         if length is None and draft.status != 204 and not (is_last and self._body):
-            self._holds = False
+            self._is_buffering = False
 
 
 @contextmanager
@@ -326,6 +350,7 @@ def _without_bypass_extensions(scope: Message) -> Iterator[None]:
     if _BYPASS_EXTENSIONS.isdisjoint(offered):
         yield
         return
+
     scope["extensions"] = {name: options for name, options in offered.items() if name not in _BYPASS_EXTENSIONS}
     try:
         yield
@@ -352,6 +377,7 @@ async def _send_new(page: Page, headers: list[tuple[bytes, bytes]], request: Req
     """Send the page that the app made for this request, with the app's own headers and the page's ETag."""
     if "etag" not in by_name(headers):
         headers = [*headers, *(header for header in page.headers if header[0] == b"etag")]
+
     # The app has seen If-Modified-Since, but it cannot match an ETag that was added here.
     if request.has_etag_of(page):
         await _send(send, 304, not_modified_headers(headers), b"")
