@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, ClosedError
+from support.helpers import wait_until_async
 
 
 def at_once(verb: Coroutine[Any, Any, Any]) -> Any:
@@ -46,7 +47,7 @@ def test_what_ten_thousand_tasks_and_some_threads_miss_is_computed_once() -> Non
 
     async def compute() -> str:
         calls.append(threading.active_count())
-        await asyncio.sleep(0.2)
+        await wait_until_async(lambda: cache.stats().compute_waits >= 10_000)
         return "value"
 
     async def main(cache: AsyncCache[Any]) -> None:
@@ -61,18 +62,18 @@ def test_what_ten_thousand_tasks_and_some_threads_miss_is_computed_once() -> Non
         asyncio.run(main(AsyncCache(cache)))
 
 
-@pytest.mark.timing
 def test_a_task_that_is_cancelled_while_it_computes_is_followed_by_the_next() -> None:
     calls: list[int] = []
 
     async def compute() -> int:
         calls.append(1)
-        await asyncio.sleep(0.1)
+        if len(calls) == 1:
+            await asyncio.Event().wait()
         return len(calls)
 
     async def main(cache: AsyncCache[Any]) -> None:
         tasks = [asyncio.create_task(cache.get_or_compute("key", compute, ttl=60)) for _ in range(5)]
-        await asyncio.sleep(0.02)
+        await wait_until_async(lambda: cache.cache.stats().compute_waits >= 4)
         tasks[0].cancel()
         tasks[3].cancel()
         answers = await asyncio.gather(*tasks, return_exceptions=True)

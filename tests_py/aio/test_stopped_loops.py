@@ -17,10 +17,15 @@ def test_a_task_of_a_stopped_loop_does_not_block_other_callers(
     monkeypatch.setattr("distributed_consistent_cache._compute.patience._TAKEOVER_SECONDS", 3600.0)
     cache: Cache[Any] = Cache(nodes=1)
     loop = asyncio.new_event_loop()
+    has_started = asyncio.Event()
+
+    async def hang() -> None:
+        has_started.set()
+        await asyncio.sleep(3600)
 
     async def main() -> Any:
-        task = asyncio.create_task(AsyncCache(cache).get_or_compute("key", lambda: asyncio.sleep(3600), ttl=60))
-        await asyncio.sleep(0.05)
+        task = asyncio.create_task(AsyncCache(cache).get_or_compute("key", hang, ttl=60))
+        await has_started.wait()
         return task
 
     task = loop.run_until_complete(main())

@@ -17,7 +17,7 @@ from distributed_consistent_cache import AsyncCache
 from faults.proxy import Proxy
 from support import outside, servers
 from support.connecting import open_async, open_cache
-from support.helpers import wait_until
+from support.helpers import run_background_ticks, wait_until, wait_until_async
 
 
 def _run_under_uvloop(main: Coroutine[Any, Any, Any]) -> Any:
@@ -149,21 +149,24 @@ def test_a_server_that_dies_in_the_middle_takes_no_answer_with_it(run: Any) -> N
             await cache.sync()
             await cache.put_many({f"key {number}": number for number in range(300)}, 1)
             is_over = False
+            reads = [0] * 50
 
-            async def read() -> int:
-                count = 0
+            async def read(reader: int) -> None:
                 while not is_over:
                     number = random.randrange(300)
                     assert await cache.get(f"key {number}") == (number, 1)
-                    count += 1
-                return count
+                    reads[reader] += 1
 
-            readers = [asyncio.create_task(read()) for _ in range(50)]
-            await asyncio.sleep(0.2)
-            await asyncio.to_thread(three[2].kill)
-            await asyncio.sleep(0.5)
-            is_over = True
-            assert all(await asyncio.gather(*readers))
+            async with asyncio.TaskGroup() as readers:
+                for reader in range(len(reads)):
+                    readers.create_task(read(reader))
+                await wait_until_async(lambda: all(reads))
+
+                await asyncio.to_thread(three[2].kill)
+                await asyncio.to_thread(run_background_ticks, cache.cache)
+                before = reads.copy()
+                await wait_until_async(lambda: all(now > then + 20 for now, then in zip(reads, before, strict=True)))
+                is_over = True
         for server in three[:2]:
             server.kill()
 

@@ -2,7 +2,6 @@
 
 import collections
 import random
-import time
 import types
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -15,6 +14,7 @@ from distributed_consistent_cache import (
     KeyTooLargeError,
     SerializationError,
 )
+from support.helpers import wait_until
 
 from .conftest import MakeCache
 
@@ -263,7 +263,7 @@ def test_get_many_finds_what_a_loop_of_get_does(quorum: str, make_cache: MakeCac
     cache.put_many(dict.fromkeys(keys[::7], "ends"), 2, ttl=0.001)
     cache.put_many(dict.fromkeys(keys[1::7], "goes on"), 2, ttl=1000)
     cache.remove_many(keys[::5], 3)
-    time.sleep(0.01)
+    wait_until(lambda: not any(key in cache for key in keys[::7]))
     sought = [*keys, "absent", *keys[:9]]
     expected = {key: answer for key in sought if (answer := cache.get(key))[1] >= 0}
     assert 100 < len(expected) < 200

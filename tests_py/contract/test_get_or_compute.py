@@ -20,17 +20,19 @@ LATE_FILLS = int(os.environ.get("LATE_FILLS", "100"))
 
 
 class Factory:
-    """Counts how often it was called. It takes a while, so that others come meanwhile."""
+    """Counts how often it was called. Each call lasts until `until()` is true."""
 
-    def __init__(self, *errors: Exception, seconds: float = 0.0) -> None:
-        self.calls, self.errors, self.seconds = 0, list(errors), seconds
+    def __init__(self, *errors: Exception, until: Callable[[], bool] = lambda: True) -> None:
+        self.calls = 0
+        self.errors = errors
+        self.until = until
         self.lock = threading.Lock()
 
     def __call__(self) -> str:
         with self.lock:
             self.calls += 1
             call = self.calls
-        time.sleep(self.seconds)
+        wait_until(self.until)
         if call <= len(self.errors):
             raise self.errors[call - 1]
         return f"value {call}"
@@ -53,13 +55,13 @@ def test_none_is_a_value_and_may_have_its_own_ttl(cache: Cache[Any]) -> None:
 
 
 def test_of_many_threads_one_computes(cache: Cache[Any], run_threads: Any) -> None:
-    factory = Factory(seconds=0.2)
+    factory = Factory(until=lambda: cache.stats().compute_waits >= 49)
     assert run_threads(50, lambda _: cache.get_or_compute("key", factory, ttl=60)) == ["value 1"] * 50
     assert factory.calls == 1
 
 
 def test_an_error_is_its_callers_and_the_next_computes(cache: Cache[Any], run_threads: Any) -> None:
-    factory = Factory(KeyError("first"), StopIteration("second"), seconds=0.05)
+    factory = Factory(KeyError("first"), StopIteration("second"), until=lambda: cache.stats().compute_waits >= 11)
 
     def call(_: int) -> str:
         try:
@@ -139,12 +141,12 @@ def test_a_result_that_cannot_be_stored_reaches_all_waiters(
     calls = []
 
     def lock() -> Any:
-        time.sleep(0.1)
+        wait_until(lambda: cache.stats().compute_waits >= 19)
         calls.append(threading.Lock())
         return calls[-1]
 
     results = run_threads(20, lambda _: cache.get_or_compute("lock", lock, ttl=60))
-    assert len(calls) <= 3, "who came while it was computed waits for one more at most"
+    assert len(calls) <= 3, "a waiter waits for at most one more computation"
     assert set(results) <= set(calls)
     assert [record.getMessage() for record in caplog.records if "cannot be stored" in record.getMessage()]
 
@@ -152,11 +154,13 @@ def test_a_result_that_cannot_be_stored_reaches_all_waiters(
 @pytest.mark.timing
 def test_what_is_stale_is_an_answer_while_one_computes(make_cache: MakeCache, run_threads: Any) -> None:
     clock = ManualClock()
-    cache, factory = make_cache(clock=clock), Factory(seconds=0.2)
+    cache, factory = make_cache(clock=clock), Factory()
     how: dict[str, Any] = {"ttl": 10, "stale": 100}
     assert cache.get_or_compute("key", factory, **how) == "value 1"
     clock.advance(11)
-    results = run_threads(10, lambda _: cache.get_or_compute("key", factory, **how))
+    results: list[str] = []
+    factory.until = lambda: len(results) >= 9
+    run_threads(10, lambda _: results.append(cache.get_or_compute("key", factory, **how)))
     assert sorted(results) == [*["value 1"] * 9, "value 2"]
     clock.advance(111)
     assert cache.get_or_compute("key", factory, **how) == "value 3"
@@ -185,22 +189,28 @@ def test_a_hit_close_to_expiry_is_refreshed_in_the_background(make_cache: MakeCa
     clock.advance(4)
     assert cache.get_or_compute("key", factory, **how) == "value 1"
     clock.advance(2)
-    until = time.monotonic() + 20
-    while (value := cache.get_or_compute("key", factory, **how)) == "value 1":
-        assert time.monotonic() < until
-        time.sleep(0.01)
-    assert (value, factory.calls) == ("value 2", 2)
+
+    # The refresh cannot end before the hit has returned.
+    has_returned = threading.Event()
+    factory.until = has_returned.is_set
+    wait_until(lambda: cache.get_or_compute("key", factory, **how) == "value 1" and factory.calls == 2)
+    has_returned.set()
+
+    wait_until(lambda: cache.get_or_compute("key", factory, **how) != "value 1")
+    assert (cache.get("key")[0], factory.calls) == ("value 2", 2)
     assert (cache.ttl("key") or 0) > 9
 
 
 @pytest.mark.timing
 def test_a_caller_waits_no_longer_than_it_says(cache: Cache[Any], run_threads: Any) -> None:
-    factory = Factory(seconds=0.5)
+    has_timed_out = threading.Event()
+    factory = Factory(until=has_timed_out.is_set)
 
     def call(_: int) -> str:
         try:
             value: str = cache.get_or_compute("key", factory, ttl=60, timeout=0.1)
         except TimeoutError as error:
+            has_timed_out.set()
             return str(error)
         return value
 

@@ -8,6 +8,7 @@ from typing import Any, Literal, TypeAlias
 import pytest
 
 from distributed_consistent_cache import Cache, TimestampWarning
+from support.helpers import wait_until
 
 from .conftest import MakeCache
 
@@ -205,8 +206,7 @@ def test_what_has_expired_refuses_no_put_of_its_timestamp(ttl: float, cache: Cac
     keys = [f"page:{number}" for number in range(100)]
     for key in keys:
         assert cache.put(key, f"{key}, rendered at 12:00", timestamp=7, ttl=0.001)
-    while any(cache.get(key) != (None, -1) for key in keys):
-        time.sleep(0.001)
+    wait_until(lambda: all(cache.get(key) == (None, -1) for key in keys))
     for key in keys:
         assert cache.put(key, f"{key}, rendered at 12:05", timestamp=7, ttl=ttl)
         assert cache.get(key) == (f"{key}, rendered at 12:05", 7)

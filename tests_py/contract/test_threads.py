@@ -7,6 +7,7 @@ import pytest
 
 from conftest import RunThreads
 from distributed_consistent_cache import Cache, ClosedError
+from support.helpers import wait_until
 
 from .conftest import MakeCache
 
@@ -64,7 +65,7 @@ def test_concurrent_close_gives_callers_an_answer_or_a_clear_error(
 
         def work(thread: int, cache: Cache = cache) -> None:
             if thread == 0:
-                time.sleep(0.005)
+                wait_until(lambda: cache.stats().puts > 0)
                 cache.close()
                 return
             with pytest.raises(ClosedError):

@@ -2,13 +2,13 @@
 
 import contextlib
 import itertools
-import time
 
 import pytest
 
 from deployment.events import IMPATIENT, KEYS, Endpoint, assert_follows, values, writes_all
 from distributed_consistent_cache import CacheError, NoLiveNodeError
 from support import outside, servers
+from support.helpers import run_background_ticks
 from support.topologies import HOST, SLOTS, Cluster, Node, poll, slot_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
@@ -43,7 +43,7 @@ def test_server_that_takes_a_dead_primarys_address_gets_no_write(connect, kind):
             primary.kill()
             for _ in range(15):
                 assert not writes_all(cache, "stray")
-                time.sleep(0.1)
+                run_background_ticks(cache)
             assert any("not part of this cluster" in server.trouble for server in cache.servers())
             ours.replica.ask("CLUSTER", "FAILOVER", "TAKEOVER")
             assert_follows(cache, connect, ours.url)
@@ -81,7 +81,8 @@ def test_node_that_names_its_old_address_is_used_at_its_new_one(connect, options
         cluster.finish_migration(slots, *cluster.primaries[1::-1])
         for version in range(15):
             assert all(writes_all(cache, version) for cache in caches)
-            time.sleep(0.1)
+            for cache in caches:
+                run_background_ticks(cache)
 
 
 @pytest.mark.parametrize("knows_it", [True, False], ids=["knows it", "does not know it"])
@@ -123,7 +124,7 @@ def test_shards_that_allow_it_are_read_while_the_cluster_is_down(connect, option
                     cache.put(others[0], "refused")
                 assert cache.get(kept)[0] == "old"
                 assert cache.get_or_compute("{%s}" % (options["prefix"] + kept), lambda: "again", ttl=60) == "result"
-                time.sleep(0.1)
+                run_background_ticks(cache)
         cluster.primaries[0].start()
         wait_until_ok(*cluster.nodes)
         assert_follows(running, connect, cluster.url)

@@ -5,6 +5,7 @@ import time
 import pytest
 
 from deployment.events import IMPATIENT, writes_all
+from support.helpers import run_background_ticks, wait_until
 from support.topologies import SLOTS, Cluster, poll
 
 pytestmark = pytest.mark.timing
@@ -37,7 +38,8 @@ def assert_quiet(nodes):
 def test_idle_client_is_quiet_with_1000_slot_ranges_also_while_a_shard_is_down(connect):
     with Cluster("cluster-require-full-coverage no", ranges=1000) as cluster:
         cache = connect(cluster.url)
-        time.sleep(1)
+        wait_until(lambda: cache.stats().near.hears_all)
+        run_background_ticks(cache)
         assert_quiet(cluster.nodes)
         cluster.primaries[0].kill()
         poll(lambda: any(server.state == "down" for server in cache.servers()), "the client to notice")

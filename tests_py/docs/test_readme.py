@@ -109,7 +109,7 @@ def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: py
     monkeypatch.chdir(tmp_path)
     # Each example has a local server of its own, and a timeout that a busy machine does not reach.
     source = block.source.replace('"local://shop?', '"local://shop&')
-    source = source.replace('"local://shop', f'f"local://{tmp_path.name}?timeout={TIMEOUT_SECONDS}')
+    source = source.replace('"local://shop', f'"local://{tmp_path.name}?timeout={TIMEOUT_SECONDS}')
     monkeypatch.setenv("CACHE_KEY", "a secret of 16 to 64 bytes")
     with ExitStack() as stack:
         urls = {}

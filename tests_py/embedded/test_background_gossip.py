@@ -1,13 +1,12 @@
 """Gossip in the background makes the nodes agree by itself; without it they agree when they are told to."""
 
-import time
 from pathlib import Path
 
 import pytest
 
 from distributed_consistent_cache import Cache
 from support import outside
-from support.helpers import copies, wait_until
+from support.helpers import copies, hold_gil, run_background_ticks, wait_until
 
 KEYS = [f"key {number}" for number in range(50)]
 
@@ -27,7 +26,11 @@ def test_what_one_owner_has_reaches_the_others_by_itself() -> None:
 def test_without_an_interval_nothing_travels_until_it_is_asked_for() -> None:
     cache = Cache(4, 3, write_quorum="one", gossip_interval=None)
     cache.put_many((key, 1) for key in KEYS)
-    time.sleep(0.3)
+
+    # A cache with the default interval shows when rounds would have run.
+    with Cache(4, 3) as control:
+        wait_until(lambda: control.stats().gossip_rounds >= 3)
+    assert cache.stats().gossip_rounds == 0
     assert all_copies(cache) == len(KEYS)
     before = all_copies(cache)
     cache.gossip()
@@ -51,7 +54,7 @@ def test_sides_of_a_healed_network_agree_by_themselves() -> None:
         cache.cut([0, 1], [2, 3])
         cache.node(0).put("key", "left", 1)
         cache.node(2).put("key", "right", 2)
-        time.sleep(0.2)
+        run_background_ticks(cache, 10)
         assert cache.node(0).get("key") == ("left", 1)
         cache.heal()
         wait_until(lambda: all(cache.node(node).get("key") == ("right", 2) for node in range(4)))
@@ -60,11 +63,25 @@ def test_sides_of_a_healed_network_agree_by_themselves() -> None:
 def test_gossip_goes_on_while_the_gil_is_held() -> None:
     with Cache(4, 3, write_quorum="one", gossip_interval=0.01) as cache:
         cache.put_many((key, 1) for key in KEYS)
-        # A sum over a range is one long call that never lets go of the GIL.
-        deadline = time.monotonic() + 20
-        while all_copies(cache) < 3 * len(KEYS):
-            assert time.monotonic() < deadline
-            sum(range(1_000_000))
+
+        def rounds_during_one_hold() -> int:
+            before = cache.stats().gossip_rounds
+            hold_gil(0.5)
+            return cache.stats().gossip_rounds - before
+
+        # About 50 rounds fit in a hold, and only a few around it. A busy machine needs more holds.
+        wait_until(lambda: rounds_during_one_hold() >= 20)
+        assert all_copies(cache) == 3 * len(KEYS)
+
+
+def test_background_tick_hook_completes_one_round() -> None:
+    with Cache(2, 2, write_quorum="one", gossip_interval=3600) as cache:
+        cache.put_many((key, 1) for key in KEYS)
+        assert all_copies(cache) == len(KEYS)
+
+        run_background_ticks(cache)
+        assert all_copies(cache) == 2 * len(KEYS)
+        assert cache.stats().gossip_rounds == 1
 
 
 def test_a_gossip_round_reports_what_it_moved() -> None:

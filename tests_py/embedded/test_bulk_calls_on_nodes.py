@@ -2,7 +2,6 @@
 
 import random
 import re
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -15,6 +14,7 @@ from distributed_consistent_cache import (
     QuorumError,
     ValueTooLargeError,
 )
+from support.helpers import wait_until
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_get_many_finds_what_a_loop_of_get_does(name: str, quorum: Any) -> None:
         cache.put_many(dict.fromkeys(keys[1::7], "goes on"), 2, ttl=1000)
         for key in keys[::5]:
             cache.remove(key, 3)
-        time.sleep(0.01)
+        wait_until(lambda: not any(key in cache for key in keys[::7]))
         sought = [*keys, "absent", *keys[:9]]
 
         def found_by_a_loop() -> dict[str, Any]:

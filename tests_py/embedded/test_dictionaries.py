@@ -12,6 +12,8 @@ import pytest
 
 from distributed_consistent_cache import Cache, SnapshotError
 from distributed_consistent_cache._core import verify_snapshot
+from support import outside
+from support.helpers import wait_until
 
 
 def user(number: int) -> dict[str, Any]:
@@ -84,15 +86,24 @@ def test_a_dictionary_is_trained_in_the_background() -> None:
         assert cache.get("key")[0] == user(1)
 
 
+@outside.needs("/proc")
 def test_closing_ends_the_training() -> None:
+    threads = Path("/proc/self/task")
+
+    # The pauses move `close` across the training thread's interval of 0.1 s.
     for pause in (0, 0.1, 0.12):
+        before = set(threads.iterdir())
         cache = Cache(3, 2, "1MiB", gossip_interval=0.01, compression="zstd-dict")
+        started = set(threads.iterdir()) - before
+        assert len(started) >= 2, "gossip and training have a thread each"
+
         for number in range(25_000):
             cache.put(f"key {number % 3_000}", user(number))
         time.sleep(pause)
         cache.close()
+
         stats = cache.value_stats()
-        time.sleep(0.15)
+        wait_until(lambda started=started: started.isdisjoint(threads.iterdir()))
         assert cache.value_stats().trainings == stats.trainings
 
 

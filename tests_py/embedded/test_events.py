@@ -16,10 +16,10 @@ from support.helpers import wait_until
 
 
 def test_node_events_arrive_in_order() -> None:
-    heard: list[Event] = []
+    received: list[Event] = []
     with Cache(3, 2, gossip_interval=None) as cache:
         cache.put("key", 1)
-        assert cache.on_event(heard.append) is not None
+        assert cache.on_event(received.append) is not None
         began = time.time()
         cache.fail_node(1)
         cache.recover_node(1)
@@ -37,39 +37,39 @@ def test_node_events_arrive_in_order() -> None:
             "node_left",
             "sync_finished",
         ]
-        wait_until(lambda: len(heard) == len(kinds))
-        assert [event.kind for event in heard] == kinds
-        assert [event.node for event in heard] == [1, 1, 2, 2, 3, 0, None]
-        assert [event.details["memory_lost"] for event in heard if event.kind == "node_failed"] == [True, False]
-        assert set(heard[1].details) == set(heard[4].details) == {"items"}
-        assert (heard[5].details, heard[6].details["converged"]) == ({}, True)
-        assert all(began - 1 < event.time < time.time() + 1 for event in heard)
-        assert all(event.dropped == 0 for event in heard)
-        assert repr(heard[0]) == "Event(kind='node_failed', node=1, details={'memory_lost': True}, dropped=0)"
+        wait_until(lambda: len(received) == len(kinds))
+        assert [event.kind for event in received] == kinds
+        assert [event.node for event in received] == [1, 1, 2, 2, 3, 0, None]
+        assert [event.details["memory_lost"] for event in received if event.kind == "node_failed"] == [True, False]
+        assert set(received[1].details) == set(received[4].details) == {"items"}
+        assert (received[5].details, received[6].details["converged"]) == ({}, True)
+        assert all(began - 1 < event.time < time.time() + 1 for event in received)
+        assert all(event.dropped == 0 for event in received)
+        assert repr(received[0]) == "Event(kind='node_failed', node=1, details={'memory_lost': True}, dropped=0)"
 
 
 def test_evictions_are_reported_in_batches() -> None:
-    heard: list[Event] = []
+    received: list[Event] = []
     with Cache(2, 1, "64KiB", gossip_interval=None) as cache:
-        cache.on_event(heard.append)
+        cache.on_event(received.append)
         for number in range(5000):
             cache.put(f"key {number}", b"x" * 100)
-        wait_until(lambda: sum(event.details["entries"] for event in heard) == cache.stats().evictions)
-        assert {event.kind for event in heard} == {"evicted"}
-        assert {event.node for event in heard} == {0, 1}
-        assert sum(event.details["bytes"] for event in heard) == cache.stats().evicted_bytes
-        assert len(heard) < 100
+        wait_until(lambda: sum(event.details["entries"] for event in received) == cache.stats().evictions)
+        assert {event.kind for event in received} == {"evicted"}
+        assert {event.node for event in received} == {0, 1}
+        assert sum(event.details["bytes"] for event in received) == cache.stats().evicted_bytes
+        assert len(received) < 100
 
 
 def test_a_value_that_is_too_large_is_reported() -> None:
-    heard: list[Event] = []
+    received: list[Event] = []
     with Cache(1, node_capacity="64KiB", gossip_interval=None) as cache:
-        cache.on_event(heard.append)
+        cache.on_event(received.append)
         with pytest.raises(ValueTooLargeError):
             cache.put("big", random.randbytes(100_000))
-        wait_until(lambda: len(heard) == 1)
-        assert (heard[0].kind, heard[0].details["key"]) == ("value_too_large", "big")
-        assert heard[0].details["bytes"] > heard[0].details["bytes_max"] > 0
+        wait_until(lambda: len(received) == 1)
+        assert (received[0].kind, received[0].details["key"]) == ("value_too_large", "big")
+        assert received[0].details["bytes"] > received[0].details["bytes_max"] > 0
 
 
 def test_a_callback_may_call_the_cache_and_close_it() -> None:
@@ -78,7 +78,7 @@ def test_a_callback_may_call_the_cache_and_close_it() -> None:
 
     def callback(event: Event) -> None:
         assert threading.current_thread() is not threading.main_thread()
-        cache.put("heard", event.kind)
+        cache.put("received", event.kind)
         cache.on_event(print)
         assert cache.off_event(print)
         cache.stats()
@@ -92,17 +92,17 @@ def test_a_callback_may_call_the_cache_and_close_it() -> None:
 
 
 def test_what_a_callback_raises_is_logged_and_harms_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    heard: list[Event] = []
+    received: list[Event] = []
 
     def bad(_: Event) -> None:
         raise ValueError("of the callback")
 
     with Cache(3, gossip_interval=None) as cache:
         cache.on_event(bad)
-        cache.on_event(heard.append)
+        cache.on_event(received.append)
         cache.fail_node(0)
         cache.fail_node(1)
-        wait_until(lambda: len(heard) == 2)
+        wait_until(lambda: len(received) == 2)
     records = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert len(records) == 2
     assert records[0].exc_info is not None
@@ -122,12 +122,14 @@ def test_what_a_callback_raises_is_never_logged_raw(caplog: pytest.LogCaptureFix
 
 @pytest.mark.timing
 def test_a_slow_callback_loses_events_and_gets_their_count() -> None:
-    heard: list[Event] = []
+    received: list[Event] = []
     gate = threading.Event()
+    is_blocked = threading.Event()
 
     def slow(event: Event) -> None:
+        is_blocked.set()
         gate.wait(20)
-        heard.append(event)
+        received.append(event)
 
     with Cache(1, node_capacity="16KiB", gossip_interval=None) as cache:
         cache.on_event(slow)
@@ -138,25 +140,29 @@ def test_a_slow_callback_loses_events_and_gets_their_count() -> None:
                     cache.put("big", random.randbytes(100_000))
 
         refuse(1)
-        time.sleep(0.1)
+        assert is_blocked.wait(60)
         refuse(1500)
         gate.set()
-        wait_until(lambda: len(heard) >= 1024)
+        wait_until(lambda: len(received) >= 1024)
         refuse(1)
-        wait_until(lambda: heard[-1].dropped > 0)
-        assert len(heard) + heard[-1].dropped == 1502
+        wait_until(lambda: received[-1].dropped > 0)
+        assert len(received) + received[-1].dropped == 1502
 
 
 def test_callbacks_can_be_taken_back() -> None:
-    heard: list[Event] = []
+    received: list[Event] = []
     with Cache(3, gossip_interval=None) as cache:
-        cache.on_event(heard.append)
+        cache.on_event(received.append)
         # Another method object of the same list.
-        assert cache.off_event(heard.append)
-        assert not cache.off_event(heard.append)
+        assert cache.off_event(received.append)
+        assert not cache.off_event(received.append)
+
+        # Callbacks run in the order of their registration, so the removed one would have been called first.
+        control: list[Event] = []
+        cache.on_event(control.append)
         cache.fail_node(0)
-        time.sleep(0.1)
-    assert heard == []
+        wait_until(lambda: bool(control))
+    assert received == []
 
 
 @pytest.mark.parametrize("wrong", [None, 7, "text"])
@@ -190,14 +196,16 @@ def test_a_callback_that_keeps_the_cache_does_not_keep_it_alive() -> None:
 
 def test_the_process_ends_while_callbacks_run(run_program: RunProgram) -> None:
     program = """
-        import time
+        import threading, time
         from distributed_consistent_cache import Cache
 
         cache = Cache(3)
-        cache.on_event(lambda event: time.sleep(0.01))
+        is_running = threading.Event()
+        cache.on_event(lambda event: (is_running.set(), time.sleep(0.01)))
         for _ in range(50):
             cache.fail_node(0)
             cache.recover_node(0)
+        is_running.wait()
         print("over")
     """
     assert run_program(program) == "over\n"

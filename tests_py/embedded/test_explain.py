@@ -6,6 +6,7 @@ import time
 import pytest
 
 from distributed_consistent_cache import Cache, OwnerView
+from support.helpers import wait_until
 
 
 def knows(cache: Cache, key: str) -> list[str]:
@@ -93,8 +94,7 @@ def test_reasons() -> None:
         ("removed", 5, None)
     ] * 2
     cache.put("expired", 1, ttl=0.001)
-    while "expired" in cache:
-        time.sleep(0.001)
+    wait_until(lambda: "expired" not in cache)
     assert (cache.explain("expired").reason, knows(cache, "expired")) == ("expired", ["expired", "expired"])
     cache.put("evicted", 1)
     for number in range(2000):

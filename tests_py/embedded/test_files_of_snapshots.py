@@ -17,6 +17,7 @@ import pytest
 from conftest import RunProgram
 from distributed_consistent_cache import Cache, SnapshotError
 from distributed_consistent_cache._core import verify_snapshot
+from support.helpers import wait_until
 
 HOUR_AGO = time.time() - 3600
 
@@ -261,17 +262,20 @@ cache = Cache(2, 2, "256MiB", gossip_interval=None)
 cache.put_many((f"key {{number}}", os.urandom(100)) for number in range(300_000))
 print("ready", flush=True)
 try:
-    while True: cache.save({str(path)!r} + "-other"); cache.save({str(path)!r} + "-other")
+    while True: cache.save({str(path)!r})
 except KeyboardInterrupt: print("stopped")
 """
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
-        time.sleep(0.2)
-        process.send_signal(signal.SIGINT)
+        try:
+            wait_until(lambda: any(tmp_path.glob(".cache.*.dccache")))
+        finally:
+            process.send_signal(signal.SIGINT)
         assert process.stdout.read() == "stopped\n"
-    assert held(path) == 7
-    assert {found.name for found in tmp_path.iterdir()} <= {"cache", "cache-other"}
+    # A save may have completed before the signal arrived.
+    assert verify_snapshot(path).entries in {7, 300_000}
+    assert [found.name for found in tmp_path.iterdir()] == ["cache"]
 
 
 def test_a_warning_names_no_control_characters(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:

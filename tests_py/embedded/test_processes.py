@@ -388,7 +388,9 @@ ENDINGS = {
         "import atexit; atexit.register(lambda: (cache.put('late', 1), print(cache.get('late')[0])))"
     ),
     "sys.exit": "import sys; sys.exit(0)",
-    "a thread that ends later": "threading.Thread(target=lambda: (time.sleep(0.1), cache.put('key', 1))).start()",
+    "a thread that ends later": (
+        "threading.Thread(target=lambda: (threading.main_thread().join(), cache.put('key', 1))).start()"
+    ),
     "an object that uses it when it is dropped": """
 class Late:
     def __del__(self):
@@ -415,8 +417,11 @@ def test_a_process_ends_while_daemon_threads_use_the_cache(run_program: RunProgr
     program = (
         START
         + """
+have_started = threading.Barrier(7)
+
 def work(thread):
     large = bytes(100_000)
+    have_started.wait()
     while True:
         try:
             cache.put(f"thread {thread}", {"thread": [thread]})
@@ -436,6 +441,8 @@ def work(thread):
 
 for thread in range(6):
     threading.Thread(target=work, args=(thread,), daemon=True).start()
+have_started.wait()
+# Let the threads spread over the calls.
 time.sleep(0.05)
 """
     )

@@ -171,14 +171,12 @@ def test_what_expires_expires_when_it_would_have(path: Path) -> None:
     cache.put("for ever", "value", 1)
     cache.put("over", "value", 1, ttl=0.001)
     cache.put("soon", "value", 1, ttl=0.5)
-    while "over" in cache:
-        time.sleep(0.001)
+    wait_until(lambda: "over" not in cache)
     left = cache.ttl("long")
     # What is over by now is not saved: `soon` may be, on a slow machine.
     saved = cache.save(path)
     assert saved.entries in {2, 3}
-    while "soon" in cache:
-        time.sleep(0.01)
+    wait_until(lambda: "soon" not in cache)
     other = filled(0)
     other.put("soon", "older", 0)
     report = other.restore(path)

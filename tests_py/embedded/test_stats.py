@@ -9,6 +9,7 @@ import pytest
 
 from conftest import RunThreads
 from distributed_consistent_cache import Cache, ClosedError, Latency, NodeStats, QuorumError, Stats
+from support.helpers import wait_until
 
 REASONS = ["never_seen", "removed", "expired", "evicted", "superseded", "owner_down", "not_synced"]
 KINDS = ["values", "keys", "overhead", "markers", "clocks"]
@@ -104,8 +105,7 @@ class TestWhyItWasAMiss:
     def test_it_expired(self) -> None:
         cache = Cache(3, 2, gossip_interval=None)
         cache.put("key", 1, ttl=0.001)
-        while "key" in cache:
-            time.sleep(0.001)
+        wait_until(lambda: "key" not in cache)
         cache.get("key")
         assert reasons(cache) == {"expired": 1}
         # Also when its space was given back.

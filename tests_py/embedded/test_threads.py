@@ -12,6 +12,7 @@ import pytest
 
 from conftest import RunThreads
 from distributed_consistent_cache import Cache, ClosedError
+from support.helpers import wait_until
 
 # A change of the nodes: one of them goes and comes back, or comes and goes.
 Change = Callable[[Cache, random.Random], None]
@@ -268,7 +269,7 @@ def test_concurrent_close_gives_callers_an_answer_or_a_clear_error(run_threads: 
 
         def work(thread: int, cache: Cache = cache) -> None:
             if thread == 0:
-                time.sleep(0.005)
+                wait_until(lambda: cache.stats().puts > 0)
                 cache.close()
                 return
             with pytest.raises(ClosedError):

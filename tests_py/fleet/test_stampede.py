@@ -19,6 +19,7 @@ cache, calls = {cache}, []
 
 def compute():
     calls.append(1)
+    # Time for the other processes to miss too.
     time.sleep(0.3)
     return {{"rows": 12}}
 

@@ -22,7 +22,7 @@ from distributed_consistent_cache.testing import failing
 from frameworks.web import Said, at_once, serving
 from support import outside, servers
 from support.connecting import TIMEOUT_SECONDS, Connect
-from support.helpers import wait_until
+from support.helpers import wait_until, wait_until_async
 
 
 @pytest.fixture(params=["nodes", pytest.param("local", marks=outside.needs("server"))])
@@ -82,7 +82,7 @@ def test_concurrent_misses_of_a_page_call_the_app_once(cache: Cache) -> None:
 
     async def slow(request: Request) -> Response:
         calls.append(1)
-        await asyncio.sleep(0.2)
+        await wait_until_async(lambda: len(calls) + cache.stats().compute_waits >= 50)
         return JSONResponse(len(calls), headers=GOOD)
 
     with serving(slow, cache) as client:
@@ -101,8 +101,7 @@ def test_no_request_waits_for_an_uncacheable_or_failing_response() -> None:
         if first := within == 0:
             await asyncio.sleep(0.1)
         within += 1
-        while not first and within < 10:
-            await asyncio.sleep(0.01)
+        await wait_until_async(lambda: first or within >= 10)
         if request.url.path == "/fails":
             raise ValueError
         return Response("mine", headers={"Cache-Control": "private"})
@@ -119,8 +118,7 @@ def test_a_client_that_disconnects_does_not_affect_other_responses(cache: Cache)
 
     async def slow(request: Request) -> Response:
         calls.append(1)
-        while not may_answer.is_set():
-            await asyncio.sleep(0.01)
+        await wait_until_async(may_answer.is_set)
         return Response("whole", headers=GOOD)
 
     with serving(slow, cache) as client:
@@ -138,8 +136,7 @@ def test_what_has_no_length_passes_on_as_it_comes_and_is_kept_when_it_ended(cach
         async def made() -> Any:
             calls.append(1)
             yield "one "
-            while not is_read.is_set():
-                await asyncio.sleep(0.01)
+            await wait_until_async(is_read.is_set)
             yield "two"
 
         return StreamingResponse(made(), headers=GOOD)
@@ -158,8 +155,7 @@ def test_a_long_response_is_not_cached_and_background_tasks_delay_no_request() -
     has_read, done = threading.Event(), []
 
     async def afterwards() -> None:
-        while not has_read.is_set():
-            await asyncio.sleep(0.01)
+        await wait_until_async(has_read.is_set)
         done.append(1)
 
     async def long(request: Request) -> Response:
@@ -220,8 +216,7 @@ def test_a_page_that_was_begun_before_a_change_is_not_kept(cache: Cache, tag: st
     async def read(request: Request) -> Response:
         found = row[0]
         has_read.set()
-        while not has_changed.is_set():
-            await asyncio.sleep(0.01)
+        await wait_until_async(has_changed.is_set)
         return Response(found, headers={**GOOD, "Cache-Tag": "row"})
 
     def change() -> None:
@@ -240,17 +235,20 @@ def test_a_page_that_was_begun_before_a_change_is_not_kept(cache: Cache, tag: st
 
 def test_a_request_that_is_cancelled_leaves_the_page_to_the_next() -> None:
     said = Said()
+    cache = Cache(nodes=1)
+    is_cancelled = asyncio.Event()
 
     async def answer(scope: Any, receive: Any, send: Any) -> None:
-        await asyncio.sleep(0.1)
+        await is_cancelled.wait()
         await (await said.answer(Request(scope)))(scope, receive, send)
 
     async def main() -> None:
-        app = httpx.ASGITransport(CacheMiddleware(answer, Cache(nodes=1)))
+        app = httpx.ASGITransport(CacheMiddleware(answer, cache))
         async with httpx.AsyncClient(transport=app, base_url="http://test", params=GOOD) as client:
             asked = [asyncio.create_task(client.get("/")) for _ in range(5)]
-            await asyncio.sleep(0.05)
+            await wait_until_async(lambda: cache.stats().compute_waits >= 4)
             asked.pop(0).cancel()
+            is_cancelled.set()
             assert {answer.text for answer in await asyncio.gather(*asked)} == {"1"}
 
     asyncio.run(main())
@@ -334,8 +332,8 @@ def test_what_is_added_to_the_headers_for_one_visitor_reaches_no_other() -> None
     cache = Cache(nodes=1)
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
-        await asyncio.sleep(0.05)
-        # So the page is not kept, and each who waited is given the same.
+        await wait_until_async(lambda: cache.stats().compute_waits >= 3)
+        # The page is then not stored, and all waiters get the same response.
         cache.clear_tag("/")
         await Response("page", headers=GOOD)(scope, receive, send)
 

@@ -89,7 +89,7 @@ def one_computes(cache):
     @cache.memoize(ttl=60)
     def slow(number):
         computed.append(number)
-        green.sleep(0.05)
+        wait_until(lambda: cache.stats().compute_waits >= 98)
         return cache.incr("runs")
 
     assert set(together(*(lambda number=number: slow(number % 2) for number in range(100)))) == {1, 2}

@@ -136,31 +136,66 @@ EXITS = {
         "import atexit\natexit.register(lambda: print(cache.get('key')[0], cache.sync().converged))\n"
         "from distributed_consistent_cache import Cache\ncache = Cache(gossip_interval=0.01); cache.put('key', 1)\n"
     ),
-    "a thread that is in a generator": (
-        "import threading, time\nfrom distributed_consistent_cache import Cache\ncache = Cache(gossip_interval=0.01)\n"
-        "def pairs():\n    while True:\n        time.sleep(0.0001)\n        yield 'key', 1\n"
-        "threading.Thread(target=lambda: cache.put_many(pairs()), daemon=True).start()\ntime.sleep(0.1)\n"
-        "print('1 True')\n"
-    ),
-    "a thread that is in __reduce__": (
-        "import threading, time\nfrom distributed_consistent_cache import Cache\ncache = Cache(gossip_interval=0.01)\n"
-        "class Slow:\n    def __reduce__(self):\n        time.sleep(0.01)\n        return int, (1,)\n"
-        "def work():\n    while True:\n        cache.put('key', Slow())\n"
-        "threading.Thread(target=work, daemon=True).start()\ntime.sleep(0.1)\nprint('1 True')\n"
-    ),
-    "a thread that is in a serializer": (
-        "import json, threading, time, types\nfrom distributed_consistent_cache import Cache\n"
-        "def dumps(value):\n    time.sleep(0.01)\n    return json.dumps(value)\n"
-        "cache = Cache(serializer=types.SimpleNamespace(dumps=dumps, loads=json.loads))\n"
-        "def work():\n    while True:\n        cache.put('key', 1)\n"
-        "threading.Thread(target=work, daemon=True).start()\ntime.sleep(0.1)\nprint('1 True')\n"
-    ),
-    "a callback that takes longer": (
-        "import time\nfrom distributed_consistent_cache import Cache\ncache = Cache(gossip_interval=0.01)\n"
-        "class Late:\n    def __del__(self): time.sleep(1)\n"
-        "import builtins\nbuiltins.late = Late()\n"
-        "cache.on_event(lambda event: time.sleep(5.7))\ncache.fail_node(0)\ntime.sleep(0.2)\nprint('1 True')\n"
-    ),
+    "a thread that is in a generator": """
+        import threading, time
+        from distributed_consistent_cache import Cache
+        is_inside = threading.Event()
+        cache = Cache(gossip_interval=0.01)
+        def pairs():
+            while True:
+                is_inside.set()
+                time.sleep(0.0001)
+                yield 'key', 1
+        threading.Thread(target=lambda: cache.put_many(pairs()), daemon=True).start()
+        is_inside.wait()
+        print('1 True')
+    """,
+    "a thread that is in __reduce__": """
+        import threading, time
+        from distributed_consistent_cache import Cache
+        is_inside = threading.Event()
+        cache = Cache(gossip_interval=0.01)
+        class Slow:
+            def __reduce__(self):
+                is_inside.set()
+                time.sleep(0.01)
+                return int, (1,)
+        def work():
+            while True:
+                cache.put('key', Slow())
+        threading.Thread(target=work, daemon=True).start()
+        is_inside.wait()
+        print('1 True')
+    """,
+    "a thread that is in a serializer": """
+        import json, threading, time, types
+        from distributed_consistent_cache import Cache
+        is_inside = threading.Event()
+        def dumps(value):
+            is_inside.set()
+            time.sleep(0.01)
+            return json.dumps(value)
+        cache = Cache(serializer=types.SimpleNamespace(dumps=dumps, loads=json.loads))
+        def work():
+            while True:
+                cache.put('key', 1)
+        threading.Thread(target=work, daemon=True).start()
+        is_inside.wait()
+        print('1 True')
+    """,
+    "a callback that takes longer": """
+        import builtins, threading, time
+        from distributed_consistent_cache import Cache
+        is_inside = threading.Event()
+        cache = Cache(gossip_interval=0.01)
+        class Late:
+            def __del__(self): time.sleep(1)
+        builtins.late = Late()
+        cache.on_event(lambda event: (is_inside.set(), time.sleep(5.5)))
+        cache.fail_node(0)
+        is_inside.wait()
+        print('1 True')
+    """,
 }
 
 

@@ -1,7 +1,6 @@
 """What the package gives to the tests of those who use it."""
 
 import asyncio
-import time
 from typing import Any
 from unittest import mock
 
@@ -9,6 +8,7 @@ import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, ManualClock, NoLiveNodeError
 from distributed_consistent_cache.testing import cache, clock, failing
+from support.helpers import wait_until
 
 __all__ = ["cache", "clock"]
 
@@ -40,7 +40,7 @@ def test_a_namespace_computes_once_while_the_cache_is_down(run_threads: Any) -> 
 
     def slow() -> int:
         calls.append(1)
-        time.sleep(0.2)
+        wait_until(lambda: len(calls) + cache.stats().compute_waits >= 12)
         return 1
 
     with failing(cache):

@@ -38,8 +38,10 @@ def test_clients_do_not_queue_for_a_failing_source(site, run_threads):
         def load():
             running.add(number)
             wait_until(lambda: sum(client.stats().compute_waits for client in clients) >= 4)
-            time.sleep(0.4)
             overlaps.append(len(running))
+            # After two failures the other clients compute together. Clients that queued would time out here.
+            if len(overlaps) > 2:
+                wait_until(lambda: max(overlaps) > 1)
             running.remove(number)
             raise OSError("the database is down")
 

@@ -12,6 +12,7 @@ from distributed_consistent_cache import Cache, __version__
 from distributed_consistent_cache._report import metrics
 from support import topologies
 from support.connecting import open_local
+from support.helpers import run_background_ticks
 from support.topologies import poll
 
 HOSTILE = '<img src=x onerror=alert(1)>"\\\x1b[2J\n\u202e'
@@ -32,6 +33,14 @@ def close(server, cache):
     closed_ms = time.time() * 1000 - 5
     cache.close()
     poll(lambda: any(json.loads(text)["time_ms"] >= closed_ms for text in stored(server)), "the last summary")
+
+
+def run_publisher(cache):
+    """Run background work at a time when a summary is due."""
+    run_background_ticks(cache)
+    # The fixture's report interval, which starts with the first tick.
+    time.sleep(0.1)
+    run_background_ticks(cache)
 
 
 def by_name(groups):
@@ -104,7 +113,7 @@ def test_invalidations_are_not_taken_for_other_causes(server, connect, report):
 @pytest.mark.timing
 def test_summary_expires_is_no_entry_and_is_not_repeated_while_idle(server, connect):
     cache = connect(server.url, staleness=0.1)
-    time.sleep(0.3)
+    run_publisher(cache)
     assert stored(server) == []
     cache.put("key", 1)
     poll(lambda: stored(server), "a summary")
@@ -112,7 +121,7 @@ def test_summary_expires_is_no_entry_and_is_not_repeated_while_idle(server, conn
     poll(lambda: 0 < server.ask("TTL", name) <= 240, "its TTL")
     assert (list(cache), len(cache), cache.stats().puts) == (["key"], 1, 1)
     published = commands(server, "pexpire")
-    time.sleep(0.4)
+    run_publisher(cache)
     assert commands(server, "pexpire") == published
 
 
@@ -122,7 +131,7 @@ def test_summary_is_published_again_when_a_full_server_evicts_it(start_server, c
     for number in range(100):
         cache.put(str(number), bytes(50_000))
     poll(lambda: stored(server) and cache.servers()[0].bytes_used > 3 << 20, "a summary")
-    time.sleep(0.3)
+    run_publisher(cache)
     server.ask("DEL", *server.ask("KEYS", "*~report:*"))
     poll(lambda: stored(server), "the summary again")
 
@@ -130,7 +139,7 @@ def test_summary_is_published_again_when_a_full_server_evicts_it(start_server, c
 def test_publishing_can_be_turned_off(server, connect, report):
     cache = connect(server.url, report_interval=None, staleness=0.1)
     cache.put("key", 1)
-    time.sleep(0.3)
+    run_publisher(cache)
     cache.close()
     assert [finding["kind"] for finding in report(server.url)["findings"]] == ["no_summaries"]
 

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, ClosedError
+from support.helpers import wait_until
 from support.outside import needs
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -47,7 +48,7 @@ def cache() -> Iterator[Cache]:
         cache.put("key 1", b"old", 0)
         cache.put("short", 1, ttl=0.01)
         cache.remove("key 399")
-        time.sleep(0.02)
+        wait_until(lambda: "short" not in cache)
         for key in ("key 399", "never", "short", *(f"key {number}" for number in range(400))):
             cache.get(key)
         cache.gossip()

@@ -21,7 +21,7 @@ import pytest
 
 from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import Cache, ClosedError, Server
-from support.helpers import wait_until
+from support.helpers import hold_gil, wait_until
 
 PATHS = {
     "/": "text/html; charset=utf-8",
@@ -239,7 +239,7 @@ def test_stats_json_is_what_stats_says(cache: Cache, server: Server) -> None:
         cache.put(f"key {number}", number)
         cache.get(f"key {number * 2}")
     cache.fail_node(1, lose_memory=False)
-    time.sleep(1.05)
+    wait_until(lambda: json.loads(ask(server, "/api/stats.json")[2])["nodes"][1]["state"] == "cut off")
     said, stats = json.loads(ask(server, "/api/stats.json")[2]), cache.stats().as_dict()
     assert said["nodes"][1]["state"] == "cut off"
     for node, of_node in zip(said["nodes"], stats["nodes"], strict=True):
@@ -441,6 +441,7 @@ def test_clients_that_ask_again_and_again_and_read_nothing_have_no_probe_reset(s
 def test_clients_that_hold_their_connections_do_not_lock_others_out(sent: bytes, server: Server) -> None:
     """They say nothing, half of a request, or ask for much and read none of it; and come again when sent away."""
     ended = threading.Event()
+    is_saturated = threading.Event()
 
     def hold() -> None:
         held: list[socket.socket] = []
@@ -451,6 +452,7 @@ def test_clients_that_hold_their_connections_do_not_lock_others_out(sent: bytes,
                 client.setblocking(False)
                 client.send(sent)
             if len(held) > 200:
+                is_saturated.set()
                 held.pop(0).close()
             time.sleep(0.002)
         for client in held:
@@ -459,7 +461,7 @@ def test_clients_that_hold_their_connections_do_not_lock_others_out(sent: bytes,
     holder = threading.Thread(target=hold, daemon=True)
     holder.start()
     try:
-        time.sleep(0.5)
+        assert is_saturated.wait(60)
         waited = []
         for _ in range(5):
             started = time.monotonic()
@@ -513,7 +515,7 @@ def test_requests_that_are_under_way_at_its_end_are_answered(cache: Cache, run_t
 
         def work(thread: int, server: Server = server, answered: list[int] = answered) -> None:
             if thread == 0:
-                time.sleep(0.05)
+                wait_until(lambda: len(answered) >= 4)
                 started = time.monotonic()
                 server.close()
                 assert time.monotonic() - started < 5
@@ -615,8 +617,7 @@ def test_it_answers_while_python_holds_the_gil(server: Server) -> None:
     assert client.stdout
     client.stdout.readline()
     began = time.monotonic()
-    # One call of C that never lets go of the GIL.
-    sum(range(60_000_000))
+    hold_gil(0.9)
     ended = time.monotonic()
     answers = [float(line) for line in client.communicate(timeout=60)[0].split()]
     assert client.returncode == 0
@@ -678,15 +679,17 @@ ENDINGS = {
     "a connection that is open": "kept = socket.create_connection(('127.0.0.1', server.port))",
     "a server in a module": "sys.modules['keeps it'] = server",
     "threads that ask": """
+is_answered = threading.Event()
 def work():
     while True:
         try:
             urllib.request.urlopen(server.url + "api/stats.json").read()
+            is_answered.set()
         except Exception:
             pass
 for _ in range(4):
     threading.Thread(target=work, daemon=True).start()
-time.sleep(0.1)
+is_answered.wait()
 """,
 }
 

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from support.helpers import wait_until
+from support.helpers import run_background_ticks, wait_until
 
 METADATA = b"dcc:~ledger"
 
@@ -51,11 +51,12 @@ def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start, c
         cache.clear()
         assert cache.put("after", 1)
     # Another client finishes what the first one left.
-    with connect(server.url):
+    with connect(server.url) as other:
         wait_until(lambda: re.fullmatch(rb"\d{13} 0", server.ask("HGET", METADATA, "sweep")))
         assert set(server.ask("KEYS", "*")) - {b"dcc:~repairs"} == {b"other", b"dcc:after", METADATA}
         before = calls(server)
-        wait_until(lambda: calls(server)["hello"] >= before["hello"] + 2)
+        run_background_ticks(other, 2)
+        assert calls(server)["hello"] >= before["hello"] + 2
         assert calls(server)["scan"] == before["scan"]
 
 
@@ -65,7 +66,8 @@ def test_clear_marker_is_stored_again_when_the_server_has_lost_it(start, connect
         cache.clear()
         marker = server.ask("HGET", METADATA, "cleared")
         server.ask("FLUSHALL")
-        wait_until(lambda: server.ask("HGET", METADATA, "cleared") == marker)
+        run_background_ticks(cache)
+        assert server.ask("HGET", METADATA, "cleared") == marker
 
 
 def test_clear_and_flush_of_another_database_leave_this_one_alone(start, connect):

@@ -1,5 +1,7 @@
-"""Helpers for several test files: the visible state of an in-process cache, a wait with a hang guard, a profiler."""
+"""Helpers for several test files: the visible state of an in-process cache, waits with a hang guard, a profiler."""
 
+import asyncio
+import ctypes
 import gc
 import inspect
 import sys
@@ -7,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from distributed_consistent_cache import Cache
+from distributed_consistent_cache import Cache, _core
 
 
 def state(cache: Cache) -> tuple[Any, ...]:
@@ -35,6 +37,29 @@ def wait_until(condition: Callable[[], bool], *, seconds: float = 60.0) -> None:
     while not condition():
         assert time.monotonic() < deadline, f"waited {seconds:g} s for {_source_of(condition)}"
         time.sleep(0.005)
+
+
+async def wait_until_async(condition: Callable[[], bool], *, seconds: float = 60.0) -> None:
+    """`wait_until` for a task. The other tasks of the event loop run meanwhile."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, f"waited {seconds:g} s for {_source_of(condition)}"
+        await asyncio.sleep(0.005)
+
+
+def run_background_ticks(cache: Cache, count: int = 1) -> None:
+    """Run the cache's background work in this thread, `count` times.
+
+    In the process, a tick is a gossip round and a step of dictionary training. On servers, it is a heartbeat, retries,
+    lease renewal, repair and an audit. It advances no clock, so backoffs and the report interval still apply.
+    """
+    for _ in range(count):
+        _core._run_background_tick(cache)
+
+
+def hold_gil(seconds: float) -> None:
+    """Sleep for less than a second without releasing the GIL."""
+    ctypes.PyDLL(None).usleep(round(seconds * 1_000_000))
 
 
 def functions_called(call: Callable[[], object]) -> list[str]:

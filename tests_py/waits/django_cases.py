@@ -15,6 +15,7 @@ from django.db import OperationalError, connections, transaction
 
 from distributed_consistent_cache import AsyncCache, Cache, ManualClock
 from distributed_consistent_cache.contrib.django import _get_or_set, track_transactions
+from support.helpers import wait_until_async
 
 from .callers import GUARD_SECONDS, hanging, start, unexpected
 
@@ -92,6 +93,8 @@ def test_task_outside_a_transaction_keeps_waiting(limits, monkeypatch, is_databa
     async def main():
         busy = asyncio.create_task(sync_to_async(is_done.wait)(GUARD_SECONDS if is_database_thread_busy else 0))
         waiter = asyncio.create_task(AsyncCache(cache).get_or_compute("key", unexpected, ttl=60))
+        await wait_until_async(lambda: cache.stats().compute_waits > 0)
+        # Longer than both limits, which must not apply.
         await asyncio.sleep(0.2)
         cache.put("key", "put")
         assert await waiter == "put"

@@ -13,7 +13,7 @@ from distributed_consistent_cache._compute.patience import Patience
 from distributed_consistent_cache._compute.policy import Policy
 from distributed_consistent_cache._compute.sync_driver import SyncDriver, run_sync
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
-from support.helpers import wait_until
+from support.helpers import wait_until, wait_until_async
 
 from .callers import GUARD_SECONDS, hanging, start, unexpected, wait_for_waiters
 
@@ -170,6 +170,8 @@ def test_task_that_outlives_its_factory_holds_nothing(limits):
         with hanging(cache.cache):
             later = cache.get_or_compute("key", unexpected, ttl=60)
             await cache.get_or_compute("outer", lambda: tasks.append(asyncio.create_task(later)), ttl=60)
+            await wait_until_async(lambda: cache.cache.stats().compute_waits > 0)
+            # Longer than the limit for a holder, which must not apply.
             await asyncio.sleep(0.1)
         return await tasks[0]
 
