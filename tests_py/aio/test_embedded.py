@@ -20,7 +20,7 @@ def at_once(verb: Coroutine[Any, Any, Any]) -> Any:
     return ended.value.value
 
 
-def test_no_call_for_some_keys_sleeps() -> None:
+def test_in_process_calls_for_given_keys_never_suspend() -> None:
     cache = AsyncCache(Cache(nodes=3))
     assert at_once(cache.put("key", 1, timestamp=1, ttl=60))
     assert at_once(cache.get("key")) == (1, 1)
@@ -36,13 +36,13 @@ def test_no_call_for_some_keys_sleeps() -> None:
         cache.get("key").send(None)
 
 
-def test_only_a_cache_has_another_face() -> None:
+def test_async_cache_wraps_only_a_cache() -> None:
     with pytest.raises(TypeError, match="cache must be a Cache, not dict"):
         AsyncCache({})  # type: ignore[arg-type]
 
 
 @pytest.mark.slow
-def test_what_ten_thousand_tasks_and_some_threads_miss_is_computed_once() -> None:
+def test_concurrent_misses_of_ten_thousand_tasks_and_a_thread_compute_once() -> None:
     calls: list[int] = []
 
     async def compute() -> str:
@@ -62,7 +62,7 @@ def test_what_ten_thousand_tasks_and_some_threads_miss_is_computed_once() -> Non
         asyncio.run(main(AsyncCache(cache)))
 
 
-def test_a_task_that_is_cancelled_while_it_computes_is_followed_by_the_next() -> None:
+def test_waiter_takes_over_when_the_computing_task_is_cancelled() -> None:
     calls: list[int] = []
 
     async def compute() -> int:
@@ -85,7 +85,7 @@ def test_a_task_that_is_cancelled_while_it_computes_is_followed_by_the_next() ->
         asyncio.run(main(AsyncCache(cache)))
 
 
-def test_a_loop_that_ends_in_the_middle_leaves_the_key_to_others() -> None:
+def test_key_is_released_when_the_loop_ends_during_its_computation() -> None:
     async def never(cache: AsyncCache[Any]) -> None:
         await cache.get_or_compute("key", functools.partial(asyncio.sleep, 60), ttl=60, stale=1, refresh_ahead=0.5)
 

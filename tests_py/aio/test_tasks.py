@@ -123,7 +123,7 @@ def test_a_put_whose_task_is_cancelled_is_on_all_owners_or_on_none(run: Any) -> 
 
 
 @pytest.mark.timing
-def test_a_server_that_says_nothing_ends_calls_in_time_and_others_answer(run: Any) -> None:
+def test_unresponsive_server_times_out_while_other_servers_answer(run: Any) -> None:
     async def main() -> None:
         three = [servers.Server() for _ in range(3)]
         urls = [server.url for server in three]
@@ -141,7 +141,7 @@ def test_a_server_that_says_nothing_ends_calls_in_time_and_others_answer(run: An
     run(main())
 
 
-def test_a_server_that_dies_in_the_middle_takes_no_answer_with_it(run: Any) -> None:
+def test_reads_succeed_while_a_server_is_killed(run: Any) -> None:
     async def main() -> None:
         three = [servers.Server() for _ in range(3)]
         urls = [server.url for server in three]
@@ -173,7 +173,7 @@ def test_a_server_that_dies_in_the_middle_takes_no_answer_with_it(run: Any) -> N
     run(main())
 
 
-def test_a_connection_that_is_cut_is_made_again(run: Any, server: servers.Server, tmp_path: Any) -> None:
+def test_closed_connection_is_reopened(run: Any, server: servers.Server, tmp_path: Any) -> None:
     async def main() -> None:
         async with await connect(f"unix://{tmp_path}/line") as cache:
             await cache.put("key", 1, timestamp=1)
@@ -186,7 +186,7 @@ def test_a_connection_that_is_cut_is_made_again(run: Any, server: servers.Server
         run(main())
 
 
-def test_long_values_come_and_go_while_short_ones_do(run: Any, server: servers.Server) -> None:
+def test_large_and_small_values_are_transferred_concurrently(run: Any, server: servers.Server) -> None:
     async def main() -> None:
         async with await connect(server.url, compression=None) as cache:
 
@@ -253,7 +253,7 @@ def test_a_near_cache_hit_returns_at_once(server: servers.Server) -> None:
     asyncio.run(main())
 
 
-def test_a_forked_child_goes_on_in_a_loop_of_its_own(run_program: RunProgram) -> None:
+def test_forked_child_works_in_its_own_event_loop(run_program: RunProgram) -> None:
     output = run_program("""
         import asyncio, os, sys
         from support import servers

@@ -12,7 +12,7 @@ from support.tls import certificates
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed")
-def test_tasks_are_answered_over_tls(tmp_path: Path) -> None:
+def test_async_calls_work_over_tls(tmp_path: Path) -> None:
     certificates(tmp_path)
     port = servers.free_port()
     files = {"ca-cert": "ca.pem", "cert": "cache.pem", "key": "cache.key"}

@@ -64,12 +64,12 @@ def test_the_demo_succeeds(demo: subprocess.CompletedProcess[str]) -> None:
 
 
 @pytest.mark.parametrize("claim", CLAIMS.splitlines())
-def test_the_demo_shows_that(claim: str, demo: subprocess.CompletedProcess[str]) -> None:
+def test_demo_output_contains_the_claim(claim: str, demo: subprocess.CompletedProcess[str]) -> None:
     assert f"  ok: {claim}\n" in demo.stdout
 
 
 @outside.needs("server")
-def test_the_demo_goes_on_with_servers_and_loses_nothing_with_one(demo: subprocess.CompletedProcess[str]) -> None:
+def test_demo_loses_no_entry_when_a_server_fails(demo: subprocess.CompletedProcess[str]) -> None:
     assert claims_under("A fleet of three servers, shared by four processes", demo.stdout) == [
         "  ok: the servers are live",
         "  ok: every module is on the servers now",
@@ -79,7 +79,7 @@ def test_the_demo_goes_on_with_servers_and_loses_nothing_with_one(demo: subproce
     ]
 
 
-def test_where_there_is_no_server_it_says_how_to_get_one(
+def test_demo_prints_install_instructions_without_a_server_program(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setattr(demo_servers, "program", lambda: None)
@@ -141,7 +141,7 @@ def test_a_log_of_the_demo_has_plain_short_lines(demo: subprocess.CompletedProce
         *(pytest.param(at, marks=outside.needs("server")) for at in ("is killed while", "is killed. It held")),
     ],
 )
-def test_ctrl_c_ends_the_demo_with_one_line_and_all_that_it_started(at: str) -> None:
+def test_ctrl_c_stops_the_demo_and_its_processes_with_one_line(at: str) -> None:
     # A test run in the background of a script inherits that Ctrl-C is ignored; the demo on a terminal does not.
     listening = (
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler);"
@@ -163,7 +163,7 @@ def test_ctrl_c_ends_the_demo_with_one_line_and_all_that_it_started(at: str) -> 
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["demo", "--help"], ["--version"]], ids=" ".join)
-def test_help_is_there_and_fits(arguments: list[str]) -> None:
+def test_help_fits_the_terminal(arguments: list[str]) -> None:
     done = dccache(*arguments)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith(("usage: dccache", "dccache "))

@@ -106,7 +106,7 @@ def test_a_cluster_shows_its_primaries_and_refuses_membership_changes(three: lis
 
 
 @pytest.mark.parametrize("given", [1, 2])
-def test_where_there_is_no_cache_none_is_made(three: list[servers.Server], given: int) -> None:
+def test_command_does_not_create_a_missing_cache(three: list[servers.Server], given: int) -> None:
     urls = " ".join(server.url for server in three[::2][:given])
     for action in (["status"], ["check"], ["repair"], ["add", three[1].url], ["remove", "0"]):
         done = run(*action, "--server", urls, "--prefix", "absent:")
@@ -165,7 +165,7 @@ def test_check_lists_differing_keys_without_changes_and_repair_fixes_them(three:
 
 
 @pytest.mark.slow
-def test_servers_join_and_leave_and_what_they_have_is_handed_over(three: list[servers.Server]) -> None:
+def test_adding_and_removing_servers_rebalances_entries(three: list[servers.Server]) -> None:
     first, second, third = three
     where = {"DCCACHE_SERVERS": first.url}
     with connect([first.url, second.url], replicas=1) as cache:
@@ -181,7 +181,7 @@ def test_servers_join_and_leave_and_what_they_have_is_handed_over(three: list[se
         assert len(cache.get_many(f"key {number}" for number in range(300))) == 300
 
 
-def test_a_server_that_is_not_there_does_not_join(three: list[servers.Server]) -> None:
+def test_unreachable_server_is_not_added(three: list[servers.Server]) -> None:
     with connect(three[0].url) as cache:
         done = run("add", f"unix://{three[0].folder.name}/absent", "--server", three[0].url)
         assert (done.returncode, done.stdout) == (1, "")
@@ -213,7 +213,7 @@ def test_wrong_usage_is_reported_and_no_password_is_printed(three: list[servers.
 
 @pytest.mark.timing
 @pytest.mark.parametrize("action", ["repair", "check"])
-def test_ctrl_c_ends_it_in_the_middle_and_the_bar_is_gone(action: str, three: list[servers.Server]) -> None:
+def test_ctrl_c_interrupts_the_command_and_erases_the_progress_bar(action: str, three: list[servers.Server]) -> None:
     with connect([server.url for server in three]) as cache:
         cache.put_many({f"key {number}": number for number in range(60_000)}, 1)
     leader, follower = pty.openpty()

@@ -59,7 +59,7 @@ def test_a_terminal_that_cannot_move_its_cursor_gets_plain_lines(
     assert "\r" not in work(terminal)
 
 
-def test_nothing_to_do_is_no_error(terminal: Terminal) -> None:
+def test_progress_accepts_a_total_of_zero(terminal: Terminal) -> None:
     assert "0 done" in work(terminal, total=0)
 
 

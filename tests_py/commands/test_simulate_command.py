@@ -175,7 +175,7 @@ def test_a_replay_has_the_sizes_that_were_given(capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.usefixtures("broken")
-def test_of_many_broken_promises_the_first_are_shown(capsys: pytest.CaptureFixture[str]) -> None:
+def test_only_the_first_violations_are_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seeds", "1000"]) == 1
     out = capsys.readouterr().out
     assert out.count("VIOLATED: ") == out.count("replay: ") == 5
@@ -183,7 +183,7 @@ def test_of_many_broken_promises_the_first_are_shown(capsys: pytest.CaptureFixtu
 
 
 @pytest.mark.usefixtures("broken")
-def test_json_has_every_broken_promise(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_has_every_violation(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seeds", "20", "--json"]) == 1
     violations = json.loads(capsys.readouterr().out)["violations"]
     assert [violation["seed"] for violation in violations] == list(range(20))
@@ -250,13 +250,13 @@ def test_wrong_usage_exits_with_2(arguments: list[str], message: str) -> None:
     assert f"error: {message}" in done.stderr
 
 
-def test_help_is_there_and_fits() -> None:
+def test_help_fits_the_terminal() -> None:
     done = run_command("--help")
     assert (done.returncode, done.stderr) == (0, "")
     assert max(map(len, done.stdout.splitlines())) <= 80
 
 
-def test_ctrl_c_ends_it_with_one_line() -> None:
+def test_ctrl_c_stops_the_command_with_one_line() -> None:
     # A test run in the background of a script inherits that Ctrl-C is ignored; the command on a terminal does not.
     listening = (
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler);"
@@ -296,7 +296,7 @@ def test_a_terminal_gets_a_bar() -> None:
         ({2: 980, 1: 1, 7: 10, 8: 9}, {"p50": 2, "p99": 7, "max": 8}),
     ],
 )
-def test_percentiles_are_of_all_that_was_counted(counted: dict[int, int], found: dict[str, int]) -> None:
+def test_percentiles_cover_all_samples(counted: dict[int, int], found: dict[str, int]) -> None:
     assert command.percentiles(counted) == found
 
 

@@ -214,7 +214,7 @@ ENGINES: list[Any] = [Embedded, Fleet]
 AWAITED: list[Any] = [AwaitingEmbedded, AwaitingFleet]
 OF_METHODS = {
     *("test_bulk", "test_expiry", "test_newest_wins", "test_quorums", "test_serialization_errors", "test_timestamps"),
-    *("test_where_bulk_calls_stop", "test_conditional_writes", "test_get_or_compute"),
+    *("test_bulk_errors", "test_conditional_writes", "test_get_or_compute"),
 }
 # An event loop keeps errors in circles, until they are collected.
 NOT_AWAITED = {"test_errors_leave_no_reference_to_the_value"}
@@ -223,9 +223,9 @@ DEPLOYMENTS = [Database, Cluster]
 AWAITED_DEPLOYMENTS = [AwaitingDatabase, AwaitingCluster]
 # These modules and tests are about converting arguments and values, which a fleet and a deployment share.
 OF_CONVERSION = {
-    *("test_arguments", "test_numbers_of_any_kind", "test_plain_data_only", "test_plain_decoder", "test_serializers"),
-    *("test_typed_values", "test_values", "test_values_that_change", "test_compression", "test_serialization_errors"),
-    *("test_foreign_errors", "test_where_bulk_calls_stop", "test_items_come_in_any_shape"),
+    *("test_arguments", "test_numeric_arguments", "test_plain_data_only", "test_plain_decoder", "test_serializers"),
+    *("test_typed_values", "test_values", "test_mutation_during_put", "test_compression", "test_serialization_errors"),
+    *("test_exception_propagation", "test_bulk_errors", "test_items_come_in_any_shape"),
     "test_a_bad_item_stops_the_call_and_those_before_it_are_written",
     "test_keys_are_the_same_in_every_process_and_can_be_read",
 }

@@ -108,7 +108,9 @@ def model(make_cache: MakeCache) -> Model:
 @pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(steps=st.lists(st.one_of(CALLS)))
-def test_a_cache_is_a_dictionary_after_every_call(make_cache: MakeCache, model: Model, steps: list[Step]) -> None:
+def test_cache_agrees_with_a_dictionary_after_every_call(
+    make_cache: MakeCache, model: Model, steps: list[Step]
+) -> None:
     model.newest.clear()
     with make_cache() as cache:
         for step in steps:

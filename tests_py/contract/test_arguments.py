@@ -68,7 +68,7 @@ BAD_CACHES: list[tuple[dict[str, Any], type[Exception], str]] = [
 
 
 @pytest.mark.parametrize(("arguments", "error", "message"), BAD_CACHES, ids=lambda given: repr(given)[:50])
-def test_a_cache_cannot_be_made_with(
+def test_constructor_rejects_an_invalid_argument(
     arguments: dict[str, Any], error: type[Exception], message: str, make_cache: MakeCache
 ) -> None:
     with pytest.raises(error, match=f"^(?i:{message}); nothing was done$") as raised:
@@ -131,13 +131,13 @@ def check_refused(
 
 
 @pytest.mark.parametrize("key", [b"a", 1, None, ["a"], ("a", 1), Like()], ids=lambda key: type(key).__name__)
-def test_what_is_no_str_is_no_key(key: Any, cache: Cache, state: State) -> None:
+def test_non_str_key_is_rejected(key: Any, cache: Cache, state: State) -> None:
     message = f"^key must be str, not {type(key).__name__}; nothing was done$"
     check_refused(cache, state, WITH_A_KEY, key, TypeError, message)
 
 
 @pytest.mark.parametrize("key", ["\ud800", "a\udfffb"], ids=ascii)
-def test_a_str_with_a_lone_surrogate_is_no_key(key: str, cache: Cache, state: State) -> None:
+def test_key_with_a_lone_surrogate_is_rejected(key: str, cache: Cache, state: State) -> None:
     check_refused(cache, state, WITH_A_KEY, key, ValueError, "surrogates not allowed")
 
 
@@ -187,7 +187,7 @@ def test_a_quorum_of_another_type_is_a_type_error(quorum: Any, cache: Cache, sta
 
 
 @pytest.mark.parametrize("item", ["ab", ("a",), ("a", 1, 1, 1), None, 5, ()], ids=repr)
-def test_what_is_no_pair_and_no_triple_is_no_item(item: Any, cache: Cache, state: State) -> None:
+def test_put_many_rejects_an_item_that_is_not_a_pair_or_triple(item: Any, cache: Cache, state: State) -> None:
     message = r"^an item must be \(key, value\) or \(key, value, timestamp\)"
     check_refused(cache, state, {"put_many": lambda cache, item: cache.put_many([item])}, item, TypeError, message)
 
@@ -208,7 +208,7 @@ OTHERS: dict[str, tuple[Callable[[Cache], Any], type[Exception], str]] = {
 
 
 @pytest.mark.parametrize("what", OTHERS)
-def test_a_call_is_refused_for(what: str, cache: Cache, state: State) -> None:
+def test_method_rejects_an_invalid_argument(what: str, cache: Cache, state: State) -> None:
     call, error, message = OTHERS[what]
     check_refused(cache, state, {what: lambda cache, _: call(cache)}, None, error, message)
 
@@ -263,7 +263,7 @@ def test_every_int_in_the_range_is_a_timestamp(timestamp: int, cache: Cache) -> 
     assert type(found[1]) is int
 
 
-def test_a_str_of_the_users_own_is_a_key(cache: Cache) -> None:
+def test_str_subclass_is_a_valid_key(cache: Cache) -> None:
     cache.put(Text("mine"), 1, 1)
     assert cache.get("mine") == cache.get(Text("mine")) == (1, 1)
     assert [type(key) for key in cache] == [str] * 3

@@ -42,7 +42,7 @@ SHAPES: dict[str, Callable[[list[str]], Any]] = {
 
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("count", [0, 1, 3, 300])
-def test_items_come_in_any_shape(shape: str, count: int, cache: Cache) -> None:
+def test_put_many_accepts_every_form_of_items(shape: str, count: int, cache: Cache) -> None:
     keys = [f"key {number}" for number in range(count)]
     assert cache.put_many(SHAPES[shape](keys), 7) == []
     assert contents(cache) == {key: ("value" if shape == "set" else [key], 7) for key in keys}
@@ -81,7 +81,7 @@ def test_keys_that_are_refused_are_returned_in_order(cache: Cache) -> None:
     assert cache.put_many(items, 5) == [*newer, "removed"]
 
 
-def test_each_item_has_its_own_time_or_that_of_the_call(cache: Cache) -> None:
+def test_item_timestamp_overrides_that_of_the_call(cache: Cache) -> None:
     assert cache.put_many([("own", 1, 3), ("of the call", 2), ("None", 3, None)], 9) == []
     assert cache.get("own") == (1, 3)
     assert cache.get("of the call") == (2, 9)
@@ -92,7 +92,7 @@ def test_each_item_has_its_own_time_or_that_of_the_call(cache: Cache) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 100, 3000])
-def test_of_items_with_one_key_the_later_is_the_newer(count: int, cache: Cache) -> None:
+def test_later_item_wins_for_a_duplicate_key(count: int, cache: Cache) -> None:
     for _ in range(20):
         # By the clock: none is refused, as none would be one by one.
         assert cache.put_many(("key", number) for number in range(count)) == []
@@ -161,7 +161,7 @@ def test_the_note_names_the_key(cache: Cache) -> None:
     ]
 
 
-def test_no_more_is_taken_from_a_generator_than_is_used(cache: Cache) -> None:
+def test_generator_is_not_consumed_beyond_the_items_used(cache: Cache) -> None:
     taken = []
 
     def generate() -> Iterator[Any]:
@@ -176,7 +176,7 @@ def test_no_more_is_taken_from_a_generator_than_is_used(cache: Cache) -> None:
 
 
 @pytest.mark.parametrize("at", [0, 10, 300])
-def test_what_a_generator_raises_comes_through_and_those_before_are_written(at: int, cache: Cache) -> None:
+def test_generator_error_propagates_and_earlier_items_are_written(at: int, cache: Cache) -> None:
     def generate(make: Callable[[int], Any]) -> Iterator[Any]:
         for number in range(at):
             yield make(number)
@@ -246,7 +246,7 @@ def as_iterables(keys: list[str]) -> list[Iterable[str]]:
     return [keys, tuple(keys), set(keys), dict.fromkeys(keys), iter(keys), (key for key in keys)]
 
 
-def test_keys_come_in_any_iterable(cache: Cache) -> None:
+def test_bulk_calls_accept_any_iterable_of_keys(cache: Cache) -> None:
     cache.put_many({"a": 1, "b": 2}, 1)
     for keys in as_iterables(["a", "b"]):
         assert cache.get_many(keys) == {"a": (1, 1), "b": (2, 1)}
@@ -256,7 +256,7 @@ def test_keys_come_in_any_iterable(cache: Cache) -> None:
 
 
 @pytest.mark.parametrize("quorum", ["one", "majority", "all"])
-def test_get_many_finds_what_a_loop_of_get_does(quorum: str, make_cache: MakeCache) -> None:
+def test_get_many_agrees_with_a_loop_of_get(quorum: str, make_cache: MakeCache) -> None:
     cache = make_cache(replicas=3, read_quorum=quorum)
     keys = [f"key {number}" for number in range(200)]
     cache.put_many({key: [key] * (number % 90) for number, key in enumerate(keys)}, 1)
@@ -272,7 +272,7 @@ def test_get_many_finds_what_a_loop_of_get_does(quorum: str, make_cache: MakeCac
     assert list(found) == list(expected)
 
 
-def test_a_generator_that_calls_the_cache_itself(cache: Cache) -> None:
+def test_generator_may_call_the_cache_during_a_bulk_call(cache: Cache) -> None:
     def rows() -> Iterator[tuple[str, Any]]:
         for number in range(5000):
             if number % 500 == 0:
@@ -307,9 +307,7 @@ def test_a_generator_that_closes_the_cache_ends_the_call(cache: Cache) -> None:
 
 
 @pytest.mark.parametrize("compression", ["lz4", "zstd"])
-def test_many_packed_values_are_unpacked_and_a_reader_of_each_kind_reads_them(
-    compression: str, make_cache: MakeCache
-) -> None:
+def test_get_many_decompresses_values_with_any_compression_setting(compression: str, make_cache: MakeCache) -> None:
     with make_cache(compression=compression) as cache:
         values: dict[str, Any] = {f"text {number}": f"{number} " * 2000 for number in range(300)}
         values |= {f"list {number}": [f"{number} {part}" for part in range(300)] for number in range(300)}

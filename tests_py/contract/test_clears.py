@@ -18,7 +18,7 @@ MakeCache = Callable[..., Cache[Any]]
 LATE_FILLS = int(os.environ.get("LATE_FILLS", "100"))
 
 
-def test_after_a_clear_a_cache_is_as_if_it_were_new(cache: Cache[Any]) -> None:
+def test_cleared_cache_behaves_like_a_new_one(cache: Cache[Any]) -> None:
     cache.put_many((f"key {number}", number, 10 + number) for number in range(500))
     cache.remove("key 7", 10**6)
     assert cache.clear() == (None if cache.stats().fleet is not None else 499)
@@ -36,7 +36,7 @@ def test_after_a_clear_a_cache_is_as_if_it_were_new(cache: Cache[Any]) -> None:
 
 
 @pytest.mark.timing
-def test_what_is_written_by_the_clock_while_others_clear_is_written(cache: Cache[Any], run_threads: Any) -> None:
+def test_put_without_a_timestamp_succeeds_during_concurrent_clears(cache: Cache[Any], run_threads: Any) -> None:
     ended = threading.Event()
 
     def work(number: int) -> bool:
@@ -148,7 +148,7 @@ def test_a_function_is_memoized_in_a_namespace(cache: Cache[Any]) -> None:
 
 
 @pytest.mark.parametrize("timestamp", [None, 7])
-def test_what_was_read_before_a_clear_is_not_replaced_after_it(cache: Cache[Any], timestamp: int | None) -> None:
+def test_conditional_write_fails_if_its_read_preceded_a_clear(cache: Cache[Any], timestamp: int | None) -> None:
     cache.put("visits", 100, timestamp)
     _, seen = cache.get("visits")
     cache.clear()
@@ -159,7 +159,7 @@ def test_what_was_read_before_a_clear_is_not_replaced_after_it(cache: Cache[Any]
     assert cache.incr("visits") == 2
 
 
-def test_what_has_a_tag_is_cleared_with_it(cache: Cache[Any], reopen: MakeCache) -> None:
+def test_clear_tag_invalidates_tagged_values(cache: Cache[Any], reopen: MakeCache) -> None:
     def computed(key: str, *tags: str) -> Any:
         return cache.get_or_compute(key, lambda: next(numbers), ttl=60, tags=tags)
 
@@ -187,7 +187,7 @@ def test_what_has_a_tag_is_cleared_with_it(cache: Cache[Any], reopen: MakeCache)
 
 @pytest.mark.parametrize("is_awaited", [False, True])
 @pytest.mark.parametrize(("verb", "arguments"), [("ttl", ()), ("touch", (60,))], ids=["ttl", "touch"])
-def test_what_a_tag_has_cleared_has_no_time_to_live(
+def test_value_with_a_cleared_tag_has_no_ttl(
     cache: Cache[Any], verb: str, arguments: tuple[int, ...], *, is_awaited: bool
 ) -> None:
     def ask(key: str) -> object:
@@ -204,7 +204,7 @@ def test_what_a_tag_has_cleared_has_no_time_to_live(
     assert ask("news")
 
 
-def test_a_fill_that_was_begun_before_a_tag_was_cleared_does_not_stay(cache: Cache[Any]) -> None:
+def test_fill_loses_to_a_clear_of_its_tag(cache: Cache[Any]) -> None:
     def read() -> str:
         cache.clear_tag("products")
         return "read before"
@@ -231,7 +231,7 @@ def test_memoized_functions_have_tags(cache: Cache[Any]) -> None:
 
 
 @pytest.mark.parametrize("tags", ["products", [5], 5])
-def test_tags_that_are_no_names_are_refused(tags: Any, cache: Cache[Any]) -> None:
+def test_invalid_tags_are_rejected(tags: Any, cache: Cache[Any]) -> None:
     with pytest.raises(TypeError):
         cache.get_or_compute("key", lambda: 1, ttl=60, tags=tags)
     assert "key" not in cache
@@ -240,7 +240,7 @@ def test_tags_that_are_no_names_are_refused(tags: Any, cache: Cache[Any]) -> Non
 @pytest.mark.parametrize(
     "arguments", [{"signing_key": b"a secret of 16 bytes"}, {"compression": "zstd"}, {"decode": "plain"}]
 )
-def test_tags_go_with_whatever_is_done_to_values(arguments: dict[str, Any], make_cache: MakeCache) -> None:
+def test_tags_work_with_every_value_encoding(arguments: dict[str, Any], make_cache: MakeCache) -> None:
     cache = make_cache(**arguments)
     for value in (7, "text" * 1000, {"a": [1, 2]}):
         assert cache.get_or_compute("key", lambda value=value: value, ttl=60, tags=["tag"]) == value
@@ -249,7 +249,7 @@ def test_tags_go_with_whatever_is_done_to_values(arguments: dict[str, Any], make
         assert cache.get("key") == (None, -1)
 
 
-def test_a_late_fill_never_stays_whatever_clears_it(cache: Cache[Any]) -> None:
+def test_late_fill_loses_to_every_kind_of_clear(cache: Cache[Any]) -> None:
     rows, users = {"row": 0}, cache.namespace("users")
     clears: list[Callable[[], object]] = [cache.clear, users.clear, lambda: cache.clear_tag("rows")]
 
@@ -269,7 +269,7 @@ def test_a_late_fill_never_stays_whatever_clears_it(cache: Cache[Any]) -> None:
         assert timestamp < 0 or value == number
 
 
-def test_the_users_own_keys_are_their_own(cache: Cache[Any]) -> None:
+def test_user_keys_do_not_collide_with_internal_keys(cache: Cache[Any]) -> None:
     cache.put("tag python", "an article")
     cache.put("namespace users", "another")
     cache.clear_tag("python")
@@ -280,14 +280,14 @@ def test_the_users_own_keys_are_their_own(cache: Cache[Any]) -> None:
 
 
 @pytest.mark.parametrize("tag", [["products"], 3, None])
-def test_a_tag_that_is_no_name_is_refused(cache: Cache[Any], tag: Any) -> None:
+def test_invalid_tag_name_is_rejected(cache: Cache[Any], tag: Any) -> None:
     with pytest.raises(TypeError, match="tag must be a str"):
         cache.clear_tag(tag)
     with pytest.raises(TypeError, match="tags is"):
         cache.get_or_compute("key", lambda: 1, ttl=60, tags=tag if tag != ["products"] else "products")
 
 
-def test_namespaces_and_tags_go_on_when_a_signing_key_is_dropped(make_cache: MakeCache, reopen: MakeCache) -> None:
+def test_namespaces_and_tags_work_after_a_signing_key_is_dropped(make_cache: MakeCache, reopen: MakeCache) -> None:
     before = make_cache(signing_key=b"old" * 6)
     before.namespace("users").get_or_compute("ada", lambda: 1, ttl=60, tags=["people"])
     users = reopen(before, signing_key=b"new" * 6).namespace("users")
@@ -298,7 +298,7 @@ def test_namespaces_and_tags_go_on_when_a_signing_key_is_dropped(make_cache: Mak
 
 
 @pytest.mark.parametrize("verb", ["get_many", "put_many", "remove_many"])
-def test_one_text_is_not_many_keys_of_a_namespace(cache: Cache[Any], verb: str) -> None:
+def test_namespace_rejects_a_str_as_an_iterable_of_keys(cache: Cache[Any], verb: str) -> None:
     users = cache.namespace("users")
     users.put("a", 1)
     with pytest.raises(TypeError):

@@ -10,7 +10,7 @@ CLOCK_FROM_US = 10**15
 
 
 @pytest.mark.parametrize(("timestamp", "is_stored"), [(CLOCK_FROM_US - 1, True), (CLOCK_FROM_US, False)])
-def test_clear_rejects_an_earlier_timestamp_only_if_it_is_a_clocks(
+def test_clear_rejects_an_earlier_timestamp_only_if_it_is_a_clock_time(
     cache: Cache[Any], timestamp: int, is_stored: bool
 ) -> None:
     cache.clear()

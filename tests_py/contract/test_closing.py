@@ -55,7 +55,7 @@ def test_every_call_after_closing_raises_closed_error(name: str, filled: Cache) 
     assert isinstance(raised.value, CacheError)
 
 
-def test_what_a_closed_cache_still_reports(filled: Cache) -> None:
+def test_closed_cache_still_reports_its_state(filled: Cache) -> None:
     keys = iter(filled)
     assert filled.closed is False
     filled.close()
@@ -78,7 +78,7 @@ def test_a_with_block_closes_the_cache(filled: Cache) -> None:
         pass
 
 
-def test_an_error_in_a_with_block_comes_through_and_closes_the_cache(filled: Cache) -> None:
+def test_an_error_in_a_with_block_propagates_and_closes_the_cache(filled: Cache) -> None:
     with pytest.raises(ZeroDivisionError), filled:
         raise ZeroDivisionError
     assert filled.closed
@@ -106,14 +106,14 @@ def test_no_protocol_pickles_a_cache(protocol: int, cache: Cache) -> None:
         pickle.dumps(cache, protocol)
 
 
-def test_a_cache_is_equal_to_itself_only_and_is_true(make_cache: MakeCache) -> None:
+def test_cache_is_truthy_and_compared_by_identity(make_cache: MakeCache) -> None:
     cache, other = make_cache(), make_cache()
     assert cache == cache
     assert cache != other
     assert len({cache, other, cache}) == 2
 
 
-def test_nothing_can_be_set_on_a_cache(cache: Cache) -> None:
+def test_cache_attributes_are_read_only(cache: Cache) -> None:
     for name in ("closed", "unknown"):
         with pytest.raises(AttributeError):
             setattr(cache, name, 1)

@@ -25,7 +25,7 @@ class Interrupted:
 
 @pytest.mark.parametrize("argument", ["text", 1])
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
-def test_what_interrupts_a_memoized_hit_comes_through(argument: Any, kind: Any, make_cache: MakeCache) -> None:
+def test_interrupt_during_a_memoized_hit_propagates(argument: Any, kind: Any, make_cache: MakeCache) -> None:
     memoized = make_cache().memoize(ttl=60)(lambda _: Interrupted())
     memoized(argument)
     memoized(argument)
@@ -34,7 +34,7 @@ def test_what_interrupts_a_memoized_hit_comes_through(argument: Any, kind: Any, 
         memoized(argument)
 
 
-def test_to_set_an_item_at_the_same_time_as_another_is_no_error(make_cache: MakeCache) -> None:
+def test_concurrent_item_assignments_do_not_raise(make_cache: MakeCache) -> None:
     cache = make_cache()
     for entries in cache.mapping(), cache.namespace("users").mapping():
 
@@ -65,13 +65,13 @@ def test_add_and_incr_report_a_tombstone_in_another_timestamp_unit(make_cache: M
 
 
 @pytest.mark.parametrize("name", ["jitter", "refresh_ahead"])
-def test_a_part_of_the_ttl_is_any_number(name: str, make_cache: MakeCache) -> None:
+def test_fraction_of_the_ttl_accepts_any_numeric_type(name: str, make_cache: MakeCache) -> None:
     cache, how = make_cache(), dict[str, Any]({name: Decimal("0.5")})
     assert [cache.get_or_compute("key", factory, ttl=600, **how) for factory in (int, str)] == [0, 0]
 
 
 @pytest.mark.parametrize("name", ["tags", "on_error", "jitter"])
 @pytest.mark.parametrize("long", ["x" * 100_000, [1] * 100_000], ids=["text", "list"])
-def test_a_long_argument_makes_no_long_message(name: str, long: Any, make_cache: MakeCache) -> None:
+def test_long_argument_is_truncated_in_the_message(name: str, long: Any, make_cache: MakeCache) -> None:
     with pytest.raises((TypeError, ValueError), match=f"^{name} is .{{10,200}}$"):
         make_cache().get_or_compute("key", int, ttl=60, **{name: long})

@@ -34,7 +34,7 @@ VALUES: dict[str, Any] = {
 
 @pytest.mark.parametrize("compression", SETTINGS)
 @pytest.mark.parametrize("name", VALUES)
-def test_a_value_comes_back_as_it_was(name: str, compression: str | None, make_cache: MakeCache) -> None:
+def test_compressed_value_round_trips(name: str, compression: str | None, make_cache: MakeCache) -> None:
     cache = make_cache(compression=compression)
     value = VALUES[name]
     assert cache.put("key", value, 1)
@@ -46,7 +46,7 @@ def test_a_value_comes_back_as_it_was(name: str, compression: str | None, make_c
     assert cache.get("key 2") == (value, 2)
 
 
-def test_threads_pack_and_unpack_side_by_side(make_cache: MakeCache) -> None:
+def test_threads_compress_and_decompress_concurrently(make_cache: MakeCache) -> None:
     caches = [make_cache(compression=compression) for compression in ("lz4", "zstd")]
     wrong: list[object] = []
 
@@ -70,14 +70,14 @@ def test_threads_pack_and_unpack_side_by_side(make_cache: MakeCache) -> None:
     ("compression", "error"),
     [("lz77", ValueError), ("on", ValueError), ("lz 4", ValueError), (1, TypeError), (True, TypeError)],
 )
-def test_another_compression_is_refused_by_name(
+def test_unknown_compression_is_rejected_by_name(
     compression: Any, error: type[Exception], make_cache: MakeCache
 ) -> None:
     with pytest.raises(error, match="compression"):
         make_cache(compression=compression)
 
 
-def test_a_pickle_of_a_packed_value_is_read_by_pickle_itself(cache: Cache) -> None:
+def test_compressed_pickle_is_read_by_the_pickle_module(cache: Cache) -> None:
     # A class whose pickle is long: it is unpacked, and pickle reads it.
     value = pickle.PickleBuffer  # a class is pickled by its name, and is short
     cache.put("class", value)
@@ -88,7 +88,7 @@ def test_a_pickle_of_a_packed_value_is_read_by_pickle_itself(cache: Cache) -> No
 
 @pytest.mark.parametrize("reader", SETTINGS)
 @pytest.mark.parametrize("writer", SETTINGS)
-def test_a_cache_of_another_setting_reads_them(
+def test_values_are_readable_with_another_compression_setting(
     writer: str | None, reader: str | None, make_cache: MakeCache, reopen: MakeCache
 ) -> None:
     cache = make_cache(compression=writer)

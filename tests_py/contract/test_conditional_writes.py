@@ -9,7 +9,7 @@ import pytest
 from distributed_consistent_cache import Cache
 
 
-def test_a_write_that_follows_what_was_read_is_made_once(cache: Cache[Any]) -> None:
+def test_compare_and_put_succeeds_once_for_a_read_timestamp(cache: Cache[Any]) -> None:
     cache.put("visits", 1)
     _, seen = cache.get("visits")
     assert cache.compare_and_put("visits", 2, seen)
@@ -27,7 +27,7 @@ def test_only_one_of_two_identical_conditional_writes_succeeds(cache: Cache[Any]
     assert [cache.compare_and_remove("visits", ahead + 1) for _ in range(2)] == [True, False]
 
 
-def test_where_there_is_nothing_a_miss_is_what_was_read(cache: Cache[Any]) -> None:
+def test_compare_and_put_accepts_minus_one_for_a_missing_key(cache: Cache[Any]) -> None:
     assert cache.compare_and_put("first", "Ada", cache.get("first")[1])
     assert not cache.compare_and_put("first", "Bob", -1)
     cache.remove("first")
@@ -35,7 +35,7 @@ def test_where_there_is_nothing_a_miss_is_what_was_read(cache: Cache[Any]) -> No
     assert cache.get("first")[0] == "Cyd"
 
 
-def test_a_remove_since_is_a_change_too(cache: Cache[Any]) -> None:
+def test_compare_and_put_fails_after_a_remove(cache: Cache[Any]) -> None:
     cache.put("key", 1)
     _, seen = cache.get("key")
     cache.remove("key")
@@ -44,7 +44,7 @@ def test_a_remove_since_is_a_change_too(cache: Cache[Any]) -> None:
     assert cache.get("key") == (None, -1)
 
 
-def test_versions_of_the_users_own_go_on_by_one(cache: Cache[Any]) -> None:
+def test_conditional_write_increments_a_caller_supplied_timestamp(cache: Cache[Any]) -> None:
     cache.put("row", "seventh", timestamp=7)
     assert cache.compare_and_put("row", "eighth", 7)
     assert cache.get("row") == ("eighth", 8)
@@ -55,13 +55,13 @@ def test_versions_of_the_users_own_go_on_by_one(cache: Cache[Any]) -> None:
 @pytest.mark.parametrize(
     ("expected", "error"), [(-2, ValueError), ("1", TypeError), (None, TypeError), (2**63, ValueError)]
 )
-def test_what_no_get_returns_is_refused(cache: Cache[Any], expected: Any, error: type[Exception]) -> None:
+def test_compare_and_put_rejects_an_invalid_timestamp(cache: Cache[Any], expected: Any, error: type[Exception]) -> None:
     with pytest.raises(error, match="expected"):
         cache.compare_and_put("key", 1, expected)
     assert "key" not in cache
 
 
-def test_add_and_replace_are_for_what_is_not_there_and_for_what_is(cache: Cache[Any]) -> None:
+def test_add_needs_a_missing_key_and_replace_a_present_one(cache: Cache[Any]) -> None:
     assert not cache.replace("key", 0)
     assert "key" not in cache
     assert cache.add("key", 1, ttl=60)
@@ -72,7 +72,7 @@ def test_add_and_replace_are_for_what_is_not_there_and_for_what_is(cache: Cache[
     assert cache.ttl("key") is None
 
 
-def test_a_number_is_counted_and_ends_when_it_would_have(cache: Cache[Any]) -> None:
+def test_incr_adds_and_keeps_the_ttl(cache: Cache[Any]) -> None:
     assert [cache.incr("visits", ttl=60), cache.incr("visits", 10), cache.incr("visits", -1)] == [1, 11, 10]
     assert 0 < (cache.ttl("visits") or math.inf) <= 60
     cache.put("name", "Ada")
@@ -87,14 +87,14 @@ def test_pop_gives_a_value_once(cache: Cache[Any]) -> None:
     assert cache.pop("job", "nothing") == ("nothing", -1)
 
 
-def test_get_and_touch_has_a_value_live_on(cache: Cache[Any]) -> None:
+def test_get_and_touch_extends_the_ttl(cache: Cache[Any]) -> None:
     cache.put("session", "Ada", timestamp=1, ttl=60)
     assert cache.get_and_touch("session", 600) == ("Ada", 1)
     assert (cache.ttl("session") or 0) > 60
     assert cache.get_and_touch("absent", 60, "nothing") == ("nothing", -1)
 
 
-def test_of_many_threads_one_adds_one_pops_and_none_miscounts(cache: Cache[Any], run_threads: Any) -> None:
+def test_add_pop_and_incr_are_atomic_across_threads(cache: Cache[Any], run_threads: Any) -> None:
     assert sum(run_threads(16, lambda number: cache.add("lock", number))) == 1
     popped = run_threads(16, lambda _: cache.pop("lock")[1] >= 0)
     assert sum(popped) == 1
@@ -102,7 +102,7 @@ def test_of_many_threads_one_adds_one_pops_and_none_miscounts(cache: Cache[Any],
     assert cache.get("count")[0] == 200
 
 
-def test_an_add_that_is_refused_takes_nothing_away(cache: Cache[Any], run_threads: Any) -> None:
+def test_rejected_add_keeps_the_existing_value(cache: Cache[Any], run_threads: Any) -> None:
     def take_turns(number: int) -> None:
         for _ in range(15):
             while not cache.add("turn", number, 600):
@@ -117,7 +117,7 @@ def test_an_add_that_is_refused_takes_nothing_away(cache: Cache[Any], run_thread
     run_threads(4, take_turns)
 
 
-def test_a_pop_that_finds_nothing_takes_nothing_away(cache: Cache[Any], run_threads: Any) -> None:
+def test_pop_that_misses_keeps_a_concurrent_add(cache: Cache[Any], run_threads: Any) -> None:
     def produce() -> None:
         for job in range(50):
             while not cache.add("job", job):
@@ -132,7 +132,7 @@ def test_a_pop_that_finds_nothing_takes_nothing_away(cache: Cache[Any], run_thre
     run_threads(2, lambda number: consume() if number else produce())
 
 
-def test_a_remove_after_a_miss_spares_what_came_since_and_the_next_version(cache: Cache[Any]) -> None:
+def test_remove_after_a_miss_spares_later_writes_and_the_next_version(cache: Cache[Any]) -> None:
     cache.put("row", "seventh", timestamp=7)
     assert not cache.compare_and_remove("row", -1)
     assert [cache.pop("row"), cache.pop("row")] == [("seventh", 7), (None, -1)]

@@ -23,7 +23,7 @@ def cache(make_cache: MakeCache) -> Cache:
     return make_cache(replicas=3)
 
 
-def test_it_is_found_until_its_end_and_a_miss_from_then_on(cache: Cache) -> None:
+def test_value_is_a_hit_until_it_expires(cache: Cache) -> None:
     began = time.monotonic()
     assert cache.put("key", "value", timestamp=1, ttl=SHORT)
     found, taken = cache.get("key"), time.monotonic() - began
@@ -50,7 +50,7 @@ def test_an_older_value_does_not_come_back_when_the_newest_expires(make_cache: M
     assert cache.get("key") == (None, -1)
 
 
-def test_ttl_says_how_long_it_goes_on(cache: Cache) -> None:
+def test_ttl_returns_the_remaining_time(cache: Cache) -> None:
     cache.put("ends", 1, ttl=100)
     cache.put("goes on", 1)
     left = cache.ttl("ends")
@@ -60,7 +60,7 @@ def test_ttl_says_how_long_it_goes_on(cache: Cache) -> None:
     assert cache.ttl("absent") == -1.0
 
 
-def test_touch_gives_another_end_and_changes_nothing_else(cache: Cache) -> None:
+def test_touch_changes_only_the_ttl(cache: Cache) -> None:
     cache.put("key", ["value"], timestamp=7, ttl=100)
     for ttl, expected in [(900, 900), (60, 60), (math.inf, None), (CENTURY, CENTURY), (None, None), (95.5, 95.5)]:
         assert cache.touch("key", ttl)
@@ -90,7 +90,7 @@ def test_the_same_value_put_again_has_its_new_ttl(cache: Cache) -> None:
     assert cache.get("key") == ("value", 1)
 
 
-def test_a_default_counts_where_nothing_else_is_said(make_cache: MakeCache) -> None:
+def test_default_ttl_applies_when_no_ttl_is_given(make_cache: MakeCache) -> None:
     with make_cache(default_ttl=100) as cache:
         cache.put("default", 1)
         cache.put("own", 1, ttl=10)
@@ -104,7 +104,7 @@ def test_a_default_counts_where_nothing_else_is_said(make_cache: MakeCache) -> N
     assert rounded == {"default": 100, "own": 10, "many": 100}
 
 
-def test_many_are_put_with_one_ttl(cache: Cache) -> None:
+def test_put_many_applies_its_ttl_to_all_items(cache: Cache) -> None:
     assert cache.put_many(((f"key {n}", n) for n in range(600)), ttl=SHORT) == []
     assert cache.put_many({"stays": 1}) == []
     wait_until(lambda: len(cache) == 1)
@@ -140,6 +140,6 @@ def test_a_ttl_that_is_no_number_is_refused(cache: Cache, make_cache: MakeCache,
 
 
 @pytest.mark.parametrize("ttl", [5e-324, 1e-9, 0.0004])
-def test_less_than_a_millisecond_is_a_millisecond(cache: Cache, ttl: float) -> None:
+def test_ttl_is_rounded_up_to_a_millisecond(cache: Cache, ttl: float) -> None:
     assert cache.put("key", "value", ttl=ttl)
     wait_until(lambda: "key" not in cache)

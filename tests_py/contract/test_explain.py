@@ -46,7 +46,7 @@ def test_explain_agrees_with_get_and_with_the_miss_counters(filled: Cache) -> No
     assert met == {None, "never_seen", "removed", "expired"}
 
 
-def test_it_is_no_use_and_changes_nothing(filled: Cache, state: State) -> None:
+def test_explain_has_no_side_effects(filled: Cache, state: State) -> None:
     before, stats = state(filled), filled.stats()
     for number in range(120):
         filled.explain(f"key {number}")

@@ -38,7 +38,7 @@ class Factory:
         return f"value {call}"
 
 
-def test_a_value_is_computed_once_and_is_there_then(cache: Cache[Any]) -> None:
+def test_value_is_computed_once_and_stored(cache: Cache[Any]) -> None:
     factory = Factory()
     assert [cache.get_or_compute("key", factory, ttl=60) for _ in range(3)] == ["value 1"] * 3
     assert cache.get("key")[0] == "value 1"
@@ -54,13 +54,13 @@ def test_none_is_a_value_and_may_have_its_own_ttl(cache: Cache[Any]) -> None:
     assert 0 < (cache.ttl("absent") or 0) <= 30
 
 
-def test_of_many_threads_one_computes(cache: Cache[Any], run_threads: Any) -> None:
+def test_concurrent_misses_compute_once(cache: Cache[Any], run_threads: Any) -> None:
     factory = Factory(until=lambda: cache.stats().compute_waits >= 49)
     assert run_threads(50, lambda _: cache.get_or_compute("key", factory, ttl=60)) == ["value 1"] * 50
     assert factory.calls == 1
 
 
-def test_an_error_is_its_callers_and_the_next_computes(cache: Cache[Any], run_threads: Any) -> None:
+def test_error_reaches_only_its_caller_and_a_waiter_computes_next(cache: Cache[Any], run_threads: Any) -> None:
     factory = Factory(KeyError("first"), StopIteration("second"), until=lambda: cache.stats().compute_waits >= 11)
 
     def call(_: int) -> str:
@@ -76,7 +76,7 @@ def test_an_error_is_its_callers_and_the_next_computes(cache: Cache[Any], run_th
     assert factory.calls == 3
 
 
-def test_a_remove_or_a_put_meanwhile_wins(cache: Cache[Any]) -> None:
+def test_remove_or_put_during_a_computation_wins(cache: Cache[Any]) -> None:
     def removed() -> str:
         cache.put("key", "old")
         cache.remove("key")
@@ -94,7 +94,7 @@ def test_a_remove_or_a_put_meanwhile_wins(cache: Cache[Any]) -> None:
     assert cache.stats().fills_lost == 2
 
 
-def test_a_late_fill_never_stays(cache: Cache[Any]) -> None:
+def test_late_fill_loses_to_a_concurrent_remove(cache: Cache[Any]) -> None:
     rows, key = {"row": 0}, "row"
 
     def read() -> int:
@@ -152,7 +152,7 @@ def test_a_result_that_cannot_be_stored_reaches_all_waiters(
 
 
 @pytest.mark.timing
-def test_what_is_stale_is_an_answer_while_one_computes(make_cache: MakeCache, run_threads: Any) -> None:
+def test_stale_value_is_served_while_one_caller_recomputes(make_cache: MakeCache, run_threads: Any) -> None:
     clock = ManualClock()
     cache, factory = make_cache(clock=clock), Factory()
     how: dict[str, Any] = {"ttl": 10, "stale": 100}
@@ -166,7 +166,7 @@ def test_what_is_stale_is_an_answer_while_one_computes(make_cache: MakeCache, ru
     assert cache.get_or_compute("key", factory, **how) == "value 3"
 
 
-def test_an_error_is_answered_with_what_is_stale_and_the_source_is_left_alone(make_cache: MakeCache) -> None:
+def test_stale_value_is_served_after_an_error_without_calling_the_source_again(make_cache: MakeCache) -> None:
     clock = ManualClock()
     cache, factory = make_cache(clock=clock), Factory()
     how: dict[str, Any] = {"ttl": 10, "stale": 100, "on_error": "stale"}
@@ -202,7 +202,7 @@ def test_a_hit_close_to_expiry_is_refreshed_in_the_background(make_cache: MakeCa
 
 
 @pytest.mark.timing
-def test_a_caller_waits_no_longer_than_it_says(cache: Cache[Any], run_threads: Any) -> None:
+def test_waiter_raises_after_its_timeout(cache: Cache[Any], run_threads: Any) -> None:
     has_timed_out = threading.Event()
     factory = Factory(until=has_timed_out.is_set)
 
@@ -234,7 +234,7 @@ def test_wrong_arguments_are_refused_before_anything_is_computed(cache: Cache[An
     assert (factory.calls, "key" in cache) == (0, False)
 
 
-def test_a_value_that_cannot_be_read_is_computed_anew(make_cache: MakeCache, reopen: MakeCache) -> None:
+def test_a_value_that_cannot_be_read_is_recomputed(make_cache: MakeCache, reopen: MakeCache) -> None:
     cache = make_cache(signing_key=b"0123456789abcdef")
     cache.put("key", "signed by another")
     other = reopen(cache, signing_key=b"fedcba9876543210")
@@ -258,7 +258,7 @@ def test_none_with_a_negative_ttl_is_computed_once(cache: Cache[Any]) -> None:
     assert len(calls) == 2
 
 
-def test_a_pop_of_what_is_being_computed_wins(cache: Cache[Any]) -> None:
+def test_pop_during_a_computation_wins(cache: Cache[Any]) -> None:
     def popped() -> str:
         cache.pop("key")
         return "computed from what was there before"
@@ -267,13 +267,13 @@ def test_a_pop_of_what_is_being_computed_wins(cache: Cache[Any]) -> None:
     assert cache.get("key") == (None, -1)
 
 
-def test_what_has_lost_its_tag_is_no_number_to_count_on(cache: Cache[Any]) -> None:
+def test_incr_ignores_a_value_with_a_cleared_tag(cache: Cache[Any]) -> None:
     cache.get_or_compute("number", lambda: 5, ttl=60, tags=["numbers"])
     cache.clear_tag("numbers")
     assert cache.incr("number") == 1
 
 
-def test_the_random_numbers_of_the_program_are_left_alone(cache: Cache[Any]) -> None:
+def test_global_random_state_is_unchanged(cache: Cache[Any]) -> None:
     before = random.getstate()
     cache.get_or_compute("key", lambda: 1, ttl=60, jitter=0.1)
     assert random.getstate() == before

@@ -10,7 +10,7 @@ from distributed_consistent_cache import (
 )
 
 
-def test_iteration_yields_each_lasting_key_once_and_ends(cache: Cache) -> None:
+def test_iteration_yields_each_unchanged_key_once_and_ends(cache: Cache) -> None:
     cache.put_many((f"key {number}", number, 1) for number in range(3000))
     keys = iter(cache)
     first = next(keys)
@@ -38,7 +38,7 @@ def test_keys_come_back_as_they_were_put(cache: Cache) -> None:
     assert sorted(cache.get_many(keys)) == sorted(keys)
 
 
-def test_an_iteration_of_a_cache_that_is_closed_says_so(cache: Cache) -> None:
+def test_iteration_raises_when_the_cache_is_closed(cache: Cache) -> None:
     cache.put_many((f"key {number}", number, 1) for number in range(20_000))
     keys = iter(cache)
     next(keys)

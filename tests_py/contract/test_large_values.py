@@ -34,7 +34,7 @@ def reads(cache: Cache) -> list[Any]:
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("kind", [bytes, bytearray])
-def test_bytes_and_bytearray(kind: Any, size: int, cache: Cache) -> None:
+def test_large_bytes_and_bytearray_round_trip(kind: Any, size: int, cache: Cache) -> None:
     value = kind(bytes(range(256)) * (size // 256 + 1))[:size]
     cache.put("key", value)
     for back in reads(cache):
@@ -47,7 +47,7 @@ def test_bytes_and_bytearray(kind: Any, size: int, cache: Cache) -> None:
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("read_only", [False, True])
-def test_memoryview(size: int, read_only: bool, cache: Cache) -> None:
+def test_large_memoryview_round_trips(size: int, read_only: bool, cache: Cache) -> None:
     memory = bytes(size) if read_only else bytearray(size)
     cache.put("key", memoryview(memory))
     for back in reads(cache):
@@ -75,7 +75,7 @@ def test_a_memoryview_keeps_format_and_shape_and_loses_its_strides(cache: Cache)
             assert not back.readonly
 
 
-def test_a_memoryview_that_cannot_be_given_back_is_refused(cache: Cache) -> None:
+def test_memoryview_that_cannot_be_restored_is_rejected(cache: Cache) -> None:
     np = pytest.importorskip("numpy")
     cache.put("key", "before", 1)
     for view in (memoryview(np.zeros(3, "i4,f8")), memoryview(np.zeros(3, ">i4")), memoryview(np.zeros((2, 0)))):
@@ -85,7 +85,7 @@ def test_a_memoryview_that_cannot_be_given_back_is_refused(cache: Cache) -> None
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_buffers_of_any_object(size: int, cache: Cache) -> None:
+def test_buffers_of_any_object_round_trip(size: int, cache: Cache) -> None:
     value = Framed(bytearray(b"w" * size), b"r" * size, bytearray(b"small"))
     cache.put("key", [value, value, "tail"])
     for first, second, tail in reads(cache):
@@ -98,7 +98,7 @@ def test_buffers_of_any_object(size: int, cache: Cache) -> None:
     assert bytes(reads(cache)[0][0].buffers[0]) == b"w" * size
 
 
-def test_numpy_arrays(cache: Cache) -> None:
+def test_numpy_arrays_round_trip(cache: Cache) -> None:
     np = pytest.importorskip("numpy")
     plain = np.arange(100_000, dtype="f8")
     fixed = plain.copy()
@@ -130,7 +130,7 @@ def test_numpy_arrays(cache: Cache) -> None:
 
 
 @pytest.mark.parametrize("compression", ["lz4", "zstd", None])
-def test_buffers_are_compressed_and_found_again_as_other_values_are(
+def test_buffers_are_compressed_and_round_trip(
     compression: str | None, make_cache: MakeCache, reopen: MakeCache
 ) -> None:
     random_bytes, zeros = random.Random(1).randbytes(200_000), bytearray(2**20)
@@ -173,7 +173,7 @@ def read_a_look(_: Any) -> int:
 
 
 @pytest.mark.parametrize("size", [10, 100_000])
-def test_a_pickle_is_read_by_a_get_and_by_nothing_else(size: int, cache: Cache, reopen: MakeCache) -> None:
+def test_only_get_unpickles(size: int, cache: Cache, reopen: MakeCache) -> None:
     cache.put("key", LooksAtReads(size), 1)
     LooksAtReads.read = 0
     again = reopen(cache)
@@ -212,7 +212,7 @@ class PutsWhileItIsPickled:
         return str, (f"was at {self.depth}",)
 
 
-def test_pickling_within_pickling_mixes_nothing_up(cache: Cache) -> None:
+def test_nested_pickling_keeps_buffers_separate(cache: Cache) -> None:
     cache.put("outer", [Framed(bytearray(b"o" * 20_000)), PutsWhileItIsPickled(cache, 12), Framed(b"e" * 20_000)])
     first, text, last = cache.get("outer")[0]
     assert (bytes(first.buffers[0]), text, bytes(last.buffers[0])) == (b"o" * 20_000, "was at 12", b"e" * 20_000)
@@ -228,7 +228,7 @@ class Fails:
         raise LookupError("not today")
 
 
-def test_what_failed_leaves_nothing_behind_for_the_next(cache: Cache) -> None:
+def test_failed_call_does_not_affect_the_next(cache: Cache) -> None:
     for _ in range(5):
         with pytest.raises(SerializationError, match="not today"):
             cache.put("key", [Framed(bytearray(20_000)), [1, 2], Fails()])
@@ -250,7 +250,7 @@ def test_the_cache_keeps_no_value_alive_and_no_buffer_locked(cache: Cache) -> No
     array.extend(b"not locked")
 
 
-def test_many_threads(run_threads: RunThreads, cache: Cache) -> None:
+def test_large_values_round_trip_in_many_threads(run_threads: RunThreads, cache: Cache) -> None:
     def work(thread: int) -> None:
         for number in range(60):
             cache.put(f"{thread}", [thread, Framed(bytearray([thread] * 20_000))])

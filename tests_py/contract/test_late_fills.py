@@ -83,7 +83,7 @@ def test_late_result_of_a_memoized_function_is_not_stored(cache, style, method):
     assert style.run(memoized(1)) == "new"
 
 
-def test_late_result_loses_when_the_marker_of_a_cleared_tag_is_gone(cache, style):
+def test_late_result_loses_when_the_generation_key_of_a_cleared_tag_is_gone(cache, style):
     def load():
         cache.clear_tag("rows")
         cache.remove("dcc:tag:rows")

@@ -7,7 +7,7 @@ import pytest
 from distributed_consistent_cache import Cache, TimestampWarning
 
 
-def test_it_is_a_mapping_as_cpython_tests_one(make_cache: Any) -> None:
+def test_cache_passes_cpythons_mapping_tests(make_cache: Any) -> None:
     suite = pytest.importorskip("test.mapping_tests", reason="this Python came without its own tests")
 
     class Tests(suite.BasicTestMappingProtocol):  # type: ignore[misc, name-defined]
@@ -25,7 +25,7 @@ def test_it_is_a_mapping_as_cpython_tests_one(make_cache: Any) -> None:
         getattr(Tests(name), name)()
 
 
-def test_entries_are_copies_that_live_for_a_while(cache: Cache[Any]) -> None:
+def test_mapping_entries_are_copies_and_expire(cache: Cache[Any]) -> None:
     users = cache.mapping(ttl=60)
     users["ada"] = {"age": 36}
     users["ada"]["age"] = 0
@@ -43,14 +43,14 @@ def test_concurrent_setdefault_calls_get_the_same_value(cache: Cache[Any], run_t
     assert len(set(run_threads(16, lambda number: users.setdefault("first", number)))) == 1
 
 
-def test_what_is_above_the_clock_is_not_overwritten_in_silence(cache: Cache[Any]) -> None:
+def test_assignment_raises_if_the_entry_has_a_future_timestamp(cache: Cache[Any]) -> None:
     cache.put("row", "far", timestamp=2**62)
     with pytest.raises(ValueError, match="timestamp in the future"), pytest.warns(TimestampWarning):
         cache.mapping()["row"] = "near"
     assert cache.get("row")[0] == "far"
 
 
-def test_what_goes_while_items_are_read_is_left_out(cache: Cache[Any]) -> None:
+def test_items_skips_keys_removed_during_iteration(cache: Cache[Any]) -> None:
     users = cache.mapping()
     users.update(ada=1, bob=2, eve=3)
     read = {}

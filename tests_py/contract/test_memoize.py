@@ -55,7 +55,7 @@ def counted(cache: Cache[Any], **how: Any) -> Any:
     return call
 
 
-def test_however_arguments_are_given_it_is_one_call(cache: Cache[Any]) -> None:
+def test_positional_and_keyword_arguments_give_the_same_key(cache: Cache[Any]) -> None:
     call = counted(cache)
     assert [call(1), call(1, 2), call(what=1), call(of=2, what=1), call(1, by="name")] == [1] * 5
     assert [call(1, 3), call("1"), call(1, by="age"), call(True), call(1.0)] == [2, 3, 4, 5, 6]
@@ -101,7 +101,7 @@ def test_arguments_are_distinguished_by_their_contents(cache: Cache[Any], one: A
     assert call(same) == 3
 
 
-def test_scalars_of_numpy_are_the_numbers_they_are(cache: Cache[Any]) -> None:
+def test_numpy_scalars_have_the_keys_of_python_numbers(cache: Cache[Any]) -> None:
     numpy = pytest.importorskip("numpy")
     call = counted(cache)
     assert [call(5), call(numpy.int64(5)), call(1.5), call(numpy.float64(1.5))] == [1, 1, 2, 2]
@@ -125,7 +125,7 @@ def test_results_can_be_invalidated_refreshed_and_versioned(cache: Cache[Any]) -
     assert [call("a"), call("b"), next_version("a")] == [5, 6, 1]
 
 
-def test_what_is_computed_while_all_is_forgotten_is_not_kept(cache: Cache[Any]) -> None:
+def test_result_computed_during_invalidate_all_is_not_stored(cache: Cache[Any]) -> None:
     rows = ["old"]
 
     @cache.memoize(ttl=60)
@@ -139,7 +139,7 @@ def test_what_is_computed_while_all_is_forgotten_is_not_kept(cache: Cache[Any]) 
     assert [read(1), read(1), read(1)] == ["old", "new", "new"]
 
 
-def test_methods_belong_to_their_objects_which_they_do_not_keep_alive(cache: Cache[Any]) -> None:
+def test_methods_are_cached_per_instance_without_keeping_it_alive(cache: Cache[Any]) -> None:
     class Account:
         def __init__(self, balance: int) -> None:
             self.balance = balance
@@ -169,7 +169,7 @@ def test_methods_belong_to_their_objects_which_they_do_not_keep_alive(cache: Cac
     assert gone() is None
 
 
-def test_coroutine_functions_are_awaited_as_before(cache: Cache[Any]) -> None:
+def test_memoized_coroutine_function_is_awaitable(cache: Cache[Any]) -> None:
     calls = []
 
     @cache.memoize(ttl=60)
@@ -189,7 +189,7 @@ def test_coroutine_functions_are_awaited_as_before(cache: Cache[Any]) -> None:
     asyncio.run(main())
 
 
-def test_it_looks_like_the_function_it_is_of(cache: Cache[Any]) -> None:
+def test_memoized_function_keeps_the_metadata_of_its_function(cache: Cache[Any]) -> None:
     call = counted(cache)
     assert (call.__name__, call.__doc__) == ("call", "Say which call it is.")
     assert str(inspect.signature(call)) == "(what: Any, of: int = 2, *, by: str = 'name') -> int"
@@ -197,7 +197,7 @@ def test_it_looks_like_the_function_it_is_of(cache: Cache[Any]) -> None:
 
 
 @pytest.mark.parametrize("function", ["def f():\n yield 1", "async def f():\n yield 1", "f = 5"])
-def test_what_has_no_result_to_keep_is_refused(cache: Cache[Any], function: str) -> None:
+def test_generator_or_non_function_is_rejected(cache: Cache[Any], function: str) -> None:
     names: dict[str, Any] = {}
     exec(function, names)
     with pytest.raises(TypeError, match=r"generator|memoize is for functions"):
@@ -243,7 +243,7 @@ def doubled(number: int) -> int:
     return 2 * number
 
 
-def test_what_is_not_the_same_has_another_key(cache: Cache[Any]) -> None:
+def test_different_arguments_have_different_keys(cache: Cache[Any]) -> None:
     @cache.memoize(ttl=60)
     def call(*given: Any, **named: Any) -> None: ...
 
@@ -264,7 +264,7 @@ def test_what_is_not_the_same_has_another_key(cache: Cache[Any]) -> None:
             call(nobody_knows)
 
 
-def test_other_functions_have_other_results(cache: Cache[Any]) -> None:
+def test_different_functions_do_not_share_results(cache: Cache[Any]) -> None:
     def logged(function: Any) -> Any:
         def call(*given: Any) -> Any:
             return function(*given)
@@ -292,7 +292,7 @@ def test_other_functions_have_other_results(cache: Cache[Any]) -> None:
     assert [same() for same in namesakes] == [1, 2]
 
 
-def test_namesakes_stay_apart_after_an_earlier_definition_is_collected(cache: Cache[Any]) -> None:
+def test_functions_with_one_name_stay_apart_after_an_earlier_one_is_collected(cache: Cache[Any]) -> None:
     def define(source: str) -> Any:
         names: dict[str, Any] = {"__name__": "a_reloaded_module"}
         exec(compile(source, "a_reloaded_module.py", "exec"), names)
@@ -320,7 +320,7 @@ def test_a_decorator_may_give_an_argument(cache: Cache[Any]) -> None:
     assert [load(5), load(5), load(6)] == [("database", 5), ("database", 5), ("database", 6)]
 
 
-def test_it_is_copied_and_pickled_as_a_function_is(cache: Cache[Any]) -> None:
+def test_memoized_function_is_copied_and_pickled_like_a_function(cache: Cache[Any]) -> None:
     call = counted(cache)
     assert copy.copy(call) is copy.deepcopy({"a": call})["a"] is call
     assert cache.memoize(ttl=60)(doubled).__reduce__() == "doubled"
@@ -350,7 +350,7 @@ def test_it_is_copied_and_pickled_as_a_function_is(cache: Cache[Any]) -> None:
             cache.memoize(ttl=60)(wrong)
 
 
-def test_all_results_are_forgotten_in_a_namespace_as_well(cache: Cache[Any]) -> None:
+def test_invalidate_all_works_in_a_namespace(cache: Cache[Any]) -> None:
     users, calls = cache.namespace("users"), []
 
     @users.memoize(ttl=60)
@@ -385,6 +385,6 @@ def test_tags_may_be_made_of_the_arguments_of_a_call(cache: Cache[Any]) -> None:
     assert calls[6:] == [(2, 1), (2, 1)]
 
 
-def test_a_key_that_is_no_function_is_refused_at_once(cache: Cache[Any]) -> None:
+def test_non_callable_key_is_rejected_at_decoration(cache: Cache[Any]) -> None:
     with pytest.raises(TypeError, match="key must be a function of the same arguments, not str"):
         cache.memoize(ttl=60, key="user")  # type: ignore[arg-type]

@@ -285,7 +285,7 @@ def test_only_calls_in_the_context_of_a_running_computation_are_followed(cache, 
     assert "page" not in cache
 
 
-def test_key_markers_are_not_listed_or_counted(cache):
+def test_generation_keys_are_not_listed_or_counted(cache):
     cache.get_or_compute("page", lambda: cache.get_or_compute("price", int, ttl=60), ttl=60)
     assert (sorted(cache), len(cache), cache.stats().puts) == (["page", "price"], 2, 2)
 

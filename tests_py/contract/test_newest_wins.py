@@ -81,7 +81,7 @@ STORIES: dict[str, tuple[list[tuple[Write, bool]], tuple[Any, int]]] = {
 
 
 @pytest.mark.parametrize("story", STORIES)
-def test_each_write_answers_whether_it_is_the_newest_and_every_read_agrees(story: str, cache: Cache) -> None:
+def test_write_returns_whether_it_is_the_newest_and_reads_agree(story: str, cache: Cache) -> None:
     writes, expected = STORIES[story]
     for number, (write, answer) in enumerate(writes):
         assert do(cache, write) is answer, f"write {number}: {write}"
@@ -102,7 +102,7 @@ BUNCHES: list[list[Write]] = [
 @pytest.mark.slow
 @ties_on_purpose
 @pytest.mark.parametrize("bunch", BUNCHES)
-def test_every_order_of_arrival_ends_the_same(bunch: list[Write], cache: Cache) -> None:
+def test_result_is_independent_of_write_order(bunch: list[Write], cache: Cache) -> None:
     ends = set()
     for number, order in enumerate(permutations(bunch)):
         for write in order:
@@ -111,7 +111,7 @@ def test_every_order_of_arrival_ends_the_same(bunch: list[Write], cache: Cache) 
     assert len(ends) == 1
 
 
-def test_a_remove_beats_every_put_of_its_time(cache: Cache) -> None:
+def test_remove_beats_a_put_with_an_equal_timestamp(cache: Cache) -> None:
     for value in ("a", "b", 0, None, b"", {"x": 1}):
         for order in permutations([("put", value, 1), ("remove", 1)]):
             key = f"{value!r}, first {order[0][0]}"
@@ -131,7 +131,7 @@ def wins(cache: Cache, value: Any, other: Any) -> bool:
 
 
 @ties_on_purpose
-def test_of_two_values_of_one_time_exactly_one_wins(cache: Cache) -> None:
+def test_exactly_one_value_wins_a_timestamp_tie(cache: Cache) -> None:
     values: list[Any] = [None, True, False, 0, 1, 1.0, -1, "", "1", b"", b"1", "x" * 1000, (1,), [1], 2**70]
     for value in values:
         for other in values:
@@ -182,7 +182,7 @@ def test_a_write_from_the_far_future_is_not_replaced_by_the_clock(cache: Cache) 
     assert held(cache) == (None, -1)
 
 
-def test_the_default_replaces_the_none_of_a_miss_and_of_nothing_else(cache: Cache) -> None:
+def test_default_is_returned_only_for_a_miss(cache: Cache) -> None:
     default = object()
     assert cache.get("key", default) == (default, -1)
     assert cache.get("key", default=default)[0] is default
@@ -202,7 +202,7 @@ def test_keys_that_look_alike_are_different_keys(cache: Cache) -> None:
 
 
 @pytest.mark.parametrize("ttl", [60, math.inf])
-def test_what_has_expired_refuses_no_put_of_its_timestamp(ttl: float, cache: Cache) -> None:
+def test_expired_value_does_not_reject_a_put_with_its_timestamp(ttl: float, cache: Cache) -> None:
     keys = [f"page:{number}" for number in range(100)]
     for key in keys:
         assert cache.put(key, f"{key}, rendered at 12:00", timestamp=7, ttl=0.001)
@@ -214,7 +214,7 @@ def test_what_has_expired_refuses_no_put_of_its_timestamp(ttl: float, cache: Cac
     assert all(cache.get(key)[1] == 7 for key in keys)
 
 
-def test_what_was_shortened_and_has_expired_refuses_no_put_of_its_timestamp(cache: Cache) -> None:
+def test_value_expired_by_touch_does_not_reject_a_put_with_its_timestamp(cache: Cache) -> None:
     for number in range(100):
         key = f"page:{number}"
         assert cache.put(key, "first", timestamp=7)

@@ -43,7 +43,7 @@ def cache(make_cache: MakeCache) -> Cache:
 
 
 @pytest.mark.parametrize("number", range(len(PLAIN)))
-def test_plain_data_comes_back(number: int, cache: Cache) -> None:
+def test_plain_data_round_trips(number: int, cache: Cache) -> None:
     value = PLAIN[number]
     cache.put("key", value, 1)
     for back in cache.get("key"), cache.get_many(["key"])["key"], cache.get("key", read_quorum="all"):
@@ -52,7 +52,7 @@ def test_plain_data_comes_back(number: int, cache: Cache) -> None:
         assert back[1] == 1
 
 
-def test_a_view_of_memory_is_plain_too(cache: Cache) -> None:
+def test_memoryview_is_plain_data(cache: Cache) -> None:
     cache.put("key", memoryview(bytearray(8)).cast("i"))
     assert cache.get("key")[0].tolist() == [0, 0]
 
@@ -68,7 +68,7 @@ NOT_PLAIN: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("name", NOT_PLAIN)
-def test_anything_else_is_refused_and_named(name: str, cache: Cache) -> None:
+def test_other_types_are_rejected_by_name(name: str, cache: Cache) -> None:
     cache.put("the key", NOT_PLAIN[name], 1)
     for read in (
         lambda: cache.get("the key"),
@@ -88,7 +88,7 @@ class Runs:
         return subprocess.call, (["touch", "/tmp/this must not be there"],)
 
 
-def test_nothing_runs(cache: Cache) -> None:
+def test_plain_decoding_runs_no_code(cache: Cache) -> None:
     cache.put("key", [Runs()])
     with pytest.raises(SerializationError, match=r"would import subprocess\.call"):
         cache.get("key")
@@ -103,7 +103,7 @@ def test_bare_buffers_are_plain_whatever_their_size(size: int, cache: Cache) -> 
     assert list(map(type, cache.get("key")[0][:2])) == [bytes, bytearray]
 
 
-def test_a_wrong_argument_says_what_would_do(make_cache: MakeCache) -> None:
+def test_invalid_argument_error_lists_the_valid_values(make_cache: MakeCache) -> None:
     with pytest.raises(ValueError, match='decode is \'json\', but must be "pickle" or "plain"'):
         make_cache(decode="json")
     with pytest.raises(TypeError, match="decode must be str, not int"):

@@ -66,18 +66,18 @@ def shape(value: Any) -> str:
 @pytest.mark.slow
 @settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(value=trees)
-def test_any_tree_comes_back_as_pickle_gives_it(through: Through, value: Any) -> None:
+def test_any_tree_decodes_as_with_pickle(through: Through, value: Any) -> None:
     assert shape(through(value)) == shape(pickle.loads(pickle.dumps(value, 5)))
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 3, 4, 255, 256, 999, 1000, 1001, 2500])
-def test_containers_of_every_length(count: int, through: Through) -> None:
+def test_containers_of_every_length_round_trip(count: int, through: Through) -> None:
     for value in (list(range(count)), tuple(range(count)), {str(n): n for n in range(count)}, set(range(count))):
         assert shape(through(value)) == shape(value)
         assert shape(through([value, {"key": value}])) == shape([value, {"key": value}])
 
 
-def test_what_is_shared_stays_shared_and_what_is_not_does_not(through: Through) -> None:
+def test_decoding_preserves_object_identity(through: Through) -> None:
     inner: list[int] = [1]
     first, second, third = through([inner, inner, [1]])
     assert first is second
@@ -89,7 +89,7 @@ def test_what_is_shared_stays_shared_and_what_is_not_does_not(through: Through) 
     assert one is two
 
 
-def test_what_holds_itself_holds_itself(through: Through) -> None:
+def test_decoding_preserves_cycles(through: Through) -> None:
     endless: list[Any] = [1]
     endless.append(endless)
     back = through(endless)
@@ -110,7 +110,7 @@ class Named(dict[str, int]):
     """A subclass is not plain."""
 
 
-def test_what_is_not_plain_is_left_to_pickle(through: Through) -> None:
+def test_non_plain_data_falls_back_to_pickle(through: Through) -> None:
     shared = [1]
     for value in (
         {"when": datetime.datetime(2026, 1, 2, 3, 4, 5, tzinfo=datetime.UTC)},
@@ -126,7 +126,7 @@ def test_what_is_not_plain_is_left_to_pickle(through: Through) -> None:
     assert back[0] is back[1].y is back[2]
 
 
-def test_equal_keys_of_different_types_and_nan_keep_pickle_s_order_and_number(through: Through) -> None:
+def test_equal_keys_of_different_types_and_nan_decode_as_with_pickle(through: Through) -> None:
     nan = float("nan")
     back = through({1: "int", "1": "text", nan: "nan", b"1": "bytes", (1, 2): "pair", None: "none"})
     assert list(map(repr, back)) == ["1", "'1'", "nan", "b'1'", "(1, 2)", "None"]

@@ -17,7 +17,7 @@ def cache(make_cache: MakeCache) -> Cache:
 
 
 @pytest.mark.parametrize("written", QUORUMS)
-def test_what_was_written_to_any_quorum_is_read_from_any(written: Any, cache: Cache) -> None:
+def test_write_with_any_quorum_is_readable_with_any_quorum(written: Any, cache: Cache) -> None:
     assert cache.put("key", "new", 2, write_quorum=written)
     assert cache.put_many({"many": "new", "gone": "old"}, 2, write_quorum=written) == []
     assert cache.remove("gone", 3, write_quorum=written)

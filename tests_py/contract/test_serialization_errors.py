@@ -130,7 +130,7 @@ def test_a_value_that_cannot_be_unpickled_stays_in_the_cache(kind: type[Exceptio
     assert cache.get("key") == ("newer", 10)
 
 
-def test_memory_that_is_not_there_is_not_the_fault_of_a_value(cache: Cache) -> None:
+def test_memory_error_is_not_a_serialization_error(cache: Cache) -> None:
     with pytest.raises(MemoryError, match="not today"):
         cache.put("key", FailsToPickle(MemoryError("not today")), 9)
     assert cache.get("key") == ("old", 5)
@@ -157,7 +157,7 @@ def test_a_value_whose_class_is_gone_cannot_be_read(cache: Cache) -> None:
 
 
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit, GeneratorExit])
-def test_what_is_no_exception_passes_through_as_it_is(kind: type[BaseException], cache: Cache, state: State) -> None:
+def test_base_exception_propagates_unchanged(kind: type[BaseException], cache: Cache, state: State) -> None:
     before = state(cache)
     with pytest.raises(kind):
         cache.put("key", FailsToPickle(kind), 9)
@@ -172,7 +172,7 @@ def test_what_is_no_exception_passes_through_as_it_is(kind: type[BaseException],
     assert "key" in cache
 
 
-def test_the_value_of_a_refused_put_is_pickled_all_the_same(cache: Cache) -> None:
+def test_value_of_a_rejected_put_is_still_pickled(cache: Cache) -> None:
     # What cannot be kept is an error also when something newer is known: errors do not depend on the time.
     with pytest.raises(SerializationError):
         cache.put("key", FailsToPickle(), 1)

@@ -42,7 +42,7 @@ class Recording:
 
 
 @pytest.mark.parametrize("serializer", [json, marshal, pickle], ids=lambda module: module.__name__)
-def test_modules_of_the_standard_library(serializer: Any, make_cache: MakeCache) -> None:
+def test_standard_library_modules_work_as_serializers(serializer: Any, make_cache: MakeCache) -> None:
     cache = make_cache(serializer=serializer)
     for number, value in enumerate(VALUES):
         cache.put("key", value, number)
@@ -54,7 +54,7 @@ def test_modules_of_the_standard_library(serializer: Any, make_cache: MakeCache)
     }
 
 
-def test_msgpack(make_cache: MakeCache) -> None:
+def test_msgpack_works_as_a_serializer(make_cache: MakeCache) -> None:
     msgpack = pytest.importorskip("msgpack")
     cache = make_cache(serializer=msgpack)
     cache.put("key", {"a": [1, b"bytes", "text"]}, 1)
@@ -90,7 +90,7 @@ def test_loads_is_given_what_dumps_returned(kind: Any, make_cache: MakeCache) ->
         assert cache.get_many([f"key {number}"])[f"key {number}"][0] == kind(body)
 
 
-def test_what_is_stored_is_what_the_serializer_made(make_cache: MakeCache) -> None:
+def test_serializer_output_is_stored_unchanged(make_cache: MakeCache) -> None:
     plain, own = (make_cache(serializer=one) for one in ("pickle", types.SimpleNamespace(dumps=bytes, loads=len)))
     plain.put("key", 7)
     assert plain.get("key")[0] == 7
@@ -137,7 +137,7 @@ def test_dumps_may_return_another_type_for_each_value(make_cache: MakeCache) -> 
         assert (type(back), back) == (type(value), value)
 
 
-def test_subclasses_come_back_as_what_they_are_made_of(make_cache: MakeCache) -> None:
+def test_subclasses_are_returned_as_their_base_types(make_cache: MakeCache) -> None:
     class Text(str):
         __slots__ = ()
 
@@ -147,7 +147,7 @@ def test_subclasses_come_back_as_what_they_are_made_of(make_cache: MakeCache) ->
 
 
 @pytest.mark.parametrize("compression", ["lz4", "zstd", None])
-def test_what_a_serializer_wrote_can_be_compressed_and_found_again(
+def test_serializer_output_is_compressed_and_round_trips(
     compression: str | None, make_cache: MakeCache, reopen: MakeCache
 ) -> None:
     recording = Recording(lambda value: value)
@@ -210,12 +210,12 @@ def test_a_serializer_may_use_the_cache_that_calls_it(make_cache: MakeCache) -> 
 
 
 @pytest.mark.parametrize("serializer", [1, types.SimpleNamespace(dumps=len), types.SimpleNamespace(dumps=len, loads=1)])
-def test_an_object_without_both_is_refused(serializer: Any, make_cache: MakeCache) -> None:
+def test_serializer_without_dumps_or_loads_is_rejected(serializer: Any, make_cache: MakeCache) -> None:
     with pytest.raises(TypeError, match=r"serializer must be .*dumps and loads"):
         make_cache(serializer=serializer)
 
 
-def test_arguments_that_do_not_fit(make_cache: MakeCache) -> None:
+def test_incompatible_serializer_arguments_are_rejected(make_cache: MakeCache) -> None:
     with pytest.raises(ValueError, match="serializer is 'json', but must be"):
         make_cache(serializer="json")
     with pytest.raises(ValueError, match="decode is 'plain', but must be omitted with a serializer"):

@@ -22,7 +22,7 @@ VALUES: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("compression", [None, "lz4", "zstd", "zstd-dict"])
-def test_signed_values_come_back(compression: Any, make_cache: MakeCache) -> None:
+def test_signed_values_round_trip(compression: Any, make_cache: MakeCache) -> None:
     cache = make_cache(signing_key=OLD, compression=compression)
     for key, value in VALUES.items():
         assert cache.put(key, value, 1)
@@ -53,7 +53,7 @@ def boom() -> None:
         (OTHER, None, "it is signed, and this cache has no signing key"),
     ],
 )
-def test_what_is_not_signed_as_asked_for_is_refused_before_it_is_unpickled(
+def test_wrongly_signed_value_is_rejected_before_unpickling(
     writer: Any, reader: Any, why: str, make_cache: MakeCache, reopen: MakeCache
 ) -> None:
     values = {"small": Explodes(), "large": [Explodes(), "text " * 5_000], "plain": 7}
@@ -74,7 +74,7 @@ def test_what_is_not_signed_as_asked_for_is_refused_before_it_is_unpickled(
     assert cache.get("small") == ("mine", 2)
 
 
-def test_keys_are_exchanged_one_after_the_other(make_cache: MakeCache, reopen: MakeCache) -> None:
+def test_signing_keys_can_be_rotated(make_cache: MakeCache, reopen: MakeCache) -> None:
     old = make_cache(signing_key=OLD)
     old.put_many(VALUES, 1)
     # First every cache learns to read the new one, then they sign under it, and then the old one goes.
@@ -127,7 +127,7 @@ def test_a_caller_that_can_compute_the_value_treats_a_refused_one_as_a_miss(
         ([OLD, None], TypeError),
     ],
 )
-def test_a_bad_key_is_refused_and_not_repeated(key: Any, error: type[Exception], make_cache: MakeCache) -> None:
+def test_invalid_signing_key_is_rejected_and_not_shown(key: Any, error: type[Exception], make_cache: MakeCache) -> None:
     with pytest.raises(error, match="signing_key") as raised:
         make_cache(signing_key=key)
     said = str(raised.value)
@@ -136,13 +136,13 @@ def test_a_bad_key_is_refused_and_not_repeated(key: Any, error: type[Exception],
 
 
 @pytest.mark.parametrize("length", [16, 64])
-def test_the_shortest_and_the_longest_key_are_taken(length: int, make_cache: MakeCache) -> None:
+def test_shortest_and_longest_signing_keys_are_accepted(length: int, make_cache: MakeCache) -> None:
     cache = make_cache(signing_key=[b"k" * length, OLD])
     cache.put("key", 1, 1)
     assert cache.get("key") == (1, 1)
 
 
-def test_the_key_is_nowhere_to_be_seen(make_cache: MakeCache, reopen: MakeCache) -> None:
+def test_signing_key_is_never_exposed(make_cache: MakeCache, reopen: MakeCache) -> None:
     written = make_cache(signing_key=[OLD, NEW])
     written.put_many(VALUES, 1)
     cache = reopen(written, signing_key=OTHER)

@@ -15,7 +15,7 @@ def check_sums(stats: Stats) -> None:
     assert stats.hit_rate == (stats.hits / (stats.hits + stats.misses) if stats.hits + stats.misses else 0.0)
 
 
-def test_a_new_cache_has_done_nothing(cache: Cache) -> None:
+def test_counters_of_a_new_cache_are_zero(cache: Cache) -> None:
     stats = cache.stats()
     check_sums(stats)
     assert (stats.hits, stats.misses, stats.puts, stats.removes, stats.evictions, stats.keys) == (0, 0, 0, 0, 0, 0)
@@ -58,7 +58,7 @@ def test_bulk_calls_count_each_item(cache: Cache) -> None:
 
 
 @pytest.mark.parametrize("read_quorum", ["one", "majority", "all"])
-def test_a_hit_counts_once_however_many_are_asked(read_quorum: Any, make_cache: MakeCache) -> None:
+def test_hit_counts_once_with_any_read_quorum(read_quorum: Any, make_cache: MakeCache) -> None:
     cache = make_cache(replicas=3, read_quorum=read_quorum)
     cache.put_many({f"key {number}": number for number in range(100)}, 1)
     for number in range(150):

@@ -16,7 +16,7 @@ SECONDS = 1_700_000_000
 
 
 @pytest.mark.parametrize("later", [6, 5_000, SECONDS, SECONDS * 1000, SECONDS * 10**9])
-def test_a_remove_without_a_timestamp_shuts_out_no_later_version(cache: Cache, later: int) -> None:
+def test_remove_without_a_timestamp_does_not_block_a_later_version(cache: Cache, later: int) -> None:
     removes = [cache.remove, lambda key: cache.remove_many([key])]
     for number, remove in enumerate(removes):
         key = f"row {number}"
@@ -125,7 +125,7 @@ def test_a_clear_of_older_entries_gives_no_warning(cache: Cache) -> None:
         assert cache.remove_many(["by the clock"], as_of) == 0
 
 
-def test_puts_of_one_unit_are_refused_without_a_word(cache: Cache) -> None:
+def test_older_put_in_the_same_unit_is_rejected_without_a_warning(cache: Cache) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         for newer, older in [(7, 6), (SECONDS, SECONDS - 1), (SECONDS * 1000, SECONDS)]:
@@ -136,7 +136,7 @@ def test_puts_of_one_unit_are_refused_without_a_word(cache: Cache) -> None:
         assert cache.put("clock", "older", as_of) is False
 
 
-def test_a_manual_clock_has_values_end_without_waiting(make_cache: MakeCache) -> None:
+def test_manual_clock_expires_values_without_waiting(make_cache: MakeCache) -> None:
     clock = ManualClock()
     with make_cache(clock=clock) as cache:
         cache.put("key", "value", ttl=60)

@@ -9,7 +9,7 @@ from .conftest import MakeCache
 Report = dict[str, int]
 
 
-def test_a_cache_of_anything_gives_anything(make_cache: MakeCache) -> None:
+def test_untyped_cache_returns_any(make_cache: MakeCache) -> None:
     cache = make_cache()
     cache.put("key", {"rows": 1}, 1)
     value, timestamp = cache.get("key")
@@ -18,7 +18,7 @@ def test_a_cache_of_anything_gives_anything(make_cache: MakeCache) -> None:
     assert_type(cache.get("none", 0), tuple[Any, int])
 
 
-def test_a_cache_of_reports_takes_and_gives_reports(make_cache: MakeCache) -> None:
+def test_typed_cache_accepts_and_returns_its_value_type(make_cache: MakeCache) -> None:
     cache: Cache[Report] = make_cache()
     cache.put("key", {"rows": 1}, 1)
     cache.put_many({"other": {"rows": 2}}, 1)
@@ -32,7 +32,7 @@ def test_a_cache_of_reports_takes_and_gives_reports(make_cache: MakeCache) -> No
     assert_type(cache.get("none", 0), tuple[Report | int, int])
 
 
-def test_bulk_calls_know_the_values_of_their_cache(make_cache: MakeCache) -> None:
+def test_bulk_calls_have_the_value_type_of_their_cache(make_cache: MakeCache) -> None:
     cache: Cache[Report] = make_cache()
     cache.put("key", {"rows": 1}, 1)
     assert_type(cache.get_many(["key"]), dict[str, tuple[Report, int]])

@@ -64,7 +64,7 @@ ALPHABETS = ["a", "é", "€", "\U0001f980", "\0", "\x7f", "\x80", "a€"]
 
 
 @pytest.mark.parametrize("length", LENGTHS + LONG_LENGTHS)
-def test_bytes_and_text_of_every_length_come_back(length: int, round_trip: RoundTrip) -> None:
+def test_bytes_and_text_of_every_length_round_trip(length: int, round_trip: RoundTrip) -> None:
     some = random.Random(length).randbytes(length)
     assert is_same(round_trip(some), some)
     for alphabet in ALPHABETS if length < 10**6 else ALPHABETS[:1]:
@@ -80,12 +80,12 @@ def test_bytes_and_text_of_every_length_come_back(length: int, round_trip: Round
     ["\ud800", "a\udfff", "a\ud83db", "\ud83d\ude00", "\udc80" * 300, "x" * 70_000 + "\ud800"],
     ids=["high", "low", "between", "pair", "many", "long"],
 )
-def test_text_with_surrogates_comes_back(text: str, round_trip: RoundTrip) -> None:
+def test_text_with_surrogates_round_trips(text: str, round_trip: RoundTrip) -> None:
     assert is_same(round_trip(text), text)
 
 
 @pytest.mark.parametrize("bits", [*range(66), 127, 128, 255, 256, 2039, 2040, 2041, 100_000])
-def test_integers_of_every_length_come_back(bits: int, round_trip: RoundTrip) -> None:
+def test_integers_of_every_length_round_trip(bits: int, round_trip: RoundTrip) -> None:
     for near in range(-2, 3):
         for sign in (1, -1):
             integer = sign * (2**bits + near)
@@ -96,7 +96,7 @@ FLOATS = [0.0, -0.0, 1.5, -1.5, math.inf, -math.inf, math.nan, 5e-324, 2.2250738
 
 
 @pytest.mark.parametrize("value", FLOATS, ids=repr)
-def test_floats_come_back_bit_by_bit(value: float, round_trip: RoundTrip) -> None:
+def test_floats_round_trip_bit_by_bit(value: float, round_trip: RoundTrip) -> None:
     assert is_same(round_trip(value), value)
 
 
@@ -107,7 +107,7 @@ def test_a_nan_keeps_its_bits(bits: int, round_trip: RoundTrip) -> None:
 
 
 @pytest.mark.parametrize("value", [None, True, False])
-def test_there_is_only_one_of(value: Any, round_trip: RoundTrip) -> None:
+def test_singleton_keeps_its_identity(value: Any, round_trip: RoundTrip) -> None:
     assert round_trip(value) is value
 
 
@@ -136,7 +136,7 @@ nested = st.recursive(
 @pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(value=nested)
-def test_any_value_comes_back(round_trip: RoundTrip, value: Any) -> None:
+def test_any_value_round_trips(round_trip: RoundTrip, value: Any) -> None:
     assert is_same(round_trip(value), value)
 
 
@@ -236,7 +236,7 @@ OBJECTS: list[Any] = [
 
 
 @pytest.mark.parametrize("number", range(len(OBJECTS)))
-def test_an_object_comes_back_as_its_equal_of_the_same_type(number: int, round_trip_of_any: RoundTrip) -> None:
+def test_object_round_trips_with_its_type(number: int, round_trip_of_any: RoundTrip) -> None:
     value = OBJECTS[number]
     found = round_trip_of_any(value)
     assert type(found) is type(value)
@@ -257,7 +257,7 @@ def round_trip_of_any(cache: Cache) -> RoundTrip:
     return put_and_get
 
 
-def test_a_subclass_keeps_what_it_adds(round_trip_of_any: RoundTrip) -> None:
+def test_subclass_keeps_its_attributes(round_trip_of_any: RoundTrip) -> None:
     text = OwnText("text")
     text.note = "kept"
     assert round_trip_of_any(text).note == "kept"
@@ -265,11 +265,11 @@ def test_a_subclass_keeps_what_it_adds(round_trip_of_any: RoundTrip) -> None:
     assert found["new"] == []
 
 
-def test_a_compiled_pattern_comes_back(round_trip_of_any: RoundTrip) -> None:
+def test_a_compiled_pattern_round_trips(round_trip_of_any: RoundTrip) -> None:
     assert round_trip_of_any(re.compile("a+", re.IGNORECASE)).fullmatch("AAA")
 
 
-def test_a_value_that_contains_itself_comes_back(round_trip_of_any: RoundTrip) -> None:
+def test_a_value_that_contains_itself_round_trips(round_trip_of_any: RoundTrip) -> None:
     loop: list[Any] = [1]
     loop.append(loop)
     found = round_trip_of_any(loop)
@@ -281,14 +281,14 @@ def test_a_value_that_contains_itself_comes_back(round_trip_of_any: RoundTrip) -
     assert found.friends[0] is found
 
 
-def test_what_is_shared_within_a_value_stays_shared(round_trip_of_any: RoundTrip) -> None:
+def test_shared_references_within_a_value_are_preserved(round_trip_of_any: RoundTrip) -> None:
     shared = [1]
     one, other, different = round_trip_of_any((shared, shared, [1]))
     assert one is other
     assert one is not different
 
 
-def test_a_value_as_deep_as_pickle_can_comes_back(round_trip_of_any: RoundTrip) -> None:
+def test_value_at_pickles_depth_limit_round_trips(round_trip_of_any: RoundTrip) -> None:
     deep: list[Any] = []
     for _ in range(300):
         deep = [deep]
@@ -300,7 +300,7 @@ def test_a_value_as_deep_as_pickle_can_comes_back(round_trip_of_any: RoundTrip) 
     assert depth == 300
 
 
-def test_a_value_of_64_mb_comes_back(cache: Cache) -> None:
+def test_a_value_of_64_mb_round_trips(cache: Cache) -> None:
     value = random.Random(1).randbytes(1 << 20) * 64
     assert cache.put("bytes", value, 1) is True
     assert cache.put("text", "é" * (1 << 24), 1) is True
@@ -310,7 +310,7 @@ def test_a_value_of_64_mb_comes_back(cache: Cache) -> None:
     assert cache.get("list") == ([value[:1000]] * 100_000, 1)
 
 
-def test_each_get_gives_an_object_of_its_own(cache: Cache) -> None:
+def test_each_get_returns_a_new_object(cache: Cache) -> None:
     value = {"list": [1, 2]}
     cache.put("each", value)
     first, second = cache.get("each")[0], cache.get("each")[0]
@@ -363,7 +363,7 @@ def test_changing_an_object_after_put_or_get_never_changes_the_cache(number: int
     assert cache.get("key", read_quorum="all") == (before, 1)
 
 
-def test_the_cache_keeps_no_reference_to_what_was_put_or_got(cache: Cache) -> None:
+def test_cache_keeps_no_reference_to_written_or_returned_objects(cache: Cache) -> None:
     value = Person("Ada")
     cache.put("kept", value)
     cache.put_many({"kept": value})

@@ -48,7 +48,7 @@ def test_a_public_member_has_a_docstring(cls: Any, name: str) -> None:
 
 
 @pytest.mark.parametrize(("cls", "name"), [member for member in MEMBERS if callable(getattr(*member))])
-def test_a_method_has_the_arguments_that_the_types_say(cls: Any, name: str) -> None:
+def test_method_signature_matches_the_stub(cls: Any, name: str) -> None:
     method = getattr(cls, name)
     parameters = [parameter for parameter in inspect.signature(method).parameters if parameter != "self"]
     (stub,) = (node for node in STUB.body if isinstance(node, ast.ClassDef) and node.name == cls.__name__)
@@ -61,7 +61,7 @@ def test_a_method_has_the_arguments_that_the_types_say(cls: Any, name: str) -> N
         assert parameters == [argument.arg for argument in arguments if argument.arg not in ("self", "cls")]
 
 
-def test_the_types_have_the_docstrings_that_help_shows() -> None:
+def test_stub_docstrings_match_the_native_ones() -> None:
     stub = stub_docstrings.STUB.read_text(encoding="utf-8")
     assert stub == stub_docstrings.with_docstrings(stub), "python tests_py/support/stub_docstrings.py writes them"
 
@@ -83,7 +83,7 @@ def test_help_fits_80_columns(home: ModuleType, subject: str) -> None:
     assert [line for line in lines if len(line) > 80 and not signature.match(line)] == []
 
 
-def test_all_lists_what_can_be_imported_and_nothing_else() -> None:
+def test_dunder_all_lists_exactly_the_public_names() -> None:
     assert sorted(package.__all__) == sorted(set(package.__all__))
     # Modules of the command line are imported by it only.
     public = {name for name, value in vars(package).items() if not name.startswith("_") and not inspect.ismodule(value)}
@@ -106,7 +106,7 @@ def test_every_error_is_a_cache_error_of_this_package(name: str) -> None:
     assert (type(again), again.args) == (error, ("why",))
 
 
-def test_classes_say_where_they_are_imported_from() -> None:
+def test_classes_have_their_public_module_name() -> None:
     for cls in (Cache, Node, NodeStatus, RestoreReport, SaveReport, Server, SyncReport):
         assert cls.__module__ == "distributed_consistent_cache"
         assert getattr(package, cls.__name__) is cls

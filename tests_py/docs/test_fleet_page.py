@@ -44,7 +44,7 @@ def test_many_concurrent_iterations_each_list_every_key(connect: Connect) -> Non
 
 @outside.needs("server")
 @pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed")
-def test_a_server_with_tls_is_reached_as_it_says(tmp_path: Path, connect: Connect) -> None:
+def test_documented_tls_configuration_works(tmp_path: Path, connect: Connect) -> None:
     certificates(tmp_path)
     (options,) = commands("servers", "valkey-server")
     port = servers.free_port()

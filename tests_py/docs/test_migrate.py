@@ -101,7 +101,7 @@ def ours() -> Iterator[Side]:
         pytest.param("Flask-Caching", flask_caching, marks=outside.needs("flask_caching")),
     ],
 )
-def test_a_pair_of_calls_does_the_same(title: str, make: Any, ours: Side, tmp_path: Path) -> None:
+def test_documented_call_pairs_are_equivalent(title: str, make: Any, ours: Side, tmp_path: Path) -> None:
     with warnings.catch_warnings(), contextlib.ExitStack() as stack:
         warnings.simplefilter("ignore", DeprecationWarning)
         names = make(tmp_path)
@@ -117,7 +117,7 @@ def test_a_pair_of_calls_does_the_same(title: str, make: Any, ours: Side, tmp_pa
 
 
 @outside.needs("cashews")
-def test_a_pair_of_awaited_calls_does_the_same_as_in_cashews() -> None:
+def test_documented_async_calls_are_equivalent_to_cashews() -> None:
     async def run(cache: Any, get: Any, lines: tuple[str, ...]) -> list[object]:
         """After each line: its result, the value of "a", and how often a twice-called function has run."""
         calls, seen, cached = [], [], None

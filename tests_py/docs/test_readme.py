@@ -142,7 +142,7 @@ def test_a_page_for_users_has_examples(page: Path) -> None:
     assert any(block.page == page for block in BLOCKS)
 
 
-def test_the_readme_is_read_in_one_go() -> None:
+def test_readme_stays_short() -> None:
     assert len(README.read_text(encoding="utf-8").splitlines()) <= README_LINES_MAX
 
 
@@ -189,7 +189,7 @@ OTHER_PAGES = [ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / 
 
 
 @pytest.mark.parametrize("page", [*PAGES, *OTHER_PAGES], ids=name_of)
-def test_a_link_of_a_page_leads_to_what_is_there(page: Path) -> None:
+def test_links_of_a_page_resolve(page: Path) -> None:
     text = re.sub(r"^```.*?^```|`[^`\n]*`", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
     for target in re.findall(r"\]\(([^)\s]+)\)", text):
         if "://" in target:
@@ -200,7 +200,7 @@ def test_a_link_of_a_page_leads_to_what_is_there(page: Path) -> None:
         assert not anchor or anchor in anchors(there), f"{name_of(page)} leads to {target}"
 
 
-def test_a_promise_that_is_not_kept_is_found() -> None:
+def test_wrong_result_in_an_example_is_detected() -> None:
     text = (
         "Text.\n\n```python\nnumbers = [1]\nsum(numbers)  # -> 1: all of it\n"
         "if numbers:\n    {2: (3, 4)}  # -> {2: (3, 4)};  so\n```\n"

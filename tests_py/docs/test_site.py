@@ -95,7 +95,7 @@ def phone(tab: tuple[Any, list[str]]) -> Iterator[Any]:
 
 @outside.needs("browser")
 @pytest.mark.parametrize("name", PAGES, ids=str)
-def test_a_page_is_read_on_a_phone_by_day_and_by_night(site: Path, phone: Any, name: Path) -> None:
+def test_page_is_readable_on_a_phone_in_light_and_dark_mode(site: Path, phone: Any, name: Path) -> None:
     phone.goto((site / name).as_uri())
     phone.add_style_tag(content="* { transition: none !important }")
     assert phone.evaluate("document.documentElement.scrollWidth") == 320

@@ -54,7 +54,7 @@ def test_predicted_rates_are_within_two_points_of_measured_ones(trace: list[int]
         assert size.hit_rate == pytest.approx(measured, abs=0.02), f"{size.times} x"
 
 
-def test_what_no_size_would_have_found_is_not_promised() -> None:
+def test_predicted_hit_rate_excludes_compulsory_misses() -> None:
     cache = Cache(3, 2, gossip_interval=None)
     for number in range(20_000):
         cache.put("a", number)
@@ -64,7 +64,7 @@ def test_what_no_size_would_have_found_is_not_promised() -> None:
     assert [size.hit_rate for size in cache.advise().sizes] == [0.0] * 5
 
 
-def test_it_prints_as_a_table_and_says_when_the_sample_is_small() -> None:
+def test_advice_prints_as_a_table_and_flags_a_small_sample() -> None:
     cache = Cache(3, 2, gossip_interval=None)
     cache.put("key", 1)
     cache.get("key")

@@ -15,7 +15,7 @@ def all_copies(cache: Cache) -> int:
     return sum(copies(cache, key) for key in KEYS)
 
 
-def test_what_one_owner_has_reaches_the_others_by_itself() -> None:
+def test_background_gossip_replicates_puts_and_removes() -> None:
     with Cache(4, 3, write_quorum="one", gossip_interval=0.02) as cache:
         cache.put_many((key, 1) for key in KEYS)
         wait_until(lambda: all_copies(cache) == 3 * len(KEYS))
@@ -23,7 +23,7 @@ def test_what_one_owner_has_reaches_the_others_by_itself() -> None:
         wait_until(lambda: all_copies(cache) == 0)
 
 
-def test_without_an_interval_nothing_travels_until_it_is_asked_for() -> None:
+def test_gossip_runs_only_on_demand_without_an_interval() -> None:
     cache = Cache(4, 3, write_quorum="one", gossip_interval=None)
     cache.put_many((key, 1) for key in KEYS)
 
@@ -49,7 +49,7 @@ def test_the_replicas_of_a_failed_node_are_restored_in_the_background() -> None:
             cache.recover_node(node)
 
 
-def test_sides_of_a_healed_network_agree_by_themselves() -> None:
+def test_nodes_converge_in_the_background_after_a_partition_heals() -> None:
     with Cache(4, 4, gossip_interval=0.02) as cache:
         cache.cut([0, 1], [2, 3])
         cache.node(0).put("key", "left", 1)
@@ -60,7 +60,7 @@ def test_sides_of_a_healed_network_agree_by_themselves() -> None:
         wait_until(lambda: all(cache.node(node).get("key") == ("right", 2) for node in range(4)))
 
 
-def test_gossip_goes_on_while_the_gil_is_held() -> None:
+def test_gossip_runs_while_another_thread_holds_the_gil() -> None:
     with Cache(4, 3, write_quorum="one", gossip_interval=0.01) as cache:
         cache.put_many((key, 1) for key in KEYS)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from contract.test_where_bulk_calls_stop import names
+from contract.test_bulk_errors import names
 from distributed_consistent_cache import (
     Cache,
     NoLiveNodeError,
@@ -22,7 +22,7 @@ def cache() -> Cache:
     return Cache(4, 2, gossip_interval=None)
 
 
-def test_an_error_of_the_nodes_says_what_became_of_the_items(cache: Cache) -> None:
+def test_node_error_reports_the_outcome_of_the_items(cache: Cache) -> None:
     for node in range(1, 4):
         cache.fail_node(node)
     with pytest.raises(QuorumError) as quorum:
@@ -63,7 +63,7 @@ def outcome(read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("quorum", ["one", "majority", "all"])
 @pytest.mark.parametrize("name", SETUPS)
-def test_get_many_finds_what_a_loop_of_get_does(name: str, quorum: Any) -> None:
+def test_get_many_agrees_with_a_loop_of_get(name: str, quorum: Any) -> None:
     nodes, replicas = SETUPS[name]
     with Cache(nodes, replicas, "8MiB", gossip_interval=None, read_quorum=quorum) as cache:
         keys = [f"key {number}" for number in range(700)]
@@ -111,7 +111,7 @@ def test_get_many_asks_as_many_owners_as_get_does(quorum: Any) -> None:
             assert set(found.values()) == {("after", 2)}
 
 
-def test_a_generator_that_calls_the_cache_itself(cache: Cache) -> None:
+def test_generator_may_call_the_cache_during_a_bulk_call(cache: Cache) -> None:
     def rows() -> Iterator[tuple[str, Any]]:
         for number in range(5000):
             if number % 500 == 0:

@@ -23,7 +23,7 @@ SHAPES = [(1, 1), (2, 2), (3, 2), (8, 3), (10, 10), (100, 1), (100, 3), (100, 10
 
 @pytest.mark.parametrize(("nodes", "replicas"), SHAPES)
 @pytest.mark.parametrize("capacity", ["16KiB", "64KiB", "1MiB"])
-def test_a_new_cache_is_within_its_capacity_and_keeps_what_is_put(nodes: int, replicas: int, capacity: str) -> None:
+def test_new_cache_stores_values_within_its_capacity(nodes: int, replicas: int, capacity: str) -> None:
     cache = Cache(nodes, replicas, capacity, gossip_interval=None, compression=None)
     check_bound(cache)
     for number in range(3):
@@ -101,7 +101,7 @@ def largest_value(cache: Cache, key: str) -> int:
 
 @pytest.mark.parametrize("capacity", ["16KiB", "64KiB", "1MiB", "4MiB"])
 @pytest.mark.parametrize("key", ["k", "k" * 3000], ids=len)
-def test_what_is_not_too_large_is_kept_by_every_owner(capacity: str, key: str) -> None:
+def test_value_within_the_size_limit_is_stored_on_every_owner(capacity: str, key: str) -> None:
     cache = Cache(3, 2, capacity, gossip_interval=None, compression=None)
     for others in (0, 10, 1000):
         cache.put_many((f"other {number}", number) for number in range(others))
@@ -157,7 +157,7 @@ def test_the_smallest_node_sets_how_large_a_value_may_be() -> None:
     assert cache.put("key", value) is True
 
 
-def test_a_node_of_its_own_size_holds_its_own_share() -> None:
+def test_node_with_a_custom_capacity_holds_its_share() -> None:
     cache = Cache(2, 1, "64KiB", gossip_interval=None, compression=None)
     large = cache.add_node("1MiB")
     cache.put_many((f"{number:016}", bytes(100)) for number in range(10_000))
@@ -180,7 +180,7 @@ def growing_and_shrinking(sizes: int) -> Iterator[bytes]:
         yield bytes(size)
 
 
-def test_replacing_a_value_gives_back_the_room_of_the_old_one() -> None:
+def test_overwrite_frees_the_memory_of_the_old_value() -> None:
     cache = Cache(2, 2, "64KiB", gossip_interval=None, compression=None)
     cache.put("key", b"")
     first = [node.bytes_used for node in cache.nodes()]
@@ -194,7 +194,7 @@ def test_replacing_a_value_gives_back_the_room_of_the_old_one() -> None:
     assert sum(node.evictions for node in cache.nodes()) == 0
 
 
-def test_removed_entries_give_their_room_back() -> None:
+def test_remove_frees_the_memory_of_the_entry() -> None:
     cache = Cache(2, 2, "256KiB", gossip_interval=None, compression=None)
     for _ in range(50):
         cache.put_many((f"key {number}", bytes(1000)) for number in range(150))
@@ -207,7 +207,7 @@ def test_removed_entries_give_their_room_back() -> None:
 
 
 @pytest.mark.parametrize("what", ["remove", "clear"])
-def test_a_node_full_of_removes_still_takes_puts(what: str) -> None:
+def test_node_full_of_tombstones_accepts_puts(what: str) -> None:
     cache = Cache(1, node_capacity="64KiB", gossip_interval=None, compression=None)
     for number in range(20_000):
         key = f"key {number}"

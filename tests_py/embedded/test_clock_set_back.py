@@ -84,5 +84,5 @@ def test_a_write_that_loses_because_of_an_unset_clock_is_reported(tmp_path: Path
 
 @NEEDS_A_SHIM
 @pytest.mark.parametrize("seconds", [-600, -40 * 365 * 86_400, 86_400])
-def test_an_end_stays_where_it_is_when_the_system_clock_is_set(seconds: int, tmp_path: Path) -> None:
+def test_expiry_is_unaffected_by_setting_the_system_clock(seconds: int, tmp_path: Path) -> None:
     run_shifted(SCRIPT, tmp_path, str(seconds))

@@ -41,7 +41,7 @@ def test_a_node_of_a_closed_cache_is_closed_too() -> None:
     assert node.id == 0
 
 
-def test_what_a_closed_cache_still_reports() -> None:
+def test_closed_cache_still_reports_its_state() -> None:
     cache = filled()
     keys = iter(cache)
     assert cache.closed is False
@@ -57,7 +57,7 @@ def test_what_a_closed_cache_still_reports() -> None:
         list(keys)
 
 
-def test_texts_of_objects_say_what_they_are() -> None:
+def test_reprs_describe_their_objects() -> None:
     cache = Cache(3, 2, gossip_interval=None)
     assert repr(cache) == str(cache) == "<Cache: 3 nodes, 2 replicas>"
     cache.fail_node(1)
@@ -72,7 +72,7 @@ def test_texts_of_objects_say_what_they_are() -> None:
 
 @pytest.mark.slow
 @outside.needs("/proc")
-def test_a_dropped_cache_gives_its_memory_back(run_program: RunProgram) -> None:
+def test_dropped_cache_frees_its_memory(run_program: RunProgram) -> None:
     program = """
         import gc, os, sys
         from distributed_consistent_cache import Cache
@@ -131,7 +131,7 @@ def test_neither_a_cache_nor_a_node_can_be_pickled_or_copied(attempt: Callable[[
     assert cache.get("key") == (1, 1)
 
 
-def test_nothing_can_be_set_on_a_cache() -> None:
+def test_cache_attributes_are_read_only() -> None:
     cache = filled()
     for name in ("replicas", "partitions"):
         with pytest.raises(AttributeError):

@@ -66,7 +66,7 @@ MOVES: dict[Move, int] = {
 
 @pytest.mark.filterwarnings("ignore:.* with the same timestamp:distributed_consistent_cache.TimestampWarning")
 @pytest.mark.parametrize("seed", seeds(40, everyday=8))
-def test_all_count_the_same_keys(seed: int) -> None:
+def test_all_key_counts_agree(seed: int) -> None:
     chance, clock = random.Random(seed), ManualClock()
     nodes = chance.randint(1, 5)
     replicas, capacity = chance.randint(1, nodes), chance.choice(["16KiB", "32KiB", "1MiB"])
@@ -81,7 +81,7 @@ def test_all_count_the_same_keys(seed: int) -> None:
             assert len(set(counted)) == 1, f"seed {seed}, step {step}: {counted}"
 
 
-def test_len_is_what_is_left_when_all_that_ends_has_ended() -> None:
+def test_len_excludes_expired_entries() -> None:
     clock = ManualClock()
     with Cache(3, 2, "8MiB", gossip_interval=None, clock=clock) as cache:
         cache.put_many((f"stays {number}", number) for number in range(500))

@@ -87,7 +87,7 @@ def test_a_dictionary_is_trained_in_the_background() -> None:
 
 
 @outside.needs("/proc")
-def test_closing_ends_the_training() -> None:
+def test_close_stops_the_training_thread() -> None:
     threads = Path("/proc/self/task")
 
     # The pauses move `close` across the training thread's interval of 0.1 s.
@@ -107,7 +107,7 @@ def test_closing_ends_the_training() -> None:
         assert cache.value_stats().trainings == stats.trainings
 
 
-def test_a_node_holds_more_small_values() -> None:
+def test_dictionary_lets_a_node_hold_more_small_values() -> None:
     def held(compression: Any) -> int:
         cache = Cache(1, node_capacity="1MiB", gossip_interval=None, compression=compression)
         for number in range(40_000):
@@ -119,7 +119,7 @@ def test_a_node_holds_more_small_values() -> None:
     assert held("zstd-dict") > 1.35 * held("lz4")
 
 
-def test_every_value_survives_failures_recoveries_and_newcomers(cache: Cache) -> None:
+def test_values_survive_node_failures_recoveries_and_additions(cache: Cache) -> None:
     taught(cache)
     values = {f"key {number}": user(number) for number in range(500)}
     cache.put_many(values)
@@ -176,7 +176,7 @@ def test_a_snapshot_carries_its_dictionaries(cache: Cache, tmp_path: Path) -> No
         verify_snapshot(tmp_path / "snapshot")
 
 
-def test_values_of_which_none_is_like_another_are_left_as_they_are(cache: Cache) -> None:
+def test_dissimilar_values_stay_uncompressed(cache: Cache) -> None:
     noise = random.Random(3)
     taught(cache, lambda _: noise.randbytes(200))
     stats = cache.value_stats()
@@ -187,7 +187,7 @@ def test_values_of_which_none_is_like_another_are_left_as_they_are(cache: Cache)
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_forked_child_may_use_a_cache_of_its_own() -> None:
+def test_a_forked_child_may_use_its_own_cache() -> None:
     with Cache(3, 2, "1MiB", gossip_interval=0.01, compression="zstd-dict") as cache:
         for number in range(5_000):
             cache.put(str(number), user(number))

@@ -91,7 +91,7 @@ def test_a_callback_may_call_the_cache_and_close_it() -> None:
     assert cache.closed
 
 
-def test_what_a_callback_raises_is_logged_and_harms_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_callback_exception_is_logged_and_has_no_other_effect(caplog: pytest.LogCaptureFixture) -> None:
     received: list[Event] = []
 
     def bad(_: Event) -> None:
@@ -109,7 +109,7 @@ def test_what_a_callback_raises_is_logged_and_harms_nothing(caplog: pytest.LogCa
     assert str(records[0].exc_info[1]) == "of the callback"
 
 
-def test_what_a_callback_raises_is_never_logged_raw(caplog: pytest.LogCaptureFixture) -> None:
+def test_callback_exception_is_escaped_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
     def bad(_: Event) -> None:
         raise ValueError("\x1b[31m\r\u202e")
 
@@ -149,7 +149,7 @@ def test_a_slow_callback_loses_events_and_gets_their_count() -> None:
         assert len(received) + received[-1].dropped == 1502
 
 
-def test_callbacks_can_be_taken_back() -> None:
+def test_removed_callback_is_not_called() -> None:
     received: list[Event] = []
     with Cache(3, gossip_interval=None) as cache:
         cache.on_event(received.append)
@@ -166,7 +166,7 @@ def test_callbacks_can_be_taken_back() -> None:
 
 
 @pytest.mark.parametrize("wrong", [None, 7, "text"])
-def test_what_cannot_be_called_is_refused(wrong: Any) -> None:
+def test_non_callable_callback_is_rejected(wrong: Any) -> None:
     with Cache(gossip_interval=None) as cache, pytest.raises(TypeError, match="callback must be a callable"):
         cache.on_event(wrong)
 
@@ -178,7 +178,7 @@ def test_a_closed_cache_takes_no_callbacks() -> None:
         cache.on_event(print)
 
 
-def test_a_callback_that_keeps_the_cache_does_not_keep_it_alive() -> None:
+def test_callback_that_references_the_cache_does_not_keep_it_alive() -> None:
     class Owner:
         def __init__(self) -> None:
             self.cache = Cache(3, gossip_interval=0.01)

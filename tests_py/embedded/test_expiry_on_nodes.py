@@ -13,7 +13,7 @@ def cache() -> Cache:
     return Cache(nodes=3, replicas=3, gossip_interval=None)
 
 
-def test_what_has_ended_is_a_miss_on_every_node(cache: Cache) -> None:
+def test_expired_value_is_a_miss_on_every_node(cache: Cache) -> None:
     cache.put("key", "value", timestamp=1, ttl=SHORT)
     cache.put("stays", "value", timestamp=1)
     wait_until(lambda: cache.get("key") == (None, -1))
@@ -37,7 +37,7 @@ def test_expired_entries_make_room_before_anything_live_is_evicted() -> None:
         assert f"expired={status.expired}" in repr(status)
 
 
-def test_gossip_gives_back_what_has_expired() -> None:
+def test_gossip_frees_expired_entries() -> None:
     with Cache(nodes=3, replicas=2, gossip_interval=0.01) as cache:
         empty = sum(node.bytes_used for node in cache.nodes())
         cache.put_many({f"ends {n}": b"x" * 1000 for n in range(300)}, ttl=SHORT)
@@ -47,7 +47,7 @@ def test_gossip_gives_back_what_has_expired() -> None:
         assert sum(node.evictions for node in cache.nodes()) == 0
 
 
-def test_a_node_that_comes_back_has_the_same_ends(cache: Cache) -> None:
+def test_recovered_node_has_the_same_expiry_times(cache: Cache) -> None:
     cache.put("ends", 1, timestamp=1, ttl=100)
     cache.fail_node(0)
     cache.recover_node(0)
@@ -60,7 +60,7 @@ def test_a_node_that_comes_back_has_the_same_ends(cache: Cache) -> None:
 
 
 @pytest.mark.slow
-def test_a_scenario_has_ends_in_virtual_time() -> None:
+def test_scenario_expires_values_in_virtual_time() -> None:
     from distributed_consistent_cache.simulation import Scenario
 
     report = (

@@ -13,7 +13,7 @@ def knows(cache: Cache, key: str) -> list[str]:
     return [owner.knows for owner in cache.explain(key).owners]
 
 
-def test_a_hit() -> None:
+def test_explain_describes_a_hit() -> None:
     cache = Cache(5, 3, gossip_interval=None)
     cache.put("key", b"x" * 100, 7)
     explained = cache.explain("key")
@@ -29,7 +29,7 @@ def test_a_hit() -> None:
         assert (owner.age, owner.ttl, owner.used_since) == (None, None, 0)
 
 
-def test_age_and_ttl_and_how_much_was_used_since() -> None:
+def test_explain_reports_age_ttl_and_lru_position() -> None:
     cache = Cache(1, gossip_interval=None)
     cache.put("key", 1, ttl=100)
     for number in range(30):
@@ -71,7 +71,7 @@ def test_idle_is_the_time_since_the_last_get_or_put(interval: float | None) -> N
         assert "idle" in str(cache.explain("other"))
 
 
-def test_it_is_no_use_and_changes_nothing() -> None:
+def test_explain_has_no_side_effects() -> None:
     cache = Cache(1, gossip_interval=None)
     cache.put("key", 1)
     cache.put("other", 1)
@@ -83,7 +83,7 @@ def test_it_is_no_use_and_changes_nothing() -> None:
     assert cache.stats().as_dict() == before
 
 
-def test_reasons() -> None:
+def test_explain_gives_the_reason_for_a_miss() -> None:
     cache = Cache(3, 2, "64KiB", gossip_interval=None)
     assert (cache.explain("absent").reason, knows(cache, "absent")) == ("never_seen", ["nothing", "nothing"])
     cache.put("removed", 1, 3)
@@ -121,7 +121,7 @@ def test_nodes_that_are_down_are_named() -> None:
     assert (explained.reason, {view.knows for view in explained.owners}) == ("owner_down", {"no answer"})
 
 
-def test_what_it_says_is_what_a_get_answers() -> None:
+def test_explain_agrees_with_get() -> None:
     cache = Cache(5, 2, "64KiB", gossip_interval=None)
     for number in range(2000):
         cache.put(f"key {number}", b"x" * 50, number, ttl=None if number % 3 else 1000)
@@ -140,7 +140,7 @@ def test_what_it_says_is_what_a_get_answers() -> None:
             assert after == before | {explained.reason: before[explained.reason] + 1}
 
 
-def test_it_prints_as_a_table_and_converts_to_plain_types() -> None:
+def test_explanation_prints_as_a_table_and_converts_to_plain_types() -> None:
     cache = Cache(3, 3, gossip_interval=None)
     cache.put("user:1", {"name": "Ada"})
     explained = cache.explain("user:1")

@@ -17,7 +17,7 @@ def test_the_replica_count_falls_when_a_node_fails() -> None:
     assert cache.gauges().effective_copies == 3.0
 
 
-def test_what_an_owner_has_not_seen_is_counted_until_it_has() -> None:
+def test_unseen_writes_are_counted_until_they_are_replicated() -> None:
     cache = Cache(nodes=3, replicas=3, gossip_interval=None)
     cache.cut([0], [1, 2])
     cache.put("key", "value", timestamp=17)

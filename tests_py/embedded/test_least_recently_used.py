@@ -81,7 +81,7 @@ def new_shelf(capacity: str = "32KiB") -> Shelf:
     return Shelf(Cache(1, node_capacity=capacity, gossip_interval=None, compression=None))
 
 
-def test_entries_leave_in_the_order_in_which_they_came() -> None:
+def test_unread_entries_are_evicted_in_insertion_order() -> None:
     shelf = new_shelf()
     keys = [f"key {number:04}" for number in range(1000)]
     for key in keys:
@@ -109,7 +109,7 @@ def test_entries_leave_in_the_order_in_which_they_came() -> None:
         ("gossip", False),
     ],
 )
-def test_what_counts_as_a_use(use: str, counts: bool) -> None:
+def test_only_the_expected_calls_affect_lru_order(use: str, counts: bool) -> None:
     cache = Cache(1, node_capacity="16KiB", gossip_interval=None, compression=None)
     cache.put("old", b"x" * 100)
     cache.put("next", b"x" * 100)
@@ -173,7 +173,7 @@ def test_contents_and_order_agree_with_an_ordered_dictionary(seed: int) -> None:
     assert shelf.evicted
 
 
-def test_no_more_is_evicted_than_must_be() -> None:
+def test_eviction_frees_no_more_than_needed() -> None:
     shelf = new_shelf("64KiB")
     rng = random.Random(9)
     sizes: dict[str, int] = {}
@@ -188,7 +188,7 @@ def test_no_more_is_evicted_than_must_be() -> None:
             assert node.bytes_used + sizes[shelf.evicted[-1]] + 100 > node.bytes_max - node.bytes_max / 128 - 4096
 
 
-def test_a_large_entry_pushes_out_as_many_small_ones_as_it_needs() -> None:
+def test_large_entry_evicts_as_many_small_ones_as_needed() -> None:
     shelf = new_shelf("64KiB")
     for number in range(300):
         shelf.put(f"key {number:03}", b"x" * 100)
@@ -200,7 +200,7 @@ def test_a_large_entry_pushes_out_as_many_small_ones_as_it_needs() -> None:
     shelf.check()
 
 
-def test_what_can_never_fit_pushes_nothing_out_and_is_no_use() -> None:
+def test_oversized_value_evicts_nothing_and_keeps_lru_order() -> None:
     shelf = new_shelf()
     for number in range(200):
         shelf.put(f"key {number:03}", b"x" * 100)
@@ -243,7 +243,7 @@ def test_evicting_on_one_node_removes_nothing_from_another() -> None:
     assert cache.get("key")[0] == "value"
 
 
-def test_a_sync_brings_back_nothing_that_was_evicted() -> None:
+def test_sync_does_not_restore_evicted_entries() -> None:
     cache = Cache(3, 3, node_capacity="32KiB", gossip_interval=None, compression=None)
     cache.put_many((f"key {number}", bytes(100)) for number in range(2000))
     held = {

@@ -133,7 +133,7 @@ def limited(call, options="compression=None", nodes=1, replicas=1, room=60):
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_call_without_memory_leaves_the_cache_as_it_was(call):
+def test_out_of_memory_call_leaves_the_cache_unchanged(call):
     ended, rest = limited(call)
     assert ended in ("done", "MemoryError")
     assert rest == ["1", "True", "2", "1"]
@@ -141,26 +141,26 @@ def test_a_call_without_memory_leaves_the_cache_as_it_was(call):
 
 @pytest.mark.parametrize("options", OPTIONS)
 @pytest.mark.parametrize("call", ["one large value", "a memoryview", "many values", "reading a large value"])
-def test_neither_compression_nor_signing_ends_the_process(call, options):
+def test_compression_and_signing_do_not_abort_when_out_of_memory(call, options):
     ended, rest = limited(call, OPTIONS[options])
     assert ended in ("done", "MemoryError")
     assert rest == ["1", "True", "2", "1"]
 
 
 @pytest.mark.parametrize("call", ["one large value", "many values", "many small values at once"])
-def test_replicas_without_memory_do_not_end_the_process(call):
+def test_replication_does_not_abort_when_out_of_memory(call):
     ended, rest = limited(call, nodes=3, replicas=3, room=250)
     assert (ended, rest) == ("MemoryError", ["1", "True", "2", "1"])
 
 
 @pytest.mark.parametrize("room", [1, 4, 16])
-def test_the_last_piece_of_memory_is_not_the_end(room):
+def test_process_survives_exhausting_its_memory(room):
     ended, rest = limited("many small values", room=room)
     assert (ended, rest) == ("MemoryError", ["1", "True", "2", "1"])
 
 
 @pytest.mark.parametrize(("call", "options", "room"), TIGHT, ids=str)
-def test_where_little_is_left_a_call_ends_as_it_should_or_with_a_memory_error(call, options, room):
+def test_call_succeeds_or_raises_memory_error_when_memory_is_low(call, options, room):
     ended, rest = limited(call, OPTIONS[options], room=room)
     assert ended in ("done", "MemoryError")
     assert rest == ["1", "True", "2", "1"]
@@ -262,7 +262,7 @@ print(rest, resident() - base)
         ("memoryview(bytearray(half))", None),
     ],
 )
-def test_what_calls_with_long_values_needed_is_not_kept(value, compression, end):
+def test_temporary_buffers_of_large_values_are_freed(value, compression, end):
     code = LONG_VALUES.format(value=value, compression=compression, end=end)
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=True)
     rest, left = map(float, run.stdout.split())
@@ -292,7 +292,7 @@ print(full, used, resident() - base)
     "call",
     ["cache.close()", "cache.clear()", "for node in range(3): cache.fail_node(node)", "del cache; cache = Cache()"],
 )
-def test_memory_that_is_not_needed_is_given_back(call):
+def test_unused_memory_is_returned_to_the_system(call):
     code = GIVEN_BACK.format(call=call)
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=True)
     full, used, left = map(float, run.stdout.split())
@@ -300,7 +300,7 @@ def test_memory_that_is_not_needed_is_given_back(call):
     assert left < used * 1.3 + 20
 
 
-def test_what_was_read_stays_when_the_cache_goes():
+def test_returned_value_outlives_the_cache():
     with Cache(nodes=1, node_capacity="64MiB", gossip_interval=None, compression=None) as cache:
         large = os.urandom(4 * MIB)
         cache.put("large", large)
@@ -338,7 +338,7 @@ def test_a_large_value_is_read_while_it_is_replaced():
     assert not wrong
 
 
-def test_a_value_must_fit_where_it_belongs_not_in_the_smallest_node_of_all():
+def test_size_limit_depends_on_the_owners_and_not_on_the_smallest_node():
     cache = Cache(nodes=2, replicas=1, node_capacity="8MiB", gossip_interval=None, compression=None)
     small = cache.add_node(capacity="64KiB")
     value = os.urandom(MIB)
@@ -359,7 +359,7 @@ def test_a_value_must_fit_where_it_belongs_not_in_the_smallest_node_of_all():
         assert [node.evictions for node in cache.nodes()] == evictions
 
 
-def test_a_value_that_is_too_large_says_its_key_the_largest_size_and_what_to_raise():
+def test_too_large_error_names_the_key_the_limit_and_the_setting():
     cache = Cache(nodes=1, node_capacity="64KiB", compression=None)
     with pytest.raises(ValueTooLargeError) as raised:
         cache.put("report:7", bytes(70_000))
@@ -372,7 +372,7 @@ def test_a_value_that_is_too_large_says_its_key_the_largest_size_and_what_to_rai
     assert Cache(nodes=1, node_capacity="128KiB", compression=None).put("report:7", bytes(70_000))
 
 
-def test_a_long_key_is_short_in_a_message():
+def test_long_key_is_truncated_in_a_message():
     cache = Cache(nodes=1, node_capacity="64KiB", gossip_interval=None, compression=None)
     with pytest.raises(ValueTooLargeError) as raised:
         cache.put("k" * 5000 + "\x1b[31m", bytes(60_000))

@@ -110,7 +110,7 @@ def test_gossip_rounds_restore_the_replicas_without_a_sync() -> None:
 
 
 @pytest.mark.parametrize("lose_memory", [True, False], ids=["crash", "cut off"])
-def test_a_node_that_returns_never_serves_what_it_missed(lose_memory: bool) -> None:
+def test_recovered_node_never_serves_an_outdated_value(lose_memory: bool) -> None:
     cache = filled(3, 3)
     cache.fail_node(0, lose_memory)
     cache.put(KEYS[0], "newer", 30)
@@ -133,7 +133,7 @@ def test_a_node_that_returns_never_serves_what_it_missed(lose_memory: bool) -> N
     assert cache.get(KEYS[0]) == ("newer", 30)
 
 
-def test_a_node_that_was_cut_off_brings_along_what_only_it_has() -> None:
+def test_reconnected_node_replicates_entries_that_only_it_has() -> None:
     cache = Cache(3, 3, gossip_interval=None)
     cache.fail_node(1)
     cache.fail_node(2)
@@ -148,7 +148,7 @@ def test_a_node_that_was_cut_off_brings_along_what_only_it_has() -> None:
     assert [cache.node(node).get("key") for node in range(3)] == [("on node 0 alone", 5)] * 3
 
 
-def test_what_a_node_took_while_the_others_were_down_wins_or_loses_by_its_time() -> None:
+def test_write_made_while_other_nodes_were_down_is_ordered_by_timestamp() -> None:
     for time_of_zero, time_of_others in ((5, 6), (6, 5)):
         cache = Cache(3, 3, gossip_interval=None)
         cache.fail_node(1, lose_memory=False)
@@ -204,7 +204,7 @@ def test_when_every_node_is_down_a_put_is_an_error_and_a_get_a_miss() -> None:
     check_nothing_is_lost(cache)
 
 
-def test_when_every_node_has_crashed_the_cache_begins_anew() -> None:
+def test_cache_restarts_empty_after_all_nodes_crash() -> None:
     cache = filled(3, 2)
     for node in range(3):
         cache.fail_node(node)
@@ -242,7 +242,7 @@ def test_one_node_fails_and_its_memory_is_lost() -> None:
     assert cache.get("key") == (2, 2)
 
 
-def test_to_fail_twice_and_to_recover_twice_is_to_do_so_once() -> None:
+def test_fail_node_and_recover_node_are_idempotent() -> None:
     cache = filled(3, 2)
     cache.fail_node(0)
     cache.fail_node(0)
@@ -263,7 +263,7 @@ def test_to_fail_twice_and_to_recover_twice_is_to_do_so_once() -> None:
     check_nothing_is_lost(cache)
 
 
-def test_a_node_that_is_down_is_not_spoken_to() -> None:
+def test_calls_to_a_failed_node_raise() -> None:
     cache = filled(3, 2)
     node = cache.node(1)
     for lose_memory in (True, False):
@@ -282,7 +282,7 @@ def test_a_node_that_is_down_is_not_spoken_to() -> None:
     check_nothing_is_lost(cache)
 
 
-def test_the_counts_of_a_node_say_what_it_is_and_holds() -> None:
+def test_node_status_reports_state_and_contents() -> None:
     cache = filled(3, 3)
     live = cache.nodes()[0]
     assert (live.id, live.state, live.entries, live.bytes_max) == (0, "live", len(KEYS), 2**20)
@@ -297,7 +297,7 @@ def test_the_counts_of_a_node_say_what_it_is_and_holds() -> None:
     assert (cache.nodes()[0].state, cache.nodes()[0].entries) == ("live", len(KEYS))
 
 
-def test_a_sync_says_what_it_moved() -> None:
+def test_sync_reports_the_transferred_entries() -> None:
     cache = filled(4, 2)
     quiet = cache.sync()
     assert (quiet.items, quiet.converged) == (0, True)

@@ -39,7 +39,7 @@ def test_a_new_node_takes_its_share(nodes: int, replicas: int) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "replicas"), [(2, 1), (2, 2), (3, 2), (4, 3), (7, 3)])
-def test_every_node_may_leave_and_hands_over_first(nodes: int, replicas: int) -> None:
+def test_any_node_can_be_removed_after_rebalancing_its_entries(nodes: int, replicas: int) -> None:
     for node in range(nodes):
         cache = filled(nodes, replicas)
         cache.remove_node(node)
@@ -99,7 +99,7 @@ def test_after_any_change_each_node_may_fail(history: list[str | int], lose_memo
         assert cache.sync().converged
 
 
-def test_a_node_that_is_down_may_be_removed_for_good() -> None:
+def test_failed_node_can_be_removed() -> None:
     for lose_memory in (True, False):
         cache = filled(4, 2)
         cache.fail_node(1, lose_memory)
@@ -125,7 +125,7 @@ def test_nodes_may_join_and_leave_while_another_is_down() -> None:
     check(cache)
 
 
-def test_the_number_of_a_node_that_left_is_given_to_the_next() -> None:
+def test_id_of_a_removed_node_is_reused() -> None:
     cache = filled(3, 2)
     old = cache.node(1)
     cache.remove_node(1)
@@ -136,7 +136,7 @@ def test_the_number_of_a_node_that_left_is_given_to_the_next() -> None:
     check(cache)
 
 
-def test_what_does_not_fit_is_dropped_by_the_newcomer_and_no_one_else() -> None:
+def test_only_the_new_node_evicts_entries_that_do_not_fit_it() -> None:
     cache = filled(2, 2, "64KiB")
     before = [node.entries for node in cache.nodes()]
     small = cache.add_node("16KiB")
@@ -148,7 +148,7 @@ def test_what_does_not_fit_is_dropped_by_the_newcomer_and_no_one_else() -> None:
     assert [node.entries for node in nodes][:2] <= before
 
 
-def test_adding_one_of_n_moves_few_replicas() -> None:
+def test_adding_a_node_moves_few_replicas() -> None:
     for nodes in (2, 3, 5, 10):
         cache = Cache(nodes, 2, gossip_interval=None)
         keys = [f"{number}" for number in range(2000)]

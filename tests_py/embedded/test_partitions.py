@@ -47,7 +47,9 @@ def test_each_side_of_a_partition_sees_only_its_own_writes() -> None:
     ],
 )
 @pytest.mark.parametrize("repair", ["sync", "gossip"])
-def test_after_healing_the_newest_is_everywhere(told_left: Any, told_right: Any, newest: Any, repair: str) -> None:
+def test_newest_version_reaches_all_nodes_after_healing(
+    told_left: Any, told_right: Any, newest: Any, repair: str
+) -> None:
     cache, left, right = split()
     for side, told in ((left, told_left), (right, told_right)):
         if told is not None and told[0] == "put":
@@ -68,7 +70,7 @@ def test_after_healing_the_newest_is_everywhere(told_left: Any, told_right: Any,
 
 
 @pytest.mark.filterwarnings("ignore:.* with the same timestamp:distributed_consistent_cache.TimestampWarning")
-def test_two_values_of_one_time_fall_the_same_way_as_in_a_whole_network() -> None:
+def test_timestamp_tie_has_the_same_winner_with_and_without_a_partition() -> None:
     whole = Cache(4, 4, gossip_interval=None)
     for number, key in enumerate(KEYS):
         whole.put(key, f"left {number}", 5)
@@ -100,7 +102,7 @@ def test_a_caller_reaches_both_sides() -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(10, everyday=3))
-def test_writes_on_both_sides_of_many_cuts_converge(seed: int) -> None:
+def test_writes_converge_after_many_partitions(seed: int) -> None:
     rng = random.Random(seed)
     nodes = rng.randint(3, 7)
     cache = Cache(nodes, rng.randint(2, nodes), gossip_interval=None)
@@ -131,7 +133,7 @@ def test_writes_on_both_sides_of_many_cuts_converge(seed: int) -> None:
     assert len(cache) == sum(is_put for _, is_put in newest.values())
 
 
-def test_a_write_refused_for_a_newer_one_brings_the_newer_one() -> None:
+def test_superseded_write_fetches_the_newer_version() -> None:
     for told_late in ("put", "remove"):
         cache = Cache(2, 2, gossip_interval=None)
         cache.cut([0], [1])
@@ -157,7 +159,7 @@ def test_a_node_that_crashes_while_cut_off_from_some_catches_up_with_all_after_h
     assert everywhere(cache, "key") == [("right", 5)] * 4
 
 
-def test_a_node_may_be_cut_from_one_other_only() -> None:
+def test_partition_may_separate_only_two_nodes() -> None:
     cache = Cache(3, 3, gossip_interval=None)
     cache.cut([0], [1])
     cache.node(0).put("key", 1, 1)
@@ -167,7 +169,7 @@ def test_a_node_may_be_cut_from_one_other_only() -> None:
     assert everywhere(cache, "key", 3) == [(1, 1)] * 3
 
 
-def test_cuts_add_up_and_healing_undoes_them_all() -> None:
+def test_partitions_accumulate_and_heal_removes_all() -> None:
     cache = Cache(3, 3, gossip_interval=None)
     cache.cut([0], [1])
     cache.cut([0], [2])
@@ -189,7 +191,7 @@ def test_an_empty_partition_changes_nothing() -> None:
     assert cache.sync().converged
 
 
-def test_a_node_passes_on_what_it_does_not_own() -> None:
+def test_node_forwards_keys_that_it_does_not_own() -> None:
     cache = Cache(5, 2, gossip_interval=None)
     stranger = next(node for node in range(5) if node not in cache.owners("key"))
     assert cache.node(stranger).put("key", "value", 5) is True

@@ -106,7 +106,7 @@ def test_long_keys_are_hashed_to_their_end(length: int) -> None:
     assert key_hash(key) != key_hash("x" * length)
 
 
-def test_placement_does_not_depend_on_the_process_or_on_what_happened(run_program: RunProgram) -> None:
+def test_placement_is_independent_of_process_and_history(run_program: RunProgram) -> None:
     keys = [f"key {number}" for number in range(200)]
     cache = Cache(7, 3, gossip_interval=None)
     cache.put_many((key, 1) for key in keys)
@@ -138,7 +138,7 @@ def test_owners_are_distinct_and_every_node_has_its_share(nodes: int, replicas: 
     assert min(copies) > 0
 
 
-def test_a_failed_node_leaves_the_order_of_the_others() -> None:
+def test_node_failure_keeps_the_order_of_the_other_owners() -> None:
     cache = Cache(6, 3, gossip_interval=None)
     keys = [f"key {number}" for number in range(300)]
     before = {key: cache.owners(key) for key in keys}

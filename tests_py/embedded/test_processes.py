@@ -56,7 +56,7 @@ def check_parent():
 
 
 @forks
-def test_a_forked_child_has_a_copy_of_the_cache_as_it_was(run_program: RunProgram) -> None:
+def test_forked_child_has_a_copy_of_the_cache(run_program: RunProgram) -> None:
     program = (
         START
         + """
@@ -96,7 +96,7 @@ check_parent()
 
 
 @forks
-def test_gossip_goes_on_in_a_forked_child_from_its_first_call_on(run_program: RunProgram) -> None:
+def test_gossip_resumes_in_a_forked_child_at_its_first_call(run_program: RunProgram) -> None:
     program = (
         START
         + """
@@ -127,7 +127,7 @@ check_parent()
 
 
 @forks
-def test_a_cache_is_found_by_what_others_do_around_a_fork(run_program: RunProgram) -> None:
+def test_other_fork_handlers_can_use_the_cache(run_program: RunProgram) -> None:
     program = """
         import os
         box = {}
@@ -170,7 +170,7 @@ check_parent()
 
 
 @forks
-def test_a_served_cache_is_the_parents_and_a_child_may_serve_its_own(run_program: RunProgram) -> None:
+def test_http_server_stays_with_the_parent_and_a_child_may_start_its_own(run_program: RunProgram) -> None:
     program = (
         START
         + r"""
@@ -234,7 +234,7 @@ check_parent()
 
 
 @forks
-def test_a_forked_child_may_make_a_cache_of_its_own(run_program: RunProgram) -> None:
+def test_a_forked_child_may_make_its_own_cache(run_program: RunProgram) -> None:
     program = (
         START
         + """
@@ -287,7 +287,7 @@ else:
 
 
 @forks
-def test_a_forked_child_may_leave_the_with_block_it_was_born_in(run_program: RunProgram) -> None:
+def test_forked_child_can_exit_an_inherited_with_block(run_program: RunProgram) -> None:
     program = """
         import os, sys
         from distributed_consistent_cache import Cache
@@ -405,7 +405,7 @@ late = Late()
 
 @pytest.mark.parametrize("what", ENDINGS)
 @pytest.mark.timing
-def test_a_process_ends_at_once_with(what: str, run_program: RunProgram) -> None:
+def test_process_exits_promptly_with_an_open_cache(what: str, run_program: RunProgram) -> None:
     program = START + ENDINGS[what]
     started = time.monotonic()
     assert run_program(program, seconds=30) in ("", "1\n")
@@ -499,11 +499,11 @@ assert inside.wait(20)
         "cache.save(spins('__fspath__'))",
     ],
 )
-def test_a_process_ends_while_a_daemon_thread_runs_python_code_for(call: str, run_program: RunProgram) -> None:
+def test_process_exits_while_a_daemon_thread_runs_user_code_inside_a_call(call: str, run_program: RunProgram) -> None:
     assert run_program(START + CALLED_BACK.replace("CALL", call), seconds=30) == ""
 
 
-def test_no_method_is_the_first_to_import_a_module_which_a_fork_would_leave_locked(run_program: RunProgram) -> None:
+def test_no_method_imports_lazily_because_a_fork_could_leave_the_import_locked(run_program: RunProgram) -> None:
     program = """
 import sys
 from distributed_consistent_cache import Cache
@@ -518,7 +518,7 @@ print(sorted(set(sys.modules) - before))
 
 
 @forks
-def test_a_child_refreshes_ahead_though_its_parent_was_busy_with_that(run_program: RunProgram) -> None:
+def test_child_refreshes_ahead_after_a_fork_during_a_refresh(run_program: RunProgram) -> None:
     program = """
 def refresh(key, factory):
     cache.put(key, 0, ttl=40)
@@ -535,7 +535,7 @@ done.set()
 
 
 @forks
-def test_a_child_lets_go_of_a_node_that_is_the_last_to_name_its_cache(run_program: RunProgram) -> None:
+def test_child_can_drop_a_node_that_holds_the_last_reference_to_its_cache(run_program: RunProgram) -> None:
     assert run_program(START + "last = [cache.node(0)]; del cache; print(in_child(last.clear))") == "0\n"
 
 

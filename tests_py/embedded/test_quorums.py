@@ -13,7 +13,7 @@ QUORUMS: list[tuple[Any, int]] = [("one", 1), ("majority", 3), ("all", 5), (1, 1
 
 @pytest.mark.parametrize(("quorum", "count"), QUORUMS)
 @pytest.mark.parametrize("where", ["of the cache", "of the call"])
-def test_so_many_owners_have_a_write_when_it_returns(quorum: Any, count: int, where: str) -> None:
+def test_write_returns_after_reaching_its_quorum(quorum: Any, count: int, where: str) -> None:
     of_the_cache, of_the_call = (quorum, None) if where == "of the cache" else ("all" if count < 5 else "one", quorum)
     cache = Cache(6, 5, write_quorum=of_the_cache, gossip_interval=None)
     assert cache.put("key", 1, 1, write_quorum=of_the_call) is True
@@ -37,7 +37,7 @@ def test_a_majority_is_more_than_half_of_the_replicas(replicas: int, majority: i
     assert copies(cache, "key") == majority
 
 
-def test_what_one_owner_has_is_read_from_any_quorum() -> None:
+def test_value_on_one_owner_is_readable_with_any_quorum() -> None:
     cache = Cache(5, 5, write_quorum="one", gossip_interval=None)
     cache.put("key", "new", 2)
     for quorum in ("one", "majority", "all", 1, 2, 3, 4, 5):
@@ -57,7 +57,7 @@ def disagreeing(**options: Any) -> tuple[Cache, list[int]]:
     return cache, owners
 
 
-def test_a_read_quorum_takes_the_newest_of_so_many_answers() -> None:
+def test_quorum_read_returns_the_newest_reply() -> None:
     cache, _ = disagreeing()
     assert cache.get("key") == ("old", 1)
     assert cache.get("key", read_quorum="one") == ("old", 1)
@@ -69,14 +69,14 @@ def test_a_read_quorum_takes_the_newest_of_so_many_answers() -> None:
     assert cache.get("removed by the last", "default", read_quorum=3) == ("default", -1)
 
 
-def test_the_read_quorum_of_the_cache_is_for_every_read() -> None:
+def test_default_read_quorum_applies_to_every_read() -> None:
     cache, _ = disagreeing(read_quorum="all")
     assert cache.get("key") == ("new", 2)
     assert cache.get_many(["key", "removed by the last"]) == {"key": ("new", 2)}
     assert cache.get("key", read_quorum="one") == ("old", 1)
 
 
-def test_reads_and_writes_of_majorities_see_each_other_in_any_cut() -> None:
+def test_majority_reads_see_majority_writes_in_any_partition() -> None:
     cache = Cache(5, 5, write_quorum="majority", read_quorum="majority", gossip_interval=None)
     for number in range(50):
         # Any two are down, and what they missed they do not say.

@@ -69,7 +69,7 @@ def test_a_call_that_scans_every_key_can_be_interrupted(filled: Cache, tmp_path:
         assert removed == 0 or str(error).startswith(f"clear stopped after {removed} value")
 
 
-def test_two_keys_of_one_hash_are_two_keys_everywhere(tmp_path: Path) -> None:
+def test_keys_with_colliding_hashes_stay_distinct(tmp_path: Path) -> None:
     cache = Cache(3, 2, gossip_interval=None)
     for number, key in enumerate(TWINS, 1):
         cache.put(key, key, timestamp=number)

@@ -40,22 +40,22 @@ def first_200() -> tuple[Any, list[int]]:
     return simulate(0, 200, progress=progress.append), progress
 
 
-def test_200_seeds_keep_every_promise(first_200: tuple[Any, list[int]]) -> None:
+def test_200_seeds_keep_every_invariant(first_200: tuple[Any, list[int]]) -> None:
     report, _ = first_200
     assert report.violations == []
     assert report.seeds == sum(report.rounds.values()) == 200
 
 
 @pytest.mark.parametrize(("nodes", "replicas"), [(1, 1), (3, 3), (5, 3), (8, 8)])
-def test_clusters_of_a_given_size_keep_every_promise(nodes: int, replicas: int) -> None:
+def test_clusters_of_a_given_size_keep_every_invariant(nodes: int, replicas: int) -> None:
     assert simulate(1000, 10, nodes=nodes, replicas=replicas).violations == []
 
 
-def test_the_same_seeds_are_the_same_executions() -> None:
+def test_same_seeds_give_the_same_executions() -> None:
     assert simulate(100, 50) == simulate(100, 50)
 
 
-def test_other_seeds_are_other_executions() -> None:
+def test_different_seeds_give_different_executions() -> None:
     traces = {simulate(seed, 1).trace for seed in range(20)}
     assert len(traces) == 20
 
@@ -70,7 +70,7 @@ def test_a_seed_is_the_same_alone_and_among_others() -> None:
     }
 
 
-def test_much_happens_in_a_simulation(first_200: tuple[Any, list[int]]) -> None:
+def test_simulation_covers_many_kinds_of_events(first_200: tuple[Any, list[int]]) -> None:
     report, _ = first_200
     assert report.events > 200_000
     for name in ("faults", "writes", "reads", "hits", "refused", "evictions", "node_seconds", "trace"):
@@ -79,7 +79,7 @@ def test_much_happens_in_a_simulation(first_200: tuple[Any, list[int]]) -> None:
     assert list(report.rounds) == sorted(report.rounds)
 
 
-def test_no_seeds_are_an_empty_report() -> None:
+def test_zero_seeds_give_an_empty_report() -> None:
     report = simulate(seeds=0)
     assert (report.seeds, report.events, report.rounds, report.violations) == (0, 0, {}, [])
 
@@ -90,7 +90,7 @@ def test_progress_is_reported_for_every_seed(first_200: tuple[Any, list[int]]) -
     assert len(progress) > 1
 
 
-def test_what_progress_raises_ends_the_simulation() -> None:
+def test_progress_callback_exception_stops_the_simulation() -> None:
     def stop(_: int) -> None:
         raise LookupError("enough")
 
@@ -128,7 +128,7 @@ def test_a_number_out_of_its_range_is_named_with_its_range(arguments: dict[str, 
 
 @pytest.mark.parametrize("argument", ["first_seed", "seeds", "nodes", "replicas"])
 @pytest.mark.parametrize("value", [True, 1.0, "1", [1]], ids=repr)
-def test_what_is_no_int_is_a_type_error(argument: str, value: object) -> None:
+def test_non_int_argument_is_a_type_error(argument: str, value: object) -> None:
     with pytest.raises(TypeError, match=f"{argument} must be int, not {type(value).__name__}; nothing was done"):
         simulate(**{argument: value})  # type: ignore[arg-type]
 
@@ -221,7 +221,7 @@ def test_nodes_may_stay_broken() -> None:
     assert (report.violation, report.values) == (None, {"key": (b"value", 1)})
 
 
-def test_cuts_and_blocked_links_are_faults_too() -> None:
+def test_partitions_and_blocked_links_count_as_faults() -> None:
     steps = Scenario(nodes=4, replicas=2).cut(0, [0, 1]).heal(0.5).cut(1, (2, 3), (0, 1)).heal(1.5)
     steps.block(2, sender=0, receiver=1).put(2.1, "key", b"value", timestamp=1).unblock(3).split(3.5, {3}, None)
     report = steps.run(until=10)
@@ -245,7 +245,7 @@ def test_steps_may_be_given_in_any_order() -> None:
     assert first.run().values == second.run().values == {"a": (b"1", 1)}
 
 
-def test_a_scenario_of_no_steps_is_a_quiet_day() -> None:
+def test_empty_scenario_has_no_faults_or_values() -> None:
     report = Scenario().run()
     assert (report.violation, report.values, report.faults) == (None, {}, 0)
 
@@ -410,7 +410,7 @@ STEPS: list[st.SearchStrategy[Callable[[Scenario], Scenario]]] = [
 
 @settings(max_examples=50)
 @given(st.lists(st.one_of(STEPS), max_size=25), st.integers(0, 2**63 - 1), st.integers(1, 4), st.floats(0, 0.3))
-def test_no_scenario_breaks_a_promise(
+def test_no_scenario_violates_an_invariant(
     steps: list[Callable[[Scenario], Scenario]], seed: int, replicas: int, loss: float
 ) -> None:
     day = Scenario(seed=seed, nodes=4, replicas=replicas, node_capacity="16KiB", loss=loss)
@@ -427,7 +427,7 @@ def test_no_scenario_breaks_a_promise(
     [lambda: simulate(0, 60), lambda: [bad_day(seed).run() for seed in range(30)]],
     ids=["seeds", "scenarios"],
 )
-def test_other_threads_run_on_while_it_simulates(run: Callable[[], object]) -> None:
+def test_simulation_releases_the_gil(run: Callable[[], object]) -> None:
     steps = 0
     running, ended = threading.Event(), threading.Event()
 
@@ -477,7 +477,7 @@ def test_ctrl_c_ends_a_simulation(run_program: Any) -> None:
     assert run_program(program) == "ended\n" * 4
 
 
-def test_what_happens_to_simulated_nodes_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_simulated_node_events_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     simulate(0, 20)
     bad_day().run()
@@ -514,7 +514,7 @@ def test_every_public_member_has_a_docstring(cls: type) -> None:
             assert inspect.getdoc(inspect.getattr_static(cls, name)), name
 
 
-def test_reports_print_well() -> None:
+def test_reports_have_readable_text() -> None:
     assert repr(simulate(seeds=0)) == (
         "SimulationReport(seeds=0, events=0, faults=0, node_seconds=0.000000, violations=0)"
     )
@@ -523,6 +523,6 @@ def test_reports_print_well() -> None:
     assert repr(Scenario().run()).endswith("values=0, violation=None)")
 
 
-def test_all_lists_what_is_public() -> None:
+def test_dunder_all_lists_the_public_names() -> None:
     assert all(hasattr(simulation, name) for name in simulation.__all__)
     assert simulation.__all__ == sorted(simulation.__all__)

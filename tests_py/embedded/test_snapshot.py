@@ -81,7 +81,7 @@ def contents(cache: Cache) -> dict[str, tuple[Any, int]]:
 # ---- what comes back
 
 
-def test_values_of_every_kind_come_back(path: Path) -> None:
+def test_values_of_every_kind_round_trip(path: Path) -> None:
     cache = filled(0)
     for timestamp, (key, value) in enumerate(VALUES.items()):
         cache.put(key, value, timestamp)
@@ -97,7 +97,7 @@ def test_values_of_every_kind_come_back(path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_hundred_thousand_entries_come_back(path: Path) -> None:
+def test_a_hundred_thousand_entries_round_trip(path: Path) -> None:
     cache = Cache(5, 3, "32MiB", gossip_interval=None)
     expected = {f"user:{number}": {"id": number, "name": f"user {number}"} for number in range(100_000)}
     cache.put_many(expected, timestamp=7)
@@ -165,7 +165,7 @@ def test_versions_are_merged(path: Path) -> None:
 
 
 @pytest.mark.timing
-def test_what_expires_expires_when_it_would_have(path: Path) -> None:
+def test_restore_keeps_expiry_times(path: Path) -> None:
     cache = filled(0)
     cache.put("long", [1] * 2_000, 1, ttl=3_600)
     cache.put("for ever", "value", 1)
@@ -191,7 +191,7 @@ def test_what_expires_expires_when_it_would_have(path: Path) -> None:
     assert other.ttl("for ever") is None
 
 
-def test_the_end_that_was_decided_last_stays(path: Path) -> None:
+def test_restore_keeps_the_latest_ttl_change(path: Path) -> None:
     cache = filled(0)
     cache.put("longer", "value", 1, ttl=1_000)
     cache.put("shorter", "value", 1, ttl=1_000)
@@ -207,7 +207,7 @@ def test_the_end_that_was_decided_last_stays(path: Path) -> None:
     assert shorter <= 500
 
 
-def test_what_was_used_last_fits_in_a_smaller_cache(path: Path) -> None:
+def test_restore_into_a_smaller_cache_keeps_the_most_recently_used(path: Path) -> None:
     cache = filled(20_000, nodes=3, replicas=3)
     hot = [f"key {number}" for number in range(0, 20_000, 50)]
     for key in hot:
@@ -221,7 +221,7 @@ def test_what_was_used_last_fits_in_a_smaller_cache(path: Path) -> None:
     assert all(node.bytes_used <= node.bytes_max for node in small.nodes())
 
 
-def test_a_put_without_a_timestamp_is_newer_than_what_was_restored(path: Path) -> None:
+def test_put_without_a_timestamp_is_newer_than_restored_entries(path: Path) -> None:
     cache = Cache(1, gossip_interval=None)
     cache.put("key", "saved")
     cache.save(path)
@@ -292,7 +292,7 @@ def test_a_loaded_cache_has_the_saved_settings_unless_overridden(
     ],
     ids=str,
 )
-def test_wrong_overrides_are_refused_as_by_the_class(
+def test_load_rejects_invalid_overrides_like_the_constructor(
     overrides: dict[str, Any], error: type[Exception], message: str, path: Path
 ) -> None:
     filled(1).save(path)
@@ -320,7 +320,7 @@ def test_a_path_need_not_be_utf_8(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("letter", ["x", "é", "\U0001f980"])
-def test_a_name_may_be_as_long_as_a_name_can_be(letter: str, tmp_path: Path) -> None:
+def test_file_name_may_have_the_maximum_length(letter: str, tmp_path: Path) -> None:
     path = tmp_path / (letter * (255 // len(letter.encode())))
     filled(3).save(path)
     assert len(Cache.load(path)) == 3
@@ -335,7 +335,7 @@ def test_a_path_may_be_relative(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("wrong", [None, 7, 1.5, ["x"], object()], ids=lambda wrong: type(wrong).__name__)
-def test_what_is_no_path_is_a_type_error(wrong: Any) -> None:
+def test_non_path_argument_is_a_type_error(wrong: Any) -> None:
     cache = filled(1)
     for call in (cache.save, cache.restore, Cache.load):
         with pytest.raises(TypeError, match=r"^path must be str, bytes or os.PathLike, not .*; nothing was done$"):
@@ -351,7 +351,7 @@ def test_a_path_with_a_null_character_is_a_value_error() -> None:
 # ---- files that cannot be read or written
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_file_raises(tmp_path: Path) -> None:
     cache = filled(1)
     before = state(cache)
     for call in (cache.restore, Cache.load):
@@ -368,7 +368,7 @@ def test_a_file_that_is_not_there(tmp_path: Path) -> None:
     assert state(cache) == before
 
 
-def test_a_folder_is_no_file(tmp_path: Path) -> None:
+def test_directory_as_path_raises(tmp_path: Path) -> None:
     cache = filled(1)
     for call in (cache.save, cache.restore, Cache.load):
         with pytest.raises(IsADirectoryError):
@@ -388,7 +388,7 @@ def test_a_pipe_is_neither_waited_for_nor_replaced(path: Path) -> None:
 
 
 @forks
-def test_permission_denied(tmp_path: Path, run_program: RunProgram) -> None:
+def test_denied_permission_raises(tmp_path: Path, run_program: RunProgram) -> None:
     filled(1).save(tmp_path / "mine")
     tmp_path.chmod(0o755)
     program = f"""
@@ -422,7 +422,7 @@ def test_permission_denied(tmp_path: Path, run_program: RunProgram) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="limits are other ones there")
-def test_no_room_for_the_file(tmp_path: Path, run_program: RunProgram) -> None:
+def test_save_raises_when_the_file_cannot_grow(tmp_path: Path, run_program: RunProgram) -> None:
     program = f"""
         import os, resource
         from pathlib import Path
@@ -509,7 +509,7 @@ def test_other_threads_run_while_a_cache_is_saved_and_restored(path: Path) -> No
 
 
 @pytest.mark.slow
-def test_what_threads_write_meanwhile_is_there_as_it_was_or_is(path: Path, run_threads: RunThreads) -> None:
+def test_snapshot_has_the_old_or_new_value_of_a_concurrent_write(path: Path, run_threads: RunThreads) -> None:
     cache = filled(20_000)
     cache.put_many((f"busy {number}", (number, 0)) for number in range(500))
     is_over = threading.Event()
@@ -551,14 +551,14 @@ def test_what_threads_write_meanwhile_is_there_as_it_was_or_is(path: Path, run_t
     assert min(rounds[1:]) > 0
 
 
-def test_saves_to_one_path_at_once_leave_one_whole_file(path: Path, run_threads: RunThreads) -> None:
+def test_concurrent_saves_to_one_path_leave_one_complete_file(path: Path, run_threads: RunThreads) -> None:
     caches = [filled(1000 * (1 + number)) for number in range(4)]
     run_threads(4, lambda thread: [caches[thread].save(path) for _ in range(10)])
     assert len(Cache.load(path)) in (1000, 2000, 3000, 4000)
     assert [found.name for found in path.parent.iterdir()] == [path.name]
 
 
-def test_failed_nodes_are_done_without(path: Path) -> None:
+def test_snapshots_work_while_nodes_are_down(path: Path) -> None:
     cache = filled(1000, nodes=5, replicas=3)
     cache.fail_node(0)
     cache.fail_node(1, lose_memory=False)
@@ -586,7 +586,7 @@ def test_a_closed_cache_saves_and_restores_nothing(path: Path) -> None:
 
 
 @pytest.mark.parametrize("call", ["save", "restore"])
-def test_a_cache_may_be_closed_meanwhile(call: str, path: Path) -> None:
+def test_cache_may_be_closed_during_a_snapshot_operation(call: str, path: Path) -> None:
     def close_once_it_has_entries(cache: Cache) -> None:
         # A restore first reads the whole file, which takes long on a slow machine.
         wait_until(lambda: len(cache) > 0, seconds=120)
@@ -658,7 +658,7 @@ def test_ctrl_c_ends_a_save_and_leaves_the_old_file(path: Path, ctrl_c: Callable
 
 @pytest.mark.timing
 @pytest.mark.skipif(sys.platform == "win32", reason="signals are sent another way there")
-def test_ctrl_c_ends_a_restore_which_says_how_far_it_came(
+def test_ctrl_c_stops_a_restore_and_reports_the_progress(
     path: Path, ctrl_c: Callable[[float], threading.Timer]
 ) -> None:
     filled(200_000, node_capacity="64MiB").save(path)
@@ -681,7 +681,7 @@ def test_ctrl_c_ends_a_restore_which_says_how_far_it_came(
 
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(signal, "SIGKILL"), reason="processes are killed another way there")
-def test_a_process_that_is_killed_while_it_saves_leaves_a_whole_file(path: Path) -> None:
+def test_process_killed_during_a_save_leaves_a_complete_file(path: Path) -> None:
     program = f"""
 import itertools
 from distributed_consistent_cache import Cache
@@ -714,7 +714,7 @@ for time in itertools.count():
     assert [found.name for found in path.parent.iterdir()] == [path.name]
 
 
-def test_what_was_done_is_logged(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_save_and_restore_are_logged(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "distributed_consistent_cache")
     filled(10).save(path)
     Cache.load(path, gossip_interval=None)
@@ -738,7 +738,7 @@ def saved(path: Path) -> Path:
     return path
 
 
-def test_info_says_what_a_snapshot_holds(saved: Path) -> None:
+def test_info_describes_the_snapshot(saved: Path) -> None:
     done = run_command("info", saved)
     assert (done.returncode, done.stderr) == (0, "")
     rows = dict(re.split(r"\s{2,}", line) for line in done.stdout.splitlines()[2:])
@@ -749,7 +749,7 @@ def test_info_says_what_a_snapshot_holds(saved: Path) -> None:
     assert abs(datetime.datetime.now(datetime.UTC) - moment) < datetime.timedelta(minutes=5)
 
 
-def test_verify_says_that_a_snapshot_is_whole(saved: Path) -> None:
+def test_verify_accepts_an_intact_snapshot(saved: Path) -> None:
     done = run_command("verify", saved)
     assert (done.returncode, done.stderr) == (0, "")
     first, second = done.stdout.splitlines()[:2]
@@ -773,7 +773,7 @@ def test_json_is_one_object_and_nothing_else(saved: Path) -> None:
 
 
 @pytest.mark.parametrize("action", ["info", "verify"])
-def test_a_file_that_is_none_fails_with_one_line(action: str, tmp_path: Path) -> None:
+def test_invalid_file_fails_with_one_line(action: str, tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.write_text("hello, world")
     for name, message in {other: "at byte 0: it is not a snapshot", tmp_path / "missing": "No such file"}.items():
@@ -788,7 +788,7 @@ def test_a_file_that_is_none_fails_with_one_line(action: str, tmp_path: Path) ->
         assert message in said["error"]
 
 
-def test_verify_finds_what_info_does_not_look_at(saved: Path) -> None:
+def test_verify_detects_corruption_that_info_skips(saved: Path) -> None:
     whole = saved.read_bytes()
     middle = len(whole) // 2
     saved.write_bytes(whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :])
@@ -806,7 +806,7 @@ def test_wrong_usage_exits_with_2(arguments: list[str]) -> None:
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["info", "--help"], ["verify", "--help"]], ids=" ".join)
-def test_help_is_there_and_fits(arguments: list[str]) -> None:
+def test_help_fits_the_terminal(arguments: list[str]) -> None:
     done = run_command(*arguments)
     assert (done.returncode, done.stderr) == (0, "")
     assert max(map(len, done.stdout.splitlines())) <= 80

@@ -32,7 +32,7 @@ def reasons(cache: Cache) -> dict[str, int]:
     return {reason: count for reason, count in cache.stats().misses_by_reason.items() if count}
 
 
-def test_a_new_cache_has_done_nothing() -> None:
+def test_counters_of_a_new_cache_are_zero() -> None:
     stats = Cache(3, gossip_interval=None).stats()
     check_sums(stats)
     assert (stats.hits, stats.misses, stats.puts, stats.removes, stats.evictions, stats.keys) == (0, 0, 0, 0, 0, 0)
@@ -77,7 +77,7 @@ def test_bulk_calls_count_each_item() -> None:
 
 
 @pytest.mark.parametrize("read_quorum", ["one", "majority", "all"])
-def test_a_hit_counts_once_however_many_are_asked(read_quorum: Any) -> None:
+def test_hit_counts_once_with_any_read_quorum(read_quorum: Any) -> None:
     cache = Cache(5, 3, read_quorum=read_quorum, gossip_interval=None)
     for number in range(100):
         cache.put(f"key {number}", number, 1, ttl=1000 if number % 2 else None)
@@ -89,20 +89,20 @@ def test_a_hit_counts_once_however_many_are_asked(read_quorum: Any) -> None:
     assert sum(node.hits for node in stats.nodes) == 100
 
 
-class TestWhyItWasAMiss:
-    def test_it_was_never_put(self) -> None:
+class TestMissReasons:
+    def test_unknown_key_counts_as_never_seen(self) -> None:
         cache = Cache(3, 2, gossip_interval=None)
         cache.get("key")
         assert reasons(cache) == {"never_seen": 1}
 
-    def test_it_was_removed(self) -> None:
+    def test_removed_key_counts_as_removed(self) -> None:
         cache = Cache(3, 2, gossip_interval=None)
         cache.put("key", 1)
         cache.remove("key")
         cache.get("key")
         assert reasons(cache) == {"removed": 1}
 
-    def test_it_expired(self) -> None:
+    def test_expired_key_counts_as_expired(self) -> None:
         cache = Cache(3, 2, gossip_interval=None)
         cache.put("key", 1, ttl=0.001)
         wait_until(lambda: "key" not in cache)
@@ -116,7 +116,7 @@ class TestWhyItWasAMiss:
         cache.get("key")
         assert reasons(cache) == {"expired": 2}
 
-    def test_it_was_evicted(self) -> None:
+    def test_evicted_key_counts_as_evicted(self) -> None:
         cache = Cache(1, node_capacity="64KiB", gossip_interval=None)
         cache.put("key", 1)
         for number in range(1000):
@@ -126,7 +126,7 @@ class TestWhyItWasAMiss:
         assert cache.stats().evictions > 0
         assert cache.stats().evicted_bytes > 100 * cache.stats().evictions
 
-    def test_only_what_is_older_is_left(self) -> None:
+    def test_key_with_only_an_older_replica_counts_as_superseded(self) -> None:
         cache = Cache(2, 2, "64KiB", gossip_interval=None, write_quorum="one")
         cache.put("key", "older", 1, write_quorum="all")
         cache.cut([0], [1])
@@ -141,7 +141,7 @@ class TestWhyItWasAMiss:
         assert cache.get("key") == (None, -1)
         assert reasons(cache) == {"superseded": 1}
 
-    def test_its_nodes_are_down(self) -> None:
+    def test_key_on_failed_nodes_counts_as_owner_down(self) -> None:
         cache = Cache(3, 1, gossip_interval=None)
         cache.put("key", 1)
         cache.fail_node(cache.owners("key")[0])
@@ -152,7 +152,7 @@ class TestWhyItWasAMiss:
         cache.get("another")
         assert reasons(cache) == {"owner_down": 2}
 
-    def test_an_owner_has_yet_to_pull(self) -> None:
+    def test_key_on_an_unsynced_owner_counts_as_one_miss(self) -> None:
         cache = Cache(4, 2, gossip_interval=None)
         cache.put("key", 1)
         for node in cache.owners("key"):
@@ -205,7 +205,7 @@ def test_counters_add_up_under_64_threads_with_failures(run_threads: RunThreads)
     assert stats.hits > 0 < stats.misses
 
 
-def test_counters_go_on_when_a_node_fails_and_leaves() -> None:
+def test_counters_survive_the_failure_and_removal_of_a_node() -> None:
     cache = Cache(3, 2, "64KiB", gossip_interval=None)
     for number in range(2000):
         cache.put(f"key {number}", b"x" * 100)
@@ -225,7 +225,7 @@ def test_counters_go_on_when_a_node_fails_and_leaves() -> None:
     assert cache.stats().hits == before.hits
 
 
-def test_a_read_that_too_few_answer_is_no_miss() -> None:
+def test_read_without_its_quorum_is_not_counted_as_a_miss() -> None:
     cache = Cache(3, 3, read_quorum="all", gossip_interval=None)
     cache.put("key", 1)
     cache.fail_node(0)
@@ -294,7 +294,7 @@ def test_parallel_scans_of_an_idle_cache_count_no_waits(tmp_path) -> None:
         assert cache.stats().lock_waits == before
 
 
-def test_it_converts_to_plain_types_and_prints_within_80_columns() -> None:
+def test_stats_convert_to_plain_types_and_print_within_80_columns() -> None:
     cache = Cache(5, 3, "64KiB", gossip_interval=None)
     for number in range(3000):
         cache.put(f"key {number}", number)
@@ -319,7 +319,7 @@ def test_it_converts_to_plain_types_and_prints_within_80_columns() -> None:
         stats.hits = 7  # type: ignore[misc]
 
 
-def test_a_closed_cache_has_none() -> None:
+def test_closed_cache_has_no_stats() -> None:
     cache = Cache()
     cache.close()
     for call in (cache.stats, cache.advise, lambda: cache.explain("key")):

@@ -136,7 +136,7 @@ def test_a_thousand_threads_leave_the_newest_version_of_every_key(run_threads: R
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("read_quorum", ["one", "majority"])
 @pytest.mark.timing
-def test_a_get_after_a_put_is_never_older_while_nodes_come_and_go(
+def test_get_sees_the_preceding_put_during_membership_changes(
     change: Change, read_quorum: str, run_threads: RunThreads
 ) -> None:
     cache = Cache(nodes=4, replicas=3, read_quorum=read_quorum, gossip_interval=None)  # type: ignore[arg-type]
@@ -158,7 +158,7 @@ def test_a_get_after_a_put_is_never_older_while_nodes_come_and_go(
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.timing
-def test_no_node_grows_beyond_its_capacity_and_nothing_is_lost_while_nodes_come_and_go(change: Change) -> None:
+def test_capacity_holds_and_nothing_is_lost_during_membership_changes(change: Change) -> None:
     # Small nodes and the usual gossip: what is remembered of writes that some have missed has little room.
     cache = Cache(nodes=4, replicas=3, node_capacity="64KiB")
     random_ = random.Random(2)
@@ -183,9 +183,7 @@ def test_no_node_grows_beyond_its_capacity_and_nothing_is_lost_while_nodes_come_
 
 @pytest.mark.timing
 @pytest.mark.parametrize("change", CHANGES)
-def test_writers_and_readers_get_on_while_nodes_come_and_go_without_a_pause(
-    change: Change, run_threads: RunThreads
-) -> None:
+def test_continuous_membership_changes_do_not_starve_calls(change: Change, run_threads: RunThreads) -> None:
     cache = Cache(nodes=4, replicas=3, gossip_interval=None)
     ended = time.monotonic() + 1.0
 

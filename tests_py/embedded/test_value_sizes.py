@@ -16,7 +16,7 @@ SOURCE = Path(json.__file__).read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("compression", ["lz4", "zstd"])
-def test_a_node_holds_more_of_what_repeats(compression: str) -> None:
+def test_node_holds_more_compressible_values(compression: str) -> None:
     def held(how: str | None) -> int:
         cache = Cache(1, node_capacity="256KiB", gossip_interval=None, compression=how)
         cache.put_many((f"key {number}", f"{number} {SOURCE}") for number in range(2_000))
@@ -26,7 +26,7 @@ def test_a_node_holds_more_of_what_repeats(compression: str) -> None:
 
 
 @pytest.mark.parametrize("compression", SETTINGS)
-def test_what_does_not_shrink_takes_no_more_room(compression: str | None) -> None:
+def test_incompressible_value_takes_no_extra_memory(compression: str | None) -> None:
     cache = Cache(1, node_capacity="1MiB", gossip_interval=None, compression=compression)
     cache.put("key", random.Random(2).randbytes(100_000))
     plain = Cache(1, node_capacity="1MiB", gossip_interval=None, compression=None)
@@ -34,7 +34,7 @@ def test_what_does_not_shrink_takes_no_more_room(compression: str | None) -> Non
     assert cache.nodes()[0].bytes_used == plain.nodes()[0].bytes_used
 
 
-def test_a_value_that_fits_only_when_it_is_packed_is_written_one_by_one_and_in_bulk() -> None:
+def test_value_that_fits_only_compressed_is_stored_by_put_and_put_many() -> None:
     cache = Cache(1, node_capacity="64KiB", gossip_interval=None)
     assert cache.put("key", bytes(1 << 20), 1)
     assert cache.put_many({"other": bytes(1 << 20)}, 1) == []
@@ -43,7 +43,7 @@ def test_a_value_that_fits_only_when_it_is_packed_is_written_one_by_one_and_in_b
         Cache(1, node_capacity="64KiB", gossip_interval=None, compression=None).put("key", bytes(1 << 20))
 
 
-def test_a_value_that_is_too_large_before_it_is_packed_says_its_key_the_most_and_what_to_raise() -> None:
+def test_value_too_large_before_compression_names_the_key_the_limit_and_the_setting() -> None:
     cache = Cache(1, node_capacity="64KiB", gossip_interval=None)
     what = r'"key" takes \d+ bytes .* the maximum is 4194304, 64 times the largest node: raise node_capacity;'
     for call in (lambda value: cache.put("key", value), lambda value: cache.put_many({"key": value})):
@@ -73,7 +73,7 @@ def test_out_of_band_buffers_are_compressed_too(compression: str | None) -> None
         assert (used < 1_000_000) == (compression is not None)
 
 
-def test_a_value_that_fits_no_more_once_it_is_signed_is_too_large_and_pushes_nothing_out() -> None:
+def test_value_too_large_after_signing_is_rejected_and_evicts_nothing() -> None:
     # Each value and its signature are weighed together.
     with Cache(1, node_capacity="64KiB", gossip_interval=None, compression=None, signing_key=b"k" * 16) as one:
         one.put("key", "value")

@@ -24,7 +24,7 @@ def logged(caplog: pytest.LogCaptureFixture, server: servers.Server) -> list[str
     return [record.getMessage() for record in caplog.records if server.socket in record.getMessage()]
 
 
-def test_a_server_says_what_memory_it_has_and_nothing_is_wrong_with_it(start_server: Start, connect: Connect) -> None:
+def test_healthy_server_reports_its_memory_and_gets_no_advice(start_server: Start, connect: Connect) -> None:
     server = start_server("--maxmemory", "200mb", "--maxmemory-policy", "allkeys-lfu")
     with connect(server.url) as cache:
         (status,) = cache.servers()
@@ -114,7 +114,7 @@ def test_the_cache_works_without_permission_to_read_memory_info(start_server: St
         (("--cluster-enabled", "yes"), "cluster-enabled no"),
     ],
 )
-def test_a_replica_and_a_node_of_a_cluster_are_of_no_use(
+def test_replica_or_cluster_node_is_unusable_as_a_fleet_member(
     options: tuple[str, ...], advice: str, start_server: Start, connect: Connect
 ) -> None:
     server, good = start_server(*options), start_server()
@@ -141,9 +141,7 @@ def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(
         assert cache.servers()[0].advice == []
 
 
-def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(
-    start_server: Start, connect: Connect
-) -> None:
+def test_clear_frees_memory_on_a_server_above_maxmemory(start_server: Start, connect: Connect) -> None:
     server = start_server("--maxmemory-policy", "noeviction")
     with connect(server.url) as cache:
         assert cache.put_many((f"key {number}", random.randbytes(100_000)) for number in range(100)) == []

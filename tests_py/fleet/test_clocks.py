@@ -71,7 +71,7 @@ def test_servers_with_wrong_clocks_are_reported(
         assert cache.put("key", "by the middle one")
 
 
-def test_a_write_by_the_clock_goes_on_from_one_that_is_some_seconds_ahead(connect: Connect) -> None:
+def test_write_without_a_timestamp_follows_one_that_is_seconds_ahead(connect: Connect) -> None:
     server = servers.Server()
     for number in range(3):
         prefix = f"{number}:"
@@ -101,7 +101,7 @@ def test_an_entry_from_a_wrong_clock_gives_a_warning_and_can_be_removed(connect:
 
 
 @pytest.mark.parametrize("seconds", [-60, 60])
-def test_of_two_servers_the_one_is_right_that_agrees_with_this_process(
+def test_local_clock_breaks_the_tie_between_two_server_clocks(
     seconds: int, told_ahead: Callable[[int], str], connect: Connect
 ) -> None:
     with connect([told_ahead(seconds), told_ahead(0)]) as cache:
@@ -120,7 +120,7 @@ def test_a_clear_from_a_clock_far_ahead_does_not_block_later_writes(
 
 @pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
 @pytest.mark.parametrize("is_awaited", [False, True])
-def test_tags_and_namespaces_are_cleared_though_their_notes_are_from_the_future(
+def test_tags_and_namespaces_are_cleared_despite_generation_keys_from_the_future(
     connect: Connect, *, is_awaited: bool
 ) -> None:
     server = servers.Server()

@@ -30,7 +30,7 @@ def address() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("more", [[], ["unix:///nowhere"]], ids=["tcp", "tcp and a socket"])
-def test_over_a_network_one_says_why_values_can_be_trusted(more: list[str], address: str, connect: Connect) -> None:
+def test_network_connection_requires_a_trust_setting(more: list[str], address: str, connect: Connect) -> None:
     urls = [f"valkey://:sesame@{address}", *more]
     not_enough: dict[str, Any]
     for not_enough in ({}, {"unsigned": False}, {"serializer": "pickle"}, {"decode": "pickle"}):
@@ -98,7 +98,7 @@ def test_a_service_that_is_neither_valkey_nor_redis_is_reported(
         "unix://sesame",
     ],
 )
-def test_a_url_that_makes_no_sense_is_refused_and_not_repeated(url: str) -> None:
+def test_invalid_url_is_rejected_and_not_shown(url: str) -> None:
     # Keeps the test away from the default port, should one of these URLs become valid.
     url = re.sub(r"localhost(?!:)", f"localhost:{free_port()}", url)
     with pytest.raises(ValueError, match=r"invalid URL.*; nothing was connected") as raised:
@@ -111,7 +111,7 @@ def test_an_invalid_url_is_reported_before_other_errors() -> None:
         Cache.connect(f"localhost:{free_port()}")
 
 
-def test_several_urls_may_be_words_of_one_text(connect: Connect) -> None:
+def test_urls_may_be_separated_by_whitespace(connect: Connect) -> None:
     one, two = servers.Server(), servers.Server()
     with connect(f"{one.url}  {two.url}") as cache:
         assert {server.address for server in cache.servers()} == {one.url, two.url}
@@ -172,7 +172,7 @@ def test_on_a_single_server_each_client_sets_the_ttl_of_its_tombstones(connect: 
 
 
 @pytest.mark.slow
-def test_a_cache_of_this_machine_reads_no_unsigned_pickles_of_a_network(address: str, connect: Connect) -> None:
+def test_socket_client_reads_no_unsigned_pickles_from_a_network_member(address: str, connect: Connect) -> None:
     server, tcp = servers.Server("--requirepass", "sesame"), f"valkey://{address}"
     named = server.url.replace("unix://", "unix://:sesame@")
     with connect(named) as local, connect(named, unsigned=True) as trusting:

@@ -55,7 +55,7 @@ def connect(prefix):
 @pytest.mark.parametrize(
     "call", [Cache.sync, len, list, lambda cache: cache.clear(1)], ids=["sync", "len", "list", "clear"]
 )
-def test_a_long_call_is_ended(call, interrupt):
+def test_interrupt_stops_a_long_call(call, interrupt):
     with connect("long:") as cache:
         cache.put_many({f"key {number}": number for number in range(50_000)}, 1)
         _, seconds = interrupt(lambda: call(cache))
@@ -64,7 +64,7 @@ def test_a_long_call_is_ended(call, interrupt):
         assert cache.get("key 49999") in {(49_999, 1), (None, -1)}
 
 
-def test_a_save_and_a_restore_are_ended(interrupt, tmp_path):
+def test_interrupt_stops_a_save_and_a_restore(interrupt, tmp_path):
     with connect("saved:") as cache, connect("restored:") as other:
         cache.put_many({f"key {number}": number for number in range(60_000)}, 1)
         interrupt(lambda: cache.save(tmp_path / "snapshot"))
@@ -74,7 +74,7 @@ def test_a_save_and_a_restore_are_ended(interrupt, tmp_path):
         assert "restored" in error.__notes__[0]
 
 
-def test_a_rest_is_ended(alarm: Callable[[BaseException], None]) -> None:
+def test_interrupt_stops_the_wait_for_a_membership_change(alarm: Callable[[BaseException], None]) -> None:
     started = servers.Server(), servers.Server()
     with Cache.connect(started[0].url) as cache:
         cache.add_server(started[1].url)
@@ -89,7 +89,7 @@ def test_a_rest_is_ended(alarm: Callable[[BaseException], None]) -> None:
         server.kill()
 
 
-def test_connecting_is_ended(alarm: Callable[[BaseException], None]) -> None:
+def test_interrupt_stops_connecting(alarm: Callable[[BaseException], None]) -> None:
     alarm(PressedError())
     signal.setitimer(signal.ITIMER_REAL, 0.1)
     began = time.monotonic()

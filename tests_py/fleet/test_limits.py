@@ -18,7 +18,7 @@ KEYS = [f"key {number}" for number in range(200)]
 
 
 @pytest.mark.slow
-def test_a_server_that_hangs_costs_a_moment_and_no_key(run_threads: RunThreads) -> None:
+def test_reads_miss_no_key_while_a_server_is_paused(run_threads: RunThreads) -> None:
     all_of_them = [servers.Server() for _ in range(2)]
     missed: list[str] = []
     over = threading.Event()
@@ -43,7 +43,7 @@ def test_a_server_that_hangs_costs_a_moment_and_no_key(run_threads: RunThreads) 
     assert missed == []
 
 
-def test_what_cannot_reach_all_keys_says_so() -> None:
+def test_scans_raise_while_a_server_is_paused() -> None:
     server = servers.Server()
     with Cache.connect(server.url) as cache:
         cache.put_many(dict.fromkeys(KEYS, "value"), 1)
@@ -57,7 +57,7 @@ def test_what_cannot_reach_all_keys_says_so() -> None:
     server.kill()
 
 
-def test_a_value_that_would_push_out_all_others_is_refused() -> None:
+def test_value_that_would_evict_all_others_is_rejected() -> None:
     server = servers.Server("--maxmemory", "32mb")
     with Cache.connect(server.url, near=None) as cache:
         cache.put_many(dict.fromkeys(KEYS, "value"), 1)
@@ -71,7 +71,7 @@ def test_a_value_that_would_push_out_all_others_is_refused() -> None:
     server.kill()
 
 
-def test_a_large_value_takes_its_time_and_no_server_down() -> None:
+def test_slow_transfer_of_a_large_value_marks_no_server_down() -> None:
     server = servers.Server("--maxmemory", "2gb")
     with Cache.connect(server.url, near=None) as cache:
         cache.put("other", 1, 1)

@@ -102,7 +102,7 @@ def test_a_ring_change_has_events_for_its_start_and_for_the_rebalance(cache: Cac
     assert (len(ended["servers"]), ended["moving"]) == (2, False)
 
 
-def test_what_is_served_says_how_each_server_is(cache: Cache, servers: list[Server]) -> None:
+def test_http_endpoint_reports_the_state_of_each_server(cache: Cache, servers: list[Server]) -> None:
     cache.put_many({f"key {number}": number for number in range(100)})
     with cache.serve() as served:
         stats = get(f"{served.url}api/stats.json")
@@ -150,7 +150,7 @@ def test_metrics_name_servers_by_their_addresses(cache: Cache, servers: list[Ser
     assert samples(cache, "dcc_server_connections_total")[label] >= 2
 
 
-def test_the_alerts_ask_for_metrics_that_there_are(cache: Cache) -> None:
+def test_alerts_use_only_existing_metrics(cache: Cache) -> None:
     alerts = (Path(__file__).parents[2] / "docs" / "prometheus-alerts.yml").read_text(encoding="utf-8")
     named = set(re.findall(r"\bdcc_server_[a-z_]+", alerts))
     assert len(named) == 2
@@ -158,7 +158,7 @@ def test_the_alerts_ask_for_metrics_that_there_are(cache: Cache) -> None:
 
 
 @pytest.mark.slow
-def test_keys_are_counted_exactly_or_by_a_sample_that_costs_the_same_for_any_number(cache: Cache) -> None:
+def test_keys_are_counted_exactly_or_by_a_fixed_size_sample(cache: Cache) -> None:
     for first in range(0, 20_000, 1000):
         cache.put_many({f"key {number}": number for number in range(first, first + 1000)})
     cache.remove_many(f"key {number}" for number in range(5_000))
@@ -167,7 +167,7 @@ def test_keys_are_counted_exactly_or_by_a_sample_that_costs_the_same_for_any_num
     assert samples(cache, "dcc_keys")[""] == pytest.approx(15_000, rel=0.15)
 
 
-def test_no_password_is_seen_anywhere(connect: Connect) -> None:
+def test_password_is_never_exposed(connect: Connect) -> None:
     server = Server("--requirepass", "sesame")
     heard: list[Event] = []
     with connect(server.url.replace("unix://", "unix://:sesame@")) as cache, cache.serve() as served:
@@ -208,7 +208,7 @@ def test_commands_understand_a_cache_on_servers(cache: Cache, servers: list[Serv
             assert command == ["metrics"] or all(len(line) <= 80 for line in done.stdout.splitlines())
 
 
-def test_a_forked_child_serves_its_own(run_program: Callable[..., str]) -> None:
+def test_forked_child_serves_its_own_http_endpoint(run_program: Callable[..., str]) -> None:
     source = """
         import os, urllib.request
         from distributed_consistent_cache import Cache

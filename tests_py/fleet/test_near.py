@@ -41,7 +41,7 @@ def hears_all(cache: Cache[Any]) -> None:
     wait_until(lambda: near(cache).hears_all and near(cache).trusted)
 
 
-def test_the_second_read_asks_no_server_and_a_change_by_another_is_seen(connect: Connect) -> None:
+def test_near_cache_serves_repeated_reads_until_another_client_writes(connect: Connect) -> None:
     one, other = connect(), connect()
     one.put("key", "old", 1)
     hears_all(other)
@@ -86,7 +86,7 @@ def test_get_many_requests_only_keys_that_the_near_cache_lacks(connect: Connect)
     assert near(cache).hits >= before + 50
 
 
-def test_each_get_is_a_hit_or_a_miss_wherever_it_was_answered(connect: Connect) -> None:
+def test_each_get_counts_once_with_or_without_a_near_hit(connect: Connect) -> None:
     cache = connect()
     cache.put("key", 1, 1)
     hears_all(cache)
@@ -99,7 +99,7 @@ def test_each_get_is_a_hit_or_a_miss_wherever_it_was_answered(connect: Connect) 
     assert near(cache).hits > 50
 
 
-def test_without_it_each_get_asks(connect: Connect) -> None:
+def test_each_get_reaches_a_server_without_a_near_cache(connect: Connect) -> None:
     cache = connect(near=None)
     cache.put("key", 1, 1)
     assert cache.get("key") == (1, 1)
@@ -107,7 +107,7 @@ def test_without_it_each_get_asks(connect: Connect) -> None:
     assert (stats.near, stats.staleness, cache.explain("key").near) == (None, None, None)
 
 
-def test_a_read_that_wants_more_than_one_answer_gets_them(connect: Connect) -> None:
+def test_quorum_read_bypasses_the_near_cache(connect: Connect) -> None:
     cache = connect(replicas=2)
     cache.put("key", 1, 1)
     hears_all(cache)
@@ -142,7 +142,7 @@ def test_explain_describes_the_near_cache_entry(connect: Connect) -> None:
     assert "near cache: has the value" in str(cache.explain("key"))
 
 
-def test_its_answers_are_compared_with_what_servers_have(connect: Connect) -> None:
+def test_near_cache_is_audited_against_the_servers(connect: Connect) -> None:
     cache = connect()
     cache.put("key", 1, 1)
     hears_all(cache)
@@ -291,7 +291,7 @@ def test_setting_the_clock_does_not_make_the_near_cache_staler(seconds: int, tmp
 
 
 @pytest.mark.slow
-def test_a_server_that_has_left_is_watched_no_more(connect: Connect) -> None:
+def test_removed_server_is_no_longer_tracked(connect: Connect) -> None:
     stays, leaves = servers.Server(), servers.Server()
     cache = connect(stays.url, leaves.url, replicas=1)
     wait_until(lambda: b"-near" in leaves.ask("CLIENT", "LIST"))

@@ -47,7 +47,7 @@ with Cache.connect(sys.argv[1], staleness=0.5, timeout=20) as cache:
 
 
 @pytest.mark.slow
-def test_processes_that_come_and_go_leave_no_connection_behind(connect: Connect) -> None:
+def test_exited_processes_leave_no_connections(connect: Connect) -> None:
     server = servers.Server()
 
     def connected() -> int:
@@ -68,7 +68,7 @@ def test_processes_that_come_and_go_leave_no_connection_behind(connect: Connect)
 
 
 @pytest.mark.slow
-def test_a_process_that_was_stopped_does_not_begin_with_an_old_answer(connect: Connect) -> None:
+def test_resumed_process_serves_no_stale_near_hit(connect: Connect) -> None:
     server = servers.Server()
     # One round is not enough: the invalidation may arrive before the read.
     keys = "abcd"
@@ -105,7 +105,7 @@ print(*counts)
 """
 
 
-def test_what_processes_count_together_is_counted_once() -> None:
+def test_increments_from_several_processes_count_once_each() -> None:
     server = servers.Server()
     run = [sys.executable, "-c", COUNTER, server.url]
     counting = [subprocess.Popen(run, stdout=subprocess.PIPE, text=True) for _ in range(3)]

@@ -29,7 +29,7 @@ def bad_day(seed: int = 7) -> FleetScenario:
     )
 
 
-def test_seeds_keep_every_promise_and_are_the_same_when_they_are_run_again() -> None:
+def test_seeds_keep_every_invariant_and_are_deterministic() -> None:
     report = simulate_fleet(0, 100)
     assert report.violations == []
     assert report.rounds == {1: 100}
@@ -56,7 +56,7 @@ def test_a_remove_leaves_a_tombstone_on_a_server_that_was_empty() -> None:
     assert day.put(9.5, "key", b"late", timestamp=1).run().values == {}
 
 
-def test_servers_come_and_go_and_a_frozen_client_finds_its_keys() -> None:
+def test_frozen_client_finds_its_keys_after_membership_changes() -> None:
     day = FleetScenario(servers=1, replicas=1).put(0, "key", b"value").freeze(0.5, client=1, seconds=9)
     day.add_server(1).remove_server(5, server=0).get(10, "key", client=1)
     report = day.run(until=12)
@@ -69,7 +69,7 @@ def test_a_full_server_and_an_emptied_one_keep_the_newest_elsewhere() -> None:
     assert day.run(until=12).values == {"key": (b"new", 2)}
 
 
-def test_an_expired_entry_is_no_value() -> None:
+def test_expired_entry_is_a_miss() -> None:
     day = FleetScenario().put(0, "short", b"value", ttl=1).put(0, "long", b"value", ttl=1).touch(0.5, "long", ttl=None)
     assert set(day.run(until=2).values) == {"long"}
 

@@ -51,7 +51,7 @@ def check(cache: Cache) -> None:
     assert len(cache) == len(SAMPLES) + 1
 
 
-def test_what_servers_have_comes_back_on_servers_and_on_nodes(connect: Callable[..., Cache], tmp_path: Path) -> None:
+def test_snapshot_of_servers_is_restored_on_servers_and_on_nodes(connect: Callable[..., Cache], tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     cache = connect()
     fill(cache)
@@ -68,7 +68,7 @@ def test_what_servers_have_comes_back_on_servers_and_on_nodes(connect: Callable[
 
 
 @pytest.mark.parametrize("compression", [None, "lz4", "zstd"])
-def test_what_nodes_have_comes_back_on_servers(
+def test_snapshot_of_nodes_is_restored_on_servers(
     compression: str | None, connect: Callable[..., Cache], tmp_path: Path
 ) -> None:
     with Cache(3, 2, "8MiB", compression=compression) as nodes:
@@ -79,7 +79,7 @@ def test_what_nodes_have_comes_back_on_servers(
     check(cache)
 
 
-def test_values_that_need_a_dictionary_are_packed_anew(connect: Callable[..., Cache], tmp_path: Path) -> None:
+def test_dictionary_compressed_values_are_recompressed(connect: Callable[..., Cache], tmp_path: Path) -> None:
     key = b"sixteen bytes or more"
     with Cache(1, 1, "32MiB", compression="zstd-dict", gossip_interval=None, signing_key=key) as nodes:
         fields = ("name", "street", "town", "country", "profession")
@@ -98,9 +98,7 @@ def test_values_that_need_a_dictionary_are_packed_anew(connect: Callable[..., Ca
     assert cache.get_many(rows) == {name: (row, 100) for name, row in rows.items()}
 
 
-def test_what_is_newer_stays_also_a_lifetime_that_was_decided_later(
-    connect: Callable[..., Cache], tmp_path: Path
-) -> None:
+def test_restore_keeps_newer_values_and_later_ttl_changes(connect: Callable[..., Cache], tmp_path: Path) -> None:
     cache = connect()
     for key in ("changed", "touched", "removed"):
         cache.put(key, "saved", 5, ttl=1000)
@@ -123,7 +121,7 @@ def test_many_entries_of_all_sizes_are_in_the_file(connect: Callable[..., Cache]
         assert nodes.get_many(values) == {key: (value, 1) for key, value in values.items()}
 
 
-def test_no_file_is_written_while_servers_are_away_that_may_have_more(tmp_path: Path) -> None:
+def test_save_fails_while_unreachable_servers_may_hold_entries(tmp_path: Path) -> None:
     started = [servers.Server() for _ in range(3)]
     path = tmp_path / "snapshot"
     path.write_text("what was there")
@@ -154,7 +152,7 @@ def test_a_damaged_file_changes_nothing(connect: Callable[..., Cache], tmp_path:
     assert len(other) == 0
 
 
-def test_a_manual_clock_has_values_end_for_its_own_cache_only(connect: Callable[..., Cache]) -> None:
+def test_manual_clock_expires_values_only_for_its_own_cache(connect: Callable[..., Cache]) -> None:
     clock = ManualClock()
     cache = connect(prefix="clock:", clock=clock)
     other = connect(prefix="clock:")

@@ -61,7 +61,7 @@ def computations(cache: str, *, processes: int, threads: int) -> int:
 
 
 @pytest.mark.parametrize("near", ['"64MiB"', None])
-def test_of_the_processes_of_a_fleet_one_computes(near: str | None) -> None:
+def test_concurrent_misses_across_processes_compute_once(near: str | None) -> None:
     urls = [server.url for server in servers.three()]
     cache = f"Cache.connect({urls!r}, prefix='{time.monotonic_ns()}:', timeout=20, near={near})"
     assert computations(cache, processes=6, threads=20) == 1

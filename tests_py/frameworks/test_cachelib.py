@@ -77,7 +77,7 @@ def test_a_timeout_of_0_never_expires_and_a_negative_one_has_expired() -> None:
     assert cache.get_dict("ever", "ended") == {"ever": 1, "ended": None}
 
 
-def test_a_value_without_room_leaves_no_older_one_behind() -> None:
+def test_oversized_value_deletes_the_old_value() -> None:
     cache = Cache("little", node_capacity="1MiB")
     assert cache.set("key", "small")
     assert not cache.set("key", random.randbytes(2_000_000))
@@ -100,7 +100,7 @@ def test_an_unreachable_cache_is_a_miss() -> None:
         Cache(server.url, ignore_delete_many_errors=False).delete_many("none")
 
 
-def test_what_flask_caching_has_on_a_network_is_signed_with_a_key_made_of_the_apps() -> None:
+def test_flask_caching_signs_network_values_with_a_key_derived_from_the_secret_key() -> None:
     port = free_port()
     servers.Server("--port", str(port))
 

@@ -107,7 +107,7 @@ def test_the_example_runs(worker: Path, run_program: RunProgram, monkeypatch: py
 
 @pytest.mark.slow
 @outside.needs("server")
-def test_a_chord_outlives_a_server(
+def test_chord_survives_a_server_failure(
     tmp_path: Path, run_program: RunProgram, monkeypatch: pytest.MonkeyPatch, connect: Connect
 ) -> None:
     fleet = [servers.Server() for _ in range(3)]
@@ -144,7 +144,7 @@ def backend(url: str, **settings: Any) -> Backend:
 
 @pytest.mark.timing
 @outside.needs("server")
-def test_a_result_waits_for_the_server_that_is_to_keep_it() -> None:
+def test_storing_a_result_waits_for_its_server() -> None:
     server = servers.Server()
     results = backend(server.url, cache_backend_options={"timeout": 0.1})
     results.mark_as_done("first", 1)
@@ -157,7 +157,7 @@ def test_a_result_waits_for_the_server_that_is_to_keep_it() -> None:
 
 
 @outside.needs("server")
-def test_a_result_that_nobody_keeps_is_an_error() -> None:
+def test_result_that_cannot_be_stored_raises() -> None:
     server = servers.Server()
     results = backend(server.url, result_backend_transport_options={"retry_policy": {"max_retries": 0}})
     server.kill()
@@ -193,7 +193,7 @@ def test_read_of_a_result_waits_for_a_restart() -> None:
     server.kill()
 
 
-def test_results_end() -> None:
+def test_results_expire() -> None:
     clock = ManualClock()
     results = backend("memory://", result_expires=60, cache_backend_options={"clock": clock})
     results.mark_as_done("task", 1)
@@ -209,7 +209,7 @@ def test_results_may_be_compressed_by_celery() -> None:
     assert results.get_result("task") == "long " * 100
 
 
-def test_a_backend_tells_no_password_and_can_be_sent_to_another_process() -> None:
+def test_backend_hides_its_password_and_can_be_pickled() -> None:
     one, two = (f"127.0.0.1:{servers.free_port()}" for _ in range(2))
     url = f"valkey://shop:secret@{one},valkey://:another@{two}"
     results = backend(url)
@@ -218,6 +218,6 @@ def test_a_backend_tells_no_password_and_can_be_sent_to_another_process() -> Non
     assert (again.url, again.expires) == (url, results.expires)
 
 
-def test_celery_finds_it_by_its_name() -> None:
+def test_celery_finds_the_backend_by_name() -> None:
     urls = "valkey://10.0.0.1,valkey://10.0.0.2"
     assert by_url(f"dccache+{urls}") == (Backend, urls)

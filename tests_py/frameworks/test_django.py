@@ -64,7 +64,7 @@ def test_djangos_own_tests_pass(location: str) -> None:
     assert int(left_out[1]) == 6
 
 
-def test_of_many_who_miss_a_key_one_makes_its_value(cache: Cache) -> None:
+def test_concurrent_misses_compute_once(cache: Cache) -> None:
     calls: list[int] = []
 
     def make() -> int:
@@ -86,7 +86,7 @@ def test_of_many_who_miss_a_key_one_makes_its_value(cache: Cache) -> None:
     assert len(calls) == 1
 
 
-def test_a_value_without_room_leaves_no_older_one_behind(caplog: pytest.LogCaptureFixture) -> None:
+def test_oversized_value_deletes_the_old_value(caplog: pytest.LogCaptureFixture) -> None:
     cache = Cache("small", {"OPTIONS": {"node_capacity": "1MiB"}})
     cache.set("key", "small")
     cache.set_many({"other": "small"})
@@ -101,7 +101,7 @@ def test_a_value_without_room_leaves_no_older_one_behind(caplog: pytest.LogCaptu
 
 @pytest.mark.timing
 @outside.needs("server")
-def test_a_cache_that_nobody_can_reach_is_a_miss_and_comes_back() -> None:
+def test_unreachable_cache_is_a_miss_until_it_recovers() -> None:
     server = servers.Server()
     cache = Cache(server.url, {"OPTIONS": {"timeout": 0.1}})
     cache.set("key", 1)
@@ -132,7 +132,7 @@ def test_a_cache_that_nobody_can_reach_is_a_miss_and_comes_back() -> None:
 
 
 @outside.needs("server")
-def test_values_on_a_network_are_signed_with_a_key_made_of_the_secret_one() -> None:
+def test_network_values_are_signed_with_a_key_derived_from_the_secret_key() -> None:
     port = free_port()
     servers.Server("--port", str(port))
     url = f"valkey://127.0.0.1:{port}?socket_timeout={TIMEOUT_SECONDS}"
@@ -149,7 +149,7 @@ def test_values_on_a_network_are_signed_with_a_key_made_of_the_secret_one() -> N
     assert stranger.failures["SerializationError"] == 1
 
 
-def test_one_place_is_one_cache_in_every_thread_and_another_is_another() -> None:
+def test_threads_share_one_cache_per_location() -> None:
     one, same, other = (Cache(name, {}) for name in ("one", "one", "other"))
     one.set("key", 1)
     assert (same.get("key"), other.get("key")) == (1, None)
@@ -159,7 +159,7 @@ def test_one_place_is_one_cache_in_every_thread_and_another_is_another() -> None
 @pytest.mark.slow
 @outside.needs("server")
 @outside.needs("gunicorn")
-def test_the_workers_of_the_example_share_what_one_has_made(tmp_path: Path) -> None:
+def test_example_workers_share_computed_values(tmp_path: Path) -> None:
     port, answers = free_port(), list[dict[str, Any]]()
 
     def several_have_answered() -> bool:

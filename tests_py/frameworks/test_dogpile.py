@@ -83,7 +83,7 @@ def test_a_process_that_dies_while_it_creates_is_replaced(run_program: RunProgra
     assert region(location).get_or_create("key", lambda: "created") == "created"
 
 
-def test_what_was_kept_without_a_serializer_is_a_miss_to_one_that_has_it() -> None:
+def test_value_stored_without_a_serializer_is_a_miss_with_one() -> None:
     plain = region("serializers")
     text = region("serializers", serializer=str.encode, deserializer=bytes.decode)
     plain.set("key", 1)

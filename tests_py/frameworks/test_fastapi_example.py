@@ -22,7 +22,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "fastapi"
 
 @pytest.mark.slow
 @outside.needs("server")
-def test_what_one_worker_made_all_have_until_it_changes(tmp_path: Path) -> None:
+def test_workers_share_a_result_until_it_is_invalidated(tmp_path: Path) -> None:
     port = free_port()
     command = f"{sys.executable} -m uvicorn --workers 4 --port {port} --app-dir {EXAMPLE} app:app"
     with runs(command.split(), tmp_path) as output:

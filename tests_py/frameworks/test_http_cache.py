@@ -51,7 +51,7 @@ SIGNED_IN = {"Authorization": "Bearer 1"}
         (GOOD, {"Range": "bytes=0-0"}, False),
     ],
 )
-def test_a_response_is_kept_if_http_says_so(says: dict[str, str], asks: dict[str, str], is_kept: bool) -> None:
+def test_response_is_stored_only_if_http_allows_it(says: dict[str, str], asks: dict[str, str], is_kept: bool) -> None:
     with serving(Said().answer, Cache(nodes=1)) as client:
         first, second = (client.get("/", params=says, headers=asks) for _ in range(2))
     assert (first.text, second.text) == ("1", "1" if is_kept else "2")
@@ -112,7 +112,9 @@ def suite() -> Path:
 
 @pytest.mark.slow
 @outside.needs("uvicorn")
-def test_the_middleware_does_what_a_cache_must(suite: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_middleware_meets_the_http_caching_requirements(
+    suite: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     origin, port = free_port(), free_port()
     for name, value in {"protocol": "http", "port": str(origin), "pidfile": str(tmp_path / "pid")}.items():
         monkeypatch.setenv(f"npm_config_{name}", value)

@@ -123,7 +123,7 @@ def test_age_starts_at_the_corrected_initial_age_and_ends_freshness_at_max_age(s
         pytest.param({"cache-control": "max-age=" + "9" * 400}, 2**31, id="overflow is capped"),
     ],
 )
-def test_page_is_fresh_for(site, headers, seconds):
+def test_freshness_lifetime_follows_the_response_headers(site, headers, seconds):
     site.headers = headers
     site.get()
     site.now += seconds - 1
@@ -340,7 +340,7 @@ def test_304_has_the_headers_of_the_200_except_those_that_describe_the_body(site
         pytest.param({}, f"{date(0)}, {date(0)}", 200, id="list is ignored"),
     ],
 )
-def test_if_modified_since(site, method, headers, since, status):
+def test_if_modified_since_decides_between_200_and_304(site, method, headers, since, status):
     site.headers = MINUTE | headers
     assert site.hit({"if-modified-since": since}, method).status == status
 

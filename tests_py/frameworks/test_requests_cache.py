@@ -66,13 +66,13 @@ def test_sessions_of_one_name_share_responses(place: str, site: str) -> None:
     assert [is_cached(session, f"{site}/7") for session in (one, same, other)] == [False, True, True]
 
 
-def test_a_response_without_room_is_passed_on_and_not_kept(site: str) -> None:
+def test_oversized_response_is_returned_but_not_stored(site: str) -> None:
     session = CachedSession(backend=Cache("small", node_capacity="1MiB"))
     assert [is_cached(session, f"{site}/2000000") for _ in range(2)] == [False, False]
     assert session.cache.failures["ValueTooLargeError"] == 2
 
 
-def test_responses_may_end_by_themselves(site: str) -> None:
+def test_responses_can_expire(site: str) -> None:
     clock = ManualClock()
     session = CachedSession(backend=Cache("ends", default_ttl=60, clock=clock))
     assert [is_cached(session, f"{site}/7") for _ in range(2)] == [False, True]

@@ -39,7 +39,7 @@ def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
 GOOD = {"Cache-Control": "max-age=60"}
 
 
-def test_a_page_that_the_visitor_has_is_not_sent_again(cache: Cache) -> None:
+def test_matching_etag_gets_a_304(cache: Cache) -> None:
     said = Said()
     with serving(said.answer, cache) as client:
         first = client.get("/", params=GOOD)
@@ -59,7 +59,7 @@ def test_a_page_that_the_visitor_has_is_not_sent_again(cache: Cache) -> None:
     assert said.calls == 2
 
 
-def test_each_has_the_page_for_their_headers(cache: Cache) -> None:
+def test_vary_stores_a_page_per_header_value(cache: Cache) -> None:
     calls: list[str] = []
 
     async def greet(request: Request) -> Response:
@@ -129,7 +129,7 @@ def test_a_client_that_disconnects_does_not_affect_other_responses(cache: Cache)
     assert len(calls) == 1
 
 
-def test_what_has_no_length_passes_on_as_it_comes_and_is_kept_when_it_ended(cache: Cache) -> None:
+def test_response_without_a_length_is_streamed_and_stored_when_complete(cache: Cache) -> None:
     is_read, calls = threading.Event(), []
 
     async def pieces(request: Request) -> Response:
@@ -193,7 +193,7 @@ def test_an_unsafe_method_or_a_cleared_tag_invalidates_the_page(cache: Cache) ->
             assert (tag, calls(), calls()) == (tag, forgotten, 0)
 
 
-def test_a_page_may_have_a_tag_that_what_it_shows_has_given_first(cache: Cache) -> None:
+def test_page_may_share_a_tag_with_a_result_that_it_uses(cache: Cache) -> None:
     calls: list[int] = []
 
     @cache.memoize(ttl=60, tags=["row"])
@@ -210,7 +210,7 @@ def test_a_page_may_have_a_tag_that_what_it_shows_has_given_first(cache: Cache) 
 
 
 @pytest.mark.parametrize("tag", ["row", "/rows", "pages"])
-def test_a_page_that_was_begun_before_a_change_is_not_kept(cache: Cache, tag: str) -> None:
+def test_page_invalidated_during_rendering_is_not_stored(cache: Cache, tag: str) -> None:
     row, has_read, has_changed = ["old"], threading.Event(), threading.Event()
 
     async def read(request: Request) -> Response:
@@ -233,7 +233,7 @@ def test_a_page_that_was_begun_before_a_change_is_not_kept(cache: Cache, tag: st
         assert (client.get("/rows").text, client.get("/rows").headers["age"]) == ("new", "0")
 
 
-def test_a_request_that_is_cancelled_leaves_the_page_to_the_next() -> None:
+def test_waiter_takes_over_from_a_cancelled_request() -> None:
     said = Said()
     cache = Cache(nodes=1)
     is_cancelled = asyncio.Event()
@@ -254,7 +254,7 @@ def test_a_request_that_is_cancelled_leaves_the_page_to_the_next() -> None:
     asyncio.run(main())
 
 
-def test_it_keeps_what_other_middleware_has_compressed() -> None:
+def test_response_compressed_by_other_middleware_is_stored() -> None:
     said = Said()
 
     async def dispatch(request: Request, call_next: Any) -> Response:
@@ -319,7 +319,7 @@ def test_a_server_that_dies_fails_no_request_and_its_cache_comes_back() -> None:
         wait_until(lambda: "age" in client.get("/", params=GOOD).headers)
 
 
-def test_a_host_cannot_name_the_page_of_another_path(cache: Cache) -> None:
+def test_host_header_cannot_select_the_page_of_another_path(cache: Cache) -> None:
     async def path(request: Request) -> Response:
         return Response(request.scope["path"], headers=GOOD)
 
@@ -328,7 +328,7 @@ def test_a_host_cannot_name_the_page_of_another_path(cache: Cache) -> None:
         assert client.get("/products/7", headers={"Host": "shop"}).text == "/products/7"
 
 
-def test_what_is_added_to_the_headers_for_one_visitor_reaches_no_other() -> None:
+def test_headers_added_for_one_client_reach_no_other() -> None:
     cache = Cache(nodes=1)
 
     async def app(scope: Any, receive: Any, send: Any) -> None:

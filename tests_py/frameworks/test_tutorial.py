@@ -115,7 +115,7 @@ def prepared(folder: Path, port: int) -> tuple[str, dict[str, str]]:
 
 
 @outside.needs("server")
-def test_the_reader_sees_what_the_tutorial_shows(tmp_path: Path) -> None:
+def test_tutorial_output_matches_the_page(tmp_path: Path) -> None:
     (page, environment), numbers, session = prepared(tmp_path, free_port()), Numbers(), ""
     with ExitStack() as open_ones:
         terminal = server = open_ones.enter_context(opened(tmp_path, environment))

@@ -117,12 +117,12 @@ CALLS: dict[str, tuple[Callable[[], Cache], Callable[[Cache], Any]]] = {
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_other_threads_run_on_during(name: str) -> None:
+def test_long_call_releases_the_gil(name: str) -> None:
     prepare, call = CALLS[name]
     others_run_on(prepare, call)
 
 
-def test_other_threads_run_on_while_a_large_cache_is_dropped() -> None:
+def test_dropping_a_large_cache_releases_the_gil() -> None:
     def filled() -> list[Cache]:
         cache = large()
         cache.put_many((f"key {number}", LARGE_BYTES[:5000]) for number in range(30_000))
@@ -131,14 +131,14 @@ def test_other_threads_run_on_while_a_large_cache_is_dropped() -> None:
     others_run_on(filled, lambda caches: caches.clear())
 
 
-def test_the_method_finds_a_call_that_keeps_the_gil() -> None:
+def test_measurement_detects_a_call_that_holds_the_gil() -> None:
     runs = [longest_hold(lambda: sum(range(3_000_000))) for _ in range(3)]
     assert max(run.gap / run.took for run in runs) > 0.8
     # Of which the machine takes a part.
     assert max(run.held for run in runs) > 0.01
 
 
-def test_other_threads_run_on_while_one_waits_for_a_busy_node() -> None:
+def test_waiting_for_a_busy_node_releases_the_gil() -> None:
     # One thread keeps the nodes busy with large values; another waits for its turn with small ones; a third runs on.
     cache = large()
     ended = threading.Event()

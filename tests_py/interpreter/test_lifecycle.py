@@ -59,7 +59,7 @@ def _by_event(holder: Any) -> None:
 
 
 @pytest.mark.parametrize("tie", [_by_serializer, _by_node, _by_callback, _by_keys, _by_event])
-def test_cycles_through_what_a_cache_holds_are_collected(tie: Callable[[Any], None]) -> None:
+def test_reference_cycles_through_a_cache_are_collected(tie: Callable[[Any], None]) -> None:
     def make() -> weakref.ref[Holder]:
         holder = Holder()
         tie(holder)
@@ -74,7 +74,7 @@ def test_cycles_through_what_a_cache_holds_are_collected(tie: Callable[[Any], No
     pytest.fail("it is never freed")
 
 
-def test_caches_nodes_servers_and_iterators_are_referred_to_weakly() -> None:
+def test_caches_nodes_servers_and_iterators_support_weak_references() -> None:
     cache = Cache(gossip_interval=None)
     node, server, keys = cache.node(0), cache.serve(), iter(cache)
     weak = [weakref.ref(one) for one in (cache, node, server, keys)]
@@ -85,7 +85,7 @@ def test_caches_nodes_servers_and_iterators_are_referred_to_weakly() -> None:
 
 
 @pytest.mark.parametrize("detached", [False, True])
-def test_a_fault_of_the_package_is_an_exception_that_says_what_became_of_the_cache(
+def test_panic_becomes_an_exception_that_reports_the_state_of_the_cache(
     detached: bool, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(CacheError, match=r"a bug .*broken on purpose; .*partly done; the cache stays open") as raised:
@@ -96,7 +96,7 @@ def test_a_fault_of_the_package_is_an_exception_that_says_what_became_of_the_cac
 
 
 @pytest.mark.skipif(not hasattr(os, "setuid"), reason="there are no limits here")
-def test_without_threads_the_calling_thread_works(run_program: RunProgram) -> None:
+def test_caller_does_the_work_when_no_thread_can_be_started(run_program: RunProgram) -> None:
     program = """
         import os, resource, tempfile
         from distributed_consistent_cache import Cache
@@ -201,7 +201,7 @@ EXITS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", EXITS)
-def test_an_exit_finds_open_caches_and_is_clean_with(what: str, run_program: RunProgram) -> None:
+def test_exit_is_clean_with_an_open_cache(what: str, run_program: RunProgram) -> None:
     assert run_program(EXITS[what]) == "1 True\n"
 
 
@@ -236,7 +236,7 @@ def test_a_subinterpreter_is_refused_with_a_reason(run_program: RunProgram) -> N
     assert run_program(program) == "1\n"
 
 
-def test_a_process_ends_whose_other_interpreter_imported_the_package() -> None:
+def test_process_exits_after_a_subinterpreter_imported_the_package() -> None:
     program = (
         "try:\n    import _xxsubinterpreters as interpreters\nexcept ImportError:\n    import sys; sys.exit(0)\n"
         "other = interpreters.create()\n"
@@ -279,7 +279,7 @@ LATE = [
 
 
 @pytest.mark.parametrize("late", LATE)
-def test_what_is_called_when_the_interpreter_has_ended_raises_at_most_an_error_of_its_own(late: str) -> None:
+def test_call_after_interpreter_shutdown_raises_only_cache_errors(late: str) -> None:
     program = (
         "import builtins\nfrom distributed_consistent_cache import Cache, InternalError\nclass Late:\n"
         "    def __init__(self): self.cache = Cache(4, 2, '1MiB'); self.fault = InternalError\n"

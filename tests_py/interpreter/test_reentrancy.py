@@ -129,7 +129,7 @@ CALLS: dict[str, Callable[[Cache], Any]] = {
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_call_within_a_call_is_answered(name: str, cache: Cache, run_threads: RunThreads) -> None:
+def test_reentrant_call_succeeds(name: str, cache: Cache, run_threads: RunThreads) -> None:
     cache.put_many({"a": 1, "b": 2, "c": 3}, 60)
     run_threads(1, lambda _: CALLS[name](cache), seconds=20)
     assert cache.get_many(["a", "b", "c"]) == {"a": (1, 60), "b": (2, 60), "c": (3, 60)}
@@ -138,11 +138,11 @@ def test_a_call_within_a_call_is_answered(name: str, cache: Cache, run_threads: 
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_calls_within_calls_of_many_threads_are_answered(name: str, cache: Cache, run_threads: RunThreads) -> None:
+def test_reentrant_calls_succeed_in_many_threads(name: str, cache: Cache, run_threads: RunThreads) -> None:
     run_threads(6, lambda _: [CALLS[name](cache) for _ in range(2)], seconds=30)
 
 
-def test_the_put_that_pickled_last_wins_over_the_one_within(cache: Cache) -> None:
+def test_outer_put_wins_over_a_put_during_its_pickling(cache: Cache) -> None:
     assert cache.put("key", UsesWhenPickled(), 60) is True
     assert cache.get("key") == ("pickled", 60)
     # The one within is newer than this one.
@@ -187,7 +187,7 @@ def test_a_garbage_collection_at_any_moment_may_use_the_cache(cache: Cache, run_
     assert cache.get("collected")[0] == 1
 
 
-def test_closing_the_cache_within_a_call_is_an_answer_too(cache: Cache, run_threads: RunThreads) -> None:
+def test_close_inside_a_call_raises_closed_error(cache: Cache, run_threads: RunThreads) -> None:
     class Closes:
         def __reduce__(self) -> Any:
             cache.close()

@@ -113,7 +113,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
-def test_equal_arguments_are_one_call(key_for, make):
+def test_equal_arguments_have_the_same_key(key_for, make):
     assert key_for(make(0)) == key_for(make(0)) != key_for(make(1))
 
 
@@ -167,7 +167,7 @@ def test_secrets_are_not_readable_in_a_key(key_for):
     ("args", "kwargs", "name"),
     [((object(),), {}, "first"), ((1, [object()]), {}, "rest"), ((1,), {"session": object()}, "session")],
 )
-def test_error_names_the_parameter_and_three_ways_out(cache, args, kwargs, name):
+def test_error_names_the_parameter_and_three_fixes(cache, args, kwargs, name):
     function = cache.memoize(lambda first, *rest, **others: None)
     with pytest.raises(TypeError, match=rf"argument '{name}'.*__cache_key__.*key=.*ignore=\['{name}'\]"):
         function(*args, **kwargs)

@@ -38,11 +38,11 @@ class Zone(datetime.tzinfo):
         return datetime.timedelta(hours=self.hours)
 
 
-def test_methods_of_two_objects_are_two_functions(memoize: Any) -> None:
+def test_bound_methods_of_two_objects_have_different_keys(memoize: Any) -> None:
     assert [memoize(Client(name).who)() for name in ("Ada", "Bob")] == ["Ada", "Bob"]
 
 
-def test_a_dataclass_that_is_more_than_its_fields_is_only_itself(memoize: Any) -> None:
+def test_dataclass_with_state_beyond_its_fields_is_keyed_by_identity(memoize: Any) -> None:
     who = memoize(Client.who)
     assert [who(Client("Ada")), who(Client("Bob"))] == ["Ada", "Bob"]
 
@@ -59,12 +59,12 @@ def test_a_dataclass_that_is_more_than_its_fields_is_only_itself(memoize: Any) -
     ],
     ids=["named tuple", "ordered dict", "default dict", "deque", "bytearray", "own time zone"],
 )
-def test_arguments_are_what_is_in_them(memoize: Any, make: Any) -> None:
+def test_arguments_are_keyed_by_content(memoize: Any, make: Any) -> None:
     one, same, other = map(memoize(lambda value: value).key_for, [make(0), make(0), make(1)])
     assert one == same != other
 
 
-def test_any_default_will_do_and_so_will_a_helper_that_calls_itself(memoize: Any) -> None:
+def test_any_default_value_and_recursive_helpers_are_accepted(memoize: Any) -> None:
     missing = object()
 
     def down(number: int) -> int:
@@ -79,7 +79,7 @@ def test_any_default_will_do_and_so_will_a_helper_that_calls_itself(memoize: Any
         call(3, object())
 
 
-def test_a_namespace_for_tasks_memoizes_too() -> None:
+def test_async_namespace_can_memoize() -> None:
     space, numbers = AsyncCache(Cache(nodes=1)).namespace("outer").namespace("inner"), iter(range(9))
 
     @space.memoize(ttl=60)
@@ -114,7 +114,7 @@ if __name__ == "__main__":
 """
 
 
-def test_children_share_keys_but_not_those_of_objects_that_are_only_themselves(tmp_path: Path) -> None:
+def test_forked_children_share_keys_except_identity_based_ones(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(CHILDREN)
     said = subprocess.check_output([sys.executable, tmp_path / "shop.py"], text=True, timeout=60)
     assert said == "[True, False]\n" * 2

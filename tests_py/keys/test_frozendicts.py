@@ -25,7 +25,7 @@ def test_an_argument_counts_by_its_items_in_any_order(memoize):
     assert key_for().endswith("(frozendict({'a': 1, 'b': 2}))")
 
 
-def test_a_captured_one_is_part_of_the_key_unless_it_holds_something_mutable(memoize):
+def test_captured_frozendict_is_part_of_the_key_unless_it_holds_a_mutable_value(memoize):
     def rate_for(settings):
         return memoize(lambda: settings["rate"])
 
@@ -43,6 +43,6 @@ def test_an_edited_constant_of_a_notebook_gives_new_results(memoize):
         assert notebook["load"]() == rate
 
 
-def test_a_resource_inside_one_keeps_a_refresh_in_its_request():
+def test_resource_inside_a_frozendict_keeps_a_refresh_in_its_request():
     calls = [Call(print, frozendict(source=source)) for source in ("a name", io.StringIO())]
     assert [contextvars.Context().run(may_outlive_request, call) for call in calls] == [True, False]

@@ -31,7 +31,7 @@ def test_a_server_that_was_started_stays_until_it_is_stopped() -> None:
     assert run("status", "shop").returncode == 3
 
 
-def test_those_that_run_are_listed_and_names_do_nothing_to_a_terminal() -> None:
+def test_list_shows_running_servers_with_escaped_names() -> None:
     assert run("list").stdout == "No Cache.local server is running for this user.\n"
     with Cache.local("shop"), Cache.local("\x1b[2J" + "x" * 100):
         done = run("list")

@@ -85,7 +85,7 @@ def ask(port: int, path: str) -> dict[str, Any] | None:
         pytest.param(f"{UWSGI} --lazy-apps", marks=outside.needs("uwsgi"), id="uwsgi --lazy-apps"),
     ],
 )
-def test_what_one_worker_made_all_workers_have(command: str, tmp_path: Path) -> None:
+def test_example_workers_share_computed_values(command: str, tmp_path: Path) -> None:
     port = free_port()
     with runs(shlex.split(command.format(port)), tmp_path) as output:
         wait_until(lambda: ask(port, "ada") is not None, seconds=60)
@@ -100,7 +100,7 @@ def test_what_one_worker_made_all_workers_have(command: str, tmp_path: Path) -> 
 
 
 @outside.needs("celery")
-def test_what_a_task_of_celery_made_others_have(tmp_path: Path) -> None:
+def test_celery_tasks_share_computed_values(tmp_path: Path) -> None:
     with runs(
         [sys.executable, "-m", "celery", "-A", "celery_tasks", "worker", "--concurrency", "2"], tmp_path
     ) as output:

@@ -25,7 +25,7 @@ def setting(name: str, what: str) -> str:
 
 
 @needs_server
-def test_other_users_cannot_reach_it_and_it_saves_nothing(temporary: Path) -> None:
+def test_server_is_private_to_its_user_and_persists_nothing(temporary: Path) -> None:
     with open_local("shop") as cache:
         cache.put("key", "value")
         (status,) = cache.servers()
@@ -67,7 +67,7 @@ def test_any_text_is_a_name(name: str) -> None:
 
 @needs_server
 @pytest.mark.parametrize("folder", ["long" * 25, "50% off?", "with space"])
-def test_any_temporary_folder_will_do(folder: str, temporary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_any_temporary_folder_works(folder: str, temporary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     where = temporary / folder
     where.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(where))
@@ -107,7 +107,7 @@ def test_a_folder_of_another_user_is_refused() -> None:
         Cache.local("shop")
 
 
-def test_without_a_server_program_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_server_program_gives_install_instructions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_local, "program", lambda: None)
     with pytest.raises(CacheError, match=r"pip install 'distributed-consistent-cache\[local\]'"):
         Cache.local("shop")
@@ -140,9 +140,7 @@ def test_the_error_for_a_broken_server_program_names_its_log(monkeypatch: pytest
 
 @needs_server
 @pytest.mark.parametrize("executable", ["/usr/local/bin/uwsgi", "", None])
-def test_a_program_that_has_python_in_it_finds_an_interpreter(
-    executable: str | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_embedding_program_finds_a_python_interpreter(executable: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", executable)
     with open_local("shop") as cache:
         assert cache.put("key", 1)
@@ -165,7 +163,7 @@ def test_a_wrong_argument_is_named_and_nothing_is_started(
 
 
 @needs_server
-def test_the_arguments_of_connect_are_taken() -> None:
+def test_local_accepts_the_arguments_of_connect() -> None:
     key = b"0123456789abcdef"
     with open_local("shop", decode="plain", default_ttl=100, prefix="a:", signing_key=key) as cache:
         cache.put("key", (1, "two"))

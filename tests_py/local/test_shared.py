@@ -83,7 +83,7 @@ sys.stdin.read()
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_processes_of_multiprocessing_share_it(method: str, temporary: Path, run_program: RunProgram) -> None:
+def test_multiprocessing_workers_share_the_server(method: str, temporary: Path, run_program: RunProgram) -> None:
     (temporary / "work.py").write_text(
         "from distributed_consistent_cache import Cache\n"
         "cache = Cache.local('shop', timeout=20)\n"
@@ -103,7 +103,7 @@ def test_processes_of_multiprocessing_share_it(method: str, temporary: Path, run
 
 
 @pytest.mark.slow
-def test_a_server_ends_after_its_last_user_however_that_ended() -> None:
+def test_server_stops_after_its_last_client_exits_or_is_killed() -> None:
     source = """
 from distributed_consistent_cache import Cache
 import os, sys
@@ -137,7 +137,7 @@ os.wait()
 
 
 @pytest.mark.slow
-def test_a_server_that_dies_is_started_again_with_the_memory_that_it_had() -> None:
+def test_crashed_server_restarts_with_its_memory_limit() -> None:
     with Cache.local("shop", memory="64MiB") as cache:
         cache.put("key", 1)
         before = pid_of_server("shop")
@@ -201,5 +201,5 @@ def test_a_wrong_option_starts_no_server() -> None:
     assert not supervisor.is_ready(socket_of("wrong"))
 
 
-def test_what_the_workers_of_a_host_miss_at_once_is_computed_once() -> None:
+def test_concurrent_misses_of_local_workers_compute_once() -> None:
     assert computations("Cache.local('stampede', timeout=20)", processes=4, threads=50) == 1

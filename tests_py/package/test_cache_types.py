@@ -8,7 +8,7 @@ from distributed_consistent_cache import AsyncCache, Cache, Node, SerializationE
 Report = dict[str, int]
 
 
-def test_a_cache_of_anything_gives_anything() -> None:
+def test_untyped_cache_returns_any() -> None:
     cache = Cache(nodes=1)
     cache.put("key", {"rows": 1}, 1)
     value, timestamp = cache.get("key")
@@ -18,7 +18,7 @@ def test_a_cache_of_anything_gives_anything() -> None:
     assert_type(cache.get("none", 0), tuple[Any, int])
 
 
-def test_a_cache_of_reports_takes_and_gives_reports() -> None:
+def test_typed_cache_accepts_and_returns_its_value_type() -> None:
     cache = Cache[Report](nodes=1)
     cache.put("key", {"rows": 1}, 1)
     cache.put_many({"other": {"rows": 2}}, 1)
@@ -51,7 +51,7 @@ def test_get_or_compute_has_the_type_of_its_factory_unless_the_cache_has_one() -
     asyncio.run(main())
 
 
-def test_bulk_calls_and_nodes_know_the_values_of_their_cache() -> None:
+def test_bulk_calls_and_nodes_have_the_value_type_of_their_cache() -> None:
     cache: Cache[Report] = Cache(nodes=1)
     cache.put("key", {"rows": 1}, 1)
     assert_type(cache.get_many(["key"]), dict[str, tuple[Report, int]])
@@ -60,7 +60,7 @@ def test_bulk_calls_and_nodes_know_the_values_of_their_cache() -> None:
     assert_type(cache.node(0).get("none", 0), tuple[Report | int, int])
 
 
-def test_a_class_of_ones_own_may_say_what_its_values_are() -> None:
+def test_subclass_may_declare_its_value_type() -> None:
     class Reports(Cache[Report]):
         pass
 
@@ -70,7 +70,7 @@ def test_a_class_of_ones_own_may_say_what_its_values_are() -> None:
     assert issubclass(Reports, Cache)
 
 
-def test_what_is_awaited_is_what_the_cache_gives() -> None:
+def test_async_cache_has_the_value_type_of_its_cache() -> None:
     async def main() -> None:
         cache = AsyncCache(Cache[Report](nodes=1))
         assert_type(cache, AsyncCache[Report])

@@ -51,7 +51,7 @@ def test_each_change_of_the_nodes_is_one_record(log: pytest.LogCaptureFixture) -
     assert text(cache.sync).startswith("sync finished after 1 round")
 
 
-def test_what_changes_nothing_is_not_logged(log: pytest.LogCaptureFixture) -> None:
+def test_call_without_effect_is_not_logged(log: pytest.LogCaptureFixture) -> None:
     cache = Cache(3, 2, gossip_interval=None)
     cache.fail_node(1)
 

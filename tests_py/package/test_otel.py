@@ -32,7 +32,7 @@ def read(reader: InMemoryMetricReader) -> dict[Any, Any]:
     return found
 
 
-def test_what_a_cache_does_is_collected_until_it_is_closed(reader: InMemoryMetricReader) -> None:
+def test_metrics_are_collected_until_the_cache_is_closed(reader: InMemoryMetricReader) -> None:
     cache = Cache(nodes=1)
     otel.instrument(cache, "users", meter_provider=MeterProvider([reader]))
     cache.put("key", 1)
@@ -51,7 +51,7 @@ def test_what_a_cache_does_is_collected_until_it_is_closed(reader: InMemoryMetri
     assert gone() is None
 
 
-def test_a_computation_is_a_span_if_that_is_asked_for() -> None:
+def test_computation_creates_a_span_when_enabled() -> None:
     spans = InMemorySpanExporter()
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))

@@ -19,7 +19,7 @@ class Counting(Cache):
         return super().get(key, default, **others)
 
 
-def test_a_cache_of_the_users_own_class_is_a_cache(tmp_path: Path) -> None:
+def test_subclass_works_as_a_cache(tmp_path: Path) -> None:
     with Counting(2, gossip_interval=None) as cache:
         cache.put("key", [1], 1)
         assert (cache.get("key"), cache.get("absent", 5)) == (([1], 1), (5, -1))
@@ -51,7 +51,7 @@ def test_collection_during_the_creation_of_a_cache_does_not_crash() -> None:
         gc.set_threshold(*thresholds)
 
 
-def test_what_a_cache_of_the_users_own_class_holds_is_collected_with_it() -> None:
+def test_attributes_of_a_subclass_are_collected_with_the_cache() -> None:
     class Held:
         pass
 

@@ -13,7 +13,7 @@ from support.helpers import wait_until
 __all__ = ["cache", "clock"]
 
 
-def test_a_test_has_a_cache_of_its_own_and_moves_its_time(cache: Cache[Any], clock: ManualClock) -> None:
+def test_fixture_gives_a_private_cache_with_a_manual_clock(cache: Cache[Any], clock: ManualClock) -> None:
     assert list(cache) == []
     cache.put("session", "Ada", ttl=60)
     clock.advance(60)
@@ -21,7 +21,7 @@ def test_a_test_has_a_cache_of_its_own_and_moves_its_time(cache: Cache[Any], clo
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_cache_fails_on_command_and_has_all_again(nodes: int) -> None:
+def test_failing_simulates_an_outage_without_losing_entries(nodes: int) -> None:
     with Cache(nodes=nodes) as users:
         users.put("user:1", "Ada", timestamp=1)
         with failing(users):

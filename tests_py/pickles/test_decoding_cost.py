@@ -206,9 +206,7 @@ SEEDS_PER_PROGRAM = 10
 
 
 @pytest.mark.parametrize("first", range(0, int(os.environ.get("PLAIN_SEEDS", "40")), SEEDS_PER_PROGRAM))
-def test_made_up_pickles_that_repeat_take_time_in_proportion_to_their_length(
-    first: int, run_program: RunProgram
-) -> None:
+def test_generated_repetitive_pickles_decode_in_linear_time(first: int, run_program: RunProgram) -> None:
     seeds = range(first, first + SEEDS_PER_PROGRAM)
     output = run_program(PROGRAM + f"for seed in {seeds}: print(seed, tests.grows(tests.made_up(seed)))")
     assert output.splitlines() == [f"{seed} None" for seed in seeds]
@@ -222,7 +220,7 @@ def made_up(seed: int) -> Callable[[int], bytes]:
     return lambda n: b"".join(before) + kept + again * (n * 2_000) + end
 
 
-def test_what_was_a_set_or_a_dict_before_is_read() -> None:
+def test_large_ordinary_sets_and_dicts_stay_within_the_cost_limit() -> None:
     cache = Cache(1, 1, "64MiB", gossip_interval=None, decode="plain")
     row = ("a key of a thousand letters " * 40, 2**70, 1.5)
     values: list[object] = [

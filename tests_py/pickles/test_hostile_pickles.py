@@ -98,13 +98,13 @@ LENGTHS = "b'\\xff' * 7 + b'\\x7f' + b'a.'"
         ("b'\\0'", "refused"),
     ],
 )  # fmt: skip
-def test_hostile_bytes_cost_no_more_than_they_justify(pickled: str, outcome: str, run_program: RunProgram) -> None:
+def test_cost_of_hostile_bytes_is_bounded_by_their_length(pickled: str, outcome: str, run_program: RunProgram) -> None:
     program = HOSTILE.format(pickled=pickled)
     assert run_program(program) == outcome + "\n"
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_made_up_pickles_are_read_as_pickle_reads_them_or_refused(seed: int, run_program: RunProgram) -> None:
+def test_generated_pickles_decode_as_with_pickle_or_are_rejected(seed: int, run_program: RunProgram) -> None:
     output = run_program(f"""
         import os, runpy
         os.environ.update(SEED="{seed}", COUNT="10000")

@@ -99,7 +99,7 @@ def test_processes_that_end_at_once_get_hits_again_after_a_restart(start):
 
 
 @pytest.mark.parametrize(("has_evicted", "expected"), [(True, None), (False, "old")])
-def test_results_are_misses_when_the_server_may_have_evicted_a_clear_marker(start, has_evicted, expected):
+def test_results_are_misses_when_the_server_may_have_evicted_a_clear_record(start, has_evicted, expected):
     site = start(1, "--maxmemory", "8mb", "--maxmemory-policy", "volatile-ttl")
     (server,) = site.servers
     with site.connect() as writer:

@@ -30,7 +30,7 @@ def run_application(start_server, report, tmp_path):
     return run
 
 
-def test_too_little_memory(run_application):
+def test_report_finds_too_little_memory(run_application):
     report = run_application("too_little_memory", 1200, "--maxmemory", "6mb")
     first = report["findings"][0]
     assert first["kind"] == "evictions"
@@ -41,26 +41,26 @@ def test_too_little_memory(run_application):
     assert report["servers"][0]["evictions"] > 300
 
 
-def test_key_that_contains_the_time(run_application):
+def test_report_finds_a_key_that_contains_the_time(run_application):
     report = run_application("time_in_key", 1150)
     (finding,) = report["findings"]
     assert finding["kind"] == "time_in_key"
     assert "100.0 % of the calls of application.offers" in finding["text"]
 
 
-def test_method_of_short_lived_instances(run_application):
+def test_report_finds_a_method_of_short_lived_instances(run_application):
     (finding,) = run_application("new_instances", 1150)["findings"]
     assert finding["kind"] == "keys_not_reused"
     assert "__cache_key__" in finding["action"]
 
 
-def test_result_that_cannot_be_pickled(run_application):
+def test_report_finds_a_result_that_cannot_be_pickled(run_application):
     first = run_application("unpicklable_result", 1150)["findings"][0]
     assert first["kind"] == "never_stored"
     assert "application.handler miss because the computed result is not stored" in first["text"]
 
 
-def test_ttl_shorter_than_the_interval_between_calls(run_application):
+def test_report_finds_a_ttl_shorter_than_the_interval_between_calls(run_application):
     report = run_application("short_ttl", 930)
     assert report["findings"][0]["kind"] == "ttl_too_short"
     assert "application.stock" in report["findings"][0]["text"]
@@ -68,7 +68,7 @@ def test_ttl_shorter_than_the_interval_between_calls(run_application):
     assert 0 < stock["timings"]["expired"]["ttl"] <= 0.05 < stock["timings"]["expired"]["typical"]
 
 
-def test_missing_invalidation(run_application):
+def test_report_finds_a_missing_invalidation(run_application):
     report = run_application("missing_invalidation", 1190)
     assert report["findings"][0]["kind"] == "missing_invalidation"
     assert "application.price" in report["findings"][0]["text"]

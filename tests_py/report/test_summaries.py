@@ -186,7 +186,7 @@ def test_summary_and_labels_are_bounded(server, connect, report):
     assert metrics.as_metrics(found).count("\ndcc_report_namespace_calls{") <= metrics.GROUPS_MAX
 
 
-def test_hostile_text_stays_text(server, connect, report, dccache):
+def test_hostile_text_is_escaped(server, connect, report, dccache):
     cache = connect(server.url, prefix=f"{HOSTILE}:", report_interval=120)
     cache.namespace(HOSTILE).get_or_compute(HOSTILE, int, ttl=60)
     for _ in range(10):

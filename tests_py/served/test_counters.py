@@ -26,7 +26,7 @@ def declared() -> list[Counter]:
     return [Counter(name, re.sub(r" *///[ ]?", "", comment).strip(), about) for comment, name, about in found]
 
 
-def test_all_are_found() -> None:
+def test_declared_counters_are_found_in_the_source() -> None:
     names = [counter.name for counter in declared()]
     assert len(names) == DECLARED.read_text(encoding="utf-8").count(': "') >= 11
     # A report lists them in this order.
@@ -54,7 +54,7 @@ def test_every_report_includes_the_counter(counter: Counter) -> None:
         assert all(word in str(stats) for word in counter.name.split("_"))
 
 
-def test_python_says_which_reasons_of_a_miss_there_are() -> None:
+def test_python_lists_every_miss_reason() -> None:
     with Cache() as cache:
         stats = cache.stats()
     for told_by in (Stats, NodeStats):

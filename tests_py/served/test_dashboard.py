@@ -114,7 +114,7 @@ def wait_for_text(page: Any, selector: str, text: str) -> None:
     page.wait_for_function(has, arg=[selector, text])
 
 
-def test_it_loads_and_draws(server: Server, open_page: Any) -> None:
+def test_dashboard_loads_and_renders(server: Server, open_page: Any) -> None:
     page = open_page(server)
     assert page.title() == "Cache"
     wait_for_text(page, "#summary", "5 nodes, 3 copies of each entry")
@@ -132,7 +132,7 @@ def test_it_loads_and_draws(server: Server, open_page: Any) -> None:
     assert all(box["width"] > 20 and box["height"] > 20 for box in boxes)
 
 
-def test_charts_follow_what_happens(cache: Cache, server: Server, open_page: Any) -> None:
+def test_charts_update_with_traffic(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
     ended = threading.Event()
 
@@ -161,7 +161,7 @@ def test_charts_follow_what_happens(cache: Cache, server: Server, open_page: Any
 
 
 @pytest.mark.timing
-def test_a_failed_node_shows_within_two_seconds_and_its_return(cache: Cache, server: Server, open_page: Any) -> None:
+def test_node_failure_and_recovery_show_within_two_seconds(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
     for lose_memory, state in ((True, "failed"), (False, "cut off")):
         page.wait_for_timeout(random.Random(state).randrange(1000))
@@ -180,7 +180,7 @@ def test_a_failed_node_shows_within_two_seconds_and_its_return(cache: Cache, ser
         wait_for_text(page, "#nodes tr:nth-child(4)", "live")
 
 
-def test_nodes_come_and_go(cache: Cache, server: Server, open_page: Any) -> None:
+def test_added_and_removed_nodes_are_shown(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
     cache.add_node()
     wait_for_text(page, "#summary", "6 nodes")
@@ -216,7 +216,7 @@ def test_the_key_explorer_answers(cache: Cache, server: Server, open_page: Any) 
     assert "does not answer" in page.locator("#owner-rows").text_content()
 
 
-def test_hostile_keys_are_text(cache: Cache, server: Server, open_page: Any) -> None:
+def test_hostile_keys_are_escaped(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
     markup = ("<img src=x onerror=document.title=1>", "</script><script>document.title=1</script>")
     for key in (*markup, "a&b=c#d+e %41 \u202e日本"):
@@ -226,7 +226,7 @@ def test_hostile_keys_are_text(cache: Cache, server: Server, open_page: Any) -> 
     assert page.locator("#said img, #said script").count() == 0
 
 
-def test_what_is_no_answer_is_said(server: Server, open_page: Any) -> None:
+def test_key_explorer_shows_an_error_for_an_invalid_key(server: Server, open_page: Any) -> None:
     # The browser itself tells its console of every answer that is an error.
     page = open_page(server, may_complain=True)
     page.fill("#key", "k" * 70_000)
@@ -235,7 +235,7 @@ def test_what_is_no_answer_is_said(server: Server, open_page: Any) -> None:
     assert page.locator("#owners").is_hidden()
 
 
-def test_a_lost_connection_is_said_and_found_again(cache: Cache, open_page: Any) -> None:
+def test_lost_connection_is_reported_and_restored(cache: Cache, open_page: Any) -> None:
     server = cache.serve()
     page = open_page(server, may_complain=True)
     server.close()
@@ -254,7 +254,7 @@ def test_a_lost_connection_is_said_and_found_again(cache: Cache, open_page: Any)
 
 
 @pytest.mark.timing
-def test_nothing_is_touched_while_nothing_changes(open_page: Any) -> None:
+def test_dom_is_not_updated_while_nothing_changes(open_page: Any) -> None:
     with Cache(3, gossip_interval=None) as cache:
         cache.put("key", 1)
         server = cache.serve()
@@ -282,7 +282,7 @@ def test_nothing_is_touched_while_nothing_changes(open_page: Any) -> None:
 
 
 @pytest.mark.timing
-def test_it_rests_while_it_is_not_seen(server: Server, open_page: Any) -> None:
+def test_polling_pauses_while_the_page_is_hidden(server: Server, open_page: Any) -> None:
     page = open_page(server)
     asked = []
     page.on("request", lambda request: asked.append(request.url))
@@ -327,7 +327,7 @@ CONTRAST = """() => {
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_both_schemes_can_be_read(scheme: str, cache: Cache, server: Server, open_page: Any) -> None:
+def test_light_and_dark_mode_are_readable(scheme: str, cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server, color_scheme=scheme)
     cache.fail_node(2)
     page.wait_for_selector("#ring path.gone", state="attached")
@@ -337,7 +337,7 @@ def test_both_schemes_can_be_read(scheme: str, cache: Cache, server: Server, ope
     assert page.evaluate(CONTRAST) == []
 
 
-def test_servers_are_shown_with_what_is_wrong_with_them(open_page: Any) -> None:
+def test_servers_are_shown_with_their_problems(open_page: Any) -> None:
     three = [servers.Server() for _ in range(3)]
     with Cache.connect([server.url for server in three], timeout=5) as cache, cache.serve() as served:
         cache.put_many({f"user:{number}": number for number in range(500)})
@@ -363,7 +363,7 @@ def test_servers_are_shown_with_what_is_wrong_with_them(open_page: Any) -> None:
 
 
 @pytest.mark.parametrize("width", [320, 390, 768])
-def test_it_fits_a_small_screen(width: int, server: Server, open_page: Any) -> None:
+def test_dashboard_fits_a_small_screen(width: int, server: Server, open_page: Any) -> None:
     page = open_page(server, viewport=PHONE | {"width": width}, has_touch=True)
     explain(page, "user:1")
     assert page.evaluate("document.documentElement.scrollWidth") <= width
@@ -389,9 +389,7 @@ def large(value: Any, name: str = "") -> Any:
 
 
 @pytest.mark.parametrize("width", [320, 390, 800])
-def test_large_numbers_and_long_names_run_over_nothing(
-    width: int, cache: Cache, server: Server, open_page: Any
-) -> None:
+def test_large_numbers_and_long_names_do_not_overflow(width: int, cache: Cache, server: Server, open_page: Any) -> None:
     cache.fail_node(2)
     page = open_page(server, viewport=PHONE | {"width": width})
     with urllib.request.urlopen(f"{server.url}api/stats.json") as answer:
@@ -410,7 +408,7 @@ def test_large_numbers_and_long_names_run_over_nothing(
     assert over == []
 
 
-def test_whole_numbers_arrive_whole_and_odd_characters_are_written_out(
+def test_integers_keep_their_precision_and_special_characters_are_escaped(
     cache: Cache, server: Server, open_page: Any
 ) -> None:
     page = open_page(server)
@@ -426,7 +424,7 @@ def test_whole_numbers_arrive_whole_and_odd_characters_are_written_out(
     assert said.isprintable()
 
 
-def test_it_says_which_process_it_shows_and_does_not_count_memory_that_is_lost(
+def test_dashboard_names_its_process_and_excludes_the_memory_of_failed_nodes(
     cache: Cache, server: Server, open_page: Any
 ) -> None:
     page = open_page(server)
@@ -437,7 +435,7 @@ def test_it_says_which_process_it_shows_and_does_not_count_memory_that_is_lost(
     wait_for_text(page, "#nodes tr:nth-child(2)", "none: it is lost")
 
 
-def test_it_can_be_used_by_keyboard(server: Server, open_page: Any) -> None:
+def test_dashboard_is_usable_by_keyboard(server: Server, open_page: Any) -> None:
     page = open_page(server)
     reached = []
     for _ in range(12):
@@ -464,7 +462,7 @@ def test_it_can_be_used_by_keyboard(server: Server, open_page: Any) -> None:
     assert unnamed == 0
 
 
-def test_a_screenshot_for_people_to_look_at(tmp_path: Path, open_page: Any) -> None:
+def test_screenshot_is_saved(tmp_path: Path, open_page: Any) -> None:
     """SCREENSHOT=docs/dashboard.png keeps it, and its top part for the README."""
     kept = os.environ.get("SCREENSHOT")
     chance = random.Random(1)

@@ -89,7 +89,7 @@ def test_the_metrics_are_those_of_stats(cache: Cache) -> None:
     assert sum(value for (name, _), value in said.items() if name == "dcc_misses_total") == stats.misses > 0
 
 
-def test_the_histogram_of_latencies_only_grows_and_ends_with_all(cache: Cache) -> None:
+def test_latency_histogram_is_cumulative_and_ends_with_the_total(cache: Cache) -> None:
     for number in range(5000):
         cache.get(f"key {number % 500}")
     said, latency = samples(cache.metrics()), cache.stats().latency["get"]
@@ -127,7 +127,7 @@ ENDINGS = ("_total", "_info", "_bucket", "_sum", "_count")
 
 
 @pytest.mark.timing
-def test_the_gauges_that_look_at_every_key_are_counted_at_most_once_a_second() -> None:
+def test_gauges_that_scan_keys_are_refreshed_at_most_once_a_second() -> None:
     with Cache(3, 1) as cache:
         counted: list[float] = []
         for number in range(5):
@@ -152,7 +152,7 @@ def get(url: str, **headers: str) -> str:
 
 
 @needs("promtool")
-def test_promtool_finds_nothing_to_complain_about(cache: Cache) -> None:
+def test_promtool_accepts_the_metrics(cache: Cache) -> None:
     with cache.serve() as server:
         text = get(server.url + "metrics", Accept="text/plain")
     checked = subprocess.run(
@@ -165,7 +165,7 @@ def families(text: str) -> set[str]:
     return {name for name, _ in samples(text)}
 
 
-def test_both_texts_have_the_same_samples(cache: Cache) -> None:
+def test_prometheus_and_openmetrics_formats_have_the_same_samples(cache: Cache) -> None:
     with cache.serve() as server:
         old = get(server.url + "metrics")
         new = get(server.url + "metrics", Accept="application/openmetrics-text; version=1.0.0, text/plain;q=0.5")
@@ -191,7 +191,7 @@ def test_the_alert_rules_are_sound() -> None:
 
 
 @needs("promtool")
-def test_the_alerts_ring_when_they_should() -> None:
+def test_alerts_fire_under_their_conditions() -> None:
     promtool("test", "rules", DOCS / "prometheus-alerts.test.yml")
 
 
@@ -207,7 +207,7 @@ def expressions(value: Any) -> Iterator[str]:
             yield from expressions(inner)
 
 
-def test_the_grafana_dashboard_and_the_alerts_ask_for_metrics_that_there_are() -> None:
+def test_grafana_dashboard_and_alerts_use_only_existing_metrics() -> None:
     with Cache() as cache:
         cache.set("in use", 1)
         known = families(cache.metrics())

@@ -100,7 +100,7 @@ def test_every_response_is_private_and_not_cacheable(path: str, server: Server) 
     assert "*" not in policy
 
 
-def test_the_page_is_one_piece_and_only_its_own_script_runs(server: Server) -> None:
+def test_page_is_self_contained_and_runs_only_its_own_script(server: Server) -> None:
     pages = [ask(server, "/") for _ in range(2)]
     texts = [body.decode() for _, _, body in pages]
     for (_, headers, _), text in zip(pages, texts, strict=True):
@@ -116,13 +116,13 @@ def test_the_page_is_one_piece_and_only_its_own_script_runs(server: Server) -> N
 @pytest.mark.parametrize(
     "path", ["/nothing", "/api", "/metrics/", "//", "/../etc/passwd", "/%2e%2e/", "/api/stats", "*"]
 )
-def test_there_is_nothing_else(path: str, server: Server) -> None:
+def test_unknown_path_is_not_found(path: str, server: Server) -> None:
     assert ask(server, path)[0] in (400, 404)
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE", "CONNECT", "BREW"])
 @pytest.mark.parametrize("path", ["/", "/api/stats.json", "/nothing"])
-def test_nothing_can_be_changed(method: str, path: str, server: Server) -> None:
+def test_write_methods_are_rejected(method: str, path: str, server: Server) -> None:
     status, headers, _ = ask(server, path, method)
     assert status in (400, 405)
     assert status == 400 or headers["allow"] == "GET, HEAD"
@@ -133,7 +133,7 @@ def test_a_body_that_comes_with_a_request_is_not_read(server: Server) -> None:
     assert raw(server, sent + bytes(10_000)).startswith(b"HTTP/1.1 405 ")
 
 
-def test_only_the_names_of_this_machine_are_answered_to(server: Server) -> None:
+def test_only_local_host_headers_are_accepted(server: Server) -> None:
     port = server.port
     for host in (
         f"127.0.0.1:{port}", f"localhost:{port}", f"LOCALHOST:{port}", f"[::1]:{port}", f"127.0.0.2:{port}",
@@ -169,13 +169,13 @@ def test_a_request_that_hides_its_host_is_refused(sent: bytes, server: Server) -
     assert not answered.endswith(b"ok\n")
 
 
-def test_a_server_that_is_open_to_others_answers_to_any_name(cache: Cache) -> None:
+def test_public_server_accepts_any_host_header(cache: Cache) -> None:
     with cache.serve("127.0.0.1", allow_remote=True) as server:
         assert ask(server, "/healthz", host="cache.example")[0] == 200
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "255.255.255.255", "0"])
-def test_other_machines_are_let_in_only_when_that_is_said(host: str, cache: Cache, server: Server) -> None:
+def test_remote_access_must_be_enabled_explicitly(host: str, cache: Cache, server: Server) -> None:
     before = threading.active_count()
     with pytest.raises(ValueError, match=r"other machines can reach.*allow_remote=True.*nothing was started"):
         # The port is taken, so nothing would be bound even without the check.
@@ -183,7 +183,7 @@ def test_other_machines_are_let_in_only_when_that_is_said(host: str, cache: Cach
     assert threading.active_count() == before
 
 
-def test_what_cannot_be_served_is_an_error(cache: Cache, server: Server) -> None:
+def test_serve_raises_for_an_unusable_address(cache: Cache, server: Server) -> None:
     with pytest.raises(OSError, match="nothing was started") as taken:
         cache.serve(port=server.port)
     assert taken.value.errno == errno.EADDRINUSE
@@ -209,7 +209,7 @@ def test_what_cannot_be_served_is_an_error(cache: Cache, server: Server) -> None
         cache.serve()
 
 
-def test_a_server_says_what_it_is(cache: Cache) -> None:
+def test_server_describes_its_address(cache: Cache) -> None:
     server = cache.serve("localhost")
     assert (server.host, server.closed) == ("localhost", False)
     assert 1 <= server.port <= 65535
@@ -224,7 +224,7 @@ def test_a_server_says_what_it_is(cache: Cache) -> None:
         __import__("pickle").dumps(server)
 
 
-def test_ipv6(cache: Cache) -> None:
+def test_server_listens_on_ipv6(cache: Cache) -> None:
     try:
         server = cache.serve("::1")
     except OSError as error:
@@ -234,7 +234,7 @@ def test_ipv6(cache: Cache) -> None:
     server.close()
 
 
-def test_stats_json_is_what_stats_says(cache: Cache, server: Server) -> None:
+def test_stats_json_agrees_with_stats(cache: Cache, server: Server) -> None:
     for number in range(100):
         cache.put(f"key {number}", number)
         cache.get(f"key {number * 2}")
@@ -251,7 +251,7 @@ def test_stats_json_is_what_stats_says(cache: Cache, server: Server) -> None:
         assert below[-1] == said["latency"][call]["count"]
 
 
-def test_ring_json_says_whose_the_hash_space_is(cache: Cache, server: Server) -> None:
+def test_ring_json_reports_ownership_of_the_hash_space(cache: Cache, server: Server) -> None:
     def ring() -> dict[str, Any]:
         return json.loads(ask(server, "/api/ring.json")[2])  # type: ignore[no-any-return]
 
@@ -277,7 +277,7 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize("key", HOSTILE, ids=lambda key: repr(key)[:30])
-def test_any_key_is_explained_as_it_is(key: str, cache: Cache, server: Server) -> None:
+def test_explain_endpoint_accepts_any_key(key: str, cache: Cache, server: Server) -> None:
     def without_times(said: dict[str, Any]) -> dict[str, Any]:
         return said | {"owners": [owner | {"age": None, "idle": None} for owner in said["owners"]]}
 
@@ -307,7 +307,7 @@ def test_any_key_is_explained_as_it_is(key: str, cache: Cache, server: Server) -
         ("?key=%ed%a0%80", "UTF-8"), ("?key=%c0%80", "UTF-8"), ("?key=" + "k" * 64_000 + "%41" * 2000, "64 KiB"),
     ],
 )  # fmt: skip
-def test_what_is_no_key_is_said_to_be_none(query: str, why: str, server: Server) -> None:
+def test_explain_endpoint_rejects_an_invalid_key(query: str, why: str, server: Server) -> None:
     status, _, body = ask(server, "/api/explain.json" + query)
     if len(query) > 65_000:
         assert status in (400, 414, 431)
@@ -316,7 +316,7 @@ def test_what_is_no_key_is_said_to_be_none(query: str, why: str, server: Server)
     assert why in json.loads(body)["error"]
 
 
-def test_a_form_writes_a_space_as_a_plus(cache: Cache, server: Server) -> None:
+def test_plus_in_a_query_is_decoded_as_a_space(cache: Cache, server: Server) -> None:
     cache.put("two words + more", 1)
     query = urllib.parse.urlencode({"other": 1, "key": "two words + more"})
     assert json.loads(ask(server, f"/api/explain.json?{query}")[2])["hit"] is True
@@ -343,7 +343,7 @@ def test_a_connection_is_kept_for_the_next_request(server: Server) -> None:
     connection.close()
 
 
-def test_what_is_too_long_is_refused_and_others_are_answered(server: Server) -> None:
+def test_oversized_request_is_rejected_without_affecting_others(server: Server) -> None:
     long = [
         b"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + b"x" * 200_000 + b"\r\n\r\n",
         b"GET /" + b"x" * 200_000 + b" HTTP/1.1\r\n\r\n",
@@ -356,7 +356,7 @@ def test_what_is_too_long_is_refused_and_others_are_answered(server: Server) -> 
         assert ask(server, "/healthz")[0] == 200
 
 
-def test_no_bytes_end_it(server: Server) -> None:
+def test_arbitrary_bytes_do_not_crash_the_server(server: Server) -> None:
     chance = random.Random(7)
     good = (
         b"GET /api/explain.json?key=user%%3A1 HTTP/1.1\r\nHost: localhost:%d\r\nConnection: close\r\n\r\n" % server.port
@@ -385,7 +385,7 @@ def test_no_bytes_end_it(server: Server) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_client_that_says_nothing_is_hung_up_on(server: Server) -> None:
+def test_idle_client_is_disconnected(server: Server) -> None:
     started = time.monotonic()
     with ExitStack() as stack:
         slow = [stack.enter_context(socket.create_connection((server.host, server.port), timeout=30)) for _ in range(3)]
@@ -400,7 +400,7 @@ def test_a_client_that_says_nothing_is_hung_up_on(server: Server) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_clients_that_ask_again_and_again_and_read_nothing_have_no_probe_reset(server: Server) -> None:
+def test_health_probes_succeed_while_clients_pipeline_without_reading(server: Server) -> None:
     asked = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n" * 50
     stop = threading.Event()
 
@@ -494,7 +494,7 @@ def test_the_memory_of_a_failed_node_is_not_counted(cache: Cache, server: Server
     assert capacity() == whole
 
 
-def test_many_threads_ask_at_once(cache: Cache, server: Server, run_threads: RunThreads) -> None:
+def test_concurrent_requests_are_answered(cache: Cache, server: Server, run_threads: RunThreads) -> None:
     def work(thread: int) -> None:
         for number in range(20):
             for path in PATHS:
@@ -508,7 +508,7 @@ def test_many_threads_ask_at_once(cache: Cache, server: Server, run_threads: Run
 
 
 @pytest.mark.timing
-def test_requests_that_are_under_way_at_its_end_are_answered(cache: Cache, run_threads: RunThreads) -> None:
+def test_requests_in_flight_are_answered_during_close(cache: Cache, run_threads: RunThreads) -> None:
     for _ in range(10):
         server = cache.serve()
         answered = []
@@ -539,7 +539,7 @@ def test_requests_that_are_under_way_at_its_end_are_answered(cache: Cache, run_t
 
 
 @pytest.mark.timing
-def test_it_ends_with_the_cache() -> None:
+def test_server_stops_when_the_cache_is_closed() -> None:
     cache = Cache()
     servers = [cache.serve() for _ in range(3)]
     kept = http.client.HTTPConnection("127.0.0.1", servers[0].port, timeout=20)
@@ -555,7 +555,7 @@ def test_it_ends_with_the_cache() -> None:
     kept.close()
 
 
-def test_it_ends_when_the_cache_is_dropped_and_goes_on_when_the_server_is() -> None:
+def test_server_stops_when_the_cache_is_dropped_but_outlives_its_handle() -> None:
     cache = Cache()
     server = cache.serve()
     port = server.port
@@ -612,7 +612,7 @@ while time.monotonic() < until:
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_it_answers_while_python_holds_the_gil(server: Server) -> None:
+def test_server_answers_while_python_holds_the_gil(server: Server) -> None:
     client = subprocess.Popen([sys.executable, "-c", CLIENT, str(server.port)], stdout=subprocess.PIPE, text=True)
     assert client.stdout
     client.stdout.readline()
@@ -696,7 +696,7 @@ is_answered.wait()
 
 @pytest.mark.parametrize("what", ENDINGS)
 @pytest.mark.timing
-def test_a_process_ends_at_once_with(what: str, run_program: RunProgram) -> None:
+def test_process_exits_promptly_with_an_http_server(what: str, run_program: RunProgram) -> None:
     program = """
 import socket, sys, threading, time, urllib.request
 from distributed_consistent_cache import Cache
@@ -710,7 +710,7 @@ urllib.request.urlopen(server.url + "metrics").read()
 
 
 @pytest.mark.skipif(not hasattr(os, "setuid"), reason="there are no limits here")
-def test_it_answers_when_no_more_threads_can_be_had(run_program: RunProgram) -> None:
+def test_server_answers_when_no_thread_can_be_started(run_program: RunProgram) -> None:
     program = f"""
         import http.client, os, resource
         from distributed_consistent_cache import Cache

@@ -76,7 +76,7 @@ def test_process_without_hits_stops_listening_until_it_would_have_hits(start, co
 
 
 @pytest.mark.parametrize("kind", ["single", "cluster", "fleet"])
-def test_families_that_pay_are_kept_and_still_invalidated(kind, connect):
+def test_key_families_with_hits_stay_in_the_near_cache_and_are_invalidated(kind, connect):
     urls = {
         "single": lambda: servers.three()[0].url,
         "cluster": lambda: topologies.shared_cluster().url,
@@ -121,7 +121,7 @@ def test_families_that_pay_are_kept_and_still_invalidated(kind, connect):
     assert near(reader).prefixes
 
 
-def test_report_says_what_was_decided_and_why(start, connect, capsys):
+def test_report_explains_the_near_cache_scope(start, connect, capsys):
     server = start()
     writer, paused = connect(server.url, prefix="shop:", near=None), connect(server.url, prefix="shop:")
     narrowed = [connect(server.url, prefix="shop:", report_keys=shows) for shows in (True, False)]

@@ -60,7 +60,7 @@ def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start, c
         assert calls(server)["scan"] == before["scan"]
 
 
-def test_clear_marker_is_stored_again_when_the_server_has_lost_it(start, connect):
+def test_clear_record_is_stored_again_when_the_server_has_lost_it(start, connect):
     server = start()
     with connect(server.url) as cache:
         cache.clear()

@@ -122,7 +122,7 @@ class BeforeScript(CountingProxy):
         return before + found + self.then(after) if found else data
 
 
-def test_evicted_staging_key_is_made_up_for(start, connect):
+def test_write_succeeds_after_its_staging_key_is_evicted(start, connect):
     server, evictions = start(), []
 
     def evict(rest):

@@ -36,7 +36,7 @@ def test_page_from_an_outdated_near_copy_is_not_stored(server):
         assert page_of(writer, ["price"], 4) == [4]
 
 
-def test_evicted_key_marker_invalidates_the_page(server):
+def test_evicted_generation_key_invalidates_the_page(server):
     with Cache.connect(server.url, near=None, **OPTIONS) as cache:
         page_of(cache, ["price"])
         [marker] = server.ask("KEYS", "*dcc:key:*")
@@ -45,7 +45,7 @@ def test_evicted_key_marker_invalidates_the_page(server):
         assert "page" not in cache
 
 
-def test_key_that_no_computation_has_used_gets_no_marker(server):
+def test_key_that_no_computation_has_used_gets_no_generation_key(server):
     with Cache.connect(server.url, **OPTIONS) as cache:
         cache.get_or_compute("price", int, ttl=60), cache.put("price", 1), cache.remove("price")
         assert server.ask("KEYS", "*dcc:key:*") == []
@@ -58,7 +58,7 @@ def test_increment_invalidates_the_page(server):
             cache.incr("likes")
 
 
-def test_markers_are_read_in_one_round_trip_and_deleted_in_that_of_the_remove(server):
+def test_generation_keys_are_read_in_one_round_trip_and_deleted_in_that_of_the_remove(server):
     keys = [f"row:{row}" for row in range(100)]
     with CountingProxy(server) as proxy, Cache.connect(proxy.url, near=None, **OPTIONS) as cache:
         page_of(cache, keys)

@@ -62,7 +62,7 @@ def test_server_without_info_stays_usable_when_it_cannot_start_a_fleet(start, co
         assert cache.put("key", 1)
 
 
-def test_cache_works_without_time_and_says_so(start, connect):
+def test_cache_works_without_the_time_command_and_reports_it(start, connect):
     server = start("--rename-command", "TIME", "")
     check_every_kind_of_call(server.url)
     with connect(server.url) as cache:
@@ -165,7 +165,7 @@ def test_reads_do_not_wait_behind_a_paused_write(start):
         assert "new" in cache
 
 
-def test_denied_read_is_a_miss_with_advice_and_other_calls_go_on(start, connect):
+def test_denied_read_is_a_miss_with_advice_and_other_calls_work(start, connect):
     server = start(*user())
     with connect(as_user(server), near=None) as cache:
         assert cache.put("kept", "Ada")

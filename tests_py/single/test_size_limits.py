@@ -34,7 +34,7 @@ def test_value_above_the_servers_limit_is_too_large_and_harms_no_other_call(star
         assert cache.servers()[0].state == "live"
 
 
-def test_bulk_write_is_cut_to_fit_the_query_buffer(start, is_async, connect):
+def test_bulk_write_is_split_to_fit_the_query_buffer(start, is_async, connect):
     server = start("--client-query-buffer-limit", "1mb")
     values = {f"key {number}": random.randbytes(100_000) for number in range(80)}
     with connect(server.url, near=None) as cache:

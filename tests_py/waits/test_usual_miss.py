@@ -57,7 +57,7 @@ def test_miss_with_options_makes_no_computation(connect, style, monkeypatch):
     assert not stored.get_many(["ada", "nobody"])
 
 
-def test_markers_outlive_a_value_with_a_long_ttl(connect, style):
+def test_generation_keys_outlive_a_value_with_a_long_ttl(connect, style):
     cache, year = connect(), 365 * 86_400
     memoized = cache.memoize(ttl=year, tags=["long"])(style.function(lambda: 1))
     cache.clear_tag("long")

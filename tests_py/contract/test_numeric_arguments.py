@@ -44,7 +44,9 @@ INTS: list[Callable[[int], Any]] = [Index, numpy.int64, numpy.uint64, numpy.int8
 
 
 @pytest.mark.parametrize("kind", INTS, ids=lambda kind: kind.__name__)
-def test_what_has_index_is_an_int(kind: Callable[[int], Any], cache: Cache, make_cache: MakeCache) -> None:
+def test_object_with_dunder_index_is_accepted_as_an_int(
+    kind: Callable[[int], Any], cache: Cache, make_cache: MakeCache
+) -> None:
     assert cache.put("key", 1, kind(5))
     assert cache.get("key") == (1, 5)
     assert type(cache.get("key")[1]) is int
@@ -65,7 +67,7 @@ def test_what_has_index_is_an_int(kind: Callable[[int], Any], cache: Cache, make
         assert 30 < left <= 60
 
 
-def test_an_index_is_asked_for_once_in_a_call(cache: Cache) -> None:
+def test_dunder_index_is_called_once_per_call(cache: Cache) -> None:
     asked = []
 
     class Counts:
@@ -149,7 +151,7 @@ NO_NUMBERS: list[Any] = [
 
 
 @pytest.mark.parametrize("given", NO_NUMBERS, ids=range(len(NO_NUMBERS)))
-def test_what_only_looks_like_a_number_is_none(given: Any, cache: Cache, make_cache: MakeCache, state: State) -> None:
+def test_number_lookalike_is_rejected(given: Any, cache: Cache, make_cache: MakeCache, state: State) -> None:
     before = state(cache)
     is_time = isinstance(given, datetime.date | numpy.datetime64)
     advice = r"Pass cache\.now" if is_time else "For an expiry time, pass ttl=$"
@@ -178,7 +180,7 @@ class BrokenError(Exception):
     """What the objects below raise."""
 
 
-def test_what_an_index_raises_comes_through(cache: Cache, make_cache: MakeCache, state: State) -> None:
+def test_exception_from_dunder_index_propagates(cache: Cache, make_cache: MakeCache, state: State) -> None:
     class Broken:
         def __index__(self) -> int:
             raise BrokenError
@@ -316,7 +318,7 @@ def check_messages(call: Callable[[Any], Any]) -> None:
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_message_is_short_and_harmless_whatever_was_given(
+def test_error_message_is_short_and_escaped_for_any_argument(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ignored: list[Any], make_cache: MakeCache
 ) -> None:
     def call(given: Any) -> None:
@@ -329,7 +331,7 @@ def test_a_message_is_short_and_harmless_whatever_was_given(
 
 
 @pytest.mark.parametrize("name", ARGUMENTS)
-def test_so_is_that_of_a_cache_that_cannot_be_made(name: str, ignored: list[Any], make_cache: MakeCache) -> None:
+def test_constructor_error_message_is_short_and_escaped(name: str, ignored: list[Any], make_cache: MakeCache) -> None:
     check_messages(lambda given: make_cache(**{name: given}).close())
     assert ignored == []
 
@@ -357,7 +359,7 @@ def test_the_text_of_a_foreign_error_is_truncated_and_escaped(cache: Cache, igno
     assert ignored == []
 
 
-def test_a_cache_is_true_whatever_it_holds_and_whether_or_not_it_is_closed(cache: Cache) -> None:
+def test_cache_is_truthy_even_when_empty_or_closed(cache: Cache) -> None:
     assert bool(cache) is True
     assert (cache or None) is cache
     cache.put("key", 1)

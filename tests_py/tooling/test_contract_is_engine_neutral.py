@@ -41,7 +41,7 @@ def words_of_one_engine(source: str) -> Iterator[tuple[int, str]]:
 
 
 @pytest.mark.parametrize("path", TESTS, ids=lambda path: path.name)
-def test_no_test_of_the_contract_knows_an_engine(path: Path) -> None:
+def test_contract_tests_use_no_engine_specific_name(path: Path) -> None:
     found = [f"{path.name}:{line}: {word}" for line, word in words_of_one_engine(path.read_text(encoding="utf-8"))]
     assert found == [], "it is for `embedded/`, or for a fixture of `contract/conftest.py`"
 
@@ -57,10 +57,10 @@ def test_no_test_of_the_contract_knows_an_engine(path: Path) -> None:
         "from support.helpers import copies, state",
     ],
 )
-def test_such_a_word_is_found(source: str) -> None:
+def test_engine_specific_name_is_detected(source: str) -> None:
     assert list(words_of_one_engine(source))
 
 
-def test_these_are_words_of_a_cache() -> None:
+def test_engine_specific_names_exist_on_cache() -> None:
     assert set(dir(Cache)) >= MEMBERS
     assert all(name in (Cache.__doc__ or "") for name in ARGUMENTS)

@@ -68,7 +68,7 @@ def write_over_what_is_ahead() -> None:
         assert cache.get(f"key {number}")[0] == "new"
 
 
-def test_a_warning_of_a_clock_that_is_ahead_says_what_became_of_the_cache_if_it_is_an_error(
+def test_clock_skew_warning_raised_as_an_error_reports_the_state_of_the_cache(
     run_program: RunProgram,
 ) -> None:
     elsewhere(refuse_what_is_ahead, run_program)

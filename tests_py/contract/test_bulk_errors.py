@@ -67,7 +67,7 @@ def done(cache: Cache, verb: str) -> set[str]:
 @pytest.mark.parametrize("at", PLACES)
 @pytest.mark.parametrize("wrong", WRONG_KEYS)
 @pytest.mark.parametrize("verb", VERBS)
-def test_a_wrong_key_is_named_with_how_many_were_done(verb: str, wrong: str, at: int, cache: Cache) -> None:
+def test_invalid_key_error_names_the_key_and_the_progress(verb: str, wrong: str, at: int, cache: Cache) -> None:
     call, one, word = VERBS[verb]
     key, error, shown = WRONG_KEYS[wrong]
     if verb != "put_many":
@@ -126,7 +126,7 @@ class DetailedError(Exception):
 
 @pytest.mark.parametrize("at", [0, 1, 2, 300])
 @pytest.mark.parametrize("verb", VERBS)
-def test_what_an_iterable_raises_stays_what_it_is_and_says_how_many_were_done(verb: str, at: int, cache: Cache) -> None:
+def test_iterable_error_propagates_and_reports_the_progress(verb: str, at: int, cache: Cache) -> None:
     call, one, word = VERBS[verb]
     failures: dict[str, BaseException] = {
         "text": RuntimeError("the source failed"),
@@ -167,7 +167,7 @@ def test_what_an_iterable_raises_stays_what_it_is_and_says_how_many_were_done(ve
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_the_usual_errors_of_a_source_say_it_in_their_text_and_keep_what_they_are(verb: str, cache: Cache) -> None:
+def test_common_iterable_errors_keep_their_type_and_report_progress_in_the_message(verb: str, cache: Cache) -> None:
     call, one, word = VERBS[verb]
     said = f"{verb} stopped after 3 {one}s: they are {word}, and nothing after them"
     failures: list[tuple[BaseException, str, dict[str, Any]]] = [
@@ -253,7 +253,7 @@ def test_an_error_of_a_nested_bulk_call_describes_both_calls(cache: Cache, make_
 
 
 @pytest.mark.parametrize("at", [0, 1, 300])
-def test_an_error_that_a_value_raises_for_a_reason_of_its_own_names_the_key(at: int, cache: Cache) -> None:
+def test_exception_raised_by_a_value_names_the_key(at: int, cache: Cache) -> None:
     class Fails:
         def __reduce__(self) -> Any:
             raise failure
@@ -281,7 +281,7 @@ def test_refused_items_are_not_reported_as_written(cache: Cache) -> None:
         put_many(cache, keys())
 
 
-def test_a_warning_that_is_an_error_says_what_is_written(cache: Cache) -> None:
+def test_warning_raised_as_an_error_reports_the_written_items(cache: Cache) -> None:
     for old, new in ({"timestamp": 10**18}, {}), ({}, {"timestamp": 5}):
         keys = [f"{old} {key}" for key in names(5000)]
         known = keys[200:400]
@@ -304,7 +304,7 @@ def test_a_warning_that_is_an_error_says_what_is_written(cache: Cache) -> None:
         assert [cache.get(key)[0] for key in done] == ["old" if key in known else "new" for key in done]
 
 
-def test_what_a_source_raises_is_not_lost_to_a_warning_that_is_an_error(cache: Cache) -> None:
+def test_iterable_error_takes_precedence_over_a_warning_raised_as_an_error(cache: Cache) -> None:
     cache.put("known", "old")
 
     def keys() -> Iterator[str]:
@@ -318,7 +318,7 @@ def test_what_a_source_raises_is_not_lost_to_a_warning_that_is_an_error(cache: C
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_ctrl_c_says_how_many_were_done(verb: str, cache: Cache) -> None:
+def test_ctrl_c_reports_the_progress(verb: str, cache: Cache) -> None:
     call, one, word = VERBS[verb]
 
     def keys() -> Iterator[str]:
@@ -339,7 +339,7 @@ def test_ctrl_c_says_how_many_were_done(verb: str, cache: Cache) -> None:
         assert set(cache) == set(names(int(found[1])))
 
 
-def test_a_call_that_is_closed_in_the_middle_says_how_far_it_came(cache: Cache) -> None:
+def test_close_during_a_bulk_call_reports_the_progress(cache: Cache) -> None:
     def keys() -> Iterator[str]:
         yield from names(300)
         cache.close()
@@ -392,7 +392,7 @@ def test_on_error_is_for_values_and_not_for_keys(with_unreadable: Cache) -> None
 
 
 @pytest.mark.parametrize(("given", "error"), [("ignore", ValueError), ("", ValueError), (None, None), (1, TypeError)])
-def test_another_on_error_is_refused(given: Any, error: type[Exception] | None, cache: Cache) -> None:
+def test_unknown_on_error_is_rejected(given: Any, error: type[Exception] | None, cache: Cache) -> None:
     if error is None:
         assert cache.get_many([], on_error=given) == {}
         return
@@ -400,9 +400,7 @@ def test_another_on_error_is_refused(given: Any, error: type[Exception] | None, 
         cache.get_many(["key"], on_error=given)
 
 
-def test_a_value_that_was_changed_is_skipped_like_one_of_a_class_that_is_gone(
-    make_cache: MakeCache, reopen: MakeCache
-) -> None:
+def test_tampered_value_is_skipped_like_one_of_a_missing_class(make_cache: MakeCache, reopen: MakeCache) -> None:
     signed = make_cache(signing_key=b"k" * 16)
     signed.put_many({"a": 1, "b": 2}, 1)
     unsigned = reopen(signed, signing_key=None)

@@ -7,14 +7,14 @@ import pytest
 DAY = 86_400
 
 
-def test_marker_of_a_tag_expires_after_its_longest_value(cache, style):
+def test_generation_key_of_a_tag_expires_after_its_longest_value(cache, style):
     for number, ttl in enumerate((60, 30 * DAY, 60)):
         style.run(style.of(cache).get_or_compute(f"row {number}", style.function(int), ttl=ttl, tags=["rows"]))
         assert max(cache.ttl(f"row {each}") for each in range(number + 1)) < cache.ttl("dcc:tag:rows") < 90 * DAY
     assert cache.get("row 0")[0] == 0
 
 
-def test_markers_of_nested_namespaces_outlive_every_kind_of_write(cache, style):
+def test_generation_keys_of_nested_namespaces_outlive_every_kind_of_write(cache, style):
     inner = style.of(cache).namespace("shop").namespace("rows")
     writes = [
         lambda ttl: inner.put("a", 1, ttl=ttl),
@@ -36,20 +36,20 @@ def test_markers_of_nested_namespaces_outlive_every_kind_of_write(cache, style):
     assert style.run(inner.get("b"))[0] == 1
 
 
-def test_markers_do_not_expire_while_a_value_has_no_ttl(cache):
+def test_generation_keys_do_not_expire_while_a_value_has_no_ttl(cache):
     cache.namespace("shop").get_or_compute("row", int, ttl=60, tags=["rows"])
     cache.namespace("shop").get_or_compute("constant", int, ttl=math.inf, tags=["rows"])
     assert (cache.ttl("dcc:tag:rows"), cache.ttl("dcc:namespace:shop")) == (None, None)
 
 
-def test_markers_outlive_the_default_ttl(make_cache):
+def test_generation_keys_outlive_the_default_ttl(make_cache):
     cache = make_cache(default_ttl=10 * DAY)
     cache.namespace("shop").get_or_compute("row", int, tags=["rows"], ttl=None)
     assert 10 * DAY < cache.ttl("dcc:tag:rows") < 30 * DAY
     assert 10 * DAY < cache.ttl("dcc:namespace:shop") < 30 * DAY
 
 
-def test_markers_of_unused_tags_and_namespaces_expire(cache, style):
+def test_generation_keys_of_unused_tags_and_namespaces_expire(cache, style):
     style.run(style.of(cache).clear_tag("rows"))
     style.run(style.of(cache).namespace("shop").clear())
     assert [0 < cache.ttl(key) <= 3600 for key in cache] == [True, True]
@@ -61,13 +61,13 @@ def test_namespace_names_the_method_when_ttl_is_missing(cache, style, method, ke
         style.run(getattr(style.of(cache).namespace("shop"), method)(keys, style.function(dict)))
 
 
-def test_reading_a_namespace_creates_no_marker(cache, style):
+def test_reading_a_namespace_creates_no_generation_key(cache, style):
     inner = style.of(cache).namespace("shop").namespace("rows")
     assert (style.run(inner.get("row")), style.run(inner.get_many(["row"]))) == ((None, -1), {})
     assert list(cache) == []
 
 
-def test_values_stay_invalid_when_their_markers_are_created_again(cache):
+def test_values_stay_invalid_when_their_generation_keys_are_created_again(cache):
     shop = cache.namespace("shop")
     for number in range(5):
         shop.put(f"row {number}", "old")

@@ -64,7 +64,7 @@ def test_status_shows_the_nodes(cache: Cache, url: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["key 7", "absent", "schlüssel & wert=?#%", "", "键 " * 100])
-def test_explain_says_what_the_cache_says(key: str, cache: Cache, url: str) -> None:
+def test_explain_command_agrees_with_the_method(key: str, cache: Cache, url: str) -> None:
     if key not in {"key 7", "absent"}:
         cache.put(key, 1)
     done = run("explain", "--url", url, "--", key)
@@ -88,7 +88,7 @@ def test_metrics_are_those_that_prometheus_scrapes(url: str) -> None:
     assert sum(value for name, value in samples.items() if name.startswith("dcc_hits_total")) == 100
 
 
-def test_top_prints_one_look_after_the_other_where_there_is_no_terminal(url: str) -> None:
+def test_top_appends_frames_without_a_terminal(url: str) -> None:
     done = run("top", "--url", url, "--interval", "0.2", "--count", "3")
     assert (done.returncode, done.stderr) == (0, "")
     assert "\x1b" not in done.stdout
@@ -161,7 +161,7 @@ def answering(body: bytes, reason: str | None = None, **headers: str) -> Iterato
 
 @pytest.mark.parametrize("command", [["status"], ["explain", "key 7"], ["metrics"], ["top", "--count", "1"]], ids=str)
 @pytest.mark.parametrize("name", ["http_proxy", "HTTP_PROXY", "all_proxy"])
-def test_this_machine_is_asked_without_a_proxy(
+def test_localhost_is_requested_without_a_proxy(
     name: str, command: list[str], url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for variable in [variable for variable in os.environ if "proxy" in variable.lower()]:
@@ -187,7 +187,7 @@ def check_plain(done: "subprocess.CompletedProcess[str]") -> None:
 
 
 @pytest.mark.parametrize("as_json", [False, True])
-def test_what_a_server_says_is_never_printed_raw(as_json: bool, cache: Cache, url: str) -> None:
+def test_server_text_is_escaped(as_json: bool, cache: Cache, url: str) -> None:
     flags = ["--json"] if as_json else []
     stats = json.loads(run("status", "--json", url=url).stdout)
     explained = json.loads(run("explain", "--json", "key 7", url=url).stdout)
@@ -213,7 +213,7 @@ def test_what_a_server_says_is_never_printed_raw(as_json: bool, cache: Cache, ur
     check_plain(run("snapshot", "info", *flags, f"/nowhere/{odd}"))
 
 
-def test_an_answer_that_never_ends_or_leads_elsewhere_is_no_answer(url: str) -> None:
+def test_endless_or_redirecting_response_is_rejected(url: str) -> None:
     with answering(b" " * 2**24 + b"{}") as there:
         done = run("status", "--url", there)
         assert (done.returncode, done.stdout) == (1, "")
@@ -224,7 +224,7 @@ def test_an_answer_that_never_ends_or_leads_elsewhere_is_no_answer(url: str) -> 
         assert "answers 302" in done.stderr
 
 
-def test_whole_numbers_arrive_whole(cache: Cache, url: str) -> None:
+def test_large_integers_keep_their_precision(cache: Cache, url: str) -> None:
     cache.put("large", 1, timestamp=2**63 - 1)
     assert str(2**63 - 1) in run("explain", "large", url=url).stdout
     assert json.loads(run("explain", "--json", "large", url=url).stdout)["timestamp"] == 2**63 - 1
@@ -254,7 +254,7 @@ def test_streams_that_are_closed_or_full_leave_no_traceback(closed: str, command
 @pytest.mark.parametrize(
     "command", [["status"], ["explain", "key"], ["metrics"], ["top"]], ids=lambda command: command[0]
 )
-class TestWhereThereIsNoCache:
+class TestWithoutACache:
     def test_an_unreachable_cache_is_reported(self, command: list[str]) -> None:
         unused = f"http://127.0.0.1:{free_port()}"
         done = run(*command, "--url", unused)
@@ -279,7 +279,7 @@ class TestWhereThereIsNoCache:
             "http://a:0",
         ],
     )
-    def test_it_is_no_url(self, command: list[str], wrong: str) -> None:
+    def test_invalid_url_is_reported(self, command: list[str], wrong: str) -> None:
         for done in (run(*command, "--url", wrong), run(*command, url=wrong)):
             assert done.returncode == 2
             assert f"'{wrong}' is not a URL like http://127.0.0.1:8080" in done.stderr
@@ -298,7 +298,7 @@ class TestWhereThereIsNoCache:
         ],
         ids=["html", "empty", "list", "bytes", "deep", "other", "digits", "types"],
     )  # fmt: skip
-    def test_something_else_answers(self, command: list[str], answer: bytes) -> None:
+    def test_response_of_another_service_is_reported(self, command: list[str], answer: bytes) -> None:
         with answering(answer) as there:
             done = run(*command, "--url", there)
         if command == ["metrics"] and answer != b"\xff\xfe":
@@ -338,7 +338,7 @@ def test_wrong_usage_exits_with_2(wrong: list[str]) -> None:
 
 
 @pytest.mark.parametrize("command", ["status", "explain", "metrics", "top", "bench"])
-def test_help_says_what_it_does_and_its_exit_codes(command: str) -> None:
+def test_help_has_a_description_and_the_exit_codes(command: str) -> None:
     done = run(command, "--help")
     assert done.returncode == 0
     assert "xit code:" in done.stdout

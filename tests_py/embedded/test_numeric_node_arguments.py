@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from contract.test_numbers_of_any_kind import INTS, NO_NUMBERS, check_messages
+from contract.test_numeric_arguments import INTS, NO_NUMBERS, check_messages
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._core import key_hash, run_scenario, shrink, simulate, snapshot_info, verify_snapshot
 
@@ -19,7 +19,7 @@ def cache() -> Cache:
 
 
 @pytest.mark.parametrize("kind", INTS, ids=lambda kind: kind.__name__)
-def test_what_has_index_is_an_int(kind: Callable[[int], Any], cache: Cache) -> None:
+def test_object_with_dunder_index_is_accepted_as_an_int(kind: Callable[[int], Any], cache: Cache) -> None:
     cache.fail_node(kind(1))
     cache.recover_node(kind(1))
     cache.cut([kind(0)], [kind(1), kind(2)])
@@ -73,7 +73,7 @@ CALLS: dict[str, Callable[[Cache, Any], Any]] = {
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_message_is_short_and_harmless_whatever_was_given(
+def test_error_message_is_short_and_escaped_for_any_argument(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ignored: list[Any]
 ) -> None:
     def call(given: Any) -> None:
@@ -86,7 +86,7 @@ def test_a_message_is_short_and_harmless_whatever_was_given(
 
 
 @pytest.mark.parametrize("given", NO_NUMBERS, ids=range(len(NO_NUMBERS)))
-def test_what_only_looks_like_a_number_is_no_count_of_nodes(given: Any) -> None:
+def test_number_lookalike_is_rejected_as_a_node_count(given: Any) -> None:
     if isinstance(given, str) and given.isdigit():
         # A setting may be text.
         assert len(Cache(given).nodes()) == 5

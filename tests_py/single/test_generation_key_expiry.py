@@ -6,7 +6,7 @@ from support import servers
 
 
 @pytest.mark.parametrize("options", [{}, {"ttl": lambda _: 60}], ids=["default ttl", "ttl function"])
-def test_marker_of_invalidate_all_expires_when_the_cache_has_a_default_ttl(options, connect):
+def test_generation_key_of_invalidate_all_expires_when_the_cache_has_a_default_ttl(options, connect):
     server = servers.Server()
     try:
         with connect(server.url, default_ttl=60) as cache:

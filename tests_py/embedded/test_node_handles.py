@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from contract import test_compression, test_plain_data_only, test_signing
-from contract.test_foreign_errors import KINDS, SlowToRead, SlowToWrite
+from contract.test_exception_propagation import KINDS, SlowToRead, SlowToWrite
 from contract.test_large_values import SIZES
+from contract.test_mutation_during_put import MUTATIONS, Runs
 from contract.test_newest_wins import BUNCHES, STORIES, do
-from contract.test_numbers_of_any_kind import LIVES
+from contract.test_numeric_arguments import LIVES
 from contract.test_serialization_errors import UNPICKLABLE, FailsToUnpickle
 from contract.test_values import LENGTHS, LONG_LENGTHS, MUTABLE, OBJECTS, change, is_same
-from contract.test_values_that_change import MUTATIONS, Runs
 from distributed_consistent_cache import Cache, SerializationError
 from support.helpers import state
 
@@ -50,7 +50,7 @@ def test_all_nodes_agree_after_each_write(story: str, cache: Cache) -> None:
 
 @pytest.mark.filterwarnings("ignore:.* with the same timestamp:distributed_consistent_cache.TimestampWarning")
 @pytest.mark.parametrize("bunch", BUNCHES)
-def test_every_order_of_arrival_ends_the_same_on_every_node(bunch: list[Any]) -> None:
+def test_nodes_converge_for_every_write_order(bunch: list[Any]) -> None:
     ends = set()
     for order in permutations(bunch):
         cache = Cache(NODES, NODES, gossip_interval=None)
@@ -60,14 +60,14 @@ def test_every_order_of_arrival_ends_the_same_on_every_node(bunch: list[Any]) ->
     assert len(ends) == 1
 
 
-def test_the_default_replaces_the_none_of_a_miss_and_of_nothing_else(cache: Cache) -> None:
+def test_default_is_returned_only_for_a_miss(cache: Cache) -> None:
     default = object()
     assert cache.node(0).get("key", default) == (default, -1)
     cache.put("key", None, 3)
     assert cache.node(0).get("key", default) == (None, 3)
 
 
-def test_a_remove_without_a_timestamp_shuts_out_no_later_version(cache: Cache) -> None:
+def test_remove_without_a_timestamp_does_not_block_a_later_version(cache: Cache) -> None:
     for later in (6, 5_000, 1_700_000_000):
         assert cache.put("key", "before", timestamp=later - 1)
         assert cache.node(0).remove("key")
@@ -77,7 +77,7 @@ def test_a_remove_without_a_timestamp_shuts_out_no_later_version(cache: Cache) -
 
 
 @pytest.mark.parametrize("number", range(len(OBJECTS)))
-def test_an_object_comes_back_from_every_node(number: int, cache: Cache) -> None:
+def test_an_object_round_trips_on_every_node(number: int, cache: Cache) -> None:
     value = OBJECTS[number]
     for node in range(NODES):
         assert cache.node(node).put("key", value) is True
@@ -88,7 +88,7 @@ def test_an_object_comes_back_from_every_node(number: int, cache: Cache) -> None
 
 
 @pytest.mark.parametrize("kind", [bytes, bytearray, str])
-def test_a_value_of_any_length_comes_back_from_every_node(kind: Any, cache: Cache) -> None:
+def test_a_value_of_any_length_round_trips_on_every_node(kind: Any, cache: Cache) -> None:
     for length in {*LENGTHS, *LONG_LENGTHS, *SIZES}:
         value = "é" * (length // 2) if kind is str else kind(length)
         cache.put("key", value)
@@ -96,7 +96,7 @@ def test_a_value_of_any_length_comes_back_from_every_node(kind: Any, cache: Cach
 
 
 @pytest.mark.parametrize("arguments", [{"compression": "zstd"}, {"compression": None}, {"signing_key": b"k" * 16}])
-def test_a_packed_or_signed_value_comes_back_from_every_node(arguments: dict[str, Any]) -> None:
+def test_compressed_or_signed_value_round_trips_on_every_node(arguments: dict[str, Any]) -> None:
     with Cache(NODES, NODES, "16MiB", gossip_interval=None, **arguments) as cache:
         for name, value in {**test_compression.VALUES, **test_signing.VALUES}.items():
             cache.put(name, value, 1)
@@ -111,7 +111,7 @@ def test_a_serializer_reads_for_every_node() -> None:
 
 
 @pytest.mark.parametrize("number", range(len(test_plain_data_only.PLAIN)))
-def test_plain_data_comes_back_from_every_node(number: int) -> None:
+def test_plain_data_round_trips_on_every_node(number: int) -> None:
     value = test_plain_data_only.PLAIN[number]
     with Cache(NODES, NODES, "16MiB", gossip_interval=None, decode="plain") as cache:
         cache.put("key", value, 1)
@@ -120,7 +120,7 @@ def test_plain_data_comes_back_from_every_node(number: int) -> None:
 
 
 @pytest.mark.parametrize("name", test_plain_data_only.NOT_PLAIN)
-def test_a_node_refuses_what_is_not_plain(name: str) -> None:
+def test_node_rejects_non_plain_data(name: str) -> None:
     with Cache(NODES, NODES, gossip_interval=None, decode="plain") as cache:
         cache.put("the key", test_plain_data_only.NOT_PLAIN[name], 1)
         with pytest.raises(SerializationError, match=f'"the key".*would import {name}.*decode="plain"'):
@@ -128,7 +128,7 @@ def test_a_node_refuses_what_is_not_plain(name: str) -> None:
 
 
 @pytest.mark.parametrize("number", range(len(MUTABLE)))
-def test_changing_what_a_node_gave_never_changes_what_it_has(number: int, cache: Cache) -> None:
+def test_mutating_a_returned_value_does_not_change_the_node(number: int, cache: Cache) -> None:
     value = copy.deepcopy(MUTABLE[number])
     cache.node(0).put("key", value, 1)
     change(value)
@@ -139,7 +139,7 @@ def test_changing_what_a_node_gave_never_changes_what_it_has(number: int, cache:
 
 @pytest.mark.parametrize("size", [10, 20_000, 65_536, 1 << 20])
 @pytest.mark.parametrize("mutation", MUTATIONS)
-def test_what_a_node_stores_is_what_the_value_was_when_pickle_met_it(mutation: str, size: int, cache: Cache) -> None:
+def test_node_stores_a_value_as_it_was_when_pickled(mutation: str, size: int, cache: Cache) -> None:
     buffer = bytearray(b"x" * size)
     assert cache.node(0).put("key", [buffer, Runs(lambda: MUTATIONS[mutation](buffer)), "end"])
     assert held(cache)[0] == [bytearray(b"x" * size), 7, "end"]
@@ -175,7 +175,7 @@ def test_a_value_that_cannot_be_unpickled_stays_on_its_nodes(cache: Cache) -> No
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="an alarm is what raises here")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("call", ["put", "get"])
-def test_what_a_signal_handler_raises_comes_through_as_it_is(call: str, kind: Any, alarm: Any, cache: Cache) -> None:
+def test_signal_handler_exception_propagates_unchanged(call: str, kind: Any, alarm: Any, cache: Cache) -> None:
     cache.put_many({"key": "old", "slow": SlowToRead()}, 5)
     error = kind("not this value")
     alarm(error)
@@ -193,7 +193,7 @@ def test_a_ttl_is_a_number_or_a_timedelta(ttl: Any, cache: Cache) -> None:
     assert 30 < left <= 60.001
 
 
-def test_a_default_counts_where_nothing_else_is_said() -> None:
+def test_default_ttl_applies_when_no_ttl_is_given() -> None:
     with Cache(NODES, default_ttl=100, gossip_interval=None) as cache:
         cache.node(0).put("default", 1)
         cache.node(0).put("own", 1, ttl=10)

@@ -81,7 +81,7 @@ CALLS: dict[str, Callable[[Cache], Any]] = {
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("call", CALLS)
-def test_what_a_signal_handler_raises_comes_through_as_it_is(call: str, kind: Any, alarm: Any, cache: Cache) -> None:
+def test_signal_handler_exception_propagates_unchanged(call: str, kind: Any, alarm: Any, cache: Cache) -> None:
     cache.put_many({"key": "old", "other": 1, "slow": SlowToRead()}, 5)
     error = kind("not this value")
     alarm(error)
@@ -93,7 +93,7 @@ def test_what_a_signal_handler_raises_comes_through_as_it_is(call: str, kind: An
 
 
 @pytest.mark.parametrize("kind", [TimeLimit, MemoryError, KeyboardInterrupt])
-def test_so_it_does_while_a_serializer_works(kind: Any, alarm: Any, make_cache: MakeCache) -> None:
+def test_signal_handler_exception_propagates_from_a_serializer(kind: Any, alarm: Any, make_cache: MakeCache) -> None:
     cache = make_cache(serializer=Slow)
     cache.put("key", "slow to read", 5)
     calls: list[Callable[[], Any]] = [
@@ -111,7 +111,7 @@ def test_so_it_does_while_a_serializer_works(kind: Any, alarm: Any, make_cache: 
     assert list(cache) == ["key"]
 
 
-def test_so_it_does_with_values_of_a_cache_before_this_one(
+def test_signal_handler_exception_propagates_from_reading_another_clients_value(
     alarm: Any, make_cache: MakeCache, reopen: MakeCache
 ) -> None:
     key = b"a secret of 16 bytes"
@@ -123,7 +123,7 @@ def test_so_it_does_with_values_of_a_cache_before_this_one(
         again.get("key")
 
 
-def test_what_another_thread_raises_in_this_one_comes_through(cache: Cache) -> None:
+def test_asynchronous_thread_exception_propagates(cache: Cache) -> None:
     import ctypes
 
     raised = list[str]()
@@ -151,7 +151,7 @@ def test_what_another_thread_raises_in_this_one_comes_through(cache: Cache) -> N
     assert raised == ["TimeLimit"]
 
 
-def test_a_value_that_raises_for_a_reason_of_its_own_raises_that(cache: Cache) -> None:
+def test_exception_raised_by_a_value_propagates(cache: Cache) -> None:
     class Full:
         def __init__(self, kind: Any) -> None:
             self.kind = kind
@@ -169,7 +169,7 @@ def test_a_value_that_raises_for_a_reason_of_its_own_raises_that(cache: Cache) -
     assert len(cache) == 0
 
 
-def test_a_value_that_changes_while_it_is_pickled_is_no_value(cache: Cache) -> None:
+def test_value_that_changes_during_pickling_is_rejected(cache: Cache) -> None:
     # Pickle itself says so, by a RuntimeError.
     class Grows:
         def __reduce__(self) -> Any:

@@ -58,7 +58,7 @@ OTHERS = [
 ]
 
 
-def test_files_of_others_stay_and_what_a_killed_process_left_goes(tmp_path: Path) -> None:
+def test_save_removes_abandoned_temporary_files_and_no_others(tmp_path: Path) -> None:
     own = [".cache.999999-0.dccache", f".cache.{os.getpid()}-999999.dccache"]
     for name in [*OTHERS, *own]:
         (tmp_path / name).write_bytes(b"precious")
@@ -80,7 +80,7 @@ def test_files_of_others_stay_and_what_a_killed_process_left_goes(tmp_path: Path
     assert all((tmp_path / name).read_bytes() == b"precious" for name in OTHERS)
 
 
-def test_what_a_living_process_writes_stays_however_old_it_is(tmp_path: Path) -> None:
+def test_save_keeps_an_old_temporary_file_of_a_running_process(tmp_path: Path) -> None:
     fcntl = pytest.importorskip("fcntl")
     path = tmp_path / ".cache.999999-0.dccache"
     path.write_bytes(b"half")
@@ -124,7 +124,7 @@ print([line for line in said if "cannot be synced" in line and "power failure" i
     assert run_program(program) == "2\n2\nTrue\n"
 
 
-def test_a_link_is_followed_also_to_where_nothing_is(tmp_path: Path) -> None:
+def test_save_follows_a_symlink_even_if_it_dangles(tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
     (tmp_path / "link").symlink_to("folder/target")
     (tmp_path / "further").symlink_to("link")
@@ -141,7 +141,7 @@ def test_a_link_is_followed_also_to_where_nothing_is(tmp_path: Path) -> None:
     assert raised.value.errno == errno.ELOOP
 
 
-def test_what_is_no_file_is_left_as_it_is(tmp_path: Path) -> None:
+def test_save_does_not_replace_a_special_file(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     devices = [path for path in (Path("/dev/null"), Path("/dev/full")) if path.is_char_device()]
     for path in (tmp_path / "pipe", *devices, tmp_path):
@@ -153,7 +153,7 @@ def test_what_is_no_file_is_left_as_it_is(tmp_path: Path) -> None:
     assert names_in(tmp_path) == ["pipe"]
 
 
-def test_names_of_any_kind(tmp_path: Path) -> None:
+def test_any_file_name_is_accepted(tmp_path: Path) -> None:
     class Named:
         def __init__(self, name: Any) -> None:
             self.name = name
@@ -203,7 +203,7 @@ def test_a_replaced_file_keeps_its_mode_and_its_owner(tmp_path: Path) -> None:
     assert held(path) == 11
 
 
-def test_a_cut_file_changes_nothing_wherever_it_is_cut(tmp_path: Path) -> None:
+def test_truncated_snapshot_changes_nothing(tmp_path: Path) -> None:
     path, cut = tmp_path / "cache", tmp_path / "cut"
     filled(2000).save(path)
     whole = path.read_bytes()
@@ -216,7 +216,7 @@ def test_a_cut_file_changes_nothing_wherever_it_is_cut(tmp_path: Path) -> None:
     assert len(cache) == 1
 
 
-def test_a_huge_file_with_holes_is_refused_at_once(tmp_path: Path) -> None:
+def test_huge_sparse_file_is_rejected_at_once(tmp_path: Path) -> None:
     path = tmp_path / "cache"
     for start in (b"", (lambda: (filled(5).save(path), path.read_bytes()[:200])[1])()):
         with path.open("wb") as file:
@@ -250,7 +250,7 @@ def test_many_threads_save_to_one_path(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_ctrl_c_leaves_the_old_file_and_no_other(tmp_path: Path) -> None:
+def test_ctrl_c_during_a_save_leaves_a_valid_snapshot_and_no_temporary_file(tmp_path: Path) -> None:
     path = tmp_path / "cache"
     filled(7).save(path)
     program = f"""
@@ -278,7 +278,7 @@ except KeyboardInterrupt: print("stopped")
     assert [found.name for found in tmp_path.iterdir()] == ["cache"]
 
 
-def test_a_warning_names_no_control_characters(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
+def test_warning_escapes_control_characters(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
     with caplog.at_level(logging.INFO):
         filled().save(tmp_path / "\x1b[31mred")
     assert "\x1b" not in caplog.text

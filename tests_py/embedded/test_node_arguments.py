@@ -60,7 +60,9 @@ BAD_CACHES: list[tuple[dict[str, Any], type[Exception], str]] = [
 
 
 @pytest.mark.parametrize(("arguments", "error", "message"), BAD_CACHES, ids=lambda given: repr(given)[:50])
-def test_a_cache_cannot_be_made_with(arguments: dict[str, Any], error: type[Exception], message: str) -> None:
+def test_constructor_rejects_an_invalid_argument(
+    arguments: dict[str, Any], error: type[Exception], message: str
+) -> None:
     with pytest.raises(error, match=f"^(?i:{message}); nothing was done$") as raised:
         Cache(**{"gossip_interval": None} | arguments)
     assert type(raised.value) is error
@@ -85,7 +87,7 @@ WITH_A_NODE: dict[str, Call] = {
 
 
 @pytest.mark.parametrize("node", [3, -1, 100, 256, 2**32, 2**70])
-def test_a_node_that_is_not_there_is_a_value_error(node: int, cache: Cache) -> None:
+def test_unknown_node_is_a_value_error(node: int, cache: Cache) -> None:
     message = rf"^there is no node {node}, only \[0, 1, 2\]; nothing was done$"
     check_refused(cache, state, WITH_A_NODE, node, ValueError, message)
 
@@ -135,7 +137,7 @@ def test_large_capacities_take_no_memory_before_they_are_used() -> None:
 
 
 @pytest.mark.parametrize(("nodes", "replicas"), [(1, 1), (2, 2), (3, 3), (4, 3), (100, 3)])
-def test_replicas_are_three_or_as_many_as_there_are_nodes(nodes: int, replicas: int) -> None:
+def test_replicas_default_to_three_or_the_node_count(nodes: int, replicas: int) -> None:
     cache = Cache(nodes, gossip_interval=None)
     assert cache.replicas == replicas
     assert len(cache.nodes()) == nodes
@@ -143,7 +145,7 @@ def test_replicas_are_three_or_as_many_as_there_are_nodes(nodes: int, replicas: 
     assert len(cache.owners("key")) == replicas
 
 
-def test_a_hundred_nodes_with_a_hundred_replicas() -> None:
+def test_hundred_nodes_with_a_hundred_replicas_work() -> None:
     cache = Cache(100, 100, gossip_interval=None)
     cache.put("key", "value", 1)
     assert sorted(cache.owners("key")) == list(range(100))
@@ -183,7 +185,7 @@ WITH_A_TIMESTAMP: dict[str, Call] = {
     ],
     ids=lambda given: ascii(given)[:20],
 )
-def test_what_is_no_key_is_none_for_a_node(key: Any, error: type[Exception], message: str, cache: Cache) -> None:
+def test_node_rejects_an_invalid_key(key: Any, error: type[Exception], message: str, cache: Cache) -> None:
     check_refused(cache, state, WITH_A_KEY, key, error, message)
 
 
@@ -214,9 +216,7 @@ TTL_HINT = r"nothing was done\. For an expiry time, pass ttl=$"
     ],
     ids=lambda given: ascii(given)[:20],
 )
-def test_what_is_no_timestamp_is_none_for_a_node(
-    timestamp: Any, error: type[Exception], message: str, cache: Cache
-) -> None:
+def test_node_rejects_an_invalid_timestamp(timestamp: Any, error: type[Exception], message: str, cache: Cache) -> None:
     check_refused(cache, state, WITH_A_TIMESTAMP, timestamp, error, message)
 
 
@@ -234,7 +234,7 @@ OTHERS: dict[str, tuple[Callable[[Cache], Any], type[Exception], str]] = {
 
 
 @pytest.mark.parametrize("what", OTHERS)
-def test_a_call_is_refused_for(what: str, cache: Cache) -> None:
+def test_method_rejects_an_invalid_argument(what: str, cache: Cache) -> None:
     call, error, message = OTHERS[what]
     check_refused(cache, state, {what: lambda cache, _: call(cache)}, None, error, message)
 

@@ -65,7 +65,7 @@ MUTATIONS: dict[str, Callable[[bytearray], Any]] = {
 
 @pytest.mark.parametrize("size", [10, 20_000, 65_535, 65_536, BYTES, 1 << 20])
 @pytest.mark.parametrize("mutation", MUTATIONS)
-def test_a_bytearray_that_is_changed_after_pickle_met_it(mutation: str, size: int, cache: Cache) -> None:
+def test_bytearray_changed_later_in_pickling_is_stored_as_first_seen(mutation: str, size: int, cache: Cache) -> None:
     def value() -> Any:
         buffer = bytearray(b"x" * size)
         return [buffer, Runs(lambda: MUTATIONS[mutation](buffer)), "end"]
@@ -76,7 +76,9 @@ def test_a_bytearray_that_is_changed_after_pickle_met_it(mutation: str, size: in
 
 @pytest.mark.parametrize("size", [10, 20_000, 65_536, BYTES, 1 << 20])
 @pytest.mark.parametrize("wrap", [Offers, lambda buffer: Offers(memoryview(buffer))])
-def test_an_out_of_band_buffer_that_is_overwritten_during_pickling(wrap: Any, size: int, cache: Cache) -> None:
+def test_out_of_band_buffer_overwritten_during_pickling_is_stored_as_first_seen(
+    wrap: Any, size: int, cache: Cache
+) -> None:
     def value() -> Any:
         buffer = bytearray(b"x" * size)
         return [wrap(buffer), Runs(lambda: overwrite(buffer)), wrap(buffer)]
@@ -85,7 +87,7 @@ def test_an_out_of_band_buffer_that_is_overwritten_during_pickling(wrap: Any, si
         assert back == [b"x" * size, 7, b"!" * size]
 
 
-def test_an_array_of_numpy_is_what_it_was(cache: Cache) -> None:
+def test_numpy_array_changed_during_pickling_is_stored_as_first_seen(cache: Cache) -> None:
     numpy = pytest.importorskip("numpy")
 
     def value() -> Any:
@@ -96,7 +98,7 @@ def test_an_array_of_numpy_is_what_it_was(cache: Cache) -> None:
         assert (back["numbers"] == numpy.arange(50_000)).all()
 
 
-def test_other_objects_with_buffers(cache: Cache) -> None:
+def test_other_buffer_changed_during_pickling_is_stored_as_first_seen(cache: Cache) -> None:
     def value() -> Any:
         numbers = array.array("q", range(20_000))
         return [numbers, Piece(b"p" * BYTES), Runs(lambda: overwrite(numbers)), "x" * BYTES]
@@ -155,7 +157,7 @@ WRAPS: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("wrap", WRAPS)
-def test_a_buffer_that_another_thread_resizes_or_fills_comes_back_whole(wrap: str, cache: Cache) -> None:
+def test_a_buffer_that_another_thread_resizes_or_fills_round_trips_whole(wrap: str, cache: Cache) -> None:
     buffer = bytearray(BYTES)
 
     def change(number: int) -> None:
@@ -179,9 +181,7 @@ def test_a_buffer_that_another_thread_resizes_or_fills_comes_back_whole(wrap: st
 
 
 @pytest.mark.parametrize("size", [3, 30, 60, 200])
-def test_a_dict_or_a_list_that_another_thread_changes_is_stored_as_something_that_it_was(
-    size: int, cache: Cache
-) -> None:
+def test_concurrently_changed_dict_or_list_is_stored_as_one_of_its_states(size: int, cache: Cache) -> None:
     book, row = dict.fromkeys(range(size), "value"), list(range(size))
     refused: list[str] = []
 
