@@ -18,7 +18,7 @@ use crate::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::pickle::format::Format;
 use crate::runtime::interpreter;
 use crate::runtime::native::WithoutGil;
-use crate::runtime::once::intern;
+use crate::runtime::once::{Once, intern};
 use crate::runtime::process::{self, Background};
 use crate::runtime::refcounts::ForeignCalls;
 use dcc_core::model::config::Quorum;
@@ -135,6 +135,8 @@ pub(crate) struct Cache {
     /// How many computations are recording their dependencies.
     pub(crate) recordings: AtomicIsize,
     pub(crate) foreign_calls: ForeignCalls,
+    /// For `Cache.local`: the `LocalNodes` that stops and starts its servers.
+    pub(crate) local_nodes: Once<Py<PyAny>>,
 }
 
 /// The parts of a cache that one call needs, checked to be usable in this process.
@@ -196,6 +198,7 @@ impl Cache {
             memoizes_in_python: AtomicBool::new(false),
             recordings: AtomicIsize::new(0),
             foreign_calls: ForeignCalls::new(),
+            local_nodes: Once::new(),
         })
     }
 

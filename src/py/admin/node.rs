@@ -5,7 +5,7 @@ use pyo3::types::PyTuple;
 use pyo3::{PyTraverseError, PyVisit};
 
 use crate::arguments::convert;
-use crate::calls::nodes::{By, put, remove};
+use crate::calls::nodes::{WriteRoute, put, remove};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::{Cache, miss};
@@ -26,8 +26,8 @@ pub(crate) struct NodeHandle {
 
 impl NodeHandle {
     /// Writes that go through this node.
-    fn by(&self) -> PyResult<By<'_>> {
-        Ok(By {
+    fn by(&self) -> PyResult<WriteRoute<'_>> {
+        Ok(WriteRoute {
             cluster: self.cache.get().cluster()?,
             quorum: None,
             via: Some(self.id),
@@ -56,7 +56,7 @@ impl NodeHandle {
         ttl: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<bool> {
         let cache = self.cache.get();
-        put(py, cache.handle()?, self.by()?, (key, value), timestamp, ttl)
+        put(py, cache.handle()?, self.by()?, key, value, timestamp, ttl)
     }
 
     /// Reads a key from this node only. Returns `(value, timestamp)` or

@@ -3,7 +3,7 @@
 //! `survey_servers`.
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict};
+use pyo3::types::{IntoPyDict, PyDict};
 
 use crate::arguments::connect::{Arguments, connect, urls_of};
 use crate::arguments::convert::{self, Given};
@@ -74,11 +74,29 @@ pub(crate) fn list_caches(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<V
     interruptible(py, |should_continue| Servers::list_caches(&targets, should_continue))?.map_err(raise)
 }
 
+/// A summary as a process has published it.
+#[derive(PartialEq, Eq, Hash)]
+#[pyclass(
+    frozen,
+    eq,
+    hash,
+    get_all,
+    name = "_StoredSummary",
+    module = "distributed_consistent_cache"
+)]
+pub(crate) struct PublishedSummary {
+    /// The number of the period that it covers.
+    period: u64,
+    /// The id of the process.
+    process: Vec<u8>,
+    /// Its unchecked bytes.
+    data: Vec<u8>,
+}
+
 /// Reads the summaries that the processes of a cache have published.
 ///
 /// Returns a dict: `prefix`; `since_ms` and `time_ms`, the time that they
-/// cover; `info`, each server's id and INFO text; and `summaries`, each with
-/// its period, its process and its unchecked bytes.
+/// cover; `info`, each server's INFO text by its id; and `summaries`.
 ///
 /// Raises CacheError for an in-process cache, and ClosedError.
 #[pyfunction]
@@ -87,14 +105,15 @@ pub(crate) fn survey_servers<'py>(py: Python<'py>, cache: &Bound<'py, Cache>) ->
     let survey = interruptible(py, |should_continue| servers.survey(should_continue))?.map_err(raise)?;
     let summaries = survey
         .summaries
-        .iter()
-        .map(|(period, id, text)| (period, PyBytes::new(py, id), PyBytes::new(py, text)));
+        .into_iter()
+        .map(|(period, process, data)| PublishedSummary { period, process, data });
+
     let found = PyDict::new(py);
     found.set_item("summaries", summaries.collect::<Vec<_>>())?;
     found.set_item("prefix", survey.prefix)?;
     found.set_item("since_ms", survey.since_ms)?;
     found.set_item("time_ms", survey.time_ms)?;
-    found.set_item("info", survey.info)?;
+    found.set_item("info", survey.info.into_py_dict(py)?)?;
     Ok(found)
 }
 
@@ -109,15 +128,18 @@ fn with_progress<T: Send>(
     if let Some(progress) = progress.filter(|progress| !progress.is_callable()) {
         return Err(convert::wrong_type("progress", "a callable or None", progress));
     }
+
     let progress = progress.map(|progress| progress.clone().unbind());
     let mut reported = 0;
     let mut report_progress = |py: Python<'_>, done: u32| match &progress {
-        Some(progress) if done > reported => progress
-            .bind(py)
-            .run((done - std::mem::replace(&mut reported, done),))
-            .map(drop),
+        Some(progress) if done > reported => {
+            let increase = done - reported;
+            reported = done;
+            progress.bind(py).run((increase,)).map(drop)
+        }
         _ => Ok(()),
     };
+
     let percent = || (servers.progress() * 100.0) as u32;
     // Until the operation starts, the progress is that of the previous one.
     let mut has_begun = false;
@@ -129,7 +151,8 @@ fn with_progress<T: Send>(
             Ok(())
         }
     };
-    match watched(py, watch, |go_on| run(servers, go_on)) {
+
+    match watched(py, watch, |should_continue| run(servers, should_continue)) {
         (_, Some(raised)) => Err(raised),
         (done, None) => report_progress(py, 100).map(|()| done),
     }
@@ -142,8 +165,8 @@ fn with_progress<T: Send>(
 ///
 /// Returns a dict that counts the keys that `agree`, are `missing` on an
 /// owner, are `older` on one, or are `unknown` because an owner did not
-/// respond. `named` lists up to ten keys that do not agree, each with its
-/// category and servers.
+/// respond. `named` lists up to ten keys that do not agree, each as a dict:
+/// the `key`, the category that it `is` in, and the servers that it is `on`.
 ///
 /// Raises CacheError for an in-process cache, and ClosedError.
 #[pyfunction]
@@ -153,32 +176,32 @@ pub(crate) fn check_servers<'py>(
     cache: &Bound<'py, Cache>,
     progress: Option<&Bound<'py, PyAny>>,
 ) -> PyResult<Bound<'py, PyDict>> {
-    const NAMES: [(Copies, &str); 4] = [
-        (Copies::Agree, "agree"),
-        (Copies::Missing, "missing"),
-        (Copies::Older, "older"),
-        (Copies::Unknown, "unknown"),
-    ];
-    let checked = with_progress(py, cache, progress, |servers, go_on| servers.check(go_on))?.map_err(raise)?;
-    let report = PyDict::new(py);
-    for (copies, name) in NAMES {
-        report.set_item(name, checked.count(copies))?;
-    }
-    let name = |copies: Copies| {
-        NAMES
-            .iter()
-            .find(|(other, _)| *other == copies)
-            .map_or("", |(_, name)| name)
+    let name = |category| match category {
+        Copies::Agree => "agree",
+        Copies::Missing => "missing",
+        Copies::Older => "older",
+        Copies::Unknown => "unknown",
     };
-    let named = checked.named.iter().map(|(key, copies, servers)| {
+    let checked = with_progress(py, cache, progress, |servers, should_continue| {
+        servers.check(should_continue)
+    })?
+    .map_err(raise)?;
+
+    let report = PyDict::new(py);
+    for category in [Copies::Agree, Copies::Missing, Copies::Older, Copies::Unknown] {
+        report.set_item(name(category), checked.count(category))?;
+    }
+
+    let mut samples = Vec::new();
+    for (key, category, servers) in &checked.named {
         let servers: Vec<u32> = servers.iter().map(|&server| server.into()).collect();
-        (
-            tokens::mask(&String::from_utf8_lossy(key)).into_owned(),
-            name(*copies),
-            servers,
-        )
-    });
-    report.set_item("named", named.collect::<Vec<_>>())?;
+        let sample = PyDict::new(py);
+        sample.set_item("key", tokens::mask(&String::from_utf8_lossy(key)))?;
+        sample.set_item("is", name(*category))?;
+        sample.set_item("on", servers)?;
+        samples.push(sample);
+    }
+    report.set_item("named", samples)?;
     Ok(report)
 }
 
@@ -193,7 +216,9 @@ pub(crate) fn repair_servers(
     cache: &Bound<'_, Cache>,
     progress: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<SyncReport> {
-    with_progress(py, cache, progress, |servers, go_on| servers.sync(go_on))?
-        .map(SyncReport::from)
-        .map_err(raise)
+    with_progress(py, cache, progress, |servers, should_continue| {
+        servers.sync(should_continue)
+    })?
+    .map(SyncReport::from)
+    .map_err(raise)
 }

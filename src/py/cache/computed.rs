@@ -1,13 +1,16 @@
-//! `Cache.get_or_compute`: its hit path. `miss/` runs the usual miss, and `_methods.py` everything else.
+//! `Cache.get_or_compute`: its hit path. `miss/` runs the usual miss, and `_compute/` everything else.
+
+use std::sync::atomic::Ordering;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
 
+use super::callbacks::callbacks;
 use crate::arguments::convert::Given;
 use crate::handle::Cache;
-use crate::hit::generations::Seen;
+use crate::hit::generations::SeenGenerations;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough, is_verified};
-use crate::miss::{Ended, Missed};
+use crate::miss::{BlockingMiss, MissOutcome};
 use crate::runtime::native::check_room_for_miss;
 use crate::runtime::once::intern;
 use crate::runtime::unwinding::{Run, call};
@@ -91,6 +94,7 @@ impl Cache {
             options,
             hits: None,
         };
+
         let compute = |mut no_hit| {
             check_room_for_miss()?;
 
@@ -107,69 +111,55 @@ impl Cache {
                 ("verify", verify),
                 ("inherit", inherit),
             ];
-            if let (Ok(key), true) = (
-                key.cast::<PyString>(),
-                arguments[1..].iter().all(|(_, given)| given.is_none()),
-            ) {
-                let recipe = slf.getattr(intern!(slf.py(), "_recipe"))?.run((key, ttl))?;
+            let py = slf.py();
+            let callbacks = callbacks()?;
+
+            let has_only_ttl = arguments[1..].iter().all(|(_, value)| value.is_none());
+            if has_only_ttl && let Ok(key) = key.cast::<PyString>() {
+                let recipe = callbacks.recipe_for.bind(py).run((slf, key, ttl))?;
                 if !recipe.is_none() {
-                    match (Missed {
+                    let miss = BlockingMiss {
                         cache: slf,
                         key,
                         recipe: &recipe,
-                    })
-                    .run(no_hit, || call(factory, &[]))?
-                    {
-                        Ended::Value(value) => return Ok(value),
-                        Ended::Unusual(read) => no_hit = read,
+                    };
+                    match miss.run(no_hit, || call(factory, &[]))? {
+                        MissOutcome::Value(value) => return Ok(value),
+                        MissOutcome::Unusual(read) => no_hit = read,
                     }
                 }
             }
-            let policy = PyDict::new(slf.py());
+
+            let policy = PyDict::new(py);
             for (name, value) in arguments {
-                value.map_or(Ok(()), |value| policy.set_item(name, value))?;
+                if let Some(value) = value {
+                    policy.set_item(name, value)?;
+                }
             }
+
             // Two calls in a row, so that a recursive factory has one Python frame less for each level.
-            let coroutine = slf.as_any().run_method("_compute", (key, factory, no_hit, policy))?;
-            slf.as_any().run_method("_run_computation", (coroutine,))
+            let coroutine = callbacks.resume.bind(py).run((slf, key, factory, no_hit, policy))?;
+            callbacks.run.bind(py).run((coroutine,))
         };
+
         match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {
             Some(key) if !is_verified(verify) => read.find(slf, key.as_bytes(), compute),
-            _ => compute(NoHit::object(slf.py(), None, &Seen::default())?),
+            _ => compute(NoHit::object(slf.py(), None, &SeenGenerations::default())?),
         }
     }
+}
 
-    /// Continues a call from its `_NoHit` by a `Recipe`. Returns the value, or
-    /// a `_NoHit` for Python code if the factory has not run.
-    fn _lead_miss<'py>(
-        slf: &Bound<'py, Self>,
-        key: &Bound<'py, PyString>,
-        factory: &Bound<'py, PyAny>,
-        no_hit: Bound<'py, PyAny>,
-        recipe: &Bound<'py, PyAny>,
-    ) -> PyResult<Bound<'py, PyAny>> {
-        check_room_for_miss()?;
-        let (Ended::Value(result) | Ended::Unusual(result)) = Missed {
-            cache: slf,
-            key,
-            recipe,
-        }
-        .run(no_hit, || call(factory, &[]))?;
-        Ok(result)
-    }
+/// The native fast paths of `get_or_compute`, for callers in Python.
+#[pyclass(frozen, name = "_ComputeOps", module = "distributed_consistent_cache")]
+pub(crate) struct ComputeOps;
 
-    /// Returns a value as the serializer encodes it.
-    fn _encoded<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyBytes>> {
-        Ok(PyBytes::new(
-            value.py(),
-            self.handle()?.format.encode(value)?.value()?.bytes(),
-        ))
-    }
-
+#[pymethods]
+impl ComputeOps {
     /// Returns a fresh value if this process has it, or a `_NoHit`. The
     /// arguments are those of `get_or_compute`.
-    fn _find_fresh<'py>(
-        slf: &Bound<'py, Self>,
+    #[staticmethod]
+    fn find_fresh<'py>(
+        cache: &Bound<'py, Cache>,
         key: &Bound<'py, PyAny>,
         ttl: &Bound<'py, PyAny>,
         stale: Option<&Bound<'py, PyAny>>,
@@ -177,13 +167,40 @@ impl Cache {
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let freshness = Freshness::of(ttl, stale, refresh_ahead);
-        let options = slf.get().read_options(None, copy)?;
+        let options = cache.get().read_options(None, copy)?;
         ReadThrough {
             levels: None,
             freshness,
             options,
             hits: None,
         }
-        .find_object(slf, key)
+        .find_object(cache, key)
+    }
+
+    /// Continues a call from its `_NoHit` by a `Recipe`. Returns the value, or
+    /// a `_NoHit` for Python code if the factory has not run.
+    #[staticmethod]
+    fn lead_miss<'py>(
+        cache: &Bound<'py, Cache>,
+        key: &Bound<'py, PyString>,
+        factory: &Bound<'py, PyAny>,
+        no_hit: Bound<'py, PyAny>,
+        recipe: &Bound<'py, PyAny>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        check_room_for_miss()?;
+
+        let miss = BlockingMiss {
+            cache: cache,
+            key,
+            recipe,
+        };
+        let (MissOutcome::Value(result) | MissOutcome::Unusual(result)) = miss.run(no_hit, || call(factory, &[]))?;
+        Ok(result)
+    }
+
+    /// Makes every memoized call of this cache go through Python from now on.
+    #[staticmethod]
+    fn disable_fast_paths(cache: &Cache) {
+        cache.memoizes_in_python.store(true, Ordering::Relaxed);
     }
 }

@@ -9,7 +9,7 @@ use pyo3::types::{PyDict, PyList, PyString, PyTuple};
 use crate::arguments::connect::{Arguments, connect, connect_locally};
 use crate::arguments::convert::{self, Given};
 use crate::arguments::settings::parse_settings;
-use crate::arguments::timestamps::{self};
+use crate::arguments::timestamps;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
@@ -24,13 +24,13 @@ use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 
 /// Whether an argument is a URL or a list of them. Its text stays out of the error, because it may hold a password.
-fn may_be_urls(given: &Bound<'_, PyAny>) -> bool {
-    let is_url = |one: &Bound<'_, PyAny>| {
-        one.cast::<PyString>()
+fn may_be_urls(argument: &Bound<'_, PyAny>) -> bool {
+    let is_url = |item: &Bound<'_, PyAny>| {
+        item.cast::<PyString>()
             .is_ok_and(|text| text.to_string_lossy().contains([':', '/']))
     };
-    let is_list = given.is_exact_instance_of::<PyList>() || given.is_exact_instance_of::<PyTuple>();
-    is_url(given) || is_list && given.get_item(0).is_ok_and(|first| is_url(&first))
+    let is_list = argument.is_exact_instance_of::<PyList>() || argument.is_exact_instance_of::<PyTuple>();
+    is_url(argument) || is_list && argument.get_item(0).is_ok_and(|first| is_url(&first))
 }
 
 #[pymethods]
@@ -38,7 +38,7 @@ impl Cache {
     #[new]
     #[pyo3(signature = (nodes=None, replicas=None, node_capacity=None, *, write_quorum=None, read_quorum=None, gossip_interval=Given(None), serializer=None, decode=None, compression=Given(None), signing_key=Given(None), default_ttl=None, clock=None, copy=None, guard_sets=None))]
     #[pyo3(
-        text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, write_quorum=\"all\", read_quorum=\"one\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None, copy=True, guard_sets=False)"
+        text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, write_quorum=\"all\", read_quorum=\"item\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None, copy=True, guard_sets=False)"
     )]
     #[expect(
         clippy::too_many_arguments,
@@ -78,6 +78,7 @@ impl Cache {
             .transpose()?;
         let mut config = Config::new(nodes, replicas).map_err(raise)?;
         let replicas = config.replicas();
+
         if let Some(capacity) = node_capacity {
             config = config
                 .node_bytes(convert::size("node_capacity", capacity)?)
@@ -96,6 +97,7 @@ impl Cache {
         if let Given(Some(interval)) = gossip_interval {
             config = config.gossip_interval(convert::interval(&interval)?).map_err(raise)?;
         }
+
         let format = Format::new(serializer, decode)?;
         if let Given(Some(compression)) = compression {
             config = config.compression(convert::compression(&compression)?);
@@ -108,8 +110,10 @@ impl Cache {
         {
             config = config.default_ttl(Some(ttl)).map_err(raise)?;
         }
+
         let copies = copy.map_or(Ok(true), |copy| convert::truth("copy", copy))?;
         let guards_sets = guard_sets.map_or(Ok(false), |guards| convert::truth("guard_sets", guards))?;
+
         shortage::check(Need::Node).map_err(raise)?;
         let codec = Arc::new(ValueCodec::new(&config));
         let clock = timestamps::given_clock(clock)?;
@@ -191,7 +195,7 @@ impl Cache {
     #[staticmethod]
     #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, near_adaptive=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None, report_interval=Given(None), report_keys=None, guard_sets=None))]
     #[pyo3(
-        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, near_adaptive=True, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True, guard_sets=False)"
+        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, near_adaptive=True, timeout=0.25, connect_timeout=5.0, write_quorum=\"item\", read_quorum=\"item\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True, guard_sets=False)"
     )]
     #[expect(
         clippy::too_many_arguments,

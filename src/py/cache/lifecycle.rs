@@ -20,13 +20,16 @@ impl Cache {
     fn close(&self, py: Python<'_>) {
         // Do not restart threads in a forked child just to stop them. A cache that the fork left unusable has nothing
         // to close.
-        if let (Some(engine), Some(background)) = (&self.engine, &self.background)
+        if let Some(engine) = &self.engine
+            && let Some(background) = &self.background
             && !background.is_lost()
         {
             py.without_gil(|| engine.store().close());
             self.drop_hot();
             background.listeners.end();
-            background.credentials.get().inspect(|refresher| refresher.stop());
+            if let Some(refresher) = background.credentials.get() {
+                refresher.stop();
+            }
         }
     }
 
@@ -35,10 +38,10 @@ impl Cache {
     /// raises.
     #[getter]
     fn closed(&self) -> bool {
-        let is_here = self.generation.load(Ordering::Relaxed) == process::generation();
+        let is_in_this_process = self.generation.load(Ordering::Relaxed) == process::generation();
         self.engine
             .as_ref()
-            .is_none_or(|engine| !is_here || engine.store().is_closed())
+            .is_none_or(|engine| !is_in_this_process || engine.store().is_closed())
     }
 
     fn __enter__(slf: Bound<'_, Self>) -> PyResult<Bound<'_, Self>> {
@@ -71,44 +74,53 @@ impl Cache {
         if background.is_lost() {
             return "<Cache of another process>".to_owned();
         }
-        let (members, live, what) = match engine {
+
+        let (members, live, noun) = match engine {
             Engine::Nodes(cluster) => {
                 let view = cluster.view();
                 (view.members().count(), view.live().len(), "node")
             }
             Engine::Servers(servers) => {
-                let all = servers.status();
-                (all.len(), all.iter().filter(|server| server.is_up()).count(), "server")
+                let statuses = servers.status();
+                (
+                    statuses.len(),
+                    statuses.iter().filter(|server| server.is_up()).count(),
+                    "server",
+                )
             }
         };
+
         let down = if live < members {
             format!(", {} down", members - live)
         } else {
             String::new()
         };
-        let is_here = self.generation.load(Ordering::Relaxed) == process::generation();
-        let closed = match (engine.store().is_closed(), is_here) {
+        let is_in_this_process = self.generation.load(Ordering::Relaxed) == process::generation();
+        let closed = match (engine.store().is_closed(), is_in_this_process) {
             (true, _) => ", closed",
             (false, true) => "",
             (false, false) => ", not used since the fork",
         };
-        let counted = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
-        let nodes = counted(members, what);
-        let replicas = counted(usize::from(engine.store().replicas()), "replica");
+
+        let pluralize = |count: usize, noun: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
+        let nodes = pluralize(members, noun);
+        let replicas = pluralize(usize::from(engine.store().replicas()), "replica");
         format!("<Cache: {nodes}, {replicas}{down}{closed}>")
     }
 
     fn __reduce__(&self) -> PyResult<()> {
-        let why = "a Cache cannot be pickled: it belongs to this process; pickle its contents, or create a Cache in the other process";
-        Err(PyTypeError::new_err(why))
+        let message = "a Cache cannot be pickled: it belongs to this process; pickle its contents, or create a Cache in the other process";
+        Err(PyTypeError::new_err(message))
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         if !self.is_initialised {
             return Ok(());
         }
+
         self.format.traverse(&visit)?;
         visit.call(&self.miss)?;
+        visit.call(self.local_nodes.get())?;
         self.usable_hot().map_or(Ok(()), |hot| hot.traverse(&visit))?;
         self.background
             .as_ref()

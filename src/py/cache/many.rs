@@ -1,14 +1,15 @@
 //! The methods of `Cache` for many keys or all of them.
 
+use super::callbacks::callbacks;
 use crate::bulk::keys;
 use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
 
 use pyo3::prelude::*;
 
-use crate::arguments::convert::{self};
+use crate::arguments::convert;
 use crate::bulk::keys::KeyIterator;
-use crate::calls::caller::Reply;
+use crate::calls::caller::{CacheOps, Reply};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
@@ -52,7 +53,7 @@ impl Cache {
         ttl: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
-        Self::_run_put_many(slf, items, timestamp, ttl, write_quorum, None)
+        CacheOps::put_many(slf, items, timestamp, ttl, write_quorum, None)
     }
 
     /// Reads many keys; see `get`. Returns a dict from each key that was
@@ -73,7 +74,7 @@ impl Cache {
         on_error: Option<&Bound<'_, PyAny>>,
         read_quorum: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
-        Self::_run_get_many(slf, keys, on_error, read_quorum, None)
+        CacheOps::get_many(slf, keys, on_error, read_quorum, None)
     }
 
     /// Removes many keys; see `remove`. Returns the number of values
@@ -88,7 +89,7 @@ impl Cache {
         timestamp: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
-        Self::_run_remove_many(slf, keys, timestamp, write_quorum, None)
+        CacheOps::remove_many(slf, keys, timestamp, write_quorum, None)
     }
 
     /// Removes everything at once, however large the cache is. Afterwards a
@@ -112,8 +113,10 @@ impl Cache {
         let cache = slf.get();
         let timestamp = timestamp.map(convert::timestamp_of_clear).transpose()?;
         let engine = cache.engine()?;
-        slf.as_any().run_method("_note_clear", ())?;
+
+        callbacks()?.before_clear.bind(py).run((slf,))?;
         cache.drop_hot();
+
         match (timestamp, engine) {
             (Some(timestamp), _) => keys::clear_older(py, engine.store(), timestamp).map(|count| Some(count as u64)),
             (None, Engine::Nodes(cluster)) => py.without_gil(|| cluster.clear_and_count()).map(Some).map_err(raise),

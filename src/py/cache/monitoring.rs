@@ -19,7 +19,7 @@ use crate::views::statistics::Stats;
 use dcc_core::model::error::Error;
 use dcc_core::observe::Observe;
 use dcc_core::store::ShouldContinue;
-use dcc_core::telemetry::stats::Gauges as Counted;
+use dcc_core::telemetry::stats::Gauges as EngineGauges;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 
@@ -32,15 +32,15 @@ impl Cache {
         run: impl FnOnce(&Cluster<Embedded>, ShouldContinue<'_>) -> Result<Option<T>, Error> + Send,
     ) -> PyResult<T> {
         let cluster = self.cluster()?;
-        interruptible(py, |go_on| run(cluster, go_on))?
+        interruptible(py, |should_continue| run(cluster, should_continue))?
             .map_err(raise)?
             .ok_or_else(|| raise(Error::Closed))
     }
 }
 
 /// Computes the current gauges. Ctrl-C interrupts it.
-fn counted(py: Python<'_>, engine: &dyn Observe) -> PyResult<Counted> {
-    interruptible(py, |go_on| engine.gauges(go_on))?
+fn measure_gauges(py: Python<'_>, engine: &dyn Observe) -> PyResult<EngineGauges> {
+    interruptible(py, |should_continue| engine.gauges(should_continue))?
         .map_err(raise)?
         .ok_or_else(|| raise(Error::Closed))
 }
@@ -53,7 +53,7 @@ impl Cache {
     /// released.
     fn gauges(&self, py: Python<'_>) -> PyResult<Gauges> {
         let engine = self.engine()?.observed();
-        counted(py, &*engine).map(Gauges::from)
+        measure_gauges(py, &*engine).map(Gauges::from)
     }
 
     /// Returns the counters since the cache was created and its current
@@ -67,7 +67,7 @@ impl Cache {
     /// True
     fn stats(&self, py: Python<'_>) -> PyResult<Stats> {
         let engine = self.engine()?.observed();
-        let gauges = counted(py, &*engine)?;
+        let gauges = measure_gauges(py, &*engine)?;
         Stats::new(py, &py.without_gil(|| engine.statistics()), &gauges, self.codec.stats())
     }
 
@@ -154,10 +154,8 @@ impl Cache {
     /// >>> [size.times for size in cache.advise().sizes]
     /// [0.25, 0.5, 1.0, 2.0, 4.0]
     fn advise(&self, py: Python<'_>) -> PyResult<Advice> {
-        Advice::new(
-            py,
-            self.interruptible(py, |cluster, go_on| cluster.advise_while(go_on))?,
-        )
+        let advice = self.interruptible(py, |cluster, should_continue| cluster.advise_while(should_continue))?;
+        Advice::new(py, advice)
     }
 
     /// Registers `callback(event)` for these events: a node failed,
@@ -191,6 +189,7 @@ impl Cache {
         if !callback.is_callable() {
             return Err(convert::wrong_type("callback", "a callable", &callback));
         }
+
         let engine = self.engine()?;
         engine.store().check_open().map_err(raise)?;
         self.background()?
@@ -215,55 +214,5 @@ impl Cache {
     fn value_stats(&self) -> PyResult<ValueStats> {
         self.engine()?;
         Ok(self.codec.stats().into())
-    }
-
-    /// Increments the counter with this name.
-    fn _count(&self, key: &Bound<'_, PyAny>, name: &str) -> PyResult<()> {
-        let store = self.engine()?.store();
-        let key = convert::key(key)?;
-        store.counters().count(store.first_owner(key), |of| match name {
-            "computed" => &of.computed,
-            "compute_waits" => &of.compute_waits,
-            "stale_answers" => &of.stale_answers,
-            "refreshes" => &of.refreshes,
-            "sets_lost" => &of.sets_lost,
-            "verified" => &of.verified,
-            "mismatches" => &of.mismatches,
-            _ => &of.fills_lost,
-        });
-        Ok(())
-    }
-
-    /// Adds to a count of the key's function or namespace in the published
-    /// summary. Does nothing for nodes.
-    fn _tally(&self, key: &Bound<'_, PyAny>, name: &str, amount: u64) -> PyResult<()> {
-        const NAMES: [&str; 6] = [
-            "computed",
-            "compute_us",
-            "repeats",
-            "fills_lost",
-            "verified",
-            "mismatches",
-        ];
-        let name = NAMES.into_iter().find(|known| *known == name);
-        if let (Engine::Servers(servers), Some(name)) = (self.engine()?, name) {
-            servers.profile().add(convert::key(key)?, name, amount);
-        }
-        Ok(())
-    }
-
-    /// Declares the key prefix of a memoized function, or the name of a
-    /// namespace, so that the published summary counts it by itself.
-    fn _declare(&self, name: &Bound<'_, PyString>, is_function: bool) {
-        let is_usable = self.background.as_ref().is_some_and(|background| !background.is_lost());
-        if let (Some(Engine::Servers(servers)), true) = (&self.engine, is_usable) {
-            let profile = servers.profile();
-            let name = name.to_string_lossy();
-            if is_function {
-                profile.add_function(name.as_bytes())
-            } else {
-                profile.add_namespace(name.as_bytes())
-            }
-        }
     }
 }

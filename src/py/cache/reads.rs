@@ -4,7 +4,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use crate::arguments::convert;
-use crate::calls::caller::Reply;
+use crate::calls::caller::{CacheOps, Reply};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
@@ -52,6 +52,7 @@ impl Cache {
             asks_servers: true,
             ..options
         };
+
         reader.get(
             convert::key(key)?,
             options,
@@ -73,6 +74,7 @@ impl Cache {
     ) -> PyResult<Option<Bound<'py, PyTuple>>> {
         let options = self.read_options(read_quorum, copy)?;
         let reader = Reader::new(py, self)?;
+
         reader.get(
             convert::key(key)?,
             options,
@@ -82,13 +84,6 @@ impl Cache {
                 found => reader.entry(found, default).map(Some),
             },
         )
-    }
-
-    /// Whether `get` always asks servers, and `get_many` may stand in for it.
-    #[getter]
-    fn _always_asks_servers(slf: &Bound<'_, Self>) -> bool {
-        matches!(&slf.get().engine, Some(Engine::Servers(servers)) if servers.near().is_none_or(|near| near.scope().is_empty()))
-            && Self::reads_natively(slf)
     }
 
     /// The cache's `copy` argument.
@@ -101,18 +96,20 @@ impl Cache {
     fn __contains__(slf: &Bound<'_, Self>, given: &Bound<'_, PyAny>) -> PyResult<bool> {
         let engine = slf.get().engine()?;
         let key = convert::key(given)?;
+
         let mut tagged = None;
-        let look = &mut |_: Read, lent: BorrowedValue<'_>| tagged = lent.tagged();
+        let visit = &mut |_: Read, borrowed: BorrowedValue<'_>| tagged = borrowed.tagged();
         let known = match engine {
-            Engine::Nodes(cluster) => match cluster.read(key, false, None, Wait::Never, look) {
+            Engine::Nodes(cluster) => match cluster.read(key, false, None, Wait::Never, visit) {
                 Answer::Busy => None,
                 answer => Some(answer.found()),
             },
-            Engine::Servers(servers) => servers.client.get_near(key, false, false, look),
+            Engine::Servers(servers) => servers.client.get_near(key, false, false, visit),
         };
+
         match known {
             Some(found) if tagged.is_none() => Ok(found.map_err(raise)?.is_some()),
-            _ => Self::_run_contains(slf, given, None)?.extract(slf.py()),
+            _ => CacheOps::contains(slf, given, None)?.extract(slf.py()),
         }
     }
 
@@ -129,6 +126,6 @@ impl Cache {
     /// >>> cache.ttl("missing")
     /// -1.0
     fn ttl(slf: &Bound<'_, Self>, key: &Bound<'_, PyAny>) -> Reply {
-        Self::_run_ttl(slf, key, None)
+        CacheOps::ttl(slf, key, None)
     }
 }

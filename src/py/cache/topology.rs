@@ -17,13 +17,11 @@ use dcc_core::model::ids::NodeId;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 
-/// The attribute in which `Cache.local` leaves the Python object that stops and starts its servers.
-const LOCAL_NODES: &str = "_local_nodes";
-
 impl Cache {
-    /// The object behind [`LOCAL_NODES`], or an error if the cache has none.
+    /// The object that stops and starts the servers of `Cache.local`, or an error for any other cache.
     fn local_nodes<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyAny>> {
-        slf.getattr_opt(LOCAL_NODES)?.ok_or_else(not_a_local_server)
+        let nodes = slf.get().local_nodes.get().ok_or_else(not_a_local_server)?;
+        Ok(nodes.bind(slf.py()).clone())
     }
 
     /// Runs a long operation on the cluster with the GIL released.
@@ -86,10 +84,11 @@ impl Cache {
 
         let cluster = cache.cluster()?;
         let node = convert::node(cluster, node)?;
-        let (done, raised) = with_signals(py, |go_on| cluster.recover_node_while(node, go_on));
-        done.map_err(raise)?;
+        let (result, interrupt) = with_signals(py, |should_continue| cluster.recover_node_while(node, should_continue));
+        result.map_err(raise)?;
+
         let note = || format!("node {node} is back, and pulls the rest in the next gossip rounds");
-        raised.map_or(Ok(()), |raised| Err(noted(py, raised, note())))
+        interrupt.map_or(Ok(()), |interrupt| Err(noted(py, interrupt, note())))
     }
 
     /// Adds a node and returns its id, the lowest free one. On return, the
@@ -104,20 +103,24 @@ impl Cache {
     /// On servers it takes a URL and calls `add_server`.
     #[pyo3(signature = (capacity=None))]
     fn add_node(&self, py: Python<'_>, capacity: Option<&Bound<'_, PyAny>>) -> PyResult<NodeId> {
-        if let (Engine::Servers(_), Some(url)) = (self.engine()?, capacity) {
+        if let Engine::Servers(_) = self.engine()?
+            && let Some(url) = capacity
+        {
             let url = url
                 .cast::<PyString>()
                 .map_err(|_| convert::wrong_type("url", "str", url))?;
             return self.add_server(py, url.to_str()?);
         }
+
         let capacity = capacity
             .map(|capacity| convert::size("capacity", capacity))
             .transpose()?;
         let cluster = self.cluster()?;
-        let (done, raised) = with_signals(py, |go_on| cluster.add_node_while(capacity, go_on));
-        let node = done.map_err(raise)?;
+
+        let (result, interrupt) = with_signals(py, |should_continue| cluster.add_node_while(capacity, should_continue));
+        let node = result.map_err(raise)?;
         let note = || format!("node {node} was added, and pulls the rest in the next gossip rounds");
-        raised.map_or(Ok(node), |raised| Err(noted(py, raised, note())))
+        interrupt.map_or(Ok(node), |interrupt| Err(noted(py, interrupt, note())))
     }
 
     /// Removes a node permanently. A live node first transfers the entries
@@ -127,10 +130,12 @@ impl Cache {
         if let Engine::Servers(_) = self.engine()? {
             return self.remove_server(py, node);
         }
+
         let cluster = self.cluster()?;
         let node = convert::node(cluster, node)?;
-        let (done, raised) = with_signals(py, |go_on| cluster.remove_node_while(node, go_on));
-        let note = match done.map_err(raise)? {
+        let (result, interrupt) = with_signals(py, |should_continue| cluster.remove_node_while(node, should_continue));
+
+        let note = match result.map_err(raise)? {
             true => format!("node {node} was removed"),
             false => {
                 format!(
@@ -138,7 +143,7 @@ impl Cache {
                 )
             }
         };
-        raised.map_or(Ok(()), |raised| Err(noted(py, raised, note)))
+        interrupt.map_or(Ok(()), |interrupt| Err(noted(py, interrupt, note)))
     }
 
     /// Simulates a network partition between two groups of nodes. Callers
@@ -152,32 +157,17 @@ impl Cache {
                 .map(|node| convert::node(self.cluster()?, &node?))
                 .collect::<PyResult<Vec<_>>>()
         };
-        let a = side("side_a", side_a)?;
-        let b = side("side_b", side_b)?;
-        self.detached(py, |cluster| cluster.cut(&a, &b))?.map_err(raise)
+
+        let side_a = side("side_a", side_a)?;
+        let side_b = side("side_b", side_b)?;
+        self.detached(py, |cluster| cluster.cut(&side_a, &side_b))?
+            .map_err(raise)
     }
 
     /// Ends every network partition. The next gossip rounds deliver the
     /// writes that each side missed.
     fn heal(&self, py: Python<'_>) -> PyResult<()> {
         self.detached(py, Cluster::heal)?.map_err(raise)
-    }
-
-    /// Disconnects this cache from all its servers, or reconnects it.
-    /// Returns whether it was disconnected before, or None if it has no
-    /// servers.
-    fn _cut_off(&self, py: Python<'_>, is_cut_off: bool) -> PyResult<Option<bool>> {
-        let Engine::Servers(servers) = self.engine()? else {
-            return Ok(None);
-        };
-        Ok(Some(py.without_gil(|| servers.cut_off(is_cut_off))))
-    }
-
-    /// Updates the servers' states now, and flushes the near cache.
-    fn _refresh_servers(&self, py: Python<'_>) -> PyResult<()> {
-        let servers = self.on_servers()?;
-        py.without_gil(|| servers.refresh());
-        Ok(())
     }
 
     /// Returns the live nodes that own a key, in read order. On servers, none
@@ -197,6 +187,7 @@ impl Cache {
         if let Engine::Servers(_) = self.engine()? {
             return PyList::new(py, self.servers()?);
         }
+
         let nodes = self
             .detached(py, |cluster| cluster.check_open().map(|()| cluster.nodes()))?
             .map_err(raise)?;
@@ -210,12 +201,8 @@ impl Cache {
     ///
     /// Raises CacheError for an in-process cache, and ClosedError.
     fn servers(&self) -> PyResult<Vec<ServerStatus>> {
-        Ok(self
-            .on_servers()?
-            .status()
-            .into_iter()
-            .map(ServerStatus::from)
-            .collect())
+        let statuses = self.on_servers()?.status();
+        Ok(statuses.into_iter().map(ServerStatus::from).collect())
     }
 
     /// Adds a server and returns its id. Its share of the keys moves to it
@@ -289,7 +276,7 @@ impl Cache {
     /// report is not `converged` while a server is down.
     fn sync(slf: &Bound<'_, Self>) -> PyResult<SyncReport> {
         let report = match slf.get().engine()? {
-            Engine::Servers(servers) if slf.hasattr(LOCAL_NODES)? => {
+            Engine::Servers(servers) if slf.get().local_nodes.get().is_some() => {
                 interruptible(slf.py(), |should_continue| servers.sync_reachable(should_continue))?
             }
             engine => interruptible(slf.py(), |should_continue| engine.store().sync(should_continue))?,

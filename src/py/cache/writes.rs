@@ -3,9 +3,9 @@
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 
-use crate::arguments::convert::{self};
+use crate::arguments::convert;
 use crate::arguments::timestamps::seconds_left;
-use crate::calls::caller::Reply;
+use crate::calls::caller::{CacheOps, Reply};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
@@ -69,7 +69,8 @@ impl Cache {
                 "put() takes an expiry time as ttl=, in seconds; nothing was done",
             ));
         }
-        Self::_run_put(slf, key, value, timestamp, ttl, write_quorum, None)
+
+        CacheOps::put(slf, key, value, timestamp, ttl, write_quorum, None)
     }
 
     /// Gives a key a new TTL that starts now. Its value and timestamp do
@@ -93,7 +94,7 @@ impl Cache {
     /// False
     #[pyo3(signature = (key, ttl))]
     fn touch(slf: &Bound<'_, Self>, key: &Bound<'_, PyAny>, ttl: Option<&Bound<'_, PyAny>>) -> Reply {
-        Self::_run_touch(slf, key, ttl, None)
+        CacheOps::touch(slf, key, ttl, None)
     }
 
     /// Removes a key unless its timestamp is newer than this one. It leaves
@@ -121,7 +122,7 @@ impl Cache {
         timestamp: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
-        Self::_run_remove(slf, key, timestamp, write_quorum, None)
+        CacheOps::remove(slf, key, timestamp, write_quorum, None)
     }
 
     /// Compare-and-swap: writes a value if the key is unchanged since it
@@ -155,7 +156,7 @@ impl Cache {
         ttl: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
-        Self::_run_compare_and_put(slf, key, value, expected, ttl, write_quorum, None)
+        CacheOps::compare_and_put(slf, key, value, expected, ttl, write_quorum, None)
     }
 
     /// Removes a key if it is unchanged since it was read.
@@ -175,28 +176,7 @@ impl Cache {
         expected: &Bound<'_, PyAny>,
         write_quorum: Option<&Bound<'_, PyAny>>,
     ) -> Reply {
-        Self::_run_compare_and_remove(slf, key, expected, write_quorum, None)
-    }
-
-    /// Takes the lease to compute a key's value for `ms` milliseconds; 0
-    /// releases it. Returns whether `holder` has the lease, and the key's
-    /// `ttl`.
-    fn _lease_fill(
-        &self,
-        py: Python<'_>,
-        key: &Bound<'_, PyAny>,
-        holder: u64,
-        ms: u64,
-    ) -> PyResult<(bool, Option<f64>)> {
-        let engine = self.engine()?;
-        let key = convert::key(key)?;
-        let lease = || match engine {
-            Engine::Nodes(cluster) => cluster.time_left(key).map(|left| (true, left)),
-            Engine::Servers(servers) => block_on(servers.client.lease_fill(key, holder, ms)),
-        };
-        wait_for(py, lease)?
-            .map(|(may, left)| (may, seconds_left(left)))
-            .map_err(raise)
+        CacheOps::compare_and_remove(slf, key, expected, write_quorum, None)
     }
 
     /// Returns the timestamp that a write without one would get now:

@@ -7,7 +7,7 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-use super::caller::{Caller, Reply};
+use super::caller::{Caller, Reply, hashed_keys};
 use crate::arguments::stamp::OwnedPut;
 use crate::bulk::batches::{Ended, outcomes_of};
 use crate::bulk::get_many::{Reads, split};
@@ -15,7 +15,6 @@ use crate::bulk::put_many::Writes;
 use crate::bulk::remove_many::{Removes, without_clock_warnings};
 use crate::errors::not_for_nodes;
 use crate::handle::Cache;
-use crate::miss::fill::as_keys;
 use crate::runners::asyncio::executor::LoopExecutor;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::lifetime::Ttl;
@@ -26,7 +25,7 @@ fn servers_of(cache: &Bound<'_, Cache>) -> PyResult<Arc<Servers>> {
     cache.get().engine()?.servers().cloned().ok_or_else(not_for_nodes)
 }
 
-fn bound<'py>(py: Python<'py>, keys: Vec<Py<PyString>>) -> Vec<Bound<'py, PyString>> {
+fn bind_keys<'py>(py: Python<'py>, keys: Vec<Py<PyString>>) -> Vec<Bound<'py, PyString>> {
     keys.into_iter().map(|key| key.into_bound(py)).collect()
 }
 
@@ -40,6 +39,7 @@ pub(super) fn read_next(
     let py = cache.py();
     let servers = servers_of(cache)?;
     let next = executor.clone();
+
     let (batch, ending) = reads.batch(py);
     let keys: Vec<_> = reads
         .hashed(py, &batch)?
@@ -47,11 +47,13 @@ pub(super) fn read_next(
         .map(|key| key.bytes().to_vec())
         .collect();
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
-    let read = move || async move { Ok(split(servers.client.get_many(&as_keys(&keys)?, quorum).await)) };
+
+    let read = move || async move { Ok(split(servers.client.get_many(&hashed_keys(&keys)?, quorum).await)) };
     Caller::reading(cache, Some(executor)).run(read, move |cache, found| {
         let py = cache.py();
-        let batch = bound(cache.py(), batch);
+        let batch = bind_keys(cache.py(), batch);
         let hashed = reads.hashed(py, &batch)?;
+
         if reads.read(py, cache.get().handle()?, &batch, &hashed, found, ending)? == Ended::All {
             return Ok(reads.found.into_any());
         }
@@ -70,6 +72,7 @@ pub(super) fn write_next(
     let py = cache.py();
     let servers = servers_of(cache)?;
     let next = executor.clone();
+
     let (batch, ending) = writes.batch(py, cache.get().handle()?);
     let lifetime = servers.lifetime(ttl);
     let codec = Arc::clone(&cache.get().codec);
@@ -79,18 +82,17 @@ pub(super) fn write_next(
         .collect::<PyResult<Vec<_>>>();
     let puts = puts.map_err(|error| writes.not_written(py, error))?;
     let batch: Vec<_> = batch.into_iter().map(|item| item.key.unbind()).collect();
+
     let write = move || async move {
         let puts = puts.iter().map(OwnedPut::write).collect::<Result<Vec<_>, _>>()?;
         Ok(servers.client.put_many(&codec, &puts, quorum).await)
     };
-    Caller {
-        is_long: true,
-        ..Caller::writing(cache, Some(executor))
-    }
-    .run(write, move |cache, results| {
+    let caller = Caller::writing(cache, Some(executor)).long(true);
+    caller.run(write, move |cache, results| {
         let py = cache.py();
-        let batch = bound(cache.py(), batch);
+        let batch = bind_keys(cache.py(), batch);
         let (outcomes, warned) = outcomes_of(py, cache.get().engine()?.store(), &batch, results);
+
         if writes.wrote(py, &batch, outcomes, warned, ending)? == Ended::All {
             return Ok(writes.refused.into_any());
         }
@@ -108,6 +110,7 @@ pub(super) fn remove_next(
     let py = cache.py();
     let servers = servers_of(cache)?;
     let next = executor.clone();
+
     let (batch, ending) = removes.batch(py);
     let timestamp = removes.timestamp;
     let keys: Vec<_> = removes
@@ -116,16 +119,23 @@ pub(super) fn remove_next(
         .map(|key| key.bytes().to_vec())
         .collect();
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
-    let remove = move || async move { Ok(servers.client.remove_many(&as_keys(&keys)?, timestamp, quorum).await) };
+
+    let remove = move || async move {
+        Ok(servers
+            .client
+            .remove_many(&hashed_keys(&keys)?, timestamp, quorum)
+            .await)
+    };
     Caller::writing(cache, Some(executor)).run(remove, move |cache, results| {
         let py = cache.py();
-        let batch = bound(cache.py(), batch);
+        let batch = bind_keys(cache.py(), batch);
         let (outcomes, warned) = outcomes_of(
             py,
             cache.get().engine()?.store(),
             &batch,
             without_clock_warnings(results),
         );
+
         if removes.removed(py, &batch, outcomes, warned, ending)? == Ended::All {
             return removes.removed.into_py_any(py);
         }

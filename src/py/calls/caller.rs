@@ -1,9 +1,9 @@
 //! Runs an operation on servers: on the calling thread or greenlet, or on an event loop.
 //!
 //! ```text
-//!   answer = cache._run_get(.., executor)     converts the arguments; finishes at once, or gets a number
+//!   pending = _CacheOps.get(.., executor)     converts the arguments; finishes at once, or gets a number
 //!   the coroutine sleeps until a turn reports that number
-//!   answer.take()                             converts the result
+//!   pending.take()                            converts the result
 //! ```
 //!
 //! Invariant: with an executor, nothing blocks. Values are serialized and deserialized in the calling coroutine.
@@ -11,29 +11,35 @@
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
+use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
-use crate::runners::asyncio::answer::{Timed, begin};
 use crate::runners::asyncio::executor::LoopExecutor;
+use crate::runners::asyncio::pending::{LatencyTimer, begin};
 use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::error::Error;
+use dcc_core::model::key::Key;
+use dcc_core::model::version::Timestamp;
 use dcc_core::system::block_on::block_on;
 use dcc_core::system::stack;
 
-/// The result of a binding, or an `_Answer` if it runs on an event loop.
+/// The result of a binding, or an `_PendingCall` if it runs on an event loop.
 pub(crate) type Reply = PyResult<Py<PyAny>>;
+
+/// The public operations of `Cache`, in forms that an event loop can run.
+#[pyclass(frozen, name = "_CacheOps", module = "distributed_consistent_cache")]
+pub(crate) struct CacheOps;
 
 /// Where and how one call runs.
 pub(crate) struct Caller<'a, 'py> {
-    pub(crate) cache: &'a Bound<'py, Cache>,
-    pub(crate) executor: Option<&'a LoopExecutor>,
+    cache: &'a Bound<'py, Cache>,
+    executor: Option<&'a LoopExecutor>,
     /// It runs to its end even if its task is cancelled.
-    pub(crate) is_write: bool,
-    /// It packs large values when it starts, so an event loop releases the GIL for that.
-    pub(crate) is_long: bool,
-    pub(crate) timed: Option<Timed>,
+    is_write: bool,
+    is_long: bool,
+    timer: Option<LatencyTimer>,
 }
 
 impl<'a, 'py> Caller<'a, 'py> {
@@ -43,7 +49,7 @@ impl<'a, 'py> Caller<'a, 'py> {
             executor,
             is_write: false,
             is_long: false,
-            timed: None,
+            timer: None,
         }
     }
 
@@ -53,8 +59,20 @@ impl<'a, 'py> Caller<'a, 'py> {
             executor,
             is_write: true,
             is_long: false,
-            timed: None,
+            timer: None,
         }
+    }
+
+    /// Sets whether the call packs large values when it starts. An event loop releases the GIL for that.
+    #[inline]
+    pub(crate) fn long(self, is_long: bool) -> Self {
+        Self { is_long, ..self }
+    }
+
+    /// Stops this timer when the call ends.
+    #[inline]
+    pub(crate) fn with_timer(self, timer: Option<LatencyTimer>) -> Self {
+        Self { timer, ..self }
     }
 
     /// Runs an operation, and converts its result with the GIL.
@@ -70,25 +88,27 @@ impl<'a, 'py> Caller<'a, 'py> {
             executor,
             is_write,
             is_long,
-            timed,
+            timer,
         } = self;
         let py = cache.py();
         let Some(executor) = executor else {
-            return convert(cache, wait_for(py, || block_on(operation()))?.map_err(raise)?);
+            let result = wait_for(py, || block_on(operation()))?.map_err(raise)?;
+            return convert(cache, result);
         };
+
         let cache = cache.clone().unbind();
         let finish = move |py: Python<'_>, result: Result<T, Error>| convert(cache.bind(py), result.map_err(raise)?);
-        let begin = || begin(&executor.0, timed, operation(), is_write, finish);
-        (if is_long {
+        let begin = || begin(&executor.0, timer, operation(), is_write, finish);
+        let pending = if is_long {
             py.without_gil(begin)
         } else {
             stack::with_room(begin)
-        })
-        .into_py_any(py)
+        };
+        pending.into_py_any(py)
     }
 
     /// Runs an operation whose result needs no conversion of its own.
-    pub(crate) fn answer<
+    pub(crate) fn run_plain<
         T: for<'p> IntoPyObject<'p> + Send + 'static,
         F: Future<Output = Result<T, Error>> + Send + 'static,
     >(
@@ -107,11 +127,17 @@ pub(crate) fn on_nodes<'py, T: IntoPyObject<'py> + Send>(
     wait_for(py, call)?.map_err(raise)?.into_py_any(py)
 }
 
-#[pymethods]
-impl LoopExecutor {
-    /// Whether a cache stores its entries on servers.
-    #[staticmethod]
-    fn are_for(cache: &Bound<'_, Cache>) -> PyResult<bool> {
-        Ok(matches!(cache.get().engine()?, Engine::Servers(_)))
-    }
+/// Copies the bytes of each key, for a call that may outlive its arguments.
+pub(crate) fn owned_keys(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<Vec<u8>>> {
+    keys.iter().map(|key| Ok(convert::key(key)?.bytes().to_vec())).collect()
+}
+
+/// Hashes keys.
+pub(crate) fn hashed_keys(keys: &[Vec<u8>]) -> Result<Vec<Key<'_>>, Error> {
+    keys.iter().map(|key| Key::new(key)).collect()
+}
+
+/// A timestamp as Python code gets it: -1 stands for none.
+pub(crate) fn signed_timestamp(timestamp: Option<Timestamp>) -> i64 {
+    timestamp.map_or(-1, |timestamp| timestamp.get().cast_signed())
 }

@@ -5,48 +5,75 @@ use std::sync::Arc;
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use pyo3::types::PyTuple;
+use pyo3::{PyTraverseError, PyVisit};
 
-use super::caller::{Caller, Reply, on_nodes};
+use super::caller::{Caller, Reply, hashed_keys, owned_keys, signed_timestamp};
 use super::guarded_set::deletions_of;
 use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::{is_serialization, raise};
 use crate::handle::Cache;
-use crate::miss::fill::{Fill, as_keys, keys_of};
+use crate::miss::fill::Fill;
 use crate::pickle::decode::FetchedValue;
 use crate::pickle::objects::LARGE_BYTES;
-use crate::runners::asyncio::answer::Timed;
 use crate::runners::asyncio::executor::LoopExecutor;
+use crate::runners::asyncio::pending::LatencyTimer;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::model::value::Value;
 use dcc_core::model::version::{Kind, Timestamp, Version};
 use dcc_core::store::Store;
 use dcc_core::telemetry::counters::Call;
+use dcc_core::values::ValueCodec;
 use dcc_core::values::lent::BorrowedValue;
 use dcc_remote::client::edits::{Met, Verb};
 use dcc_remote::engine::Servers;
 use dcc_remote::protocol::record::Record;
 
+/// What an add, a touch or a remove did to one key.
+#[pyclass(frozen, get_all, name = "_EditResult", module = "distributed_consistent_cache")]
+pub(crate) struct EditOutcome {
+    /// Whether it changed the key.
+    is_applied: bool,
+    /// The value that the key had, or its SerializationError. None if there
+    /// was none, or without `decodes`.
+    previous: Option<Py<PyAny>>,
+    /// The timestamp of that value, or -1. After a successful add, the new one.
+    timestamp: i64,
+}
+
+#[pymethods]
+impl EditOutcome {
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.previous)
+    }
+}
+
+/// The result of an increment.
+#[pyclass(frozen, get_all, name = "_IncrementResult", module = "distributed_consistent_cache")]
+pub(crate) struct IncrementOutcome {
+    /// The sum, or None for a missing key that was not to be created.
+    total: Option<i64>,
+}
+
+/// A read that takes the key's lease if it misses.
+#[pyclass(frozen, get_all, name = "_LeasedRead", module = "distributed_consistent_cache")]
+pub(crate) struct LeasedRead {
+    /// The result of `get`.
+    pub(crate) found: Py<PyTuple>,
+    /// The fill, if it missed and got the lease. The caller must end it.
+    pub(crate) fill: Option<Py<Fill>>,
+}
+
 /// The cache's servers, unless it is in the process or on a fleet.
 fn deployment(cache: &Bound<'_, Cache>) -> PyResult<Option<Arc<Servers>>> {
-    Ok(cache
-        .get()
-        .engine()?
-        .servers()
-        .filter(|servers| !servers.is_fleet())
-        .cloned())
+    let servers = cache.get().engine()?.servers();
+    Ok(servers.filter(|servers| !servers.is_fleet()).cloned())
 }
 
 fn not_applicable(caller: Caller<'_, '_>) -> Reply {
-    caller.answer(|| async { Ok(None::<bool>) })
-}
-
-/// The result of `Cache._last_writes`.
-fn last_writes(versions: &[Option<Version>], cleared: Option<Timestamp>) -> (Vec<(i64, bool)>, i64) {
-    let signed = |timestamp: Timestamp| timestamp.get().cast_signed();
-    let last = |of: &Option<Version>| of.map_or((-1, false), |of| (signed(of.timestamp), of.kind() == Kind::Remove));
-    (versions.iter().map(last).collect(), cleared.map_or(-1, signed))
+    caller.run_plain(|| async { Ok(None::<bool>) })
 }
 
 fn value_of<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> PyResult<Bound<'py, PyAny>> {
@@ -72,30 +99,59 @@ fn value_or_error<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_
     }
 }
 
-#[pymethods]
-impl Cache {
-    /// See `touch`.
-    #[pyo3(signature = (key, ttl, executor=None))]
-    pub(crate) fn _run_touch(
-        slf: &Bound<'_, Self>,
-        key: &Bound<'_, PyAny>,
-        ttl: Option<&Bound<'_, PyAny>>,
-        executor: Option<&LoopExecutor>,
-    ) -> Reply {
-        let key = convert::key(key)?;
-        let ttl = convert::ttl(ttl)?;
-        let (servers, key) = match slf.get().engine()? {
-            Engine::Nodes(cluster) => return on_nodes(slf.py(), || Store::touch(&**cluster, key, ttl)),
-            Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
-        };
-        Caller::writing(slf, executor).answer(move || async move { servers.client.touch(Key::new(&key)?, ttl).await })
-    }
+/// Reads keys and applies an operation to each, in one round trip.
+fn apply(
+    caller: Caller<'_, '_>,
+    servers: Arc<Servers>,
+    codec: &Arc<ValueCodec>,
+    keys: Vec<Vec<u8>>,
+    operation: Verb,
+    decodes: bool,
+) -> Reply {
+    let codec = Arc::clone(codec);
+    let request = move || async move {
+        let results = servers
+            .client
+            .read_and_apply(&codec, &hashed_keys(&keys)?, &operation)
+            .await?;
+        Ok((results, keys))
+    };
 
-    /// Adds to a counter on its server. Returns the sum in a tuple, which
-    /// holds None for a missing key unless `creates` is set.
-    #[pyo3(signature = (key, by, ttl, creates, write_quorum, executor=None))]
-    fn _increment(
-        slf: &Bound<'_, Self>,
+    caller.run(request, move |cache, (results, keys)| {
+        let Some(results) = results else {
+            return Ok(cache.py().None());
+        };
+
+        let mut outcomes = Vec::with_capacity(results.len());
+        for (key, result) in keys.iter().zip(results) {
+            let record = result.before.filter(|_| result.added.is_none());
+            let previous_timestamp = record.as_ref().map(|record| record.header.version.timestamp);
+            let previous = match record {
+                Some(record) if decodes => Some(value_or_error(cache, key, &record)?.unbind()),
+                _ => None,
+            };
+            outcomes.push(EditOutcome {
+                is_applied: result.is_done,
+                previous,
+                timestamp: signed_timestamp(result.added.or(previous_timestamp)),
+            });
+        }
+        outcomes.into_py_any(cache.py())
+    })
+}
+
+/// The operations that a server decides in one round trip. Each returns None,
+/// and does nothing, where that is not possible.
+#[pyclass(frozen, name = "_EditOps", module = "distributed_consistent_cache")]
+pub(crate) struct EditOps;
+
+#[pymethods]
+impl EditOps {
+    /// Adds to a counter on its server. creates: a missing key counts as 0.
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, by, ttl, creates, write_quorum, executor=None))]
+    fn increment(
+        cache: &Bound<'_, Cache>,
         key: &Bound<'_, PyAny>,
         by: &Bound<'_, PyAny>,
         ttl: Option<&Bound<'_, PyAny>>,
@@ -103,165 +159,144 @@ impl Cache {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let cache = slf.get();
-        let caller = Caller::writing(slf, executor);
+        let caller = Caller::writing(cache, executor);
+        let cache = cache.get();
         let quorum = cache.quorum("write_quorum", write_quorum)?;
         let key = convert::key(key)?.bytes().to_vec();
         let ttl = convert::ttl(ttl)?;
+
         // Another serializer could not read a counter.
         let servers = cache.engine()?.servers().filter(|_| !cache.format.is_own()).cloned();
         let (Some(servers), Ok(by)) = (servers, by.extract::<i64>()) else {
             return not_applicable(caller);
         };
+
         let codec = Arc::clone(&cache.codec);
-        let creates = creates.then_some(ttl);
-        Caller {
-            timed: Timed::begin(&servers, Call::Put),
-            ..caller
-        }
-        .answer(move || async move {
-            Ok(servers
-                .client
-                .increment(&codec, Key::new(&key)?, by, creates, quorum)
-                .await?
-                .map(|sum| (sum,)))
+        let new_key_ttl = creates.then_some(ttl);
+        let caller = caller.with_timer(LatencyTimer::begin(&servers, Call::Put));
+        caller.run_plain(move || async move {
+            let key = Key::new(&key)?;
+            let result = servers.client.increment(&codec, key, by, new_key_ttl, quorum).await?;
+            Ok(result.map(|total| IncrementOutcome { total }))
         })
     }
 
-    /// Reads keys and applies "add", "touch" or "remove" to each. Returns for
-    /// each whether that was done, and the value and timestamp that it
-    /// met. An unreadable value is its SerializationError. After a
-    /// successful add, the timestamp is the new one. The value of a remove is
-    /// None, or the `releases` of `_record_deletes`.
-    #[pyo3(signature = (keys, verb, value, ttl, decodes, executor=None))]
-    fn _read_and_apply(
-        slf: &Bound<'_, Self>,
+    /// Stores a value under each key that has none.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, value, ttl, decodes, executor=None))]
+    fn add(
+        cache: &Bound<'_, Cache>,
         keys: Vec<Bound<'_, PyAny>>,
-        verb: &str,
         value: &Bound<'_, PyAny>,
         ttl: Option<&Bound<'_, PyAny>>,
         decodes: bool,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let caller = Caller::writing(slf, executor);
-        let Some(servers) = deployment(slf)? else {
+        let caller = Caller::writing(cache, executor);
+        let Some(servers) = deployment(cache)? else {
             return not_applicable(caller);
         };
-        let cache = slf.get();
-        let keys = keys_of(&keys)?;
+        let keys = owned_keys(&keys)?;
         let ttl = convert::ttl(ttl)?;
-        let (verb, timed) = match verb {
-            "add" => {
-                let encoded = cache.format.encode(value)?;
-                let value = encoded.value()?;
-                // Packing it would block the event loop with the GIL held.
-                if executor.is_some() && value.bytes().len() >= LARGE_BYTES {
-                    return not_applicable(caller);
-                }
-                (Verb::Add(value.bytes().to_vec(), value.form(), ttl), None)
+
+        let operation = {
+            let encoded = cache.get().format.encode(value)?;
+            let value = encoded.value()?;
+            // Packing it would block the event loop with the GIL held.
+            if executor.is_some() && value.bytes().len() >= LARGE_BYTES {
+                return not_applicable(caller);
             }
-            "touch" => (Verb::Touch(ttl), None),
-            "remove" if !value.is_none() => {
-                let deletions = deletions_of(&value.extract::<Vec<bool>>()?);
-                (
-                    Verb::Delete {
-                        deletions,
-                        reads: decodes,
-                    },
-                    Timed::begin(&servers, Call::Remove),
-                )
-            }
-            "remove" => (Verb::Remove, Timed::begin(&servers, Call::Remove)),
-            _ => {
-                return Err(PyValueError::new_err(
-                    "verb must be \"add\", \"touch\" or \"remove\"; nothing was done",
-                ));
-            }
+            Verb::Add(value.bytes().to_vec(), value.form(), ttl)
         };
-        let codec = Arc::clone(&cache.codec);
-        let all = move || async move {
-            Ok((
-                servers.client.read_and_apply(&codec, &as_keys(&keys)?, &verb).await?,
-                keys,
-            ))
-        };
-        Caller { timed, ..caller }.run(all, move |cache, (all, keys)| {
-            let Some(all) = all else { return Ok(cache.py().None()) };
-            let py = cache.py();
-            let mut results = Vec::with_capacity(all.len());
-            for (key, Met { is_done, added, before }) in keys.iter().zip(all) {
-                let record = before.filter(|_| added.is_none());
-                let timestamp = added.or(record.as_ref().map(|record| record.header.version.timestamp));
-                let value = record
-                    .filter(|_| decodes)
-                    .map(|record| value_or_error(cache, key, &record))
-                    .transpose()?;
-                results.push((is_done, value, timestamp.map_or(-1, |of| of.get().cast_signed())));
-            }
-            results.into_py_any(py)
-        })
+        apply(caller, servers, &cache.get().codec, keys, operation, decodes)
     }
 
-    /// Returns a list and the timestamp of the last clear, or -1. For each key,
-    /// the list has the timestamp of its last write, or -1, and whether that
-    /// was a remove. Expired values count.
-    #[pyo3(signature = (keys, executor=None))]
-    fn _last_writes(slf: &Bound<'_, Self>, keys: Vec<Bound<'_, PyAny>>, executor: Option<&LoopExecutor>) -> Reply {
-        let keys = keys_of(&keys)?;
-        let servers = match slf.get().engine()? {
-            Engine::Nodes(cluster) => {
-                return on_nodes(slf.py(), || {
-                    let versions: Vec<_> = as_keys(&keys)?
-                        .into_iter()
-                        .map(|key| cluster.newest_known(key))
-                        .collect();
-                    Ok(last_writes(&versions, cluster.last_clear()))
-                });
-            }
-            Engine::Servers(servers) => Arc::clone(servers),
-        };
-        Caller::reading(slf, executor).answer(move || async move {
-            let (versions, cleared) = servers.client.newest_versions(&as_keys(&keys)?).await?;
-            Ok(last_writes(&versions, cleared))
-        })
-    }
-
-    /// Reads a key from its server. Returns what `get` does, and a fill if it
-    /// missed and got the lease. `markers` are read into the near cache.
-    #[pyo3(signature = (key, markers, executor=None))]
-    pub(crate) fn _get_or_begin_fill(
-        slf: &Bound<'_, Self>,
-        key: &Bound<'_, PyAny>,
-        markers: Vec<Bound<'_, PyAny>>,
+    /// Gives the value of each key a new TTL.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, ttl, executor=None))]
+    fn touch(
+        cache: &Bound<'_, Cache>,
+        keys: Vec<Bound<'_, PyAny>>,
+        ttl: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let caller = Caller::writing(slf, executor);
-        let Some(servers) = deployment(slf)? else {
+        let caller = Caller::writing(cache, executor);
+        let Some(servers) = deployment(cache)? else {
+            return not_applicable(caller);
+        };
+
+        let keys = owned_keys(&keys)?;
+        let operation = Verb::Touch(convert::ttl(ttl)?);
+        apply(caller, servers, &cache.get().codec, keys, operation, true)
+    }
+
+    /// Removes keys. With `releases`, it also does what
+    /// `_GuardOps.record_deletes` does.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, releases, decodes, executor=None))]
+    fn remove(
+        cache: &Bound<'_, Cache>,
+        keys: Vec<Bound<'_, PyAny>>,
+        releases: Option<Vec<bool>>,
+        decodes: bool,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let caller = Caller::writing(cache, executor);
+        let Some(servers) = deployment(cache)? else {
+            return not_applicable(caller);
+        };
+
+        let keys = owned_keys(&keys)?;
+        let operation = releases.map_or(Verb::Remove, |releases| Verb::Delete {
+            deletions: deletions_of(&releases),
+            reads: decodes,
+        });
+        let caller = caller.with_timer(LatencyTimer::begin(&servers, Call::Remove));
+        apply(caller, servers, &cache.get().codec, keys, operation, decodes)
+    }
+
+    /// Reads a key from its server, and takes its lease if it misses.
+    /// `generation_keys` are read into the near cache.
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, generation_keys, executor=None))]
+    pub(crate) fn get_or_begin_fill(
+        cache: &Bound<'_, Cache>,
+        key: &Bound<'_, PyAny>,
+        generation_keys: Vec<Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let caller = Caller::writing(cache, executor);
+        let Some(servers) = deployment(cache)? else {
             return not_applicable(caller);
         };
         let key = convert::key(key)?.bytes().to_vec();
-        let markers = keys_of(&markers)?;
-        let caller = Caller {
-            timed: Timed::begin(&servers, Call::Get),
-            ..caller
-        };
-        let found = move || async move {
-            let found = servers
-                .client
-                .get_or_begin_fill(Key::new(&key)?, &as_keys(&markers)?)
-                .await?;
-            Ok(found.map(|(record, fill)| (key, record, fill.map(|fill| Fill::on_servers(&servers, fill)))))
-        };
-        caller.run(found, |cache, found| {
-            let Some((key, record, fill)) = found else {
-                return Ok(cache.py().None());
+        let generation_keys = owned_keys(&generation_keys)?;
+
+        let caller = caller.with_timer(LatencyTimer::begin(&servers, Call::Get));
+        let request = move || async move {
+            let hashed = Key::new(&key)?;
+            let generation_keys = hashed_keys(&generation_keys)?;
+            let Some((record, fill)) = servers.client.get_or_begin_fill(hashed, &generation_keys).await? else {
+                return Ok(None);
             };
+            let fill = fill.map(|fill| Fill::on_servers(&servers, fill));
+            Ok(Some((key, record, fill)))
+        };
+
+        caller.run(request, |cache, reply| {
+            let py = cache.py();
+            let Some((key, record, fill)) = reply else {
+                return Ok(py.None());
+            };
+
             let value = record
                 .as_ref()
                 .map(|record| value_of(cache, &key, record))
                 .transpose()?;
-            let timestamp = record.map_or(-1, |record| record.header.version.timestamp.get().cast_signed());
-            ((value, timestamp), fill).into_py_any(cache.py())
+            let timestamp = signed_timestamp(record.map(|record| record.header.version.timestamp));
+            let found = (value, timestamp).into_pyobject(py)?.unbind();
+            let fill = fill.map(|fill| Py::new(py, fill)).transpose()?;
+            LeasedRead { found, fill }.into_py_any(py)
         })
     }
 }

@@ -4,22 +4,83 @@ use std::sync::Arc;
 
 use pyo3::prelude::*;
 
-use super::caller::{Caller, Reply, on_nodes};
+use super::caller::{Caller, Reply, hashed_keys, on_nodes, owned_keys, signed_timestamp};
 use crate::arguments::convert;
 use crate::arguments::stamp::{OwnedPut, Stamp};
 use crate::engine::Engine;
 use crate::handle::Cache;
-use crate::miss::fill::{as_keys, keys_of};
 use crate::pickle::objects::LARGE_BYTES;
-use crate::runners::asyncio::answer::Timed;
 use crate::runners::asyncio::executor::LoopExecutor;
+use crate::runners::asyncio::pending::LatencyTimer;
 use dcc_core::model::error::Error;
-use dcc_core::model::version::Timestamp;
+use dcc_core::model::version::{Kind, Timestamp, Version};
 use dcc_core::model::write::Condition;
 use dcc_core::store::guarded_set::{Deletion, Guarding, Verdict, histories, is_recent, put_after_misses};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
 use dcc_core::values::ValueCodec;
+
+/// What became of a guarded set or add.
+#[derive(PartialEq, Eq)]
+#[pyclass(
+    frozen,
+    eq,
+    name = "_Verdict",
+    rename_all = "UPPERCASE",
+    module = "distributed_consistent_cache"
+)]
+pub(crate) enum SetVerdict {
+    Stored,
+    /// The key was deleted since the miss.
+    Lost,
+    /// An add has found a value.
+    Present,
+    /// Nothing has happened, and the caller must make the plain call.
+    Unguarded,
+}
+
+impl From<Verdict> for SetVerdict {
+    fn from(verdict: Verdict) -> Self {
+        match verdict {
+            Verdict::Stored => Self::Stored,
+            Verdict::Lost => Self::Lost,
+            Verdict::Present => Self::Present,
+            Verdict::Unguarded => Self::Unguarded,
+        }
+    }
+}
+
+/// The newest record of a key.
+#[derive(Clone)]
+#[pyclass(frozen, get_all, name = "_LastWrite", module = "distributed_consistent_cache")]
+pub(crate) struct LastWrite {
+    /// Its timestamp, or -1 if there is none.
+    timestamp: i64,
+    /// Whether it is a tombstone.
+    is_remove: bool,
+}
+
+/// The last changes to some keys.
+#[pyclass(frozen, get_all, name = "_WriteHistory", module = "distributed_consistent_cache")]
+pub(crate) struct WriteHistory {
+    /// The last write of each key.
+    writes: Vec<LastWrite>,
+    /// The timestamp of the last clear, or -1.
+    cleared: i64,
+}
+
+impl WriteHistory {
+    fn new(versions: &[Option<Version>], cleared: Option<Timestamp>) -> Self {
+        let last_write = |version: &Option<Version>| LastWrite {
+            timestamp: signed_timestamp(version.map(|version| version.timestamp)),
+            is_remove: version.is_some_and(|version| version.kind() == Kind::Remove),
+        };
+        Self {
+            writes: versions.iter().map(last_write).collect(),
+            cleared: signed_timestamp(cleared),
+        }
+    }
+}
 
 /// The kinds of deletes, from whether each releases a lock.
 pub(super) fn deletions_of(releases: &[bool]) -> Vec<Deletion> {
@@ -35,136 +96,161 @@ pub(super) fn deletions_of(releases: &[bool]) -> Vec<Deletion> {
         .collect()
 }
 
-async fn put(engine: &impl Guarding, codec: &ValueCodec, puts: &[OwnedPut]) -> Result<Vec<&'static str>, Error> {
+async fn put(engine: &impl Guarding, codec: &ValueCodec, puts: &[OwnedPut]) -> Result<Vec<SetVerdict>, Error> {
     let puts = puts.iter().map(OwnedPut::write).collect::<Result<Vec<_>, _>>()?;
-    let name = |verdict| match verdict {
-        Verdict::Stored => "stored",
-        Verdict::Lost => "lost",
-        Verdict::Present => "present",
-        Verdict::Unguarded => "unguarded",
-    };
-    Ok(put_after_misses(engine, codec, &puts)
-        .await?
-        .into_iter()
-        .map(name)
-        .collect())
+    let verdicts = put_after_misses(engine, codec, &puts).await?;
+    Ok(verdicts.into_iter().map(SetVerdict::from).collect())
 }
 
-async fn check(engine: &impl Guarding, keys: &[Vec<u8>], misses: &[u64], is_add: bool) -> Result<Vec<bool>, Error> {
-    let (all, now) = (histories(engine, &as_keys(keys)?).await?, engine.clock());
-    let misses = misses
-        .iter()
-        .map(|&missed| Timestamp::new(missed).filter(|&missed| is_recent(missed, now)));
-    Ok(all
-        .iter()
-        .zip(misses)
-        .map(|(history, missed)| missed.is_some_and(|at| history.beats(at, is_add)))
-        .collect())
+async fn would_lose(
+    engine: &impl Guarding,
+    keys: &[Vec<u8>],
+    misses: &[u64],
+    is_add: bool,
+) -> Result<Vec<bool>, Error> {
+    let histories = histories(engine, &hashed_keys(keys)?).await?;
+    let now = engine.clock();
+
+    let would_lose = histories.iter().zip(misses).map(|(history, &missed)| {
+        Timestamp::new(missed).is_some_and(|missed| is_recent(missed, now) && history.beats(missed, is_add))
+    });
+    Ok(would_lose.collect())
 }
 
 #[pymethods]
 impl Cache {
+    /// The cache's `guard_sets` argument.
+    #[getter]
+    const fn _guards_sets(&self) -> bool {
+        self.guards_sets
+    }
+}
+
+/// The operations by which a write loses to a delete since an earlier read.
+#[pyclass(frozen, name = "_GuardOps", module = "distributed_consistent_cache")]
+pub(crate) struct GuardOps;
+
+#[pymethods]
+impl GuardOps {
     /// Sets or adds values. Each item is a key, a value and the timestamp of
-    /// the key's miss. Returns for each "stored", "lost" after a delete since
-    /// the miss, "present" if an add met a value, or "unguarded" if the
-    /// caller must make the plain call.
-    #[pyo3(signature = (items, ttl, is_add, executor=None))]
-    fn _put_after_misses<'py>(
-        slf: &Bound<'py, Self>,
+    /// the key's miss. Returns a verdict for each.
+    #[staticmethod]
+    #[pyo3(signature = (cache, items, ttl, is_add, executor=None))]
+    fn put_after_misses<'py>(
+        cache: &Bound<'py, Cache>,
         items: Vec<(Bound<'py, PyAny>, Bound<'py, PyAny>, u64)>,
         ttl: Option<&Bound<'py, PyAny>>,
         is_add: bool,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let cache = slf.get().handle()?;
+        let handle = cache.get().handle()?;
         let ttl = convert::ttl(ttl)?;
-        let timed = cache
+        let timer = handle
             .engine
             .servers()
-            .and_then(|servers| Timed::begin(servers, Call::Put));
+            .and_then(|servers| LatencyTimer::begin(servers, Call::Put));
         let only = if is_add { Condition::IfAbsent } else { Condition::Always };
+
         let mut puts = Vec::with_capacity(items.len());
         let mut bytes = 0;
         let mut is_long = false;
         for (key, value, missed) in &items {
             let key = convert::key(key)?;
-            let encoded = cache.format.encode(value)?;
+            let encoded = handle.format.encode(value)?;
             let value = encoded.value()?;
             let timestamp = Timestamp::new(*missed).unwrap_or_default();
+
             bytes += value.bytes().len();
-            is_long |= bytes >= LARGE_BYTES || cache.codec.packs_long(value);
+            is_long |= bytes >= LARGE_BYTES || handle.codec.packs_long(value);
             let stamp = Stamp {
                 timestamp,
                 by_clock: true,
                 only,
-                lifetime: cache.store().lifetime(ttl),
+                lifetime: handle.store().lifetime(ttl),
             };
             puts.push(OwnedPut::new(key, value, stamp));
         }
-        let (servers, codec) = match cache.engine {
-            Engine::Nodes(cluster) => return on_nodes(slf.py(), || block_on(put(&**cluster, cache.codec, &puts))),
-            Engine::Servers(servers) => (Arc::clone(servers), Arc::clone(&slf.get().codec)),
+
+        let (servers, codec) = match handle.engine {
+            Engine::Nodes(cluster) => return on_nodes(cache.py(), || block_on(put(&**cluster, handle.codec, &puts))),
+            Engine::Servers(servers) => (Arc::clone(servers), Arc::clone(&cache.get().codec)),
         };
-        Caller {
-            timed,
-            is_long,
-            ..Caller::writing(slf, executor)
-        }
-        .answer(move || async move { put(&servers.client, &codec, &puts).await })
+        let caller = Caller::writing(cache, executor).with_timer(timer).long(is_long);
+        caller.run_plain(move || async move { put(&servers.client, &codec, &puts).await })
     }
 
     /// Returns for each key whether a set or an add would lose, after a miss
     /// with the timestamp in `misses`.
-    #[pyo3(signature = (keys, misses, is_add, executor=None))]
-    fn _deleted_since(
-        slf: &Bound<'_, Self>,
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, misses, is_add, executor=None))]
+    fn deleted_since(
+        cache: &Bound<'_, Cache>,
         keys: Vec<Bound<'_, PyAny>>,
         misses: Vec<u64>,
         is_add: bool,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let keys = keys_of(&keys)?;
-        let servers = match slf.get().engine()? {
+        let keys = owned_keys(&keys)?;
+        let servers = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
-                return on_nodes(slf.py(), || block_on(check(&**cluster, &keys, &misses, is_add)));
+                return on_nodes(cache.py(), || block_on(would_lose(&**cluster, &keys, &misses, is_add)));
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
-        Caller::reading(slf, executor)
-            .answer(move || async move { check(&servers.client, &keys, &misses, is_add).await })
+
+        Caller::reading(cache, executor)
+            .run_plain(move || async move { would_lose(&servers.client, &keys, &misses, is_add).await })
     }
 
     /// Records that keys are about to be deleted, and for each whether that
     /// releases a lock. Returns True.
-    #[pyo3(signature = (keys, releases, executor=None))]
-    fn _record_deletes(
-        slf: &Bound<'_, Self>,
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, releases, executor=None))]
+    fn record_deletes(
+        cache: &Bound<'_, Cache>,
         keys: Vec<Bound<'_, PyAny>>,
         releases: Vec<bool>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let keys = keys_of(&keys)?;
+        let keys = owned_keys(&keys)?;
         let deletions = deletions_of(&releases);
-        let servers = match slf.get().engine()? {
+        let servers = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
-                return on_nodes(slf.py(), || {
-                    cluster.record_deletes(&as_keys(&keys)?, &deletions).map(|()| true)
+                return on_nodes(cache.py(), || {
+                    cluster.record_deletes(&hashed_keys(&keys)?, &deletions).map(|()| true)
                 });
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
-        Caller::writing(slf, executor).answer(move || async move {
-            servers
-                .client
-                .record_deletes(&as_keys(&keys)?, &deletions)
-                .await
-                .map(|()| true)
+
+        Caller::writing(cache, executor).run_plain(move || async move {
+            servers.client.record_deletes(&hashed_keys(&keys)?, &deletions).await?;
+            Ok(true)
         })
     }
 
-    /// The cache's `guard_sets` argument.
-    #[getter]
-    const fn _guards_sets(&self) -> bool {
-        self.guards_sets
+    /// Returns the last write of each key, and the last clear. Expired values
+    /// count.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, executor=None))]
+    fn last_writes(cache: &Bound<'_, Cache>, keys: Vec<Bound<'_, PyAny>>, executor: Option<&LoopExecutor>) -> Reply {
+        let keys = owned_keys(&keys)?;
+        let servers = match cache.get().engine()? {
+            Engine::Nodes(cluster) => {
+                return on_nodes(cache.py(), || {
+                    let versions: Vec<_> = hashed_keys(&keys)?
+                        .into_iter()
+                        .map(|key| cluster.newest_known(key))
+                        .collect();
+                    Ok(WriteHistory::new(&versions, cluster.last_clear()))
+                });
+            }
+            Engine::Servers(servers) => Arc::clone(servers),
+        };
+
+        Caller::reading(cache, executor).run_plain(move || async move {
+            let (versions, cleared) = servers.client.newest_versions(&hashed_keys(&keys)?).await?;
+            Ok(WriteHistory::new(&versions, cleared))
+        })
     }
 }

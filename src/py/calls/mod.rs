@@ -1,11 +1,37 @@
 //! One binding per operation, for threads, greenlets and event loops. A binding converts its arguments, has a `Caller` run the
 //! operation of the engine, and converts the result. The public methods in `cache/` pass no executor; `AsyncCache` passes its loop's.
+//!
+//! Private operations are not methods of `Cache`. They are grouped by job, as static methods of classes such as `_EditOps`, and
+//! take the cache as their first argument. So a call creates no object for its group.
 
 mod batches;
 pub(crate) mod caller;
-mod edits;
+pub(crate) mod edits;
 mod get;
 mod guarded_set;
+pub(crate) mod info;
 pub(crate) mod nodes;
 mod put;
 mod remove;
+mod servers;
+pub(crate) mod stats;
+
+use pyo3::prelude::*;
+
+/// Adds this folder's private classes to the native module.
+pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add_class::<caller::CacheOps>()?;
+    module.add_class::<edits::EditOps>()?;
+    module.add_class::<edits::EditOutcome>()?;
+    module.add_class::<edits::IncrementOutcome>()?;
+    module.add_class::<edits::LeasedRead>()?;
+    module.add_class::<guarded_set::GuardOps>()?;
+    module.add_class::<guarded_set::LastWrite>()?;
+    module.add_class::<guarded_set::SetVerdict>()?;
+    module.add_class::<guarded_set::WriteHistory>()?;
+    module.add_class::<info::CacheInfo>()?;
+    module.add_class::<servers::ServerOps>()?;
+    module.add_class::<stats::Counter>()?;
+    module.add_class::<stats::StatsOps>()?;
+    Ok(())
+}

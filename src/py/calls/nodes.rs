@@ -7,6 +7,7 @@ use std::future::ready;
 use pyo3::prelude::*;
 
 use crate::arguments::convert;
+use crate::arguments::stamp::Stamp;
 use crate::arguments::timestamps;
 use crate::bulk::stopped::saying;
 use crate::errors::raise;
@@ -21,7 +22,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::value::Value;
 use dcc_core::model::version::{Timestamp, Version};
-use dcc_core::model::write::Write;
+use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::retry::{Attempt, Written, retry_after_skew};
 use dcc_core::store::{Outcome, RejectReason, Store};
 use dcc_core::system::block_on::block_on;
@@ -32,7 +33,7 @@ use dcc_embedded::runtime::embedded::Embedded;
 
 /// How a write is routed: its cluster, its quorum, and the node that it goes through, if any.
 #[derive(Clone, Copy)]
-pub(crate) struct By<'a> {
+pub(crate) struct WriteRoute<'a> {
     pub(crate) cluster: &'a Cluster<Embedded>,
     pub(crate) quorum: Option<Quorum>,
     pub(crate) via: Option<NodeId>,
@@ -43,8 +44,9 @@ pub(crate) struct By<'a> {
 pub(crate) fn put(
     py: Python<'_>,
     cache: Handle<'_>,
-    by: By<'_>,
-    (key, value): (&Bound<'_, PyAny>, &Bound<'_, PyAny>),
+    route: WriteRoute<'_>,
+    key: &Bound<'_, PyAny>,
+    value: &Bound<'_, PyAny>,
     timestamp: Option<&Bound<'_, PyAny>>,
     ttl: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<bool> {
@@ -52,11 +54,22 @@ pub(crate) fn put(
     let by_clock = timestamp.is_none();
     let timestamp = cache.timestamp(timestamp)?;
     let ttl = convert::ttl(ttl)?;
+
     let encoded = cache.format.encode(value)?;
     let value = encoded.value()?;
+
     // The TTL starts now, after serialization.
     let lifetime = cache.store().lifetime(ttl);
-    let put = |timestamp| put_at(py, cache, by, (key, value), (timestamp, by_clock, lifetime));
+    let put = |timestamp| {
+        let stamp = Stamp {
+            timestamp,
+            by_clock,
+            only: Condition::Always,
+            lifetime,
+        };
+        put_at(py, cache, route, key, value, stamp)
+    };
+
     let outcome = put(timestamp)?;
     let first = Attempt {
         timestamp,
@@ -66,6 +79,7 @@ pub(crate) fn put(
     if outcome.newest {
         return timestamps::tell_replaced(py, cache.store(), key, first).map(|()| true);
     }
+
     let warned = |warning: PyResult<()>, reason| match reason {
         // The other warnings already say that nothing changed.
         RejectReason::ByClockAhead(_) => warning.map_err(|error| saying(py, error, "nothing was written")),
@@ -75,7 +89,7 @@ pub(crate) fn put(
 }
 
 /// Writes a value with a condition or tags. It may wait, so call it without the GIL.
-pub(super) fn put_waiting(
+pub(super) fn put_blocking(
     store: &dyn Store,
     codec: &ValueCodec,
     put: Write<'_>,
@@ -83,22 +97,19 @@ pub(super) fn put_waiting(
     quorum: Option<Quorum>,
 ) -> Result<Written, Error> {
     let write = |put: Write<'_>| {
-        Ok(Attempt::of(
-            &put,
-            store.write(codec.pack_with(put, tags)?.write(), quorum)?,
-        ))
+        let outcome = store.write(codec.pack_with(put, tags)?.write(), quorum)?;
+        Ok(Attempt::of(&put, outcome))
     };
-    let why = |tried: Attempt| ready(Ok(store.why_refused(put.key, tried.timestamp, true)));
-    let again = || {
-        ready(write(Write {
-            version: Version {
-                timestamp: store.now(),
-                ..put.version
-            },
-            ..put
-        }))
+    let reject_reason = |attempt: Attempt| ready(Ok(store.why_refused(put.key, attempt.timestamp, true)));
+    let retry = || {
+        let version = Version {
+            timestamp: store.now(),
+            ..put.version
+        };
+        ready(write(Write { version, ..put }))
     };
-    block_on(retry_after_skew(write(put)?, put.only, why, again))
+
+    block_on(retry_after_skew(write(put)?, put.only, reject_reason, retry))
 }
 
 /// Compresses, signs and writes a value.
@@ -106,41 +117,45 @@ pub(super) fn put_waiting(
 fn put_at(
     py: Python<'_>,
     cache: Handle<'_>,
-    by: By<'_>,
-    (key, value): (Key<'_>, Value<'_>),
-    (timestamp, by_clock, lifetime): (Timestamp, bool, Lifetime),
+    route: WriteRoute<'_>,
+    key: Key<'_>,
+    value: Value<'_>,
+    stamp: Stamp,
 ) -> PyResult<Outcome> {
     let codec = cache.codec;
     if value.bytes().len() >= LARGE_BYTES || codec.packs_long(value) {
         let put = || {
-            let packed = codec.pack(Write::put_expiring(key, timestamp, value, lifetime).by_clock(by_clock))?;
-            by.cluster.write(packed.write(), by.quorum, by.via)
+            let packed = codec.pack(stamp.put(key, value))?;
+            route.cluster.write(packed.write(), route.quorum, route.via)
         };
         return wait_for(py, put)?.map_err(raise);
     }
-    let put = Write::put_expiring(key, timestamp, value, lifetime).by_clock(by_clock);
+
+    let put = stamp.put(key, value);
     if codec.passes_through(&put) {
-        return write(py, by, put);
+        return write(py, route, put);
     }
+
     let packed = codec.pack(put).map_err(raise)?;
-    write(py, by, packed.write())
+    write(py, route, packed.write())
 }
 
 pub(crate) fn remove(
     py: Python<'_>,
     cache: Handle<'_>,
-    by: By<'_>,
+    route: WriteRoute<'_>,
     key: &Bound<'_, PyAny>,
     timestamp: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<bool> {
     let key = convert::key(key)?;
     let stamp = cache.timestamp(timestamp)?;
     let outcome = if timestamp.is_none() {
-        let remove = || by.cluster.remove_by_clock(key, stamp, by.quorum, by.via);
+        let remove = || route.cluster.remove_by_clock(key, stamp, route.quorum, route.via);
         wait_for(py, remove)?.map_err(raise)?
     } else {
-        write(py, by, Write::remove(key, stamp))?
+        write(py, route, Write::remove(key, stamp))?
     };
+
     if !outcome.newest {
         timestamps::explain_rejection(py, cache.store(), key, stamp, timestamp.is_none()).1?;
     }
@@ -149,12 +164,13 @@ pub(crate) fn remove(
 
 /// Writes with the GIL held, and releases it if a node is busy.
 #[inline]
-fn write(py: Python<'_>, by: By<'_>, write: Write<'_>) -> PyResult<Outcome> {
-    let cluster = by.cluster;
-    let mut writing = match cluster.begin(write, by.quorum, by.via) {
+fn write(py: Python<'_>, route: WriteRoute<'_>, write: Write<'_>) -> PyResult<Outcome> {
+    let cluster = route.cluster;
+    let mut writing = match cluster.begin(write, route.quorum, route.via) {
         Ok(writing) => writing,
         Err(error) => return Err(raise(error)),
     };
+
     let mut wait = Wait::Never;
     loop {
         let progress = match wait {

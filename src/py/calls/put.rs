@@ -6,8 +6,8 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use super::batches;
-use super::caller::{Caller, Reply};
-use super::nodes::{self, By};
+use super::caller::{CacheOps, Caller, Reply, on_nodes};
+use super::nodes::{self, WriteRoute};
 use crate::arguments::convert;
 use crate::arguments::stamp::{OwnedPut, Stamp};
 use crate::arguments::timestamps;
@@ -16,8 +16,8 @@ use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::pickle::objects::LARGE_BYTES;
-use crate::runners::asyncio::answer::Timed;
 use crate::runners::asyncio::executor::LoopExecutor;
+use crate::runners::asyncio::pending::LatencyTimer;
 use crate::runners::green::wait_for;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::key::Key;
@@ -58,6 +58,7 @@ impl<'a, 'py> Put<'a, 'py> {
         let timestamp = cache.handle()?.timestamp(timestamp)?;
         let only = Condition::Always;
         let ttl = convert::ttl(ttl)?;
+
         Ok(Self {
             key,
             value,
@@ -70,7 +71,7 @@ impl<'a, 'py> Put<'a, 'py> {
         })
     }
 
-    fn run(self, slf: &Bound<'_, Cache>, executor: Option<&LoopExecutor>) -> Reply {
+    fn run(self, cache: &Bound<'_, Cache>, executor: Option<&LoopExecutor>) -> Reply {
         let Self {
             key,
             value,
@@ -81,21 +82,23 @@ impl<'a, 'py> Put<'a, 'py> {
             quorum,
             warns,
         } = self;
-        let py = slf.py();
-        let cache = slf.get().handle()?;
-        let timed = cache
+        let py = cache.py();
+        let handle = cache.get().handle()?;
+        let timer = handle
             .engine
             .servers()
-            .and_then(|servers| Timed::begin(servers, Call::Put));
-        let encoded = cache.format.encode(value)?;
+            .and_then(|servers| LatencyTimer::begin(servers, Call::Put));
+
+        let encoded = handle.format.encode(value)?;
         let value = encoded.value()?;
         // The TTL starts now, after serialization.
         let stamp = Stamp {
             timestamp,
             by_clock,
             only,
-            lifetime: cache.store().lifetime(ttl),
+            lifetime: handle.store().lifetime(ttl),
         };
+
         let finish = move |py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written| {
             if warns {
                 timestamps::tell_written(py, store, key, &written)?;
@@ -103,46 +106,66 @@ impl<'a, 'py> Put<'a, 'py> {
             }
             written.0.outcome.newest.into_py_any(py)
         };
+
         // A caller that waits lends its key and value. A task's put may outlive them, and so takes copies.
-        let (Engine::Servers(servers), Some(_)) = (cache.engine, executor) else {
-            let written = wait_for(py, || match cache.engine {
+        let (Engine::Servers(servers), Some(_)) = (handle.engine, executor) else {
+            let written = wait_for(py, || match handle.engine {
                 Engine::Nodes(cluster) => {
-                    nodes::put_waiting(&**cluster, cache.codec, stamp.put(key, value), &[], quorum)
+                    nodes::put_blocking(&**cluster, handle.codec, stamp.put(key, value), &[], quorum)
                 }
                 Engine::Servers(servers) => {
-                    block_on(servers.client.put(cache.codec, stamp.put(key, value), &[], quorum))
+                    block_on(servers.client.put(handle.codec, stamp.put(key, value), &[], quorum))
                 }
             });
-            return finish(py, cache.store(), key, written?.map_err(raise)?);
+            return finish(py, handle.store(), key, written?.map_err(raise)?);
         };
-        let is_long = value.bytes().len() >= LARGE_BYTES || cache.codec.packs_long(value);
+
+        let is_long = value.bytes().len() >= LARGE_BYTES || handle.codec.packs_long(value);
         let servers = Arc::clone(servers);
-        let codec = Arc::clone(&slf.get().codec);
+        let codec = Arc::clone(&cache.get().codec);
         let put = OwnedPut::new(key, value, stamp);
-        let put = move || async move { Ok((servers.client.put(&codec, put.write()?, &[], quorum).await?, put.key)) };
-        Caller {
-            timed,
-            is_long,
-            ..Caller::writing(slf, executor)
-        }
-        .run(put, move |cache, (written, key)| {
-            finish(
-                cache.py(),
-                cache.get().engine()?.store(),
-                Key::new(&key).map_err(raise)?,
-                written,
-            )
+        let request = move || async move {
+            let written = servers.client.put(&codec, put.write()?, &[], quorum).await?;
+            Ok((written, put.key))
+        };
+
+        let caller = Caller::writing(cache, executor).with_timer(timer).long(is_long);
+        caller.run(request, move |cache, (written, key)| {
+            let store = cache.get().engine()?.store();
+            let key = Key::new(&key).map_err(raise)?;
+            finish(cache.py(), store, key, written)
         })
     }
 }
 
 #[pymethods]
-impl Cache {
-    /// See `put`.
-    #[pyo3(signature = (key, value, timestamp, ttl, write_quorum, executor=None))]
+impl CacheOps {
+    /// See `Cache.touch`.
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, ttl, executor=None))]
+    pub(crate) fn touch(
+        cache: &Bound<'_, Cache>,
+        key: &Bound<'_, PyAny>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let key = convert::key(key)?;
+        let ttl = convert::ttl(ttl)?;
+        let (servers, key) = match cache.get().engine()? {
+            Engine::Nodes(cluster) => return on_nodes(cache.py(), || Store::touch(&**cluster, key, ttl)),
+            Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
+        };
+
+        Caller::writing(cache, executor)
+            .run_plain(move || async move { servers.client.touch(Key::new(&key)?, ttl).await })
+    }
+
+    /// See `Cache.put`.
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, value, timestamp, ttl, write_quorum, executor=None))]
     #[inline(always)]
-    pub(crate) fn _run_put(
-        slf: &Bound<'_, Self>,
+    pub(crate) fn put(
+        cache: &Bound<'_, Cache>,
         key: &Bound<'_, PyAny>,
         value: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
@@ -150,28 +173,30 @@ impl Cache {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let py = slf.py();
-        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
-        let cache = slf.get().handle()?;
-        let Engine::Nodes(cluster) = cache.engine else {
-            return Put::new(slf.get(), key, value, timestamp, ttl, quorum)?.run(slf, executor);
+        let py = cache.py();
+        let quorum = cache.get().quorum("write_quorum", write_quorum)?;
+        let handle = cache.get().handle()?;
+        let Engine::Nodes(cluster) = handle.engine else {
+            return Put::new(cache.get(), key, value, timestamp, ttl, quorum)?.run(cache, executor);
         };
-        let by = By {
+
+        let route = WriteRoute {
             cluster,
             quorum,
             via: None,
         };
         if cluster.counters().is_timed(Call::Put) {
-            let put = || nodes::put(py, cache, by, (key, value), timestamp, ttl);
+            let put = || nodes::put(py, handle, route, key, value, timestamp, ttl);
             return cluster.counters().timed(Call::Put, put)?.into_py_any(py);
         }
-        nodes::put(py, cache, by, (key, value), timestamp, ttl)?.into_py_any(py)
+        nodes::put(py, handle, route, key, value, timestamp, ttl)?.into_py_any(py)
     }
 
-    /// See `compare_and_put`.
-    #[pyo3(signature = (key, value, expected, ttl, write_quorum, executor=None))]
-    pub(crate) fn _run_compare_and_put(
-        slf: &Bound<'_, Self>,
+    /// See `Cache.compare_and_put`.
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, value, expected, ttl, write_quorum, executor=None))]
+    pub(crate) fn compare_and_put(
+        cache: &Bound<'_, Cache>,
         key: &Bound<'_, PyAny>,
         value: &Bound<'_, PyAny>,
         expected: &Bound<'_, PyAny>,
@@ -179,11 +204,12 @@ impl Cache {
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
-        let store = slf.get().engine()?.store();
+        let quorum = cache.get().quorum("write_quorum", write_quorum)?;
+        let store = cache.get().engine()?.store();
         let key = convert::key(key)?;
         let only = convert::expected(expected)?;
         let ttl = convert::ttl(ttl)?;
+
         let (by_clock, timestamp) = compare::of_put(only, || store.now());
         Put {
             key,
@@ -195,28 +221,30 @@ impl Cache {
             quorum,
             warns: by_clock,
         }
-        .run(slf, executor)
+        .run(cache, executor)
     }
 
-    /// See `put_many`.
-    #[pyo3(signature = (items, timestamp, ttl, write_quorum, executor=None))]
-    pub(crate) fn _run_put_many(
-        slf: &Bound<'_, Self>,
+    /// See `Cache.put_many`.
+    #[staticmethod]
+    #[pyo3(signature = (cache, items, timestamp, ttl, write_quorum, executor=None))]
+    pub(crate) fn put_many(
+        cache: &Bound<'_, Cache>,
         items: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
         ttl: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
+        let quorum = cache.get().quorum("write_quorum", write_quorum)?;
         let ttl = convert::ttl(ttl)?;
         convert::check_iterable("items", "a mapping or an iterable of (key, value)", items)?;
-        let py = slf.py();
-        let cache = slf.get().handle()?;
-        let writes = Writes::begin(cache, items, timestamp)?;
+
+        let py = cache.py();
+        let handle = cache.get().handle()?;
+        let writes = Writes::begin(handle, items, timestamp)?;
         match executor {
-            Some(executor) => batches::write_next(slf, executor, writes, ttl, quorum),
-            None => put_many(py, cache, writes, ttl, quorum)?.into_py_any(py),
+            Some(executor) => batches::write_next(cache, executor, writes, ttl, quorum),
+            None => put_many(py, handle, writes, ttl, quorum)?.into_py_any(py),
         }
     }
 }

@@ -6,16 +6,16 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use super::batches;
-use super::caller::{Caller, Reply, on_nodes};
-use super::nodes::{self, By};
+use super::caller::{CacheOps, Caller, Reply, on_nodes};
+use super::nodes::{self, WriteRoute};
 use crate::arguments::convert;
 use crate::arguments::timestamps;
 use crate::bulk::remove_many::{Removes, remove_many};
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
-use crate::runners::asyncio::answer::Timed;
 use crate::runners::asyncio::executor::LoopExecutor;
+use crate::runners::asyncio::pending::LatencyTimer;
 use dcc_core::model::key::Key;
 use dcc_core::store::{Outcome, Store, compare};
 use dcc_core::telemetry::counters::Call;
@@ -25,34 +25,29 @@ const fn has_removed(outcome: Outcome) -> bool {
 }
 
 #[pymethods]
-impl Cache {
-    /// See `remove`.
-    #[pyo3(signature = (key, timestamp, write_quorum, executor=None))]
-    pub(crate) fn _run_remove(
-        slf: &Bound<'_, Self>,
+impl CacheOps {
+    /// See `Cache.remove`.
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, timestamp, write_quorum, executor=None))]
+    pub(crate) fn remove(
+        cache: &Bound<'_, Cache>,
         key: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let py = slf.py();
-        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
-        let cache = slf.get().handle()?;
-        let servers = match cache.engine {
+        let py = cache.py();
+        let quorum = cache.get().quorum("write_quorum", write_quorum)?;
+        let handle = cache.get().handle()?;
+
+        let servers = match handle.engine {
             Engine::Nodes(cluster) => {
-                let remove = || {
-                    nodes::remove(
-                        py,
-                        cache,
-                        By {
-                            cluster,
-                            quorum,
-                            via: None,
-                        },
-                        key,
-                        timestamp,
-                    )
+                let route = WriteRoute {
+                    cluster,
+                    quorum,
+                    via: None,
                 };
+                let remove = || nodes::remove(py, handle, route, key, timestamp);
                 let counters = cluster.counters();
                 let removed = if counters.is_timed(Call::Remove) {
                     counters.timed(Call::Remove, remove)
@@ -63,13 +58,15 @@ impl Cache {
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
-        let caller = Caller {
-            timed: Timed::begin(&servers, Call::Remove),
-            ..Caller::writing(slf, executor)
-        };
+
+        let caller = Caller::writing(cache, executor).with_timer(LatencyTimer::begin(&servers, Call::Remove));
         let key = convert::key(key)?.bytes().to_vec();
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
-        let remove = move || async move { Ok((servers.client.remove(Key::new(&key)?, timestamp, quorum).await?, key)) };
+        let remove = move || async move {
+            let written = servers.client.remove(Key::new(&key)?, timestamp, quorum).await?;
+            Ok((written, key))
+        };
+
         caller.run(remove, |cache, (written, key)| {
             let py = cache.py();
             let store = cache.get().engine()?.store();
@@ -78,22 +75,24 @@ impl Cache {
         })
     }
 
-    /// See `compare_and_remove`.
-    #[pyo3(signature = (key, expected, write_quorum, executor=None))]
-    pub(crate) fn _run_compare_and_remove(
-        slf: &Bound<'_, Self>,
+    /// See `Cache.compare_and_remove`.
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, expected, write_quorum, executor=None))]
+    pub(crate) fn compare_and_remove(
+        cache: &Bound<'_, Cache>,
         key: &Bound<'_, PyAny>,
         expected: &Bound<'_, PyAny>,
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
+        let quorum = cache.get().quorum("write_quorum", write_quorum)?;
         let key = convert::key(key)?;
         let only = convert::expected(expected)?;
-        let (servers, key) = match slf.get().engine()? {
+
+        let (servers, key) = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
                 let store: &dyn Store = &**cluster;
-                return on_nodes(slf.py(), || {
+                return on_nodes(cache.py(), || {
                     let seen = only.seen().or_else(|| store.newest_timestamp(key));
                     store
                         .write(compare::remove(key, only, seen, store.now()), quorum)
@@ -102,31 +101,30 @@ impl Cache {
             }
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
+
         let remove = move || async move {
-            servers
-                .client
-                .remove_if(Key::new(&key)?, only, quorum)
-                .await
-                .map(has_removed)
+            let outcome = servers.client.remove_if(Key::new(&key)?, only, quorum).await?;
+            Ok(has_removed(outcome))
         };
-        Caller::writing(slf, executor).answer(remove)
+        Caller::writing(cache, executor).run_plain(remove)
     }
 
-    /// See `remove_many`.
-    #[pyo3(signature = (keys, timestamp, write_quorum, executor=None))]
-    pub(crate) fn _run_remove_many(
-        slf: &Bound<'_, Self>,
+    /// See `Cache.remove_many`.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, timestamp, write_quorum, executor=None))]
+    pub(crate) fn remove_many(
+        cache: &Bound<'_, Cache>,
         keys: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let quorum = slf.get().quorum("write_quorum", write_quorum)?;
-        let engine = slf.get().engine()?;
+        let quorum = cache.get().quorum("write_quorum", write_quorum)?;
+        let engine = cache.get().engine()?;
         let removes = Removes::begin(engine, keys, timestamp)?;
         match executor {
-            Some(executor) => batches::remove_next(slf, executor, removes, quorum),
-            None => remove_many(slf.py(), engine, removes, quorum)?.into_py_any(slf.py()),
+            Some(executor) => batches::remove_next(cache, executor, removes, quorum),
+            None => remove_many(cache.py(), engine, removes, quorum)?.into_py_any(cache.py()),
         }
     }
 }

@@ -5,7 +5,7 @@ use pyo3::types::{PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit};
 
 use crate::handle::Cache;
-use crate::hit::generations::{Levels, Seen};
+use crate::hit::generations::{Levels, SeenGenerations};
 use crate::hit::hot::{Atoms, Call};
 use crate::hit::key_text::KeyText;
 use crate::hit::lookup::{Lookup, Options, Reader};
@@ -17,6 +17,7 @@ use crate::runtime::unwinding::Run;
 pub(crate) struct Scope {
     cache: Py<Cache>,
     levels: Levels,
+    resume_get: Py<PyAny>,
 }
 
 /// The number of `get` among the functions whose calls can be hot.
@@ -27,9 +28,10 @@ impl Scope {
     #[inline(always)]
     fn read<'py>(
         &self,
-        (key, default): (&Bound<'py, PyAny>, Option<&Bound<'py, PyAny>>),
+        key: &Bound<'py, PyAny>,
+        default: Option<&Bound<'py, PyAny>>,
         options: Options,
-        seen: &mut Seen,
+        seen: &mut SeenGenerations,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
         let py = key.py();
         let mut atoms = Atoms::new();
@@ -38,18 +40,21 @@ impl Scope {
         if !is_usual || atoms.add(key.as_borrowed()).is_none() || !Cache::reads_natively(self.cache.bind(py)) {
             return Ok(None);
         }
+
         let reader = Reader::new(py, self.cache.get())?;
         if !self.levels.write_prefix(&reader, &mut prefix, seen)? {
             return Ok(None);
         }
+
         let write_key = |text: &mut KeyText| {
             text.push(prefix.bytes());
-            Ok(key
-                .cast::<PyString>()?
-                .to_str()
-                .map(|key| text.push(key.as_bytes()))
-                .is_ok())
+            let Ok(key) = key.cast::<PyString>()?.to_str() else {
+                return Ok(false);
+            };
+            text.push(key.as_bytes());
+            Ok(true)
         };
+
         let call = Call::new(GET, options.shares, prefix.bytes(), &atoms);
         reader.get_call(
             &call,
@@ -67,11 +72,13 @@ impl Scope {
 #[pymethods]
 impl Scope {
     /// names: those of the namespace and the ones around it, outermost first.
+    /// resume_get: the method that continues a `get` whose prefix is unknown.
     #[new]
-    fn new(cache: Py<Cache>, names: Vec<Bound<'_, PyString>>) -> Self {
+    fn new(cache: Py<Cache>, names: Vec<Bound<'_, PyString>>, resume_get: Py<PyAny>) -> Self {
         Self {
             cache,
             levels: Levels::new(&names),
+            resume_get,
         }
     }
 
@@ -84,21 +91,18 @@ impl Scope {
         read_quorum: Option<&Bound<'py, PyAny>>,
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let options = slf.get().cache.get().read_options(read_quorum, copy)?;
-        let mut seen = Seen::default();
-        match slf.get().read(
-            (key, default),
-            Options {
-                asks_servers: true,
-                ..options
-            },
-            &mut seen,
-        )? {
-            Some(found) => Ok(found),
-            None => slf
-                .as_any()
-                .run_method("_get", (key, default, read_quorum, copy, seen.entries(slf.py())?)),
+        let scope = slf.get();
+        let options = Options {
+            asks_servers: true,
+            ..scope.cache.get().read_options(read_quorum, copy)?
+        };
+        let mut seen = SeenGenerations::default();
+        if let Some(found) = scope.read(key, default, options, &mut seen)? {
+            return Ok(found);
         }
+
+        let resume = scope.resume_get.bind(slf.py());
+        resume.run((slf, key, default, read_quorum, copy, seen.entries(slf.py())?))
     }
 
     /// Returns the result of `get` if this process has it, or a `_NoHit`.
@@ -110,8 +114,8 @@ impl Scope {
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let options = self.cache.get().read_options(read_quorum, copy)?;
-        let mut seen = Seen::default();
-        self.read((key, default), options, &mut seen)?
+        let mut seen = SeenGenerations::default();
+        self.read(key, default, options, &mut seen)?
             .map_or_else(|| NoHit::object(key.py(), None, &seen), Ok)
     }
 
@@ -122,16 +126,20 @@ impl Scope {
         let mut stale = None;
         let mut refresh_ahead = None;
         let mut copy = None;
+
         for (name, value) in options.iter().filter(|(_, value)| !value.is_none()) {
             match name.cast::<PyString>()?.to_str()? {
                 "ttl" => ttl = value,
                 "stale" => stale = Some(value),
                 "refresh_ahead" => refresh_ahead = Some(value),
                 "copy" => copy = Some(value),
-                "verify" if is_verified(Some(&value)) => return NoHit::object(key.py(), None, &Seen::default()),
+                "verify" if is_verified(Some(&value)) => {
+                    return NoHit::object(key.py(), None, &SeenGenerations::default());
+                }
                 _ => {}
             }
         }
+
         let freshness = Freshness::of(&ttl, stale.as_ref(), refresh_ahead.as_ref());
         let options = self.cache.get().read_options(None, copy.as_ref())?;
         let read = ReadThrough {
@@ -144,6 +152,7 @@ impl Scope {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        visit.call(&self.cache)
+        visit.call(&self.cache)?;
+        visit.call(&self.resume_get)
     }
 }

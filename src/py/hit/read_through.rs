@@ -9,7 +9,7 @@ use pyo3::types::{PyFloat, PyString, PyTuple};
 use crate::arguments::convert;
 use crate::errors::{is_unreadable, raise};
 use crate::handle::Cache;
-use crate::hit::generations::{Levels, Seen};
+use crate::hit::generations::{Levels, SeenGenerations};
 use crate::hit::hot::{Atoms, Call};
 use crate::hit::key_text::KeyText;
 use crate::hit::lookup::{Lookup, Options, Reader};
@@ -27,46 +27,38 @@ pub(crate) struct NoHit {
     /// The fill that began with that read. The caller must end it.
     #[pyo3(get)]
     fill: Option<Py<Fill>>,
-    /// The results of `get` for the markers of its namespaces, outermost
-    /// first, as far as they were read.
+    /// The results of `get` for the generation keys of its namespaces,
+    /// outermost first, as far as they were read.
     #[pyo3(get)]
-    markers: Py<PyTuple>,
+    generation_keys: Py<PyTuple>,
 }
 
 impl NoHit {
     pub(crate) fn object<'py>(
         py: Python<'py>,
         found: Option<Bound<'py, PyTuple>>,
-        seen: &Seen,
+        seen: &SeenGenerations,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let markers = seen.entries(py)?.unbind();
-        Ok(Bound::new(
-            py,
-            Self {
-                found: found.map(Bound::unbind),
-                fill: None,
-                markers,
-            },
-        )?
-        .into_any())
+        let no_hit = Self {
+            found: found.map(Bound::unbind),
+            fill: None,
+            generation_keys: seen.entries(py)?.unbind(),
+        };
+        Ok(Bound::new(py, no_hit)?.into_any())
     }
 
     /// For a key outside all namespaces that was read from the servers too.
-    pub(crate) fn of_read<'py>(
+    pub(crate) fn after_read<'py>(
         found: Bound<'py, PyTuple>,
         fill: Option<Bound<'py, Fill>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let py = found.py();
-        let fill = fill.map(Bound::unbind);
-        Ok(Bound::new(
-            py,
-            Self {
-                found: Some(found.unbind()),
-                fill,
-                markers: PyTuple::empty(py).unbind(),
-            },
-        )?
-        .into_any())
+        let no_hit = Self {
+            found: Some(found.unbind()),
+            fill: fill.map(Bound::unbind),
+            generation_keys: PyTuple::empty(py).unbind(),
+        };
+        Ok(Bound::new(py, no_hit)?.into_any())
     }
 }
 
@@ -90,6 +82,7 @@ impl Freshness {
         if stale.is_none() && refresh_ahead.is_none() {
             return Self::Always;
         }
+
         let seconds = margin_seconds(ttl, stale, refresh_ahead).filter(|_| !ttl.is_none());
         seconds.map_or(Self::Never, |seconds| Self::Margin((seconds * 1000.0).ceil() as u64))
     }
@@ -101,7 +94,7 @@ fn margin_seconds(
     stale: Option<&Bound<'_, PyAny>>,
     refresh_ahead: Option<&Bound<'_, PyAny>>,
 ) -> Option<f64> {
-    let seconds = |given| match convert::given_ttl("ttl", given) {
+    let seconds = |value| match convert::given_ttl("ttl", value) {
         Ok(Ttl::For(time)) => Some(time.as_secs_f64()),
         _ => None,
     };
@@ -109,6 +102,7 @@ fn margin_seconds(
     let Some(fraction) = refresh_ahead else {
         return Some(stale);
     };
+
     let fraction = fraction.cast_exact::<PyFloat>().ok()?.value();
     if !(0.0..1.0).contains(&fraction) || ttl.is_callable() {
         return None;
@@ -123,10 +117,10 @@ pub(crate) fn is_verified(verify: Option<&Bound<'_, PyAny>>) -> bool {
 }
 
 /// Gets the `_NoHit` of a call, and returns the call's result.
-pub(crate) trait Otherwise<'py>: FnOnce(Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {}
-impl<'py, F: FnOnce(Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>> Otherwise<'py> for F {}
+pub(crate) trait Fallback<'py>: FnOnce(Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {}
+impl<'py, F: FnOnce(Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>> Fallback<'py> for F {}
 
-/// One kind of read-through lookup. Each method returns a fresh value, or else the result of `otherwise`.
+/// One kind of read-through lookup. Each method returns a fresh value, or else the result of `fallback`.
 #[derive(Clone, Copy)]
 pub(crate) struct ReadThrough<'a> {
     pub(crate) levels: Option<&'a Levels>,
@@ -146,7 +140,7 @@ impl ReadThrough<'_> {
     ) -> PyResult<Bound<'py, PyAny>> {
         match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {
             Some(key) => self.find(cache, key.as_bytes(), Ok),
-            None => NoHit::object(cache.py(), None, &Seen::default()),
+            None => NoHit::object(cache.py(), None, &SeenGenerations::default()),
         }
     }
 
@@ -156,14 +150,15 @@ impl ReadThrough<'_> {
         self,
         cache: &Bound<'py, Cache>,
         key: &[u8],
-        otherwise: impl Otherwise<'py>,
+        fallback: impl Fallback<'py>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let reader = Reader::new(cache.py(), cache.get())?;
-        let mut seen = Seen::default();
+        let mut seen = SeenGenerations::default();
         let mut text = None;
         if !self.find_prefix(cache, &reader, &mut text, &mut seen)? {
-            return otherwise(NoHit::object(cache.py(), None, &seen)?);
+            return fallback(NoHit::object(cache.py(), None, &seen)?);
         }
+
         let key = text.as_mut().map_or(key, |text| {
             text.push(key);
             text.bytes()
@@ -172,9 +167,9 @@ impl ReadThrough<'_> {
             Key::new(key).map_err(raise)?,
             self.options,
             #[inline(always)]
-            |found| self.judge(&reader, found, &seen),
+            |found| self.accept_if_fresh(&reader, found, &seen),
         );
-        found.or_else(|no_hit| otherwise(no_hit.map_err(|error| *error)?))
+        found.or_else(|no_hit| fallback(no_hit.map_err(|error| *error)?))
     }
 
     /// Looks up a call. `write_key` appends its key, or returns false. `function`: see [`Call::new`].
@@ -182,30 +177,33 @@ impl ReadThrough<'_> {
     pub(crate) fn find_call<'py>(
         self,
         cache: &Bound<'py, Cache>,
-        (function, atoms): (u64, &Atoms<'_, 'py>),
+        function: u64,
+        atoms: &Atoms<'_, 'py>,
         write_key: impl Fn(&mut KeyText) -> PyResult<bool>,
-        otherwise: impl Otherwise<'py>,
+        fallback: impl Fallback<'py>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let reader = Reader::new(cache.py(), cache.get())?;
-        let mut seen = Seen::default();
+        let mut seen = SeenGenerations::default();
         let mut text = None;
         if !self.find_prefix(cache, &reader, &mut text, &mut seen)? {
-            return otherwise(NoHit::object(cache.py(), None, &seen)?);
+            return fallback(NoHit::object(cache.py(), None, &seen)?);
         }
+
         let prefix = text.as_ref().map_or(&[][..], KeyText::bytes);
         let write_key = |text: &mut KeyText| {
             text.push(prefix);
             write_key(text)
         };
+
         let call = Call::new(function, self.options.shares, prefix, atoms);
         let found = reader.get_call(
             &call,
             &write_key,
             self.options,
             #[inline(always)]
-            |found| self.judge(&reader, found, &seen),
+            |found| self.accept_if_fresh(&reader, found, &seen),
         );
-        found.or_else(|no_hit| otherwise(no_hit.map_err(|error| *error)?))
+        found.or_else(|no_hit| fallback(no_hit.map_err(|error| *error)?))
     }
 
     /// Writes the prefix of the namespace, if there is one. Returns false if Python code must make the call.
@@ -215,7 +213,7 @@ impl ReadThrough<'_> {
         cache: &Bound<'_, Cache>,
         reader: &Reader<'_, '_>,
         text: &mut Option<KeyText>,
-        seen: &mut Seen,
+        seen: &mut SeenGenerations,
     ) -> PyResult<bool> {
         match self.levels {
             _ if !Cache::reads_natively(cache) || cache.get().is_recorded(cache.py()) => Ok(false),
@@ -226,20 +224,23 @@ impl ReadThrough<'_> {
 
     /// Returns a fresh value, or else a `_NoHit` or an error. The result fits in registers.
     #[inline(always)]
-    fn judge<'py>(
+    fn accept_if_fresh<'py>(
         self,
         reader: &Reader<'_, 'py>,
         found: PyResult<Lookup<'py>>,
-        seen: &Seen,
+        seen: &SeenGenerations,
     ) -> Result<Bound<'py, PyAny>, Result<Bound<'py, PyAny>, Box<PyErr>>> {
         let is_fresh = |lifetime| match self.freshness {
             Freshness::Always => true,
             Freshness::Margin(ms) => reader.outlives(lifetime, ms),
             Freshness::Never => false,
         };
+
         let found = match found {
             Ok(Lookup::Hit(value, _, lifetime)) if is_fresh(lifetime) => {
-                self.hits.inspect(|hits| count(hits));
+                if let Some(hits) = self.hits {
+                    count(hits);
+                }
                 return Ok(value);
             }
             Ok(found) => no_hit(reader, Ok(found), seen),
@@ -255,16 +256,20 @@ fn count(hits: &Striped<AtomicU64>) {
     if FREE_THREADED {
         hits.increment();
     } else {
-        hits.own()
-            .store(hits.own().load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+        let stripe = hits.own();
+        stripe.store(stripe.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 }
 
 #[cold]
-fn no_hit<'py>(reader: &Reader<'_, 'py>, found: PyResult<Lookup<'py>>, seen: &Seen) -> PyResult<Bound<'py, PyAny>> {
+fn no_hit<'py>(
+    reader: &Reader<'_, 'py>,
+    found: PyResult<Lookup<'py>>,
+    seen: &SeenGenerations,
+) -> PyResult<Bound<'py, PyAny>> {
     let found = match found {
         Ok(Lookup::Unknown) => None,
-        // Python code reads the deepest markers again, and may find another prefix.
+        // Python code reads the deepest generation keys again, and may find another prefix.
         Ok(_) if !seen.is_complete() => None,
         // An unreadable entry is a miss: it is recomputed and overwritten.
         Err(error) if is_unreadable(reader.py, &error) => Some(reader.entry(Lookup::Miss, None)?),

@@ -4,21 +4,49 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyString, PyTuple};
 
-use super::lead::{Lead, TagStamp, is_usual};
+use super::lead::{MissLeader, TagStamp, is_usual};
+use crate::calls::edits::{EditOps, LeasedRead};
 use crate::errors::{is_cache_error, is_unreadable};
 use crate::handle::Cache;
 use crate::hit::read_through::NoHit;
-use crate::miss::fill::Fill;
+use crate::miss::fill::{Fill, FillOps};
 use crate::runtime::once::intern;
 use crate::runtime::unwinding::Run;
 
 type Object<'py> = Bound<'py, PyAny>;
 
-/// The result of `get`, and the fill that began with it.
-type Found<'py> = (Bound<'py, PyTuple>, Option<Bound<'py, Fill>>);
+/// The `(value, timestamp)` that `Cache.get` returns.
+struct Entry<'py>(Bound<'py, PyTuple>);
+
+impl<'py> Entry<'py> {
+    fn value(&self) -> PyResult<Object<'py>> {
+        self.0.get_item(0)
+    }
+
+    /// `None` for a miss.
+    fn timestamp(&self) -> PyResult<Option<u64>> {
+        let timestamp: i64 = self.0.get_borrowed_item(1)?.extract()?;
+        Ok(timestamp.try_into().ok())
+    }
+}
+
+/// The result of a read, and the fill that began with it.
+struct Found<'py> {
+    entry: Entry<'py>,
+    fill: Option<Bound<'py, Fill>>,
+}
+
+impl<'py> Found<'py> {
+    const fn without_fill(entry: Bound<'py, PyTuple>) -> Self {
+        Self {
+            entry: Entry(entry),
+            fill: None,
+        }
+    }
+}
 
 /// A call outside all namespaces that the hit path could not answer.
-pub(crate) struct Missed<'a, 'py> {
+pub(crate) struct BlockingMiss<'a, 'py> {
     pub(crate) cache: &'a Bound<'py, Cache>,
     pub(crate) key: &'a Bound<'py, PyString>,
     /// A `Recipe` of `_compute/usual_miss.py`.
@@ -26,146 +54,173 @@ pub(crate) struct Missed<'a, 'py> {
 }
 
 /// How far a call has got.
-pub(crate) enum Ended<'py> {
+pub(crate) enum MissOutcome<'py> {
     /// With its result.
     Value(Object<'py>),
     /// Before the factory. Python code continues with this `_NoHit`.
     Unusual(Object<'py>),
 }
 
-fn is_hit(found: &Bound<'_, PyTuple>) -> PyResult<bool> {
-    Ok(found.get_borrowed_item(1)?.extract::<i64>()? >= 0)
+/// The result of a bulk call for a single key.
+fn only_item(py: Python<'_>, results: Py<PyAny>) -> PyResult<Object<'_>> {
+    results.into_bound(py).get_item(0)
 }
 
-impl<'py> Missed<'_, 'py> {
+impl<'py> BlockingMiss<'_, 'py> {
     /// Continues a call from its `_NoHit`.
     pub(crate) fn run(
         &self,
         no_hit: Object<'py>,
         factory: impl FnOnce() -> PyResult<Object<'py>>,
-    ) -> PyResult<Ended<'py>> {
+    ) -> PyResult<MissOutcome<'py>> {
         let py = self.cache.py();
         if !self.key.is_exact_instance_of::<PyString>() || !is_usual(self.cache, self.recipe)? {
-            return Ok(Ended::Unusual(no_hit));
+            return Ok(MissOutcome::Unusual(no_hit));
         }
-        let markers: Vec<Object<'py>> = self.recipe.getattr(intern!(py, "tag_markers"))?.extract()?;
-        let (found, mut fill) = match &no_hit.cast::<NoHit>()?.get().found {
-            Some(found) => (found.bind(py).clone(), None),
-            None => match self.read(&markers) {
+
+        let generation_keys: Vec<Object<'py>> = self.recipe.getattr(intern!(py, "tag_keys"))?.extract()?;
+        let Found { entry, mut fill } = match &no_hit.cast::<NoHit>()?.get().found {
+            Some(found) => Found::without_fill(found.bind(py).clone()),
+            None => match self.read(&generation_keys) {
                 // An unreadable entry is a miss: it is recomputed and overwritten.
-                Err(error) if is_unreadable(py, &error) => (self.cache.get().miss.bind(py).clone(), None),
+                Err(error) if is_unreadable(py, &error) => Found::without_fill(self.cache.get().miss.bind(py).clone()),
                 found => found?,
             },
         };
-        if !is_hit(&found)? {
-            let mut lead = Lead::new(self.cache, self.key, self.recipe, None)?;
-            match self.begin(&mut lead, &mut fill, &markers) {
-                Ok(Some(fill)) => return self.compute(lead, &fill, factory).map(Ended::Value),
-                begun => lead.leave(py).and(begun)?,
+
+        if entry.timestamp()?.is_none() {
+            let mut leader = MissLeader::new(self.cache, self.key, self.recipe, None)?;
+            match self.begin(&mut leader, &mut fill, &generation_keys) {
+                Ok(Some(fill)) => return self.compute(leader, &fill, factory).map(MissOutcome::Value),
+                begun => leader.leave(py).and(begun)?,
             };
         } else if self.recipe.getattr(intern!(py, "serves_any_hit"))?.is_truthy()? {
-            return found.get_item(0).map(Ended::Value);
+            return entry.value().map(MissOutcome::Value);
         }
-        NoHit::of_read(found, fill).map(Ended::Unusual)
+        NoHit::after_read(entry.0, fill).map(MissOutcome::Unusual)
     }
 
     /// `read` in `_compute/get_or_compute.py`.
-    fn read(&self, markers: &[Object<'py>]) -> PyResult<Found<'py>> {
+    fn read(&self, generation_keys: &[Object<'py>]) -> PyResult<Found<'py>> {
         let py = self.cache.py();
         let cache = self.cache;
         let key = self.key.as_any();
         let copy = self.recipe.getattr(intern!(py, "copy"))?;
         let copy = Some(&copy).filter(|copy| !copy.is_none());
         if let Some(found) = cache.get()._get_here(py, key, None, None, copy)? {
-            return Ok((found, None));
+            return Ok(Found::without_fill(found));
         }
-        match Cache::_get_or_begin_fill(cache, key, markers.to_vec(), None)?.into_bound(py) {
-            begun if begun.is_none() => Ok((Cache::get(cache, key, None, None, copy)?, None)),
-            begun => Ok(begun.extract()?),
+
+        let reply = EditOps::get_or_begin_fill(cache, key, generation_keys.to_vec(), None)?.into_bound(py);
+        if reply.is_none() {
+            return Cache::get(cache, key, None, None, copy).map(Found::without_fill);
         }
+
+        let read = reply.cast::<LeasedRead>()?.get();
+        Ok(Found {
+            entry: Entry(read.found.bind(py).clone()),
+            fill: read.fill.as_ref().map(|fill| fill.bind(py).clone()),
+        })
     }
 
     /// Takes the steps before the factory, and returns the fill if it may run. Otherwise `fill` is left to the caller.
     fn begin(
         &self,
-        lead: &mut Lead,
+        leader: &mut MissLeader,
         fill: &mut Option<Bound<'py, Fill>>,
-        markers: &[Object<'py>],
+        generation_keys: &[Object<'py>],
     ) -> PyResult<Option<Bound<'py, Fill>>> {
         let py = self.cache.py();
-        if !lead.join(py)? {
+        if !leader.join(py)? {
             return Ok(None);
         }
+
         if fill.is_none() {
-            let begun = Cache::_begin_fills(self.cache, vec![self.key.clone().into_any()], None)?;
-            *fill = Some(begun.bind(py).get_item(0)?.cast_into()?);
+            let begun = FillOps::begin(self.cache, vec![self.key.clone().into_any()], None)?;
+            *fill = Some(only_item(py, begun)?.cast_into()?);
         }
         let Some(fill) = fill.as_ref().filter(|fill| fill.get().is_vacant()) else {
             return Ok(None);
         };
-        let stamps: PyResult<Option<Vec<_>>> = markers.iter().map(|marker| self.stamp(marker)).collect();
+
+        let stamps: PyResult<Option<Vec<_>>> = generation_keys
+            .iter()
+            .map(|generation_key| self.stamp(generation_key))
+            .collect();
         let Some(stamps) = stamps? else { return Ok(None) };
-        lead.enter(fill, stamps)?;
+        leader.enter(fill, stamps)?;
         Ok(Some(fill.clone()))
     }
 
-    /// The stamp of a tag, if this process has its marker.
-    fn stamp(&self, marker: &Object<'py>) -> PyResult<Option<TagStamp>> {
-        match self.cache.get()._get_here(marker.py(), marker, None, None, None) {
-            Ok(Some(found)) if is_hit(&found)? => Ok(Some((
-                marker.extract()?,
-                found.get_item(0)?.is_truthy()?,
-                found.get_item(1)?.extract()?,
-            ))),
-            Err(error) if !is_cache_error(marker.py(), &error) => Err(error),
-            _ => Ok(None),
-        }
+    /// The stamp of a tag, if this process has its generation key.
+    fn stamp(&self, generation_key: &Object<'py>) -> PyResult<Option<TagStamp>> {
+        let py = generation_key.py();
+        let entry = match self.cache.get()._get_here(py, generation_key, None, None, None) {
+            Ok(Some(found)) => Entry(found),
+            Err(error) if !is_cache_error(py, &error) => return Err(error),
+            _ => return Ok(None),
+        };
+        let Some(timestamp) = entry.timestamp()? else {
+            return Ok(None);
+        };
+
+        Ok(Some(TagStamp {
+            key: generation_key.extract()?,
+            is_cleared: entry.value()?.is_truthy()?,
+            timestamp,
+        }))
     }
 
     /// Runs the factory and stores its value, or has Python code finish that.
     fn compute(
         &self,
-        mut lead: Lead,
+        mut leader: MissLeader,
         fill: &Bound<'py, Fill>,
         factory: impl FnOnce() -> PyResult<Object<'py>>,
     ) -> PyResult<Object<'py>> {
         let py = self.cache.py();
         let outcome = factory();
-        let steps = match &outcome {
-            Ok(value) => self.store(&mut lead, fill, value),
-            Err(_) => lead.exit(py).map(|()| Step::Unstaged),
+        let step = match &outcome {
+            Ok(value) => self.store(&mut leader, fill, value),
+            Err(_) => leader.exit(py).map(|()| Step::Unstaged),
         };
-        let (method, last) = match (steps, &outcome) {
-            (Ok(Step::Finished), _) => return lead.leave(py).and(outcome),
-            (Err(error), _) => return lead.leave(py).and(Err(error)),
-            (Ok(Step::Ended(result)), _) => ("after_store", result),
-            (Ok(Step::Unstaged), Ok(_)) => ("after_factory", py.None().into_bound(py)),
-            (Ok(Step::Unstaged), Err(error)) => (
-                "after_factory",
-                error.clone_ref(py).into_value(py).into_bound(py).into_any(),
-            ),
+        let store_result = match step {
+            Ok(Step::Finished) => return leader.leave(py).and(outcome),
+            Err(error) => return leader.leave(py).and(Err(error)),
+            Ok(Step::FillEnded(result)) => Some(result),
+            Ok(Step::Unstaged) => None,
         };
-        let lead = Bound::new(py, lead)?;
-        let coroutine = self.recipe.run_method(method, (self.cache, &lead, outcome.ok(), last));
+
+        let leader = Bound::new(py, leader)?;
+        let error = outcome.as_ref().err().map(|error| error.clone_ref(py).into_value(py));
+        let value = outcome.ok();
+        let recipe = self.recipe;
+        let coroutine = match store_result {
+            Some(result) => recipe.run_method("after_store", (self.cache, &leader, value, result)),
+            None => recipe.run_method("after_factory", (self.cache, &leader, value, error)),
+        };
+
         let result = coroutine.and_then(|coroutine| self.recipe.run_method("run", (coroutine,)));
-        let left = lead.try_borrow_mut()?.leave(py);
+        let left = leader.try_borrow_mut()?.leave(py);
         left.and(result)
     }
 
-    fn store(&self, lead: &mut Lead, fill: &Bound<'py, Fill>, value: &Object<'py>) -> PyResult<Step<'py>> {
+    fn store(&self, leader: &mut MissLeader, fill: &Bound<'py, Fill>, value: &Object<'py>) -> PyResult<Step<'py>> {
         let py = value.py();
-        if !lead.stage(value)? {
+        if !leader.stage(value)? {
             return Ok(Step::Unstaged);
         }
-        let result = match Cache::_end_fills(self.cache, vec![fill.clone()], None) {
+
+        let result = match FillOps::end(self.cache, vec![fill.clone()], None) {
             Err(error) if is_cache_error(py, &error) => error.into_value(py).into_bound(py).into_any(),
-            results => results?.bind(py).get_item(0)?,
+            results => only_item(py, results?)?,
         };
+
         let is_stored = result.is(&*PyBool::new(py, true));
-        Ok(if lead.finish(py, is_stored)? {
+        Ok(if leader.finish(py, is_stored)? {
             Step::Finished
         } else {
-            Step::Ended(result)
+            Step::FillEnded(result)
         })
     }
 }
@@ -174,6 +229,6 @@ impl<'py> Missed<'_, 'py> {
 enum Step<'py> {
     Unstaged,
     /// The fill has ended with this result: a bool or an exception.
-    Ended(Object<'py>),
+    FillEnded(Object<'py>),
     Finished,
 }

@@ -7,11 +7,11 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use crate::arguments::convert;
-use crate::calls::caller::{Caller, Reply, on_nodes};
+use crate::calls::caller::{Caller, Reply, hashed_keys, on_nodes, owned_keys};
+use crate::calls::info::CacheInfo;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
-use crate::miss::fill::{as_keys, keys_of};
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::once::Once;
 use crate::runtime::unwinding::call;
@@ -27,24 +27,35 @@ use dcc_remote::client::dependencies::NewMarker;
 /// Returns the dependencies that the caller's context records, or `None`.
 static RECORDING: Once<Py<PyAny>> = Once::new();
 
-/// A marker's key and timestamp.
+/// A generation key and its timestamp: an item of `Stamps` in Python.
 type Stamp = (String, u64);
 
-fn stamp((marker, timestamp): (Vec<u8>, Timestamp)) -> Stamp {
-    (String::from_utf8(marker).unwrap_or_default(), timestamp.get())
+fn stamp(generation_key: Vec<u8>, timestamp: Timestamp) -> Stamp {
+    (String::from_utf8(generation_key).unwrap_or_default(), timestamp.get())
 }
 
-/// A value's timestamp, its remaining seconds and its stamps.
-fn described((version, stamps): (Version, Vec<u8>), now_ms: u64) -> Option<(u64, f64, Vec<Stamp>)> {
-    let left = version
-        .lifetime
-        .left(now_ms)
-        .map_or(f64::INFINITY, |left| left.as_secs_f64());
-    Some((
-        version.timestamp.get(),
-        left,
-        tags::read(&stamps)?.into_iter().map(stamp).collect(),
-    ))
+/// What a computation needs to know of a stored value that it has used.
+#[pyclass(frozen, get_all, name = "_ValueInfo", module = "distributed_consistent_cache")]
+pub(crate) struct ValueInfo {
+    /// The value's timestamp.
+    timestamp: u64,
+    /// Its remaining TTL in seconds, or math.inf.
+    remaining: f64,
+    /// Each generation key that it depends on, with its timestamp.
+    stamps: Vec<Stamp>,
+}
+
+impl ValueInfo {
+    /// `None` if the stored stamps are malformed.
+    fn new(version: Version, stored_stamps: &[u8], now_ms: u64) -> Option<Self> {
+        let remaining = version.lifetime.left(now_ms);
+        let stamps = tags::read(stored_stamps)?.into_iter();
+        Some(Self {
+            timestamp: version.timestamp.get(),
+            remaining: remaining.map_or(f64::INFINITY, |remaining| remaining.as_secs_f64()),
+            stamps: stamps.map(|(key, timestamp)| stamp(key, timestamp)).collect(),
+        })
+    }
 }
 
 impl Cache {
@@ -68,100 +79,123 @@ fn is_recording(py: Python<'_>) -> bool {
         .is_some_and(|get| !call(get.bind(py), &[]).is_ok_and(|found| found.is_none()))
 }
 
+/// The operations that track which results a computation has used.
+#[pyclass(frozen, name = "_DependencyOps", module = "distributed_consistent_cache")]
+pub(crate) struct DependencyOps;
+
 #[pymethods]
-impl Cache {
+impl DependencyOps {
     /// Counts a computation that begins (1) or ends (-1). While one runs,
     /// Python code makes the calls for which `recording()` is not None.
-    fn _count_recording(&self, change: isize, recording: Py<PyAny>) {
+    #[staticmethod]
+    fn count_recording(cache: &Cache, change: isize, recording: Py<PyAny>) {
         RECORDING.get_or_init(|| recording);
-        self.recordings.fetch_add(change, Ordering::Relaxed);
+        cache.recordings.fetch_add(change, Ordering::Relaxed);
     }
 
-    /// Returns the timestamp, the remaining seconds and the stamps of each
-    /// key's value, or None. It does not count as a read.
-    #[pyo3(signature = (keys, executor=None))]
-    fn _stamps_of(slf: &Bound<'_, Self>, keys: Vec<Bound<'_, PyAny>>, executor: Option<&LoopExecutor>) -> Reply {
-        let keys = keys_of(&keys)?;
-        let servers = match slf.get().engine()? {
+    /// Describes each key's value, or gives None. It does not count as a read.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, executor=None))]
+    fn describe(cache: &Bound<'_, Cache>, keys: Vec<Bound<'_, PyAny>>, executor: Option<&LoopExecutor>) -> Reply {
+        let keys = owned_keys(&keys)?;
+        let servers = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
-                let now_ms = slf.get()._ttl_clock_ms()?;
-                let of = |key| {
+                let now_ms = CacheInfo::ttl_clock_ms(cache.get())?;
+                let describe = |key| {
                     let mut kept = None;
-                    let found = Store::read(&**cluster, key, false, None, &mut |read, lent| {
-                        kept = read
-                            .known
-                            .version()
-                            .map(|version| (version, tags_of(lent.value()).to_vec()));
+                    let found = Store::read(&**cluster, key, false, None, &mut |read, borrowed| {
+                        let version = read.known.version();
+                        kept = version.map(|version| (version, tags_of(borrowed.value()).to_vec()));
                     });
-                    described(found.ok()?.and(kept)?, now_ms)
+                    let (version, stamps) = found.ok()?.and(kept)?;
+                    ValueInfo::new(version, &stamps, now_ms)
                 };
-                return Vec::from_iter(as_keys(&keys).map_err(raise)?.into_iter().map(of)).into_py_any(slf.py());
+
+                let keys = hashed_keys(&keys).map_err(raise)?;
+                return Vec::from_iter(keys.into_iter().map(describe)).into_py_any(cache.py());
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
-        Caller::reading(slf, executor).answer(move || async move {
-            let all = servers.client.stamps_of(&as_keys(&keys)?).await;
-            Ok(Vec::from_iter(
-                all.into_iter()
-                    .map(|found| described(found?, servers.client.backend.now_ms())),
-            ))
+
+        Caller::reading(cache, executor).run_plain(move || async move {
+            let values = servers.client.stamps_of(&hashed_keys(&keys)?).await;
+            let described = values.into_iter().map(|value| {
+                let (version, stamps) = value?;
+                ValueInfo::new(version, &stamps, servers.client.backend.now_ms())
+            });
+            Ok(Vec::from_iter(described))
         })
     }
 
-    /// Returns the stamp of each key's marker, which is created with this TTL
-    /// if needed. Each key has the timestamp of the value that was used, or
-    /// None. The result is None if that value may have been invalidated.
-    #[pyo3(signature = (used, ttl, executor=None))]
-    fn _mark_keys(
-        slf: &Bound<'_, Self>,
+    /// Returns the stamp of each key's generation key, which is created with
+    /// this TTL if needed. Each key has the timestamp of the value that was used,
+    /// or None. The result is None if that value may have been invalidated.
+    #[staticmethod]
+    #[pyo3(signature = (cache, used, ttl, executor=None))]
+    fn stamp_keys(
+        cache: &Bound<'_, Cache>,
         used: Vec<(Bound<'_, PyAny>, Option<u64>)>,
         ttl: &Bound<'_, PyAny>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
-        let py = slf.py();
-        let cache = slf.get();
+        let py = cache.py();
         let (keys, seen): (Vec<_>, Vec<_>) = used
             .into_iter()
-            .map(|(key, of)| (key, of.and_then(Timestamp::new)))
+            .map(|(key, timestamp)| (key, timestamp.and_then(Timestamp::new)))
             .unzip();
-        let keys = keys_of(&keys)?;
-        let servers = match cache.engine()? {
+        let keys = owned_keys(&keys)?;
+
+        let servers = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
-                let mark =
-                    |(key, seen): (Key<'_>, _)| Some(stamp((marker::of_key(key, 0), cluster.mark_key(key, seen)?)));
-                return Vec::from_iter(as_keys(&keys).map_err(raise)?.into_iter().zip(seen).map(mark)).into_py_any(py);
+                let keys = hashed_keys(&keys).map_err(raise)?;
+                let stamps = keys.into_iter().zip(seen).map(|(key, seen)| {
+                    let timestamp = cluster.mark_key(key, seen)?;
+                    Some(stamp(marker::of_key(key, 0), timestamp))
+                });
+                return Vec::from_iter(stamps).into_py_any(py);
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
+
         let empty = "".into_bound_py_any(py)?;
-        let encoded = cache.format.encode(&empty)?;
+        let encoded = cache.get().format.encode(&empty)?;
         let value = encoded.value()?;
-        let codec = Arc::clone(&cache.codec);
+        let codec = Arc::clone(&cache.get().codec);
         let new = NewMarker {
             value: (value.bytes().to_vec(), value.form()),
             ttl: convert::ttl(Some(ttl))?,
         };
-        Caller::writing(slf, executor).answer(move || async move {
-            let used: Vec<_> = as_keys(&keys)?.into_iter().zip(seen).collect();
-            let all = servers.client.mark_keys(&codec, &used, &new).await?;
-            Ok(Vec::from_iter(all.into_iter().map(|marked| marked.map(stamp))))
+
+        Caller::writing(cache, executor).run_plain(move || async move {
+            let used: Vec<_> = hashed_keys(&keys)?.into_iter().zip(seen).collect();
+            let results = servers.client.mark_keys(&codec, &used, &new).await?;
+            let stamps = results
+                .into_iter()
+                .map(|result| result.map(|(key, timestamp)| stamp(key, timestamp)));
+            Ok(Vec::from_iter(stamps))
         })
     }
 
     /// Invalidates the results that have used a key, and leaves its value.
-    #[pyo3(signature = (key, executor=None))]
-    fn _invalidate_dependents(slf: &Bound<'_, Self>, key: &Bound<'_, PyAny>, executor: Option<&LoopExecutor>) -> Reply {
+    #[staticmethod]
+    #[pyo3(signature = (cache, key, executor=None))]
+    fn invalidate_dependents(
+        cache: &Bound<'_, Cache>,
+        key: &Bound<'_, PyAny>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
         let key = convert::key(key)?;
-        let (servers, key) = match slf.get().engine()? {
+        let (servers, key) = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
-                return on_nodes(slf.py(), || {
+                return on_nodes(cache.py(), || {
                     cluster.key_markers().remove(key.hash());
                     Ok(())
                 });
             }
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
-        Caller::writing(slf, executor).answer(move || async move {
+
+        Caller::writing(cache, executor).run_plain(move || async move {
             servers.client.backend.ready().await?;
             servers.client.invalidate_dependents(&[Key::new(&key)?]).await;
             Ok(())
@@ -170,9 +204,9 @@ impl Cache {
 
     /// The timestamp of the last clear of any tag. None on servers, where
     /// that is unknown.
-    #[getter]
-    fn _last_tag_clear(&self) -> PyResult<Option<u64>> {
-        Ok(match self.engine()? {
+    #[staticmethod]
+    fn last_tag_clear(cache: &Cache) -> PyResult<Option<u64>> {
+        Ok(match cache.engine()? {
             Engine::Nodes(cluster) => Some(cluster.key_markers().tag_cleared_us()),
             Engine::Servers(_) => None,
         })

@@ -1,4 +1,4 @@
-//! The class `_Lead`: the steps of a usual miss. None of them waits for a server, so threads and tasks share them.
+//! The class `_MissLeader`: the steps of a usual miss. None of them waits for a server, so threads and tasks share them.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -8,8 +8,9 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple};
 use pyo3::{PyTraverseError, PyVisit, ffi};
 
-use super::stand_in::StandIn;
+use super::placeholder::{Placeholder, ScopeSource};
 use crate::arguments::convert;
+use crate::calls::stats::Counter;
 use crate::handle::Cache;
 use crate::miss::dependencies::note_recording_getter;
 use crate::miss::fill::{Fill, serialized};
@@ -22,11 +23,38 @@ use dcc_core::model::version::Timestamp;
 use dcc_core::store::fill::Computed;
 use dcc_core::values::tags;
 
-/// The key of a tag's marker, whether a clear has written it, and its timestamp.
-pub(super) type TagStamp = (String, bool, u64);
+/// The state of a tag's generation key when a computation began.
+#[derive(Clone)]
+#[pyclass(
+    frozen,
+    get_all,
+    from_py_object,
+    name = "_TagStamp",
+    module = "distributed_consistent_cache"
+)]
+pub(crate) struct TagStamp {
+    /// The generation key.
+    pub(super) key: String,
+    /// Whether a clear has written it.
+    pub(super) is_cleared: bool,
+    /// Its timestamp.
+    pub(super) timestamp: u64,
+}
+
+#[pymethods]
+impl TagStamp {
+    #[new]
+    const fn new(key: String, is_cleared: bool, timestamp: u64) -> Self {
+        Self {
+            key,
+            is_cleared,
+            timestamp,
+        }
+    }
+}
 
 /// The time in which the factory runs and its value is serialized.
-struct Entered {
+struct Running {
     began: Instant,
     /// Each context variable, and the token that resets it.
     tokens: Vec<(Py<PyAny>, Py<PyAny>)>,
@@ -35,8 +63,8 @@ struct Entered {
 
 /// The leader of a usual miss. Its steps are `claim`, `enter`, `stage` and
 /// `finish`. If one returns False, Python code continues. `leave` must follow.
-#[pyclass(name = "_Lead", module = "distributed_consistent_cache")]
-pub(crate) struct Lead {
+#[pyclass(name = "_MissLeader", module = "distributed_consistent_cache")]
+pub(crate) struct MissLeader {
     cache: Py<Cache>,
     recipe: Py<PyAny>,
     /// The key that it computes.
@@ -44,7 +72,7 @@ pub(crate) struct Lead {
     key: Py<PyString>,
     /// What other calls see of it.
     #[pyo3(get)]
-    miss: Py<StandIn>,
+    miss: Py<Placeholder>,
     /// The key's fill, from `enter` on.
     #[pyo3(get)]
     fill: Option<Py<Fill>>,
@@ -56,14 +84,19 @@ pub(crate) struct Lead {
     started: u64,
     /// The queues by key, while it leads one.
     queues: Option<Py<PyDict>>,
-    entered: Option<Entered>,
+    running: Option<Running>,
     /// See `take_serialized`.
     serialized: Option<Py<PyAny>>,
 }
 
 /// The context variables of the innermost frame and of its dependencies.
-fn variables<'py>(recipe: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyTuple>> {
-    Ok(recipe.getattr(intern!(recipe.py(), "variables"))?.cast_into()?)
+fn variables<'py>(recipe: &Bound<'py, PyAny>) -> PyResult<[Bound<'py, PyAny>; 2]> {
+    let frame = recipe.getattr(intern!(recipe.py(), "frame_variable"))?;
+    Ok([frame, dependencies_variable(recipe)?])
+}
+
+fn dependencies_variable<'py>(recipe: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    recipe.getattr(intern!(recipe.py(), "dependencies_variable"))
 }
 
 /// Whether a call is on a plain cache, and is not nested in a computation.
@@ -88,20 +121,19 @@ fn is_awaitable(value: &Bound<'_, PyAny>) -> bool {
     }
 }
 
-impl Lead {
+impl MissLeader {
     /// Makes the caller the leader of its key, unless the key has one or computations are traced.
     pub(super) fn join(&mut self, py: Python<'_>) -> PyResult<bool> {
         let singleflight = self.recipe.bind(py).getattr(intern!(py, "singleflight"))?;
         if !singleflight.getattr(intern!(py, "span"))?.is_none() {
             return Ok(false);
         }
-        let queues = singleflight.getattr(intern!(py, "_queues"))?;
+
+        let queues = singleflight.getattr(intern!(py, "queues"))?;
         // One call, so that it is atomic without the GIL too.
-        if queues
-            .getattr(intern!(py, "setdefault"))?
-            .run((&self.key, &self.miss))?
-            .is(&self.miss)
-        {
+        let setdefault = queues.getattr(intern!(py, "setdefault"))?;
+        let queue = setdefault.run((&self.key, &self.miss))?;
+        if queue.is(&self.miss) {
             self.queues = Some(queues.cast_into()?.unbind());
         }
         Ok(self.queues.is_some())
@@ -120,36 +152,37 @@ impl Lead {
 
     fn serialize(&self, value: &Bound<'_, PyAny>, fill: &Fill, ttl: Ttl) -> PyResult<Computed> {
         let timestamp = |us| Timestamp::new(us).unwrap_or_default();
-        let tags = tags::write(
-            self.stamps
-                .iter()
-                .map(|(marker, _, us)| (marker.as_bytes(), timestamp(*us))),
-        );
+        let stamps = self.stamps.iter();
+        let tags = tags::write(stamps.map(|stamp| (stamp.key.as_bytes(), timestamp(stamp.timestamp))));
         serialized(self.cache.get(), value, timestamp(fill.timestamp), ttl, tags)
     }
 
-    /// Makes the markers outlive the value. Returns false if that takes a call of its own: see `markers.outlast`.
-    fn extend_markers(&self, py: Python<'_>, fill: &Fill) -> PyResult<bool> {
+    /// Makes the generation keys outlive the value. Returns false if that takes a call of its own: see `generation_keys.outlast`.
+    fn extend_generation_keys(&self, py: Python<'_>, fill: &Fill) -> PyResult<bool> {
         let extension = self.recipe.bind(py).getattr(intern!(py, "extension"))?;
         if extension.is_none() {
             return Ok(true);
         }
-        let (markers, least, ttl): (Vec<_>, Bound<'_, PyAny>, Bound<'_, PyAny>) = extension.extract()?;
-        let left = fill.extend_markers(markers, &least, &ttl)?;
+
+        let generation_keys = extension.getattr(intern!(py, "keys"))?.extract()?;
+        let min_ttl = extension.getattr(intern!(py, "min_ttl"))?;
+        let ttl = extension.getattr(intern!(py, "new_ttl"))?;
+        let unextended = fill.extend_generation_keys(generation_keys, &min_ttl, &ttl)?;
         let engine = self.cache.get().engine()?;
-        if left.is_empty() || engine.servers().is_some() {
-            return Ok(left.is_empty());
+        if unextended.is_empty() || engine.servers().is_some() {
+            return Ok(unextended.is_empty());
         }
-        let least = convert::ttl(Some(&least))?;
-        let keys = left.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
-        let lasts = |&key| match (engine.store().time_left(key), least) {
-            (Ok(Some(Some(left))), Ttl::For(least)) => left >= least,
+
+        let min_ttl = convert::ttl(Some(&min_ttl))?;
+        let keys = unextended.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
+        let outlives_value = |&key| match (engine.store().time_left(key), min_ttl) {
+            (Ok(Some(Some(left))), Ttl::For(min_ttl)) => left >= min_ttl,
             (left, _) => matches!(left, Ok(Some(None))),
         };
-        Ok(py.without_gil(|| keys.iter().all(lasts)))
+        Ok(py.without_gil(|| keys.iter().all(outlives_value)))
     }
 
-    /// Removes the stand-in from the queues, if it is still there.
+    /// Removes the placeholder from the queues, if it is still there.
     fn dequeue(&mut self, py: Python<'_>) -> PyResult<()> {
         let Some(queues) = self.queues.take().map(|queues| queues.into_bound(py)) else {
             return Ok(());
@@ -162,7 +195,7 @@ impl Lead {
 }
 
 #[pymethods]
-impl Lead {
+impl MissLeader {
     /// waiter: the caller's, if followers must be able to ask it about its
     /// event loop.
     #[new]
@@ -172,9 +205,14 @@ impl Lead {
         recipe: &Bound<'_, PyAny>,
         waiter: Option<Py<PyAny>>,
     ) -> PyResult<Self> {
-        let source = || (recipe.clone().unbind(), cache.clone().unbind(), key.clone().unbind());
-        let miss = Py::new(cache.py(), StandIn::new(source(), waiter))?;
-        let (recipe, cache, key) = source();
+        let source = || ScopeSource {
+            recipe: recipe.clone().unbind(),
+            cache: cache.clone().unbind(),
+            key: key.clone().unbind(),
+        };
+        let miss = Py::new(cache.py(), Placeholder::new(source(), waiter))?;
+
+        let ScopeSource { recipe, cache, key } = source();
         Ok(Self {
             cache,
             recipe,
@@ -184,7 +222,7 @@ impl Lead {
             stamps: Vec::new(),
             started: 0,
             queues: None,
-            entered: None,
+            running: None,
             serialized: None,
         })
     }
@@ -196,54 +234,54 @@ impl Lead {
         Ok(is_str && is_usual(self.cache.bind(py), self.recipe.bind(py))? && self.join(py)?)
     }
 
-    /// Begins the computation. The fill must be `is_vacant`. Each stamp is the
-    /// key of a tag's marker, whether a clear has written it, and its timestamp.
+    /// Begins the computation. The fill must be `is_vacant`.
     pub(super) fn enter(&mut self, fill: &Bound<'_, Fill>, stamps: Vec<TagStamp>) -> PyResult<()> {
         let py = fill.py();
         let cache = self.cache.get();
         let recipe = self.recipe.bind(py);
         let key = convert::key(self.key.bind(py))?;
+
         self.fill = Some(fill.clone().unbind());
         self.stamps = stamps;
         self.started = call(&recipe.getattr(intern!(py, "next_sequence"))?, &[])?.extract()?;
+
         let engine = cache.engine()?;
         let variables = variables(recipe)?;
-        engine
-            .counters()
-            .count(engine.store().first_owner(key), |of| &of.computed);
-        engine
-            .servers()
-            .inspect(|servers| servers.profile().add(key, "computed", 1));
+        Counter::Computed.increment(engine, key);
+
         let is_recording = recipe.getattr(intern!(py, "inherit"))?.is_truthy()?;
         if is_recording {
-            note_recording_getter(|| variables.get_item(1)?.getattr("get").map(Bound::unbind))?;
+            note_recording_getter(|| dependencies_variable(recipe)?.getattr("get").map(Bound::unbind))?;
             cache.recordings.fetch_add(1, Ordering::Relaxed);
         }
-        let entered = self.entered.insert(Entered {
+
+        let running = self.running.insert(Running {
             began: Instant::now(),
             tokens: Vec::new(),
             is_recording,
         });
         for variable in variables {
             let token = call(&variable.getattr(intern!(py, "set"))?, &[self.miss.as_ptr()])?;
-            entered.tokens.push((variable.unbind(), token.unbind()));
+            running.tokens.push((variable.unbind(), token.unbind()));
         }
         Ok(())
     }
 
     /// Ends the computation without a value. Does nothing if it has ended.
     pub(super) fn exit(&mut self, py: Python<'_>) -> PyResult<()> {
-        let Some(Entered {
+        let Some(Running {
             began,
             tokens,
             is_recording,
-        }) = self.entered.take()
+        }) = self.running.take()
         else {
             return Ok(());
         };
+
         let cache = self.cache.get();
         self.miss.get().close();
         cache.recordings.fetch_sub(isize::from(is_recording), Ordering::Relaxed);
+
         for (variable, token) in tokens {
             match call(&variable.bind(py).getattr(intern!(py, "reset"))?, &[token.as_ptr()]) {
                 // A task whose event loop is gone is finalized in another context.
@@ -251,12 +289,11 @@ impl Lead {
                 _ => {}
             }
         }
+
         if let Some(servers) = cache.engine().ok().and_then(|engine| engine.servers()) {
-            servers.profile().add(
-                convert::key(self.key.bind(py))?,
-                "compute_us",
-                began.elapsed().as_micros() as u64,
-            );
+            let key = convert::key(self.key.bind(py))?;
+            let elapsed_us = began.elapsed().as_micros() as u64;
+            servers.profile().add(key, "compute_us", elapsed_us);
         }
         Ok(())
     }
@@ -268,6 +305,7 @@ impl Lead {
         let Some(fill) = self.fill.as_ref().map(|fill| fill.clone_ref(py)) else {
             return Ok(false);
         };
+
         let is_plain = !self.miss.get().has_scope() && !is_awaitable(value);
         let ttl = match is_plain.then(|| self.ttl_of(value)) {
             Some(Ok(ttl)) => ttl,
@@ -288,7 +326,7 @@ impl Lead {
 
         // Serializing may make nested calls too, and the factory may have begun to track transactions.
         let is_undisturbed = !self.miss.get().has_scope() && self.cache.bind(py).is_exact_instance_of::<Cache>();
-        let is_staged = is_undisturbed && self.extend_markers(py, fill.get()).unwrap_or(false);
+        let is_staged = is_undisturbed && self.extend_generation_keys(py, fill.get()).unwrap_or(false);
         if is_staged {
             fill.get().hold(computed);
         } else {
@@ -311,10 +349,12 @@ impl Lead {
         if !is_stored {
             return Ok(false);
         }
+
         let on_new = self.recipe.bind(py).getattr(intern!(py, "on_new"))?;
         if !on_new.is_none() {
             call(&on_new, &[])?;
         }
+
         let is_alone = self.miss.get().end_unless_followed(py).is_none();
         if is_alone {
             self.dequeue(py)?;
@@ -325,11 +365,15 @@ impl Lead {
     /// Abandons the fill, and lets the next caller lead.
     pub(super) fn leave(&mut self, py: Python<'_>) -> PyResult<()> {
         let exited = self.exit(py);
-        self.fill.take().inspect(|fill| fill.get().abandon());
+        if let Some(fill) = self.fill.take() {
+            fill.get().abandon();
+        }
+
         let left = self.miss.get().end_unless_followed(py).map_or(Ok(()), |waiter| {
             let singleflight = self.recipe.bind(py).getattr(intern!(py, "singleflight"))?;
             singleflight.run_method("leave", (&self.key, waiter)).map(drop)
         });
+
         let dequeued = self.dequeue(py);
         self.miss.get().clear();
         exited.and(left).and(dequeued)
@@ -339,9 +383,9 @@ impl Lead {
         visit.call(&self.serialized)?;
 
         // A token refers to its context, which may refer to the task that holds this object.
-        self.entered
+        self.running
             .iter()
-            .flat_map(|entered| &entered.tokens)
+            .flat_map(|running| &running.tokens)
             .try_for_each(|(_, token)| visit.call(token))
     }
 }

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! It shares the single-flight queues, the context variables and the fills with that class, but does not make its Python objects. A
-//! follower or a nested call makes them when it meets the `_Miss` that stands in for them, much as a JIT compiler deoptimizes.
+//! follower or a nested call makes them when it meets the `_MissPlaceholder` that stands in for them, much as a JIT compiler deoptimizes.
 //!
 //! Invariant: a value is staged here only if no such object was made before its serialization ended. So it depends on nothing but its
 //! own tags. A cache that tracks transactions has another class, and never gets here.
@@ -19,8 +19,20 @@ mod blocking;
 pub(crate) mod dependencies;
 pub(crate) mod fill;
 mod lead;
-mod stand_in;
+mod placeholder;
 
-pub(crate) use blocking::{Ended, Missed};
-pub(crate) use lead::Lead;
-pub(crate) use stand_in::StandIn;
+pub(crate) use blocking::{BlockingMiss, MissOutcome};
+
+use pyo3::prelude::*;
+
+/// Adds this folder's private classes to the native module.
+pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add_class::<dependencies::DependencyOps>()?;
+    module.add_class::<dependencies::ValueInfo>()?;
+    module.add_class::<fill::Fill>()?;
+    module.add_class::<fill::FillOps>()?;
+    module.add_class::<lead::MissLeader>()?;
+    module.add_class::<lead::TagStamp>()?;
+    module.add_class::<placeholder::Placeholder>()?;
+    Ok(())
+}

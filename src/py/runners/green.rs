@@ -51,10 +51,12 @@ fn driver(py: Python<'_>) -> PyResult<Option<(Bound<'_, PyAny>, Bound<'_, LoopEx
     if !modules.contains(intern!(py, "gevent"))? && !modules.contains(intern!(py, "eventlet"))? {
         return Ok(None);
     }
+
     // A greenlet cannot switch from the spare stack, so a call that needs it blocks its thread.
     if stack::is_low() || stack::is_on_spare() {
         return Ok(None);
     }
+
     // It is gone during shutdown.
     let Some(green) = modules.get_item(intern!(py, "distributed_consistent_cache._green"))? else {
         return Ok(None);
@@ -63,7 +65,8 @@ fn driver(py: Python<'_>) -> PyResult<Option<(Bound<'_, PyAny>, Bound<'_, LoopEx
     if driver.is_none() {
         return Ok(None);
     }
-    let executor = driver.getattr(intern!(py, "native"))?.cast_into()?;
+
+    let executor = driver.getattr(intern!(py, "executor"))?.cast_into()?;
     Ok(Some((driver, executor)))
 }
 
@@ -91,6 +94,7 @@ pub(crate) fn wait_and_catch<T: Send>(py: Python<'_>, run: impl FnOnce() -> T + 
         Ok(Some(found)) => found,
         other => return (py.without_gil(run), other.err()),
     };
+
     let (id, waker) = executor.get().0.new_waker();
     let call = Rc::new(GreenCall {
         driver: driver.unbind(),
@@ -98,6 +102,7 @@ pub(crate) fn wait_and_catch<T: Send>(py: Python<'_>, run: impl FnOnce() -> T + 
         waker,
         thrown: Cell::new(None),
     });
+
     let result = with_scheduler(Some(Rc::clone(&call) as _), || {
         executor.get().0.during(|| stack::in_own_frame(run))
     });

@@ -16,6 +16,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple};
 use pyo3::{PyTraverseError, PyVisit};
 
+use crate::calls::info::CacheInfo;
 use crate::engine::Engine;
 use crate::handle::Cache;
 use crate::hit::generations::Levels;
@@ -23,9 +24,8 @@ use crate::hit::hot::Atoms;
 use crate::hit::key_text::KeyText;
 use crate::hit::lookup::Options;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough};
-use crate::miss::{Ended, Missed};
+use crate::miss::{BlockingMiss, MissOutcome};
 use crate::runtime::native::check_room_for_miss;
-use crate::runtime::once::intern;
 use crate::runtime::refcounts::ForeignCalls;
 use crate::runtime::unwinding::Run;
 use dcc_core::system::stripes::Striped;
@@ -33,6 +33,26 @@ use plan::{Arguments, Plan};
 
 /// The number of the next memoized function. 0 stands for the `get` of a namespace.
 static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
+
+/// The Python code that continues a call: `MemoCallbacks` in `_memoize.py`, which describes the fields.
+#[derive(FromPyObject)]
+struct Callbacks {
+    build_key: Py<PyAny>,
+    resolve: Py<PyAny>,
+    run: Py<PyAny>,
+    awaiting: Option<Py<PyAny>>,
+    bound_class: Py<PyAny>,
+}
+
+impl Callbacks {
+    fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.build_key)?;
+        visit.call(&self.resolve)?;
+        visit.call(&self.run)?;
+        visit.call(&self.awaiting)?;
+        visit.call(&self.bound_class)
+    }
+}
 
 /// The base class of memoized functions. It builds keys and serves hits.
 #[pyclass(frozen, subclass, name = "_Memo", module = "distributed_consistent_cache")]
@@ -43,9 +63,7 @@ pub(crate) struct Memo {
     levels: Levels,
     freshness: Freshness,
     options: Options,
-    /// For a coroutine function: makes the coroutine of a call from the memoized function, the key and the arguments.
-    awaiting: Option<Py<PyAny>>,
-    bound_class: Py<PyAny>,
+    callbacks: Callbacks,
     plan: OnceLock<Plan>,
     /// The function and its `Recipe`, if its misses can run natively.
     recipe: OnceLock<(Py<PyAny>, Py<PyAny>)>,
@@ -57,7 +75,7 @@ pub(crate) struct Memo {
 impl Memo {
     #[inline(always)]
     fn has_slots(&self) -> bool {
-        self.cache.get()._has_slots()
+        CacheInfo::has_slots(self.cache.get())
     }
 
     #[inline(always)]
@@ -76,7 +94,7 @@ impl Memo {
         let memo = slf.get();
         let mut atoms = Atoms::new();
         memo.foreign_calls.note(slf.as_any());
-        if let (Some(plan), None, None) = (memo.plan.get(), &memo.awaiting, arguments.instance)
+        if let (Some(plan), None, None) = (memo.plan.get(), &memo.callbacks.awaiting, arguments.instance)
             && atoms.add_all(arguments.args, arguments.kwargs).is_some()
         {
             let cache = memo.cache.bind(slf.py());
@@ -84,7 +102,7 @@ impl Memo {
             let resume = |no_hit| Self::call_by_key(slf, arguments, Some(no_hit));
             return memo
                 .read_through()
-                .find_call(cache, (memo.number, &atoms), write_key, resume);
+                .find_call(cache, memo.number, &atoms, write_key, resume);
         }
         Self::call_by_key(slf, arguments, None)
     }
@@ -103,7 +121,7 @@ impl Memo {
             .plan
             .get()
             .map_or(Ok(false), |plan| plan.write(arguments, memo.has_slots(), &mut text))?;
-        if is_written && no_hit.is_none() && memo.awaiting.is_none() {
+        if is_written && no_hit.is_none() && memo.callbacks.awaiting.is_none() {
             let resume = |no_hit| Self::call_python(slf, arguments, Some(text.bytes()), Some(no_hit));
             return memo.read_through().find(memo.cache.bind(py), text.bytes(), resume);
         }
@@ -123,9 +141,9 @@ impl Memo {
         let (args, kwargs) = arguments.objects()?;
         let key = match key {
             Some(key) => PyString::from_bytes(py, key)?.into_any(),
-            None => slf.getattr(intern!(py, "_text"))?.run((&args, &kwargs))?,
+            None => memo.callbacks.build_key.bind(py).run((slf, &args, &kwargs))?,
         };
-        if let Some(awaiting) = &memo.awaiting {
+        if let Some(awaiting) = &memo.callbacks.awaiting {
             // The lookup waits until the coroutine runs, so that it sees what was invalidated before.
             return awaiting.bind(py).run((slf, key, args, kwargs));
         }
@@ -140,49 +158,48 @@ impl Memo {
                 memo.misses.fetch_add(1, Ordering::Relaxed);
                 function.bind(py).run_with(&args, arguments.kwargs)
             };
-            let missed = Missed {
+            let missed = BlockingMiss {
                 cache: memo.cache.bind(py),
                 key: key.cast()?,
                 recipe: recipe.bind(py),
             };
             match missed.run(found, factory)? {
-                Ended::Value(value) => return Ok(value),
-                Ended::Unusual(read) => found = read,
+                MissOutcome::Value(value) => return Ok(value),
+                MissOutcome::Unusual(read) => found = read,
             }
         }
         // Two calls in a row, so that a recursive function has one Python frame less for each level.
-        let coroutine = slf.getattr(intern!(py, "_resolve"))?.run((key, found, args, kwargs))?;
-        slf.getattr(intern!(py, "_run"))?.run((coroutine,))
+        let coroutine = memo.callbacks.resolve.bind(py).run((slf, key, found, args, kwargs))?;
+        memo.callbacks.run.bind(py).run((coroutine,))
     }
 }
 
 #[pymethods]
 impl Memo {
-    /// names: those of its namespaces, outermost first. policy: `ttl`,
-    /// `stale`, `refresh_ahead` and `copy`. awaiting: for a coroutine
-    /// function, makes the coroutine of a call. bound_class: its bound form.
+    /// names: those of its namespaces, outermost first. The arguments from
+    /// `ttl` to `copy` are those of `memoize`.
     #[new]
     fn new<'py>(
         cache: Bound<'py, Cache>,
         names: Vec<Bound<'py, PyString>>,
-        policy: [Bound<'py, PyAny>; 4],
-        awaiting: Option<Py<PyAny>>,
-        bound_class: Py<PyAny>,
+        ttl: &Bound<'py, PyAny>,
+        stale: Option<&Bound<'py, PyAny>>,
+        refresh_ahead: Option<&Bound<'py, PyAny>>,
+        copy: Option<&Bound<'py, PyAny>>,
+        callbacks: Callbacks,
     ) -> PyResult<Self> {
-        let [_, stale, refresh_ahead, copy] = policy.each_ref().map(|given| (!given.is_none()).then_some(given));
         // On servers, a result without its function's tag needs another check, in Python.
         let needs_function_tag = matches!(cache.get().engine, Some(Engine::Servers(_)));
         Ok(Self {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
             levels: Levels::new(&names),
-            freshness: Freshness::of(&policy[0], stale, refresh_ahead),
+            freshness: Freshness::of(ttl, stale, refresh_ahead),
             options: Options {
                 needs_function_tag,
                 ..cache.get().read_options(None, copy)?
             },
             cache: cache.unbind(),
-            awaiting,
-            bound_class,
+            callbacks,
             plan: OnceLock::new(),
             recipe: OnceLock::new(),
             hits: Striped::default(),
@@ -259,13 +276,12 @@ impl Memo {
         if instance.is_none() {
             return Ok(slf.clone().into_any());
         }
-        slf.get().bound_class.bind(slf.py()).run((slf, instance))
+        slf.get().callbacks.bound_class.bind(slf.py()).run((slf, instance))
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.cache)?;
-        visit.call(&self.awaiting)?;
-        visit.call(&self.bound_class)?;
+        self.callbacks.traverse(&visit)?;
         self.recipe.get().map_or(Ok(()), |(function, recipe)| {
             visit.call(function).and_then(|()| visit.call(recipe))
         })?;

@@ -1,4 +1,4 @@
-//! The class `_Conversations`. A binding in `calls/` runs on the event loop when it is given one.
+//! The class `_LoopExecutor`. A binding in `calls/` runs on the event loop when it is given one.
 
 use std::sync::Arc;
 
@@ -7,10 +7,19 @@ use pyo3::prelude::*;
 use dcc_core::system::stack;
 use dcc_remote::executor::LocalExecutor;
 
+/// The result of one turn of an executor.
+#[pyclass(frozen, get_all, name = "_Turn", module = "distributed_consistent_cache")]
+pub(crate) struct TurnOutcome {
+    /// The numbers of the calls that have finished.
+    finished: Vec<u64>,
+    /// The most seconds until the next turn, or None for no limit.
+    timeout: Option<f64>,
+}
+
 /// Runs the server calls of one event loop. Only the loop's thread may use
 /// it.
 #[derive(Clone)]
-#[pyclass(frozen, name = "_Conversations", module = "distributed_consistent_cache")]
+#[pyclass(frozen, name = "_LoopExecutor", module = "distributed_consistent_cache")]
 pub(crate) struct LoopExecutor(pub(crate) Arc<LocalExecutor>);
 
 #[pymethods]
@@ -29,19 +38,19 @@ impl LoopExecutor {
 
     /// False in a forked child.
     #[getter]
-    fn are_here(&self) -> bool {
+    fn is_in_this_process(&self) -> bool {
         self.0.are_here()
     }
 
-    /// Advances all calls that are ready. Returns the numbers of the
-    /// finished calls, and the most seconds until the next turn.
-    fn turn(&self) -> (Vec<u64>, Option<f64>) {
-        let (finished, due) = stack::with_room(|| self.0.turn());
-        (finished, due.map(|due| due.as_secs_f64()))
+    /// Advances all calls that are ready.
+    fn turn(&self) -> TurnOutcome {
+        let (finished, timeout) = stack::with_room(|| self.0.turn());
+        let timeout = timeout.map(|timeout| timeout.as_secs_f64());
+        TurnOutcome { finished, timeout }
     }
 
     /// Cancels a call. A write still runs to completion.
-    fn leave(&self, number: u64) {
+    fn cancel(&self, number: u64) {
         stack::with_room(|| self.0.leave(number));
     }
 }

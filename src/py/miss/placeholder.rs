@@ -1,4 +1,4 @@
-//! The class `_Miss`: what other callers see of a usual miss, in its key's queue and in the context of its factory.
+//! The class `_MissPlaceholder`: what other callers see of a usual miss, in its key's queue and in the context of its factory.
 
 use pyo3::prelude::*;
 use pyo3::types::PyString;
@@ -8,14 +8,18 @@ use crate::runtime::once::intern;
 use crate::runtime::unwinding::Run;
 use dcc_core::system::lock::Mutex;
 
-/// What a scope is made from: the `Recipe`, the cache and the key.
-pub(super) type Source = (Py<PyAny>, Py<Cache>, Py<PyString>);
+/// What a scope is made from.
+pub(super) struct ScopeSource {
+    pub(super) recipe: Py<PyAny>,
+    pub(super) cache: Py<Cache>,
+    pub(super) key: Py<PyString>,
+}
 
 /// No object is dropped under its lock.
 #[derive(Default)]
 struct State {
     /// `None` once no scope may be made. A task that outlives the factory then does not keep the cache alive.
-    source: Option<Source>,
+    source: Option<ScopeSource>,
     scope: Option<Py<PyAny>>,
     waiter: Option<Py<PyAny>>,
     is_followed: bool,
@@ -24,11 +28,11 @@ struct State {
 
 /// Stands in for the waiter, the frame and the dependencies of a usual
 /// miss until another call needs them.
-#[pyclass(frozen, name = "_Miss", module = "distributed_consistent_cache")]
-pub(crate) struct StandIn(Mutex<State>);
+#[pyclass(frozen, name = "_MissPlaceholder", module = "distributed_consistent_cache")]
+pub(crate) struct Placeholder(Mutex<State>);
 
-impl StandIn {
-    pub(super) fn new(source: Source, waiter: Option<Py<PyAny>>) -> Self {
+impl Placeholder {
+    pub(super) fn new(source: ScopeSource, waiter: Option<Py<PyAny>>) -> Self {
         Self(Mutex::new(State {
             source: Some(source),
             waiter,
@@ -59,34 +63,34 @@ impl StandIn {
 
     /// Drops all that it holds.
     pub(super) fn clear(&self) {
-        let state = std::mem::replace(
-            &mut *self.0.lock(),
-            State {
-                has_ended: true,
-                ..State::default()
-            },
-        );
+        let ended = State {
+            has_ended: true,
+            ..State::default()
+        };
+        let state = std::mem::replace(&mut *self.0.lock(), ended);
         drop(state);
     }
 }
 
 #[pymethods]
-impl StandIn {
+impl Placeholder {
     /// Returns the frame and the dependencies of the computation, and makes
     /// them if needed. Returns None if it is too late for that.
     fn scope(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let (recipe, cache, key) = match &*self.0.lock() {
             State { scope: Some(scope), .. } => return Ok(Some(scope.clone_ref(py))),
             State {
-                source: Some((recipe, cache, key)),
+                source: Some(ScopeSource { recipe, cache, key }),
                 ..
             } => (recipe.clone_ref(py), cache.clone_ref(py), key.clone_ref(py)),
             _ => return Ok(None),
         };
-        let made = recipe.bind(py).getattr(intern!(py, "new_scope"))?.run((cache, key))?;
+
+        let new_scope = recipe.bind(py).getattr(intern!(py, "new_scope"))?.run((cache, key))?;
+
         let mut state = self.0.lock();
         if state.scope.is_none() && state.source.is_some() {
-            state.scope = Some(made.clone().unbind());
+            state.scope = Some(new_scope.clone().unbind());
         }
         Ok(state.scope.as_ref().map(|scope| scope.clone_ref(py)))
     }
@@ -98,12 +102,9 @@ impl StandIn {
         if state.has_ended {
             return None;
         }
+
         state.is_followed = true;
-        Some(
-            state
-                .waiter
-                .get_or_insert_with(|| spare.clone().unbind())
-                .clone_ref(spare.py()),
-        )
+        let waiter = state.waiter.get_or_insert_with(|| spare.clone().unbind());
+        Some(waiter.clone_ref(spare.py()))
     }
 }

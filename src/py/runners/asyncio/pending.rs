@@ -18,7 +18,7 @@ use dcc_remote::executor::LocalExecutor;
 type Finish = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
 /// The handle of an awaited call.
-#[pyclass(frozen, name = "_Answer", module = "distributed_consistent_cache")]
+#[pyclass(frozen, name = "_PendingCall", module = "distributed_consistent_cache")]
 pub(crate) struct PendingCall {
     /// The number that `turn` reports when the call finishes, or None if it
     /// finished at once.
@@ -30,7 +30,7 @@ pub(crate) struct PendingCall {
 #[pymethods]
 impl PendingCall {
     /// Returns the call's result or raises its error. A bulk call may
-    /// return another _Answer for its remaining entries. Call it once,
+    /// return another _PendingCall for its remaining entries. Call it once,
     /// after the call has finished.
     fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let finish = self.finish.lock().take();
@@ -46,13 +46,13 @@ impl PendingCall {
 }
 
 /// Records a call's latency when it finishes or is cancelled.
-pub(crate) struct Timed {
+pub(crate) struct LatencyTimer {
     servers: Arc<Servers>,
     call: Call,
     began: Instant,
 }
 
-impl Timed {
+impl LatencyTimer {
     pub(crate) fn begin(servers: &Arc<Servers>, call: Call) -> Option<Self> {
         let began = || Self {
             servers: Arc::clone(servers),
@@ -63,7 +63,7 @@ impl Timed {
     }
 }
 
-impl Drop for Timed {
+impl Drop for LatencyTimer {
     fn drop(&mut self) {
         self.servers.counters().took(self.call, self.began.elapsed());
     }
@@ -72,7 +72,7 @@ impl Drop for Timed {
 /// Starts a call. `finish` converts its outcome when the coroutine resumes.
 pub(crate) fn begin<T: Send + 'static>(
     executor: &LocalExecutor,
-    timed: Option<Timed>,
+    timer: Option<LatencyTimer>,
     future: impl Future<Output = Result<T, Error>> + Send + 'static,
     is_write: bool,
     finish: impl FnOnce(Python<'_>, Result<T, Error>) -> PyResult<Py<PyAny>> + Send + 'static,
@@ -81,9 +81,10 @@ pub(crate) fn begin<T: Send + 'static>(
     let task_slot = Arc::clone(&slot);
     let future = async move {
         let outcome = future.await;
-        drop(timed);
+        drop(timer);
         *task_slot.lock() = Some(outcome);
     };
+
     let number = executor.begin(Box::pin(future), is_write);
     let finish = move |py: Python<'_>| {
         let outcome = slot.lock().take();

@@ -1,0 +1,40 @@
+//! The Python functions that native methods of `Cache` call. The package registers them when it is imported.
+
+use std::sync::{PoisonError, RwLock};
+
+use pyo3::exceptions::PyImportError;
+use pyo3::prelude::*;
+
+/// `_core.pyi` has their types.
+pub(super) struct Callbacks {
+    /// Returns the `Recipe` of a `get_or_compute` that has only a TTL, or `None`.
+    pub(super) recipe_for: Py<PyAny>,
+    /// Returns the coroutine that continues a `get_or_compute`.
+    pub(super) resume: Py<PyAny>,
+    /// Runs that coroutine.
+    pub(super) run: Py<PyAny>,
+    /// Keeps the caller's guarded sets from losing to its own `clear`.
+    pub(super) before_clear: Py<PyAny>,
+}
+
+/// Replaced if the package is imported anew, because its new modules have their own state. The old ones are leaked: a call
+/// may still be using them.
+static CALLBACKS: RwLock<Option<&Callbacks>> = RwLock::new(None);
+
+pub(super) fn callbacks() -> PyResult<&'static Callbacks> {
+    let registered = *CALLBACKS.read().unwrap_or_else(PoisonError::into_inner);
+    registered.ok_or_else(|| PyImportError::new_err("distributed_consistent_cache is not fully imported"))
+}
+
+/// Registers the functions that `Cache.get_or_compute` and `Cache.clear` call.
+#[pyfunction(name = "_set_callbacks")]
+#[pyo3(signature = (*, recipe_for, resume, run, before_clear))]
+pub(super) fn set_callbacks(recipe_for: Py<PyAny>, resume: Py<PyAny>, run: Py<PyAny>, before_clear: Py<PyAny>) {
+    let callbacks = Box::new(Callbacks {
+        recipe_for,
+        resume,
+        run,
+        before_clear,
+    });
+    *CALLBACKS.write().unwrap_or_else(PoisonError::into_inner) = Some(Box::leak(callbacks));
+}

@@ -1,0 +1,53 @@
+//! The class `_ServerOps`, which local caches, namespaces and `testing.py` use.
+
+use pyo3::prelude::*;
+
+use crate::arguments::convert;
+use crate::engine::Engine;
+use crate::handle::Cache;
+use crate::runtime::native::WithoutGil;
+use dcc_core::model::version::Timestamp;
+
+/// The operations that deal with unreachable servers.
+#[pyclass(frozen, name = "_ServerOps", module = "distributed_consistent_cache")]
+pub(crate) struct ServerOps;
+
+#[pymethods]
+impl ServerOps {
+    /// Disconnects this cache from all its servers, or reconnects it.
+    /// Returns whether it was disconnected before, or None if it has no
+    /// servers.
+    #[staticmethod]
+    fn cut_off(py: Python<'_>, cache: &Cache, is_cut_off: bool) -> PyResult<Option<bool>> {
+        let Engine::Servers(servers) = cache.engine()? else {
+            return Ok(None);
+        };
+        Ok(Some(py.without_gil(|| servers.cut_off(is_cut_off))))
+    }
+
+    /// Updates the servers' states now, and flushes the near cache.
+    #[staticmethod]
+    fn refresh(cache: &Cache, py: Python<'_>) -> PyResult<()> {
+        let servers = cache.on_servers()?;
+        py.without_gil(|| servers.refresh());
+        Ok(())
+    }
+
+    /// Sets the object that stops and starts the servers of a local cache.
+    #[staticmethod]
+    fn set_local_nodes(cache: &Cache, nodes: Py<PyAny>) {
+        cache.local_nodes.get_or_init(|| nodes);
+    }
+
+    /// Removes a key as soon as its server can be reached, unless it has the
+    /// timestamp `known` or is written after this call. Does nothing for nodes.
+    #[staticmethod]
+    fn remove_later_unless(cache: &Cache, key: &Bound<'_, PyAny>, known: Option<u64>) -> PyResult<()> {
+        if let Engine::Servers(servers) = cache.engine()? {
+            servers
+                .client
+                .remove_later_unless(convert::key(key)?, known.and_then(Timestamp::new));
+        }
+        Ok(())
+    }
+}
