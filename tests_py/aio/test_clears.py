@@ -1,4 +1,4 @@
-"""What is cleared at once, awaited."""
+"""Clears of namespaces and tags on an `AsyncCache`."""
 
 import asyncio
 from typing import Any

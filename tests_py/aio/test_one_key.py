@@ -1,4 +1,4 @@
-"""Tasks that want the same key of a server do not stand in each other's way."""
+"""Concurrent tasks that use the same key on a server do not block each other."""
 
 import asyncio
 import re

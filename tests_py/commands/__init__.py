@@ -1,1 +1,1 @@
-"""What is typed at a prompt: the command line, and the tables that it prints."""
+"""The command line and its output."""

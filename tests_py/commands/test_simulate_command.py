@@ -1,4 +1,4 @@
-"""The simulate command says what it simulated, what was broken and how to see it again, to people and to programs."""
+"""The `simulate` command reports its runs, their violations and how to replay them, as text and as JSON."""
 
 import json
 import os

@@ -1,1 +1,1 @@
-"""What every cache promises, whatever keeps its entries: each test runs on each engine of `conftest.py`."""
+"""The guarantees of every cache. Each test runs on each engine of `conftest.py`."""

@@ -1,4 +1,4 @@
-"""The engines that keep what a cache is given, and how each makes caches for the tests of this folder.
+"""The engines under test, and the fixtures that create their caches.
 
     cache                        an empty cache
     make_cache(default_ttl=1)    another one, with arguments that every engine has
@@ -225,7 +225,7 @@ AWAITED_DEPLOYMENTS = [AwaitingDatabase, AwaitingCluster]
 OF_CONVERSION = {
     *("test_arguments", "test_numeric_arguments", "test_plain_data_only", "test_plain_decoder", "test_serializers"),
     *("test_typed_values", "test_values", "test_mutation_during_put", "test_compression", "test_serialization_errors"),
-    *("test_exception_propagation", "test_bulk_errors", "test_items_come_in_any_shape"),
+    *("test_exception_propagation", "test_bulk_errors", "test_put_many_accepts_every_form_of_items"),
     "test_a_bad_item_stops_the_call_and_those_before_it_are_written",
     "test_keys_are_the_same_in_every_process_and_can_be_read",
 }
@@ -247,14 +247,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 # Each takes about a second on servers, because it makes thousands of calls.
 HEAVY = {
     "test_a_long_sequence_of_calls_agrees_with_a_dictionary",
-    "test_a_value_of_64_mb_comes_back",
+    "test_a_value_of_64_mb_round_trips",
     "test_an_error_that_is_raised_again_describes_only_the_later_call",
     "test_counters_add_up_under_many_threads",
     "test_each_key_can_be_removed_while_they_are_iterated_over",
-    "test_it_is_a_mapping_as_cpython_tests_one",
-    "test_many_threads",
+    "test_cache_passes_cpythons_mapping_tests",
+    "test_large_values_round_trip_in_many_threads",
     "test_the_newest_of_concurrent_puts_returns_true_and_stays",
-    "test_of_two_values_of_one_time_exactly_one_wins",
+    "test_exactly_one_value_wins_a_timestamp_tie",
     "test_two_threads_share_one_iteration",
     "test_explain_agrees_with_get_and_with_the_miss_counters",
 }

@@ -1,4 +1,4 @@
-"""A clear forgets everything at once: of the whole cache, of a namespace, and of what has a tag."""
+"""Clearing a cache, a namespace or a tag invalidates all its entries at once."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""A closed cache says so; none can be pickled, copied or changed from outside."""
+"""A closed cache raises `ClosedError`. No cache can be pickled or copied, and its attributes are read-only."""
 
 import copy
 import pickle

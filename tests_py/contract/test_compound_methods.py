@@ -1,4 +1,4 @@
-"""What holds for `get` and `put` holds for the verbs that are made of them: true errors, short ones, and none lost."""
+"""Methods built on `get` and `put` raise accurate, short errors, and swallow none."""
 
 import time
 from decimal import Decimal

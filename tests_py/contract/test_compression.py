@@ -1,4 +1,4 @@
-"""Values are kept smaller, and come back as they were, whatever the setting, also that of who wrote them."""
+"""Compressed values round-trip, whatever the settings of the writer and the reader."""
 
 import json
 import pickle

@@ -1,4 +1,4 @@
-"""What is written only if a key is as it was read: of many who try at once, one does."""
+"""Conditional writes are atomic: of several concurrent attempts, one succeeds."""
 
 import math
 import time

@@ -1,4 +1,4 @@
-"""An error that only met a value while it was pickled comes through as it is: a time limit, Ctrl-C, no memory.
+"""An unrelated exception during pickling propagates unchanged: a time limit, Ctrl-C or `MemoryError`.
 
 What says something about the value is a SerializationError: see test_serialization_errors.
 """

@@ -1,4 +1,4 @@
-"""What is put with a ttl is found until then and a miss from then on, and nothing older comes back in its place.
+"""A value is a hit until its TTL ends. Then it is a miss, and no older value reappears.
 
 Ends are waited for: a deadline may be passed late by any amount on a slow machine, never early.
 """

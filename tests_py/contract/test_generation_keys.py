@@ -1,4 +1,4 @@
-"""The markers of tags and namespaces expire, outlive their values, and never bring an old generation back."""
+"""The generation keys of tags and namespaces expire, outlive their values, and never restore an old generation."""
 
 import math
 

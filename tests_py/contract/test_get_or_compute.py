@@ -1,4 +1,4 @@
-"""What is missed is computed once for all who ask, and never covers what was written meanwhile."""
+"""Concurrent misses compute once, and the result never overwrites a concurrent write."""
 
 import math
 import os

@@ -1,4 +1,4 @@
-"""A cache as a dict is used: CPython's own tests of mappings say whether it is one."""
+"""`cache.mapping()` behaves like a dict, by CPython's own mapping tests."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""A memoized function is called as before. Its calls are told apart by what is given, the same in every process."""
+"""A memoized function keeps its signature. Its keys depend on the arguments, and are the same in every process."""
 
 import asyncio
 import copy

@@ -1,4 +1,4 @@
-"""What is stored is what the value was when pickle met it, though it is changed before the put is over."""
+"""A value that changes during a put is stored as pickle first saw it."""
 
 import array
 import contextlib

@@ -1,4 +1,4 @@
-"""What is a number to Python is a number here; what is refused is told in a short message, whatever it is."""
+"""Numeric arguments accept any Python number. Anything else is rejected with a short message."""
 
 import datetime
 import math

@@ -1,4 +1,4 @@
-"""How many must have a write, or are asked by a read, changes nothing of what is found while all can be reached."""
+"""While all replicas are reachable, quorums do not affect results."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What a type checker knows of values. It runs, and mypy reads it: what must be an error, is one."""
+"""The types of values. This file runs, and mypy checks it: each `type: ignore` marks a real error."""
 
 from typing import Any, assert_type
 

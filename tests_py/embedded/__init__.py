@@ -1,1 +1,1 @@
-"""What nodes in this process promise beside that: their memory, failures, gossip, snapshots, forks."""
+"""In-process nodes: memory, failures, gossip, snapshots and forks."""

@@ -1,4 +1,4 @@
-"""Gossip in the background makes the nodes agree by itself; without it they agree when they are told to."""
+"""Background gossip makes the nodes converge. Without an interval, gossip runs only on demand."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The system's clock is set back, or forth, under a running process: nothing lives longer or ends sooner for it."""
+"""Setting the system clock back or forward does not change when values expire."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Entries with timestamps of the future: the clock goes on from them, and says when they are far ahead."""
+"""The clock continues from future timestamps, and warns if they are far ahead."""
 
 import tempfile
 import time

@@ -1,4 +1,4 @@
-"""What happens to a cache is told to callbacks, from a thread of its own, without any lock."""
+"""Event callbacks run on a thread of their own, without any lock."""
 
 import gc
 import logging

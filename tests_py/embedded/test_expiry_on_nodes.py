@@ -1,4 +1,4 @@
-"""What has ended is a miss on every node, and its space is given back before anything live is evicted."""
+"""An expired value is a miss on every node, and is freed before any live one is evicted."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Ctrl-C while nodes compare notes, come back, join or leave: it is heard soon, and a note says what became of them."""
+"""Ctrl-C promptly interrupts a sync, recovery or membership change, and a note gives the state of the nodes."""
 
 import pytest
 

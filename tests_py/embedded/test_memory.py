@@ -1,4 +1,4 @@
-"""Memory that is not there is a `MemoryError`, and memory that is not needed is given back."""
+"""A failed allocation raises `MemoryError`, and unused memory is returned to the system."""
 
 import gc
 import os

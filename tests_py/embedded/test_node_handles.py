@@ -1,4 +1,4 @@
-"""A node that is asked alone keeps the promises of its cache: of versions, values, errors and ends."""
+"""Calls on `cache.node(id)` have the cache's guarantees for versions, values, errors and expiry."""
 
 import copy
 import json

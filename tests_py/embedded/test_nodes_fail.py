@@ -1,4 +1,4 @@
-"""Up to R - 1 nodes may fail, and no acknowledged key is lost: others stand in, and who returns catches up first."""
+"""Up to R - 1 nodes may fail without losing an acknowledged key. A recovered node syncs before it serves reads."""
 
 import json
 import types

@@ -1,4 +1,4 @@
-"""What is a number to Python is one to nodes, too; what is refused is told in a short message, whatever it is."""
+"""Numeric arguments of nodes accept any Python number. Anything else is rejected with a short message."""
 
 import datetime
 from collections.abc import Callable

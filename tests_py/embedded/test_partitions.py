@@ -1,4 +1,4 @@
-"""A broken network splits the nodes; both sides go on, and after it is healed all agree on the newest."""
+"""Both sides of a network partition keep working, and converge on the newest version after it heals."""
 
 import random
 from typing import Any

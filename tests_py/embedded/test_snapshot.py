@@ -1,4 +1,4 @@
-"""A saved cache comes back warm; a file that is not whole changes nothing; a save leaves a whole file or none."""
+"""A snapshot restores a cache. A damaged file changes nothing, and a save is atomic."""
 
 import datetime
 import errno

@@ -1,4 +1,4 @@
-"""A server that is set up wrongly is told of: once in the log, and in `Cache.servers` for as long as it is so."""
+"""A misconfigured server is reported once in the log, and in `Cache.servers` until it is fixed."""
 
 import logging
 import random

@@ -1,4 +1,4 @@
-"""What cannot be connected is refused at once, in words that say what to do and name no password."""
+"""Connection errors are raised at once, say what to do, and show no password."""
 
 import json
 import re

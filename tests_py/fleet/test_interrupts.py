@@ -1,4 +1,4 @@
-"""What takes long on servers hears Ctrl-C."""
+"""Ctrl-C interrupts long calls on servers."""
 
 import signal
 import threading

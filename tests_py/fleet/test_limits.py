@@ -1,4 +1,4 @@
-"""What a server cannot do is said, and takes nothing else with it: it hangs, a value is large, a key is another's."""
+"""A paused server, an oversized value or a foreign key is reported, and affects no other key."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""What can be seen of a cache on servers: what becomes of them is told, counted and served, never with a password."""
+"""Events, metrics and the HTTP endpoint report the states of servers, and never a password."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Snapshots go from servers to nodes in this process and back: the newest wins, lifetimes and removes stay."""
+"""Snapshots move between servers and in-process nodes, and keep versions, TTLs and tombstones."""
 
 import uuid
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What many processes miss at once, one of them computes."""
+"""Stampede protection across processes: concurrent misses compute once."""
 
 import contextlib
 import subprocess

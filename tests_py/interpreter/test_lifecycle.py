@@ -1,4 +1,4 @@
-"""What the interpreter does around a cache: it collects cycles, ends, has brothers, and runs out of threads."""
+"""Garbage collection, shutdown, subinterpreters, and a process that cannot start threads."""
 
 import gc
 import json

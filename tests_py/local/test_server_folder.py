@@ -1,4 +1,4 @@
-"""Where the server of a name is, who can reach it, what it may use, and what is said when there can be none."""
+"""The folder of a local server: its location, permissions, memory limit and start-up errors."""
 
 import os
 import stat

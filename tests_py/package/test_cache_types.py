@@ -1,4 +1,4 @@
-"""What a type checker knows of a cache that is made. It runs, and mypy reads it: what must be an error, is one."""
+"""The types of a cache. This file runs, and mypy checks it: each `type: ignore` marks a real error."""
 
 import asyncio
 from typing import Any, assert_type

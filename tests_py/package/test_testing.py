@@ -1,4 +1,4 @@
-"""What the package gives to the tests of those who use it."""
+"""The package's utilities for its users' tests."""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,4 @@
-"""A counter is declared once, in `declared.rs`, and every report tells of it."""
+"""A counter is declared once, in `declared.rs`, and appears in every report."""
 
 import inspect
 import json
