@@ -86,7 +86,7 @@ def _run(arguments: argparse.Namespace) -> int:
     except OSError as error:
         # For example a full disk, under stdout or under a file that the command writes.
         code = EXIT_FAILED
-        _print_error(f"error: {_text.shown(str(error))}")
+        _print_error(f"error: {_text.escape_text(str(error))}")
     return code
 
 
@@ -120,7 +120,7 @@ class _Parser(argparse.ArgumentParser):
     """Escapes control characters and hides passwords in usage errors. Subparsers use this class too."""
 
     def error(self, message: str) -> NoReturn:
-        super().error(_core.mask_urls(_text.shown(message)))
+        super().error(_core.mask_urls(_text.escape_text(message)))
 
 
 def _parser() -> argparse.ArgumentParser:

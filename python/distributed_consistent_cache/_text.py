@@ -18,7 +18,7 @@ WIDTH: Final = 80
 _INVISIBLE_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Co", "Zl", "Zp"})
 
 
-def shown(text: str, *, keep: str = "") -> str:
+def escape_text(text: str, *, keep: str = "") -> str:
     """Escape untrusted text so that it cannot move the cursor, set colours, break a line or hide characters.
 
     Such characters are written as Python escape sequences, except those in `keep`.
@@ -38,17 +38,17 @@ def quoted(value: object) -> str:
     shortener.maxlevel = 1
     # A string is masked before it is shortened, which could split a token.
     masked = mask_tokens(value) if isinstance(value, str) else value
-    return shown(mask_tokens(shortener.repr(masked)))
+    return escape_text(mask_tokens(shortener.repr(masked)))
 
 
 def escape_strings(value: Any) -> Any:
-    """Apply `shown` to every string in a JSON value, including object keys."""
+    """Apply `escape_text` to every string in a JSON value, including object keys."""
     if isinstance(value, str):
-        return shown(value)
+        return escape_text(value)
     if isinstance(value, list):
         return [escape_strings(item) for item in value]
     if isinstance(value, dict):
-        return {shown(name): escape_strings(item) for name, item in value.items()}
+        return {escape_text(name): escape_strings(item) for name, item in value.items()}
     return value
 
 
@@ -62,7 +62,7 @@ def print_error(error: Exception, *, as_json: bool) -> None:
     if as_json:
         print(json.dumps({"error": str(error)}))
     else:
-        print(wrapped(f"error: {shown(str(error))}"), file=sys.stderr)
+        print(wrapped(f"error: {escape_text(str(error))}"), file=sys.stderr)
 
 
 def tables(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int = 1, width: int = WIDTH) -> str:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from ._green import unpatched
-from ._text import shown
+from ._text import escape_text
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -60,9 +60,9 @@ def log_raised(message: str, error: BaseException | None = None) -> None:
         return
 
     exc_info = sys.exc_info() if error is None else (type(error), error, error.__traceback__)
-    record = logger.makeRecord(logger.name, logging.ERROR, __file__, 0, "%s", (shown(message),), exc_info)
+    record = logger.makeRecord(logger.name, logging.ERROR, __file__, 0, "%s", (escape_text(message),), exc_info)
     # A formatter uses `exc_text` instead of formatting the exception itself.
-    record.exc_text = shown("".join(traceback.format_exception(*exc_info)).rstrip("\n"), keep="\n")
+    record.exc_text = escape_text("".join(traceback.format_exception(*exc_info)).rstrip("\n"), keep="\n")
     logger.handle(record)
 
 

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from .._core import urls_use_network
 from .._options import is_local_url, trim
-from .._text import escape_strings, shown
+from .._text import escape_strings, escape_text
 
 URL_VARIABLE: Final = "DCCACHE_URL"
 # The timeout of each read, and the deadline of the whole response.
@@ -58,7 +58,7 @@ def _url(text: str) -> str:
             "For servers, use `dccache report --server URL` or `dccache fleet status --server URL`"
         )
 
-    invalid_url = argparse.ArgumentTypeError(f"{shown(text)!r} is not a URL like http://127.0.0.1:8080")
+    invalid_url = argparse.ArgumentTypeError(f"{escape_text(text)!r} is not a URL like http://127.0.0.1:8080")
     try:
         parts = urllib.parse.urlsplit(text)
         if "@" in parts.netloc:
@@ -131,7 +131,7 @@ def understood(url: str) -> Iterator[None]:
     try:
         yield
     except (AttributeError, LookupError, TypeError, ValueError, ArithmeticError, RecursionError) as error:
-        raise UnreachableError(f"unexpected response from {shown(url)}: not a cache of this kind") from error
+        raise UnreachableError(f"unexpected response from {escape_text(url)}: not a cache of this kind") from error
 
 
 def fetch(url: str, path: str, **query: str) -> str:
@@ -141,7 +141,7 @@ def fetch(url: str, path: str, **query: str) -> str:
     """
     # Percent-encoded UTF-8, because a key may contain any character.
     encoded = f"?{urllib.parse.urlencode(query)}" if query else ""
-    escaped_url = shown(url)
+    escaped_url = escape_text(url)
 
     try:
         with _opener(url).open(f"{url}{path}{encoded}", timeout=TIMEOUT_SECONDS) as response:
@@ -149,12 +149,14 @@ def fetch(url: str, path: str, **query: str) -> str:
     except urllib.error.HTTPError as error:
         # An HTTPError is a response, and holds a socket.
         error.close()
-        raise UnreachableError(f"{escaped_url} answers {error.code} {shown(str(error.reason))} to {path}") from error
+        raise UnreachableError(
+            f"{escaped_url} answers {error.code} {escape_text(str(error.reason))} to {path}"
+        ) from error
     except UnicodeDecodeError as error:
         raise UnreachableError(f"unexpected response from {escaped_url}: not UTF-8") from error
     except (OSError, http.client.HTTPException, ValueError) as error:
         reason = getattr(error, "reason", None) or error
-        raise UnreachableError(f"no cache answers at {escaped_url}: {shown(str(reason))}") from error
+        raise UnreachableError(f"no cache answers at {escaped_url}: {escape_text(str(reason))}") from error
 
 
 def _opener(url: str) -> urllib.request.OpenerDirector:
@@ -211,7 +213,7 @@ def fetch_json(url: str, path: str, **query: str) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise UnreachableError(f"unexpected response from {shown(url)}: not a JSON object") from error
+        raise UnreachableError(f"unexpected response from {escape_text(url)}: not a JSON object") from error
     if not isinstance(value, dict):
-        raise UnreachableError(f"unexpected response from {shown(url)}: not a JSON object")
+        raise UnreachableError(f"unexpected response from {escape_text(url)}: not a JSON object")
     return value

@@ -5,7 +5,7 @@ import json
 import sys
 from typing import Final
 
-from .._text import shown
+from .._text import escape_text
 from . import http_client
 
 HELP: Final = "print the metrics of a served cache, as Prometheus scrapes them"
@@ -26,7 +26,7 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         text = http_client.fetch(url, "/metrics")
         with http_client.understood(url):
-            result = json.dumps(samples(text)) + "\n" if arguments.json else shown(text, keep="\n")
+            result = json.dumps(samples(text)) + "\n" if arguments.json else escape_text(text, keep="\n")
     except http_client.UnreachableError as error:
         print(f"error: {error}", file=sys.stderr)
         return http_client.EXIT_UNREACHABLE

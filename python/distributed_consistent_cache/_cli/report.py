@@ -10,7 +10,7 @@ from typing import Final
 
 from .. import CacheError, _core
 from .._report.command import add_output_arguments, show
-from .._text import print_error, shown
+from .._text import escape_text, print_error
 from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_url, start_server_command
 
 HELP: Final = "explain the hit rate of a cache on servers, across all its processes"
@@ -76,7 +76,7 @@ def _list(arguments: argparse.Namespace, prefixes: list[str]) -> int:
         print(json.dumps({"caches": prefixes}))
     elif prefixes:
         print(f"Found {len(prefixes)} caches. Choose one:")
-        print("\n".join(f"  --prefix {shlex.quote(shown(prefix))}" for prefix in prefixes))
+        print("\n".join(f"  --prefix {shlex.quote(escape_text(prefix))}" for prefix in prefixes))
     else:
         print("Found no cache. Check the URL and its database number, or pass --prefix.")
     return 0 if prefixes and not arguments.serve else EXIT_FAILED

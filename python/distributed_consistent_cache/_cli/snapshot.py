@@ -55,7 +55,7 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.json:
             print(json.dumps({"path": arguments.path, "valid": False, "error": str(error)}))
         else:
-            print(f"error: {_text.shown(str(error))}", file=sys.stderr)
+            print(f"error: {_text.escape_text(str(error))}", file=sys.stderr)
         return EXIT_BROKEN
 
     seconds = time.perf_counter() - started

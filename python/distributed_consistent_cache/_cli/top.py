@@ -11,7 +11,7 @@ import sys
 import time
 from typing import Any, Final
 
-from .._text import duration, escape_strings, percent, shown, size, table, tables, wrapped
+from .._text import duration, escape_strings, escape_text, percent, size, table, tables, wrapped
 from . import http_client
 from .status import copies, counted, is_on_servers, limit, nodes_table, process
 
@@ -84,7 +84,7 @@ def _watch(arguments: argparse.Namespace, url: str, *, on_terminal: bool) -> int
             stats = http_client.fetch_json(url, "/api/stats.json")
             sampled_at = time.monotonic()
             with http_client.understood(url):
-                plain = page(shown(url), escape_strings(stats), previous, sampled_at - previously_sampled_at)
+                plain = page(escape_text(url), escape_strings(stats), previous, sampled_at - previously_sampled_at)
             text = json.dumps(stats) if arguments.json else plain
         except http_client.UnreachableError as error:
             if previous is None or not on_terminal:

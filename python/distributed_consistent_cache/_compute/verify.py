@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .._context import context_variable
 from .._core import CacheError
-from .._text import quoted, shown
+from .._text import escape_text, quoted
 from .._threads import log_raised
 from .comparison import has_same_data
 from .dependencies import invalidate_dependents
@@ -81,7 +81,7 @@ async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy:
             _LOG.warning(
                 "verify: the cached result of %s for the key %s differs from a new one, and was replaced. "
                 "Invalidate it where its data changes. This is logged once for each function",
-                shown(name),
+                escape_text(name),
                 quoted(key),
             )
         await fills.stage({key: fresh})

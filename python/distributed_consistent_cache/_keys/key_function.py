@@ -14,7 +14,7 @@ import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
-from .._text import shown
+from .._text import escape_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -58,6 +58,6 @@ def check_keys(cache: object, call: str, keys: Collection[object], advice: str =
     _LOG.warning(
         "%s does not apply the KEY_FUNCTION or make_key of the Django backend, so tenants that it keeps apart "
         "share these results. %s",
-        shown(call),
+        escape_text(call),
         advice,
     )

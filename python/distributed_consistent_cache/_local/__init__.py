@@ -32,7 +32,7 @@ from .._core import Cache, CacheError
 from .._from_url import local_options, node_count
 from .._green import sleep, unpatched
 from .._options import is_local_url, local_name, parse_values
-from .._text import quoted, shown
+from .._text import escape_text, quoted
 from .._threads import start_thread
 from . import layout, supervisor
 from .layout import Layout, change_lock
@@ -317,7 +317,7 @@ def _restart(reference: "weakref.ref[User]") -> None:
             break
         except (CacheError, OSError) as error:
             logger = logging.getLogger("distributed_consistent_cache")
-            logger.warning("the server of a local cache is down: %s", shown(str(error)))
+            logger.warning("the server of a local cache is down: %s", escape_text(str(error)))
 
         del user
         sleep(pause_seconds)

@@ -8,7 +8,7 @@ Invariant: keys are never labels, and the number of series is bounded.
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from .._text import shown
+from .._text import escape_text
 from .tables import CAUSES
 
 CONTENT_TYPE: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -78,5 +78,5 @@ def _families(report: Mapping[str, Any]) -> Iterator[tuple[str, str, Iterable[_S
 
 
 def _labels(labels: Mapping[str, str]) -> str:
-    escaped = {name: shown(text).replace("\\", "\\\\").replace('"', '\\"') for name, text in labels.items()}
+    escaped = {name: escape_text(text).replace("\\", "\\\\").replace('"', '\\"') for name, text in labels.items()}
     return ",".join(f'{name}="{text}"' for name, text in escaped.items())

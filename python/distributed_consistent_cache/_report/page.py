@@ -6,7 +6,7 @@ from importlib import resources
 from string import Template
 from typing import Any
 
-from .._text import shown
+from .._text import escape_text
 from .tables import Table, facts, headline, tables
 
 # Tables with more columns take the full width.
@@ -42,7 +42,7 @@ def as_parts(report: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _escape(text: str) -> str:
-    return html.escape(shown(text))
+    return html.escape(escape_text(text))
 
 
 def _row(headers: list[str], row: list[str]) -> str:

@@ -6,7 +6,7 @@ from django.conf import settings
 from django.core.cache import caches
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from ....._text import shown
+from ....._text import escape_text
 from ..._migration import Migration, switch, switch_back
 
 
@@ -35,7 +35,9 @@ class Command(BaseCommand):
                 return
             copied = switch(entries)
         except next(iter(entries.values()))._errors as error:
-            raise CommandError(f"{shown(str(error))}. No entry of an old cache was lost. Run this again") from error
+            raise CommandError(
+                f"{escape_text(str(error))}. No entry of an old cache was lost. Run this again"
+            ) from error
 
         for alias in entries:
             status = f"copied {copied[alias]} keys" if alias in copied else "already switched"

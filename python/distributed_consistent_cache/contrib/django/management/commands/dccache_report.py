@@ -8,7 +8,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from ....._core import CacheError, mask_urls
 from ....._report.command import add_output_arguments, show
-from ....._text import shown
+from ....._text import escape_text
 from ... import Cache
 
 
@@ -40,7 +40,7 @@ class Command(BaseCommand):
         try:
             show(backend.cache, options, self._write)
         except (CacheError, ValueError, OSError) as error:
-            raise CommandError(shown(str(error))) from error
+            raise CommandError(escape_text(str(error))) from error
 
     def _write(self, text: str) -> None:
         self.stdout.write(text)
