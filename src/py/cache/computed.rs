@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyString};
+use pyo3::types::{PyDict, PyString};
 
 use super::callbacks::callbacks;
 use crate::arguments::convert::Given;
@@ -12,7 +12,6 @@ use crate::hit::generations::SeenGenerations;
 use crate::hit::read_through::{Freshness, NoHit, ReadThrough, is_verified};
 use crate::miss::{BlockingMiss, MissOutcome};
 use crate::runtime::native::check_room_for_miss;
-use crate::runtime::once::intern;
 use crate::runtime::unwinding::{Run, call};
 
 #[pymethods]

@@ -102,7 +102,7 @@ impl Cache {
             (false, false) => ", not used since the fork",
         };
 
-        let pluralize = |count: usize, noun: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
+        let pluralize = |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         let nodes = pluralize(members, noun);
         let replicas = pluralize(usize::from(engine.store().replicas()), "replica");
         format!("<Cache: {nodes}, {replicas}{down}{closed}>")

@@ -6,7 +6,6 @@ use pyo3::types::PyString;
 use crate::admin::monitor::{self, ServerHandle};
 use crate::arguments::convert::{self, Given};
 use crate::arguments::settings::parse_settings;
-use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::runners::green::wait_for;

@@ -3,14 +3,8 @@
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 
-use crate::arguments::convert;
-use crate::arguments::timestamps::seconds_left;
 use crate::calls::caller::{CacheOps, Reply};
-use crate::engine::Engine;
-use crate::errors::raise;
 use crate::handle::Cache;
-use crate::runners::green::wait_for;
-use dcc_core::system::block_on::block_on;
 
 #[pymethods]
 impl Cache {

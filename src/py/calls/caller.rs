@@ -12,7 +12,6 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use crate::arguments::convert;
-use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use pyo3::IntoPyObjectExt;
-use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 use pyo3::{PyTraverseError, PyVisit};
@@ -11,7 +10,6 @@ use pyo3::{PyTraverseError, PyVisit};
 use super::caller::{Caller, Reply, hashed_keys, owned_keys, signed_timestamp};
 use super::guarded_set::deletions_of;
 use crate::arguments::convert;
-use crate::engine::Engine;
 use crate::errors::{is_serialization, raise};
 use crate::handle::Cache;
 use crate::miss::fill::Fill;
@@ -22,12 +20,10 @@ use crate::runners::asyncio::pending::LatencyTimer;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::model::value::Value;
-use dcc_core::model::version::{Kind, Timestamp, Version};
-use dcc_core::store::Store;
 use dcc_core::telemetry::counters::Call;
 use dcc_core::values::ValueCodec;
 use dcc_core::values::lent::BorrowedValue;
-use dcc_remote::client::edits::{Met, Verb};
+use dcc_remote::client::edits::Verb;
 use dcc_remote::engine::Servers;
 use dcc_remote::protocol::record::Record;
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString, PyTuple};
+use pyo3::types::{PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit, ffi};
 
 use super::placeholder::{Placeholder, ScopeSource};
