@@ -1,3 +1,5 @@
+//! The package's exception classes.
+//!
 //! ```text
 //!   CacheError
 //!    +- ValueTooLargeError, KeyTooLargeError   also ValueError
@@ -36,15 +38,15 @@ const MODULE: &str = "distributed_consistent_cache";
 /// No system allows longer paths, and few allow this length.
 const PATH_BYTES_MAX: usize = 1024;
 
-struct Kind {
+struct ExceptionClass {
     name: &'static str,
     doc: &'static str,
     also_value_error: bool,
     class: PyOnceLock<Py<PyType>>,
 }
 
-const fn kind(name: &'static str, doc: &'static str, also_value_error: bool) -> Kind {
-    Kind {
+const fn exception(name: &'static str, doc: &'static str, also_value_error: bool) -> ExceptionClass {
+    ExceptionClass {
         name,
         doc,
         also_value_error,
@@ -52,42 +54,42 @@ const fn kind(name: &'static str, doc: &'static str, also_value_error: bool) -> 
     }
 }
 
-static CACHE_ERROR: Kind = kind(
+static CACHE_ERROR: ExceptionClass = exception(
     "CacheError",
     "The base class of all cache errors. The message says what happened to the\n\
      data.",
     false,
 );
-static VALUE_TOO_LARGE: Kind = kind(
+static VALUE_TOO_LARGE: ExceptionClass = exception(
     "ValueTooLargeError",
     "The entry is too large for its replicas. The message gives the key, its\n\
      size, the limit, and the setting to raise. Nothing was written and nothing\n\
      was evicted.",
     true,
 );
-static KEY_TOO_LARGE: Kind = kind(
+static KEY_TOO_LARGE: ExceptionClass = exception(
     "KeyTooLargeError",
     "The key has more than 64 KiB in UTF-8. Nothing was written.",
     true,
 );
-static NO_LIVE_NODE: Kind = kind(
+static NO_LIVE_NODE: ExceptionClass = exception(
     "NoLiveNodeError",
     "No node or server that could store the key is usable. Nothing was written.\n\
      On servers, an unconditional write is retried when they are back.",
     false,
 );
-static NODE_DOWN: Kind = kind(
+static NODE_DOWN: ExceptionClass = exception(
     "NodeDownError",
     "The node that was addressed is down. Nothing was done.",
     false,
 );
-static QUORUM: Kind = kind(
+static QUORUM: ExceptionClass = exception(
     "QuorumError",
     "Fewer replicas responded than the quorum requires. A write that some of\n\
      them stored is not undone, and will be replicated.",
     false,
 );
-static SERIALIZATION: Kind = kind(
+static SERIALIZATION: ExceptionClass = exception(
     "SerializationError",
     "A value could not be serialized or deserialized; `__cause__` is the\n\
      original error. The cache is unchanged.\n\n\
@@ -99,20 +101,20 @@ static SERIALIZATION: Kind = kind(
      handler, MemoryError or KeyboardInterrupt.",
     false,
 );
-static SNAPSHOT: Kind = kind(
+static SNAPSHOT: ExceptionClass = exception(
     "SnapshotError",
     "A file is not a snapshot, is damaged or truncated, or has another format.\n\
      The message gives the byte offset.",
     false,
 );
-static CLOSED: Kind = kind(
+static CLOSED: ExceptionClass = exception(
     "ClosedError",
     "The cache is closed, or the HTTP server belongs to a parent process.\n\
      Nothing was done.",
     false,
 );
 
-static TIMESTAMP_WARNING: Kind = kind(
+static TIMESTAMP_WARNING: ExceptionClass = exception(
     "TimestampWarning",
     "Writes of one key have inconsistent timestamps: in different units, or\n\
      from a clock that is far ahead or not set. If warnings are errors, the\n\
@@ -120,7 +122,7 @@ static TIMESTAMP_WARNING: Kind = kind(
     false,
 );
 
-static KINDS: [&Kind; 10] = [
+static EXCEPTIONS: [&ExceptionClass; 10] = [
     &CACHE_ERROR,
     &VALUE_TOO_LARGE,
     &KEY_TOO_LARGE,
@@ -133,7 +135,7 @@ static KINDS: [&Kind; 10] = [
     &TIMESTAMP_WARNING,
 ];
 
-impl Kind {
+impl ExceptionClass {
     /// The exception's class, made at its first use.
     fn class<'py>(&'static self, py: Python<'py>) -> PyResult<&'py Bound<'py, PyType>> {
         let make = || {
@@ -174,7 +176,7 @@ pub(crate) fn timestamp_warning(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> 
 
 /// Adds every exception to the module.
 pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    KINDS
+    EXCEPTIONS
         .iter()
         .try_for_each(|kind| module.add(kind.name, kind.class(module.py())?))?;
     module.add("InternalError", internal_error(module.py())?)
@@ -238,7 +240,7 @@ pub(crate) fn raise(error: Error) -> PyErr {
     }
     let kind = match cause {
         Error::File { path, os_error, why } | Error::FileReplaced { path, os_error, why } => {
-            return os_error_of(path, *os_error, why, &error);
+            return file_error(path, *os_error, why, &error);
         }
         Error::Invalid { .. } | Error::NoSuchNode { .. } | Error::Url { .. } => {
             return Python::attach(|py| made(py, PyValueError::new_err(message)));
@@ -259,7 +261,7 @@ pub(crate) fn raise(error: Error) -> PyErr {
 }
 
 /// A file error, as the matching subclass of `OSError`. A note says what happened to the cache.
-fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> PyErr {
+fn file_error(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> PyErr {
     Python::attach(|py| {
         let path = path.as_os_str();
         let note = match error {
@@ -271,15 +273,15 @@ fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> 
             // Windows has numbers of its own: from the fourth argument Python finds the `errno` and the class.
             Some(number) if cfg!(windows) => PyOSError::new_err((0, why.to_owned(), path.to_owned(), number)),
             Some(number) => {
-                let said = py.import("os").and_then(|os| os.run_method("strerror", (number,)));
-                let said = said
-                    .and_then(|said| said.extract::<String>())
+                let description = py.import("os").and_then(|os| os.run_method("strerror", (number,)));
+                let description = description
+                    .and_then(|description| description.extract::<String>())
                     .unwrap_or_else(|_| why.to_owned());
                 // A longer path cannot name a file, so it need not be returned whole.
                 if path.len() > PATH_BYTES_MAX {
-                    PyOSError::new_err((number, said, Shown(&path.to_string_lossy()).to_string()))
+                    PyOSError::new_err((number, description, Shown(&path.to_string_lossy()).to_string()))
                 } else {
-                    PyOSError::new_err((number, said, path.to_owned()))
+                    PyOSError::new_err((number, description, path.to_owned()))
                 }
             }
             None => PyOSError::new_err(error.to_string()),
@@ -329,7 +331,7 @@ pub(crate) fn is_unreadable(py: Python<'_>, error: &PyErr) -> bool {
 /// that it raises, from any source. Others only interrupted the pickling: a time limit, Ctrl-C, or a lack of memory.
 fn is_about_the_value(py: Python<'_>, error: &PyErr) -> bool {
     // Pickle raises it for a value that changes meanwhile. Python code raises it for any reason, and then it has a traceback.
-    let is_of_pickle_itself =
+    let is_raised_by_pickle =
         || error.get_type(py).is(py.get_type::<PyRuntimeError>()) && error.traceback(py).is_none();
     let is_a_pickle_error = || {
         let class = py.import("pickle").and_then(|pickle| pickle.getattr("PickleError"));
@@ -345,7 +347,7 @@ fn is_about_the_value(py: Python<'_>, error: &PyErr) -> bool {
         || error.is_instance_of::<PyBufferError>(py)
         || error.is_instance_of::<PyNotImplementedError>(py)
         || error.is_instance_of::<PyRecursionError>(py)
-        || is_of_pickle_itself()
+        || is_raised_by_pickle()
         || is_a_pickle_error()
 }
 

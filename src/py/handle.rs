@@ -213,9 +213,9 @@ impl Cache {
 
     #[cold]
     fn engine_after_fork(&self) -> PyResult<&Engine> {
-        let begins = |background: &Arc<Background>| Python::attach(|py| background.begin_anew(py));
+        let restart = |background: &Arc<Background>| Python::attach(|py| background.restart_after_fork(py));
         match &self.engine {
-            Some(engine) if self.background.as_ref().is_some_and(begins) => {
+            Some(engine) if self.background.as_ref().is_some_and(restart) => {
                 self.generation.store(process::generation(), Ordering::Relaxed);
                 Ok(engine)
             }
@@ -269,11 +269,11 @@ impl Cache {
         default: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyTuple>> {
         match found {
-            Some((version, fetched)) => hit(
-                py,
-                self.format.decode(py, self.handle()?.unpacker(), fetched, key)?,
-                version.timestamp,
-            ),
+            Some((version, fetched)) => {
+                let unpacker = self.handle()?.unpacker();
+                let value = self.format.decode(py, unpacker, fetched, key)?;
+                hit(py, value, version.timestamp)
+            }
             None if default.is_none() => Ok(self.miss.bind(py).clone()),
             None => miss(py, default.unwrap_or(py.None().bind(py))),
         }
@@ -303,7 +303,9 @@ impl Cache {
 
     /// Drops the hot values.
     pub(crate) fn drop_hot(&self) {
-        if let (Some(hot), Some(engine)) = (self.usable_hot(), &self.engine) {
+        if let Some(hot) = self.usable_hot()
+            && let Some(engine) = &self.engine
+        {
             hot.clear(engine);
         }
     }
@@ -330,14 +332,14 @@ impl Drop for Cache {
         // During shutdown they are not joined: a thread that waits for the GIL for ever may hold a lock that they need.
         background.listeners.clear();
         self.hot.clear(&engine);
-        let end = || {
+        let close = || {
             match &engine {
                 Engine::Nodes(cluster) if interpreter::is_ending() => cluster.close_soon(),
                 engine => engine.store().close(),
             }
             drop((engine, background));
         };
-        Python::attach(|py| py.without_gil(end));
+        Python::attach(|py| py.without_gil(close));
     }
 }
 

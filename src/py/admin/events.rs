@@ -28,7 +28,7 @@ use dcc_embedded::runtime::embedded::Embedded;
 const LOG_TARGET: &str = "distributed_consistent_cache::py::events";
 
 /// The shortest time between two reports of evictions.
-const EVICTIONS_EVERY: Duration = Duration::from_millis(250);
+const EVICTION_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An event that `Cache.on_event` reports.
 #[pyclass(frozen, get_all, module = "distributed_consistent_cache")]
@@ -61,7 +61,7 @@ impl Event {
         ))
     }
 
-    // The dict is what can be cleared.
+    // No `__clear__` is needed: clearing the dict breaks a cycle.
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.details)
     }
@@ -147,7 +147,7 @@ impl Listeners {
     /// # Errors
     /// `OSError` if no thread can be started. The callback is then not called.
     pub(crate) fn add(self: &Arc<Self>, py: Python<'_>, engine: &Engine, callback: Py<PyAny>) -> PyResult<()> {
-        self.run(py, engine).map_err(|error| {
+        self.start_thread(py, engine).map_err(|error| {
             let message = format!(
                 "cannot start the callback thread: {}; nothing was done",
                 error.value(py)
@@ -161,17 +161,19 @@ impl Listeners {
     }
 
     /// Starts the thread, unless it runs. No lock is held: Python waits until the thread has begun.
-    fn run(self: &Arc<Self>, py: Python<'_>, engine: &Engine) -> PyResult<()> {
+    fn start_thread(self: &Arc<Self>, py: Python<'_>, engine: &Engine) -> PyResult<()> {
         if self.is_running.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
         let events = engine.store().events();
         events.subscribe();
+
+        let cluster = match engine {
+            Engine::Nodes(cluster) => Arc::downgrade(cluster),
+            Engine::Servers(_) => Weak::new(),
+        };
         let feed = Feed {
-            cluster: match engine {
-                Engine::Nodes(cluster) => Arc::downgrade(cluster),
-                Engine::Servers(_) => Weak::new(),
-            },
+            cluster,
             events: Arc::clone(events),
             listeners: Arc::clone(self),
             evicted: Mutex::default(),
@@ -188,11 +190,11 @@ impl Listeners {
     }
 
     /// Restarts the thread in a forked child, at its first call, so that callbacks run there too.
-    pub(crate) fn begin_anew(self: &Arc<Self>, py: Python<'_>, engine: &Engine) {
+    pub(crate) fn restart_after_fork(self: &Arc<Self>, py: Python<'_>, engine: &Engine) {
         if self.callbacks.lock().is_empty() {
             return;
         }
-        if let Err(error) = self.run(py, engine) {
+        if let Err(error) = self.start_thread(py, engine) {
             log::warn!(target: LOG_TARGET, "callbacks of Cache.on_event will not run: {}", error.value(py));
         }
     }
@@ -211,25 +213,25 @@ impl Listeners {
     }
 
     /// The lock that `fork` must hold.
-    pub(crate) fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        each(raw(&self.callbacks));
+    pub(crate) fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
+        visit(raw(&self.callbacks));
     }
 
     /// Whether an event has not been delivered yet.
-    pub(crate) fn is_behind(&self, events: &Events) -> bool {
+    pub(crate) fn has_undelivered(&self, events: &Events) -> bool {
         let is_running = self.is_running.load(Ordering::Acquire);
         is_running && (!events.is_empty() || self.is_calling.load(Ordering::Acquire))
     }
 
     /// Unregisters a callback. Returns false if it was not registered.
     pub(crate) fn remove(&self, callback: &Bound<'_, PyAny>) -> PyResult<bool> {
-        let all = self.all(callback.py());
-        for (place, one) in all.iter().enumerate() {
+        let registered = self.callbacks(callback.py());
+        for (index, candidate) in registered.iter().enumerate() {
             // Two bound methods of one object are equal, but not identical.
-            if one.bind(callback.py()).eq(callback)? {
+            if candidate.bind(callback.py()).eq(callback)? {
                 let mut callbacks = self.callbacks.lock();
-                let is_there = callbacks.get(place).is_some_and(|there| there.is(one));
-                let removed = is_there.then(|| callbacks.remove(place));
+                let is_unmoved = callbacks.get(index).is_some_and(|current| current.is(candidate));
+                let removed = is_unmoved.then(|| callbacks.remove(index));
                 drop(callbacks);
                 return Ok(removed.is_some());
             }
@@ -237,7 +239,7 @@ impl Listeners {
         Ok(false)
     }
 
-    fn all(&self, py: Python<'_>) -> Vec<Py<PyAny>> {
+    fn callbacks(&self, py: Python<'_>) -> Vec<Py<PyAny>> {
         self.callbacks
             .lock()
             .iter()
@@ -267,6 +269,7 @@ pub(crate) struct Feed {
     cluster: Weak<Cluster<Embedded>>,
     events: Arc<Events>,
     listeners: Arc<Listeners>,
+    /// The entries and bytes that each node had evicted at the last report.
     evicted: Mutex<Vec<(NodeId, u64, u64)>>,
 }
 
@@ -276,50 +279,50 @@ impl Feed {
     /// the queue is empty.
     fn next(&self, py: Python<'_>) -> PyResult<Option<Vec<Event>>> {
         self.listeners.is_calling.store(false, Ordering::Release);
-        let heard = py.without_gil(|| {
+        let events = py.without_gil(|| {
             // Signals are blocked only during this wait, so that what a callback starts can receive them.
             let _signals = held_back();
             loop {
-                let heard = self.events.next(EVICTIONS_EVERY)?;
+                let events = self.events.next(EVICTION_REPORT_INTERVAL)?;
                 if let Some(cluster) = self.cluster.upgrade() {
-                    tell_evictions(&cluster, &mut self.evicted.lock());
+                    report_evictions(&cluster, &mut self.evicted.lock());
                 }
-                if !heard.is_empty() {
+                if !events.is_empty() {
                     self.listeners.is_calling.store(true, Ordering::Release);
-                    return Some(heard);
+                    return Some(events);
                 }
             }
         });
-        if heard.is_none() {
+        if events.is_none() {
             // They are no longer called, and may keep an object alive that other code waits for.
             self.listeners.clear();
         }
-        heard
-            .map(|heard| heard.iter().map(|event| Event::new(py, event)).collect())
+        events
+            .map(|events| events.iter().map(|event| Event::new(py, event)).collect())
             .transpose()
     }
 
     /// Returns the registered callbacks.
     fn callbacks(&self, py: Python<'_>) -> Vec<Py<PyAny>> {
-        self.listeners.all(py)
+        self.listeners.callbacks(py)
     }
 }
 
 /// Reports the evictions since the last call.
-fn tell_evictions(cluster: &Cluster<Embedded>, before: &mut Vec<(NodeId, u64, u64)>) {
+fn report_evictions(cluster: &Cluster<Embedded>, before: &mut Vec<(NodeId, u64, u64)>) {
     let now = cluster.evicted();
     for &(node, entries, bytes) in &now {
-        let (had, had_bytes) = before
+        let (entries_before, bytes_before) = before
             .iter()
             .find(|(other, ..)| *other == node)
             .map_or((0, 0), |&(_, entries, bytes)| (entries, bytes));
-        if entries > had {
-            let what = What::Evicted {
+        if entries > entries_before {
+            let event = What::Evicted {
                 node,
-                entries: entries - had,
-                bytes: bytes.saturating_sub(had_bytes),
+                entries: entries - entries_before,
+                bytes: bytes.saturating_sub(bytes_before),
             };
-            cluster.events().tell(|| what);
+            cluster.events().tell(|| event);
         }
     }
     *before = now;

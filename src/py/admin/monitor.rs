@@ -1,8 +1,5 @@
-//! ```text
-//!   Cache.metrics  ->  str
-//!   Cache.serve    ->  Server: a thread of its own that answers without the GIL
-//! ```
-//! The cache for those who look at it from outside.
+//! Monitoring from outside the process: the text of `Cache.metrics`, and the HTTP server of `Cache.serve`, whose thread
+//! answers without the GIL.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
@@ -25,9 +22,9 @@ use distributed_consistent_cache::monitor::{Values, metrics, serve};
 
 /// OpenMetrics text.
 pub(crate) fn text<'py>(py: Python<'py>, engine: &dyn Observe, codec: &ValueCodec) -> PyResult<Bound<'py, PyString>> {
-    let gauges = interruptible(py, |go_on| engine.recent_gauges(go_on))?.map_err(raise)?;
+    let gauges = interruptible(py, |should_continue| engine.recent_gauges(should_continue))?.map_err(raise)?;
     let text = py.without_gil(|| metrics::openmetrics(engine, gauges, codec.stats()));
-    // Where there is no memory for it, this says so.
+    // Unlike `PyString::new`, this raises `MemoryError` instead of panicking.
     PyString::from_bytes(py, text.as_bytes())
 }
 
@@ -54,11 +51,11 @@ impl ServerHandle {
             Some((_, Ok(host))) => host.to_string_lossy().into_owned(),
             Some((host, Err(_))) => return Err(convert::wrong_type("host", "str", host)),
         };
-        let ports = port.map_or(Ok(0..=0), ports_of)?;
+        let ports = port.map_or(Ok(0..=0), parse_ports)?;
         engine.check_open().map_err(raise)?;
-        // A name may have to be asked for on the network.
+        // Resolving a name may block on the network.
         let addresses = py
-            .without_gil(|| addresses(&host))
+            .without_gil(|| resolve(&host))
             .map_err(|error| os_error(&error, &host, &ports))?;
         if let Some(remote) = addresses.iter().find(|address| !address.ip().is_loopback())
             && !allow_remote
@@ -73,18 +70,18 @@ impl ServerHandle {
         let codec = Arc::clone(codec);
         let values: Values = Arc::new(move || codec.stats());
         let server = py.without_gil(|| {
-            let mut taken = None;
+            let mut in_use_error = None;
             for port in ports.clone() {
-                let at: Vec<_> = addresses
+                let candidates: Vec<_> = addresses
                     .iter()
                     .map(|address| SocketAddr::new(address.ip(), port))
                     .collect();
-                match serve::serve(engine, Arc::clone(&values), &at, allow_remote) {
-                    Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => taken = Some(error),
+                match serve::serve(engine, Arc::clone(&values), &candidates, allow_remote) {
+                    Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => in_use_error = Some(error),
                     served => return served,
                 }
             }
-            Err(taken.unwrap_or_else(|| std::io::ErrorKind::AddrInUse.into()))
+            Err(in_use_error.unwrap_or_else(|| std::io::ErrorKind::AddrInUse.into()))
         });
         let server = server.map_err(|error| os_error(&error, &host, &ports))?;
         Ok(Self {
@@ -97,14 +94,14 @@ impl ServerHandle {
     fn server(&self) -> PyResult<&Arc<serve::Server>> {
         match &self.server {
             Some(server) if self.generation == process::generation() => Ok(server),
-            _ => Err(parents()),
+            _ => Err(inherited_server_error()),
         }
     }
 
     fn url_of(&self, server: &serve::Server) -> String {
         let address = server.address().ip();
         let port = server.address().port();
-        // What listens everywhere is reached here.
+        // A server on the wildcard address is reached through loopback.
         let host = match address {
             IpAddr::V4(ip) if ip.is_unspecified() => "127.0.0.1".to_owned(),
             IpAddr::V6(ip) if ip.is_unspecified() => "[::1]".to_owned(),
@@ -117,17 +114,17 @@ impl ServerHandle {
 
 impl Drop for ServerHandle {
     fn drop(&mut self) {
-        // In a forked child it is the parent's, and another thread may have had it in its hands.
+        // In a forked child the server is the parent's, and another thread may have been changing it during the fork.
         if self.generation != process::generation() {
             std::mem::forget(self.server.take());
         }
     }
 }
 
-/// One port, or several of which the first that is free is taken.
-fn ports_of(port: &Bound<'_, PyAny>) -> PyResult<RangeInclusive<u16>> {
+/// Parses one port, or a range whose first free port is used.
+fn parse_ports(port: &Bound<'_, PyAny>) -> PyResult<RangeInclusive<u16>> {
     let Ok(range) = port.cast::<PyRange>() else {
-        return port_of(port).map(|port| port..=port);
+        return parse_port(port).map(|port| port..=port);
     };
     if range.step()? != 1 || range.stop()? <= range.start()? {
         return Err(convert::out_of_range(
@@ -138,33 +135,33 @@ fn ports_of(port: &Bound<'_, PyAny>) -> PyResult<RangeInclusive<u16>> {
     }
     let first = range.start()?.into_pyobject(port.py())?;
     let last = (range.stop()? - 1).into_pyobject(port.py())?;
-    Ok(port_of(first.as_any())?..=port_of(last.as_any())?)
+    Ok(parse_port(first.as_any())?..=parse_port(last.as_any())?)
 }
 
-fn port_of(port: &Bound<'_, PyAny>) -> PyResult<u16> {
+fn parse_port(port: &Bound<'_, PyAny>) -> PyResult<u16> {
     // Within the range of a `u16`.
     convert::whole("port", port, 0..=u64::from(u16::MAX), "from 0 to 65535").map(|port| port as u16)
 }
 
 #[cold]
-fn parents() -> PyErr {
+fn inherited_server_error() -> PyErr {
     closed(
         "this server was started before a fork, and belongs to the parent; call Cache.serve in this process; nothing was done",
     )
 }
 
-fn addresses(host: &str) -> std::io::Result<Vec<SocketAddr>> {
-    let unknown = |why: &str| std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, why.to_owned());
+fn resolve(host: &str) -> std::io::Result<Vec<SocketAddr>> {
+    let unknown = |reason: &str| std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, reason.to_owned());
     let bare = host
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'))
         .unwrap_or(host);
-    // A resolver may take no name for every address of this machine, and does not expect null characters.
+    // A resolver may read an empty name as the wildcard address, and does not expect null characters.
     if bare.is_empty() || bare.contains('\0') {
         return Err(unknown("the host name is unknown"));
     }
     let mut addresses: Vec<SocketAddr> = (bare, 0).to_socket_addrs()?.collect();
-    // The older kind first, as most programs try it first.
+    // IPv4 first, because most clients try it first.
     addresses.sort_by_key(SocketAddr::is_ipv6);
     if addresses.is_empty() {
         Err(unknown("the host has no address"))

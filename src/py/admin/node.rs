@@ -19,7 +19,7 @@ use dcc_core::values::lent::BorrowedValue;
 /// On servers, `put` and `remove` raise CacheError.
 #[pyclass(frozen, weakref, generic, name = "Node", module = "distributed_consistent_cache")]
 pub(crate) struct NodeHandle {
-    /// Kept, so that whatever ends the cache is in one place.
+    /// Holds the whole cache, so that only `Cache` has to close the engine.
     pub(crate) cache: Py<Cache>,
     pub(crate) id: NodeId,
 }
@@ -72,19 +72,19 @@ impl NodeHandle {
         let cache = self.cache.get();
         let key = convert::key(key)?;
 
-        let mut taken = FetchedValue::Nothing;
-        let mut keep = |read, lent: BorrowedValue<'_>| taken = FetchedValue::keep(read, lent);
+        let mut fetched = FetchedValue::Nothing;
+        let mut keep = |read, borrowed: BorrowedValue<'_>| fetched = FetchedValue::keep(read, borrowed);
         let found = match cache.engine()? {
             Engine::Nodes(cluster) => py.without_gil(|| cluster.read_at(self.id, key, &mut keep)),
             Engine::Servers(servers) => wait_for(py, || servers.read_at(self.id, key, &mut keep))?,
         };
 
         match found.map_err(raise)? {
-            Some(timestamp) => hit(
-                py,
-                cache.format.decode(py, cache.handle()?.unpacker(), taken, key)?,
-                timestamp,
-            ),
+            Some(timestamp) => {
+                let unpacker = cache.handle()?.unpacker();
+                let value = cache.format.decode(py, unpacker, fetched, key)?;
+                hit(py, value, timestamp)
+            }
             None => miss(py, default.unwrap_or(py.None().bind(py))),
         }
     }
@@ -100,7 +100,7 @@ impl NodeHandle {
         format!("<Node {}>", self.id)
     }
 
-    // The cache is what can be cleared.
+    // No `__clear__` is needed: clearing the cache breaks a cycle.
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.cache)
     }

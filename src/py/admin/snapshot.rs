@@ -1,7 +1,5 @@
-//! ```text
-//!   save, restore, load, verify:  a step without the GIL -> signals, progress -> the next step
-//! ```
-//! Snapshots, as Python sees them. Ctrl-C is heard between two steps, which take milliseconds.
+//! Saves, restores, loads and verifies snapshots. Each operation runs in steps of milliseconds without the GIL. Signals
+//! are checked and progress is reported between steps.
 //!
 //! The state of each operation is boxed, because it is too large for a small stack.
 
@@ -33,18 +31,18 @@ pub(crate) fn save(py: Python<'_>, engine: &Engine, path: &Bound<'_, PyAny>) -> 
             let mut saving = py
                 .without_gil(|| cluster.begin_save(path).map(Box::new))
                 .map_err(raise)?;
-            to_the_end(py, || saving.step())
+            run_save(py, || saving.step())
         }
         Engine::Servers(servers) => {
             let mut saving = py
                 .without_gil(|| servers.begin_save(path).map(Box::new))
                 .map_err(raise)?;
-            to_the_end(py, || saving.step())
+            run_save(py, || saving.step())
         }
     }
 }
 
-fn to_the_end(
+fn run_save(
     py: Python<'_>,
     mut step: impl FnMut() -> Result<Option<stats::SaveReport>, Error> + Send,
 ) -> PyResult<SaveReport> {
@@ -56,7 +54,7 @@ fn to_the_end(
     }
 }
 
-/// What was restored, and the warning of what is ahead, if that is an error.
+/// Restores a snapshot. The inner result is an error if the warning about a clock that was ahead is raised as one.
 pub(crate) fn restore(
     py: Python<'_>,
     engine: &Engine,
@@ -69,24 +67,27 @@ pub(crate) fn restore(
             let mut restoring = py
                 .without_gil(|| cluster.begin_restore(path).map(Box::new))
                 .map_err(raise)?;
-            restored(py, &mut restoring)
+            run_restore(py, &mut restoring)
         }
         Engine::Servers(servers) => {
             let mut restoring = py
                 .without_gil(|| servers.begin_restore(path, codec).map(Box::new))
                 .map_err(raise)?;
-            restored(py, &mut restoring)
+            run_restore(py, &mut restoring)
         }
     }
 }
 
-fn restored<T: Target + Send>(py: Python<'_>, restoring: &mut Restoring<T>) -> PyResult<(RestoreReport, PyResult<()>)> {
+fn run_restore<T: Target + Send>(
+    py: Python<'_>,
+    restoring: &mut Restoring<T>,
+) -> PyResult<(RestoreReport, PyResult<()>)> {
     loop {
         if let Some(report) = py.without_gil(|| restoring.step()).map_err(raise)? {
-            let told = restoring
+            let warned = restoring
                 .ahead()
-                .map_or(Ok(()), |ahead| timestamps::tell_ahead(py, ahead));
-            return Ok((report.into(), told));
+                .map_or(Ok(()), |ahead| timestamps::warn_snapshot_ahead(py, ahead));
+            return Ok((report.into(), warned));
         }
         if let Err(error) = py.check_signals() {
             let done = restoring.done();
@@ -95,7 +96,7 @@ fn restored<T: Target + Send>(py: Python<'_>, restoring: &mut Restoring<T>) -> P
                 0 => "nothing was restored".to_owned(),
                 _ => format!("{done} of {records} records were restored before that, and are in the cache"),
             };
-            // Without its note the error is still the error.
+            // If the note cannot be added, the error is raised without it.
             let _ = error.value(py).run_method("add_note", (note,));
             return Err(error);
         }
@@ -108,41 +109,37 @@ pub(crate) fn load<'py>(
     overrides: Option<&Bound<'py, PyDict>>,
 ) -> PyResult<Bound<'py, PyAny>> {
     let py = class.py();
-    let info = info_of(py, path)?;
+    let info = read_info(py, path)?;
     let arguments = PyDict::new(py);
     let set = |name: &str, saved: Bound<'py, PyAny>| arguments.set_item(name, saved);
-    let given = |name: &str| overrides.map_or(Ok(None), |overrides| overrides.get_item(name));
-    let most = |name: &str, saved: u8| {
-        let given = given(name)?.and_then(|given| given.extract::<u8>().ok());
-        Ok::<_, PyErr>(given.map_or(saved, |given| given.min(saved)))
+    let override_of = |name: &str| overrides.map_or(Ok(None), |overrides| overrides.get_item(name));
+    let capped_by_override = |name: &str, saved: u8| {
+        let value = override_of(name)?.and_then(|value| value.extract::<u8>().ok());
+        Ok::<_, PyErr>(value.map_or(saved, |value| value.min(saved)))
     };
     let config = &info.header.config;
     set("nodes", config.nodes().into_pyobject(py)?.into_any())?;
-    // What is given and wrong is the constructor's to refuse: these bounds only follow what is given and right.
-    let replicas = config.replicas().min(most("nodes", config.replicas())?).max(1);
+    // The constructor rejects invalid overrides, so only valid ones lower the saved settings.
+    let replicas = config
+        .replicas()
+        .min(capped_by_override("nodes", config.replicas())?)
+        .max(1);
     set("replicas", replicas.into_pyobject(py)?.into_any())?;
     set("node_capacity", config.bytes_of_a_node().into_pyobject(py)?.into_any())?;
-    let owners = match given("replicas")? {
+    let owners = match override_of("replicas")? {
         // None stands for three, or as many as there are nodes.
-        Some(given) if given.is_none() => replicas.min(3),
-        Some(given) => given.extract::<u8>().unwrap_or(replicas),
+        Some(value) if value.is_none() => replicas.min(3),
+        Some(value) => value.extract::<u8>().unwrap_or(replicas),
         None => replicas,
     };
     for (name, saved) in [("write_quorum", config.writes()), ("read_quorum", config.reads())] {
-        set(name, quorum(py, saved, owners)?)?;
+        set(name, quorum_argument(py, saved, owners)?)?;
     }
-    set(
-        "gossip_interval",
-        config
-            .interval()
-            .map(|interval| interval.as_secs_f64())
-            .into_pyobject(py)?,
-    )?;
+    let gossip_interval = config.interval().as_ref().map(Duration::as_secs_f64);
+    set("gossip_interval", gossip_interval.into_pyobject(py)?)?;
     set("compression", config.compression_wanted().name().into_pyobject(py)?)?;
-    set(
-        "default_ttl",
-        config.ttl().as_ref().map(Duration::as_secs_f64).into_pyobject(py)?,
-    )?;
+    let default_ttl = config.ttl().as_ref().map(Duration::as_secs_f64);
+    set("default_ttl", default_ttl.into_pyobject(py)?)?;
     if let Some(overrides) = overrides {
         arguments.update(overrides.as_mapping())?;
     }
@@ -150,8 +147,8 @@ pub(crate) fn load<'py>(
     if let Err(error) = cache.run_method("restore", (path,)) {
         // The caller will not get it.
         cache.run_method("close", ())?;
-        let is_of_file = is_cache_error(py, &error) || error.is_instance_of::<PyOSError>(py);
-        return Err(if is_of_file {
+        let is_file_error = is_cache_error(py, &error) || error.is_instance_of::<PyOSError>(py);
+        return Err(if is_file_error {
             error
         } else {
             saying(py, error, "load closed the cache that it made")
@@ -160,8 +157,8 @@ pub(crate) fn load<'py>(
     Ok(cache)
 }
 
-/// A quorum as the constructor takes it, of so many owners at most.
-fn quorum<'py>(py: Python<'py>, quorum: Quorum, owners: u8) -> PyResult<Bound<'py, PyAny>> {
+/// A quorum as a constructor argument, capped at `owners`.
+fn quorum_argument<'py>(py: Python<'py>, quorum: Quorum, owners: u8) -> PyResult<Bound<'py, PyAny>> {
     let name = match quorum {
         Quorum::One => "one",
         Quorum::Majority => "majority",
@@ -171,7 +168,7 @@ fn quorum<'py>(py: Python<'py>, quorum: Quorum, owners: u8) -> PyResult<Bound<'p
     Ok(name.into_pyobject(py)?.into_any())
 }
 
-fn info_of(py: Python<'_>, path: &Bound<'_, PyAny>) -> PyResult<Info> {
+fn read_info(py: Python<'_>, path: &Bound<'_, PyAny>) -> PyResult<Info> {
     let path = convert::path(path)?;
     py.without_gil(|| verify::info(path)).map_err(raise)
 }
@@ -180,7 +177,7 @@ fn info_of(py: Python<'_>, path: &Bound<'_, PyAny>) -> PyResult<Info> {
 /// Raises as `Cache.restore` does.
 #[pyfunction]
 pub(crate) fn snapshot_info(py: Python<'_>, path: &Bound<'_, PyAny>) -> PyResult<SnapshotInfo> {
-    info_of(py, path).map(SnapshotInfo::from)
+    read_info(py, path).map(SnapshotInfo::from)
 }
 
 /// Reads a whole snapshot and verifies its checksums, lengths, keys, timestamps

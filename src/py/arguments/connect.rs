@@ -35,12 +35,15 @@ use dcc_remote::targets::{Target, parse_urls};
 /// An empty server uses 1 to 2 MiB, and each connected process adds to that.
 const LOCAL_BYTES_MIN: u64 = 8 << 20;
 
+/// The valid range of the timeouts and of `remember_removes`.
+const DURATION_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10 * 365 * 86_400);
+
 /// The valid range of `staleness`.
-const STALENESS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(86_400);
+const STALENESS_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(86_400);
 
 /// The valid range of `report_interval`, and its default. The report covers at least two minutes.
-const REPORT_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(120);
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(120);
+const DEFAULT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The arguments of `Cache.connect` other than `urls`.
 pub(crate) struct Arguments<'a, 'py> {
@@ -72,38 +75,31 @@ pub(crate) struct Arguments<'a, 'py> {
     pub(crate) read_only: bool,
 }
 
-pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<'_, '_>) -> PyResult<Cache> {
+pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Arguments<'_, '_>) -> PyResult<Cache> {
     let urls = urls_of(urls)?;
-    let format = Format::new(given.serializer, given.decode)?;
-    let config = values_of(&given)?;
-    let copies = given.copy.map_or(Ok(true), |copy| convert::truth("copy", copy))?;
-    let guards_sets = given
-        .guard_sets
-        .map_or(Ok(false), |guards| convert::truth("guard_sets", guards))?;
-    let near_adaptive = given
-        .near_adaptive
-        .map_or(Ok(true), |adapts| convert::truth("near_adaptive", adapts))?;
-    let unsigned = given.unsigned;
-    let credentials = given.credentials;
+    let format = Format::new(arguments.serializer, arguments.decode)?;
+    let config = parse_codec_config(&arguments)?;
+    let copies = parse_flag("copy", arguments.copy, true)?;
+    let guards_sets = parse_flag("guard_sets", arguments.guard_sets, false)?;
+    let near_adaptive = parse_flag("near_adaptive", arguments.near_adaptive, true)?;
+    let unsigned = arguments.unsigned;
+    let credentials = arguments.credentials;
     // `Cache.local` checks its options with an invalid URL, so a bad option is reported first.
     let targets = urls
         .iter()
         .map(|url| parse_urls(url))
         .collect::<Result<Vec<_>, _>>()
         .map(|lists| lists.concat());
-    let options = options_of(
-        targets.as_ref().map_or(urls.len(), Vec::len),
-        targets.as_deref().unwrap_or(&[]),
-        given,
-    )?;
+    let server_count = targets.as_ref().map_or(urls.len(), Vec::len);
+    let options = parse_options(server_count, targets.as_deref().unwrap_or(&[]), arguments)?;
     let mut targets = targets.map_err(|why| raise(Error::Url { why: why.to_string() }))?;
     if cfg!(windows) && targets.iter().any(Target::is_local) {
         return Err(not_on_windows(py, "unix://"));
     }
-    let only_local = check_safe(&targets, &format, config.keys().is_empty(), unsigned)?;
+    let only_local = check_unpickling_is_safe(&targets, &format, config.keys().is_empty(), unsigned)?;
     let options = Options { only_local, ..options };
     let refresher = credentials
-        .map(|given| Refresher::start(given, options.connect_timeout.is_some()))
+        .map(|callable| Refresher::start(callable, options.connect_timeout.is_some()))
         .transpose()?;
     if let Some(refresher) = &refresher {
         targets = targets
@@ -111,8 +107,8 @@ pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
             .map(|target| target.with_credentials(refresher.provider()))
             .collect();
     }
-    let servers = connecting(py, move |go_on| {
-        Servers::connect_with(targets, options, near_adaptive, go_on)
+    let servers = connecting(py, move |should_continue| {
+        Servers::connect_with(targets, options, near_adaptive, should_continue)
     })?;
     let engine = Engine::Servers(servers.map_err(raise)?);
     let codec = Arc::new(ValueCodec::new(&config));
@@ -154,8 +150,8 @@ pub(crate) fn connect_locally<'py>(
 
 fn local_memory(memory: &Bound<'_, PyAny>) -> PyResult<u64> {
     let bytes = convert::size("memory", memory)?;
-    let is_fit = (LOCAL_BYTES_MIN..=NODE_BYTES_MAX).contains(&bytes);
-    if is_fit {
+    let is_in_range = (LOCAL_BYTES_MIN..=NODE_BYTES_MAX).contains(&bytes);
+    if is_in_range {
         Ok(bytes)
     } else {
         Err(convert::out_of_range("memory", memory, "from 8 MiB to 1 TiB"))
@@ -189,40 +185,40 @@ pub(crate) fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
         let text = url.cast::<PyString>().map(|text| text.to_string_lossy().into_owned());
         text.map_err(|_| convert::wrong_type("urls", "a str or an iterable of str", &url))
     };
-    let all = urls.iterate()?.map(text).collect::<PyResult<Vec<_>>>()?;
-    if all.is_empty() {
+    let texts = urls.iterate()?.map(text).collect::<PyResult<Vec<_>>>()?;
+    if texts.is_empty() {
         Err(PyValueError::new_err(
             "urls is empty: pass at least one server URL; nothing was connected",
         ))
     } else {
-        Ok(all)
+        Ok(texts)
     }
 }
 
 /// Compression and signing. Dictionaries are off, because other processes could not read what one has trained.
-fn values_of(given: &Arguments<'_, '_>) -> PyResult<Config> {
+fn parse_codec_config(arguments: &Arguments<'_, '_>) -> PyResult<Config> {
     let mut config = Config::new(1, None).map_err(raise)?;
-    if let Given(Some(compression)) = &given.compression {
+    if let Given(Some(compression)) = &arguments.compression {
         let compression = match convert::compression(compression)? {
             Compression::ZstdDict => Compression::Zstd,
             compression => compression,
         };
         config = config.compression(compression);
     }
-    if let Given(Some(key)) = &given.signing_key {
+    if let Given(Some(key)) = &arguments.signing_key {
         config = config.signing_keys(convert::signing_keys(key)?).map_err(raise)?;
     }
     Ok(config)
 }
 
 /// Refuses to unpickle unsigned values from a network. Returns whether the cache is safe only while all servers are local.
-fn check_safe(
+fn check_unpickling_is_safe(
     targets: &[Target],
     format: &Format,
     has_no_key: bool,
     unsigned: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<bool> {
-    let is_unsigned = unsigned.map_or(Ok(false), |unsigned| convert::truth("unsigned", unsigned))?;
+    let is_unsigned = parse_flag("unsigned", unsigned, false)?;
     if !format.runs_pickles() || !has_no_key || is_unsigned {
         return Ok(false);
     }
@@ -236,12 +232,12 @@ fn check_safe(
     ))
 }
 
-fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> PyResult<Options> {
-    let clock = timestamps::given_clock(given.clock)?;
-    let near = near_of(&given)?;
-    let reporting = reporting_of(&given)?;
+fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_>) -> PyResult<Options> {
+    let clock = timestamps::given_clock(arguments.clock)?;
+    let near = parse_near_settings(&arguments)?;
+    let reporting = parse_reporting(&arguments)?;
     let mut options = Options {
-        only_looks: given.read_only,
+        only_looks: arguments.read_only,
         clock,
         near,
         reporting,
@@ -252,56 +248,46 @@ fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> P
         .iter()
         .find_map(Target::connect_timeout)
         .or(options.connect_timeout);
-    if let Some(replicas) = given.replicas {
-        let most = servers.min(100) as u64;
-        let count = convert::whole("replicas", replicas, 1..=most, &format!("from 1 to {most}"))?;
+    if let Some(replicas) = arguments.replicas {
+        let replicas_max = servers.min(100) as u64;
+        let count = convert::whole(
+            "replicas",
+            replicas,
+            1..=replicas_max,
+            &format!("from 1 to {replicas_max}"),
+        )?;
         options.replicas = Some(count as u8);
     }
     let replicas = options.replicas.unwrap_or(servers.min(2) as u8);
-    if let Some(prefix) = given.prefix {
+    if let Some(prefix) = arguments.prefix {
         let Ok(text) = prefix.cast::<PyString>() else {
             return Err(convert::wrong_type("prefix", "str", prefix));
         };
         options.prefix = text.to_string_lossy().into_owned();
     }
-    let seconds = |argument, given: &Bound<'_, PyAny>| {
-        let time = convert::duration(argument, given)?;
-        let is_fit = (Duration::from_millis(1)..=Duration::from_secs(10 * 365 * 86_400)).contains(&time);
-        if is_fit {
-            Ok(time)
-        } else {
-            Err(convert::out_of_range(argument, given, "from 0.001 seconds to 10 years"))
-        }
-    };
-    if let Some(timeout) = given.timeout {
-        options.timeout = seconds("timeout", timeout)?;
+
+    if let Some(timeout) = arguments.timeout {
+        options.timeout = parse_duration("timeout", timeout)?;
     }
-    if let Given(Some(timeout)) = given.connect_timeout {
+    if let Given(Some(timeout)) = arguments.connect_timeout {
         options.connect_timeout = if timeout.is_none() {
             None
         } else {
-            Some(seconds("connect_timeout", &timeout)?)
+            Some(parse_duration("connect_timeout", &timeout)?)
         };
     }
-    if let Some(choice) = given.on_data_loss {
-        let text = choice
-            .cast::<PyString>()
-            .map_err(|_| convert::wrong_type("on_data_loss", "str", choice))?;
-        options.on_data_loss = match &*text.to_string_lossy() {
-            "replay" => OnDataLoss::Replay,
-            "clear" => OnDataLoss::Clear,
-            _ => return Err(convert::out_of_range("on_data_loss", choice, "\"replay\" or \"clear\"")),
-        };
+    if let Some(choice) = arguments.on_data_loss {
+        options.on_data_loss = parse_on_data_loss(choice)?;
     }
-    if let Some(time) = given.remember_removes {
-        options.remember_removes = seconds("remember_removes", time)?;
+    if let Some(time) = arguments.remember_removes {
+        options.remember_removes = parse_duration("remember_removes", time)?;
     }
-    let quorum = |argument, given: Option<&Bound<'_, PyAny>>| {
-        given.map_or(Ok(Quorum::One), |given| convert::quorum(argument, given, replicas))
+    let quorum = |argument, value: Option<&Bound<'_, PyAny>>| {
+        value.map_or(Ok(Quorum::One), |value| convert::quorum(argument, value, replicas))
     };
-    options.write_quorum = quorum("write_quorum", given.write_quorum)?;
-    options.read_quorum = quorum("read_quorum", given.read_quorum)?;
-    if let Some(ttl) = given.default_ttl
+    options.write_quorum = quorum("write_quorum", arguments.write_quorum)?;
+    options.read_quorum = quorum("read_quorum", arguments.read_quorum)?;
+    if let Some(ttl) = arguments.default_ttl
         && let Ttl::For(ttl) = convert::given_ttl("default_ttl", ttl)?
     {
         options.default_ttl = Some(ttl);
@@ -309,27 +295,53 @@ fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> P
     Ok(options)
 }
 
+fn parse_flag(argument: &str, value: Option<&Bound<'_, PyAny>>, default: bool) -> PyResult<bool> {
+    value.map_or(Ok(default), |value| convert::truth(argument, value))
+}
+
+fn parse_duration(argument: &'static str, value: &Bound<'_, PyAny>) -> PyResult<Duration> {
+    let duration = convert::duration(argument, value)?;
+    if !DURATION_RANGE.contains(&duration) {
+        return Err(convert::out_of_range(argument, value, "from 0.001 seconds to 10 years"));
+    }
+    Ok(duration)
+}
+
+fn parse_on_data_loss(choice: &Bound<'_, PyAny>) -> PyResult<OnDataLoss> {
+    let Ok(text) = choice.cast::<PyString>() else {
+        return Err(convert::wrong_type("on_data_loss", "str", choice));
+    };
+    match &*text.to_string_lossy() {
+        "replay" => Ok(OnDataLoss::Replay),
+        "clear" => Ok(OnDataLoss::Clear),
+        _ => Err(convert::out_of_range("on_data_loss", choice, "\"replay\" or \"clear\"")),
+    }
+}
+
 /// How summaries are published; `None` if that is turned off.
-fn reporting_of(given: &Arguments<'_, '_>) -> PyResult<Option<Reporting>> {
-    let shows_keys = given
-        .report_keys
-        .map_or(Ok(true), |shows| convert::truth("report_keys", shows))?;
-    let interval = match &given.report_interval {
-        Given(None) => REPORT_INTERVAL,
-        Given(Some(given)) if given.is_none() => return Ok(None),
-        Given(Some(given)) => Some(convert::duration("report_interval", given)?)
-            .filter(|interval| REPORT_INTERVALS.contains(interval))
-            .ok_or_else(|| convert::out_of_range("report_interval", given, "from 0.1 to 120 seconds, or None"))?,
+fn parse_reporting(arguments: &Arguments<'_, '_>) -> PyResult<Option<Reporting>> {
+    let shows_keys = parse_flag("report_keys", arguments.report_keys, true)?;
+    let interval = match &arguments.report_interval {
+        Given(None) => DEFAULT_REPORT_INTERVAL,
+        Given(Some(value)) if value.is_none() => return Ok(None),
+        Given(Some(value)) => {
+            let interval = convert::duration("report_interval", value)?;
+            if !REPORT_INTERVAL_RANGE.contains(&interval) {
+                let expected = "from 0.1 to 120 seconds, or None";
+                return Err(convert::out_of_range("report_interval", value, expected));
+            }
+            interval
+        }
     };
     Ok(Some(Reporting { interval, shows_keys }))
 }
 
 /// The near cache's settings; `None` if it is turned off.
-fn near_of(given: &Arguments<'_, '_>) -> PyResult<Option<near::Settings>> {
+fn parse_near_settings(arguments: &Arguments<'_, '_>) -> PyResult<Option<near::Settings>> {
     let mut settings = near::Settings::default();
-    if let Some(staleness) = given.staleness {
+    if let Some(staleness) = arguments.staleness {
         settings.staleness = convert::duration("staleness", staleness)?;
-        if !STALENESS.contains(&settings.staleness) {
+        if !STALENESS_RANGE.contains(&settings.staleness) {
             return Err(convert::out_of_range(
                 "staleness",
                 staleness,
@@ -337,20 +349,20 @@ fn near_of(given: &Arguments<'_, '_>) -> PyResult<Option<near::Settings>> {
             ));
         }
     }
-    if let Some(ttl) = given.near_ttl
+    if let Some(ttl) = arguments.near_ttl
         && let Ttl::For(ttl) = convert::given_ttl("near_ttl", ttl)?
     {
         settings.ttl = Some(ttl);
     }
-    let Given(Some(bytes)) = &given.near else {
+    let Given(Some(bytes)) = &arguments.near else {
         return Ok(Some(settings));
     };
     if bytes.is_none() {
         return Ok(None);
     }
     settings.bytes = convert::size("near", bytes)?;
-    let is_fit = (64 << 10..=1 << 40).contains(&settings.bytes);
-    if is_fit {
+    let is_in_range = (64 << 10..=1 << 40).contains(&settings.bytes);
+    if is_in_range {
         Ok(Some(settings))
     } else {
         Err(convert::out_of_range("near", bytes, "from 64 KiB to 1 TiB, or None"))

@@ -33,12 +33,13 @@ pub(crate) fn key<'a>(key: &'a Bound<'_, PyAny>) -> PyResult<Key<'a>> {
     let Ok(text) = key.cast::<PyString>() else {
         return Err(wrong_type("key", "str", key));
     };
-    Key::new(text.to_str().map_err(|error| no_utf8(key, error))?.as_bytes()).map_err(raise)
+    let text = text.to_str().map_err(|error| unencodable_key(key, error))?;
+    Key::new(text.as_bytes()).map_err(raise)
 }
 
 /// Python's error for a key that UTF-8 cannot encode, extended by what happened to the cache.
 #[cold]
-fn no_utf8(key: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
+fn unencodable_key(key: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
     if error.is_instance_of::<PyUnicodeEncodeError>(key.py()) {
         // If the reason cannot be set, the error is raised without it.
         let _ = error
@@ -53,7 +54,11 @@ pub(crate) fn text_of_key(key: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyString>
     let text = key
         .cast_into::<PyString>()
         .map_err(|error| wrong_type("key", "str", &error.into_inner()))?;
-    match text.to_str().map_err(|error| no_utf8(text.as_any(), error))?.len() {
+    match text
+        .to_str()
+        .map_err(|error| unencodable_key(text.as_any(), error))?
+        .len()
+    {
         ..=KEY_BYTES_MAX => Ok(text),
         bytes => Err(raise(Error::KeyTooLarge {
             bytes,
@@ -64,36 +69,36 @@ pub(crate) fn text_of_key(key: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyString>
 
 /// A timestamp: a non-negative `int` up to 2**63-1.
 #[inline]
-pub(crate) fn timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
-    if given.is_exact_instance_of::<PyInt>()
-        && let Ok(Ok(number)) = given.extract::<i64>().map(u64::try_from)
+pub(crate) fn timestamp(value: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
+    if value.is_exact_instance_of::<PyInt>()
+        && let Ok(Ok(number)) = value.extract::<i64>().map(u64::try_from)
     {
         return Ok(Timestamp::new(number).unwrap_or(Timestamp::MAX));
     }
-    unusual_timestamp(given)
+    timestamp_slow_path(value)
 }
 
 /// The argument of `clear`, which is often mistaken for a pattern or a prefix.
-pub(crate) fn timestamp_of_clear(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
-    if index(given)?.is_some() || may_be_time(given)? {
-        return timestamp(given);
+pub(crate) fn timestamp_of_clear(value: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
+    if index(value)?.is_some() || may_be_time(value)? {
+        return timestamp(value);
     }
     Err(PyTypeError::new_err(format!(
         "{}. clear() takes no pattern. To delete a group of keys, store them in cache.namespace(name) and clear that, or \
          use remove_many(key for key in cache if key.startswith(..))",
-        wrong_type("timestamp", "int or None", given).value(given.py())
+        wrong_type("timestamp", "int or None", value).value(value.py())
     )))
 }
 
 /// An expected timestamp: the one that `get` returned, or -1 for a miss.
-pub(crate) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
-    let Some(number) = index(given)? else {
-        let expected = if may_be_time(given)? {
+pub(crate) fn expected(value: &Bound<'_, PyAny>) -> PyResult<Condition> {
+    let Some(number) = index(value)? else {
+        let expected = if may_be_time(value)? {
             "the int timestamp that get() returned"
         } else {
             "int"
         };
-        return Err(wrong_type("expected", expected, given));
+        return Err(wrong_type("expected", expected, value));
     };
     match number.extract::<i64>() {
         Ok(-1) => Ok(Condition::IfAbsent),
@@ -102,7 +107,7 @@ pub(crate) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
         )),
         _ => Err(out_of_range(
             "expected",
-            given,
+            value,
             "a timestamp from 0 to 2**63-1, or -1 for no value",
         )),
     }
@@ -110,9 +115,9 @@ pub(crate) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
 
 /// Whether a value that is not an int may be a reading of a clock: a float, a `datetime` or a `date`.
 #[cold]
-fn may_be_time(given: &Bound<'_, PyAny>) -> PyResult<bool> {
-    let is_float = given.is_instance_of::<PyFloat>();
-    Ok(is_float || is_of_numpy(given, &["datetime64"]) || given.get_type().hasattr("timetuple")?)
+fn may_be_time(value: &Bound<'_, PyAny>) -> PyResult<bool> {
+    let is_float = value.is_instance_of::<PyFloat>();
+    Ok(is_float || is_numpy_type(value, &["datetime64"]) || value.get_type().hasattr("timetuple")?)
 }
 
 /// A time is not converted, because the other writes of the key may use any unit, and the finest unit would always win.
@@ -120,40 +125,40 @@ const TIME_ADVICE: &str = "Pass cache.now(), or microseconds since 1970: int(tim
                            int(when.timestamp() * 1e6) for a datetime. For a put's TTL in seconds, pass ttl=";
 
 #[cold]
-fn unusual_timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
-    let Some(number) = index(given)? else {
-        let error = wrong_type("timestamp", "int or None", given);
-        let advice = if may_be_time(given)? {
+fn timestamp_slow_path(value: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
+    let Some(number) = index(value)? else {
+        let error = wrong_type("timestamp", "int or None", value);
+        let advice = if may_be_time(value)? {
             TIME_ADVICE
         } else {
             "For an expiry time, pass ttl="
         };
-        return Err(PyTypeError::new_err(format!("{}. {advice}", error.value(given.py()))));
+        return Err(PyTypeError::new_err(format!("{}. {advice}", error.value(value.py()))));
     };
     if let Some(timestamp) = number.extract::<u64>().ok().and_then(Timestamp::new) {
         return Ok(timestamp);
     }
-    let said = format!(
+    let message = format!(
         "timestamp is {}, but must be from 0 to 2**63-1; nothing was done",
         shown(&number)
     );
     let error = if number.lt(0)? {
-        PyValueError::new_err(said)
+        PyValueError::new_err(message)
     } else {
-        PyOverflowError::new_err(said)
+        PyOverflowError::new_err(message)
     };
-    Err(made(given.py(), error))
+    Err(made(value.py(), error))
 }
 
 /// A path: `str`, `bytes` or `os.PathLike`.
-pub(crate) fn path(given: &Bound<'_, PyAny>) -> PyResult<PathBuf> {
-    let os = given.py().import("os")?;
-    let is_path = given.is_instance_of::<PyString>() || given.is_instance_of::<PyBytes>();
-    if !is_path && !given.hasattr("__fspath__")? {
-        return Err(wrong_type("path", "str, bytes or os.PathLike", given));
+pub(crate) fn path(value: &Bound<'_, PyAny>) -> PyResult<PathBuf> {
+    let os = value.py().import("os")?;
+    let is_path = value.is_instance_of::<PyString>() || value.is_instance_of::<PyBytes>();
+    if !is_path && !value.hasattr("__fspath__")? {
+        return Err(wrong_type("path", "str, bytes or os.PathLike", value));
     }
     // Decode as the system's file names are decoded, so that any bytes are accepted.
-    let text = os.run_method("fsdecode", (given,))?;
+    let text = os.run_method("fsdecode", (value,))?;
     let path: PathBuf = text.extract::<OsString>()?.into();
     if path.as_os_str().as_encoded_bytes().contains(&0) {
         return Err(out_of_range("path", &text, "without null characters"));
@@ -176,7 +181,7 @@ pub(crate) fn size(argument: &'static str, size: &Bound<'_, PyAny>) -> PyResult<
         .map_err(|_| out_of_range(argument, &bytes, &range()))
 }
 
-/// A count: an int. One that is negative or beyond 2**32 is out of any range: `expected` says which.
+/// A count: an int from 0 to 2**32-1. `expected` describes the caller's range, for the error message.
 pub(crate) fn count(argument: &'static str, count: &Bound<'_, PyAny>, expected: &str) -> PyResult<usize> {
     whole(argument, count, 0..=u64::from(u32::MAX), expected).map(|count| count as usize)
 }
@@ -189,24 +194,24 @@ pub(crate) fn whole(
     expected: &str,
 ) -> PyResult<u64> {
     let number = int(argument, number)?;
-    let within = number.extract::<u64>().ok().filter(|number| range.contains(number));
-    within.ok_or_else(|| out_of_range(argument, &number, expected))
+    let in_range = number.extract::<u64>().ok().filter(|number| range.contains(number));
+    in_range.ok_or_else(|| out_of_range(argument, &number, expected))
 }
 
 /// A number within a range, whole or not. `expected` says the range.
 pub(crate) fn real(
     argument: &str,
-    given: &Bound<'_, PyAny>,
+    value: &Bound<'_, PyAny>,
     range: RangeInclusive<f64>,
     expected: &str,
 ) -> PyResult<f64> {
-    let Some((number, given)) = number(given)? else {
-        return Err(wrong_type(argument, "float or int", given));
+    let Some((number, value)) = number(value)? else {
+        return Err(wrong_type(argument, "float or int", value));
     };
     if range.contains(&number) {
         Ok(number)
     } else {
-        Err(out_of_range(argument, &given, expected))
+        Err(out_of_range(argument, &value, expected))
     }
 }
 
@@ -266,29 +271,29 @@ pub(crate) struct Given<'py>(pub(crate) Option<Bound<'py, PyAny>>);
 impl<'py> FromPyObject<'_, 'py> for Given<'py> {
     type Error = std::convert::Infallible;
 
-    fn extract(given: Borrowed<'_, 'py, PyAny>) -> Result<Self, Self::Error> {
-        Ok(Self(Some(given.to_owned())))
+    fn extract(value: Borrowed<'_, 'py, PyAny>) -> Result<Self, Self::Error> {
+        Ok(Self(Some(value.to_owned())))
     }
 }
 
 /// True or false: a `bool`, also one of numpy's.
-pub(crate) fn truth(argument: &str, given: &Bound<'_, PyAny>) -> PyResult<bool> {
-    if given.is_instance_of::<PyBool>() || is_of_numpy(given, &["bool", "bool_"]) {
-        return given.is_truthy();
+pub(crate) fn truth(argument: &str, value: &Bound<'_, PyAny>) -> PyResult<bool> {
+    if value.is_instance_of::<PyBool>() || is_numpy_type(value, &["bool", "bool_"]) {
+        return value.is_truthy();
     }
-    Err(wrong_type(argument, "bool", given))
+    Err(wrong_type(argument, "bool", value))
 }
 
 /// Seconds between two rounds of gossip, or `None`.
-pub(crate) fn interval(given: &Bound<'_, PyAny>) -> PyResult<Option<Duration>> {
-    if given.is_none() {
+pub(crate) fn interval(value: &Bound<'_, PyAny>) -> PyResult<Option<Duration>> {
+    if value.is_none() {
         return Ok(None);
     }
-    let Some((seconds, given)) = seconds(given)? else {
-        return Err(wrong_type("gossip_interval", "float, int, timedelta or None", given));
+    let Some((seconds, value)) = seconds(value)? else {
+        return Err(wrong_type("gossip_interval", "float, int, timedelta or None", value));
     };
-    let wrong = || out_of_range("gossip_interval", &given, "from 0.001 to 3600 seconds, or None");
-    Duration::try_from_secs_f64(seconds).map(Some).map_err(|_| wrong())
+    let invalid = || out_of_range("gossip_interval", &value, "from 0.001 to 3600 seconds, or None");
+    Duration::try_from_secs_f64(seconds).map(Some).map_err(|_| invalid())
 }
 
 /// A compression method: a name, or `None`.
@@ -312,30 +317,30 @@ pub(crate) fn compression(name: &Bound<'_, PyAny>) -> PyResult<Compression> {
 }
 
 /// Signing keys: `bytes` or `str`, a list or tuple of one or two, or `None`. They never appear in a message.
-pub(crate) fn signing_keys(given: &Bound<'_, PyAny>) -> PyResult<Vec<SigningKey>> {
-    let key = |given: &Bound<'_, PyAny>| {
-        let kind = type_name(given);
-        let wrong = || {
-            let said = format!(
+pub(crate) fn signing_keys(value: &Bound<'_, PyAny>) -> PyResult<Vec<SigningKey>> {
+    let key = |value: &Bound<'_, PyAny>| {
+        let kind = type_name(value);
+        let invalid = || {
+            let message = format!(
                 "signing_key must be bytes or str, a list or tuple of those, or None, not {kind}; nothing was done"
             );
-            PyTypeError::new_err(said)
+            PyTypeError::new_err(message)
         };
-        if let Ok(text) = given.cast::<PyString>() {
+        if let Ok(text) = value.cast::<PyString>() {
             let text = text.to_string_lossy();
             // A secret in text is often longer than a key in bytes may be.
             let hash = (text.len() > *SigningKey::BYTES.end()).then(|| blake3::hash(text.as_bytes()));
             return SigningKey::new(hash.as_ref().map_or(text.as_bytes(), |hash| hash.as_bytes())).map_err(raise);
         }
-        SigningKey::new(given.cast::<PyBytes>().map_err(|_| wrong())?.as_bytes()).map_err(raise)
+        SigningKey::new(value.cast::<PyBytes>().map_err(|_| invalid())?.as_bytes()).map_err(raise)
     };
-    if given.is_none() {
+    if value.is_none() {
         return Ok(Vec::new());
     }
-    let listed: Vec<_> = match (given.cast::<PyList>(), given.cast::<PyTuple>()) {
+    let listed: Vec<_> = match (value.cast::<PyList>(), value.cast::<PyTuple>()) {
         (Ok(list), _) => list.iter().collect(),
         (_, Ok(tuple)) => tuple.iter().collect(),
-        _ => vec![given.clone()],
+        _ => vec![value.clone()],
     };
     // Before any key is hashed, because the list may be huge.
     check_signing_key_count(listed.len()).map_err(raise)?;
@@ -353,14 +358,14 @@ const TTL_EXPECTED: &str = "above 0 and at most 3153600000 seconds (100 years), 
 
 /// A TTL in seconds: a number or a `timedelta`, infinity for no expiry, or `None` for the cache's default.
 #[inline]
-pub(crate) fn ttl(given: Option<&Bound<'_, PyAny>>) -> PyResult<Ttl> {
-    given.map_or(Ok(Ttl::OfCache), |given| given_ttl("ttl", given))
+pub(crate) fn ttl(value: Option<&Bound<'_, PyAny>>) -> PyResult<Ttl> {
+    value.map_or(Ok(Ttl::OfCache), |value| given_ttl("ttl", value))
 }
 
 /// A TTL that is not `None`.
-pub(crate) fn given_ttl(argument: &'static str, given: &Bound<'_, PyAny>) -> PyResult<Ttl> {
-    let Some((number, given)) = seconds(given)? else {
-        return Err(wrong_type(argument, "float, int, timedelta or None", given));
+pub(crate) fn given_ttl(argument: &'static str, value: &Bound<'_, PyAny>) -> PyResult<Ttl> {
+    let Some((number, value)) = seconds(value)? else {
+        return Err(wrong_type(argument, "float, int, timedelta or None", value));
     };
     if number == f64::INFINITY {
         return Ok(Ttl::Forever);
@@ -371,15 +376,15 @@ pub(crate) fn given_ttl(argument: &'static str, given: &Bound<'_, PyAny>) -> PyR
         .map(|ttl| ttl.max(Duration::from_nanos(1)))
         .filter(|&ttl| check_ttl(argument, ttl).is_ok());
     ttl.map(Ttl::For)
-        .ok_or_else(|| out_of_range(argument, &given, TTL_EXPECTED))
+        .ok_or_else(|| out_of_range(argument, &value, TTL_EXPECTED))
 }
 
 /// A length of time of 0 or more: seconds, or a `timedelta`.
-pub(crate) fn duration(argument: &'static str, given: &Bound<'_, PyAny>) -> PyResult<Duration> {
-    let Some((number, given)) = seconds(given)? else {
-        return Err(wrong_type(argument, "float, int or timedelta", given));
+pub(crate) fn duration(argument: &'static str, value: &Bound<'_, PyAny>) -> PyResult<Duration> {
+    let Some((number, value)) = seconds(value)? else {
+        return Err(wrong_type(argument, "float, int or timedelta", value));
     };
-    Duration::try_from_secs_f64(number).map_err(|_| out_of_range(argument, &given, "0 or more seconds"))
+    Duration::try_from_secs_f64(number).map_err(|_| out_of_range(argument, &value, "0 or more seconds"))
 }
 
 /// Many keys: any iterable, but not a single `str`, whose letters would each be taken for a key.
@@ -392,8 +397,8 @@ pub(crate) fn keys<'py>(keys: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyItera
 }
 
 /// Checks that an argument is iterable. Errors during the iteration are not handled here.
-pub(crate) fn check_iterable(argument: &str, expected: &str, given: &Bound<'_, PyAny>) -> PyResult<()> {
-    let class = given.get_type();
+pub(crate) fn check_iterable(argument: &str, expected: &str, value: &Bound<'_, PyAny>) -> PyResult<()> {
+    let class = value.get_type();
     let is_iterable = match class.getattr_opt("__iter__")? {
         Some(method) => !method.is_none(),
         None => class.hasattr("__getitem__")?,
@@ -401,25 +406,25 @@ pub(crate) fn check_iterable(argument: &str, expected: &str, given: &Bound<'_, P
     if is_iterable {
         Ok(())
     } else {
-        Err(wrong_type(argument, expected, given))
+        Err(wrong_type(argument, expected, value))
     }
 }
 
 /// An int: an `int` or an object with `__index__`, but not a `bool`.
-fn int<'py>(argument: &str, given: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-    index(given)?.ok_or_else(|| wrong_type(argument, "int", given))
+fn int<'py>(argument: &str, value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    index(value)?.ok_or_else(|| wrong_type(argument, "int", value))
 }
 
 /// An int argument as an exact `int`; `None` if it is not an int.
-fn index<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> {
-    if given.is_exact_instance_of::<PyInt>() {
-        return Ok(Some(given.clone()));
+fn index<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> {
+    if value.is_exact_instance_of::<PyInt>() {
+        return Ok(Some(value.clone()));
     }
-    if is_none_of_ours(given) || !given.get_type().hasattr("__index__")? {
+    if is_pseudo_number(value) || !value.get_type().hasattr("__index__")? {
         return Ok(None);
     }
-    let py = given.py();
-    let index = match py.import("operator")?.run_method("index", (given,)) {
+    let py = value.py();
+    let index = match py.import("operator")?.run_method("index", (value,)) {
         // An array of two numbers raises this.
         Err(error) if error.is_instance_of::<PyTypeError>(py) => return Ok(None),
         index => index?,
@@ -430,30 +435,30 @@ fn index<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> 
 
 /// A number, and the object to show in a message; `None` if it is not a number. One that no float can represent becomes NaN,
 /// which is out of every range.
-fn number<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, PyAny>)>> {
-    if let Ok(float) = given.cast_exact::<PyFloat>() {
-        return Ok(Some((float.value(), given.clone())));
+fn number<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, PyAny>)>> {
+    if let Ok(float) = value.cast_exact::<PyFloat>() {
+        return Ok(Some((float.value(), value.clone())));
     }
-    if let Some(int) = index(given)? {
+    if let Some(int) = index(value)? {
         return Ok(Some((int.extract().unwrap_or(f64::NAN), int)));
     }
-    if is_none_of_ours(given) || !given.get_type().hasattr("__float__")? {
+    if is_pseudo_number(value) || !value.get_type().hasattr("__float__")? {
         return Ok(None);
     }
-    let py = given.py();
-    match py.get_type::<PyFloat>().run((given,)) {
+    let py = value.py();
+    match py.get_type::<PyFloat>().run((value,)) {
         Err(error) if error.is_instance_of::<PyTypeError>(py) => Ok(None),
         Err(error) if error.is_instance_of::<PyOverflowError>(py) || error.is_instance_of::<PyValueError>(py) => {
-            Ok(Some((f64::NAN, given.clone())))
+            Ok(Some((f64::NAN, value.clone())))
         }
         float => {
             let float = float?;
             let number: f64 = float.extract()?;
             // A `Decimal` beyond the range of floats silently becomes infinity. A value that cannot be compared is trusted.
-            let is = |inside: PyResult<bool>| inside.unwrap_or(false);
-            let is_beyond = number.is_infinite() && (is(given.lt(&float)) || is(given.gt(&float)));
-            Ok(Some(if is_beyond {
-                (f64::NAN, given.clone())
+            let differs = || value.lt(&float).unwrap_or(false) || value.gt(&float).unwrap_or(false);
+            let has_overflowed = number.is_infinite() && differs();
+            Ok(Some(if has_overflowed {
+                (f64::NAN, value.clone())
             } else {
                 (number, float)
             }))
@@ -462,22 +467,22 @@ fn number<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, Py
 }
 
 /// Seconds: a number, or a `timedelta`, also one of numpy's.
-fn seconds<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, PyAny>)>> {
-    if let Some(number) = number(given)? {
+fn seconds<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, PyAny>)>> {
+    if let Some(number) = number(value)? {
         return Ok(Some(number));
     }
-    let py = given.py();
+    let py = value.py();
     let class = py.import("datetime")?.getattr("timedelta")?;
-    let item = if is_of_numpy(given, &["timedelta64"]) {
+    let item = if is_numpy_type(value, &["timedelta64"]) {
         // Without a unit, the number has no meaning.
-        if given.getattr("dtype")?.getattr("name")?.eq("timedelta64")? {
+        if value.getattr("dtype")?.getattr("name")?.eq("timedelta64")? {
             return Ok(None);
         }
-        given
+        value
             .run_method("astype", ("timedelta64[us]",))?
             .run_method("item", ())?
     } else {
-        given.clone()
+        value.clone()
     };
     if !item.is_instance(&class)? {
         return Ok(None);
@@ -488,8 +493,8 @@ fn seconds<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, P
 
 /// Whether a value converts to a number but is not one: a `bool`, numpy text, or a value that numpy converts with a warning or
 /// by dropping its unit.
-fn is_none_of_ours(given: &Bound<'_, PyAny>) -> bool {
-    const OF_NUMPY: [&str; 7] = [
+fn is_pseudo_number(value: &Bound<'_, PyAny>) -> bool {
+    const NUMPY_TYPES: [&str; 7] = [
         "bool",
         "bool_",
         "timedelta64",
@@ -498,30 +503,30 @@ fn is_none_of_ours(given: &Bound<'_, PyAny>) -> bool {
         "complex128",
         "clongdouble",
     ];
-    given.is_instance_of::<PyBool>()
-        || given.is_instance_of::<PyString>()
-        || given.is_instance_of::<PyBytes>()
-        || is_of_numpy(given, &OF_NUMPY)
+    value.is_instance_of::<PyBool>()
+        || value.is_instance_of::<PyString>()
+        || value.is_instance_of::<PyBytes>()
+        || is_numpy_type(value, &NUMPY_TYPES)
 }
 
-fn is_of_numpy(given: &Bound<'_, PyAny>, names: &[&str]) -> bool {
-    let class = given.get_type();
+fn is_numpy_type(value: &Bound<'_, PyAny>, names: &[&str]) -> bool {
+    let class = value.get_type();
     class.module().is_ok_and(|module| module == "numpy")
         && class.name().is_ok_and(|name| names.contains(&&*name.to_string_lossy()))
 }
 
-pub(crate) fn out_of_range(argument: &str, given: &Bound<'_, PyAny>, expected: &str) -> PyErr {
-    let said = format!(
+pub(crate) fn out_of_range(argument: &str, value: &Bound<'_, PyAny>, expected: &str) -> PyErr {
+    let message = format!(
         "{argument} is {}, but must be {expected}; nothing was done",
-        shown(given)
+        shown(value)
     );
-    made(given.py(), PyValueError::new_err(said))
+    made(value.py(), PyValueError::new_err(message))
 }
 
-pub(crate) fn wrong_type(argument: &str, expected: &str, given: &Bound<'_, PyAny>) -> PyErr {
-    let said = format!(
+pub(crate) fn wrong_type(argument: &str, expected: &str, value: &Bound<'_, PyAny>) -> PyErr {
+    let message = format!(
         "{argument} must be {expected}, not {}; nothing was done",
-        type_name(given)
+        type_name(value)
     );
-    made(given.py(), PyTypeError::new_err(said))
+    made(value.py(), PyTypeError::new_err(message))
 }

@@ -22,33 +22,35 @@ const LOG_TARGET: &str = "distributed_consistent_cache::py::credentials";
 const MODULE: &str = "distributed_consistent_cache._credentials";
 
 /// How often a rejected connection looks whether the fetch has finished.
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The pause between fetches doubles up to this while servers reject the credentials. A secret store may limit and bill requests.
 const REJECTED_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The latest credentials, shared by the connections and the refresh thread.
-struct Latest {
+struct LatestCredentials {
     credentials: ArcSwap<Credentials>,
     version: AtomicU64,
     /// Counts finished fetches, successful or not.
     fetches: AtomicU64,
     /// A server has rejected the credentials.
-    is_wanted: AtomicBool,
+    needs_refresh: AtomicBool,
     /// Counts the fetches after a rejection, since a server last accepted a login.
     futile_fetches: AtomicU32,
     is_stopped: AtomicBool,
     thread: ArcSwapOption<Thread>,
 }
 
-impl Latest {
+impl LatestCredentials {
     fn wake(&self, flag: &AtomicBool) {
         flag.store(true, Ordering::SeqCst);
-        self.thread.load().iter().for_each(|thread| thread.unpark());
+        if let Some(thread) = &*self.thread.load() {
+            thread.unpark();
+        }
     }
 }
 
-impl CredentialProvider for Latest {
+impl CredentialProvider for LatestCredentials {
     fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
@@ -59,10 +61,10 @@ impl CredentialProvider for Latest {
 
     fn refresh(&self, deadline: Instant) {
         let fetches = self.fetches.load(Ordering::Acquire);
-        self.wake(&self.is_wanted);
+        self.wake(&self.needs_refresh);
         let is_pending = || self.fetches.load(Ordering::Acquire) == fetches && !self.is_stopped.load(Ordering::SeqCst);
         while is_pending() && Instant::now() < deadline {
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -74,7 +76,7 @@ impl CredentialProvider for Latest {
 /// Owns the refresh thread of one cache. Dropping it stops the thread.
 pub(crate) struct Refresher {
     callable: Py<PyAny>,
-    latest: Arc<Latest>,
+    latest: Arc<LatestCredentials>,
 }
 
 impl Refresher {
@@ -86,14 +88,14 @@ impl Refresher {
         if !callable.is_callable() {
             return Err(convert::wrong_type("credentials", "a callable or None", callable));
         }
-        let latest = Arc::new(Latest {
+        let latest = Arc::new(LatestCredentials {
             credentials: ArcSwap::from_pointee(Credentials {
                 username: None,
                 password: String::new(),
             }),
             version: AtomicU64::new(0),
             fetches: AtomicU64::new(0),
-            is_wanted: AtomicBool::new(false),
+            needs_refresh: AtomicBool::new(false),
             futile_fetches: AtomicU32::new(0),
             is_stopped: AtomicBool::new(false),
             thread: ArcSwapOption::empty(),
@@ -117,10 +119,10 @@ impl Refresher {
     /// Starts the thread again in a forked child.
     pub(crate) fn restart(&self, py: Python<'_>) {
         let arguments = (self.callable.bind(py), CredentialSlot(Arc::clone(&self.latest)));
-        if let Err(error) = py
+        let restarted = py
             .import(MODULE)
-            .and_then(|module| module.run_method("restart", arguments))
-        {
+            .and_then(|module| module.run_method("restart", arguments));
+        if let Err(error) = restarted {
             log::warn!(target: LOG_TARGET, "credentials are not refreshed in this process: {}", error.value(py));
         }
     }
@@ -143,7 +145,7 @@ impl Drop for Refresher {
 
 /// Where the refresh thread stores credentials.
 #[pyclass(frozen, name = "_CredentialSlot", module = "distributed_consistent_cache._core")]
-pub(crate) struct CredentialSlot(Arc<Latest>);
+pub(crate) struct CredentialSlot(Arc<LatestCredentials>);
 
 #[pymethods]
 impl CredentialSlot {
@@ -164,23 +166,24 @@ impl CredentialSlot {
         let [least, most] = [least, most].map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default());
         py.without_gil(|| {
             let _signals = held_back();
-            let began = Instant::now();
+            let started_at = Instant::now();
             latest.thread.store(Some(Arc::new(std::thread::current())));
             latest.fetches.fetch_add(1, Ordering::AcqRel);
             while !latest.is_stopped.load(Ordering::SeqCst) {
-                let backoff = least.saturating_mul(2_u32.saturating_pow(latest.futile_fetches.load(Ordering::Relaxed)));
-                let is_wanted = latest.is_wanted.load(Ordering::SeqCst);
-                let due = if is_wanted {
+                let futile_fetches = latest.futile_fetches.load(Ordering::Relaxed);
+                let backoff = least.saturating_mul(2_u32.saturating_pow(futile_fetches));
+                let needs_refresh = latest.needs_refresh.load(Ordering::SeqCst);
+                let due = if needs_refresh {
                     backoff.min(REJECTED_PAUSE_MAX).min(most)
                 } else {
                     most
                 };
-                let Some(left) = due.checked_sub(began.elapsed()) else {
-                    latest.futile_fetches.fetch_add(is_wanted.into(), Ordering::Relaxed);
-                    latest.is_wanted.store(false, Ordering::SeqCst);
+                let Some(remaining) = due.checked_sub(started_at.elapsed()) else {
+                    latest.futile_fetches.fetch_add(needs_refresh.into(), Ordering::Relaxed);
+                    latest.needs_refresh.store(false, Ordering::SeqCst);
                     return true;
                 };
-                std::thread::park_timeout(left);
+                std::thread::park_timeout(remaining);
             }
             false
         })

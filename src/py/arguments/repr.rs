@@ -15,16 +15,16 @@ use crate::runtime::unwinding::Run;
 use dcc_core::model::shown::Shown;
 use dcc_core::model::tokens;
 
-/// An int of more bits is not written out: that takes time with the square of its length, and Python refuses it.
+/// An int with more bits is not printed: that takes quadratic time, and Python refuses it.
 const BITS_MAX: usize = 4096;
 
 /// The most characters of a text, and the most items of a list, that are shown.
-const LETTERS_MAX: isize = 80;
-const PARTS_MAX: usize = 4;
+const CHARS_MAX: isize = 80;
+const ITEMS_MAX: usize = 4;
 
-/// A value that was refused.
+/// A short, safe `repr` of a rejected value.
 pub(crate) fn shown(value: &Bound<'_, PyAny>) -> String {
-    plain(value, 0).unwrap_or_else(|| named(value))
+    builtin_repr(value, 0).unwrap_or_else(|| describe_type(value))
 }
 
 /// A key of any type, with its random tokens masked.
@@ -46,7 +46,7 @@ pub(crate) fn mask_tokens<'py>(text: &Bound<'py, PyString>) -> Bound<'py, PyStri
     }
 }
 
-fn named(value: &Bound<'_, PyAny>) -> String {
+fn describe_type(value: &Bound<'_, PyAny>) -> String {
     format!("a {}", type_name(value))
 }
 
@@ -66,23 +66,23 @@ pub(crate) fn text_of(error: &Bound<'_, PyAny>) -> String {
 }
 
 /// The `repr` of a value of a built-in type or a subclass, using only the built-in type's methods.
-fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
+fn builtin_repr<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
     let py = value.py();
-    let of = |class: &Bound<'py, PyType>, method: &str| class.run_method(method, (value,));
+    let call_builtin = |class: &Bound<'py, PyType>, method: &str| class.run_method(method, (value,));
     let text =
-        |said: PyResult<Bound<'_, PyAny>>| Some(said.ok()?.cast::<PyString>().ok()?.to_string_lossy().into_owned());
+        |repr: PyResult<Bound<'_, PyAny>>| Some(repr.ok()?.cast::<PyString>().ok()?.to_string_lossy().into_owned());
     if value.is_none() || value.is_instance_of::<PyBool>() {
         return text(value.repr().map(Bound::into_any));
     }
     if value.is_instance_of::<PyInt>() {
         let int = py.get_type::<PyInt>();
-        let bits: usize = of(&int, "bit_length").ok()?.extract().ok()?;
+        let bits: usize = call_builtin(&int, "bit_length").ok()?.extract().ok()?;
         if bits <= BITS_MAX {
-            let digits = text(of(&int, "__repr__"))?;
-            let begun = digits
-                .get(..LETTERS_MAX as usize)
-                .map(|begun| format!("{begun}... ({} digits)", digits.len()));
-            return Some(begun.unwrap_or(digits));
+            let digits = text(call_builtin(&int, "__repr__"))?;
+            let prefix = digits
+                .get(..CHARS_MAX as usize)
+                .map(|prefix| format!("{prefix}... ({} digits)", digits.len()));
+            return Some(prefix.unwrap_or(digits));
         }
         let is_negative: bool = int.run_method("__lt__", (value, 0)).ok()?.extract().ok()?;
         return Some(format!(
@@ -91,20 +91,20 @@ fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
         ));
     }
     if value.is_instance_of::<PyFloat>() {
-        return text(of(&py.get_type::<PyFloat>(), "__repr__"));
+        return text(call_builtin(&py.get_type::<PyFloat>(), "__repr__"));
     }
     if value.is_instance_of::<PyString>() {
-        return cut(value, &py.get_type::<PyString>(), "characters");
+        return truncated_repr(value, &py.get_type::<PyString>(), "characters");
     }
     if value.is_instance_of::<PyBytes>() {
-        return cut(value, &py.get_type::<PyBytes>(), "bytes");
+        return truncated_repr(value, &py.get_type::<PyBytes>(), "bytes");
     }
     let parts = |parts: &mut dyn Iterator<Item = Bound<'_, PyAny>>, count: usize| {
         let mut parts: Vec<String> = parts
-            .take(PARTS_MAX)
-            .map(|part| plain(&part, depth + 1).unwrap_or_else(|| named(&part)))
+            .take(ITEMS_MAX)
+            .map(|part| builtin_repr(&part, depth + 1).unwrap_or_else(|| describe_type(&part)))
             .collect();
-        if count > PARTS_MAX {
+        if count > ITEMS_MAX {
             parts.push("...".to_owned());
         }
         parts.join(", ")
@@ -123,16 +123,16 @@ fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
 }
 
 /// The `repr` of the start of a text, and the length of the whole.
-fn cut(value: &Bound<'_, PyAny>, class: &Bound<'_, PyType>, unit: &str) -> Option<String> {
+fn truncated_repr(value: &Bound<'_, PyAny>, class: &Bound<'_, PyType>, unit: &str) -> Option<String> {
     let length: isize = class.run_method("__len__", (value,)).ok()?.extract().ok()?;
-    let begun = class
-        .run_method("__getitem__", (value, PySlice::new(value.py(), 0, LETTERS_MAX, 1)))
+    let prefix = class
+        .run_method("__getitem__", (value, PySlice::new(value.py(), 0, CHARS_MAX, 1)))
         .ok()?;
-    let said = class.run_method("__repr__", (begun,)).ok()?;
-    let said = said.cast::<PyString>().ok()?.to_string_lossy().into_owned();
-    Some(if length > LETTERS_MAX {
-        format!("{said}... ({length} {unit})")
+    let repr = class.run_method("__repr__", (prefix,)).ok()?;
+    let repr = repr.cast::<PyString>().ok()?.to_string_lossy().into_owned();
+    Some(if length > CHARS_MAX {
+        format!("{repr}... ({length} {unit})")
     } else {
-        said
+        repr
     })
 }

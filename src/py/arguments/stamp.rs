@@ -30,7 +30,8 @@ impl Stamp {
 /// A put that runs to its end even if its task is cancelled.
 pub(crate) struct OwnedPut {
     pub(crate) key: Vec<u8>,
-    value: (Vec<u8>, Form),
+    value: Vec<u8>,
+    form: Form,
     stamp: Stamp,
 }
 
@@ -38,14 +39,15 @@ impl OwnedPut {
     pub(crate) fn new(key: Key<'_>, value: Value<'_>, stamp: Stamp) -> Self {
         Self {
             key: key.bytes().to_vec(),
-            value: (value.bytes().to_vec(), value.form()),
+            value: value.bytes().to_vec(),
+            form: value.form(),
             stamp,
         }
     }
 
     pub(crate) fn write(&self) -> Result<Write<'_>, Error> {
-        Ok(self
-            .stamp
-            .put(Key::new(&self.key)?, Value::stored(&self.value.0, self.value.1)))
+        let key = Key::new(&self.key)?;
+        let value = Value::stored(&self.value, self.form);
+        Ok(self.stamp.put(key, value))
     }
 }

@@ -105,14 +105,15 @@ pub(crate) fn explain_rejection(
     py: Python<'_>,
     store: &dyn Store,
     key: Key<'_>,
-    tried: Timestamp,
+    attempted: Timestamp,
     by_clock: bool,
 ) -> (RejectReason, PyResult<()>) {
-    let (reason, thrown) = wait_and_catch(py, || store.why_refused(key, tried, by_clock));
-    (
-        reason,
-        thrown.map_or_else(|| tell(py, store, key, tried, by_clock, reason), Err),
-    )
+    let (reason, thrown) = wait_and_catch(py, || store.why_refused(key, attempted, by_clock));
+    let warned = match thrown {
+        Some(error) => Err(error),
+        None => warn_rejected(py, store, key, attempted, by_clock, reason),
+    };
+    (reason, warned)
 }
 
 /// Repeats an unconditional put that was rejected, if it lost only to clock skew: see [`retry_after_skew`].
@@ -127,11 +128,11 @@ pub(crate) fn retry_put<E>(
     mut warned: impl FnMut(PyResult<()>, RejectReason) -> Result<(), E>,
     mut write_at: impl FnMut(Timestamp) -> Result<Outcome, E>,
 ) -> Result<Outcome, E> {
-    let why = |tried: Attempt| {
-        let (reason, warning) = explain_rejection(py, store, key, tried.timestamp, tried.by_clock);
+    let explain = |attempted: Attempt| {
+        let (reason, warning) = explain_rejection(py, store, key, attempted.timestamp, attempted.by_clock);
         ready(warned(warning, reason).map(|()| reason))
     };
-    let again = || {
+    let retry = || {
         let timestamp = store.now();
         ready(write_at(timestamp).map(|outcome| Attempt {
             timestamp,
@@ -139,15 +140,16 @@ pub(crate) fn retry_put<E>(
             outcome,
         }))
     };
-    block_on(retry_after_skew(first, Condition::Always, why, again)).map(|(last, _)| last.outcome)
+    block_on(retry_after_skew(first, Condition::Always, explain, retry)).map(|(last, _)| last.outcome)
 }
 
 /// Warns about a write if it was rejected for a reason that deserves it.
 #[inline]
-pub(crate) fn tell_written(py: Python<'_>, store: &dyn Store, key: Key<'_>, (tried, reason): &Written) -> PyResult<()> {
-    reason.map_or(Ok(()), |reason| {
-        tell(py, store, key, tried.timestamp, tried.by_clock, reason)
-    })
+pub(crate) fn tell_written(py: Python<'_>, store: &dyn Store, key: Key<'_>, written: &Written) -> PyResult<()> {
+    let (attempt, Some(reason)) = written else {
+        return Ok(());
+    };
+    warn_rejected(py, store, key, attempt.timestamp, attempt.by_clock, *reason)
 }
 
 /// Warns once if a put with a clock's timestamp has replaced a value with a small one. Fails if warnings are errors.
@@ -172,77 +174,77 @@ fn warn_replaced(py: Python<'_>, store: &dyn Store, key: Key<'_>, timestamp: Tim
     if !store.told().is_first_overwrite() {
         return Ok(());
     }
-    let what = format!(
+    let message = format!(
         "a clock's timestamp has replaced a small one: {} was stored with {timestamp}, and later puts with small \
          timestamps will be refused. Give every write of a key a timestamp, or none. The third argument of put is a \
          timestamp: for a TTL, use set(key, value, ttl)",
         Quoted(&String::from_utf8_lossy(key.bytes()))
     );
-    warn(py, &what)
+    warn(py, &message)
 }
 
 /// Warns about a rejected write, once per reason, if the reason deserves it. Fails if warnings are errors.
 #[cold]
-fn tell(
+fn warn_rejected(
     py: Python<'_>,
     store: &dyn Store,
     key: Key<'_>,
-    tried: Timestamp,
+    attempted: Timestamp,
     by_clock: bool,
-    refused: RejectReason,
+    reason: RejectReason,
 ) -> PyResult<()> {
     let name = String::from_utf8_lossy(key.bytes());
     let name = Quoted(&name);
-    let what = match refused {
-        RejectReason::ByClockAhead(by) if by_clock && by > AHEAD_MIN => format!(
+    let message = match reason {
+        RejectReason::ByClockAhead(skew) if by_clock && skew > AHEAD_MIN => format!(
             "the entry of {name} has a timestamp {} ahead of this machine's clock; writes without a timestamp continue from it",
-            format_duration(by)
+            format_duration(skew)
         ),
         RejectReason::Older | RejectReason::ByClockAhead(_) => return Ok(()),
         RejectReason::Tied => format!(
-            "the put of {name} was rejected, because the key has a different value with the same timestamp {tried}; nothing \
+            "the put of {name} was rejected, because the key has a different value with the same timestamp {attempted}; nothing \
              changed. The third argument of put is a timestamp: for a TTL, use set(key, value, ttl) or put(key, value, ttl=..)"
         ),
         RejectReason::ByOtherUnit(known) => format!(
-            "the write of {name} with the clock's timestamp {tried} (microseconds since 1970) was refused: {} has {}, of \
+            "the write of {name} with the clock's timestamp {attempted} (microseconds since 1970) was refused: {} has {}, of \
              another unit; it changed nothing. Give every write of a key a timestamp, or none",
-            what_is_there(known.kind()),
+            describe_winner(known.kind()),
             known.timestamp
         ),
         RejectReason::ByClock(known) => format!(
-            "the write of {name} with timestamp {tried} was refused: {} has the clock's timestamp {} (microseconds \
+            "the write of {name} with timestamp {attempted} was refused: {} has the clock's timestamp {} (microseconds \
              since 1970); it changed nothing. Give every write of a key a timestamp, or none; cache.now() returns \
              the clock's timestamp, and a TTL is passed as ttl=",
-            what_is_there(known.kind()),
+            describe_winner(known.kind()),
             known.timestamp
         ),
-        RejectReason::ByLater(known, by) => format!(
-            "the write of {name} with the clock's timestamp {tried} (microseconds since 1970) was refused: {} has {}, {} ahead \
+        RejectReason::ByLater(known, skew) => format!(
+            "the write of {name} with the clock's timestamp {attempted} (microseconds since 1970) was refused: {} has {}, {} ahead \
              of the clock here; it changed nothing. Set the clock that is wrong, or give every write of a key a timestamp",
-            what_is_there(known.kind()),
+            describe_winner(known.kind()),
             known.timestamp,
-            format_duration(by)
+            format_duration(skew)
         ),
     };
-    if store.told().is_first(refused) {
-        warn(py, &what)
+    if store.told().is_first(reason) {
+        warn(py, &message)
     } else {
         Ok(())
     }
 }
 
 /// Warns that a snapshot came from a machine whose clock was ahead.
-pub(crate) fn tell_ahead(py: Python<'_>, ahead: &Ahead) -> PyResult<()> {
+pub(crate) fn warn_snapshot_ahead(py: Python<'_>, ahead: &Ahead) -> PyResult<()> {
     let key = Quoted(&ahead.key);
-    let by = format_duration(ahead.by);
-    let what = format!(
-        "the snapshot was saved with a clock that was ahead: {key} was written {by} from now by this machine's \
+    let skew = format_duration(ahead.by);
+    let message = format!(
+        "the snapshot was saved with a clock that was ahead: {key} was written {skew} from now by this machine's \
          clock, and new timestamps continue from there; everything was restored"
     );
-    warn(py, &what)
+    warn(py, &message)
 }
 
-const fn what_is_there(kind: Kind) -> &'static str {
+const fn describe_winner(kind: Kind) -> &'static str {
     match kind {
         Kind::Put => "the current entry",
         Kind::Remove => "the previous remove",
@@ -250,8 +252,8 @@ const fn what_is_there(kind: Kind) -> &'static str {
 }
 
 /// Formats a duration for a message.
-fn format_duration(by: Duration) -> String {
-    match by.as_secs() {
+fn format_duration(skew: Duration) -> String {
+    match skew.as_secs() {
         seconds @ ..120 => format!("{seconds} seconds"),
         seconds @ ..7200 => format!("{} minutes", seconds / 60),
         seconds @ ..172_800 => format!("{:.1} hours", seconds as f64 / 3600.0),
@@ -259,8 +261,8 @@ fn format_duration(by: Duration) -> String {
     }
 }
 
-fn warn(py: Python<'_>, what: &str) -> PyResult<()> {
+fn warn(py: Python<'_>, message: &str) -> PyResult<()> {
     // The message has no NUL bytes, because keys are escaped.
-    let what = CString::new(what).unwrap_or_default();
-    crate::runtime::unwinding::warn(timestamp_warning(py)?, &what)
+    let message = CString::new(message).unwrap_or_default();
+    crate::runtime::unwinding::warn(timestamp_warning(py)?, &message)
 }

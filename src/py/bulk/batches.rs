@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyString};
 use rayon::prelude::*;
 
-use super::stopped::{Call, Since};
+use super::stopped::{LaterOutcomes, Progress};
 use crate::arguments::convert;
 use crate::arguments::timestamps::tell_written;
 use crate::errors::raise;
@@ -21,27 +21,27 @@ use dcc_core::system::workers;
 
 /// Entries per batch. Encoding them takes a fraction of a millisecond, which is how long other threads may wait for the
 /// GIL.
-pub(crate) const BATCH: usize = 256;
+pub(crate) const BATCH_KEYS: usize = 256;
 
 /// How long a call holds the GIL before it yields: short enough to go unnoticed.
-pub(crate) const TURN: Duration = Duration::from_millis(1);
+pub(crate) const GIL_HOLD_MAX: Duration = Duration::from_millis(1);
 
 /// Smaller batches run on the calling thread, because distributing them costs more than the writes.
 pub(crate) const PARALLEL_FROM: usize = 64;
 
 /// The result of a write, or `None` if it was skipped after an earlier failure.
-pub(crate) type Tried = Option<Result<Outcome, Error>>;
+pub(crate) type EntryResult = Option<Result<Outcome, Error>>;
 
 /// Why a batch ended.
 pub(crate) enum Ending {
     /// It is full.
-    More,
+    Full,
     /// There are no more entries.
-    Last,
+    Exhausted,
     /// An invalid entry, with its key.
-    Wrong(PyErr, Py<PyAny>),
+    InvalidEntry(PyErr, Py<PyAny>),
     /// The iterable raised an error.
-    Source(PyErr),
+    IteratorFailed(PyErr),
 }
 
 /// Whether a call has finished.
@@ -53,47 +53,47 @@ pub(crate) enum Ended {
 
 impl Ending {
     /// Decides after a batch whether the call continues. Checks for Ctrl-C.
-    pub(crate) fn go_on(self, py: Python<'_>, call: &Call, done: usize) -> PyResult<Ended> {
+    pub(crate) fn check_continue(self, py: Python<'_>, progress: &Progress, done: usize) -> PyResult<Ended> {
         match self {
-            Self::Last => Ok(Ended::All),
-            Self::Wrong(error, key) => Err(call.at(py, error, done, key.bind(py))),
-            Self::Source(error) => Err(call.after(py, error, done)),
-            Self::More => py
+            Self::Exhausted => Ok(Ended::All),
+            Self::InvalidEntry(error, key) => Err(progress.error_at(py, error, done, key.bind(py))),
+            Self::IteratorFailed(error) => Err(progress.error_after(py, error, done)),
+            Self::Full => py
                 .check_signals()
                 .map(|()| Ended::NotYet)
-                .map_err(|error| call.after(py, error, done)),
+                .map_err(|error| progress.error_after(py, error, done)),
         }
     }
 }
 
 /// Takes keys until a batch is full.
 pub(crate) fn take_keys<'py>(keys: &mut Bound<'py, PyIterator>) -> (Vec<Bound<'py, PyString>>, Ending) {
-    let mut batch = Vec::with_capacity(BATCH);
-    while batch.len() < BATCH {
+    let mut batch = Vec::with_capacity(BATCH_KEYS);
+    while batch.len() < BATCH_KEYS {
         let key = match crate::runtime::unwinding::next(keys) {
             Some(Ok(key)) => key,
-            Some(Err(error)) => return (batch, Ending::Source(error)),
-            None => return (batch, Ending::Last),
+            Some(Err(error)) => return (batch, Ending::IteratorFailed(error)),
+            None => return (batch, Ending::Exhausted),
         };
         match convert::text_of_key(key.clone()) {
             Ok(key) => batch.push(key),
-            Err(error) => return (batch, Ending::Wrong(error, key.unbind())),
+            Err(error) => return (batch, Ending::InvalidEntry(error, key.unbind())),
         }
     }
-    (batch, Ending::More)
+    (batch, Ending::Full)
 }
 
 pub(crate) fn hashed<'a>(batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
     batch.iter().map(|key| convert::key(key)).collect()
 }
 
-impl Since {
+impl LaterOutcomes {
     /// Counts the outcomes of the entries after a failed one.
-    fn of(outcomes: &[Tried]) -> Self {
-        let count = |is: fn(&Tried) -> bool| outcomes.iter().filter(|tried| is(tried)).count();
+    fn of(outcomes: &[EntryResult]) -> Self {
+        let count = |predicate: fn(&EntryResult) -> bool| outcomes.iter().filter(|result| predicate(result)).count();
         Self {
-            done: count(|tried| matches!(tried, Some(Ok(_)))),
-            unsure: count(|tried| matches!(tried, Some(Err(Error::Quorum { .. })))),
+            done: count(|result| matches!(result, Some(Ok(_)))),
+            unknown: count(|result| matches!(result, Some(Err(Error::Quorum { .. })))),
         }
     }
 }
@@ -104,45 +104,48 @@ pub(crate) fn outcomes_of(
     store: &dyn Store,
     keys: &[Bound<'_, PyString>],
     results: Vec<Result<Written, Error>>,
-) -> (Vec<Tried>, PyResult<()>) {
+) -> (Vec<EntryResult>, PyResult<()>) {
     let mut warned = Ok(());
     for (key, written) in keys.iter().zip(&results) {
         if let Ok(written @ (_, Some(_))) = written {
-            warned = warned.and(convert::key(key).and_then(|key| tell_written(py, store, key, written)));
+            let warning = convert::key(key).and_then(|key| tell_written(py, store, key, written));
+            warned = warned.and(warning);
         }
     }
-    let mut outcomes: Vec<Tried> = results
+    let mut outcomes: Vec<EntryResult> = results
         .into_iter()
-        .map(|of| Some(of.map(|(tried, _)| tried.outcome)))
+        .map(|result| Some(result.map(|(attempt, _)| attempt.outcome)))
         .collect();
     outcomes.resize_with(keys.len(), || None);
     (outcomes, warned)
 }
 
-/// Passes each outcome of a batch to `done`, in order. The first failure raises an error that says how far the call
+/// Passes each outcome of a batch to `on_outcome`, in order. The first failure raises an error that says how far the call
 /// got.
-pub(crate) fn check_all<'a, 'py: 'a>(
+pub(crate) fn check_outcomes<'a, 'py: 'a>(
     py: Python<'py>,
-    call: &Call,
-    outcomes: Vec<Tried>,
-    before: usize,
+    progress: &Progress,
+    outcomes: Vec<EntryResult>,
+    offset: usize,
     key: impl Fn(usize) -> &'a Bound<'py, PyAny>,
-    mut done: impl FnMut(usize, Outcome) -> PyResult<()>,
+    mut on_outcome: impl FnMut(usize, Outcome) -> PyResult<()>,
 ) -> PyResult<()> {
     let failed = outcomes
         .iter()
-        .position(|tried| !matches!(tried, Some(Ok(_))))
-        .map(|at| Since::of(&outcomes[at + 1..]));
-    for (at, tried) in outcomes.into_iter().enumerate() {
-        match tried {
-            Some(Ok(outcome)) => done(at, outcome).map_err(|error| call.after(py, error, before + at))?,
+        .position(|result| !matches!(result, Some(Ok(_))))
+        .map(|index| LaterOutcomes::of(&outcomes[index + 1..]));
+    for (index, result) in outcomes.into_iter().enumerate() {
+        match result {
+            Some(Ok(outcome)) => {
+                on_outcome(index, outcome).map_err(|error| progress.error_after(py, error, offset + index))?
+            }
             Some(Err(error)) => {
-                let is_half_done = matches!(error, Error::Quorum { .. });
+                let is_partial = matches!(error, Error::Quorum { .. });
                 let error = raise(error);
-                let since = failed.unwrap_or_default();
-                return Err(match since {
-                    Since::NOTHING if !is_half_done => call.at(py, error, before + at, key(at)),
-                    since => call.half_done(py, error, before + at, since, key(at)),
+                let later_outcomes = failed.unwrap_or_default();
+                return Err(match later_outcomes {
+                    LaterOutcomes::NOTHING if !is_partial => progress.error_at(py, error, offset + index, key(index)),
+                    later_outcomes => progress.partial_error_at(py, error, offset + index, later_outcomes, key(index)),
                 });
             }
             // Only entries after a failed one are skipped.
@@ -155,37 +158,40 @@ pub(crate) fn check_all<'a, 'py: 'a>(
 /// Runs `run` for each entry, on all cores if there are many. Entries with the same key run in order on one core,
 /// because order breaks ties between writes. Each core reuses one buffer. No entry starts after an earlier one has
 /// failed, and all entries before the failed one are completed.
-pub(crate) fn each<T: Sync>(
-    of: &[T],
+pub(crate) fn run_in_parallel<T: Sync>(
+    entries: &[T],
     hash: impl Fn(&T) -> KeyHash + Sync,
     run: impl Fn(&T, &mut Vec<u8>) -> Result<Outcome, Error> + Sync,
-) -> Vec<Tried> {
+) -> Vec<EntryResult> {
     let failed = AtomicUsize::new(usize::MAX);
-    let try_it = |at: usize, buffer: &mut Vec<u8>| {
-        let tried = (at < failed.load(Ordering::Relaxed)).then(|| run(&of[at], buffer));
-        if let Some(Err(_)) = tried {
-            failed.fetch_min(at, Ordering::Relaxed);
+    let try_entry = |index: usize, buffer: &mut Vec<u8>| {
+        let result = (index < failed.load(Ordering::Relaxed)).then(|| run(&entries[index], buffer));
+        if let Some(Err(_)) = result {
+            failed.fetch_min(index, Ordering::Relaxed);
         }
-        tried
+        result
     };
-    if of.len() < PARALLEL_FROM {
+    if entries.len() < PARALLEL_FROM {
         let mut buffer = Vec::new();
-        return (0..of.len()).map(|at| try_it(at, &mut buffer)).collect();
+        return (0..entries.len()).map(|index| try_entry(index, &mut buffer)).collect();
     }
-    let shares = workers::divide(|| {
+    let shards = workers::divide(|| {
         let count = rayon::current_num_threads() as u64;
-        let share = |share: u64| {
+        let run_shard = |shard: u64| {
             let mut buffer = Vec::new();
-            let own = of.iter().enumerate().filter(|(_, one)| hash(one).0 % count == share);
-            own.map(|(at, _)| (at, try_it(at, &mut buffer))).collect::<Vec<_>>()
+            let own = entries
+                .iter()
+                .enumerate()
+                .filter(|(_, entry)| hash(entry).0 % count == shard);
+            own.map(|(index, _)| (index, try_entry(index, &mut buffer)))
+                .collect::<Vec<_>>()
         };
-        (0..count).into_par_iter().map(share).collect::<Vec<_>>()
+        (0..count).into_par_iter().map(run_shard).collect::<Vec<_>>()
     });
     // Every entry belongs to exactly one share.
-    let mut outcomes: Vec<Tried> = of.iter().map(|_| None).collect();
-    shares
-        .into_iter()
-        .flatten()
-        .for_each(|(at, tried)| outcomes[at] = tried);
+    let mut outcomes: Vec<EntryResult> = entries.iter().map(|_| None).collect();
+    for (index, result) in shards.into_iter().flatten() {
+        outcomes[index] = result;
+    }
     outcomes
 }

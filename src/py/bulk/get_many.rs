@@ -6,8 +6,8 @@ use std::time::Instant;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyIterator, PyString};
 
-use super::batches::{Ended, Ending, TURN, hashed, take_keys};
-use super::stopped::{Call, GET_MANY};
+use super::batches::{Ended, Ending, GIL_HOLD_MAX, hashed, take_keys};
+use super::stopped::{GET_MANY, Progress};
 use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::{is_serialization, raise};
@@ -62,11 +62,17 @@ impl OnError {
     }
 }
 
+/// What the engine has for a batch. Both lists have one element for each key.
+pub(crate) struct FetchedBatch {
+    answers: Vec<Found>,
+    fetched: Vec<FetchedValue>,
+}
+
 /// A `get_many` in progress.
 pub(crate) struct Reads {
     keys: Py<PyIterator>,
     on_error: OnError,
-    call: Call,
+    progress: Progress,
     pub(crate) found: Py<PyDict>,
     done: usize,
 }
@@ -75,11 +81,11 @@ impl Reads {
     pub(crate) fn begin(cache: Handle<'_>, keys: &Bound<'_, PyAny>, on_error: OnError) -> PyResult<Self> {
         cache.store().check_open().map_err(raise)?;
         let found = PyDict::new(keys.py()).unbind();
-        let call = Call::begin(&GET_MANY);
+        let progress = Progress::begin(&GET_MANY);
         Ok(Self {
             keys: convert::keys(keys)?.unbind(),
             on_error,
-            call,
+            progress,
             found,
             done: 0,
         })
@@ -92,7 +98,7 @@ impl Reads {
 
     /// Hashes the keys of a batch.
     pub(crate) fn hashed<'a>(&self, py: Python<'_>, batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
-        hashed(batch).map_err(|error| self.call.after(py, error, self.done))
+        hashed(batch).map_err(|error| self.progress.error_after(py, error, self.done))
     }
 
     /// Deserializes the values found for a batch.
@@ -102,33 +108,34 @@ impl Reads {
         cache: Handle<'_>,
         batch: &[Bound<'_, PyString>],
         hashed: &[Key<'_>],
-        (answers, mut fetched): (Vec<Found>, Vec<FetchedValue>),
+        found: FetchedBatch,
         ending: Ending,
     ) -> PyResult<Ended> {
+        let FetchedBatch { answers, mut fetched } = found;
         let unpacker = cache.unpacker();
         let mut unpacked = 0;
-        for (at, ((key, hash), answer)) in batch.iter().zip(hashed).zip(answers).enumerate() {
-            if at == unpacked {
-                unpacked += unpack_some(py, unpacker, &hashed[at..], &mut fetched[at..]);
+        for (index, ((key, hashed_key), answer)) in batch.iter().zip(hashed).zip(answers).enumerate() {
+            if index == unpacked {
+                unpacked += unpack_ahead(py, unpacker, &hashed[index..], &mut fetched[index..]);
             }
-            let stopped = |error| self.call.at(py, error, self.done + at, key);
-            let Some(timestamp) = answer.map_err(raise).map_err(stopped)? else {
+            let with_progress = |error| self.progress.error_at(py, error, self.done + index, key);
+            let Some(timestamp) = answer.map_err(raise).map_err(with_progress)? else {
                 continue;
             };
-            let fetched = std::mem::replace(&mut fetched[at], FetchedValue::Nothing);
-            let value = match cache.format.decode(py, unpacker, fetched, *hash) {
+            let fetched = std::mem::replace(&mut fetched[index], FetchedValue::Nothing);
+            let value = match cache.format.decode(py, unpacker, fetched, *hashed_key) {
                 Err(error) if self.on_error != OnError::Raise && is_serialization(py, &error) => match self.on_error {
                     OnError::Return => error.into_value(py).into_bound(py).into_any(),
                     _ => continue,
                 },
-                value => value.map_err(stopped)?,
+                value => value.map_err(with_progress)?,
             };
             let hit = hit(py, value, timestamp);
             hit.and_then(|hit| self.found.bind(py).set_item(key, hit))
-                .map_err(stopped)?;
+                .map_err(with_progress)?;
         }
         self.done += batch.len();
-        ending.go_on(py, &self.call, self.done)
+        ending.check_continue(py, &self.progress, self.done)
     }
 }
 
@@ -138,7 +145,7 @@ pub(crate) fn get_many<'py>(
     mut reads: Reads,
     quorum: Option<Quorum>,
 ) -> PyResult<Bound<'py, PyDict>> {
-    let mut turn = Instant::now();
+    let mut gil_held_since = Instant::now();
     loop {
         let (batch, ending) = reads.batch(py);
         let hashed = reads.hashed(py, &batch)?;
@@ -149,21 +156,22 @@ pub(crate) fn get_many<'py>(
         if reads.read(py, cache, &batch, &hashed, found, ending)? == Ended::All {
             return Ok(reads.found.into_bound(py));
         }
-        if turn.elapsed() > TURN {
+        if gil_held_since.elapsed() > GIL_HOLD_MAX {
             // Let a waiting thread take the GIL.
             py.without_gil(|| {});
-            turn = Instant::now();
+            gil_held_since = Instant::now();
         }
     }
 }
 
 /// Separates the values that servers returned from their timestamps, so that they can be unpacked together.
-pub(crate) fn split(all: Vec<Result<Entry<FetchedValue>, Error>>) -> (Vec<Found>, Vec<FetchedValue>) {
+pub(crate) fn split(entries: Vec<Result<Entry<FetchedValue>, Error>>) -> FetchedBatch {
     let split = |entry: Result<Entry<FetchedValue>, Error>| match entry {
         Ok(Some((version, fetched))) => (Ok(Some(version.timestamp)), fetched),
         other => (other.map(|_| None), FetchedValue::Nothing),
     };
-    all.into_iter().map(split).unzip()
+    let (answers, fetched) = entries.into_iter().map(split).unzip();
+    FetchedBatch { answers, fetched }
 }
 
 /// Reads a batch from nodes in this process, and checks the values' tags.
@@ -173,27 +181,29 @@ fn read_nodes(
     cluster: &Cluster<Embedded>,
     keys: &[Key<'_>],
     quorum: Option<Quorum>,
-) -> (Vec<Found>, Vec<FetchedValue>) {
+) -> FetchedBatch {
     let mut fetched: Vec<_> = keys.iter().map(|_| FetchedValue::Nothing).collect();
-    let mut take =
-        |at: usize, read, lent: BorrowedValue<'_>| fetched[at] = cache.format.take(py, cache.codec, read, lent);
+    let mut take = |index: usize, read, borrowed: BorrowedValue<'_>| {
+        fetched[index] = cache.format.take(py, cache.codec, read, borrowed)
+    };
     let mut answers = cluster.read_many(keys, quorum, Wait::Never, &mut take);
     if answers.contains(&Answer::Busy) {
         py.without_gil(|| read_busy(cluster, keys, quorum, &mut answers, &mut fetched));
     }
     let mut answers: Vec<Found> = answers.into_iter().map(Answer::found).collect();
     for (key, (answer, fetched)) in keys.iter().zip(answers.iter_mut().zip(&fetched)) {
-        if let (Ok(Some(seen)), Some(value)) = (&*answer, fetched.tagged())
+        if let Ok(Some(seen)) = &*answer
+            && let Some(value) = fetched.tagged()
             && !py.without_gil(|| cluster.keep_current(*key, *seen, value))
         {
             *answer = Ok(None);
         }
     }
-    (answers, fetched)
+    FetchedBatch { answers, fetched }
 }
 
 /// Unpacks the leading values in parallel if they are large enough. Returns how many values it considered.
-fn unpack_some(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], fetched: &mut [FetchedValue]) -> usize {
+fn unpack_ahead(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], fetched: &mut [FetchedValue]) -> usize {
     let mut count = 0;
     let mut bytes = 0;
     while count < fetched.len() && bytes < UNPACKED_BYTES_MAX {
@@ -214,9 +224,14 @@ fn read_busy(
     answers: &mut [Answer],
     fetched: &mut [FetchedValue],
 ) {
-    let busy: Vec<_> = (0..keys.len()).filter(|&at| answers[at] == Answer::Busy).collect();
-    let of_busy: Vec<_> = busy.iter().map(|&at| keys[at]).collect();
-    let mut keep = |at: usize, read, lent: BorrowedValue<'_>| fetched[busy[at]] = FetchedValue::keep(read, lent);
-    let again = cluster.read_many(&of_busy, quorum, Wait::Blocking, &mut keep);
-    busy.iter().zip(again).for_each(|(&at, answer)| answers[at] = answer);
+    let busy: Vec<_> = (0..keys.len())
+        .filter(|&index| answers[index] == Answer::Busy)
+        .collect();
+    let busy_keys: Vec<_> = busy.iter().map(|&index| keys[index]).collect();
+    let mut keep =
+        |index: usize, read, borrowed: BorrowedValue<'_>| fetched[busy[index]] = FetchedValue::keep(read, borrowed);
+    let retried = cluster.read_many(&busy_keys, quorum, Wait::Blocking, &mut keep);
+    for (&index, answer) in busy.iter().zip(retried) {
+        answers[index] = answer;
+    }
 }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use crate::arguments::timestamps;
-use crate::bulk::stopped::{CLEAR, Call};
+use crate::bulk::stopped::{CLEAR, Progress};
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::runners::green::wait_for;
@@ -20,11 +20,11 @@ use pyo3::types::PyString;
 use pyo3::{PyTraverseError, PyVisit};
 
 /// Other threads get the GIL after this many keys, which take a fraction of a millisecond.
-const KEYS_A_TURN: u32 = 2048;
+const KEYS_PER_GIL_HOLD: u32 = 2048;
 
 /// How many live keys there are.
 pub(crate) fn len(py: Python<'_>, store: &dyn Store) -> PyResult<usize> {
-    interruptible(py, |go_on| store.count_keys(go_on))?
+    interruptible(py, |should_continue| store.count_keys(should_continue))?
         .map_err(raise)?
         .ok_or_else(|| raise(Error::Closed))
 }
@@ -32,22 +32,22 @@ pub(crate) fn len(py: Python<'_>, store: &dyn Store) -> PyResult<usize> {
 /// Removes all entries that are not newer than this. An error that stops it early says how many were removed.
 pub(crate) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestamp) -> PyResult<usize> {
     store.check_open().map_err(raise)?;
-    let call = Call::begin(&CLEAR);
-    let (cleared, raised) = with_signals(py, |go_on| store.clear_older(timestamp, go_on));
+    let progress = Progress::begin(&CLEAR);
+    let (cleared, raised) = with_signals(py, |should_continue| store.clear_older(timestamp, should_continue));
     let Cleared {
         removed,
         error,
         of_other_unit,
         ..
     } = cleared;
-    let told = || match &of_other_unit {
+    let warn = || match &of_other_unit {
         Some(key) => timestamps::explain_rejection(py, store, Key::new(key).map_err(raise)?, timestamp, false).1,
         None => Ok(()),
     };
-    let Some(error) = raised.or_else(|| error.map(raise)).or_else(|| told().err()) else {
+    let Some(error) = raised.or_else(|| error.map(raise)).or_else(|| warn().err()) else {
         return Ok(removed);
     };
-    Err(call.after(py, error, removed))
+    Err(progress.error_after(py, error, removed))
 }
 
 /// Iterates over the live keys of a cache. A key that is live throughout
@@ -57,7 +57,7 @@ pub(crate) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestam
 pub(crate) struct KeyIterator {
     /// `None` once the iterator is exhausted.
     cache: Mutex<Option<Py<Cache>>>,
-    place: Mutex<IterState>,
+    state: Mutex<IterState>,
 }
 
 /// The iterator's position.
@@ -66,23 +66,23 @@ struct IterState {
     next: u64,
     /// Batches of keys that were found but not returned yet, and how many of the first batch were returned.
     found: VecDeque<Keys>,
-    handed_out: usize,
+    returned: usize,
     /// Keys returned since the GIL was last yielded.
-    since_turn: u32,
+    keys_since_yield: u32,
 }
 
 impl KeyIterator {
     pub(crate) fn of(cache: Bound<'_, Cache>) -> PyResult<Self> {
         cache.get().engine()?.store().check_open().map_err(raise)?;
-        let place = IterState {
+        let state = IterState {
             next: 0,
             found: VecDeque::new(),
-            handed_out: 0,
-            since_turn: 0,
+            returned: 0,
+            keys_since_yield: 0,
         };
         Ok(Self {
             cache: Mutex::new(Some(cache.unbind())),
-            place: Mutex::new(place),
+            state: Mutex::new(state),
         })
     }
 }
@@ -91,13 +91,13 @@ impl IterState {
     /// The next key that was found.
     fn key<'py>(&mut self, py: Python<'py>) -> Option<PyResult<Bound<'py, PyString>>> {
         loop {
-            let Some(key) = self.found.front()?.get(self.handed_out) else {
+            let Some(key) = self.found.front()?.get(self.returned) else {
                 self.found.pop_front();
-                self.handed_out = 0;
+                self.returned = 0;
                 continue;
             };
-            self.handed_out += 1;
-            self.since_turn += 1;
+            self.returned += 1;
+            self.keys_since_yield += 1;
             return Some(PyString::from_bytes(py, key));
         }
     }
@@ -112,20 +112,20 @@ impl KeyIterator {
     fn __next__<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyString>>> {
         loop {
             // No lock is held while the GIL is released: a thread that waits for one may hold the other.
-            let from = {
-                let mut place = self.place.lock();
-                if place.since_turn < KEYS_A_TURN
-                    && let Some(key) = place.key(py)
+            let cursor = {
+                let mut state = self.state.lock();
+                if state.keys_since_yield < KEYS_PER_GIL_HOLD
+                    && let Some(key) = state.key(py)
                 {
                     return key.map(Some);
                 }
-                if std::mem::take(&mut place.since_turn) >= KEYS_A_TURN {
+                if std::mem::take(&mut state.keys_since_yield) >= KEYS_PER_GIL_HOLD {
                     None
                 } else {
-                    Some(place.next)
+                    Some(state.next)
                 }
             };
-            let Some(from) = from else {
+            let Some(cursor) = cursor else {
                 py.without_gil(|| {});
                 py.check_signals()?;
                 continue;
@@ -134,18 +134,18 @@ impl KeyIterator {
                 return Ok(None);
             };
             let store = cache.get().engine()?.store();
-            let some = wait_for(py, || store.some_keys(from))?.map_err(raise)?;
+            let page = wait_for(py, || store.some_keys(cursor))?.map_err(raise)?;
             py.check_signals()?;
-            let Some((keys, next)) = some else {
+            let Some((keys, next)) = page else {
                 let ended = self.cache.lock().take();
                 drop(ended);
                 return Ok(None);
             };
-            let mut place = self.place.lock();
+            let mut state = self.state.lock();
             // Another thread may have scanned the same partitions. Their keys are returned only once.
-            if place.next == from {
-                place.next = next;
-                place.found.extend(keys);
+            if state.next == cursor {
+                state.next = next;
+                state.found.extend(keys);
             }
         }
     }

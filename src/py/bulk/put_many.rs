@@ -6,8 +6,10 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyIterator, PyList, PyMapping, PyString, PyTuple};
 
-use super::batches::{BATCH, Ended, Ending, PARALLEL_FROM, TURN, Tried, check_all, each, outcomes_of};
-use super::stopped::{Call, PUT_MANY};
+use super::batches::{
+    BATCH_KEYS, Ended, Ending, EntryResult, GIL_HOLD_MAX, PARALLEL_FROM, check_outcomes, outcomes_of, run_in_parallel,
+};
+use super::stopped::{PUT_MANY, Progress};
 use super::unreached::Unreached;
 use crate::arguments::convert;
 use crate::arguments::stamp::{OwnedPut, Stamp};
@@ -15,7 +17,7 @@ use crate::arguments::timestamps;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Handle;
-use crate::pickle::encode::{Encoded, Later};
+use crate::pickle::encode::{DeferredText, Encoded};
 use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
@@ -33,7 +35,7 @@ use dcc_core::values::ValueCodec;
 use dcc_remote::engine::Servers;
 
 /// Writes per batch. Waking the workers costs as much as tens of writes.
-const WRITES: usize = 2048;
+const BATCH_WRITES: usize = 2048;
 
 /// A mapping of up to this many keys is copied to a list first, in a millisecond or two, so changing it during the call
 /// is safe.
@@ -46,7 +48,7 @@ const BATCH_BYTES: u64 = 4 << 20;
 pub(crate) struct Writes {
     rows: Py<PyIterator>,
     timestamp: Option<Timestamp>,
-    call: Call,
+    progress: Progress,
     unreached: Unreached,
     pub(crate) refused: Py<PyList>,
     written: usize,
@@ -61,7 +63,7 @@ impl Writes {
         cache.store().check_open().map_err(raise)?;
         // Reject an invalid timestamp before anything is written.
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
-        let call = Call::begin(&PUT_MANY);
+        let progress = Progress::begin(&PUT_MANY);
         let unreached = Unreached::new(cache.engine, items, timestamp, true);
         let rows = rows_of(items)?;
         let rows = rows.iterate()?.0.unbind();
@@ -69,7 +71,7 @@ impl Writes {
         Ok(Self {
             rows,
             timestamp,
-            call,
+            progress,
             unreached,
             refused,
             written: 0,
@@ -78,12 +80,12 @@ impl Writes {
 
     /// The next batch of items, serialized.
     pub(crate) fn batch<'py>(&self, py: Python<'py>, cache: Handle<'_>) -> (Vec<Item<'py>>, Ending) {
-        collect(py, cache, &mut self.rows.bind(py).clone(), self.timestamp)
+        serialize_batch(py, cache, &mut self.rows.bind(py).clone(), self.timestamp)
     }
 
     /// Adds the call's progress to the error of a batch that was not written.
     pub(crate) fn not_written(&self, py: Python<'_>, error: PyErr) -> PyErr {
-        self.call.after(py, error, self.written)
+        self.progress.error_after(py, error, self.written)
     }
 
     /// Records the outcomes of a batch. A warning that is an error stops the call now that the whole batch is written.
@@ -91,25 +93,32 @@ impl Writes {
         &mut self,
         py: Python<'py>,
         keys: &[Bound<'py, PyString>],
-        outcomes: Vec<Tried>,
+        outcomes: Vec<EntryResult>,
         warned: PyResult<()>,
         ending: Ending,
     ) -> PyResult<Ended> {
         self.unreached
             .record(keys.iter().map(Bound::as_any), &outcomes, self.rows.bind(py));
-        let call = &self.call;
+        let progress = &self.progress;
         let refused = self.refused.bind(py);
-        let done = |at: usize, outcome: Outcome| {
+        let record_refusal = |index: usize, outcome: Outcome| {
             if outcome.newest {
                 return Ok(());
             }
-            call.refused(refused.len() + 1);
-            refused.append(&keys[at])
+            progress.set_refused(refused.len() + 1);
+            refused.append(&keys[index])
         };
-        check_all(py, call, outcomes, self.written, |at| keys[at].as_any(), done)?;
+        check_outcomes(
+            py,
+            progress,
+            outcomes,
+            self.written,
+            |index| keys[index].as_any(),
+            record_refusal,
+        )?;
         self.written += keys.len();
-        let ended = ending.go_on(py, call, self.written)?;
-        warned.map_err(|error| call.after(py, error, self.written))?;
+        let ended = ending.check_continue(py, progress, self.written)?;
+        warned.map_err(|error| progress.error_after(py, error, self.written))?;
         Ok(ended)
     }
 }
@@ -122,11 +131,8 @@ fn rows_of<'py>(items: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
         return Ok(dict.as_mapping().items()?.into_any());
     }
     let py = items.py();
-    if !py
-        .get_type::<PyMapping>()
-        .run_method("__instancecheck__", (items,))?
-        .is_truthy()?
-    {
+    let is_mapping = py.get_type::<PyMapping>().run_method("__instancecheck__", (items,))?;
+    if !is_mapping.is_truthy()? {
         return Ok(items.clone());
     }
     let len = items.run_method("__len__", ())?.extract::<usize>()?;
@@ -173,7 +179,7 @@ fn write_to_nodes(
     cache: Handle<'_>,
     puts: &[BorrowedItem<'_>],
     quorum: Option<Quorum>,
-) -> PyResult<(Vec<Tried>, PyResult<()>)> {
+) -> PyResult<(Vec<EntryResult>, PyResult<()>)> {
     let codec = cache.codec;
     let store = cache.store();
     let write = |put: &BorrowedItem<'_>, timestamp: Timestamp, buffer: &mut Vec<u8>| {
@@ -184,15 +190,15 @@ fn write_to_nodes(
         store.write(codec.pack(write)?.write(), quorum)
     };
     let mut outcomes = wait_for(py, || {
-        each(
+        run_in_parallel(
             puts,
             |put| put.key.hash(),
             |put, buffer| write(put, put.stamp.timestamp, buffer),
         )
     })?;
     let mut warned = Ok(());
-    for (put, tried) in puts.iter().zip(&mut outcomes) {
-        let Some(Ok(outcome @ Outcome { newest: false, .. })) = *tried else {
+    for (put, result) in puts.iter().zip(&mut outcomes) {
+        let Some(Ok(outcome @ Outcome { newest: false, .. })) = *result else {
             continue;
         };
         let first = Attempt {
@@ -206,7 +212,7 @@ fn write_to_nodes(
             Ok(())
         };
         let write_at = |timestamp| py.without_gil(|| write(put, timestamp, &mut Vec::new()));
-        *tried = Some(timestamps::retry_put((py, store), put.key, first, keep_first, write_at));
+        *result = Some(timestamps::retry_put((py, store), put.key, first, keep_first, write_at));
     }
     Ok((outcomes, warned))
 }
@@ -221,13 +227,17 @@ fn write_to_servers(
     // Each value needs its own buffer until all are written.
     let mut buffers = vec![Vec::new(); puts.len()];
     let mut writes = Vec::with_capacity(puts.len());
-    let mut each = puts.iter().zip(&mut buffers);
-    let assembled = each.try_for_each(|(put, buffer)| {
-        put.value(buffer)
-            .map(|value| writes.push(put.stamp.put(put.key, value)))
+    let assembled = puts.iter().zip(&mut buffers).try_for_each(|(put, buffer)| {
+        let value = put.value(buffer)?;
+        writes.push(put.stamp.put(put.key, value));
+        Ok(())
     });
     let mut results = block_on(servers.client.put_many(codec, &writes, quorum));
-    results.extend(assembled.err().filter(|_| results.len() == writes.len()).map(Err));
+    if let Err(error) = assembled
+        && results.len() == writes.len()
+    {
+        results.push(Err(error));
+    }
     results
 }
 
@@ -254,8 +264,11 @@ impl Item<'_> {
 
     fn put(&self, lifetime: Lifetime) -> PyResult<BorrowedItem<'_>> {
         let value = match &self.encoded {
-            Some(encoded) => Ok(encoded.value()?),
-            None => Err(Later::of(&self.value).ok_or_else(|| PyTypeError::new_err("no string"))?),
+            Some(encoded) => ItemValue::Encoded(encoded.value()?),
+            None => {
+                let text = DeferredText::of(&self.value).ok_or_else(|| PyTypeError::new_err("no string"))?;
+                ItemValue::Deferred(text)
+            }
         };
         let stamp = Stamp {
             timestamp: self.timestamp,
@@ -272,25 +285,29 @@ impl Item<'_> {
 }
 
 /// Serializes a `(key, value)` or `(key, value, timestamp)` tuple.
-fn item<'py>(cache: Handle<'_>, row: &Bound<'py, PyAny>, timestamp: Option<Timestamp>) -> PyResult<Item<'py>> {
-    let wrong = || PyTypeError::new_err("an item must be (key, value) or (key, value, timestamp)");
-    let row = row.cast::<PyTuple>().map_err(|_| wrong())?;
-    let (key, value, own) = match row.len() {
+fn serialize_item<'py>(
+    cache: Handle<'_>,
+    row: &Bound<'py, PyAny>,
+    timestamp: Option<Timestamp>,
+) -> PyResult<Item<'py>> {
+    let invalid = || PyTypeError::new_err("an item must be (key, value) or (key, value, timestamp)");
+    let row = row.cast::<PyTuple>().map_err(|_| invalid())?;
+    let (key, value, item_timestamp) = match row.len() {
         2 => (row.get_item(0)?, row.get_item(1)?, None),
         3 => (
             row.get_item(0)?,
             row.get_item(1)?,
-            Some(row.get_item(2)?).filter(|own| !own.is_none()),
+            Some(row.get_item(2)?).filter(|item_timestamp| !item_timestamp.is_none()),
         ),
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     let key = convert::text_of_key(key)?;
-    let by_clock = own.is_none() && timestamp.is_none();
-    let timestamp = match own {
-        Some(own) => convert::timestamp(&own)?,
+    let by_clock = item_timestamp.is_none() && timestamp.is_none();
+    let timestamp = match item_timestamp {
+        Some(item_timestamp) => convert::timestamp(&item_timestamp)?,
         None => timestamp.unwrap_or_else(|| cache.store().now()),
     };
-    let encoded = if cache.format.is_own() || Later::of(&value).is_none() {
+    let encoded = if cache.format.is_own() || DeferredText::of(&value).is_none() {
         Some(Box::new(cache.format.encode(&value)?))
     } else {
         None
@@ -308,7 +325,12 @@ fn item<'py>(cache: Handle<'_>, row: &Bound<'py, PyAny>, timestamp: Option<Times
 struct BorrowedItem<'a> {
     key: Key<'a>,
     stamp: Stamp,
-    value: Result<Value<'a>, Later<'a>>,
+    value: ItemValue<'a>,
+}
+
+enum ItemValue<'a> {
+    Encoded(Value<'a>),
+    Deferred(DeferredText<'a>),
 }
 
 impl<'a> BorrowedItem<'a> {
@@ -318,47 +340,47 @@ impl<'a> BorrowedItem<'a> {
         'a: 'b,
     {
         match &self.value {
-            Ok(value) => Ok(*value),
-            Err(later) => later.value(buffer),
+            ItemValue::Encoded(value) => Ok(*value),
+            ItemValue::Deferred(text) => text.value(buffer),
         }
     }
 
     /// A close upper bound on the value's size.
     const fn value_bytes(&self) -> usize {
         match &self.value {
-            Ok(value) => value.bytes().len(),
-            Err(later) => later.len(),
+            ItemValue::Encoded(value) => value.bytes().len(),
+            ItemValue::Deferred(text) => text.len(),
         }
     }
 }
 
 /// Serializes items until a batch is full.
-fn collect<'py>(
+fn serialize_batch<'py>(
     py: Python<'py>,
     cache: Handle<'_>,
     rows: &mut Bound<'py, PyIterator>,
     timestamp: Option<Timestamp>,
 ) -> (Vec<Item<'py>>, Ending) {
-    let mut batch = Vec::with_capacity(BATCH);
+    let mut batch = Vec::with_capacity(BATCH_KEYS);
     let mut bytes = 0;
-    let turn = Instant::now();
-    while batch.len() < WRITES && bytes < BATCH_BYTES {
+    let gil_held_since = Instant::now();
+    while batch.len() < BATCH_WRITES && bytes < BATCH_BYTES {
         // Reading the clock costs a noticeable part of an item, so do it rarely.
-        if batch.len() % PARALLEL_FROM == PARALLEL_FROM - 1 && turn.elapsed() > TURN {
+        if batch.len() % PARALLEL_FROM == PARALLEL_FROM - 1 && gil_held_since.elapsed() > GIL_HOLD_MAX {
             break;
         }
         let row = match crate::runtime::unwinding::next(rows) {
             Some(Ok(row)) => row,
-            Some(Err(error)) => return (batch, Ending::Source(error)),
-            None => return (batch, Ending::Last),
+            Some(Err(error)) => return (batch, Ending::IteratorFailed(error)),
+            None => return (batch, Ending::Exhausted),
         };
-        let item = item(cache, &row, timestamp).and_then(|item| {
+        let item = serialize_item(cache, &row, timestamp).and_then(|item| {
             let fits = check_fits(py, cache, &item.put(Lifetime::NONE)?).map_err(raise);
-            fits.map(|taken| (item, taken))
+            fits.map(|item_bytes| (item, item_bytes))
         });
         match item {
-            Ok((item, taken)) => {
-                bytes += taken;
+            Ok((item, item_bytes)) => {
+                bytes += item_bytes;
                 batch.push(item);
             }
             Err(error) => {
@@ -367,11 +389,11 @@ fn collect<'py>(
                     .ok()
                     .and_then(|row| row.get_item(0).ok())
                     .unwrap_or(row);
-                return (batch, Ending::Wrong(error, key.unbind()));
+                return (batch, Ending::InvalidEntry(error, key.unbind()));
             }
         }
     }
-    (batch, Ending::More)
+    (batch, Ending::Full)
 }
 
 /// Checks that a put fits, packing it if necessary. Returns the bytes that it needs.
@@ -380,11 +402,13 @@ fn check_fits(py: Python<'_>, cache: Handle<'_>, put: &BorrowedItem<'_>) -> Resu
     store.check_fits(put.key, put.value_bytes()).or_else(|_| {
         let fits = py.without_gil(|| {
             let mut buffer = Vec::new();
-            let packed = cache
-                .codec
-                .pack(Write::put(put.key, put.stamp.timestamp, put.value(&mut buffer)?))?;
+            let write = Write::put(put.key, put.stamp.timestamp, put.value(&mut buffer)?);
+            let packed = cache.codec.pack(write)?;
             store.check_fits(put.key, packed.write().value_bytes())
         });
-        fits.inspect_err(|error| store.tell_refused(put.key, error))
+        if let Err(error) = &fits {
+            store.tell_refused(put.key, error);
+        }
+        fits
     })
 }

@@ -3,8 +3,8 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyString};
 
-use super::batches::{Ended, Ending, Tried, check_all, each, hashed, outcomes_of, take_keys};
-use super::stopped::{Call, REMOVE_MANY};
+use super::batches::{Ended, Ending, EntryResult, check_outcomes, hashed, outcomes_of, run_in_parallel, take_keys};
+use super::stopped::{Progress, REMOVE_MANY};
 use super::unreached::Unreached;
 use crate::arguments::convert;
 use crate::arguments::timestamps;
@@ -24,7 +24,7 @@ use dcc_core::system::block_on::block_on;
 pub(crate) struct Removes {
     keys: Py<PyIterator>,
     pub(crate) timestamp: Option<Timestamp>,
-    call: Call,
+    progress: Progress,
     unreached: Unreached,
     pub(crate) removed: usize,
     done: usize,
@@ -38,12 +38,12 @@ impl Removes {
     ) -> PyResult<Self> {
         engine.store().check_open().map_err(raise)?;
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
-        let call = Call::begin(&REMOVE_MANY);
+        let progress = Progress::begin(&REMOVE_MANY);
         let unreached = Unreached::new(engine, keys, timestamp, false);
         Ok(Self {
             keys: convert::keys(keys)?.unbind(),
             timestamp,
-            call,
+            progress,
             unreached,
             removed: 0,
             done: 0,
@@ -57,7 +57,7 @@ impl Removes {
 
     /// Hashes the keys of a batch.
     pub(crate) fn hashed<'a>(&self, py: Python<'_>, batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
-        hashed(batch).map_err(|error| self.call.after(py, error, self.done))
+        hashed(batch).map_err(|error| self.progress.error_after(py, error, self.done))
     }
 
     /// Records the outcomes of a batch. A warning that is an error stops the call now that the whole batch is done.
@@ -65,7 +65,7 @@ impl Removes {
         &mut self,
         py: Python<'_>,
         batch: &[Bound<'_, PyString>],
-        outcomes: Vec<Tried>,
+        outcomes: Vec<EntryResult>,
         warned: PyResult<()>,
         ending: Ending,
     ) -> PyResult<Ended> {
@@ -76,10 +76,19 @@ impl Removes {
             removed += usize::from(outcome.newest && outcome.was_live);
             Ok(())
         };
-        check_all(py, &self.call, outcomes, self.done, |at| batch[at].as_any(), done)?;
-        (self.removed, self.done) = (self.removed + removed, self.done + batch.len());
-        let ended = ending.go_on(py, &self.call, self.done)?;
-        warned.map_err(|error| self.call.after(py, error, self.done))?;
+        check_outcomes(
+            py,
+            &self.progress,
+            outcomes,
+            self.done,
+            |index| batch[index].as_any(),
+            done,
+        )?;
+        self.removed += removed;
+        self.done += batch.len();
+
+        let ended = ending.check_continue(py, &self.progress, self.done)?;
+        warned.map_err(|error| self.progress.error_after(py, error, self.done))?;
         Ok(ended)
     }
 }
@@ -99,9 +108,12 @@ pub(crate) fn remove_many(
             Engine::Nodes(_) => {
                 let outcomes = wait_for(py, || remove_each(store, &hashed, timestamp, quorum))?;
                 let mut warned = Ok(());
-                for (&key, tried) in hashed.iter().zip(&outcomes) {
-                    if let (Some(Ok(Outcome { newest: false, .. })), Some(timestamp)) = (tried, timestamp) {
-                        warned = warned.and(timestamps::explain_rejection(py, store, key, timestamp, false).1);
+                for (&key, result) in hashed.iter().zip(&outcomes) {
+                    if let Some(Ok(Outcome { newest: false, .. })) = result
+                        && let Some(timestamp) = timestamp
+                    {
+                        let (_, warning) = timestamps::explain_rejection(py, store, key, timestamp, false);
+                        warned = warned.and(warning);
                     }
                 }
                 (outcomes, warned)
@@ -119,11 +131,11 @@ pub(crate) fn remove_many(
 
 /// Drops the reasons of rejected removes without a timestamp, about which a bulk call does not warn on any engine.
 pub(crate) fn without_clock_warnings(mut results: Vec<Result<Written, Error>>) -> Vec<Result<Written, Error>> {
-    results
-        .iter_mut()
-        .flatten()
-        .filter(|(tried, _)| tried.by_clock)
-        .for_each(|(_, reason)| *reason = None);
+    for (attempt, reason) in results.iter_mut().flatten() {
+        if attempt.by_clock {
+            *reason = None;
+        }
+    }
     results
 }
 
@@ -133,11 +145,11 @@ fn remove_each(
     keys: &[Key<'_>],
     timestamp: Option<Timestamp>,
     quorum: Option<Quorum>,
-) -> Vec<Tried> {
+) -> Vec<EntryResult> {
     let stamp = timestamp.unwrap_or_else(|| store.now());
     let remove = |key: &Key<'_>, _: &mut Vec<u8>| match timestamp {
         Some(_) => store.write(Write::remove(*key, stamp), quorum),
         None => store.remove_by_clock(*key, stamp, quorum),
     };
-    each(keys, |key| key.hash(), remove)
+    run_in_parallel(keys, |key| key.hash(), remove)
 }

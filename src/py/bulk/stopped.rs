@@ -19,7 +19,7 @@ use pyo3::types::{PyDict, PyList, PyString, PyTuple, PyType};
 
 use crate::arguments::repr;
 use crate::errors::made;
-use crate::pickle::objects::has_room;
+use crate::pickle::objects::has_free_memory;
 use crate::runtime::once::Once;
 use crate::runtime::unwinding::Run;
 
@@ -29,160 +29,167 @@ thread_local! {
 }
 
 /// The words that describe a bulk call in messages.
-pub(crate) struct Verb {
+pub(crate) struct BulkWording {
     name: &'static str,
-    one: &'static str,
-    done: &'static str,
+    noun: &'static str,
+    participle: &'static str,
 }
 
-pub(crate) const PUT_MANY: Verb = Verb {
+pub(crate) const PUT_MANY: BulkWording = BulkWording {
     name: "put_many",
-    one: "item",
-    done: "written",
+    noun: "item",
+    participle: "written",
 };
-pub(crate) const GET_MANY: Verb = Verb {
+pub(crate) const GET_MANY: BulkWording = BulkWording {
     name: "get_many",
-    one: "key",
-    done: "read",
+    noun: "key",
+    participle: "read",
 };
-pub(crate) const CLEAR: Verb = Verb {
+pub(crate) const CLEAR: BulkWording = BulkWording {
     name: "clear",
-    one: "value",
-    done: "removed",
+    noun: "value",
+    participle: "removed",
 };
-pub(crate) const REMOVE_MANY: Verb = Verb {
+pub(crate) const REMOVE_MANY: BulkWording = BulkWording {
     name: "remove_many",
-    one: "key",
-    done: "done",
+    noun: "key",
+    participle: "done",
 };
 
-static VERBS: [&Verb; 4] = [&PUT_MANY, &GET_MANY, &CLEAR, &REMOVE_MANY];
+static WORDINGS: [&BulkWording; 4] = [&PUT_MANY, &GET_MANY, &CLEAR, &REMOVE_MANY];
 
 /// The outcomes of the entries after a failed one.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Since {
+pub(crate) struct LaterOutcomes {
     /// How many were completed.
     pub(crate) done: usize,
     /// How many have an unknown outcome.
-    pub(crate) unsure: usize,
+    pub(crate) unknown: usize,
 }
 
-impl Since {
+impl LaterOutcomes {
     /// None of them was started.
-    pub(crate) const NOTHING: Self = Self { done: 0, unsure: 0 };
+    pub(crate) const NOTHING: Self = Self { done: 0, unknown: 0 };
 }
 
 /// The progress of one bulk call.
-pub(crate) struct Call {
-    verb: &'static Verb,
+pub(crate) struct Progress {
+    wording: &'static BulkWording,
     /// The value of `ANNOTATED` when the call began.
     annotated_before: u64,
     /// How many entries were rejected so far because a newer version is known.
     refused: Cell<usize>,
 }
 
-impl Call {
-    pub(crate) fn begin(verb: &'static Verb) -> Self {
+impl Progress {
+    pub(crate) fn begin(wording: &'static BulkWording) -> Self {
         Self {
-            verb,
+            wording,
             annotated_before: ANNOTATED.get(),
             refused: Cell::new(0),
         }
     }
 
     /// Sets the number of entries rejected so far.
-    pub(crate) fn refused(&self, count: usize) {
+    pub(crate) fn set_refused(&self, count: usize) {
         self.refused.set(count);
     }
 
-    /// The error for an invalid entry at index `at`. Neither it nor any later entry was processed.
-    pub(crate) fn at(&self, py: Python<'_>, error: PyErr, at: usize, key: &Bound<'_, PyAny>) -> PyErr {
-        let place = self.place(at, key);
+    /// The error for an invalid entry at index `error_at`. Neither it nor any later entry was processed.
+    pub(crate) fn error_at(&self, py: Python<'_>, error: PyErr, index: usize, key: &Bound<'_, PyAny>) -> PyErr {
+        let position = self.describe_position(index, key);
         let rest = "it and those after it are not";
-        let note = format!("{place}: the {}s before it are {}, {rest}", self.verb.one, self.done());
-        let text = format!("{} {place}: {}, {rest}", self.verb.name, self.count(at));
+        let note = format!(
+            "{position}: the {}s before it are {}, {rest}",
+            self.wording.noun,
+            self.describe_outcome()
+        );
+        let text = format!(
+            "{} {position}: {}, {rest}",
+            self.wording.name,
+            self.describe_count(index)
+        );
         // At index 0, what the single-key error says about the cache holds for the whole call.
-        self.add(
-            py,
-            error,
-            &text,
-            if at == 0 { Suffix::Keep } else { Suffix::Drop },
-            &note,
-        )
+        let suffix = if index == 0 { Suffix::Keep } else { Suffix::Drop };
+        self.annotate(py, error, &text, suffix, &note)
     }
 
     /// The error for an entry that too few owners confirmed, or after which other entries were completed.
-    pub(crate) fn half_done(
+    pub(crate) fn partial_error_at(
         &self,
         py: Python<'_>,
         error: PyErr,
-        at: usize,
-        since: Since,
+        index: usize,
+        later_outcomes: LaterOutcomes,
         key: &Bound<'_, PyAny>,
     ) -> PyErr {
-        let place = self.place(at, key);
-        let rest = match since {
-            Since::NOTHING => "those after it are not".to_owned(),
-            Since { done: 0, .. } => "those after it may be".to_owned(),
-            Since { done, unsure: 0 } => format!("so are {done} of those after it, and the others are not"),
-            Since { done, .. } => format!("so are {done} of those after it, and the others may be"),
+        let position = self.describe_position(index, key);
+        let rest = match later_outcomes {
+            LaterOutcomes::NOTHING => "those after it are not".to_owned(),
+            LaterOutcomes { done: 0, .. } => "those after it may be".to_owned(),
+            LaterOutcomes { done, unknown: 0 } => format!("so are {done} of those after it, and the others are not"),
+            LaterOutcomes { done, .. } => format!("so are {done} of those after it, and the others may be"),
         };
-        let text = format!("{} {place}: {} before it, {rest}", self.verb.name, self.count(at));
-        let one = self.verb.one;
-        let done = self.done();
-        let note = format!("{place}: the {one}s before it are {done}, and some of those after it may be");
-        self.add(py, error, &text, Suffix::Drop, &note)
+        let text = format!(
+            "{} {position}: {} before it, {rest}",
+            self.wording.name,
+            self.describe_count(index)
+        );
+        let noun = self.wording.noun;
+        let done = self.describe_outcome();
+        let note = format!("{position}: the {noun}s before it are {done}, and some of those after it may be");
+        self.annotate(py, error, &text, Suffix::Drop, &note)
     }
 
-    /// The error for a failed iterable or Ctrl-C after `done` entries.
-    pub(crate) fn after(&self, py: Python<'_>, error: PyErr, done: usize) -> PyErr {
+    /// The error for a failed iterable or Ctrl-C after `describe_outcome` entries.
+    pub(crate) fn error_after(&self, py: Python<'_>, error: PyErr, done: usize) -> PyErr {
         let text = format!(
             "{} stopped after {} {}: {}",
-            self.verb.name,
+            self.wording.name,
             done,
-            self.ones(done),
-            self.rest(done)
+            self.nouns(done),
+            self.describe_rest(done)
         );
-        self.add(py, error, &text, Suffix::Drop, &text)
+        self.annotate(py, error, &text, Suffix::Drop, &text)
     }
 
-    fn place(&self, at: usize, key: &Bound<'_, PyAny>) -> String {
-        format!("stopped at {} {at}, {}", self.verb.one, repr::key(key))
+    fn describe_position(&self, index: usize, key: &Bound<'_, PyAny>) -> String {
+        format!("stopped at {} {index}, {}", self.wording.noun, repr::key(key))
     }
 
-    fn count(&self, done: usize) -> String {
+    fn describe_count(&self, done: usize) -> String {
         format!(
             "{done} {} {} {}",
-            self.ones(done),
+            self.nouns(done),
             if done == 1 { "is" } else { "are" },
-            self.done()
+            self.describe_outcome()
         )
     }
 
-    fn ones(&self, count: usize) -> String {
-        format!("{}{}", self.verb.one, if count == 1 { "" } else { "s" })
+    fn nouns(&self, count: usize) -> String {
+        format!("{}{}", self.wording.noun, if count == 1 { "" } else { "s" })
     }
 
-    fn done(&self) -> String {
+    fn describe_outcome(&self) -> String {
         match self.refused.get() {
-            0 => self.verb.done.to_owned(),
-            refused => format!("{} or refused ({refused})", self.verb.done),
+            0 => self.wording.participle.to_owned(),
+            refused => format!("{} or refused ({refused})", self.wording.participle),
         }
     }
 
-    fn rest(&self, done: usize) -> String {
+    fn describe_rest(&self, done: usize) -> String {
         match done {
-            0 => format!("nothing is {}", self.verb.done),
-            1 => format!("it is {}, and nothing after it", self.done()),
-            _ => format!("they are {}, and nothing after them", self.done()),
+            0 => format!("nothing is {}", self.wording.participle),
+            1 => format!("it is {}, and nothing after it", self.describe_outcome()),
+            _ => format!("they are {}, and nothing after them", self.describe_outcome()),
         }
     }
 
     /// Adds `text` and `note` to an error where possible. Always returns that error.
-    fn add(&self, py: Python<'_>, error: PyErr, text: &str, suffix: Suffix, note: &str) -> PyErr {
+    fn annotate(&self, py: Python<'_>, error: PyErr, text: &str, suffix: Suffix, note: &str) -> PyErr {
         let error = made(py, error);
         // Without memory, even a note cannot be allocated.
-        if error.is_instance_of::<PyMemoryError>(py) && !has_room(py) {
+        if error.is_instance_of::<PyMemoryError>(py) && !has_free_memory(py) {
             return error;
         }
         let value = error.value(py);
@@ -220,7 +227,7 @@ fn extend_message(error: &Bound<'_, PyBaseException>, text: &str, suffix: Suffix
     let Some((slot, message)) = MessageSlot::of(error)? else {
         return Ok(false);
     };
-    let longer = slot.with(error, &message, text, suffix)?;
+    let longer = slot.extended(error, &message, text, suffix)?;
     slot.set(error, &longer)?;
     if error.text()?.to_string_lossy().contains(text) {
         return Ok(true);
@@ -253,38 +260,40 @@ fn remove_annotation(error: &Bound<'_, PyBaseException>) -> PyResult<()> {
         return Ok(());
     };
     match progress_offset(&message) {
-        Some(at) => slot.set(error, &message[..at]),
+        Some(index) => slot.set(error, &message[..index]),
         None => Ok(()),
     }
 }
 
 /// Whether a note was added by a bulk call.
 fn is_note(note: &str) -> bool {
-    let is_at = |verb: &Verb| note.starts_with(&format!("stopped at {} ", verb.one)) && note.contains(verb.done);
-    starts_with_progress(note) || VERBS.iter().any(|verb| is_at(verb))
+    let names_position = |wording: &BulkWording| {
+        note.starts_with(&format!("stopped at {} ", wording.noun)) && note.contains(wording.participle)
+    };
+    starts_with_progress(note) || WORDINGS.iter().any(|wording| names_position(wording))
 }
 
 /// Whether a text starts with a bulk call's progress.
 fn starts_with_progress(text: &str) -> bool {
-    let is_of = |verb: &Verb| {
-        text.strip_prefix(verb.name)
+    let starts_with_call = |wording: &BulkWording| {
+        text.strip_prefix(wording.name)
             .is_some_and(|text| text.starts_with(" stopped a"))
     };
-    VERBS.iter().any(|verb| is_of(verb))
+    WORDINGS.iter().any(|wording| starts_with_call(wording))
 }
 
 /// The offset at which the progress starts in a message.
 fn progress_offset(message: &str) -> Option<usize> {
-    let mut joints = ["; ", " ("]
+    let mut separators = ["; ", " ("]
         .iter()
-        .flat_map(|joint| message.match_indices(joint))
+        .flat_map(|separator| message.match_indices(separator))
         .collect::<Vec<_>>();
-    joints.sort_unstable();
+    separators.sort_unstable();
     let later = || {
-        joints
+        separators
             .iter()
-            .find(|(at, joint)| starts_with_progress(&message[at + joint.len()..]))
-            .map(|(at, _)| *at)
+            .find(|(index, separator)| starts_with_progress(&message[index + separator.len()..]))
+            .map(|(index, _)| *index)
     };
     if starts_with_progress(message) {
         Some(0)
@@ -308,8 +317,9 @@ impl MessageSlot {
     /// Finds an exception's message. Returns `None` if Python code produces it, or it is not a string.
     fn of(error: &Bound<'_, PyBaseException>) -> PyResult<Option<(Self, String)>> {
         let class = error.get_type();
-        let is_of = |method: &str, kind: &str| Ok::<_, PyErr>(class.getattr(method)?.get_type().name()? == kind);
-        if !is_of("__str__", "wrapper_descriptor")? || error.is_instance_of::<PySystemExit>() {
+        let has_method_type =
+            |method: &str, kind: &str| Ok::<_, PyErr>(class.getattr(method)?.get_type().name()? == kind);
+        if !has_method_type("__str__", "wrapper_descriptor")? || error.is_instance_of::<PySystemExit>() {
             return Ok(None);
         }
         let text = |name: &str| {
@@ -333,22 +343,23 @@ impl MessageSlot {
             return Ok(text(name)?.map(|message| (Self::Attribute(name), message)));
         }
         // Pickle recreates an exception by passing `args` to its class, which must accept the new message.
-        let is_made_of_arguments =
-            is_of("__init__", "wrapper_descriptor")? && is_of("__new__", "builtin_function_or_method")?;
+        let is_made_of_arguments = has_method_type("__init__", "wrapper_descriptor")?
+            && has_method_type("__new__", "builtin_function_or_method")?;
         let args = error.getattr("args")?.cast_into::<PyTuple>()?;
-        if args.len() > 1 || !(is_made_of_arguments || is_of("__reduce__", "function")?) {
+        if args.len() > 1 || !(is_made_of_arguments || has_method_type("__reduce__", "function")?) {
             return Ok(None);
         }
-        let is_of_key = error.is_instance_of::<PyKeyError>();
+        let is_key_error = error.is_instance_of::<PyKeyError>();
         let Ok(argument) = args.get_item(0) else {
-            return Ok((!is_of_key).then(|| (Self::Argument, String::new())));
+            return Ok((!is_key_error).then(|| (Self::Argument, String::new())));
         };
-        if is_of_key {
-            let is_key = argument.is_exact_instance_of::<PyString>() || argument.get_type().is(shown_key(error.py())?);
-            let more = argument
+        if is_key_error {
+            let is_key =
+                argument.is_exact_instance_of::<PyString>() || argument.get_type().is(annotated_key_class(error.py())?);
+            let annotation = argument
                 .getattr_opt("more")?
-                .map_or(Ok(String::new()), |more| more.extract())?;
-            return Ok(is_key.then_some((Self::Key, more)));
+                .map_or(Ok(String::new()), |annotation| annotation.extract())?;
+            return Ok(is_key.then_some((Self::Key, annotation)));
         }
         let message = argument
             .cast_exact::<PyString>()
@@ -358,13 +369,19 @@ impl MessageSlot {
     }
 
     /// The message with `text` appended.
-    fn with(self, error: &Bound<'_, PyBaseException>, message: &str, text: &str, suffix: Suffix) -> PyResult<String> {
+    fn extended(
+        self,
+        error: &Bound<'_, PyBaseException>,
+        message: &str,
+        text: &str,
+        suffix: Suffix,
+    ) -> PyResult<String> {
         // The file name is shown after `strerror`, and belongs to the description of the failure.
         if self == Self::Attribute("strerror") && !error.getattr("filename")?.is_none() {
             return Ok(format!("{message} ({text})"));
         }
-        let (what, became) = split(message);
-        let parts = [what, text, if suffix == Suffix::Keep { became } else { "" }];
+        let (problem, ending) = split_ending(message);
+        let parts = [problem, text, if suffix == Suffix::Keep { ending } else { "" }];
         Ok(parts
             .into_iter()
             .filter(|part| !part.is_empty())
@@ -392,7 +409,7 @@ impl MessageSlot {
                 if message.is_empty() {
                     return error.setattr("args", (key,));
                 }
-                let key = shown_key(error.py())?.run((key,))?;
+                let key = annotated_key_class(error.py())?.run((key,))?;
                 key.setattr("more", message)?;
                 error.setattr("args", (key,))
             }
@@ -401,7 +418,7 @@ impl MessageSlot {
 }
 
 /// A `str` subclass whose `repr` has a suffix. It behaves like the key otherwise, and is copied as a plain `str`.
-fn shown_key(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
+fn annotated_key_class(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
     static CLASS: Once<Py<PyType>> = Once::new();
     let make = || {
         let partialmethod = py.import("functools")?.getattr("partialmethod")?;
@@ -420,11 +437,11 @@ fn shown_key(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
 #[pyfunction]
 fn repr_of_key(key: &Bound<'_, PyAny>) -> PyResult<String> {
     let plain = key.py().get_type::<PyString>().run_method("__repr__", (key,))?;
-    let more = key.getattr("more")?;
+    let annotation = key.getattr("more")?;
     Ok(format!(
         "{}; {}",
         plain.cast::<PyString>()?.to_string_lossy(),
-        more.cast::<PyString>()?.to_string_lossy()
+        annotation.cast::<PyString>()?.to_string_lossy()
     ))
 }
 
@@ -436,10 +453,10 @@ fn reduce_key<'py>(key: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyTuple>> {
 }
 
 /// Splits one of our messages into what went wrong and its ending, which says what happened to the cache.
-fn split(message: &str) -> (&str, &str) {
+fn split_ending(message: &str) -> (&str, &str) {
     match message.rsplit_once("; ") {
-        Some((what, suffix)) if suffix.starts_with("nothing was ") || suffix == "the cache is unchanged" => {
-            (what, suffix)
+        Some((problem, suffix)) if suffix.starts_with("nothing was ") || suffix == "the cache is unchanged" => {
+            (problem, suffix)
         }
         _ => (message, ""),
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyTuple};
 
-use super::batches::Tried;
+use super::batches::EntryResult;
 use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::runtime::unwinding::{Run, next};
@@ -41,12 +41,12 @@ impl Unreached {
     pub(super) fn record<'a, 'py: 'a>(
         &self,
         batch: impl Iterator<Item = &'a Bound<'py, PyAny>>,
-        outcomes: &[Tried],
+        outcomes: &[EntryResult],
         rest: &Bound<'py, PyIterator>,
     ) {
-        let has_failed = |tried: &Tried| {
+        let has_failed = |result: &EntryResult| {
             matches!(
-                tried,
+                result,
                 Some(Err(Error::NoLiveNode
                     | Error::Unreachable { .. }
                     | Error::Quorum { .. }
@@ -56,31 +56,34 @@ impl Unreached {
         let Some(servers) = self.servers.as_ref().filter(|_| outcomes.iter().any(has_failed)) else {
             return;
         };
-        let record = |key: &Bound<'_, PyAny>, own: Option<Timestamp>| {
+        let record = |key: &Bound<'_, PyAny>, item_timestamp: Option<Timestamp>| {
             // An invalid key has no stored value.
             if let Ok(key) = convert::key(key) {
-                let given = own.or(self.timestamp);
-                servers.client.invalidate_later(
-                    key,
-                    given.unwrap_or_else(|| servers.now()),
-                    given.is_none(),
-                    self.is_put,
-                );
+                let explicit = item_timestamp.or(self.timestamp);
+                let timestamp = explicit.unwrap_or_else(|| servers.now());
+                let by_clock = explicit.is_none();
+                servers.client.invalidate_later(key, timestamp, by_clock, self.is_put);
             }
         };
-        let is_skipped = |at: usize| outcomes.get(at).is_none_or(Option::is_none);
-        batch
-            .enumerate()
-            .filter(|(at, _)| is_skipped(*at))
-            .for_each(|(_, key)| record(key, None));
+        let is_skipped = |index: usize| outcomes.get(index).is_none_or(Option::is_none);
+        for (index, key) in batch.enumerate() {
+            if is_skipped(index) {
+                record(key, None);
+            }
+        }
         if self.source.bind(rest.py()).run_method("__len__", ()).is_err() {
             return;
         }
         while let Some(Ok(entry)) = next(rest) {
             match entry.cast::<PyTuple>().ok().filter(|_| self.is_put) {
                 Some(row) => {
-                    let own = row.get_item(2).and_then(|own| convert::timestamp(&own)).ok();
-                    row.get_item(0).iter().for_each(|key| record(key, own));
+                    let item_timestamp = row
+                        .get_item(2)
+                        .and_then(|item_timestamp| convert::timestamp(&item_timestamp))
+                        .ok();
+                    if let Ok(key) = row.get_item(0) {
+                        record(&key, item_timestamp);
+                    }
                 }
                 None => record(&entry, None),
             }

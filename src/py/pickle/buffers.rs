@@ -34,19 +34,19 @@ pub(super) const TAG: u8 = 0;
 pub(super) const READ_ONLY: u64 = 1 << 63;
 
 /// Picklers that are kept for the next value: as many as threads are likely to be pickling at once.
-const PICKLERS_KEPT: usize = 4;
+const IDLE_PICKLERS_MAX: usize = 4;
 /// A pickler that wrote more than this is not kept: its memo has grown, and is cleared as a whole.
-const KEPT_AFTER_BYTES: usize = 16 * 1024;
+const REUSE_BYTES_MAX: usize = 16 * 1024;
 
 /// The kind of value that a tagged body holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A value whose buffers these are. Their lengths and the pickle come first.
+    /// A value with out-of-band buffers. Their lengths and the pickle come first.
     Value = 0,
     /// Format and shape of a `memoryview`, in the same order as `Value`.
     View = 1,
-    /// A value whose buffers these are. They come first, because they are copied before the pickle is there.
-    Met = 2,
+    /// A value with out-of-band buffers. They come first, because they are copied before the pickle is complete.
+    BuffersFirst = 2,
 }
 
 /// The size of the trailer that separates the buffers from the pickle: the number of buffers, and the pickle's length.
@@ -78,14 +78,14 @@ pub(crate) fn pickle<'py>(value: &Bound<'py, PyAny>) -> PyResult<Pickled<'py>> {
     if let Ok(view) = value.cast_exact::<PyMemoryView>() {
         return pickle_view(view);
     }
-    let pickler = Pickler::take(value.py())?;
-    let (pickled, met) = pickler.dump(value)?;
+    let pickler = Pickler::acquire(value.py())?;
+    let (pickled, buffers) = pickler.dump(value)?;
     let pickle = pickled.bytes();
-    pickler.keep(pickle.len());
-    if met.lengths.is_empty() {
+    pickler.release(pickle.len());
+    if buffers.lengths.is_empty() {
         Ok(pickled)
     } else {
-        met.join(pickle).map(Pickled::Joined)
+        buffers.join(pickle).map(Pickled::Joined)
     }
 }
 
@@ -95,7 +95,7 @@ struct Pickler {
     clear_memo: Py<PyAny>,
     /// What it wrote, in pieces.
     written: Py<PyList>,
-    aside: Py<Aside>,
+    buffer_callback: Py<BufferCallback>,
     /// Only without a GIL.
     copies: Option<Py<ByteArrayCopies>>,
 }
@@ -103,19 +103,19 @@ struct Pickler {
 /// Idle picklers. The locks are only tried, so a fork need not take them.
 static PICKLERS: Striped<Mutex<Vec<Pickler>>> = Striped([const { Padded::new(Mutex::new(Vec::new())) }; STRIPES]);
 
-/// Buffers in the order in which the pickler met them, as they were then.
+/// Copies of the out-of-band buffers, each made when the pickler reached it.
 #[derive(Default)]
-struct Met {
-    /// The tagged body, as far as it goes.
+struct CollectedBuffers {
+    /// The tagged body so far.
     bytes: Vec<u8>,
     lengths: Vec<u64>,
 }
 
-impl Met {
-    fn push(&mut self, memory: Memory) -> PyResult<()> {
+impl CollectedBuffers {
+    fn push(&mut self, memory: ContiguousBuffer<'_>) -> PyResult<()> {
         if self.lengths.is_empty() {
             self.bytes.clear();
-            self.bytes.extend_from_slice(&[TAG, Kind::Met as u8]);
+            self.bytes.extend_from_slice(&[TAG, Kind::BuffersFirst as u8]);
         }
         memory.append_to(&mut self.bytes)?;
         self.lengths.push(memory.stored_length());
@@ -123,15 +123,15 @@ impl Met {
     }
 
     fn join(mut self, pickle: &[u8]) -> PyResult<Vec<u8>> {
-        let more = pickle.len() + 8 * self.lengths.len() + COUNTS_BYTES;
+        let additional = pickle.len() + 8 * self.lengths.len() + COUNTS_BYTES;
         // This is the last part, so do not double the capacity.
         self.bytes
-            .try_reserve_exact(more)
+            .try_reserve_exact(additional)
             .map_err(|_| PyMemoryError::new_err(()))?;
         self.bytes.extend_from_slice(pickle);
-        self.lengths
-            .iter()
-            .for_each(|length| self.bytes.extend_from_slice(&length.to_le_bytes()));
+        for length in &self.lengths {
+            self.bytes.extend_from_slice(&length.to_le_bytes());
+        }
         self.bytes.extend_from_slice(&(self.lengths.len() as u32).to_le_bytes());
         self.bytes.extend_from_slice(&(pickle.len() as u64).to_le_bytes());
         Ok(self.bytes)
@@ -140,15 +140,15 @@ impl Met {
 
 /// The pickler's `buffer_callback`: copies the large buffers.
 #[pyclass(frozen)]
-struct Aside(Mutex<Met>);
+struct BufferCallback(Mutex<CollectedBuffers>);
 
 #[pymethods]
-impl Aside {
+impl BufferCallback {
     /// True has pickle copy the buffer into the pickle.
     fn __call__(&self, buffer: &Bound<'_, PyAny>) -> PyResult<bool> {
         let raw = match buffer.run_method("raw", ()) {
             Ok(raw) => raw,
-            // One that is not contiguous is refused by pickle itself, which says why.
+            // Pickle itself rejects a buffer that is not contiguous, with a clear message.
             Err(error) if error.is_instance_of::<PyBufferError>(buffer.py()) => return Ok(true),
             Err(error) => return Err(error),
         };
@@ -156,7 +156,8 @@ impl Aside {
         if bytes.len_bytes() < LARGE_BYTES {
             return Ok(true);
         }
-        with_owner_locked(&raw, || self.0.lock().push(Memory::of(&bytes)))?;
+        let memory = ContiguousBuffer::new(&bytes)?;
+        with_owner_locked(&raw, || self.0.lock().push(memory))?;
         Ok(false)
     }
 }
@@ -169,9 +170,9 @@ impl Piece {
     /// A copy, or null with an exception set.
     ///
     /// # Safety
-    /// An object that is alive, with Python's state attached.
-    #[expect(unsafe_code, reason = "called by a function of C")]
-    unsafe fn of(object: *mut ffi::PyObject) -> *mut ffi::PyObject {
+    /// `object` must point to a live object, and the thread must hold the GIL.
+    #[expect(unsafe_code, reason = "called from a C callback")]
+    unsafe fn copy_of(object: *mut ffi::PyObject) -> *mut ffi::PyObject {
         // Safety: the caller guarantees it.
         let (py, object) = unsafe {
             let py = Python::assume_attached();
@@ -217,7 +218,7 @@ unsafe extern "C" fn write(list: *mut ffi::PyObject, piece: *mut ffi::PyObject) 
         let appended = if ffi::PyBytes_CheckExact(piece) != 0 {
             ffi::PyList_Append(list, piece)
         } else {
-            let copy = Piece::of(piece);
+            let copy = Piece::copy_of(piece);
             if copy.is_null() {
                 return copy;
             }
@@ -235,13 +236,13 @@ unsafe extern "C" fn write(list: *mut ffi::PyObject, piece: *mut ffi::PyObject) 
 }
 
 /// How Python finds [`write`].
-struct Definition(ffi::PyMethodDef);
+struct MethodDefinition(ffi::PyMethodDef);
 
 // Safety: its pointers are to constants of this library, and nothing writes to it.
 #[expect(unsafe_code, reason = "pointers to constants")]
-unsafe impl Sync for Definition {}
+unsafe impl Sync for MethodDefinition {}
 
-static WRITE: Definition = Definition(ffi::PyMethodDef {
+static WRITE: MethodDefinition = MethodDefinition(ffi::PyMethodDef {
     ml_name: c"write".as_ptr(),
     ml_meth: ffi::PyMethodDefPointer { PyCFunction: write },
     ml_flags: ffi::METH_O,
@@ -251,8 +252,8 @@ static WRITE: Definition = Definition(ffi::PyMethodDef {
 impl Pickler {
     /// Takes an idle pickler. Pickling may run code that pickles, which then takes another.
     #[inline]
-    fn take(py: Python<'_>) -> PyResult<Self> {
-        match PICKLERS.try_lock().and_then(|mut kept| kept.pop()) {
+    fn acquire(py: Python<'_>) -> PyResult<Self> {
+        match PICKLERS.try_lock().and_then(|mut idle| idle.pop()) {
             Some(pickler) => Ok(pickler),
             None => Self::new(py),
         }
@@ -261,12 +262,12 @@ impl Pickler {
     #[cold]
     fn new(py: Python<'_>) -> PyResult<Self> {
         let written = PyList::empty(py);
-        let aside = Bound::new(py, Aside(Mutex::default()))?;
+        let buffer_callback = Bound::new(py, BufferCallback(Mutex::default()))?;
         let file = py.import("types")?.getattr("SimpleNamespace")?;
         let options = PyDict::new(py);
         // Safety: the definition is constant and lives for ever, though Python asks for a pointer that could be written
         // through; the function takes over no reference, and the answer is a new one or null with an exception set.
-        #[expect(unsafe_code, reason = "a function of C")]
+        #[expect(unsafe_code, reason = "creates a built-in function from a C callback")]
         let write = unsafe {
             let function =
                 ffi::PyCFunction_NewEx((&raw const WRITE.0).cast_mut(), written.as_ptr(), std::ptr::null_mut());
@@ -274,7 +275,10 @@ impl Pickler {
         };
         options.set_item("write", write)?;
         let file = file.run_with((), Some(&options))?;
-        let pickler = py.import("pickle")?.getattr("Pickler")?.run((file, 5, true, &aside))?;
+        let pickler = py
+            .import("pickle")?
+            .getattr("Pickler")?
+            .run((file, 5, true, &buffer_callback))?;
         let copies = FREE_THREADED
             .then(|| Py::new(py, ByteArrayCopies::default()))
             .transpose()?;
@@ -286,13 +290,13 @@ impl Pickler {
             dump: pickler.getattr("dump")?.unbind(),
             clear_memo: pickler.getattr("clear_memo")?.unbind(),
             written: written.unbind(),
-            aside: aside.unbind(),
+            buffer_callback: buffer_callback.unbind(),
         })
     }
 
     /// The pickle and its out-of-band buffers. After an error, this pickler must not be used again.
     #[inline]
-    fn dump<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<(Pickled<'py>, Met)> {
+    fn dump<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<(Pickled<'py>, CollectedBuffers)> {
         let py = value.py();
         serializing(py, || call(self.dump.bind(py), &[value.as_ptr()]))?;
         call(self.clear_memo.bind(py), &[])?;
@@ -308,51 +312,55 @@ impl Pickler {
         {
             pickle = Pickled::Joined(ordinary);
         }
-        Ok((pickle, std::mem::take(&mut *self.aside.get().0.lock())))
+        let buffers = std::mem::take(&mut *self.buffer_callback.get().0.lock());
+        Ok((pickle, buffers))
     }
 
     #[inline]
-    fn keep(self, wrote_bytes: usize) {
-        if wrote_bytes <= KEPT_AFTER_BYTES
-            && let Some(mut kept) = PICKLERS.try_lock()
-            && kept.len() < PICKLERS_KEPT
+    fn release(self, written_bytes: usize) {
+        if written_bytes <= REUSE_BYTES_MAX
+            && let Some(mut idle) = PICKLERS.try_lock()
+            && idle.len() < IDLE_PICKLERS_MAX
         {
-            kept.push(self);
+            idle.push(self);
         }
     }
 }
 
-/// Memory that a Python object lends while it is kept alive.
+/// A contiguous buffer. The borrow keeps its memory from being freed or resized.
 #[derive(Clone, Copy)]
-struct Memory {
-    start: *const u8,
-    len: usize,
+struct ContiguousBuffer<'a> {
+    buffer: &'a PyUntypedBuffer,
     read_only: bool,
 }
 
-impl Memory {
-    fn of(buffer: &PyUntypedBuffer) -> Self {
-        Self {
-            start: buffer.buf_ptr().cast(),
-            len: buffer.len_bytes(),
-            read_only: buffer.readonly(),
+impl<'a> ContiguousBuffer<'a> {
+    /// Fails with `BufferError` unless the buffer is contiguous.
+    fn new(buffer: &'a PyUntypedBuffer) -> PyResult<Self> {
+        if !buffer.is_c_contiguous() {
+            return Err(PyBufferError::new_err("a buffer that is not contiguous"));
         }
+        let read_only = buffer.readonly();
+        Ok(Self { buffer, read_only })
     }
 
-    const fn stored_length(self) -> u64 {
-        self.len as u64 | if self.read_only { READ_ONLY } else { 0 }
+    fn stored_length(self) -> u64 {
+        let flag = if self.read_only { READ_ONLY } else { 0 };
+        self.buffer.len_bytes() as u64 | flag
     }
 
     /// Copies it. The caller holds the GIL or the lock of its owner, so that no Python code changes it meanwhile.
     fn append_to(self, bytes: &mut Vec<u8>) -> PyResult<()> {
-        reserve(bytes, self.len)?;
+        let start = self.buffer.buf_ptr().cast::<u8>();
+        let len = self.buffer.len_bytes();
+        reserve(bytes, len)?;
         // Safety: the buffer is contiguous and held, so that its memory stays; the room was reserved, and fresh memory overlaps
         // nothing. If another thread writes into the buffer with neither, as numpy does, the copy has some of both states, as
         // every copy of a buffer.
         #[expect(unsafe_code, reason = "memory that others may write to is not a slice")]
         unsafe {
-            std::ptr::copy_nonoverlapping(self.start, bytes.as_mut_ptr().add(bytes.len()), self.len);
-            bytes.set_len(bytes.len() + self.len);
+            std::ptr::copy_nonoverlapping(start, bytes.as_mut_ptr().add(bytes.len()), len);
+            bytes.set_len(bytes.len() + len);
         }
         Ok(())
     }
@@ -366,28 +374,25 @@ fn with_owner_locked<T>(buffer: &Bound<'_, PyAny>, copy: impl FnOnce() -> PyResu
     with_critical_section(buffer, copy)
 }
 
-fn reserve(bytes: &mut Vec<u8>, more: usize) -> PyResult<()> {
-    bytes.try_reserve(more).map_err(|_| PyMemoryError::new_err(()))
+fn reserve(bytes: &mut Vec<u8>, additional: usize) -> PyResult<()> {
+    bytes.try_reserve(additional).map_err(|_| PyMemoryError::new_err(()))
 }
 
-/// Copies all of an object's buffer behind `bytes`. While it is copied the object can be neither resized nor freed.
+/// Copies all of an object's buffer to the end of `bytes`. While it is copied the object can be neither resized nor freed.
 ///
 /// # Errors
-/// `BufferError` for one that has none or is not contiguous; `MemoryError`.
+/// `BufferError` if the object has no contiguous buffer; `MemoryError`.
 pub(crate) fn append(bytes: &mut Vec<u8>, object: &Bound<'_, PyAny>) -> PyResult<()> {
     with_owner_locked(object, || {
         let buffer = PyUntypedBuffer::get(object)?;
-        if !buffer.is_c_contiguous() {
-            return Err(PyBufferError::new_err("a buffer that is not contiguous"));
-        }
-        Memory::of(&buffer).append_to(bytes)
+        ContiguousBuffer::new(&buffer)?.append_to(bytes)
     })
 }
 
 /// The tagged body of a view.
-fn join_view(pickle: &[u8], memory: Memory) -> PyResult<Vec<u8>> {
+fn join_view(pickle: &[u8], memory: ContiguousBuffer<'_>) -> PyResult<Vec<u8>> {
     let mut bytes = Vec::new();
-    reserve(&mut bytes, 22 + pickle.len() + memory.len)?;
+    reserve(&mut bytes, 22 + pickle.len() + memory.buffer.len_bytes())?;
     bytes.extend_from_slice(&[TAG, Kind::View as u8]);
     bytes.extend_from_slice(&1_u32.to_le_bytes());
     bytes.extend_from_slice(&(pickle.len() as u64).to_le_bytes());
@@ -411,21 +416,21 @@ fn pickle_view<'py>(view: &Bound<'py, PyMemoryView>) -> PyResult<Pickled<'py>> {
             "a memoryview of several dimensions, one of which is 0",
         ));
     }
-    let about = if buffer.dimensions() == 1 {
+    let layout = if buffer.dimensions() == 1 {
         (format,).into_pyobject(py)?
     } else {
         (format, shape).into_pyobject(py)?
     };
-    let Pickled::Pickle(about) = pickle(about.as_any())? else {
+    let Pickled::Pickle(layout) = pickle(layout.as_any())? else {
         return Err(PyValueError::new_err("a memoryview of too many dimensions"));
     };
     if buffer.is_c_contiguous() {
-        return with_owner_locked(view, || join_view(about.as_bytes(), Memory::of(&buffer))).map(Pickled::Joined);
+        let memory = ContiguousBuffer::new(&buffer)?;
+        return with_owner_locked(view, || join_view(layout.as_bytes(), memory)).map(Pickled::Joined);
     }
     let copy = view.run_method("tobytes", ())?;
-    let memory = Memory {
-        read_only: buffer.readonly(),
-        ..Memory::of(&PyUntypedBuffer::get(&copy)?)
-    };
-    join_view(about.as_bytes(), memory).map(Pickled::Joined)
+    let copied_buffer = PyUntypedBuffer::get(&copy)?;
+    let mut memory = ContiguousBuffer::new(&copied_buffer)?;
+    memory.read_only = buffer.readonly();
+    join_view(layout.as_bytes(), memory).map(Pickled::Joined)
 }

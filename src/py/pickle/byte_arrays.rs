@@ -9,15 +9,12 @@ use std::collections::HashMap;
 use pyo3::prelude::*;
 use pyo3::types::PyByteArray;
 
-use super::objects::{BINBYTES, BINUNICODE, BYTEARRAY8, LONG1, SHORT_BINBYTES, SHORT_BINUNICODE};
+use super::opcodes as op;
 use crate::errors::raise;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::error::Need;
 use dcc_core::system::lock::Mutex;
 use dcc_core::system::shortage;
-
-const BINPERSID: u8 = b'Q';
-const FRAME: u8 = 0x95;
 
 /// The bytearrays of the value that is being pickled, by address: each original, which keeps its address taken, and its copy.
 #[pyclass(frozen)]
@@ -58,7 +55,7 @@ impl ByteArrayCopies {
         while let Some(len) = opcode_len(rest) {
             let (opcode, others) = rest.split_at(len);
             // Frames are optional, and their lengths would now be wrong.
-            if !matches!(opcode[0], BINPERSID | FRAME) {
+            if !matches!(opcode[0], op::BINPERSID | op::FRAME) {
                 kept.extend_from_slice(opcode);
             }
             rest = others;
@@ -72,19 +69,13 @@ fn opcode_len(pickle: &[u8]) -> Option<usize> {
     let (opcode, rest) = pickle.split_first()?;
     let counted = |width: usize| width + rest[..width].iter().rfold(0, |len, &byte| len << 8 | usize::from(byte));
     let argument_len = match *opcode {
-        // BININT1, BINGET, PROTO, EXT1
-        b'K' | b'h' | 0x80 | 0x82 => 1,
-        // BININT2, EXT2
-        b'M' | 0x83 => 2,
-        // BININT, LONG_BINGET, EXT4
-        b'J' | b'j' | 0x84 => 4,
-        // BINFLOAT
-        b'G' | FRAME => 8,
-        SHORT_BINBYTES | SHORT_BINUNICODE | LONG1 => counted(1),
-        // LONG4
-        BINBYTES | BINUNICODE | 0x8b => counted(4),
-        // BINUNICODE8, BINBYTES8
-        BYTEARRAY8 | 0x8d | 0x8e => counted(8),
+        op::BININT1 | op::BINGET | op::PROTO | op::EXT1 => 1,
+        op::BININT2 | op::EXT2 => 2,
+        op::BININT | op::LONG_BINGET | op::EXT4 => 4,
+        op::BINFLOAT | op::FRAME => 8,
+        op::SHORT_BINBYTES | op::SHORT_BINUNICODE | op::LONG1 => counted(1),
+        op::BINBYTES | op::BINUNICODE | op::LONG4 => counted(4),
+        op::BYTEARRAY8 | op::BINUNICODE8 | op::BINBYTES8 => counted(8),
         _ => 0,
     };
     Some(1 + argument_len)

@@ -14,11 +14,11 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyTuple};
 use rayon::prelude::*;
 
-use super::lending;
 use super::objects::{
-    BINBYTES, BINUNICODE, Copying, LARGE_BYTES, LONG1, MEMOIZE, PROTO_5, SHORT_BINBYTES, SHORT_BINUNICODE, STOP,
-    TAG_MAX, bytes_object, bytes_of, float_object, int_object, long, small_int, text_object,
+    Copying, LARGE_BYTES, TAG_MAX, bytes_object, bytes_of, float_object, int_object, parse_long, small_int, text_object,
 };
+use super::opcodes as op;
+use super::out_of_band;
 use super::plain;
 use crate::errors::raise;
 use crate::runtime::native::{WithoutGil, serializing};
@@ -36,7 +36,7 @@ use dcc_core::values::layout::{Parts, tags_of};
 use dcc_core::values::lent::{BorrowedValue, Kept, OwnedValue};
 use dcc_core::values::{Opened, ValueCodec};
 
-/// A value that was lent by a node. Small, because it is moved in the middle of every read.
+/// A value read from a node or a server. It is small, because every read moves it.
 pub(crate) enum FetchedValue {
     Nothing,
     /// It was plain, and is a Python object already.
@@ -46,7 +46,7 @@ pub(crate) enum FetchedValue {
     /// Not yet a Python object, and its version.
     Owned(Box<(OwnedValue, Version)>),
     /// It cannot be unpacked.
-    Broken(Box<Error>),
+    Corrupt(Box<Error>),
 }
 
 /// Decompresses and verifies the values of a cache.
@@ -58,8 +58,8 @@ pub(crate) struct Unpacker<'a> {
 }
 
 impl Kept for FetchedValue {
-    fn keep(read: Read, lent: BorrowedValue<'_>) -> Self {
-        Self::keep(read, lent)
+    fn keep(read: Read, borrowed: BorrowedValue<'_>) -> Self {
+        Self::keep(read, borrowed)
     }
 
     fn tagged(&self) -> Option<Value<'_>> {
@@ -71,34 +71,34 @@ impl FetchedValue {
     /// Takes a value that is borrowed from a node, with the GIL. It creates only objects that the garbage collector does not
     /// track, so that no Python code can run meanwhile. A compressed or signed value is only copied.
     #[inline]
-    pub(crate) fn take(py: Python<'_>, codec: &ValueCodec, read: Read, lent: BorrowedValue<'_>) -> Self {
-        let value = match lent {
+    pub(crate) fn take(py: Python<'_>, codec: &ValueCodec, read: Read, borrowed: BorrowedValue<'_>) -> Self {
+        let value = match borrowed {
             BorrowedValue::Now(value) if codec.is_raw(value.form()) => value,
-            lent => return Self::keep(read, lent),
+            borrowed => return Self::keep(read, borrowed),
         };
-        if let Some(object) = decode_plain(py, value.bytes()) {
+        if let Some(object) = decode_atom(py, value.bytes()) {
             return Self::Object(object.unbind());
         }
         // The node is locked, so the GIL is not released here. A failure to create bytes means that memory is exhausted. The
         // next attempt, with no node locked, reports that.
-        match whole(py, value, Copying::Attached) {
+        match to_pickle_bytes(py, value, Copying::Attached) {
             Ok(bytes) => Self::Bytes(bytes.unbind()),
             Err(_) => Self::keep(read, BorrowedValue::Now(value)),
         }
     }
 
     /// Copies a value that is borrowed from a node, without the GIL.
-    pub(crate) fn keep(read: Read, lent: BorrowedValue<'_>) -> Self {
-        // Only a value that is live is lent, under its version.
-        read.known
-            .version()
-            .map_or(Self::Nothing, |version| Self::Owned(Box::new((lent.keep(), version))))
+    pub(crate) fn keep(read: Read, borrowed: BorrowedValue<'_>) -> Self {
+        // Nodes lend only live values, and those have a version.
+        read.known.version().map_or(Self::Nothing, |version| {
+            Self::Owned(Box::new((borrowed.keep(), version)))
+        })
     }
 
     /// The value as it is stored and its version, if it was only copied.
     pub(crate) fn stored(&self) -> Option<(Value<'_>, Version)> {
         match self {
-            Self::Owned(kept) => Some((kept.0.value(), kept.1)),
+            Self::Owned(owned) => Some((owned.0.value(), owned.1)),
             _ => None,
         }
     }
@@ -108,8 +108,8 @@ impl FetchedValue {
         match self {
             _ if self.encoded_bytes(py) > bytes_max => None,
             Self::Bytes(bytes) => Some(Self::Bytes(bytes.clone_ref(py))),
-            Self::Owned(kept) => Some(Self::Owned(kept.clone())),
-            Self::Nothing | Self::Object(_) | Self::Broken(_) => None,
+            Self::Owned(owned) => Some(Self::Owned(owned.clone())),
+            Self::Nothing | Self::Object(_) | Self::Corrupt(_) => None,
         }
     }
 
@@ -117,8 +117,8 @@ impl FetchedValue {
     pub(crate) fn encoded_bytes(&self, py: Python<'_>) -> usize {
         match self {
             Self::Bytes(bytes) => bytes.as_bytes(py).len(),
-            Self::Owned(kept) => kept.0.value().bytes().len(),
-            Self::Nothing | Self::Object(_) | Self::Broken(_) => 0,
+            Self::Owned(owned) => owned.0.value().bytes().len(),
+            Self::Nothing | Self::Object(_) | Self::Corrupt(_) => 0,
         }
     }
 
@@ -126,16 +126,16 @@ impl FetchedValue {
     #[inline]
     pub(crate) fn tagged(&self) -> Option<Value<'_>> {
         match self {
-            Self::Owned(kept) => Some(kept.0.value()).filter(|&value| !tags_of(value).is_empty()),
+            Self::Owned(owned) => Some(owned.0.value()).filter(|&value| !tags_of(value).is_empty()),
             _ => None,
         }
     }
 
     /// A value that still has to be decompressed or verified, and its version.
     #[inline]
-    fn closed(&self, codec: &ValueCodec) -> Option<(Value<'_>, Version)> {
+    fn packed(&self, codec: &ValueCodec) -> Option<(Value<'_>, Version)> {
         match self {
-            Self::Owned(kept) if !codec.is_raw(kept.0.value().form()) => Some((kept.0.value(), kept.1)),
+            Self::Owned(owned) if !codec.is_raw(owned.0.value().form()) => Some((owned.0.value(), owned.1)),
             _ => None,
         }
     }
@@ -144,59 +144,67 @@ impl FetchedValue {
     #[inline]
     pub(crate) fn unpacked_bytes(&self, codec: &ValueCodec) -> usize {
         let parts = self
-            .closed(codec)
+            .packed(codec)
             .and_then(|(value, _)| Parts::read(value.bytes()).ok());
         parts.map_or(0, |parts| parts.bytes)
     }
 
     /// Unpacks many values, on all cores and without the GIL.
-    pub(crate) fn unpack_all(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], all: &mut [Self]) {
+    pub(crate) fn unpack_all(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], values: &mut [Self]) {
         let Unpacker { codec, library } = unpacker;
-        let closed = |(at, taken): (usize, _)| FetchedValue::closed(taken, codec).map(|found| (at, found));
-        let closed: Vec<_> = all.iter().enumerate().filter_map(closed).collect();
-        // Signatures take time; to look for a length takes none.
-        let open = |&(at, (value, version)): &(usize, _)| (at, codec.open(keys[at], version, value, library));
+        let packed: Vec<_> = values
+            .iter()
+            .enumerate()
+            .filter_map(|(index, fetched)| Some((index, fetched.packed(codec)?)))
+            .collect();
+        // Verifying signatures is worth the workers. Only reading a length is not.
+        let open = |&(index, (value, version)): &(usize, _)| (index, codec.open(keys[index], version, value, library));
         let opened: Vec<_> = if codec.signs() {
-            py.without_gil(|| workers::divide(|| closed.par_iter().with_min_len(4).map(open).collect()))
+            py.without_gil(|| workers::divide(|| packed.par_iter().with_min_len(4).map(open).collect()))
         } else {
-            closed.iter().map(open).collect()
+            packed.iter().map(open).collect()
         };
-        let mut rooms = Vec::new();
+        let mut buffers = Vec::new();
         let mut broken = Vec::new();
-        for (at, opened) in opened {
+        for (index, opened) in opened {
             match opened {
                 // If there is no memory for it, the later read reports that.
-                Ok(opened) => rooms.extend(Room::new(py, opened).map(|room| (at, room))),
-                Err(error) => broken.push((at, error)),
+                Ok(opened) => buffers.extend(UnpackBuffer::new(py, opened).map(|buffer| (index, buffer))),
+                Err(error) => broken.push((index, error)),
             }
         }
         py.without_gil(|| {
             workers::divide(|| {
-                rooms
+                buffers
                     .par_iter_mut()
                     .with_min_len(4)
-                    .for_each(|(_, room)| room.fill(codec))
+                    .for_each(|(_, buffer)| buffer.fill(codec))
             })
         });
-        let full: Vec<_> = rooms.into_iter().map(|(at, room)| (at, room.full())).collect();
-        full.into_iter().for_each(|(at, full)| all[at] = full);
-        broken
+        let unpacked: Vec<_> = buffers
             .into_iter()
-            .for_each(|(at, error)| all[at] = Self::Broken(Box::new(error)));
+            .map(|(index, buffer)| (index, buffer.finish()))
+            .collect();
+        for (index, value) in unpacked {
+            values[index] = value;
+        }
+        for (index, error) in broken {
+            values[index] = Self::Corrupt(Box::new(error));
+        }
     }
 
-    /// Unpacked, if it was packed.
+    /// Verifies and decompresses the value if it is packed.
     ///
     /// # Errors
     /// `SerializationError` when it is corrupt or not signed as it should be; `MemoryError`.
     #[inline]
     pub(crate) fn unpacked(self, py: Python<'_>, unpacker: Unpacker<'_>, key: Key<'_>) -> PyResult<Self> {
         match self {
-            Self::Owned(kept) if !unpacker.codec.is_raw(kept.0.value().form()) => {
-                unpack(py, unpacker, key, kept.1, kept.0.value())
+            Self::Owned(owned) if !unpacker.codec.is_raw(owned.0.value().form()) => {
+                unpack(py, unpacker, key, owned.1, owned.0.value())
             }
-            Self::Broken(error) => Err(raise(*error)),
-            taken => Ok(taken),
+            Self::Corrupt(error) => Err(raise(*error)),
+            fetched => Ok(fetched),
         }
     }
 
@@ -216,18 +224,18 @@ impl FetchedValue {
                 }
             }
             Self::Nothing => Ok(py.None().into_bound(py)),
-            Self::Broken(error) => Err(raise(*error)),
-            Self::Owned(kept) => {
-                let value = kept.0.value();
-                if let Some(object) = decode_plain(py, value.bytes()) {
+            Self::Corrupt(error) => Err(raise(*error)),
+            Self::Owned(owned) => {
+                let value = owned.0.value();
+                if let Some(object) = decode_atom(py, value.bytes()) {
                     return Ok(object);
                 }
                 match decode(py, value.bytes(), plain_only) {
                     Some(value) => value,
-                    None if is_lent(value.form(), value.bytes().len()) => {
-                        unpickle(Bound::new(py, lending::Lending(kept.0))?.as_any())
+                    None if is_read_in_place(value.form(), value.bytes().len()) => {
+                        unpickle(Bound::new(py, out_of_band::ValueBuffer(owned.0))?.as_any())
                     }
-                    None => unpickle(whole(py, value, Copying::Detached)?.as_any()),
+                    None => unpickle(to_pickle_bytes(py, value, Copying::Detached)?.as_any()),
                 }
             }
         }
@@ -245,25 +253,25 @@ fn decode<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> Option<PyResu
     if plain_only {
         return Some(plain::decode(py, bytes).and_then(|value| value.ok_or_else(|| not_plain(py, bytes))));
     }
-    if plain::is_quicker(bytes) {
+    if plain::is_faster_than_pickle(bytes) {
         plain::decode(py, bytes).transpose()
     } else {
-        decode_plain(py, bytes).map(Ok)
+        decode_atom(py, bytes).map(Ok)
     }
 }
 
 #[cold]
 fn decode_tagged<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> PyResult<Bound<'py, PyAny>> {
-    if !lending::is_tagged(bytes) {
+    if !out_of_band::is_tagged(bytes) {
         return Err(PyValueError::new_err(
             "it was written by a serializer, and this cache has none",
         ));
     }
-    lending::read(py, bytes, |pickle, beside| {
+    out_of_band::read(py, bytes, |pickle, buffers| {
         if plain_only {
-            plain::decode_beside(py, pickle, &beside)?.ok_or_else(|| not_plain(py, pickle))
+            plain::decode_with_buffers(py, pickle, &buffers)?.ok_or_else(|| not_plain(py, pickle))
         } else {
-            lending::loads(py, pickle, beside)
+            out_of_band::loads(py, pickle, buffers)
         }
     })
 }
@@ -272,24 +280,24 @@ fn decode_tagged<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> PyResu
 fn not_plain(py: Python<'_>, pickle: &[u8]) -> PyErr {
     PyValueError::new_err(format!(
         "{}, and this cache has decode=\"plain\"",
-        plain::refusal(py, pickle)
+        plain::rejection_reason(py, pickle)
     ))
 }
 
 /// An opened value, and the unshared Python bytes that it is unpacked into.
-struct Room<'a> {
+struct UnpackBuffer<'a> {
     opened: Opened<'a>,
     bytes: Py<PyBytes>,
-    /// Where they are, and how many.
+    /// The address and length of the contents of `bytes`. Only `new` sets them.
     start: usize,
     len: usize,
     filled: Result<(), Error>,
 }
 
-impl<'a> Room<'a> {
+impl<'a> UnpackBuffer<'a> {
     fn new(py: Python<'_>, opened: Opened<'a>) -> Option<Self> {
         let proto = if opened.form() == Form::Unframed {
-            &PROTO_5[..]
+            &op::PROTO_5[..]
         } else {
             &[]
         };
@@ -299,7 +307,7 @@ impl<'a> Room<'a> {
             Ok(())
         });
         let bytes = bytes.ok()?;
-        // Safety: they are Python bytes, and are kept.
+        // Safety: the pointer is to a live `bytes` object.
         #[expect(unsafe_code, reason = "bytes that are filled by another thread")]
         let start = unsafe { ffi::PyBytes_AsString(bytes.as_ptr()) } as usize;
         Some(Self {
@@ -320,10 +328,10 @@ impl<'a> Room<'a> {
         self.filled = codec.unpack_into(&self.opened, body);
     }
 
-    fn full(self) -> FetchedValue {
+    fn finish(self) -> FetchedValue {
         match self.filled {
             Ok(()) => FetchedValue::Bytes(self.bytes),
-            Err(error) => FetchedValue::Broken(Box::new(error)),
+            Err(error) => FetchedValue::Corrupt(Box::new(error)),
         }
     }
 }
@@ -338,43 +346,41 @@ fn unpack(
     value: Value<'_>,
 ) -> PyResult<FetchedValue> {
     let Unpacker { codec, library } = unpacker;
-    let is_long = codec.unpacks_long(value);
+    let is_slow = codec.unpacks_long(value);
     let open = || codec.open(key, version, value, library);
-    let opened = if is_long { py.without_gil(open) } else { open() }.map_err(raise)?;
-    if is_lent(opened.form(), opened.bytes()) {
+    let opened = if is_slow { py.without_gil(open) } else { open() }.map_err(raise)?;
+    if is_read_in_place(opened.form(), opened.bytes()) {
         let mut bytes = shortage::vector(Need::Value, opened.bytes()).map_err(raise)?;
         py.without_gil(|| {
             bytes.resize(opened.bytes(), 0);
             codec.unpack_into(&opened, &mut bytes)
         })
         .map_err(raise)?;
-        return Ok(FetchedValue::Owned(Box::new((
-            OwnedValue::Copy(bytes, opened.form()),
-            version,
-        ))));
+        let owned = OwnedValue::Copy(bytes, opened.form());
+        return Ok(FetchedValue::Owned(Box::new((owned, version))));
     }
     let start = if opened.form() == Form::Unframed {
-        PROTO_5.len()
+        op::PROTO_5.len()
     } else {
         0
     };
     let bytes = PyBytes::new_with(py, start + opened.bytes(), |bytes| {
         let (proto, body) = bytes.split_at_mut(start);
-        proto.copy_from_slice(&PROTO_5[..start]);
+        proto.copy_from_slice(&op::PROTO_5[..start]);
         let mut unpack = || codec.unpack_into(&opened, body);
-        if is_long { py.without_gil(unpack) } else { unpack() }.map_err(raise)
+        if is_slow { py.without_gil(unpack) } else { unpack() }.map_err(raise)
     })?;
     Ok(FetchedValue::Bytes(bytes.unbind()))
 }
 
 /// Whether the unpickler reads a value's bytes in place. The C library would retain the memory of a Python copy.
-fn is_lent(form: Form, bytes: usize) -> bool {
+fn is_read_in_place(form: Form, bytes: usize) -> bool {
     form != Form::Unframed && bytes >= LARGE_BYTES
 }
 
 /// A value's pickle as Python bytes. The frame is not restored: it only held a length.
-fn whole<'py>(py: Python<'py>, value: Value<'_>, copying: Copying) -> PyResult<Bound<'py, PyBytes>> {
-    let proto = if value.is_unframed() { &PROTO_5[..] } else { &[] };
+fn to_pickle_bytes<'py>(py: Python<'py>, value: Value<'_>, copying: Copying) -> PyResult<Bound<'py, PyBytes>> {
+    let proto = if value.is_unframed() { &op::PROTO_5[..] } else { &[] };
     bytes_of(py, &[proto, value.bytes()], copying)
 }
 
@@ -399,44 +405,46 @@ pub(crate) fn hit<'py>(
 
 /// Reads a plain value: `None` when it is not one, which is no error.
 #[inline]
-pub(super) fn decode_plain<'py>(py: Python<'py>, bytes: &[u8]) -> Option<Bound<'py, PyAny>> {
-    let (&STOP, body) = bytes.split_last()? else {
+pub(super) fn decode_atom<'py>(py: Python<'py>, bytes: &[u8]) -> Option<Bound<'py, PyAny>> {
+    let (&op::STOP, body) = bytes.split_last()? else {
         return None;
     };
-    let body = body.strip_prefix(&PROTO_5).unwrap_or(body);
+    let body = body.strip_prefix(&op::PROTO_5).unwrap_or(body);
     let (&opcode, rest) = body.split_first()?;
     match (opcode, rest.len()) {
-        (SHORT_BINUNICODE | SHORT_BINBYTES, 2..) => {
-            let text = text(&rest[1..], usize::from(rest[0]))?;
-            if opcode == SHORT_BINBYTES {
+        (op::SHORT_BINUNICODE | op::SHORT_BINBYTES, 2..) => {
+            let text = string_payload(&rest[1..], usize::from(rest[0]))?;
+            if opcode == op::SHORT_BINBYTES {
                 bytes_object(py, text)
             } else {
                 text_object(py, text)
             }
         }
-        (BINUNICODE | BINBYTES, 5..) => {
+        (op::BINUNICODE | op::BINBYTES, 5..) => {
             let (len, rest) = rest.split_first_chunk::<4>()?;
-            let text = text(rest, u32::from_le_bytes(*len) as usize)?;
-            if opcode == BINBYTES {
+            let text = string_payload(rest, u32::from_le_bytes(*len) as usize)?;
+            if opcode == op::BINBYTES {
                 bytes_object(py, text)
             } else {
                 text_object(py, text)
             }
         }
-        (b'K' | b'M' | b'J', _) => small_int(opcode, rest).and_then(|int| int_object(py, int)),
-        (LONG1, 1..) if rest.len() == 1 + usize::from(rest[0]) => long(&rest[1..]).and_then(|int| int_object(py, int)),
-        (b'G', 8) => float_object(py, f64::from_be_bytes(rest.try_into().ok()?)),
-        (b'N', 0) => Some(py.None().into_bound(py)),
-        (0x88 | 0x89, 0) => Some(PyBool::new(py, opcode == 0x88).to_owned().into_any()),
+        (op::BININT1 | op::BININT2 | op::BININT, _) => small_int(opcode, rest).and_then(|int| int_object(py, int)),
+        (op::LONG1, 1..) if rest.len() == 1 + usize::from(rest[0]) => {
+            parse_long(&rest[1..]).and_then(|int| int_object(py, int))
+        }
+        (op::BINFLOAT, 8) => float_object(py, f64::from_be_bytes(rest.try_into().ok()?)),
+        (op::NONE, 0) => Some(py.None().into_bound(py)),
+        (op::NEWTRUE | op::NEWFALSE, 0) => Some(PyBool::new(py, opcode == op::NEWTRUE).to_owned().into_any()),
         _ => None,
     }
 }
 
-/// The payload of a string that is all there is: `len` bytes and `MEMOIZE`.
+/// The payload of a pickle that is a single string: `len` bytes, followed by `MEMOIZE`.
 #[inline]
-fn text(rest: &[u8], len: usize) -> Option<&[u8]> {
+fn string_payload(rest: &[u8], len: usize) -> Option<&[u8]> {
     match rest.split_last() {
-        Some((&MEMOIZE, text)) if text.len() == len => Some(text),
+        Some((&op::MEMOIZE, text)) if text.len() == len => Some(text),
         _ => None,
     }
 }

@@ -1,10 +1,11 @@
-//! ```text
-//!   None bool int float str bytes   ---here--->   the bytes of pickle.dumps(value, 5)
-//!   small records of these          ---small--->
-//!   everything else                 ---C pickle-> (large buffers beside it: buffers)
-//! ```
 //! Values to bytes. Plain values of exactly these types are written here, without a call into Python, byte for byte as pickle
 //! would; subclasses, integers beyond 64 bits and strings that are no UTF-8 are left to pickle.
+//!
+//! ```text
+//!   None bool int float str bytes   ---here--->   the bytes of pickle.dumps(value, 5)
+//!   small records of these          --records-->
+//!   everything else                 ---C pickle-> (large buffers beside it: buffers)
+//! ```
 //!
 //! Invariant: the stored bytes are an ordinary protocol 5 pickle, unless the first byte is a tag that names another format.
 
@@ -15,10 +16,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyString};
 
 use super::buffers::{self, Pickled};
-use super::objects::{
-    BINBYTES, BINUNICODE, BYTEARRAY8, LARGE_BYTES, MEMOIZE, PROTO_5, SHORT_BINBYTES, SHORT_BINUNICODE, STOP,
-};
-use super::opcodes::{number_opcodes, text_head};
+use super::objects::LARGE_BYTES;
+use super::opcodes::{self as op, TextHeader, number_opcodes, text_header};
 use super::records;
 use super::serialized_once::{SerializedOnce, SharedBytes};
 use crate::arguments::repr::type_name;
@@ -46,7 +45,7 @@ pub(crate) enum Encoded<'py> {
     /// Like `Short`, on the heap.
     Long { bytes: Vec<u8>, framed: bool },
     /// The body of a one-frame pickle of a small record.
-    Small(records::Body),
+    Record(records::Body),
     /// The pickler's output.
     Pickle(Bound<'py, PyBytes>),
     /// The bytes of a [`SerializedOnce`].
@@ -98,7 +97,7 @@ impl Encoded<'_> {
             } => Value::new(&bytes[..usize::from(*len)]),
             Self::Long { bytes, framed: true } => Value::unframed(bytes),
             Self::Long { bytes, framed: false } => Value::new(bytes),
-            Self::Small(body) => Value::unframed(body),
+            Self::Record(body) => Value::unframed(body),
             Self::Pickle(bytes) => Value::new(bytes.as_bytes()),
             Self::Shared(bytes, form) => Ok(Value::stored(bytes, *form)),
         }
@@ -140,16 +139,14 @@ pub(super) fn encode_once<'py>(
 #[inline(always)]
 pub(crate) fn encode<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
     if let Ok(bytes) = value.cast_exact::<PyBytes>() {
-        return match encode_text(value.py(), bytes.as_bytes(), SHORT_BINBYTES, BINBYTES) {
+        return match encode_text(value.py(), bytes.as_bytes(), op::SHORT_BINBYTES, op::BINBYTES) {
             Some(encoded) => encoded.map_err(raise),
             None => Ok(Encoded::Pickle(bytes.clone())),
         };
     }
     if let Ok(text) = value.cast_exact::<PyString>() {
-        if let Some(encoded) = text
-            .to_str()
-            .ok()
-            .and_then(|text| encode_text(value.py(), text.as_bytes(), SHORT_BINUNICODE, BINUNICODE))
+        if let Ok(text) = text.to_str()
+            && let Some(encoded) = encode_text(value.py(), text.as_bytes(), op::SHORT_BINUNICODE, op::BINUNICODE)
         {
             return encoded.map_err(raise);
         }
@@ -168,7 +165,7 @@ fn encode_object<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
         return encode_once(once, encode);
     }
     if let Some(body) = records::encode(value) {
-        return Ok(Encoded::Small(body));
+        return Ok(Encoded::Record(body));
     }
     match value.cast_exact::<PyByteArray>() {
         Ok(array) => encode_byte_array(array),
@@ -179,19 +176,19 @@ fn encode_object<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
 /// Encodes a `bytearray`. It is copied once, and cannot be resized meanwhile.
 fn encode_byte_array<'py>(array: &Bound<'py, PyByteArray>) -> PyResult<Encoded<'py>> {
     // The header is written once the length of the copy is known.
-    const HEAD: usize = PROTO_5.len() + 1 + 8;
-    let mut bytes = shortage::vector(Need::Value, HEAD + array.len() + 2).map_err(raise)?;
-    bytes.resize(HEAD, 0);
+    const HEADER_BYTES: usize = op::PROTO_5.len() + 1 + 8;
+    let mut bytes = shortage::vector(Need::Value, HEADER_BYTES + array.len() + 2).map_err(raise)?;
+    bytes.resize(HEADER_BYTES, 0);
     buffers::append(&mut bytes, array)?;
     shortage::reserve(Need::Value, &mut bytes, 2).map_err(raise)?;
-    let len = bytes.len() - HEAD;
+    let len = bytes.len() - HEADER_BYTES;
     let framed = len < FRAME_BYTES_MAX;
-    bytes[..2].copy_from_slice(&PROTO_5);
-    bytes[2] = BYTEARRAY8;
-    bytes[3..HEAD].copy_from_slice(&(len as u64).to_le_bytes());
-    bytes.extend_from_slice(&[MEMOIZE, STOP]);
+    bytes[..2].copy_from_slice(&op::PROTO_5);
+    bytes[2] = op::BYTEARRAY8;
+    bytes[3..HEADER_BYTES].copy_from_slice(&(len as u64).to_le_bytes());
+    bytes.extend_from_slice(&[op::MEMOIZE, op::STOP]);
     if framed {
-        bytes.drain(..PROTO_5.len());
+        bytes.drain(..op::PROTO_5.len());
     }
     Ok(Encoded::Long { bytes, framed })
 }
@@ -203,46 +200,46 @@ fn encode_text<'py>(py: Python<'py>, text: &[u8], short: u8, long: u8) -> Option
         let mut bytes = [0; SHORT_BYTES];
         bytes[..2].copy_from_slice(&[short, text.len() as u8]);
         bytes[2..2 + text.len()].copy_from_slice(text);
-        bytes[2 + text.len()..4 + text.len()].copy_from_slice(&[MEMOIZE, STOP]);
+        bytes[2 + text.len()..4 + text.len()].copy_from_slice(&[op::MEMOIZE, op::STOP]);
         return Some(Ok(Encoded::Short {
             bytes,
             len: text.len() as u8 + 4,
             framed: true,
         }));
     }
-    let head = text_head(text.len(), short, long)?;
-    let head = &head.0[..head.1];
+    let header = text_header(text.len(), short, long)?;
+    let header = header.bytes();
     if text.len() >= LARGE_BYTES {
         // The caller keeps the object alive, and neither kind ever changes.
         return Some(
-            py.without_gil(|| long_text(head, text))
+            py.without_gil(|| long_text(header, text))
                 .map(|(bytes, framed)| Encoded::Long { bytes, framed }),
         );
     }
-    Some(long_text(head, text).map(|(bytes, framed)| Encoded::Long { bytes, framed }))
+    Some(long_text(header, text).map(|(bytes, framed)| Encoded::Long { bytes, framed }))
 }
 
 /// A string that is encoded later, by a thread that need not hold the GIL: strings never change.
-pub(crate) struct Later<'a> {
-    head: ([u8; 5], usize),
+pub(crate) struct DeferredText<'a> {
+    header: TextHeader,
     text: &'a [u8],
 }
 
-impl<'a> Later<'a> {
+impl<'a> DeferredText<'a> {
     /// `None` for a value that must be encoded now.
     #[inline]
     pub(crate) fn of(value: &'a Bound<'_, PyAny>) -> Option<Self> {
         let (text, short, long) = if let Ok(bytes) = value.cast_exact::<PyBytes>() {
-            (bytes.as_bytes(), SHORT_BINBYTES, BINBYTES)
+            (bytes.as_bytes(), op::SHORT_BINBYTES, op::BINBYTES)
         } else {
             (
                 value.cast_exact::<PyString>().ok()?.to_str().ok()?.as_bytes(),
-                SHORT_BINUNICODE,
-                BINUNICODE,
+                op::SHORT_BINUNICODE,
+                op::BINUNICODE,
             )
         };
         Some(Self {
-            head: text_head(text.len(), short, long)?,
+            header: text_header(text.len(), short, long)?,
             text,
         })
     }
@@ -252,10 +249,10 @@ impl<'a> Later<'a> {
         let framed = self.text.len() < FRAME_BYTES_MAX;
         buffer.clear();
         shortage::reserve(Need::Value, buffer, self.len())?;
-        buffer.extend_from_slice(if framed { &[][..] } else { &PROTO_5 });
-        buffer.extend_from_slice(&self.head.0[..self.head.1]);
+        buffer.extend_from_slice(if framed { &[][..] } else { &op::PROTO_5 });
+        buffer.extend_from_slice(self.header.bytes());
         buffer.extend_from_slice(self.text);
-        buffer.extend_from_slice(&[MEMOIZE, STOP]);
+        buffer.extend_from_slice(&[op::MEMOIZE, op::STOP]);
         if framed {
             Value::unframed(buffer)
         } else {
@@ -263,32 +260,30 @@ impl<'a> Later<'a> {
         }
     }
 
-    /// How long it will be, or a little more.
+    /// A close upper bound on the encoded length.
     pub(crate) const fn len(&self) -> usize {
         self.text.len() + 9
     }
 }
 
 /// The bytes of a long string, and whether they are a frame's body.
-fn long_text(head: &[u8], text: &[u8]) -> Result<(Vec<u8>, bool), Error> {
+fn long_text(header: &[u8], text: &[u8]) -> Result<(Vec<u8>, bool), Error> {
     let framed = text.len() < FRAME_BYTES_MAX;
-    let proto = if framed { &[][..] } else { &PROTO_5 };
-    Ok((
-        shortage::joined(Need::Value, &[proto, head, text, &[MEMOIZE, STOP]])?,
-        framed,
-    ))
+    let proto = if framed { &[][..] } else { &op::PROTO_5 };
+    let bytes = shortage::joined(Need::Value, &[proto, header, text, &[op::MEMOIZE, op::STOP]])?;
+    Ok((bytes, framed))
 }
 
 /// `None`, `bool`, `int` of 64 bits and `float`: the bytes, their number, and whether pickle frames them.
 #[inline]
 fn encode_number(value: &Bound<'_, PyAny>) -> Option<([u8; SHORT_BYTES], u8, bool)> {
     let (mut body, len) = number_opcodes(value)?;
-    body[len] = STOP;
+    body[len] = op::STOP;
     // Pickle frames what has at least four bytes.
     let framed = len + 1 >= 4;
-    let start = if framed { 0 } else { PROTO_5.len() };
+    let start = if framed { 0 } else { op::PROTO_5.len() };
     let mut bytes = [0; SHORT_BYTES];
-    bytes[..start].copy_from_slice(&PROTO_5[..start]);
+    bytes[..start].copy_from_slice(&op::PROTO_5[..start]);
     bytes[start..start + 12].copy_from_slice(&body);
     Some((bytes, (start + len + 1) as u8, framed))
 }
@@ -301,16 +296,13 @@ fn pickle<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
             let py = value.py();
             // The pickler itself raises this when another thread has shortened a list.
             let has_shrunk = FREE_THREADED && error.is_instance_of::<PyIndexError>(py) && error.traceback(py).is_none();
-            let why = if has_shrunk {
+            let reason = if has_shrunk {
                 ", because a list in it changed size"
             } else {
                 ""
             };
-            Err(serialization(
-                py,
-                &format!("a value of type {} cannot be pickled{why}", type_name(value)),
-                error,
-            ))
+            let message = format!("a value of type {} cannot be pickled{reason}", type_name(value));
+            Err(serialization(py, &message, error))
         }
     }
 }

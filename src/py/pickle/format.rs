@@ -1,9 +1,10 @@
-//! ```text
-//!   put  value -> dumps -> bytes, bytearray or str  -> [ which of them | its bytes ]
-//!   get  [ which of them | its bytes ] -> the same again -> loads -> value
-//! ```
 //! The format of a cache's values: pickles, pickles of plain data only, or the output of the user's serializer, such as the
 //! module `json` or `msgpack`.
+//!
+//! ```text
+//!   put  value -> dumps -> bytes, bytearray or str  -> [ type tag | its bytes ]
+//!   get  [ type tag | its bytes ] -> the same again -> loads -> value
+//! ```
 //!
 //! Invariant: `loads` gets what `dumps` returned, byte for byte and with the same type.
 
@@ -13,9 +14,10 @@ use pyo3::types::{PyByteArray, PyBytes, PyString};
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::buffers;
-use super::decode::{FetchedValue, Unpacker, decode_plain};
+use super::decode::{FetchedValue, Unpacker, decode_atom};
 use super::encode::{Encoded, encode, encode_once};
-use super::objects::{MEMOIZE, STOP, TAG_MAX, byte_array, bytes_object};
+use super::objects::{TAG_MAX, byte_array, bytes_object};
+use super::opcodes as op;
 use super::serialized_once::SerializedOnce;
 use crate::arguments::convert;
 use crate::arguments::repr::type_name;
@@ -36,10 +38,10 @@ pub(crate) enum Format {
     /// Written as pickles; only those of plain data are read.
     Plain,
     /// As the user's serializer reads and writes them.
-    Own(Own),
+    Custom(Serializer),
 }
 
-pub(crate) struct Own {
+pub(crate) struct Serializer {
     dumps: Py<PyAny>,
     loads: Py<PyAny>,
 }
@@ -69,15 +71,15 @@ impl Format {
                 }
             }
         };
-        let by_pickle = if plain { Self::Plain } else { Self::Pickle };
+        let pickle_format = if plain { Self::Plain } else { Self::Pickle };
         let expected = "\"pickle\", or an object with dumps and loads, such as the module json";
         let Some(serializer) = serializer else {
-            return Ok(by_pickle);
+            return Ok(pickle_format);
         };
         if let Ok(text) = serializer.cast::<PyString>() {
             let is_pickle = text.to_string_lossy() == "pickle";
             return if is_pickle {
-                Ok(by_pickle)
+                Ok(pickle_format)
             } else {
                 Err(convert::out_of_range("serializer", serializer, expected))
             };
@@ -91,7 +93,7 @@ impl Format {
                            nothing was done";
             return Err(PyValueError::new_err(message));
         }
-        Ok(Self::Own(Own {
+        Ok(Self::Custom(Serializer {
             dumps: dumps.unbind(),
             loads: loads.unbind(),
         }))
@@ -100,14 +102,14 @@ impl Format {
     /// For Python's garbage collector: a serializer may refer to its cache. It is not cleared here, because such a cycle has a
     /// later object that refers to the cache, and clearing that breaks the cycle.
     pub(crate) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
-        let Self::Own(own) = self else { return Ok(()) };
-        visit.call(&own.dumps)?;
-        visit.call(&own.loads)
+        let Self::Custom(serializer) = self else { return Ok(()) };
+        visit.call(&serializer.dumps)?;
+        visit.call(&serializer.loads)
     }
 
     /// Whether the user's serializer is used.
     pub(crate) const fn is_own(&self) -> bool {
-        matches!(self, Self::Own(_))
+        matches!(self, Self::Custom(_))
     }
 
     /// Whether reading a value may run code that its bytes name.
@@ -119,21 +121,27 @@ impl Format {
     ///
     /// # Errors
     /// `SerializationError` from the original one.
-    // Into both of its callers: numbers are written 3 % faster.
+    // Inlined into both of its callers: numbers are written 3 % faster.
     #[inline(always)]
     pub(crate) fn encode<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
         match self {
-            Self::Own(own) => own.encode(value),
+            Self::Custom(serializer) => serializer.encode(value),
             Self::Pickle | Self::Plain => encode(value),
         }
     }
 
     /// Takes a value that is borrowed from a node, with the GIL: see `FetchedValue::take`.
     #[inline]
-    pub(crate) fn take(&self, py: Python<'_>, codec: &ValueCodec, read: Read, lent: BorrowedValue<'_>) -> FetchedValue {
+    pub(crate) fn take(
+        &self,
+        py: Python<'_>,
+        codec: &ValueCodec,
+        read: Read,
+        borrowed: BorrowedValue<'_>,
+    ) -> FetchedValue {
         match self {
-            Self::Own(_) => take_written(py, codec, read, lent),
-            Self::Pickle | Self::Plain => FetchedValue::take(py, codec, read, lent),
+            Self::Custom(_) => take_dumped(py, codec, read, borrowed),
+            Self::Pickle | Self::Plain => FetchedValue::take(py, codec, read, borrowed),
         }
     }
 
@@ -143,14 +151,14 @@ impl Format {
         if self.is_own() || !codec.is_raw(stored.form()) {
             return None;
         }
-        decode_plain(py, stored.bytes()).map(Bound::unbind)
+        decode_atom(py, stored.bytes()).map(Bound::unbind)
     }
 
     /// Whether a value is stored as it is and its last opcode shows that it is mutable, as for a dict, a list or an
     /// instance. The pickle of a string or a tuple ends with `MEMOIZE`.
     #[inline(always)]
     pub(crate) fn is_plainly_mutable(&self, codec: &ValueCodec, stored: Value<'_>) -> bool {
-        !self.is_own() && codec.is_raw(stored.form()) && !stored.bytes().ends_with(&[MEMOIZE, STOP])
+        !self.is_own() && codec.is_raw(stored.form()) && !stored.bytes().ends_with(&[op::MEMOIZE, op::STOP])
     }
 
     /// The value that was taken from a node, with no node held. `key` is for the message of an error.
@@ -162,12 +170,12 @@ impl Format {
         &self,
         py: Python<'py>,
         unpacker: Unpacker<'_>,
-        taken: FetchedValue,
+        fetched: FetchedValue,
         key: Key<'_>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        match taken {
+        match fetched {
             FetchedValue::Object(object) if !self.is_own() => Ok(object.into_bound(py)),
-            taken => self.decode_bytes(py, unpacker, taken, key),
+            fetched => self.decode_bytes(py, unpacker, fetched, key),
         }
     }
 
@@ -177,10 +185,10 @@ impl Format {
         &self,
         py: Python<'py>,
         unpacker: Unpacker<'_>,
-        taken: FetchedValue,
+        fetched: FetchedValue,
         key: Key<'_>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.decode_unpacked(py, taken.unpacked(py, unpacker, key)?, key)
+        self.decode_unpacked(py, fetched.unpacked(py, unpacker, key)?, key)
     }
 
     /// Decodes the result of [`FetchedValue::unpacked`].
@@ -191,13 +199,13 @@ impl Format {
     pub(crate) fn decode_unpacked<'py>(
         &self,
         py: Python<'py>,
-        taken: FetchedValue,
+        fetched: FetchedValue,
         key: Key<'_>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let value = match self {
-            Self::Own(own) => own.decode(py, taken),
-            Self::Pickle => taken.into_object(py, false),
-            Self::Plain => taken.into_object(py, true),
+            Self::Custom(serializer) => serializer.decode(py, fetched),
+            Self::Pickle => fetched.into_object(py, false),
+            Self::Plain => fetched.into_object(py, true),
         };
         value.map_err(|error| unreadable(py, key, error))
     }
@@ -213,7 +221,7 @@ fn unreadable(py: Python<'_>, key: Key<'_>, error: PyErr) -> PyErr {
     )
 }
 
-impl Own {
+impl Serializer {
     #[inline(never)]
     fn encode<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
         if let Ok(once) = value.cast_exact::<SerializedOnce>() {
@@ -221,11 +229,11 @@ impl Own {
         }
 
         let failed = |error| {
-            let what = format!(
+            let message = format!(
                 "a value of type {} cannot be written by the serializer",
                 type_name(value)
             );
-            serialization(value.py(), &what, error)
+            serialization(value.py(), &message, error)
         };
         let dumped =
             serializing(value.py(), || call(self.dumps.bind(value.py()), &[value.as_ptr()])).map_err(failed)?;
@@ -244,34 +252,34 @@ impl Own {
         Err(failed(PyTypeError::new_err(message)))
     }
 
-    fn decode<'py>(&self, py: Python<'py>, taken: FetchedValue) -> PyResult<Bound<'py, PyAny>> {
-        let written = match &taken {
-            FetchedValue::Object(written) => written.bind(py).clone(),
-            FetchedValue::Bytes(bytes) => written(py, bytes.bind(py).as_bytes())?,
-            FetchedValue::Owned(kept) => written(py, kept.0.value().bytes())?,
+    fn decode<'py>(&self, py: Python<'py>, fetched: FetchedValue) -> PyResult<Bound<'py, PyAny>> {
+        let dumped = match &fetched {
+            FetchedValue::Object(dumped) => dumped.bind(py).clone(),
+            FetchedValue::Bytes(bytes) => restore_dumped(py, bytes.bind(py).as_bytes())?,
+            FetchedValue::Owned(kept) => restore_dumped(py, kept.0.value().bytes())?,
             // A broken value was reported earlier.
-            FetchedValue::Nothing | FetchedValue::Broken(_) => written(py, &[])?,
+            FetchedValue::Nothing | FetchedValue::Corrupt(_) => restore_dumped(py, &[])?,
         };
-        serializing(py, || call(self.loads.bind(py), &[written.as_ptr()]))
+        serializing(py, || call(self.loads.bind(py), &[dumped.as_ptr()]))
     }
 }
 
 /// The argument for `loads`. The garbage collector tracks none of it, so no Python code can run.
 #[inline(never)]
-fn take_written(py: Python<'_>, codec: &ValueCodec, read: Read, lent: BorrowedValue<'_>) -> FetchedValue {
-    match lent {
+fn take_dumped(py: Python<'_>, codec: &ValueCodec, read: Read, borrowed: BorrowedValue<'_>) -> FetchedValue {
+    match borrowed {
         BorrowedValue::Now(value) if value.form() == Form::Raw && codec.is_raw(Form::Raw) => {
-            match written(py, value.bytes()) {
-                Ok(written) => FetchedValue::Object(written.unbind()),
+            match restore_dumped(py, value.bytes()) {
+                Ok(dumped) => FetchedValue::Object(dumped.unbind()),
                 Err(_) => FetchedValue::keep(read, BorrowedValue::Now(value)),
             }
         }
-        lent => FetchedValue::keep(read, lent),
+        borrowed => FetchedValue::keep(read, borrowed),
     }
 }
 
 /// What `dumps` returned, as it was stored.
-fn written<'py>(py: Python<'py>, stored: &[u8]) -> PyResult<Bound<'py, PyAny>> {
+fn restore_dumped<'py>(py: Python<'py>, stored: &[u8]) -> PyResult<Bound<'py, PyAny>> {
     match stored {
         [BYTES, bytes @ ..] => bytes_object(py, bytes).ok_or_else(|| PyMemoryError::new_err(())),
         [BYTE_ARRAY, bytes @ ..] => byte_array(py, bytes),

@@ -11,15 +11,15 @@ use pyo3::prelude::*;
 use super::objects::text_object;
 
 /// Records of a few dozen kinds, and room for collisions. A power of two.
-const PLACES: usize = 1024;
+const SLOTS: usize = 1024;
 const TEXT_BYTES_MAX: usize = 31;
 
 /// Held while a value is read, which may run a finalizer that reads another: that one goes without. Python code may
 /// run under these locks, so a fork does not wait for them.
 static TABLES: Striped<Mutex<KeyStrings>> =
-    Striped([const { Padded::new(Mutex::new(KeyStrings([const { KeySlot::EMPTY }; PLACES]))) }; STRIPES]);
+    Striped([const { Padded::new(Mutex::new(KeyStrings([const { KeySlot::EMPTY }; SLOTS]))) }; STRIPES]);
 
-pub(crate) struct KeyStrings([KeySlot; PLACES]);
+pub(crate) struct KeyStrings([KeySlot; SLOTS]);
 
 struct KeySlot {
     text: [u8; TEXT_BYTES_MAX],
@@ -48,23 +48,23 @@ impl KeyStrings {
         if text.len() > TEXT_BYTES_MAX {
             return text_object(py, text);
         }
-        let place = &mut self.0[place_of(text)];
-        if let Some(object) = &place.object
-            && place.text[..usize::from(place.len)] == *text
+        let slot = &mut self.0[slot_index(text)];
+        if let Some(object) = &slot.object
+            && slot.text[..usize::from(slot.len)] == *text
         {
             return Some(object.bind(py).clone());
         }
         let object = text_object(py, text)?;
-        place.text[..text.len()].copy_from_slice(text);
-        place.len = text.len() as u8;
-        place.object = Some(object.clone().unbind());
+        slot.text[..text.len()].copy_from_slice(text);
+        slot.len = text.len() as u8;
+        slot.object = Some(object.clone().unbind());
         Some(object)
     }
 }
 
 /// The first and the last eight bytes and the length, multiplied by 2**64 divided by the golden ratio (Knuth, 6.4).
 #[inline]
-fn place_of(text: &[u8]) -> usize {
+fn slot_index(text: &[u8]) -> usize {
     let word = |part: &[u8]| {
         part.iter()
             .rev()
@@ -75,5 +75,5 @@ fn place_of(text: &[u8]) -> usize {
         _ => (word(text), 0),
     };
     let mixed = (first ^ last.rotate_left(29) ^ text.len() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    (mixed >> (64 - PLACES.trailing_zeros())) as usize
+    (mixed >> (64 - SLOTS.trailing_zeros())) as usize
 }

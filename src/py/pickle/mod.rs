@@ -1,10 +1,18 @@
-//! ```text
-//!   put   value  ->  format: pickle, plain data, a serializer of the user's  ->  encode (records: dicts of one kind)  ->  bytes
-//!   get   bytes  ->  decode: small objects here  |  plain: data that runs no code  |  C pickle  ->  value
+//! Serialization: Python values to bytes, and back.
 //!
-//!   opcodes, objects: what they all know of pickle and of Python     buffers: large arrays beside a pickle
-//! ```
-//! Python values as bytes, and back.
+//! * `format` chooses between pickle, plain data only, and the user's serializer.
+//! * `encode` writes atoms itself, small containers with `records`, and the rest with C pickle (`buffers`).
+//! * `decode` reads atoms itself, plain data with `plain`, which runs no code, and the rest with C pickle.
+//! * `buffers` writes large arrays out of band, and `out_of_band` reads them.
+//! * `opcodes` and `objects` have what they all share.
+
+//!
+//! * `format` chooses between pickle, plain data only, and the user's serializer.
+//! * `encode` writes atoms itself, small containers with `records`, and the rest with C pickle (`buffers`).
+//! * `decode` reads atoms itself, plain data with `plain`, which runs no code, and the rest with C pickle.
+//! * `buffers` writes large arrays out of band, and `out_of_band` reads them.
+//! * `opcodes` and `objects` have what they all share.
+//DEL
 
 pub(crate) mod buffers;
 mod byte_arrays;
@@ -12,14 +20,10 @@ pub(crate) mod decode;
 pub(crate) mod encode;
 pub(crate) mod format;
 pub(crate) mod key_strings;
-pub(crate) mod lending;
 pub(crate) mod objects;
 pub(crate) mod opcodes;
+pub(crate) mod out_of_band;
 pub(crate) mod plain;
-pub(crate) mod plain_atoms;
-mod plain_containers;
-mod plain_slots;
-pub(crate) mod plain_types;
-pub(crate) mod plain_work;
+
 pub(crate) mod records;
 pub(crate) mod serialized_once;

@@ -1,9 +1,10 @@
-//! Shared by `encode`, `decode` and their neighbours: pickle's opcodes, and the plain objects that they stand for.
+//! Creates the plain Python objects that pickles stand for. A lack of memory is an error here, where pyo3 would panic.
 
 use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyString};
 
+use super::opcodes as op;
 use crate::runtime::native::WithoutGil;
 
 /// Values of this many bytes are copied with the GIL released: a copy of 16 KiB takes about as long as releasing it.
@@ -13,16 +14,6 @@ pub(crate) const LARGE_BYTES: usize = 16 * 1024;
 /// pickle begins with so small a byte.
 pub(crate) const TAG_MAX: u8 = 3;
 
-pub(crate) const PROTO_5: [u8; 2] = [0x80, 5];
-pub(crate) const STOP: u8 = b'.';
-pub(crate) const MEMOIZE: u8 = 0x94;
-pub(crate) const SHORT_BINUNICODE: u8 = 0x8c;
-pub(crate) const BINUNICODE: u8 = b'X';
-pub(crate) const SHORT_BINBYTES: u8 = b'C';
-pub(crate) const BINBYTES: u8 = b'B';
-pub(crate) const BYTEARRAY8: u8 = 0x96;
-pub(crate) const LONG1: u8 = 0x8a;
-
 /// Whether a long copy may release the GIL.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Copying {
@@ -30,7 +21,7 @@ pub(crate) enum Copying {
     Detached,
 }
 
-/// Python bytes of these parts, copied without the GIL when they are many.
+/// Python bytes of these parts, copied without the GIL if they are large.
 #[inline]
 pub(crate) fn bytes_of<'py>(py: Python<'py>, parts: &[&[u8]], copying: Copying) -> PyResult<Bound<'py, PyBytes>> {
     let len: usize = parts.iter().map(|part| part.len()).sum();
@@ -75,15 +66,15 @@ pub(crate) fn bytes_object<'py>(py: Python<'py>, text: &[u8]) -> Option<Bound<'p
 #[inline]
 pub(crate) fn small_int(opcode: u8, rest: &[u8]) -> Option<i64> {
     match (opcode, rest) {
-        (b'K', &[a]) => Some(i64::from(a)),
-        (b'M', &[a, b]) => Some(i64::from(u16::from_le_bytes([a, b]))),
-        (b'J', &[a, b, c, d]) => Some(i64::from(i32::from_le_bytes([a, b, c, d]))),
+        (op::BININT1, &[a]) => Some(i64::from(a)),
+        (op::BININT2, &[a, b]) => Some(i64::from(u16::from_le_bytes([a, b]))),
+        (op::BININT, &[a, b, c, d]) => Some(i64::from(i32::from_le_bytes([a, b, c, d]))),
         _ => None,
     }
 }
 
 #[inline]
-pub(crate) fn long(rest: &[u8]) -> Option<i64> {
+pub(crate) fn parse_long(rest: &[u8]) -> Option<i64> {
     if rest.is_empty() || rest.len() > 8 {
         return None;
     }
@@ -93,7 +84,7 @@ pub(crate) fn long(rest: &[u8]) -> Option<i64> {
     Some(i64::from_le_bytes(bytes))
 }
 
-/// A `bytearray` of these bytes, copied without the GIL when they are many.
+/// A `bytearray` of these bytes, copied without the GIL if they are large.
 pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'py, PyAny>> {
     if bytes.len() < LARGE_BYTES {
         return Ok(PyByteArray::new(py, bytes).into_any());
@@ -112,47 +103,55 @@ pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'
 
 #[inline]
 pub(crate) fn int_object(py: Python<'_>, int: i64) -> Option<Bound<'_, PyAny>> {
-    // Safety: it makes an object, or none with an exception set.
-    #[expect(unsafe_code, reason = "what pyo3 makes it panics without memory for")]
-    made(py, unsafe { ffi::PyLong_FromLongLong(int) })
+    // Safety: the call returns a new reference, or null with an exception set.
+    #[expect(unsafe_code, reason = "pyo3's constructor panics when memory runs out")]
+    unsafe {
+        from_new_reference(py, ffi::PyLong_FromLongLong(int))
+    }
 }
 
 #[inline]
 pub(crate) fn float_object(py: Python<'_>, float: f64) -> Option<Bound<'_, PyAny>> {
-    // Safety: it makes an object, or none with an exception set.
-    #[expect(unsafe_code, reason = "what pyo3 makes it panics without memory for")]
-    made(py, unsafe { ffi::PyFloat_FromDouble(float) })
+    // Safety: the call returns a new reference, or null with an exception set.
+    #[expect(unsafe_code, reason = "pyo3's constructor panics when memory runs out")]
+    unsafe {
+        from_new_reference(py, ffi::PyFloat_FromDouble(float))
+    }
 }
 
 /// An empty dict.
 #[inline]
 pub(crate) fn dict_object(py: Python<'_>) -> Option<Bound<'_, PyAny>> {
-    // Safety: it makes an object, or none with an exception set.
-    #[expect(unsafe_code, reason = "what pyo3 makes it panics without memory for")]
-    made(py, unsafe { ffi::PyDict_New() })
+    // Safety: the call returns a new reference, or null with an exception set.
+    #[expect(unsafe_code, reason = "pyo3's constructor panics when memory runs out")]
+    unsafe {
+        from_new_reference(py, ffi::PyDict_New())
+    }
 }
 
 /// An empty list.
 #[inline]
 pub(crate) fn list_object(py: Python<'_>) -> Option<Bound<'_, PyAny>> {
-    // Safety: it makes an object, or none with an exception set.
-    #[expect(unsafe_code, reason = "what pyo3 makes it panics without memory for")]
-    made(py, unsafe { ffi::PyList_New(0) })
+    // Safety: the call returns a new reference, or null with an exception set.
+    #[expect(unsafe_code, reason = "pyo3's constructor panics when memory runs out")]
+    unsafe {
+        from_new_reference(py, ffi::PyList_New(0))
+    }
 }
 
-/// A tuple of these.
+/// A tuple of these items. Any other iterator could misreport its length, and leave slots null.
 #[inline]
 pub(crate) fn tuple_object<'py>(
     py: Python<'py>,
-    items: impl ExactSizeIterator<Item = Bound<'py, PyAny>>,
+    items: smallvec::Drain<'_, impl smallvec::Array<Item = Bound<'py, PyAny>>>,
 ) -> Option<Bound<'py, PyAny>> {
-    // Safety: it makes a tuple of this many places, or none with an exception set; each is given a reference of its own
-    // once.
-    #[expect(unsafe_code, reason = "what pyo3 makes it panics without memory for")]
+    // Safety: `PyTuple_New` returns a new reference, or null with an exception set. A `Drain` yields exactly `len`
+    // items, so each slot is filled once, with an owned reference.
+    #[expect(unsafe_code, reason = "pyo3's constructor panics when memory runs out")]
     unsafe {
-        let tuple = made(py, ffi::PyTuple_New(items.len() as ffi::Py_ssize_t))?;
-        for (at, item) in items.enumerate() {
-            ffi::PyTuple_SetItem(tuple.as_ptr(), at as ffi::Py_ssize_t, item.into_ptr());
+        let tuple = from_new_reference(py, ffi::PyTuple_New(items.len() as ffi::Py_ssize_t))?;
+        for (index, item) in items.enumerate() {
+            ffi::PyTuple_SetItem(tuple.as_ptr(), index as ffi::Py_ssize_t, item.into_ptr());
         }
         Some(tuple)
     }
@@ -160,16 +159,20 @@ pub(crate) fn tuple_object<'py>(
 
 /// Whether there is memory for some more small objects, of which Python takes a mebibyte at a time.
 #[cold]
-pub(crate) fn has_room(py: Python<'_>) -> bool {
+pub(crate) fn has_free_memory(py: Python<'_>) -> bool {
     // Safety: it returns bytes, which are never written or read, or null with an exception set.
-    #[expect(unsafe_code, reason = "what pyo3 makes it panics without memory for")]
-    made(py, unsafe { ffi::PyBytes_FromStringAndSize(std::ptr::null(), 2 << 20) }).is_some()
+    #[expect(unsafe_code, reason = "pyo3's constructor panics when memory runs out")]
+    let probe = unsafe { from_new_reference(py, ffi::PyBytes_FromStringAndSize(std::ptr::null(), 2 << 20)) };
+    probe.is_some()
 }
 
-/// An object that was made just now; `None`, and the exception is dropped, when there was no memory for it.
+/// Takes ownership of a constructor's result. If there was no memory, it clears the exception and returns `None`.
+///
+/// # Safety
+/// `object` must be a new reference, or null with an exception set.
 #[inline]
-fn made(py: Python<'_>, object: *mut ffi::PyObject) -> Option<Bound<'_, PyAny>> {
-    // Safety: it is a reference of its own, or null with an exception set.
-    #[expect(unsafe_code, reason = "a new reference")]
+#[expect(unsafe_code, reason = "takes over a raw reference")]
+unsafe fn from_new_reference(py: Python<'_>, object: *mut ffi::PyObject) -> Option<Bound<'_, PyAny>> {
+    // Safety: the caller guarantees it.
     unsafe { Bound::from_owned_ptr_or_err(py, object) }.ok()
 }

@@ -1,9 +1,10 @@
+//! Writes small `dict`s, `list`s and `tuple`s of `None`, `bool`, `int`, `float`, `str` and `bytes`: what records are made of.
+//! It does so without the memo of a pickler, which takes longer than a small record.
+//!
 //! ```text
 //!   {"name": "Ada", "tags": ["a"]}  ->  each object's opcodes, in one pass  ->  the bytes of pickle.dumps(value, 5)
 //!      anything large, deep, or not of these types exactly: not here; pickle itself writes it
 //! ```
-//! Writes small `dict`s, `list`s and `tuple`s of `None`, `bool`, `int`, `float`, `str` and `bytes`: what records are made of.
-//! It does so without the memo of a pickler, which takes longer than a small record.
 //!
 //! Invariant: it writes what pickle writes, byte for byte, including shared and cyclic references.
 //! It runs no Python code, and gives up after a few dozen objects, or when another thread changes what it reads.
@@ -14,20 +15,19 @@ use pyo3::sync::critical_section::with_critical_section;
 use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
 use smallvec::SmallVec;
 
-use super::objects::{MEMOIZE, STOP};
-use super::opcodes::{number_opcodes, text_head_of};
+use super::opcodes::{self as op, number_opcodes, text_header_for};
 
-/// Objects that are remembered. They are looked for one by one, which for more takes longer than pickle's memo.
-const MEMO: usize = 64;
-/// Items of one container: of longer ones there is most often more than is remembered.
+/// The most memoized objects. The search is linear, so with more it would be slower than pickle's memo.
+const MEMO_MAX: usize = 64;
+/// The most items of one container. A longer one would usually overflow the memo.
 const ITEMS_MAX: usize = 64;
-/// Containers in containers.
+/// The deepest nesting of containers.
 const DEPTH_MAX: usize = 6;
-/// Bytes of one string: longer ones are a large part of a value, whose copying counts.
+/// The longest string. For a longer one, the cost of copying dominates.
 const TEXT_BYTES_MAX: usize = 1024;
-/// Bytes of all, when the next object begins. Pickle divides what is longer into frames.
+/// The longest body before another object. Pickle splits longer output into frames.
 const BODY_BYTES_MAX: usize = 32 * 1024;
-/// Pickle gives no frame to what is shorter.
+/// Pickle does not frame shorter output.
 const FRAMED_FROM_BYTES: usize = 4;
 
 pub(crate) type Body = SmallVec<[u8; 128]>;
@@ -35,10 +35,10 @@ pub(crate) type Body = SmallVec<[u8; 128]>;
 struct Writer {
     body: Body,
     /// The addresses of the memoized objects. They stay alive, because the value holds them.
-    memo: SmallVec<[usize; MEMO]>,
+    memo: SmallVec<[usize; MEMO_MAX]>,
     /// Without a GIL, another thread could take one of them out of the value, and a new object could get its address.
     #[cfg(Py_GIL_DISABLED)]
-    kept_alive: SmallVec<[Py<PyAny>; MEMO]>,
+    kept_alive: SmallVec<[Py<PyAny>; MEMO_MAX]>,
 }
 
 /// The body of a one-frame pickle of a small value; `None` when it is to be written by pickle.
@@ -50,15 +50,15 @@ pub(crate) fn encode(value: &Bound<'_, PyAny>) -> Option<Body> {
         #[cfg(Py_GIL_DISABLED)]
         kept_alive: SmallVec::new(),
     };
-    writer.container(value, 0)?;
-    writer.body.push(STOP);
+    writer.write_container(value, 0)?;
+    writer.body.push(op::STOP);
     (writer.body.len() >= FRAMED_FROM_BYTES).then_some(writer.body)
 }
 
 /// The pairs of a dict, while other threads may change it where there is no GIL: then some may be missing or there twice.
 struct Pairs<'a, 'py> {
     dict: &'a Bound<'py, PyDict>,
-    at: ffi::Py_ssize_t,
+    position: ffi::Py_ssize_t,
 }
 
 impl<'py> Pairs<'_, 'py> {
@@ -67,104 +67,105 @@ impl<'py> Pairs<'_, 'py> {
         let py = self.dict.py();
         let mut key = std::ptr::null_mut();
         let mut value = std::ptr::null_mut();
-        // Safety: a place that is not one of the dict's ends the walk. The references that it lends are made our own before
-        // anything can change the dict: the GIL is held, or where there is none, the dict's lock.
+        // Safety: a position outside the dict ends the iteration. The borrowed references become owned before anything
+        // can change the dict, because the GIL or the dict's lock is held.
         #[expect(unsafe_code, reason = "pyo3's iterator panics when the dict is changed")]
         with_critical_section(self.dict, || unsafe {
-            let is_there = ffi::PyDict_Next(self.dict.as_ptr(), &raw mut self.at, &raw mut key, &raw mut value) != 0;
-            is_there.then(|| (Bound::from_borrowed_ptr(py, key), Bound::from_borrowed_ptr(py, value)))
+            let has_next =
+                ffi::PyDict_Next(self.dict.as_ptr(), &raw mut self.position, &raw mut key, &raw mut value) != 0;
+            has_next.then(|| (Bound::from_borrowed_ptr(py, key), Bound::from_borrowed_ptr(py, value)))
         })
     }
 }
 
 impl Writer {
-    fn container(&mut self, value: &Bound<'_, PyAny>, depth: usize) -> Option<()> {
+    fn write_container(&mut self, value: &Bound<'_, PyAny>, depth: usize) -> Option<()> {
         if let Ok(dict) = value.cast_exact::<PyDict>() {
             let len = dict.len();
-            self.begin(len, depth)?;
-            if self.again(value) {
+            self.check_limits(len, depth)?;
+            if self.write_reference(value) {
                 return Some(());
             }
-            self.body.push(b'}');
+            self.body.push(op::EMPTY_DICT);
             self.memoize(value)?;
             if len > 1 {
-                self.body.push(b'(');
+                self.body.push(op::MARK);
             }
-            let mut pairs = Pairs { dict, at: 0 };
-            let mut left = len;
+            let mut pairs = Pairs { dict, position: 0 };
+            let mut remaining = len;
             while let Some((key, value)) = pairs.next() {
-                left = left.checked_sub(1)?;
-                self.object(&key, depth + 1)?;
-                self.object(&value, depth + 1)?;
+                remaining = remaining.checked_sub(1)?;
+                self.write_object(&key, depth + 1)?;
+                self.write_object(&value, depth + 1)?;
             }
-            self.end(len, left, b's', b'u')?;
+            self.end_container(len, remaining, op::SETITEM, op::SETITEMS)?;
         } else if let Ok(list) = value.cast_exact::<PyList>() {
             let len = list.len();
-            self.begin(len, depth)?;
-            if self.again(value) {
+            self.check_limits(len, depth)?;
+            if self.write_reference(value) {
                 return Some(());
             }
-            self.body.push(b']');
+            self.body.push(op::EMPTY_LIST);
             self.memoize(value)?;
             if len > 1 {
-                self.body.push(b'(');
+                self.body.push(op::MARK);
             }
-            let mut left = len;
+            let mut remaining = len;
             for item in list {
-                left = left.checked_sub(1)?;
-                self.object(&item, depth + 1)?;
+                remaining = remaining.checked_sub(1)?;
+                self.write_object(&item, depth + 1)?;
             }
-            self.end(len, left, b'a', b'e')?;
+            self.end_container(len, remaining, op::APPEND, op::APPENDS)?;
         } else {
             let tuple = value.cast_exact::<PyTuple>().ok()?;
-            self.begin(tuple.len(), depth)?;
+            self.check_limits(tuple.len(), depth)?;
             if tuple.is_empty() {
-                self.body.push(b')');
+                self.body.push(op::EMPTY_TUPLE);
                 return Some(());
             }
-            if self.again(value) {
+            if self.write_reference(value) {
                 return Some(());
             }
             if tuple.len() > 3 {
-                self.body.push(b'(');
+                self.body.push(op::MARK);
             }
             for item in tuple.iter_borrowed() {
-                self.object(&item, depth + 1)?;
+                self.write_object(&item, depth + 1)?;
             }
             // It may hold itself, through a list: pickle knows what to do then.
-            if self.place_of(value).is_some() {
+            if self.memo_index(value).is_some() {
                 return None;
             }
-            self.body.push(if tuple.len() > 3 {
-                b't'
-            } else {
-                0x84 + tuple.len() as u8
-            });
+            let opcode = match tuple.len() {
+                len @ 1..=3 => op::TUPLE1 + (len as u8 - 1),
+                _ => op::TUPLE,
+            };
+            self.body.push(opcode);
             self.memoize(value)?;
         }
         Some(())
     }
 
     #[inline]
-    fn begin(&self, items: usize, depth: usize) -> Option<()> {
+    fn check_limits(&self, items: usize, depth: usize) -> Option<()> {
         (items <= ITEMS_MAX && depth < DEPTH_MAX).then_some(())
     }
 
-    /// Ends a container that had `items` items at the start. If some are `left`, it has changed meanwhile, which pickle
+    /// Ends a container that had `items` items at the start. If some are `remaining`, it has changed meanwhile, which pickle
     /// reports.
     #[inline]
-    fn end(&mut self, items: usize, left: usize, one: u8, many: u8) -> Option<()> {
+    fn end_container(&mut self, items: usize, remaining: usize, single_opcode: u8, batch_opcode: u8) -> Option<()> {
         match items {
-            _ if left > 0 => return None,
+            _ if remaining > 0 => return None,
             0 => {}
-            1 => self.body.push(one),
-            _ => self.body.push(many),
+            1 => self.body.push(single_opcode),
+            _ => self.body.push(batch_opcode),
         }
         Some(())
     }
 
     #[inline]
-    fn object(&mut self, object: &Bound<'_, PyAny>, depth: usize) -> Option<()> {
+    fn write_object(&mut self, object: &Bound<'_, PyAny>, depth: usize) -> Option<()> {
         let (text, is_bytes) = if let Ok(text) = object.cast_exact::<PyString>() {
             (text.to_str().ok()?.as_bytes(), false)
         } else if let Some((bytes, len)) = number_opcodes(object) {
@@ -173,27 +174,27 @@ impl Writer {
         } else if let Ok(bytes) = object.cast_exact::<PyBytes>() {
             (bytes.as_bytes(), true)
         } else {
-            return self.container(object, depth);
+            return self.write_container(object, depth);
         };
-        if self.again(object) {
+        if self.write_reference(object) {
             return Some(());
         }
         if text.len() > TEXT_BYTES_MAX {
             return None;
         }
-        let (head, len) = text_head_of(text.len(), is_bytes)?;
-        self.body.extend_from_slice(&head[..len]);
+        let header = text_header_for(text.len(), is_bytes)?;
+        self.body.extend_from_slice(header.bytes());
         self.body.extend_from_slice(text);
         self.memoize(object)
     }
 
-    /// Writes a reference to an object that was met before.
+    /// Writes a reference to an object if it is in the memo. Returns whether it was.
     #[inline]
-    fn again(&mut self, object: &Bound<'_, PyAny>) -> bool {
-        match self.place_of(object) {
-            Some(place) => {
-                // BINGET: there are fewer than 256.
-                self.body.extend_from_slice(&[b'h', place as u8]);
+    fn write_reference(&mut self, object: &Bound<'_, PyAny>) -> bool {
+        match self.memo_index(object) {
+            Some(index) => {
+                // The memo has fewer than 256 entries.
+                self.body.extend_from_slice(&[op::BINGET, index as u8]);
                 true
             }
             None => false,
@@ -201,20 +202,20 @@ impl Writer {
     }
 
     #[inline]
-    fn place_of(&self, object: &Bound<'_, PyAny>) -> Option<usize> {
+    fn memo_index(&self, object: &Bound<'_, PyAny>) -> Option<usize> {
         let address = object.as_ptr() as usize;
-        self.memo.iter().position(|&met| met == address)
+        self.memo.iter().position(|&memoized| memoized == address)
     }
 
     #[inline]
     fn memoize(&mut self, object: &Bound<'_, PyAny>) -> Option<()> {
-        if self.memo.len() == MEMO || self.body.len() > BODY_BYTES_MAX {
+        if self.memo.len() == MEMO_MAX || self.body.len() > BODY_BYTES_MAX {
             return None;
         }
         self.memo.push(object.as_ptr() as usize);
         #[cfg(Py_GIL_DISABLED)]
         self.kept_alive.push(object.clone().unbind());
-        self.body.push(MEMOIZE);
+        self.body.push(op::MEMOIZE);
         Some(())
     }
 }

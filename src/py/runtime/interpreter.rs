@@ -7,33 +7,33 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use pyo3::ffi;
 
 /// Whether shutdown has begun.
-static IS_ENDING: AtomicBool = AtomicBool::new(false);
+static IS_SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     /// Whether this thread shuts the interpreter down.
-    static IS_ENDING_THREAD: Cell<bool> = const { Cell::new(false) };
+    static IS_SHUTDOWN_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Records that this thread has begun the shutdown.
-pub(crate) fn begin_to_end() {
-    IS_ENDING_THREAD.set(true);
-    IS_ENDING.store(true, Ordering::SeqCst);
+pub(crate) fn begin_shutdown() {
+    IS_SHUTDOWN_THREAD.set(true);
+    IS_SHUTTING_DOWN.store(true, Ordering::SeqCst);
 }
 
 /// Whether shutdown has begun.
 pub(crate) fn is_ending() -> bool {
-    IS_ENDING.load(Ordering::SeqCst)
+    IS_SHUTTING_DOWN.load(Ordering::SeqCst)
 }
 
 /// Whether another thread has begun the shutdown.
 pub(crate) fn is_too_late() -> bool {
-    is_ending() && !IS_ENDING_THREAD.get()
+    is_ending() && !IS_SHUTDOWN_THREAD.get()
 }
 
 /// Whether this is a Python thread, which may acquire the GIL.
-pub(crate) fn is_pythons() -> bool {
+pub(crate) fn is_python_thread() -> bool {
     // Safety: both functions may be called at any time.
-    #[expect(unsafe_code, reason = "Python has to be asked")]
+    #[expect(unsafe_code, reason = "pyo3 has no safe wrapper")]
     unsafe {
         ffi::Py_IsInitialized() != 0 && !ffi::PyGILState_GetThisThreadState().is_null()
     }

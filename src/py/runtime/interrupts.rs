@@ -25,8 +25,8 @@ pub(crate) fn with_signals<T: Send>(
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
 ) -> (T, Option<PyErr>) {
     let mut raised = None;
-    let (done, thrown) = wait_and_catch(py, || run(&mut || outside(|| poll(&mut raised, |_| Ok(())))));
-    (done, raised.or(thrown))
+    let (result, thrown) = wait_and_catch(py, || run(&mut || outside(|| poll(&mut raised, |_| Ok(())))));
+    (result, raised.or(thrown))
 }
 
 /// Runs signal handlers and `watch`, and returns whether none has raised.
@@ -48,8 +48,8 @@ pub(crate) fn watched<T: Send>(
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
 ) -> (T, Option<PyErr>) {
     let mut raised = None;
-    let done = py.without_gil(|| run(&mut || poll(&mut raised, &mut watch)));
-    (done, raised)
+    let result = py.without_gil(|| run(&mut || poll(&mut raised, &mut watch)));
+    (result, raised)
 }
 
 /// Like [`interruptible`], for a first connection, which blocks its thread. A greenlet gives it a thread of its own, and sleeps.
@@ -58,8 +58,8 @@ pub(crate) fn connecting<T: Send + 'static>(
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send + 'static,
 ) -> PyResult<T> {
     let Some(sleep) = hub_sleep(py)? else {
-        let (done, raised) = watched(py, |_| Ok(()), run);
-        return raised.map_or(Ok(done), Err);
+        let (result, raised) = watched(py, |_| Ok(()), run);
+        return raised.map_or(Ok(result), Err);
     };
     // After an exception in the greenlet, `waiting` is gone. The thread then stops, and drops its result.
     let waiting = Arc::new(());
@@ -71,7 +71,7 @@ pub(crate) fn connecting<T: Send + 'static>(
     })?;
     while fork::generation() == generation {
         match receiver.try_recv() {
-            Ok(done) => return Ok(done),
+            Ok(result) => return Ok(result),
             Err(TryRecvError::Empty) => sleep.run((CONNECT_POLL_SECONDS,))?,
             Err(TryRecvError::Disconnected) => break,
         };
@@ -87,6 +87,6 @@ pub(crate) fn connecting<T: Send + 'static>(
 pub(crate) fn interruptible<T: Send>(py: Python<'_>, run: impl FnOnce(ShouldContinue<'_>) -> T + Send) -> PyResult<T> {
     match with_signals(py, run) {
         (_, Some(raised)) => Err(raised),
-        (done, None) => Ok(done),
+        (result, None) => Ok(result),
     }
 }

@@ -26,25 +26,25 @@ static QUEUE: Mutex<VecDeque<QueuedRecord>> = Mutex::new(VecDeque::new());
 static RAISED: Mutex<Vec<PyErr>> = Mutex::new(Vec::new());
 
 /// How many threads are in Python's logging.
-static UNDER_WAY: AtomicUsize = AtomicUsize::new(0);
+static LOGGING_THREADS: AtomicUsize = AtomicUsize::new(0);
 
 /// Whether a thread is in Python's logging. No other thread enters it after shutdown has begun.
-pub(crate) fn is_under_way() -> bool {
-    UNDER_WAY.load(Ordering::SeqCst) > 0
+pub(crate) fn is_in_progress() -> bool {
+    LOGGING_THREADS.load(Ordering::SeqCst) > 0
 }
 
 /// Visits this module's locks.
-pub(crate) fn locks(each: &mut dyn FnMut(&RawLock)) {
-    each(raw(&QUEUE));
-    each(raw(&RAISED));
+pub(crate) fn locks(visit: &mut dyn FnMut(&RawLock)) {
+    visit(raw(&QUEUE));
+    visit(raw(&RAISED));
 }
 
 /// Resets the state in a forked child. The parent logs the queued records, and no other thread exists.
-pub(crate) fn in_child(is_whole: bool) {
-    if is_whole {
+pub(crate) fn in_child(is_consistent: bool) {
+    if is_consistent {
         QUEUE.lock().clear();
     }
-    UNDER_WAY.store(0, Ordering::SeqCst);
+    LOGGING_THREADS.store(0, Ordering::SeqCst);
 }
 
 /// A record queued for the main thread.
@@ -60,7 +60,7 @@ pub(crate) fn start(py: Python<'_>) {
     let Ok(logger) = pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers) else {
         return;
     };
-    let logger = Logging(logger.filter(log::LevelFilter::Info));
+    let logger = PythonLogger(logger.filter(log::LevelFilter::Info));
     // If the embedding program has installed a logger, it stays.
     if log::set_boxed_logger(Box::new(logger)).is_ok() {
         log::set_max_level(log::LevelFilter::Info);
@@ -79,33 +79,33 @@ fn handle_exception(py: Python<'_>) {
     {
         return;
     }
-    let is_of_signal = || {
+    let is_from_signal_handler = || {
         let threads = py.import("distributed_consistent_cache._threads")?;
         threads
             .run_method("is_of_signal", (raised.value(py), raised.traceback(py)))?
             .is_truthy()
     };
-    if !is_of_signal().unwrap_or(false) {
+    if !is_from_signal_handler().unwrap_or(false) {
         return raised.write_unraisable(py, None);
     }
     RAISED.lock().push(raised);
-    if !interpreter::call_soon(raise) {
+    if !interpreter::call_soon(raise_pending) {
         // The process is exiting. Dropping an exception may run Python code, so no lock is held for it.
-        let _unheard = std::mem::take(&mut *RAISED.lock());
+        let _discarded = std::mem::take(&mut *RAISED.lock());
     }
 }
 
 /// Called by the main thread, with the GIL.
-extern "C" fn raise(_: *mut c_void) -> c_int {
+extern "C" fn raise_pending(_: *mut c_void) -> c_int {
     let Some(raised) = RAISED.lock().pop() else { return 0 };
     Python::attach(|py| raised.restore(py));
     -1
 }
 
 /// Python's logging, muted during simulations: their nodes log a lot, and none of it is real.
-struct Logging(pyo3_log::Logger);
+struct PythonLogger(pyo3_log::Logger);
 
-impl log::Log for Logging {
+impl log::Log for PythonLogger {
     fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
         metadata.level() <= log::Level::Info && !seeds::is_simulating() && !interpreter::is_too_late()
     }
@@ -115,13 +115,13 @@ impl log::Log for Logging {
             return;
         }
         // A log handler could switch to another greenlet, and must not run on the spare stack.
-        if interpreter::is_pythons() && !has_scheduler() && !stack::is_on_spare() {
-            UNDER_WAY.fetch_add(1, Ordering::SeqCst);
+        if interpreter::is_python_thread() && !has_scheduler() && !stack::is_on_spare() {
+            LOGGING_THREADS.fetch_add(1, Ordering::SeqCst);
             if !interpreter::is_too_late() {
                 self.0.log(record);
                 Python::attach(handle_exception);
             }
-            UNDER_WAY.fetch_sub(1, Ordering::SeqCst);
+            LOGGING_THREADS.fetch_sub(1, Ordering::SeqCst);
         } else {
             enqueue(record);
         }
@@ -139,12 +139,12 @@ fn enqueue(record: &log::Record<'_>) {
         target: record.target().to_owned(),
         text: record.args().to_string(),
     };
-    let mut all = QUEUE.lock();
-    if all.len() == QUEUE_MAX {
-        all.pop_front();
+    let mut queue = QUEUE.lock();
+    if queue.len() == QUEUE_MAX {
+        queue.pop_front();
     }
-    all.push_back(queued);
-    drop(all);
+    queue.push_back(queued);
+    drop(queue);
     interpreter::call_soon(log_queued);
 }
 
@@ -152,8 +152,8 @@ fn enqueue(record: &log::Record<'_>) {
 pub(crate) fn flush_queue() {
     // Do not hold the lock while Python code runs.
     let queued = std::mem::take(&mut *QUEUE.lock());
-    for next in queued {
-        log::log!(target: &next.target, next.level, "{}", next.text);
+    for record in queued {
+        log::log!(target: &record.target, record.level, "{}", record.text);
     }
 }
 

@@ -46,16 +46,16 @@ pub(crate) fn generation() -> u32 {
 pub(crate) fn claim(py: Python<'_>) -> PyResult<()> {
     static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
     const MAIN: i64 = 0;
-    let mark = "distributed_consistent_cache._core";
+    let claim_key = "distributed_consistent_cache._core";
     // Safety: the GIL is held, so an interpreter exists. Its dict is borrowed and outlives this function.
-    #[expect(unsafe_code, reason = "which interpreter it is, is asked in C")]
-    let (number, own) = unsafe {
+    #[expect(unsafe_code, reason = "only the C API identifies the interpreter")]
+    let (number, state_dict) = unsafe {
         let interpreter = ffi::PyInterpreterState_Get();
-        let own = Bound::from_borrowed_ptr_or_opt(py, ffi::PyInterpreterState_GetDict(interpreter));
-        (ffi::PyInterpreterState_GetID(interpreter), own)
+        let state_dict = Bound::from_borrowed_ptr_or_opt(py, ffi::PyInterpreterState_GetDict(interpreter));
+        (ffi::PyInterpreterState_GetID(interpreter), state_dict)
     };
     if number != MAIN {
-        return Err(refused(
+        return Err(import_refused(
             py,
             &format!(
                 "distributed_consistent_cache works in the main interpreter of a process only, and this is number {number}: \
@@ -64,23 +64,23 @@ pub(crate) fn claim(py: Python<'_>) -> PyResult<()> {
             ),
         ));
     }
-    let own = own.ok_or_else(|| PyImportError::new_err("the interpreter has no room for this module"))?;
-    let own = own.cast::<PyDict>()?;
-    if IS_CLAIMED.load(Ordering::Relaxed) && !own.contains(mark)? {
-        return Err(refused(
+    let state_dict = state_dict.ok_or_else(|| PyImportError::new_err("the interpreter has no room for this module"))?;
+    let state_dict = state_dict.cast::<PyDict>()?;
+    if IS_CLAIMED.load(Ordering::Relaxed) && !state_dict.contains(claim_key)? {
+        return Err(import_refused(
             py,
             "distributed_consistent_cache belongs to an interpreter of this process that has ended; it works in the first \
              one only; nothing was imported",
         ));
     }
-    own.set_item(mark, true)?;
+    state_dict.set_item(claim_key, true)?;
     IS_CLAIMED.store(true, Ordering::Relaxed);
     Ok(())
 }
 
 /// An import error that still lets the package import. Any use of the package then raises it.
-fn refused(py: Python<'_>, why: &str) -> PyErr {
-    let error = PyImportError::new_err(why.to_owned());
+fn import_refused(py: Python<'_>, message: &str) -> PyErr {
+    let error = PyImportError::new_err(message.to_owned());
     // Without this attribute the package's import fails.
     let _ = error.value(py).setattr("is_refused", true);
     error
@@ -90,13 +90,13 @@ fn refused(py: Python<'_>, why: &str) -> PyErr {
 struct ModuleState;
 
 impl Forked for ModuleState {
-    fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        each(raw(&LIVE_CACHES));
-        logging::locks(each);
+    fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
+        visit(raw(&LIVE_CACHES));
+        logging::locks(visit);
     }
 
-    fn in_child(&self, is_whole: bool, _: &OnlyThread) {
-        logging::in_child(is_whole);
+    fn in_child(&self, is_consistent: bool, _: &OnlyThread) {
+        logging::in_child(is_consistent);
     }
 }
 
@@ -117,15 +117,19 @@ pub(crate) fn watch(py: Python<'_>) -> PyResult<()> {
     Ok(())
 }
 
+fn live_caches() -> Vec<Arc<Background>> {
+    LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect()
+}
+
 /// Retries the pending invalidations of all caches, for a few seconds at most.
 #[pyfunction(name = "_deliver_pending")]
 pub(crate) fn deliver_pending(py: Python<'_>) {
-    let background: Vec<_> = LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect();
+    let caches = live_caches();
     py.without_gil(|| {
-        let mut began_us = None;
-        for one in background.iter().filter(|one| !one.is_lost()) {
-            if let Engine::Servers(servers) = &one.engine {
-                servers.deliver_pending(*began_us.get_or_insert_with(|| servers.now_us()));
+        let mut started_us = None;
+        for cache in caches.iter().filter(|cache| !cache.is_lost()) {
+            if let Engine::Servers(servers) = &cache.engine {
+                servers.deliver_pending(*started_us.get_or_insert_with(|| servers.now_us()));
             }
         }
     });
@@ -137,22 +141,22 @@ pub(crate) fn deliver_pending(py: Python<'_>) {
 #[pyfunction]
 fn at_exit(py: Python<'_>) {
     deliver_pending(py);
-    interpreter::begin_to_end();
-    let background: Vec<_> = LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect();
+    interpreter::begin_shutdown();
+    let caches = live_caches();
     py.without_gil(|| {
-        for one in background.iter().filter(|one| !one.is_lost()) {
-            if let Engine::Servers(servers) = &one.engine {
+        for cache in caches.iter().filter(|cache| !cache.is_lost()) {
+            if let Engine::Servers(servers) = &cache.engine {
                 servers.publish_last();
             }
         }
-        let began = Instant::now();
-        let is_behind = || {
-            logging::is_under_way()
-                || background
+        let started_at = Instant::now();
+        let has_undelivered = || {
+            logging::is_in_progress()
+                || caches
                     .iter()
-                    .any(|one| one.listeners.is_behind(one.engine.store().events()))
+                    .any(|cache| cache.listeners.has_undelivered(cache.engine.store().events()))
         };
-        while began.elapsed() < EXIT_TIMEOUT && is_behind() {
+        while started_at.elapsed() < EXIT_TIMEOUT && has_undelivered() {
             std::thread::sleep(Duration::from_millis(1));
         }
     });
@@ -188,17 +192,17 @@ impl Background {
         });
         let weak: Weak<Self> = Arc::downgrade(&background);
         {
-            let mut all = LIVE_CACHES.lock();
-            all.retain(|background| background.strong_count() > 0);
-            all.push(Weak::clone(&weak));
+            let mut caches = LIVE_CACHES.lock();
+            caches.retain(|background| background.strong_count() > 0);
+            caches.push(Weak::clone(&weak));
         }
         fork::register(weak);
-        background.begin();
+        background.start_threads();
         background
     }
 
     /// Starts the background threads.
-    fn begin(&self) {
+    fn start_threads(&self) {
         let cluster = match &self.engine {
             Engine::Nodes(cluster) => cluster,
             Engine::Servers(servers) => return servers.start(),
@@ -212,15 +216,17 @@ impl Background {
 
     /// Restarts the background threads after a fork. Returns false if the cache is unusable.
     #[cold]
-    pub(crate) fn begin_anew(&self, py: Python<'_>) -> bool {
+    pub(crate) fn restart_after_fork(&self, py: Python<'_>) -> bool {
         if self.is_lost() {
             return false;
         }
-        let here = generation();
-        if self.thread_generation.swap(here, Ordering::Relaxed) != here && !self.engine.store().is_closed() {
-            self.begin();
-            self.listeners.begin_anew(py, &self.engine);
-            self.credentials.get().inspect(|refresher| refresher.restart(py));
+        let current = generation();
+        if self.thread_generation.swap(current, Ordering::Relaxed) != current && !self.engine.store().is_closed() {
+            self.start_threads();
+            self.listeners.restart_after_fork(py, &self.engine);
+            if let Some(refresher) = self.credentials.get() {
+                refresher.restart(py);
+            }
         }
         true
     }
@@ -232,28 +238,30 @@ impl Background {
 }
 
 impl Forked for Background {
-    fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
+    fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
         match &self.engine {
-            Engine::Nodes(cluster) => cluster.locks(each),
-            Engine::Servers(servers) => servers.locks(each),
+            Engine::Nodes(cluster) => cluster.locks(visit),
+            Engine::Servers(servers) => servers.locks(visit),
         }
-        self.codec.locks(each);
-        self.listeners.locks(each);
-        self.hot.locks(each);
-        each(raw(&self.restored));
+        self.codec.locks(visit);
+        self.listeners.locks(visit);
+        self.hot.locks(visit);
+        visit(raw(&self.restored));
     }
 
-    fn in_child(&self, is_whole: bool, alone: &OnlyThread) {
-        if !is_whole {
+    fn in_child(&self, is_consistent: bool, only_thread: &OnlyThread) {
+        if !is_consistent {
             self.is_lost.store(true, Ordering::Relaxed);
             return;
         }
         match &self.engine {
-            Engine::Nodes(cluster) => cluster.in_child(alone),
-            Engine::Servers(servers) => servers.in_child(alone),
+            Engine::Nodes(cluster) => cluster.in_child(only_thread),
+            Engine::Servers(servers) => servers.in_child(only_thread),
         }
-        self.codec.in_child(alone);
+        self.codec.in_child(only_thread);
         self.listeners.in_child();
-        self.credentials.get().inspect(|refresher| refresher.in_child());
+        if let Some(refresher) = self.credentials.get() {
+            refresher.in_child();
+        }
     }
 }

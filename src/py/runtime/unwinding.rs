@@ -3,7 +3,7 @@
 //! Up to 3.13, Python ends a daemon thread that asks for the GIL during shutdown by unwinding its stack. Unwinding
 //! through pyo3's calls aborts the process. Here the thread parks for ever instead, as it does from 3.14 on.
 
-#![expect(unsafe_code, reason = "Python's functions, with the word that they may unwind")]
+#![expect(unsafe_code, reason = "declares Python's functions as able to unwind")]
 
 use std::ffi::{CStr, c_char, c_int};
 use std::hint::black_box;
@@ -30,7 +30,7 @@ type CallResult<'py> = PyResult<Bound<'py, PyAny>>;
 
 /// Makes a call. If the thread is unwound inside it, it parks here for ever.
 #[inline(always)]
-fn guarded<R>(call: impl FnOnce() -> R) -> R {
+fn park_on_unwind<R>(call: impl FnOnce() -> R) -> R {
     struct ParkOnUnwind;
     impl Drop for ParkOnUnwind {
         fn drop(&mut self) {
@@ -79,7 +79,9 @@ impl<'py> Run<'py> for Bound<'py, PyAny> {
         let kwargs = kwargs.map_or(null_mut(), Bound::as_ptr);
         let call = black_box(PyObject_Call as Fn3<_, _, _, _>);
         // Safety: a tuple, and a dict or null, all alive. The result is a new reference, or null with an exception set.
-        unsafe { Bound::from_owned_ptr_or_err(self.py(), guarded(|| call(self.as_ptr(), args.as_ptr(), kwargs))) }
+        unsafe {
+            Bound::from_owned_ptr_or_err(self.py(), park_on_unwind(|| call(self.as_ptr(), args.as_ptr(), kwargs)))
+        }
     }
 
     fn run_method(&self, name: &str, args: impl IntoPyObject<'py, Target = PyTuple>) -> CallResult<'py> {
@@ -89,7 +91,7 @@ impl<'py> Run<'py> for Bound<'py, PyAny> {
     fn iterate(&self) -> PyResult<Items<'py>> {
         let iter = black_box(PyObject_GetIter as Fn1<_, _>);
         // Safety: `self` is alive. The result is a new reference, or null with an exception set.
-        let iterator = unsafe { Bound::from_owned_ptr_or_err(self.py(), guarded(|| iter(self.as_ptr()))) }?;
+        let iterator = unsafe { Bound::from_owned_ptr_or_err(self.py(), park_on_unwind(|| iter(self.as_ptr()))) }?;
         Ok(Items(iterator.cast_into()?))
     }
 
@@ -116,7 +118,7 @@ pub(crate) fn next<'py>(iterator: &Bound<'py, PyIterator>) -> Option<CallResult<
     let next = black_box(PyIter_Next as Fn1<_, _>);
     // Safety: the iterator is alive. The result is a new reference, or null with an exception set unless it is
     // exhausted.
-    let item = unsafe { Bound::from_owned_ptr_or_opt(py, guarded(|| next(iterator.as_ptr()))) };
+    let item = unsafe { Bound::from_owned_ptr_or_opt(py, park_on_unwind(|| next(iterator.as_ptr()))) };
     item.map(Ok).or_else(|| PyErr::take(py).map(Err))
 }
 
@@ -128,7 +130,7 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &[*mut PyObject
     // Safety: callable and argument are alive, the list ends with a null pointer, and the result is a new reference or
     // null with an exception set.
     unsafe {
-        let result = guarded(|| PyObject_CallFunctionObjArgs(callable.as_ptr(), first, nothing));
+        let result = park_on_unwind(|| PyObject_CallFunctionObjArgs(callable.as_ptr(), first, nothing));
         Bound::from_owned_ptr_or_err(callable.py(), result)
     }
 }
@@ -137,7 +139,7 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &[*mut PyObject
 pub(crate) fn warn(class: &Bound<'_, PyAny>, text: &CStr) -> PyResult<()> {
     let warn = black_box(PyErr_WarnEx as Fn3<_, _, Py_ssize_t, _>);
     // Safety: both are alive, and the text is NUL-terminated. A negative status means that an exception is set.
-    let status = unsafe { guarded(|| warn(class.as_ptr(), text.as_ptr(), 1)) };
+    let status = unsafe { park_on_unwind(|| warn(class.as_ptr(), text.as_ptr(), 1)) };
     if status < 0 {
         Err(PyErr::fetch(class.py()))
     } else {

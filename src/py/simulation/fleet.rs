@@ -1,7 +1,5 @@
-//! ```text
-//!   [(at, what, ..), ..] -> steps -> servers and clients in virtual time: without the GIL -> what became of everything
-//! ```
-//! A user's fault-injection scenario for a fleet. It is passed as data, like a scenario for in-process nodes.
+//! Runs a user's fault-injection scenario on a simulated fleet, in virtual time and without the GIL. Its steps are
+//! passed as data, like those of a scenario for in-process nodes.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -11,10 +9,12 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString, PyTuple};
 
 use super::report::ScenarioReport;
-use super::scenario::{AFTERWARDS_US, SECONDS_MAX, SIGNALS_EVERY, lives, microseconds, no_step, permille};
-use super::seeds::{self, Violation, quietly, seconds};
+use super::scenario::{
+    SECONDS_MAX, SIGNAL_CHECK_INTERVAL, invalid_step, microseconds, parse_rows, parse_ttl, parse_until, permille,
+};
+use super::seeds::{self, Violation, seconds, without_logging};
 use crate::arguments::convert;
-use crate::arguments::repr::shown;
+
 use crate::errors::raise;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
@@ -25,13 +25,13 @@ use dcc_simulation::servers::fleet::{self, Comeback, Fault};
 /// The most servers, with those that join, and the most clients.
 const SERVERS_MAX: u64 = 16;
 
-/// The fleet begins, and every client knows it, before the first step.
-const BEGIN_US: u64 = 3_000_000;
+/// The time before the first step, in which the fleet starts and every client discovers it.
+const WARM_UP_US: u64 = 3_000_000;
 
-/// Signals are looked for after so much virtual time.
+/// The virtual time between two checks for signals.
 const SLICE_US: u64 = 100_000;
 
-/// A server keeps so many hints for another.
+/// The most hints that a server keeps for another.
 const HINTS_MAX: u64 = 10_000;
 
 /// A call of a client, or a fault.
@@ -79,9 +79,9 @@ pub(crate) fn run_fleet_scenario(
     until: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<ScenarioReport> {
     let seed = seed.map_or(Ok(0), |given| seeds::seed("seed", given))?;
-    let count = |argument, given: Option<&Bound<'_, PyAny>>, default: u64, most: u64| {
+    let count = |argument, given: Option<&Bound<'_, PyAny>>, default: u64, max: u64| {
         given.map_or(Ok(default), |given| {
-            convert::whole(argument, given, 1..=most, &format!("from 1 to {most}"))
+            convert::whole(argument, given, 1..=max, &format!("from 1 to {max}"))
         })
     };
     let servers = count("servers", servers, 3, SERVERS_MAX)?;
@@ -90,14 +90,7 @@ pub(crate) fn run_fleet_scenario(
     let lost_permille = permille("loss", loss)?;
     let steps = parse(steps, servers, clients)?;
     let last_us = steps.iter().map(|(at_us, _)| *at_us).max().unwrap_or(0);
-    let until_us = match until {
-        None => last_us + AFTERWARDS_US,
-        Some(given) => {
-            let least = seconds(last_us);
-            let expected = format!("from {least} seconds, the time of the last step, to {SECONDS_MAX}");
-            microseconds(convert::real("until", given, least..=SECONDS_MAX, &expected)?)
-        }
-    };
+    let until_us = parse_until(until, last_us)?;
     let servers = servers as usize;
     let clients = clients as usize;
     let scenario = Scenario {
@@ -109,7 +102,7 @@ pub(crate) fn run_fleet_scenario(
         steps,
         until_us,
     };
-    py.without_gil(|| quietly(|| ScenarioReport::or_panic(seed, || scenario.run())))
+    py.without_gil(|| without_logging(|| ScenarioReport::or_panic(seed, || scenario.run())))
 }
 
 impl Scenario {
@@ -118,91 +111,83 @@ impl Scenario {
         let skews = vec![0; self.clients];
         let mut world =
             fleet::Scenario::new(self.seed, self.servers, self.replicas, &skews, HINTS_MAX).map_err(raise)?;
-        world.run_until(BEGIN_US);
+        world.run_until(WARM_UP_US);
         world.lose_messages(self.lost_permille, 0);
         for (at_us, step) in &self.steps {
             match step {
-                Step::Call(client, call) => world.call(BEGIN_US + at_us, *client, call.clone()),
-                Step::Fault(fault) => world.fault(BEGIN_US + at_us, *fault),
+                Step::Call(client, call) => world.call(WARM_UP_US + at_us, *client, call.clone()),
+                Step::Fault(fault) => world.fault(WARM_UP_US + at_us, *fault),
             }
         }
-        let mut heard = Instant::now();
+        let mut signals_checked_at = Instant::now();
         let mut now_us = 0;
         while now_us < self.until_us {
             now_us = self.until_us.min(now_us + SLICE_US);
-            world.run_until(BEGIN_US + now_us);
-            if heard.elapsed() > SIGNALS_EVERY {
+            world.run_until(WARM_UP_US + now_us);
+            if signals_checked_at.elapsed() > SIGNAL_CHECK_INTERVAL {
                 Python::attach(|py| py.check_signals())?;
-                heard = Instant::now();
+                signals_checked_at = Instant::now();
             }
         }
-        let ended = world.settle();
-        let seconds = seconds(world.now_us().saturating_sub(BEGIN_US));
-        Ok(match ended {
+        let result = world.settle();
+        let seconds = seconds(world.now_us().saturating_sub(WARM_UP_US));
+        Ok(match result {
             Ok(counts) => ScenarioReport::new(seconds, counts, world.values(&self.keys())),
             Err(violation) => {
-                let at_us = violation.at_us.saturating_sub(BEGIN_US);
+                let at_us = violation.at_us.saturating_sub(WARM_UP_US);
                 let violation = dcc_simulation::Violation { at_us, ..violation };
-                ScenarioReport::broken(seconds, Violation::new(self.seed, violation))
+                ScenarioReport::violated(seconds, Violation::new(self.seed, violation))
             }
         })
     }
 
     /// The keys that it names.
     fn keys(&self) -> BTreeSet<String> {
-        let of = |step: &(u64, Step)| match &step.1 {
+        let written_key = |step: &(u64, Step)| match &step.1 {
             Step::Call(_, Call::Put { key, .. } | Call::Remove { key, .. }) => String::from_utf8(key.clone()).ok(),
             _ => None,
         };
-        self.steps.iter().filter_map(of).collect()
+        self.steps.iter().filter_map(written_key).collect()
     }
 }
 
-/// Steps as Python gives them. What is wrong in one is raised with a note that says in which.
+/// Parses the steps. An error gets a note that names its step.
 fn parse(steps: &Bound<'_, PyAny>, servers: u64, clients: u64) -> PyResult<Vec<(u64, Step)>> {
     convert::check_iterable("steps", "an iterable of steps", steps)?;
     let rows = steps.iterate()?.collect::<PyResult<Vec<_>>>()?;
     let is_join = |row: &&Bound<'_, PyAny>| row.get_item(1).is_ok_and(|kind| kind.eq("add").unwrap_or(false));
-    let numbers = Numbers {
+    let parser = StepParser {
         servers: servers + rows.iter().filter(is_join).count() as u64,
         clients,
     };
-    if numbers.servers > SERVERS_MAX {
+    if parser.servers > SERVERS_MAX {
         let message = format!(
             "steps add servers until there are {}, above {SERVERS_MAX}; nothing was done",
-            numbers.servers
+            parser.servers
         );
         return Err(PyValueError::new_err(message));
     }
-    let one = |(number, row): (usize, &Bound<'_, PyAny>)| {
-        numbers.step(row).inspect_err(|error| {
-            // Without its note the error is still the error.
-            let _ = error
-                .value(steps.py())
-                .run_method("add_note", (format!("in step {number}, {}", shown(row)),));
-        })
-    };
-    rows.iter().enumerate().map(one).collect()
+    parse_rows(&rows, |row| parser.step(row))
 }
 
-/// What numbers servers and clients can have.
-struct Numbers {
+/// Parses steps, given how many servers and clients they may name.
+struct StepParser {
     servers: u64,
     clients: u64,
 }
 
-impl Numbers {
+impl StepParser {
     fn step(&self, row: &Bound<'_, PyAny>) -> PyResult<(u64, Step)> {
         let Ok(row) = row.cast::<PyTuple>() else {
             return Err(convert::wrong_type("a step", "tuple", row));
         };
         let parts: Vec<_> = row.iter().collect();
         let [at, kind, arguments @ ..] = parts.as_slice() else {
-            return Err(no_step());
+            return Err(invalid_step());
         };
         let at = convert::real("at", at, 0.0..=SECONDS_MAX, &format!("from 0 to {SECONDS_MAX} seconds"))?;
         let Ok(kind) = kind.cast::<PyString>() else {
-            return Err(no_step());
+            return Err(invalid_step());
         };
         let kind = kind.to_string_lossy();
         let step = match self.call(&kind, arguments)? {
@@ -212,7 +197,7 @@ impl Numbers {
         Ok((microseconds(at), step))
     }
 
-    /// What a client does.
+    /// Parses a client's call. Returns `None` for another kind of step.
     fn call(&self, kind: &str, arguments: &[Bound<'_, PyAny>]) -> PyResult<Option<(usize, Call)>> {
         let key = |key: &Bound<'_, PyAny>| convert::key(key).map(|key| key.bytes().to_vec());
         let timestamp = |given: &Bound<'_, PyAny>| {
@@ -222,9 +207,9 @@ impl Numbers {
                 convert::timestamp(given).map(|timestamp| Some(timestamp.get()))
             }
         };
-        let ttl = |given| lives(given).map(|ttl| ttl.map(|ttl| ttl.as_millis() as u64));
+        let ttl = |given| parse_ttl(given).map(|ttl| ttl.map(|ttl| ttl.as_millis() as u64));
         let (client, call) = match (kind, arguments) {
-            ("put", [client, name, value, time, left]) => {
+            ("put", [client, name, value, time, seconds]) => {
                 let Ok(value) = value.cast::<PyBytes>() else {
                     return Err(convert::wrong_type("value", "bytes", value));
                 };
@@ -232,7 +217,7 @@ impl Numbers {
                 let key = key(name)?;
                 let value = Some(value.as_bytes().to_vec());
                 let timestamp = timestamp(time)?;
-                let ttl_ms = ttl(left)?;
+                let ttl_ms = ttl(seconds)?;
                 (
                     client,
                     Call::Put {
@@ -244,11 +229,11 @@ impl Numbers {
                     },
                 )
             }
-            ("touch", [client, name, left]) => (
+            ("touch", [client, name, seconds]) => (
                 client,
                 Call::Touch {
                     key: key(name)?,
-                    ttl_ms: ttl(left)?,
+                    ttl_ms: ttl(seconds)?,
                 },
             ),
             ("remove", [client, name, time]) => (
@@ -271,43 +256,43 @@ impl Numbers {
             convert::real(argument, given, 0.0..=SECONDS_MAX, &expected).map(microseconds)
         };
         Ok(match (kind, arguments) {
-            ("stop", [at]) => Fault::Stop(server(at)?),
-            ("start", [at, memory]) => Fault::Start(server(at)?, comeback(memory)?),
-            ("save", [at]) => Fault::Save(server(at)?),
-            ("evict", [at, keys]) => Fault::Evict(
-                server(at)?,
+            ("stop", [id]) => Fault::Stop(server(id)?),
+            ("start", [id, memory]) => Fault::Start(server(id)?, parse_restart_data(memory)?),
+            ("save", [id]) => Fault::Save(server(id)?),
+            ("evict", [id, keys]) => Fault::Evict(
+                server(id)?,
                 convert::whole("keys", keys, 1..=255, "from 1 to 255")? as u8,
             ),
-            ("flush", [at]) => Fault::Flush(server(at)?),
-            ("fill", [at]) => Fault::Full(server(at)?, true),
-            ("make_room", [at]) => Fault::Full(server(at)?, false),
-            ("slow", [at, by]) => Fault::Slow(server(at)?, time("by", by)?),
-            ("cut", [client, at]) => Fault::Partition(self.client(client)?, server(at)?, true),
-            ("heal", [client, at]) => Fault::Partition(self.client(client)?, server(at)?, false),
+            ("flush", [id]) => Fault::Flush(server(id)?),
+            ("fill", [id]) => Fault::Full(server(id)?, true),
+            ("make_room", [id]) => Fault::Full(server(id)?, false),
+            ("slow", [id, by]) => Fault::Slow(server(id)?, time("by", by)?),
+            ("cut", [client, id]) => Fault::Partition(self.client(client)?, server(id)?, true),
+            ("heal", [client, id]) => Fault::Partition(self.client(client)?, server(id)?, false),
             ("add", [client]) => Fault::Join(self.client(client)?),
-            ("remove_server", [client, at]) => Fault::Dismiss(self.client(client)?, server(at)?),
+            ("remove_server", [client, id]) => Fault::Dismiss(self.client(client)?, server(id)?),
             ("kill", [client]) => Fault::Die(self.client(client)?),
             ("freeze", [client, seconds]) => Fault::Freeze(self.client(client)?, time("seconds", seconds)?),
-            _ => return Err(no_step()),
+            _ => return Err(invalid_step()),
         })
     }
 
     fn server(&self, given: &Bound<'_, PyAny>) -> PyResult<usize> {
-        number("server", given, self.servers)
+        parse_index("server", given, self.servers)
     }
 
     fn client(&self, given: &Bound<'_, PyAny>) -> PyResult<usize> {
-        number("client", given, self.clients)
+        parse_index("client", given, self.clients)
     }
 }
 
-/// One of so many, counted from 0.
-fn number(argument: &str, given: &Bound<'_, PyAny>, count: u64) -> PyResult<usize> {
+/// Parses an index below `count`.
+fn parse_index(argument: &str, given: &Bound<'_, PyAny>, count: u64) -> PyResult<usize> {
     let last = count - 1;
     Ok(convert::whole(argument, given, 0..=last, &format!("from 0 to {last}"))? as usize)
 }
 
-fn comeback(memory: &Bound<'_, PyAny>) -> PyResult<Comeback> {
+fn parse_restart_data(memory: &Bound<'_, PyAny>) -> PyResult<Comeback> {
     let expected = "\"kept\", \"saved\" or \"lost\"";
     let Ok(text) = memory.cast::<PyString>() else {
         return Err(convert::wrong_type("memory", "str", memory));

@@ -1,4 +1,4 @@
-//! What became of a user's own scenario, as Python sees it.
+//! The result of a user's scenario, as a Python object.
 
 use super::seeds::Violation;
 use dcc_simulation::Counts;
@@ -48,8 +48,8 @@ pub(crate) struct ScenarioReport {
 }
 
 impl ScenarioReport {
-    /// It ended at this time with a broken promise.
-    pub(super) fn broken(seconds: f64, violation: Violation) -> Self {
+    /// The report of a run that ended at this time with an invariant violation.
+    pub(super) fn violated(seconds: f64, violation: Violation) -> Self {
         Self {
             seconds,
             violation: Some(violation),
@@ -57,10 +57,10 @@ impl ScenarioReport {
         }
     }
 
-    /// What a run says; an assertion that fails in it is a broken promise like any other.
+    /// Returns the report of `run`. A panic in it counts as an invariant violation.
     pub(super) fn or_panic(seed: u64, run: impl FnOnce() -> PyResult<Self>) -> PyResult<Self> {
-        let broken = |violation| Ok(Self::broken(0.0, Violation::new(seed, violation)));
-        dcc_simulation::Violation::or_panic(run).unwrap_or_else(broken)
+        let on_panic = |violation| Ok(Self::violated(0.0, Violation::new(seed, violation)));
+        dcc_simulation::Violation::or_panic(run).unwrap_or_else(on_panic)
     }
 
     pub(super) const fn new(seconds: f64, counts: Counts, values: BTreeMap<String, (Vec<u8>, u64)>) -> Self {

@@ -1,7 +1,5 @@
-//! ```text
-//!   [(at, what, ..), ..] -> steps, owned -> a world that borrows them: without the GIL -> what became of everything
-//! ```
-//! A user's own scenario. It comes as data, so that it can be written down, made by a program, and run again.
+//! Runs a user's scenario on simulated nodes, without the GIL. Its steps are data, so that they can be saved, generated
+//! and replayed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,7 +9,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString, PyTuple};
 
 use super::report::ScenarioReport;
-use super::seeds::{self, NODES_MAX, Violation, quietly, seconds};
+use super::seeds::{self, NODES_MAX, Violation, seconds, without_logging};
 use crate::arguments::convert;
 use crate::arguments::repr::shown;
 use crate::errors::raise;
@@ -27,19 +25,19 @@ use dcc_embedded::runtime::Wait;
 use dcc_embedded::runtime::simulated::Weather;
 use dcc_simulation::{Fault, Operation, World};
 
-/// A day: a scenario's last step is not later.
+/// The latest time of a step: one day.
 pub(super) const SECONDS_MAX: f64 = 86_400.0;
 
-/// The world goes on for so long after the last step, unless told otherwise: two timeouts of a call.
-pub(super) const AFTERWARDS_US: u64 = 1_000_000;
+/// How long a run continues after its last step by default: two call timeouts.
+const DEFAULT_TAIL_US: u64 = 1_000_000;
 
-/// How much virtual time passes between two looks at the clock.
+/// The virtual time between two readings of the real clock.
 const SLICE_US: u64 = 10_000;
 
-/// How often signals are looked for: as long as a person waits for Ctrl-C without noticing.
-pub(super) const SIGNALS_EVERY: Duration = Duration::from_millis(50);
+/// How often signals are checked. A user does not notice this delay after Ctrl-C.
+pub(super) const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What is to happen at some time.
+/// A call of a client, or a fault.
 enum Step {
     Call { home: NodeId, key: String, action: Action },
     Fault(Fault),
@@ -83,7 +81,7 @@ impl Step {
 struct Scenario {
     seed: u64,
     config: Config,
-    weather: Weather,
+    network_faults: Weather,
     gossip_us: u64,
     steps: Vec<(u64, Step)>,
     until_us: u64,
@@ -133,8 +131,10 @@ pub(crate) fn run_scenario(
     broken: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<ScenarioReport> {
     let seed = seed.map_or(Ok(0), |given| seeds::seed("seed", given))?;
-    let of_nodes = format!("from 1 to {NODES_MAX}");
-    let nodes = nodes.map_or(Ok(3), |given| convert::whole("nodes", given, 1..=NODES_MAX, &of_nodes))? as usize;
+    let nodes_range = format!("from 1 to {NODES_MAX}");
+    let nodes = nodes.map_or(Ok(3), |given| {
+        convert::whole("nodes", given, 1..=NODES_MAX, &nodes_range)
+    })? as usize;
     let replicas = replicas
         .map(|given| convert::count("replicas", given, &format!("from 1 to {nodes}")))
         .transpose()?;
@@ -160,23 +160,16 @@ pub(crate) fn run_scenario(
     let delay = delay.map_or(Ok(0.01), |given| {
         convert::real("delay", given, 0.0..=60.0, "from 0 to 60 seconds")
     })?;
-    let weather = Weather {
+    let network_faults = Weather {
         delay_us_max: microseconds(delay),
         lost_permille: permille("loss", loss)?,
         twice_permille: permille("duplication", duplication)?,
         late_permille: permille("lateness", lateness)?,
     };
-    let (steps, numbers) = parse(steps, nodes)?;
+    let (steps, parser) = parse(steps, nodes)?;
     let last_us = steps.iter().map(|(at_us, _)| *at_us).max().unwrap_or(0);
-    let until_us = match until {
-        None => last_us + AFTERWARDS_US,
-        Some(given) => {
-            let least = seconds(last_us);
-            let expected = format!("from {least} seconds, the time of the last step, to {SECONDS_MAX}");
-            microseconds(convert::real("until", given, least..=SECONDS_MAX, &expected)?)
-        }
-    };
-    let broken = broken.map_or(Ok(0), |given| numbers.side("broken", given))?;
+    let until_us = parse_until(until, last_us)?;
+    let broken = broken.map_or(Ok(0), |given| parser.node_mask("broken", given))?;
     if (0..nodes).all(|node| broken >> node & 1 == 1) {
         return Err(PyValueError::new_err(
             "broken has every node, but one must come back; nothing was done",
@@ -185,37 +178,37 @@ pub(crate) fn run_scenario(
     let scenario = Scenario {
         seed,
         config,
-        weather,
+        network_faults,
         gossip_us,
         steps,
         until_us,
         broken,
     };
-    py.without_gil(|| quietly(|| ScenarioReport::or_panic(seed, || scenario.run())))
+    py.without_gil(|| without_logging(|| ScenarioReport::or_panic(seed, || scenario.run())))
 }
 
 impl Scenario {
     /// Runs it, and ends early only when a signal does.
     fn run(&self) -> PyResult<ScenarioReport> {
-        let mut world = World::new(self.seed, self.config.clone(), self.weather, self.gossip_us);
+        let mut world = World::new(self.seed, self.config.clone(), self.network_faults, self.gossip_us);
         for (at_us, step) in &self.steps {
             step.add_to(&mut world, *at_us);
         }
-        let mut heard = Instant::now();
+        let mut signals_checked_at = Instant::now();
         let mut now_us = 0;
         while now_us < self.until_us {
             now_us = self.until_us.min(now_us + SLICE_US);
             world.run_until(now_us);
-            if heard.elapsed() > SIGNALS_EVERY {
+            if signals_checked_at.elapsed() > SIGNAL_CHECK_INTERVAL {
                 Python::attach(|py| py.check_signals())?;
-                heard = Instant::now();
+                signals_checked_at = Instant::now();
             }
         }
         let result = world.settle(|node| self.broken >> node & 1 == 1);
         let seconds = seconds(world.now_us());
         match result {
             Ok(counts) => Ok(ScenarioReport::new(seconds, counts, self.values(&world))),
-            Err(violation) => Ok(ScenarioReport::broken(seconds, Violation::new(self.seed, violation))),
+            Err(violation) => Ok(ScenarioReport::violated(seconds, Violation::new(self.seed, violation))),
         }
     }
 
@@ -243,42 +236,64 @@ impl Scenario {
     }
 }
 
-/// Steps as Python gives them, and the nodes that they may name. What is wrong in one is raised with a note that says
-/// in which.
-fn parse(steps: &Bound<'_, PyAny>, nodes: usize) -> PyResult<(Vec<(u64, Step)>, Numbers)> {
+/// Parses the steps, and returns the parser, which knows the valid node ids. An error gets a note that names its step.
+fn parse(steps: &Bound<'_, PyAny>, nodes: usize) -> PyResult<(Vec<(u64, Step)>, StepParser)> {
     convert::check_iterable("steps", "an iterable of steps", steps)?;
     let rows = steps.iterate()?.collect::<PyResult<Vec<_>>>()?;
     let is_join = |row: &&Bound<'_, PyAny>| row.get_item(1).is_ok_and(|kind| kind.eq("join").unwrap_or(false));
-    let numbers = Numbers {
+    let parser = StepParser {
         nodes,
         joins: rows.iter().filter(is_join).count(),
     };
-    if numbers.all() > usize::from(ids::NODES_MAX) {
-        let joins = numbers.joins;
-        let most = usize::from(ids::NODES_MAX) - nodes;
-        let message = format!("steps have {joins} nodes join, but at most {most} may; nothing was done");
+    if parser.node_count() > usize::from(ids::NODES_MAX) {
+        let joins = parser.joins;
+        let max = usize::from(ids::NODES_MAX) - nodes;
+        let message = format!("steps have {joins} nodes join, but at most {max} may; nothing was done");
         return Err(PyValueError::new_err(message));
     }
-    let one = |(number, row): (usize, &Bound<'_, PyAny>)| {
-        numbers.step(row).inspect_err(|error| {
-            // Without its note the error is still the error.
-            let _ = error
-                .value(steps.py())
-                .run_method("add_note", (format!("in step {number}, {}", shown(row)),));
-        })
-    };
-    let steps = rows.iter().enumerate().map(one).collect::<PyResult<Vec<_>>>()?;
-    Ok((steps, numbers))
+    let steps = parse_rows(&rows, |row| parser.step(row))?;
+    Ok((steps, parser))
 }
 
-/// What numbers nodes can have: those of the start, and of those that join later.
-struct Numbers {
+/// Parses each row. An error gets a note that names its step.
+pub(super) fn parse_rows<T>(
+    rows: &[Bound<'_, PyAny>],
+    parse_row: impl Fn(&Bound<'_, PyAny>) -> PyResult<T>,
+) -> PyResult<Vec<T>> {
+    let mut steps = Vec::new();
+    for (index, row) in rows.iter().enumerate() {
+        match parse_row(row) {
+            Ok(step) => steps.push(step),
+            Err(error) => {
+                let note = format!("in step {index}, {}", shown(row));
+                // If the note cannot be added, the error is raised without it.
+                let _ = error.value(row.py()).run_method("add_note", (note,));
+                return Err(error);
+            }
+        }
+    }
+    Ok(steps)
+}
+
+/// Parses the end of a run whose last step is at `last_us`.
+pub(super) fn parse_until(until: Option<&Bound<'_, PyAny>>, last_us: u64) -> PyResult<u64> {
+    let Some(until) = until else {
+        return Ok(last_us + DEFAULT_TAIL_US);
+    };
+
+    let earliest = seconds(last_us);
+    let expected = format!("from {earliest} seconds, the time of the last step, to {SECONDS_MAX}");
+    convert::real("until", until, earliest..=SECONDS_MAX, &expected).map(microseconds)
+}
+
+/// Parses steps, which may name the initial nodes and those that join later.
+struct StepParser {
     nodes: usize,
     joins: usize,
 }
 
-impl Numbers {
-    const fn all(&self) -> usize {
+impl StepParser {
+    const fn node_count(&self) -> usize {
         self.nodes + self.joins
     }
 
@@ -288,11 +303,11 @@ impl Numbers {
         };
         let parts: Vec<_> = row.iter().collect();
         let [at, kind, arguments @ ..] = parts.as_slice() else {
-            return Err(no_step());
+            return Err(invalid_step());
         };
         let at = convert::real("at", at, 0.0..=SECONDS_MAX, &format!("from 0 to {SECONDS_MAX} seconds"))?;
         let Ok(kind) = kind.cast::<PyString>() else {
-            return Err(no_step());
+            return Err(invalid_step());
         };
         let node = |given| self.node("node", given);
         let fault = match (&*kind.to_string_lossy(), arguments) {
@@ -302,14 +317,10 @@ impl Numbers {
                 };
                 Value::new(value.as_bytes()).map_err(raise)?;
                 let timestamp = convert::timestamp(timestamp)?.get();
-                return self.call(
-                    at,
-                    home,
-                    key,
-                    Action::Put(value.as_bytes().to_vec(), timestamp, lives(ttl)?),
-                );
+                let put = Action::Put(value.as_bytes().to_vec(), timestamp, parse_ttl(ttl)?);
+                return self.call(at, home, key, put);
             }
-            ("touch", [home, key, ttl]) => return self.call(at, home, key, Action::Touch(lives(ttl)?)),
+            ("touch", [home, key, ttl]) => return self.call(at, home, key, Action::Touch(parse_ttl(ttl)?)),
             ("remove", [home, key, timestamp]) => {
                 let timestamp = convert::timestamp(timestamp)?.get();
                 return self.call(at, home, key, Action::Remove(timestamp));
@@ -345,7 +356,7 @@ impl Numbers {
             }
             ("leave", [given]) => Fault::Leave { node: node(given)? },
             ("dismiss", [given]) => Fault::Dismiss { node: node(given)? },
-            _ => return Err(no_step()),
+            _ => return Err(invalid_step()),
         };
         Ok((microseconds(at), Step::Fault(fault)))
     }
@@ -353,40 +364,35 @@ impl Numbers {
     fn call(&self, at: f64, home: &Bound<'_, PyAny>, key: &Bound<'_, PyAny>, action: Action) -> PyResult<(u64, Step)> {
         let home = self.node("home", home)?;
         convert::key(key)?;
-        Ok((
-            microseconds(at),
-            Step::Call {
-                home,
-                key: key.extract()?,
-                action,
-            },
-        ))
+        let key = key.extract()?;
+        Ok((microseconds(at), Step::Call { home, key, action }))
     }
 
     fn node(&self, argument: &str, node: &Bound<'_, PyAny>) -> PyResult<NodeId> {
-        let last = self.all() - 1;
+        let last = self.node_count() - 1;
         let number = convert::whole(argument, node, 0..=last as u64, &format!("from 0 to {last}"))?;
-        // At most `NODES_MAX` nodes there are.
+        // There are at most `NODES_MAX` nodes.
         Ok(number as NodeId)
     }
 
     /// One bit for each node that is named.
-    fn side(&self, argument: &str, nodes: &Bound<'_, PyAny>) -> PyResult<u128> {
+    fn node_mask(&self, argument: &str, nodes: &Bound<'_, PyAny>) -> PyResult<u128> {
         let Ok(nodes) = nodes.iterate() else {
             return Err(convert::wrong_type(argument, "an iterable of int", nodes));
         };
-        let node =
-            |node: PyResult<Bound<'_, PyAny>>| Ok(1_u128 << self.node(&format!("a node of {argument}"), &node?)?);
-        nodes
-            .map(node)
-            .try_fold(0, |side, node: PyResult<u128>| Ok(side | node?))
+        let name = format!("a node of {argument}");
+        let mut mask = 0;
+        for node in nodes {
+            mask |= 1_u128 << self.node(&name, &node?)?;
+        }
+        Ok(mask)
     }
 
     /// One bit for each node of the first side. The second may be left out; else it has every other node.
     fn sides(&self, side_a: &Bound<'_, PyAny>, side_b: &Bound<'_, PyAny>) -> PyResult<u128> {
-        let a = self.side("side_a", side_a)?;
+        let a = self.node_mask("side_a", side_a)?;
         if !side_b.is_none() {
-            let b = self.side("side_b", side_b)?;
+            let b = self.node_mask("side_b", side_b)?;
             let all = (1_u128 << self.nodes) - 1;
             if a & b != 0 || (a | b) & all != all {
                 let expected = "None, or every node that is not on side_a and no other";
@@ -397,8 +403,8 @@ impl Numbers {
     }
 }
 
-/// How long a value lives: seconds, or `None` for ever.
-pub(super) fn lives(ttl: &Bound<'_, PyAny>) -> PyResult<Option<Duration>> {
+/// Parses a TTL in seconds, or `None` for no expiry.
+pub(super) fn parse_ttl(ttl: &Bound<'_, PyAny>) -> PyResult<Option<Duration>> {
     Ok(match convert::ttl(Some(ttl).filter(|ttl| !ttl.is_none()))? {
         Ttl::For(ttl) => Some(ttl),
         Ttl::OfCache | Ttl::Forever => None,
@@ -406,7 +412,7 @@ pub(super) fn lives(ttl: &Bound<'_, PyAny>) -> PyResult<Option<Duration>> {
 }
 
 #[cold]
-pub(super) fn no_step() -> PyErr {
+pub(super) fn invalid_step() -> PyErr {
     PyTypeError::new_err("a step must be (at, name, ...) as `Scenario` makes them; nothing was done")
 }
 
@@ -417,7 +423,7 @@ pub(super) fn permille(argument: &str, given: Option<&Bound<'_, PyAny>>) -> PyRe
     Ok((share * 1000.0).round() as u64)
 }
 
-/// Seconds, checked to be within their range, as the simulator has them.
+/// Converts validated seconds to the simulator's unit.
 pub(super) fn microseconds(seconds: f64) -> u64 {
     (seconds * 1e6).round() as u64
 }

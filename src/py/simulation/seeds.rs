@@ -1,8 +1,5 @@
-//! ```text
-//!   seeds -> each on a thread of its own, without the GIL -> summed up in the order of seeds
-//!                                                         -> now and then: signals, progress
-//! ```
-//! Runs of the seeded simulator, one for each seed.
+//! Runs the seeded simulators. Each seed runs on its own thread without the GIL, and the results are added up in seed
+//! order. The calling thread checks signals and reports progress meanwhile.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -21,11 +18,11 @@ use dcc_simulation::{Counts, Options};
 /// The most nodes that a simulation begins with.
 pub(crate) const NODES_MAX: u64 = 16;
 
-/// A trial that is told no number of nodes may pick as few: more replicas than these would be too many for some.
-const NODES_LEAST: u64 = 2;
+/// The fewest nodes that a seed picks by default, and so the most replicas that suit every seed.
+const DEFAULT_NODES_MIN: u64 = 2;
 
-/// Progress is told of this many seeds at a time, or less often when they take long.
-const TOLD_AT_ONCE: u64 = 32;
+/// Progress is reported after this many seeds, and also while waiting for slow ones.
+const SEEDS_PER_REPORT: u64 = 32;
 
 /// Runs seeds of the simulator on all cores: clusters of real nodes under fault
 /// injection, with every invariant checked after every event.
@@ -55,13 +52,10 @@ pub(crate) fn simulate(
     replicas: Option<&Bound<'_, PyAny>>,
     progress: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<SimulationReport> {
-    let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
-    let seeds = seeds.map_or(Ok(1000), |given| {
-        convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32")
-    })?;
-    let options = options(nodes, replicas)?;
-    run_seeds(py, first..first + seeds, progress, |seed, is_over| {
-        dcc_simulation::run_until_over(seed, options, is_over)
+    let seeds = parse_seed_range(first_seed, seeds)?;
+    let options = parse_options(nodes, replicas)?;
+    run_seeds(py, seeds, progress, |seed, is_cancelled| {
+        dcc_simulation::run_until_over(seed, options, is_cancelled)
     })
 }
 
@@ -86,14 +80,9 @@ pub(crate) fn simulate_fleet(
     seeds: Option<&Bound<'_, PyAny>>,
     progress: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<SimulationReport> {
-    let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
-    let seeds = seeds.map_or(Ok(1000), |given| {
-        convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32")
-    })?;
-    // A day of a fleet is over within milliseconds.
-    run_seeds(py, first..first + seeds, progress, |seed, _| {
-        fleet::run(seed, Workload::Full)
-    })
+    let seeds = parse_seed_range(first_seed, seeds)?;
+    // A run takes milliseconds, so it need not be cancelled.
+    run_seeds(py, seeds, progress, |seed, _| fleet::run(seed, Workload::Full))
 }
 
 /// Runs seeds of the deployment simulator, on all cores: real clients of a
@@ -117,13 +106,17 @@ pub(crate) fn simulate_deployment(
     seeds: Option<&Bound<'_, PyAny>>,
     progress: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<SimulationReport> {
+    let seeds = parse_seed_range(first_seed, seeds)?;
+    run_seeds(py, seeds, progress, |seed, _| deployment::run(seed, Workload::Full))
+}
+
+fn parse_seed_range(first_seed: Option<&Bound<'_, PyAny>>, seeds: Option<&Bound<'_, PyAny>>) -> PyResult<Range<u64>> {
     let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
-    let seeds = seeds.map_or(Ok(1000), |given| {
-        convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32")
-    })?;
-    run_seeds(py, first..first + seeds, progress, |seed, _| {
-        deployment::run(seed, Workload::Full)
-    })
+    let count = match seeds {
+        Some(seeds) => convert::whole("seeds", seeds, 0..=1 << 32, "from 0 to 2**32")?,
+        None => 1000,
+    };
+    Ok(first..first + count)
 }
 
 /// Runs these seeds on all cores, and sums them up.
@@ -137,23 +130,23 @@ fn run_seeds(
         return Err(convert::wrong_type("progress", "a callable or None", progress));
     }
     let mut report = SimulationReport::default();
-    let mut more = 0;
+    let mut unreported = 0;
     let mut raised = None;
     let progress = progress.map(|progress| progress.clone().unbind());
-    let tell = |py: Python<'_>, more: &mut u64| {
+    let report_progress = |py: Python<'_>, unreported: &mut u64| {
         py.check_signals()?;
-        let more = std::mem::take(more);
-        if let Some(progress) = progress.as_ref().filter(|_| more > 0) {
-            progress.bind(py).run((more,))?;
+        let unreported = std::mem::take(unreported);
+        if let Some(progress) = progress.as_ref().filter(|_| unreported > 0) {
+            progress.bind(py).run((unreported,))?;
         }
         Ok::<(), PyErr>(())
     };
-    // Results come in no order; the report is of the seeds in theirs.
+    // Results arrive in any order, but are added in seed order.
     let mut waiting = BTreeMap::new();
     let mut next = seeds.start;
     // This thread only waits and calls Python code, so it stays on its own stack.
     py.detach(|| {
-        let run = |seed, is_over: &_| (seed, quietly(|| run(seed, is_over)));
+        let run = |seed, is_cancelled: &_| (seed, without_logging(|| run(seed, is_cancelled)));
         workers::each_alone(seeds, run, |result| {
             if let Some((seed, result)) = result {
                 waiting.insert(seed, result);
@@ -161,19 +154,19 @@ fn run_seeds(
                     report.add(next, result);
                     next += 1;
                 }
-                more += 1;
-                if more < TOLD_AT_ONCE {
+                unreported += 1;
+                if unreported < SEEDS_PER_REPORT {
                     return true;
                 }
             }
-            raised = Python::attach(|py| tell(py, &mut more)).err();
+            raised = Python::attach(|py| report_progress(py, &mut unreported)).err();
             raised.is_none()
         });
     });
     if let Some(raised) = raised {
         return Err(raised);
     }
-    tell(py, &mut more)?;
+    report_progress(py, &mut unreported)?;
     Ok(report)
 }
 
@@ -189,12 +182,12 @@ pub(crate) fn shrink(
     replicas: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<Option<Vec<String>>> {
     let seed = self::seed("seed", seed)?;
-    let options = options(nodes, replicas)?;
+    let options = parse_options(nodes, replicas)?;
     let mut shrunken = None;
     let mut raised = None;
     // This thread only waits and calls Python code, so it stays on its own stack.
     py.detach(|| {
-        let run = |seed, is_over: &_| quietly(|| dcc_simulation::shrink(seed, options, is_over));
+        let run = |seed, is_cancelled: &_| without_logging(|| dcc_simulation::shrink(seed, options, is_cancelled));
         workers::each_alone(seed..seed + 1, run, |result| {
             if let Some(result) = result {
                 shrunken = result;
@@ -211,17 +204,17 @@ pub(crate) fn shrink(
 }
 
 thread_local! {
-    /// Whether what this thread does is only simulated.
+    /// Whether this thread is running a simulation.
     static IS_SIMULATING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether what this thread does is only simulated.
+/// Whether this thread is running a simulation.
 pub(crate) fn is_simulating() -> bool {
     IS_SIMULATING.get()
 }
 
-/// Runs a simulation, of which nothing is logged. It must not panic.
-pub(crate) fn quietly<T>(run: impl FnOnce() -> T) -> T {
+/// Runs a simulation with logging muted. It must not panic.
+pub(crate) fn without_logging<T>(run: impl FnOnce() -> T) -> T {
     IS_SIMULATING.set(true);
     let result = run();
     IS_SIMULATING.set(false);
@@ -233,19 +226,19 @@ pub(crate) fn seed(argument: &str, seed: &Bound<'_, PyAny>) -> PyResult<u64> {
     convert::whole(argument, seed, 0..=i64::MAX.cast_unsigned(), "from 0 to 2**63-1")
 }
 
-/// What the caller fixes of every trial.
-fn options(nodes: Option<&Bound<'_, PyAny>>, replicas: Option<&Bound<'_, PyAny>>) -> PyResult<Options> {
-    let of_nodes = format!("from 1 to {NODES_MAX}");
+/// Parses the settings that apply to every seed.
+fn parse_options(nodes: Option<&Bound<'_, PyAny>>, replicas: Option<&Bound<'_, PyAny>>) -> PyResult<Options> {
+    let nodes_range = format!("from 1 to {NODES_MAX}");
     let nodes = nodes
-        .map(|given| convert::whole("nodes", given, 1..=NODES_MAX, &of_nodes))
+        .map(|given| convert::whole("nodes", given, 1..=NODES_MAX, &nodes_range))
         .transpose()?;
-    let (most, why) = match nodes {
+    let (max, reason) = match nodes {
         Some(nodes) => (nodes, ""),
-        None => (NODES_LEAST, ", because some seeds pick 2 nodes by default"),
+        None => (DEFAULT_NODES_MIN, ", because some seeds pick 2 nodes by default"),
     };
-    let of_replicas = format!("from 1 to {most}{why}");
+    let replicas_range = format!("from 1 to {max}{reason}");
     let replicas = replicas
-        .map(|given| convert::whole("replicas", given, 1..=most, &of_replicas))
+        .map(|given| convert::whole("replicas", given, 1..=max, &replicas_range))
         .transpose()?;
     // Both are at most `NODES_MAX`.
     Ok(Options {
@@ -390,7 +383,7 @@ impl SimulationReport {
     }
 }
 
-/// Virtual microseconds as Python has them.
+/// Converts virtual microseconds to seconds.
 pub(crate) const fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }

@@ -1,7 +1,4 @@
-//! ```text
-//!   Cluster::advise  ->  Advice: one SizeAdvice for each size; prints as a table
-//! ```
-//! What other sizes of the cache would have brought, as Python objects.
+//! The result of `Cache.advise`: predicted hit rates at other capacities, as Python objects.
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -98,8 +95,8 @@ impl Advice {
     fn __str__(&self) -> String {
         let mut rows = vec![["size", "bytes", "hit rate"].map(str::to_owned).to_vec()];
         Python::attach(|py| {
-            for size_of in &self.sizes {
-                let SizeAdvice { times, bytes, hit_rate } = *size_of.bind(py).get();
+            for prediction in &self.sizes {
+                let SizeAdvice { times, bytes, hit_rate } = *prediction.bind(py).get();
                 rows.push(vec![
                     format!("{times} x"),
                     size(bytes),
@@ -113,13 +110,13 @@ impl Advice {
             watched,
             ..
         } = self;
-        let few = if *watched < 2000 {
+        let caveat = if *watched < 2000 {
             "; small sample: may be off by over 2 points"
         } else {
             ""
         };
         format!(
-            "{}\n\nmeasured at 1 x: {:.1} % of {} gets; {} calls were sampled{few}",
+            "{}\n\nmeasured at 1 x: {:.1} % of {} gets; {} calls were sampled{caveat}",
             table(&rows),
             100.0 * hit_rate,
             number(*gets),

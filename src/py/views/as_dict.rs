@@ -1,7 +1,4 @@
-//! ```text
-//!   an object of ours, its attributes by name  ->  a dict of plain types
-//! ```
-//! What every `as_dict` does.
+//! The implementation of every `as_dict` method.
 
 use crate::runtime::unwinding::Run;
 use pyo3::IntoPyObjectExt;
@@ -12,22 +9,22 @@ use pyo3::types::{PyDict, PyList};
 pub(crate) fn to_dict<'py>(object: &Bound<'py, PyAny>, names: &[&str]) -> PyResult<Bound<'py, PyDict>> {
     let dict = PyDict::new(object.py());
     for &name in names {
-        dict.set_item(name, plain(object.getattr(name)?)?)?;
+        dict.set_item(name, to_plain(object.getattr(name)?)?)?;
     }
     Ok(dict)
 }
 
-fn plain(value: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyAny>> {
+fn to_plain(value: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyAny>> {
     if let Ok(list) = value.cast::<PyList>() {
-        let items: Vec<_> = list.iter().map(plain).collect::<PyResult<_>>()?;
+        let items: Vec<_> = list.iter().map(to_plain).collect::<PyResult<_>>()?;
         return items.into_bound_py_any(value.py());
     }
     if let Ok(dict) = value.cast::<PyDict>() {
-        let plainer = PyDict::new(value.py());
+        let converted = PyDict::new(value.py());
         for (name, item) in dict.iter() {
-            plainer.set_item(name, plain(item)?)?;
+            converted.set_item(name, to_plain(item)?)?;
         }
-        return Ok(plainer.into_any());
+        return Ok(converted.into_any());
     }
     if value.hasattr("as_dict")? {
         value.run_method("as_dict", ())

@@ -1,7 +1,4 @@
-//! ```text
-//!   Observe::explain  ->  Explanation: what a get answers and why, and one OwnerView for each owner; prints as a table
-//! ```
-//! Why a key is found or not, as Python objects.
+//! The result of `Cache.explain`: why a key is a hit or a miss, and its state on each replica.
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -44,7 +41,7 @@ pub(crate) struct OwnerView {
     used_since: Option<u32>,
 }
 
-const OWNER_VIEW: [&str; 11] = [
+const OWNER_VIEW_FIELDS: [&str; 11] = [
     "node",
     "state",
     "synced",
@@ -93,7 +90,7 @@ impl From<OwnerReport> for OwnerView {
 impl OwnerView {
     /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
-        to_dict(slf.as_any(), &OWNER_VIEW)
+        to_dict(slf.as_any(), &OWNER_VIEW_FIELDS)
     }
 
     fn __repr__(&self) -> String {
@@ -133,7 +130,7 @@ pub(crate) struct Explanation {
     near: Option<String>,
 }
 
-const EXPLANATION: [&str; 8] = [
+const EXPLANATION_FIELDS: [&str; 8] = [
     "key",
     "partition",
     "owners",
@@ -173,7 +170,7 @@ impl Explanation {
 impl Explanation {
     /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
-        to_dict(slf.as_any(), &EXPLANATION)
+        to_dict(slf.as_any(), &EXPLANATION_FIELDS)
     }
 
     fn __repr__(&self) -> String {

@@ -1,4 +1,4 @@
-//! What Python gets to see of a cache, as objects that print as tables: each is made of a plain report of the core.
+//! Python classes for the core's reports. Most print as tables.
 
 pub(crate) mod advice;
 pub(crate) mod as_dict;

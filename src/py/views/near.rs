@@ -1,4 +1,4 @@
-//! What a near cache holds and has done, as Python objects.
+//! The statistics of a near cache, as Python objects.
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -90,7 +90,7 @@ pub(crate) struct NearStats {
     reason: Option<String>,
 }
 
-const NEAR_STATS: [&str; 12] = [
+const NEAR_STATS_FIELDS: [&str; 12] = [
     "hits",
     "misses",
     "invalidated",
@@ -142,7 +142,7 @@ impl NearStats {
 impl NearStats {
     /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
-        to_dict(slf.as_any(), &NEAR_STATS)
+        to_dict(slf.as_any(), &NEAR_STATS_FIELDS)
     }
 
     fn __repr__(&self) -> String {

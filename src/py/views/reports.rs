@@ -1,4 +1,4 @@
-//! What a cache tells of itself, as Python objects that print well.
+//! Status reports on nodes, servers, values and replication, as Python objects.
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;

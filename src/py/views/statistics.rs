@@ -1,7 +1,5 @@
-//! ```text
-//!   Observe::statistics  ->  Stats: totals, and one NodeStats for each node; prints as tables (overview.rs)
-//! ```
-//! What the cache has done, as Python objects. Plain numbers inside: they can be kept, compared and sent away.
+//! The result of `Cache.stats`: totals, and one `NodeStats` for each node. They hold plain numbers, so they can be
+//! kept, compared and exported. `overview.rs` prints them.
 
 use pyo3::prelude::*;
 use pyo3::types::IntoPyDict;
@@ -37,7 +35,7 @@ pub(crate) struct Latency {
     max: f64,
 }
 
-const LATENCY: [&str; 7] = ["count", "mean", "p50", "p90", "p99", "p999", "max"];
+const LATENCY_FIELDS: [&str; 7] = ["count", "mean", "p50", "p90", "p99", "p999", "max"];
 
 impl From<stats::Latency> for Latency {
     fn from(latency: stats::Latency) -> Self {
@@ -66,7 +64,7 @@ impl From<stats::Latency> for Latency {
 impl Latency {
     /// Returns the fields as a dict of numbers.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
-        to_dict(slf.as_any(), &LATENCY)
+        to_dict(slf.as_any(), &LATENCY_FIELDS)
     }
 
     fn __repr__(&self) -> String {
@@ -86,7 +84,7 @@ impl Latency {
     }
 }
 
-/// The methods of a class that tells what was done and is held: each counter is an attribute. What else it has is given.
+/// Defines the Python methods of `Stats` or `NodeStats`: the class's own, and a getter for each counter that both have.
 macro_rules! methods {
     ({ $Class:ident { $($own:tt)* } } $($by:ident { $($(#[$about:meta])* $counter:ident: $help:literal,)* })*) => {
         #[pymethods]
@@ -96,19 +94,19 @@ macro_rules! methods {
             /// Reads that found a value.
             #[getter]
             fn hits(&self) -> u64 {
-                self.done().hits
+                self.activity().hits
             }
 
             /// Reads that found no value.
             #[getter]
             fn misses(&self) -> u64 {
-                self.done().misses_in_all()
+                self.activity().misses_in_all()
             }
 
             /// The fraction of reads that were hits, 0 to 1; 0 without reads.
             #[getter]
             fn hit_rate(&self) -> f64 {
-                self.done().hit_rate()
+                self.activity().hit_rate()
             }
 
             /// Misses by reason: never_seen, removed, expired, evicted, superseded,
@@ -116,57 +114,60 @@ macro_rules! methods {
             #[getter]
             fn misses_by_reason<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
                 let reasons = self.reasons().iter();
-                named(py, reasons.map(|why| (why.name(), self.done().missed(*why))))
+                counts_dict(py, reasons.map(|reason| (reason.name(), self.activity().missed(*reason))))
             }
 
             $($($(#[$about])*
             #[getter]
             fn $counter(&self) -> u64 {
-                self.done().$counter
+                self.activity().$counter
             })*)*
 
             /// Live entries, counting each replica, including expired ones that still
             /// use memory.
             #[getter]
             fn entries(&self) -> u64 {
-                self.holds().entries
+                self.contents().entries
             }
 
             /// Markers: the versions kept for removed or evicted keys.
             #[getter]
             fn markers(&self) -> u64 {
-                self.holds().markers
+                self.contents().markers
             }
 
             /// Bytes used now.
             #[getter]
             fn bytes_used(&self) -> u64 {
-                self.holds().bytes_used
+                self.contents().bytes_used
             }
 
             /// The capacity in bytes.
             #[getter]
             fn bytes_max(&self) -> u64 {
-                self.holds().bytes_max
+                self.contents().bytes_max
             }
 
             /// Bytes used for values, keys, overhead (slots, tables, rounding),
             /// markers and clocks: they add up to bytes_used.
             #[getter]
             fn bytes_by_kind<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-                named(py, KINDS.into_iter().zip(self.holds().bytes_by_kind()))
+                counts_dict(py, KINDS.into_iter().zip(self.contents().bytes_by_kind()))
             }
 
             /// Partitions in which a node has not yet pulled the writes that it missed.
             #[getter]
             fn unsynced_partitions(&self) -> u64 {
-                self.holds().unsynced_partitions
+                self.contents().unsynced_partitions
             }
         }
     };
 }
 
-fn named<'py>(py: Python<'py>, values: impl Iterator<Item = (&'static str, u64)>) -> PyResult<Bound<'py, PyDict>> {
+fn counts_dict<'py>(
+    py: Python<'py>,
+    values: impl Iterator<Item = (&'static str, u64)>,
+) -> PyResult<Bound<'py, PyDict>> {
     let dict = PyDict::new(py);
     for (name, value) in values {
         dict.set_item(name, value)?;
@@ -174,9 +175,12 @@ fn named<'py>(py: Python<'py>, values: impl Iterator<Item = (&'static str, u64)>
     Ok(dict)
 }
 
-/// The names of what both classes have.
-fn common(done: &Activity, holds: &stats::NodeStats) -> Vec<&'static str> {
-    figures(done, holds, &[]).into_iter().map(|(name, _)| name).collect()
+/// The names of the fields that both classes have.
+fn common_fields(activity: &Activity, holds: &stats::NodeStats) -> Vec<&'static str> {
+    figures(activity, holds, &[])
+        .into_iter()
+        .map(|(name, _)| name)
+        .collect()
 }
 
 /// One node's counters, across restarts, and its current contents. A hit counts
@@ -186,11 +190,11 @@ fn common(done: &Activity, holds: &stats::NodeStats) -> Vec<&'static str> {
 pub(crate) struct NodeStats(NodeReport);
 
 impl NodeStats {
-    const fn done(&self) -> &Activity {
+    const fn activity(&self) -> &Activity {
         &self.0.activity
     }
 
-    const fn holds(&self) -> &stats::NodeStats {
+    const fn contents(&self) -> &stats::NodeStats {
         &self.0.holds
     }
 
@@ -215,7 +219,7 @@ each_counter! { methods! { NodeStats {
     /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         let NodeReport { activity, holds, .. } = &slf.get().0;
-        to_dict(slf.as_any(), &[vec!["id", "live"], common(activity, holds)].concat())
+        to_dict(slf.as_any(), &[vec!["id", "live"], common_fields(activity, holds)].concat())
     }
 
     fn __repr__(&self) -> String {
@@ -247,8 +251,8 @@ pub(crate) struct Stats {
     gauges: Gauges,
 }
 
-/// What a cache has beside what its nodes have.
-const OF_ALL: [&str; 16] = [
+/// The fields that `Stats` has in addition to those of `NodeStats`.
+const CACHE_FIELDS: [&str; 16] = [
     "values",
     "nodes",
     "bytes_to_free",
@@ -288,11 +292,11 @@ impl Stats {
         })
     }
 
-    const fn done(&self) -> &Activity {
+    const fn activity(&self) -> &Activity {
         &self.report.total
     }
 
-    const fn holds(&self) -> &stats::NodeStats {
+    const fn contents(&self) -> &stats::NodeStats {
         &self.report.holds
     }
 
@@ -414,16 +418,16 @@ each_counter! { methods! { Stats {
     /// Returns all fields as nested dicts of plain types, ready for JSON.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         let Statistics { total, holds, .. } = &slf.get().report;
-        to_dict(slf.as_any(), &[common(total, holds), OF_ALL.to_vec()].concat())
+        to_dict(slf.as_any(), &[common_fields(total, holds), CACHE_FIELDS.to_vec()].concat())
     }
 
     fn __repr__(&self) -> String {
-        let Activity { hits, puts, removes, evictions, .. } = self.done();
-        let stats::NodeStats { entries, bytes_used, bytes_max, .. } = self.holds();
+        let Activity { hits, puts, removes, evictions, .. } = self.activity();
+        let stats::NodeStats { entries, bytes_used, bytes_max, .. } = self.contents();
         format!(
             "Stats(hits={hits}, misses={}, puts={puts}, removes={removes}, evictions={evictions}, keys={}, \
              entries={entries}, bytes_used={bytes_used}, bytes_max={bytes_max})",
-            self.done().misses_in_all(),
+            self.activity().misses_in_all(),
             self.gauges.keys,
         )
     }

@@ -40,7 +40,7 @@ impl<'a, 'py> Atoms<'a, 'py> {
     /// Adds a positional argument. Returns `None` if it is not an atom, or one too many.
     #[inline(always)]
     pub(crate) fn add(&mut self, argument: Borrowed<'a, 'py, PyAny>) -> Option<()> {
-        self.hash = mix(self.hash, hash_of(&argument)?);
+        self.hash = mix(self.hash, atom_hash(&argument)?);
         *self.positional.get_mut(self.count)? = Some(argument);
         self.count += 1;
         Some(())
@@ -57,7 +57,7 @@ impl<'a, 'py> Atoms<'a, 'py> {
 
     fn add_keywords(&mut self, kwargs: &Bound<'py, PyDict>) -> Option<()> {
         for (name, value) in kwargs {
-            self.hash = mix(mix(self.hash, hash_of(&name)?), hash_of(&value)?);
+            self.hash = mix(mix(self.hash, atom_hash(&name)?), atom_hash(&value)?);
             self.keywords.push(name);
             self.keywords.push(value);
         }
@@ -94,7 +94,7 @@ impl<'a, 'py> Call<'a, 'py> {
     }
 
     /// Copies the call for an entry. Returns `None` if an argument is too large.
-    pub(super) fn keep(&self) -> Option<KeptCall> {
+    pub(super) fn keep(&self) -> Option<OwnedCall> {
         let Atoms {
             positional,
             count,
@@ -109,13 +109,13 @@ impl<'a, 'py> Call<'a, 'py> {
             .collect();
         let bytes = arguments
             .iter()
-            .map(|argument| bytes_of(argument))
+            .map(|argument| atom_bytes(argument))
             .sum::<Option<usize>>()?;
         let arguments = arguments
             .into_iter()
             .map(|argument| argument.clone().unbind())
             .collect();
-        Some(KeptCall {
+        Some(OwnedCall {
             caller: self.caller,
             prefix_bytes: self.prefix.len(),
             positional: *count,
@@ -126,7 +126,7 @@ impl<'a, 'py> Call<'a, 'py> {
 }
 
 /// The call that an entry belongs to.
-pub(super) struct KeptCall {
+pub(super) struct OwnedCall {
     caller: u64,
     prefix_bytes: usize,
     positional: usize,
@@ -134,10 +134,10 @@ pub(super) struct KeptCall {
     pub(super) bytes: usize,
 }
 
-impl KeptCall {
+impl OwnedCall {
     /// Whether this call, whose cache key is `key`, equals another. It runs no Python code.
     #[inline(always)]
-    pub(super) fn is(&self, key: &[u8], call: &Call<'_, '_>) -> bool {
+    pub(super) fn matches(&self, key: &[u8], call: &Call<'_, '_>) -> bool {
         let Atoms {
             positional,
             count,
@@ -146,7 +146,9 @@ impl KeptCall {
         } = call.atoms;
         let (own_positional, own_keywords) = self.arguments.split_at(self.positional);
         self.caller == call.caller
-            && (self.prefix_bytes, self.positional, own_keywords.len()) == (call.prefix.len(), *count, keywords.len())
+            && self.prefix_bytes == call.prefix.len()
+            && self.positional == *count
+            && own_keywords.len() == keywords.len()
             && own_positional
                 .iter()
                 .zip(positional)
@@ -161,7 +163,7 @@ impl KeptCall {
 
 /// Python's hash of an atom, which a str remembers.
 #[inline(always)]
-fn hash_of(object: &Bound<'_, PyAny>) -> Option<u64> {
+fn atom_hash(object: &Bound<'_, PyAny>) -> Option<u64> {
     let is_atom = object.is_exact_instance_of::<PyString>()
         || object.is_exact_instance_of::<PyInt>()
         || object.is_none()
@@ -203,7 +205,7 @@ fn compare(own: &Bound<'_, PyAny>, other: &Bound<'_, PyAny>) -> bool {
 }
 
 /// An upper bound on the memory of an atom, or `None` for a large one.
-fn bytes_of(atom: &Bound<'_, PyAny>) -> Option<usize> {
+fn atom_bytes(atom: &Bound<'_, PyAny>) -> Option<usize> {
     if let Ok(string) = atom.cast_exact::<PyString>() {
         let chars = string.len().ok().filter(|&chars| chars <= CHARS_MAX)?;
         let encoded = string.to_str().ok()?.len();

@@ -1,6 +1,6 @@
 //! Hot values: decoded objects of entries that are read often, so that a hit verifies, decompresses and unpickles nothing.
 //!
-//! `lookup.rs` asks here after the engine has found an entry, so TTLs, invalidation, LRU order and statistics stay the
+//! `lookup/` asks here after the engine has found an entry, so TTLs, invalidation, LRU order and statistics stay the
 //! engine's. The memory comes out of the engine's capacity: nodes lend free space, and later writes evict to keep it free.
 //!
 //! Invariant: an object is returned only for the stored value that it was decoded from, and a mutable one only to callers
@@ -34,19 +34,19 @@ use dcc_core::values::{layout, tags};
 use table::{Content, Entry, Identity, Table};
 
 pub(crate) use calls::{Atoms, Call};
-pub(crate) use table::{Stamps, TagMarker};
+pub(crate) use table::{Stamps, TagStamp};
 pub(crate) use weigh::prepare;
 
 /// Hot values take at most one part in this many of the nodes' capacity, where they displace entries.
-const NODES_PART: u64 = 16;
+const NODES_SHARE_DIVISOR: u64 = 16;
 
 /// They take at most one part in this many of a near cache, whose entries can be fetched again.
-const NEAR_PART: u64 = 8;
+const NEAR_SHARE_DIVISOR: u64 = 8;
 
 /// Space is borrowed in this many steps, so that few admissions have to ask the engine.
-const STEPS: usize = 64;
+const BORROW_STEPS: usize = 64;
 
-/// The allocator's overhead for an entry's key, head and markers.
+/// The allocator's overhead for an entry's key, head and stamps.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// After the split, values with this many stored bytes stay in the common table, because a copy per core takes too much.
@@ -55,13 +55,13 @@ const COMMON_FROM_BYTES: usize = 16 << 10;
 /// A read tries the common table this often, because decoding a large value costs far more.
 const COMMON_TRIES: usize = 64;
 
-/// The markers of a value's tags, or `None` if it has none.
-pub(crate) type Markers = Option<Arc<Stamps>>;
+/// The stamps of a value's tags, or `None` if it has none.
+pub(crate) type SharedStamps = Option<Arc<Stamps>>;
 
 /// The result of [`HotValues::find`].
-pub(crate) enum Heat {
+pub(crate) enum HotLookup {
     /// The object, or bytes that need only be decoded.
-    Hot(FetchedValue, Markers),
+    Hot(FetchedValue, SharedStamps),
     /// The value should be passed to [`HotValues::decode_and_admit`].
     Warm,
     Cold,
@@ -86,16 +86,23 @@ impl HotCall<'_> {
         self.entry.identity.has_value(version, stored)
     }
 
-    /// Marks the entry as used, and returns what [`Heat::Hot`] would.
+    /// Marks the entry as used, and returns what [`HotLookup::Hot`] would.
     #[inline(always)]
-    pub(crate) fn take(&mut self, py: Python<'_>) -> (FetchedValue, Markers) {
+    pub(crate) fn take(&mut self, py: Python<'_>) -> (FetchedValue, SharedStamps) {
         self.entry.is_used = true;
         let content = match &self.entry.content {
             Content::Immutable(object) | Content::Mutable(object) => FetchedValue::Object(object.clone_ref(py)),
             Content::Unpacked(bytes) => FetchedValue::Bytes(bytes.clone_ref(py)),
         };
-        (content, self.entry.markers.clone())
+        (content, self.entry.stamps.clone())
     }
+}
+
+/// The parts of a cache that decode a value and make room for it.
+pub(crate) struct Decoder<'a> {
+    pub(crate) engine: &'a Engine,
+    pub(crate) format: &'a Format,
+    pub(crate) unpacker: Unpacker<'a>,
 }
 
 /// The hot values of one cache.
@@ -115,9 +122,11 @@ impl HotValues {
     pub(crate) fn new(engine: &Engine) -> Self {
         let limit = match engine {
             Engine::Nodes(cluster) => {
-                cluster.config().bytes_of_a_node() * u64::from(cluster.config().nodes()) / NODES_PART
+                cluster.config().bytes_of_a_node() * u64::from(cluster.config().nodes()) / NODES_SHARE_DIVISOR
             }
-            Engine::Servers(servers) => servers.near().map_or(0, |near| near.settings().bytes / NEAR_PART),
+            Engine::Servers(servers) => servers
+                .near()
+                .map_or(0, |near| near.settings().bytes / NEAR_SHARE_DIVISOR),
         };
         let cores = || {
             std::thread::available_parallelism()
@@ -125,11 +134,11 @@ impl HotValues {
                 .next_power_of_two()
                 .min(STRIPES)
         };
+        let table_count = if FREE_THREADED { cores() } else { 0 };
+
         Self {
             common: Mutex::default(),
-            per_core: (0..if FREE_THREADED { cores() } else { 0 })
-                .map(|_| Padded::default())
-                .collect(),
+            per_core: (0..table_count).map(|_| Padded::default()).collect(),
             is_split: AtomicBool::new(false),
             has_large: AtomicBool::new(false),
             granted: Mutex::new(0),
@@ -147,28 +156,28 @@ impl HotValues {
             return (&self.common, self.limit / 2);
         }
         let tables = self.per_core.len();
-        (
-            &self.per_core[stripes::stripe() & (tables - 1)].value,
-            self.limit >> (1 + tables.trailing_zeros()),
-        )
+        let table = &self.per_core[stripes::stripe() & (tables - 1)].value;
+        // The per-core tables share the other half of the limit.
+        let limit = self.limit >> (1 + tables.trailing_zeros());
+        (table, limit)
     }
 
     /// Locks the table of [`Self::table_for`] without waiting.
     #[inline(always)]
     fn try_table(&self, stored_bytes: usize) -> Option<MutexGuard<'_, Table>> {
-        let contended = || {
+        let on_contention = || {
             if FREE_THREADED {
-                self.contended(stored_bytes)
+                self.on_contention(stored_bytes)
             } else {
                 None
             }
         };
-        self.table_for(stored_bytes).0.try_lock().or_else(contended)
+        self.table_for(stored_bytes).0.try_lock().or_else(on_contention)
     }
 
     /// Handles a table that another thread has locked.
     #[cold]
-    fn contended(&self, stored_bytes: usize) -> Option<MutexGuard<'_, Table>> {
+    fn on_contention(&self, stored_bytes: usize) -> Option<MutexGuard<'_, Table>> {
         if stored_bytes >= COMMON_FROM_BYTES {
             return (0..COMMON_TRIES).find_map(|_| {
                 std::hint::spin_loop();
@@ -190,56 +199,87 @@ impl HotValues {
     ///
     /// `shares`: the caller accepts a mutable object that others have too.
     #[inline]
-    pub(crate) fn find(&self, py: Python<'_>, key: Key<'_>, version: Version, stored: Value<'_>, shares: bool) -> Heat {
+    pub(crate) fn find(
+        &self,
+        py: Python<'_>,
+        key: Key<'_>,
+        version: Version,
+        stored: Value<'_>,
+        shares: bool,
+    ) -> HotLookup {
         let Some(mut table) = self.try_table(stored.bytes().len()) else {
-            return Heat::Cold;
+            return HotLookup::Cold;
         };
         if let Some(entry) = table.find(key, version, stored) {
             match (&entry.content, shares) {
                 (Content::Immutable(object), _) | (Content::Mutable(object), true) => {
-                    return Heat::Hot(FetchedValue::Object(object.clone_ref(py)), entry.markers.clone());
+                    return HotLookup::Hot(FetchedValue::Object(object.clone_ref(py)), entry.stamps.clone());
                 }
-                (Content::Mutable(_), false) => return Heat::Cold,
+                (Content::Mutable(_), false) => return HotLookup::Cold,
                 (Content::Unpacked(bytes), false) => {
-                    return Heat::Hot(FetchedValue::Bytes(bytes.clone_ref(py)), entry.markers.clone());
+                    return HotLookup::Hot(FetchedValue::Bytes(bytes.clone_ref(py)), entry.stamps.clone());
                 }
                 (Content::Unpacked(_), true) => {}
             }
         }
-        self.note_read(&mut table, key.hash().0, version, stored, shares)
+        self.record_read(&mut table, key.hash().0, version, stored, shares)
     }
 
-    /// [`Self::find`] for a call that has no entry for this stored value. Never [`Heat::Hot`].
-    pub(crate) fn note_call(&self, call: &Call<'_, '_>, version: Version, stored: Value<'_>, shares: bool) -> Heat {
-        self.try_table(stored.bytes().len()).map_or(Heat::Cold, |mut table| {
-            self.note_read(&mut table, call.hash, version, stored, shares)
-        })
+    /// [`Self::find`] for a call that has no entry for this stored value. Never [`HotLookup::Hot`].
+    pub(crate) fn record_call(
+        &self,
+        call: &Call<'_, '_>,
+        version: Version,
+        stored: Value<'_>,
+        shares: bool,
+    ) -> HotLookup {
+        self.try_table(stored.bytes().len())
+            .map_or(HotLookup::Cold, |mut table| {
+                self.record_read(&mut table, call.hash, version, stored, shares)
+            })
     }
 
-    fn note_read(&self, table: &mut Table, place: u64, version: Version, stored: Value<'_>, shares: bool) -> Heat {
+    fn record_read(
+        &self,
+        table: &mut Table,
+        table_hash: u64,
+        version: Version,
+        stored: Value<'_>,
+        shares: bool,
+    ) -> HotLookup {
         let (_, limit) = self.table_for(stored.bytes().len());
         let fits = stored.bytes().len() <= value_bytes_max(limit);
-        if fits && table.note_read(place, version, limit, shares) {
-            Heat::Warm
+        if fits && table.record_read(table_hash, version, limit, shares) {
+            HotLookup::Warm
         } else {
-            Heat::Cold
+            HotLookup::Cold
         }
     }
 
     /// Finds the entry of a call, and holds the table while the caller reads its key from the engine without waiting.
+    ///
+    /// # Safety
+    /// Until the result is dropped, the thread must not release the GIL, run Python code or use these hot values again.
+    /// With a GIL the table is not locked, so any of those could create a second reference to the entry.
     #[inline(always)]
-    pub(crate) fn find_call<'a>(&'a self, py: Python<'a>, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
-        let own = self.hold_call(py, 0, call);
-        if FREE_THREADED && own.is_none() {
-            self.find_large_call(py, call)
-        } else {
-            own
+    #[expect(unsafe_code, reason = "the GIL guards the table")]
+    pub(crate) unsafe fn find_call<'a>(&'a self, py: Python<'a>, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
+        // Safety: the caller has the same obligations.
+        let entry = unsafe { self.hold_call(py, 0, call) };
+        if FREE_THREADED && entry.is_none() && self.has_separate_large_values() {
+            // Safety: the caller has the same obligations, and the first lookup holds nothing.
+            return unsafe { self.hold_call(py, COMMON_FROM_BYTES, call) };
         }
+        entry
     }
 
     /// Looks in the table of [`Self::table_for`]. The GIL, where there is one, spares the two atomic operations of its lock.
+    ///
+    /// # Safety
+    /// The obligations of [`Self::find_call`] apply.
     #[inline(always)]
-    fn hold_call<'a>(&'a self, _: Python<'a>, stored_bytes: usize, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
+    #[expect(unsafe_code, reason = "the GIL guards the table")]
+    unsafe fn hold_call<'a>(&'a self, _: Python<'a>, stored_bytes: usize, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
         let lock = match FREE_THREADED {
             true => Some(self.try_table(stored_bytes)?),
             false if self.common.is_locked() => return None,
@@ -248,7 +288,6 @@ impl HotValues {
         let table = lock.as_ref().map_or(&self.common, MutexGuard::mutex).data_ptr();
         // Safety: the table is locked, and not used through its guard. Or it has no guard, and this thread keeps the GIL, which
         // every user of a table needs. The fork handler may take the lock without the GIL, but does not touch the table.
-        #[expect(unsafe_code, reason = "the GIL guards the table")]
         let table = unsafe { &mut *table };
         Some(HotCall {
             entry: table.find_call(call)?,
@@ -256,11 +295,10 @@ impl HotValues {
         })
     }
 
-    fn find_large_call<'a>(&'a self, py: Python<'a>, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
-        if !(self.has_large.load(Ordering::Relaxed) && self.is_split.load(Ordering::Relaxed)) {
-            return None;
-        }
-        self.hold_call(py, COMMON_FROM_BYTES, call)
+    /// Whether the common table may have entries that the calling thread's table lacks.
+    #[inline]
+    fn has_separate_large_values(&self) -> bool {
+        self.has_large.load(Ordering::Relaxed) && self.is_split.load(Ordering::Relaxed)
     }
 
     /// Decodes a value as [`Format::decode`] does, and keeps the result if it can be shared and there is room.
@@ -268,16 +306,22 @@ impl HotValues {
     pub(crate) fn decode_and_admit<'py>(
         &self,
         py: Python<'py>,
-        (engine, format, unpacker): (&Engine, &Format, Unpacker<'_>),
-        (key, call): (Key<'_>, Option<&Call<'_, '_>>),
+        decoder: Decoder<'_>,
+        key: Key<'_>,
+        call: Option<&Call<'_, '_>>,
         fetched: FetchedValue,
         shares: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
+        let Decoder {
+            engine,
+            format,
+            unpacker,
+        } = decoder;
         let Some((stored, version)) = fetched.stored() else {
             return format.decode(py, unpacker, fetched, key);
         };
         let identity = Identity::of(key, call, version, stored);
-        let markers = markers_of(stored);
+        let stamps = parse_stamps(stored);
         let (table, limit) = self.table_for(stored.bytes().len());
         if FREE_THREADED && stored.bytes().len() >= COMMON_FROM_BYTES {
             self.has_large.store(true, Ordering::Relaxed);
@@ -289,40 +333,34 @@ impl HotValues {
         let encoded = unpacked.duplicate(py, value_bytes_max(limit));
         let value = format.decode_unpacked(py, unpacked, key)?;
         let content = match encoded.filter(|_| identity.has_call() == call.is_some()) {
-            Some(encoded) => Self::content_of(format, &value, encoded, (shares, limit))?,
+            Some(encoded) => Self::choose_content(format, &value, encoded, shares, limit)?,
             None => None,
         };
-        match content {
-            Some((content, bytes)) => {
-                let marker_bytes = |marker: &TagMarker| size_of::<TagMarker>() + marker.key.len();
-                let tag_bytes: usize = markers
-                    .iter()
-                    .flat_map(|all| all.markers.iter().map(marker_bytes))
-                    .sum();
-                let bytes = bytes + identity.bytes() + tag_bytes + ENTRY_OVERHEAD_BYTES;
-                self.insert(
-                    engine,
-                    (table, limit),
-                    Entry {
-                        identity,
-                        content,
-                        markers,
-                        bytes,
-                        is_used: true,
-                    },
-                );
-            }
-            None => table.lock().reject(&identity, shares),
-        }
+        let Some((content, content_bytes)) = content else {
+            table.lock().reject(&identity, shares);
+            return Ok(value);
+        };
+        let tags = stamps.iter().flat_map(|stamps| &stamps.tags);
+        let tag_bytes: usize = tags.map(|tag| size_of::<TagStamp>() + tag.key.len()).sum();
+        let bytes = content_bytes + identity.bytes() + tag_bytes + ENTRY_OVERHEAD_BYTES;
+        let entry = Entry {
+            identity,
+            content,
+            stamps,
+            bytes,
+            is_used: true,
+        };
+        self.insert(engine, table, limit, entry);
         Ok(value)
     }
 
     /// Chooses what to keep of a value, and returns that with its size.
-    fn content_of(
+    fn choose_content(
         format: &Format,
         value: &Bound<'_, PyAny>,
         encoded: FetchedValue,
-        (shares, limit): (bool, usize),
+        shares: bool,
+        limit: usize,
     ) -> PyResult<Option<(Content, usize)>> {
         let py = value.py();
         let encoded_bytes = encoded.encoded_bytes(value.py());
@@ -342,7 +380,7 @@ impl HotValues {
         })
     }
 
-    fn insert(&self, engine: &Engine, (table, limit): (&Mutex<Table>, usize), entry: Entry) {
+    fn insert(&self, engine: &Engine, table: &Mutex<Table>, limit: usize, entry: Entry) {
         // Before the split, the common table may have taken the space that the others need.
         if limit < self.limit && self.common.lock().granted > self.limit / 2 {
             self.clear_table(engine, &self.common);
@@ -350,7 +388,7 @@ impl HotValues {
         let mut table = table.lock();
         let wanted = table
             .bytes_with(&entry)
-            .next_multiple_of(limit.div_ceil(STEPS))
+            .next_multiple_of(limit.div_ceil(BORROW_STEPS))
             .min(limit);
         if wanted > table.granted {
             // `lend` only tries the nodes' locks, so it cannot deadlock with a read that holds one.
@@ -370,11 +408,15 @@ impl HotValues {
     }
 
     fn clear_table(&self, engine: &Engine, table: &Mutex<Table>) {
-        let (mut table, mut granted) = (table.lock(), self.granted.lock());
+        let mut table = table.lock();
+        let mut granted = self.granted.lock();
         let old = std::mem::take(&mut *table);
         *granted -= old.granted;
         engine.lend(*granted);
-        drop((granted, table));
+
+        // Dropping an object may run Python code, so the locks are released first.
+        drop(granted);
+        drop(table);
         drop(old);
     }
 
@@ -389,9 +431,9 @@ impl HotValues {
     }
 
     /// Visits its locks, for the fork handler.
-    pub(crate) fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        self.tables().for_each(|table| each(raw(table)));
-        each(raw(&self.granted));
+    pub(crate) fn locks(&self, visit: &mut dyn FnMut(&RawLock)) {
+        self.tables().for_each(|table| visit(raw(table)));
+        visit(raw(&self.granted));
     }
 }
 
@@ -401,15 +443,15 @@ const fn value_bytes_max(limit: usize) -> usize {
 }
 
 /// Parses the tags of a value whose tags were found valid.
-fn markers_of(stored: Value<'_>) -> Markers {
+fn parse_stamps(stored: Value<'_>) -> SharedStamps {
     let tags = tags::read(layout::tags_of(stored)).filter(|tags| !tags.is_empty())?;
-    let marker = |(key, expected): (Vec<u8>, _)| TagMarker {
+    let stamps = tags.into_iter().map(|(key, expected)| TagStamp {
         hash: KeyHash::of(&key),
         key: key.into(),
         expected,
-    };
+    });
     Some(Arc::new(Stamps {
-        markers: tags.into_iter().map(marker).collect(),
+        tags: stamps.collect(),
         checked: 0.into(),
     }))
 }

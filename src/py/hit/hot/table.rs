@@ -12,7 +12,7 @@ use hashbrown::HashTable;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use super::calls::{Call, KeptCall};
+use super::calls::{Call, OwnedCall};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
 use dcc_core::model::value::{Form, Value};
@@ -46,21 +46,21 @@ pub(crate) enum Content {
     Unpacked(Py<PyBytes>),
 }
 
-/// The marker of one of a value's tags, and the timestamp that it must have.
-pub(crate) struct TagMarker {
+/// The generation key of one of a value's tags, and the timestamp that it must have.
+pub(crate) struct TagStamp {
     pub(super) key: Box<[u8]>,
     pub(crate) hash: KeyHash,
     pub(crate) expected: Timestamp,
 }
 
-/// All markers of a value.
+/// The stamps of all tags of a value.
 pub(crate) struct Stamps {
-    pub(crate) markers: Box<[TagMarker]>,
+    pub(crate) tags: Box<[TagStamp]>,
     /// Stands for the state of the engine in which they were last found unchanged, or is 0.
     pub(crate) checked: AtomicU64,
 }
 
-impl TagMarker {
+impl TagStamp {
     #[inline]
     pub(crate) fn key(&self) -> Key<'_> {
         Key::hashed(&self.key, self.hash)
@@ -70,8 +70,8 @@ impl TagMarker {
 /// Identifies one stored value of one key, and the call that reads it, if the entry is found by that.
 pub(super) struct Identity {
     /// The hash of the call, or else of the key.
-    place: u64,
-    call: Option<KeptCall>,
+    table_hash: u64,
+    call: Option<OwnedCall>,
     key: Box<[u8]>,
     hash: KeyHash,
     version: Version,
@@ -89,7 +89,7 @@ impl Identity {
             0
         };
         Self {
-            place: call.map_or(key.hash().0, |call| call.hash),
+            table_hash: call.map_or(key.hash().0, |call| call.hash),
             call: call.and_then(Call::keep),
             key: key.bytes().into(),
             hash: key.hash(),
@@ -129,7 +129,7 @@ impl Identity {
 pub(super) struct Entry {
     pub(super) identity: Identity,
     pub(super) content: Content,
-    pub(super) markers: Option<Arc<Stamps>>,
+    pub(super) stamps: Option<Arc<Stamps>>,
     /// What it takes outside the table's own allocation.
     pub(super) bytes: usize,
     /// CLOCK's reference bit.
@@ -168,12 +168,15 @@ impl Table {
     #[inline(always)]
     pub(super) fn find_call(&mut self, call: &Call<'_, '_>) -> Option<&mut Entry> {
         self.entries.find_mut(call.hash, |Entry { identity, .. }| {
-            identity.call.as_ref().is_some_and(|kept| kept.is(&identity.key, call))
+            identity
+                .call
+                .as_ref()
+                .is_some_and(|kept| kept.matches(&identity.key, call))
         })
     }
 
     /// Records a read that found no entry. Returns whether the value should be offered for admission.
-    pub(super) fn note_read(&mut self, place: u64, version: Version, limit: usize, is_eager: bool) -> bool {
+    pub(super) fn record_read(&mut self, table_hash: u64, version: Version, limit: usize, is_eager: bool) -> bool {
         if self.doorkeeper.is_empty() {
             self.doorkeeper = vec![0; (limit / BYTES_PER_SLOT).next_power_of_two().min(SLOTS_MAX)];
         }
@@ -181,15 +184,15 @@ impl Table {
         self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         let random = self.random >> 16;
         let is_full = self.is_full;
-        let Some((slot, fingerprint)) = self.slot(place, version, is_eager) else {
+        let Some((slot, fingerprint)) = self.slot(table_hash, version, is_eager) else {
             return false;
         };
         if *slot == fingerprint || (is_eager && *slot != fingerprint + 1) {
             return !is_full || random.is_multiple_of(FULL_ADMITS_ONE_IN);
         }
         // The high byte comes from the key alone: a new version always displaces an older one.
-        let is_own = *slot >> 8 == fingerprint >> 8;
-        if *slot != fingerprint + 1 && (*slot == 0 || is_own || random.is_multiple_of(DISPLACES_ONE_IN)) {
+        let is_same_key = *slot >> 8 == fingerprint >> 8;
+        if *slot != fingerprint + 1 && (*slot == 0 || is_same_key || random.is_multiple_of(DISPLACES_ONE_IN)) {
             *slot = fingerprint;
         }
         false
@@ -197,17 +200,19 @@ impl Table {
 
     /// Records that a value cannot be kept, so that it is not examined on every read.
     pub(super) fn reject(&mut self, identity: &Identity, is_eager: bool) {
-        if let Some((slot, fingerprint)) = self.slot(identity.place, identity.version, is_eager) {
+        if let Some((slot, fingerprint)) = self.slot(identity.table_hash, identity.version, is_eager) {
             *slot = fingerprint + 1;
         }
     }
 
-    fn slot(&mut self, place: u64, version: Version, is_eager: bool) -> Option<(&mut u16, u16)> {
+    fn slot(&mut self, table_hash: u64, version: Version, is_eager: bool) -> Option<(&mut u16, u16)> {
         let mixed = (version.timestamp.get() ^ version.digest).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let of_version = (mixed >> 58) as u16;
-        let fingerprint = ((place >> 32) as u16 & 0xff00 | 0x100) | of_version << 2 | u16::from(is_eager) << 1;
-        let at = place as usize & self.doorkeeper.len().checked_sub(1)?;
-        Some((&mut self.doorkeeper[at], fingerprint))
+        let version_bits = (mixed >> 58) as u16;
+        let key_bits = (table_hash >> 32) as u16 & 0xff00 | 0x100;
+        let fingerprint = key_bits | version_bits << 2 | u16::from(is_eager) << 1;
+
+        let index = table_hash as usize & self.doorkeeper.len().checked_sub(1)?;
+        Some((&mut self.doorkeeper[index], fingerprint))
     }
 
     /// The bytes that the table would take with this entry.
@@ -224,15 +229,15 @@ impl Table {
 
     /// Removes the entry of a key or call, whatever its version.
     pub(super) fn remove(&mut self, identity: &Identity) -> Option<Entry> {
-        let is_same = |old: &Entry| old.identity.place == identity.place && old.identity.key == identity.key;
-        let (old, _) = self.entries.find_entry(identity.place, is_same).ok()?.remove();
+        let is_same = |old: &Entry| old.identity.table_hash == identity.table_hash && old.identity.key == identity.key;
+        let (old, _) = self.entries.find_entry(identity.table_hash, is_same).ok()?.remove();
         self.entry_bytes -= old.bytes;
         Some(old)
     }
 
     /// Adds an entry if room can be made. Returns the entries that were replaced or evicted, and a rejected `entry`.
     pub(super) fn insert(&mut self, entry: Entry) -> Vec<Entry> {
-        let place = entry.identity.place;
+        let table_hash = entry.identity.table_hash;
         let mut removed = Vec::from_iter(self.remove(&entry.identity));
         self.is_full = self.bytes_with(&entry) > self.granted;
         let mut second_chances = 0;
@@ -246,11 +251,12 @@ impl Table {
                 None => second_chances += 1,
             }
         }
-        if let Some((slot, _)) = self.slot(place, entry.identity.version, false) {
+        if let Some((slot, _)) = self.slot(table_hash, entry.identity.version, false) {
             *slot = 0;
         }
         self.entry_bytes += entry.bytes;
-        self.entries.insert_unique(place, entry, |entry| entry.identity.place);
+        self.entries
+            .insert_unique(table_hash, entry, |entry| entry.identity.table_hash);
         removed
     }
 

@@ -9,7 +9,7 @@ use pyo3::types::{
     PyBool, PyBytes, PyCFunction, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, PyModule, PyString, PyTuple, PyType,
 };
 
-use crate::pickle::plain_types;
+use crate::pickle::plain::classes;
 use crate::runtime::unwinding::{Run, call};
 
 /// The allocator's rounding, and its header for larger objects.
@@ -23,13 +23,13 @@ pub(super) struct Weight {
 }
 
 /// The functions and the class that a walk needs from Python.
-struct Tools {
+struct Imports {
     size_of: Py<PyAny>,
     referents_of: Py<PyAny>,
     function: Py<PyAny>,
 }
 
-static TOOLS: PyOnceLock<Tools> = PyOnceLock::new();
+static IMPORTS: PyOnceLock<Imports> = PyOnceLock::new();
 
 /// Imports what [`weigh`] needs. An import during a later call could fail at exit, or hang after a fork.
 pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
@@ -37,7 +37,7 @@ pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
     let size_of = find("sys", "getsizeof")?;
     let referents_of = find("gc", "get_referents")?;
     let function = find("types", "FunctionType")?;
-    TOOLS.get_or_init(py, || Tools {
+    IMPORTS.get_or_init(py, || Imports {
         size_of,
         referents_of,
         function,
@@ -54,16 +54,21 @@ pub(super) fn weigh(value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutable: 
     if !allows_mutable && !is_immutable(value) {
         return Ok(None);
     }
-    let Some(tools) = TOOLS.get(value.py()) else {
+    let Some(imports) = IMPORTS.get(value.py()) else {
         return Ok(None);
     };
-    match walk(tools, value, bytes_max, allows_mutable) {
+    match walk(imports, value, bytes_max, allows_mutable) {
         Err(error) if error.is_instance_of::<PyException>(value.py()) => Ok(None),
         weight => weight,
     }
 }
 
-fn walk(tools: &Tools, value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutable: bool) -> PyResult<Option<Weight>> {
+fn walk(
+    imports: &Imports,
+    value: &Bound<'_, PyAny>,
+    bytes_max: usize,
+    allows_mutable: bool,
+) -> PyResult<Option<Weight>> {
     let py = value.py();
     let mut weight = Weight {
         bytes: 0,
@@ -77,17 +82,17 @@ fn walk(tools: &Tools, value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutabl
         if !weight.is_immutable && !allows_mutable {
             return Ok(None);
         }
-        if belongs_to_program(tools, &object) {
+        if is_global(imports, &object) {
             continue;
         }
-        let bytes: usize = call(tools.size_of.bind(py), &[object.as_ptr()])?.extract()?;
+        let bytes: usize = call(imports.size_of.bind(py), &[object.as_ptr()])?.extract()?;
         weight.bytes = weight.bytes.saturating_add(bytes).saturating_add(ALLOCATION_BYTES);
         if weight.bytes > bytes_max {
             return Ok(None);
         }
-        for part in parts_of(tools, &object)? {
-            if !part.is(value) && seen.insert(part.as_ptr()) {
-                pending.push(part);
+        for child in children_of(imports, &object)? {
+            if !child.is(value) && seen.insert(child.as_ptr()) {
+                pending.push(child);
             }
         }
     }
@@ -99,7 +104,7 @@ fn is_immutable(object: &Bound<'_, PyAny>) -> bool {
     is_atom(object)
         || object.is_exact_instance_of::<PyTuple>()
         || object.is_exact_instance_of::<PyFrozenSet>()
-        || plain_types::is_instance(object)
+        || classes::is_instance(object)
 }
 
 fn is_atom(object: &Bound<'_, PyAny>) -> bool {
@@ -112,30 +117,30 @@ fn is_atom(object: &Bound<'_, PyAny>) -> bool {
 }
 
 /// Whether an object exists without the value: pickle stores these by name.
-fn belongs_to_program(tools: &Tools, object: &Bound<'_, PyAny>) -> bool {
+fn is_global(imports: &Imports, object: &Bound<'_, PyAny>) -> bool {
     object.is_none()
         || object.is_instance_of::<PyBool>()
         || object.is_instance_of::<PyType>()
         || object.is_instance_of::<PyModule>()
         || object.is_instance_of::<PyCFunction>()
-        || object.get_type().is(&tools.function)
+        || object.get_type().is(&imports.function)
 }
 
-fn parts_of<'py>(tools: &Tools, object: &Bound<'py, PyAny>) -> PyResult<Vec<Bound<'py, PyAny>>> {
+fn children_of<'py>(imports: &Imports, object: &Bound<'py, PyAny>) -> PyResult<Vec<Bound<'py, PyAny>>> {
     if is_atom(object) {
         return Ok(Vec::new());
     }
-    let referents = tools.referents_of.bind(object.py()).run((object,))?;
+    let referents = imports.referents_of.bind(object.py()).run((object,))?;
     // An instance of a heap type, such as `Decimal` since Python 3.13, refers to its class, which is no part of the value.
     let class = object.get_type();
-    let mut parts: Vec<_> = referents
+    let mut children: Vec<_> = referents
         .cast::<PyList>()?
         .iter()
-        .filter(|part| !part.is(&class))
+        .filter(|child| !child.is(&class))
         .collect();
     // The garbage collector does not visit keys that are strings.
     if let Ok(dict) = object.cast::<PyDict>() {
-        parts.extend(dict.keys());
+        children.extend(dict.keys());
     }
-    Ok(parts)
+    Ok(children)
 }

@@ -2,9 +2,9 @@
 
 use pyo3::prelude::*;
 
-use super::{Lookup, Options, Reader, Then};
+use super::{Lookup, Options, Reader, Target, Then};
 use crate::errors::raise;
-use crate::hit::hot::{Call, Heat};
+use crate::hit::hot::{Call, HotLookup};
 use crate::hit::key_text::KeyText;
 use crate::pickle::decode::FetchedValue;
 use dcc_core::model::key::Key;
@@ -39,15 +39,20 @@ impl<'py> Reader<'_, 'py> {
         then: impl Then<'py, R>,
     ) -> R {
         let _timer = self.timer(options.asks_servers);
-        let Some(mut entry) = self.cache.hot.find_call(self.py, call) else {
+
+        // Safety: while the entry lives, this thread only reads the engine without waiting and copies what it finds. Each path
+        // drops the entry before it checks tags, decodes a value or calls `then`.
+        #[expect(unsafe_code, reason = "the GIL guards the table")]
+        let entry = unsafe { self.cache.hot.find_call(self.py, call) };
+        let Some(mut entry) = entry else {
             return then(self.get_by_key(call, write_key, options));
         };
         let mut lifetime = Lifetime::NONE;
-        let mut other = None;
-        let compare = &mut |read: Read, lent: BorrowedValue<'_>| {
+        let mut changed = None;
+        let compare = &mut |read: Read, borrowed: BorrowedValue<'_>| {
             let Some(version) = read.known.version() else { return };
             lifetime = version.lifetime;
-            other = (!entry.has_value(version, lent.value())).then(|| FetchedValue::keep(read, lent));
+            changed = (!entry.has_value(version, borrowed.value())).then(|| FetchedValue::keep(read, borrowed));
         };
         let answer = self.read(entry.key(), None, compare);
         let Answer::Hit(timestamp) = answer else {
@@ -57,13 +62,13 @@ impl<'py> Reader<'_, 'py> {
                 answer => answer.found().map(|_| Lookup::Miss).map_err(raise),
             });
         };
-        let stored = if let Some(fetched) = other {
+        let stored = if let Some(fetched) = changed {
             drop(entry);
             Stored::Changed(fetched)
         } else {
-            let (hot, markers) = entry.take(self.py);
+            let (hot, stamps) = entry.take(self.py);
             drop(entry);
-            let is_current = markers.is_none_or(|markers| self.are_current(&markers));
+            let is_current = stamps.is_none_or(|stamps| self.are_current(&stamps));
             match hot {
                 _ if !is_current => Stored::Invalidated,
                 FetchedValue::Object(object) => {
@@ -72,7 +77,7 @@ impl<'py> Reader<'_, 'py> {
                 unpacked => Stored::Unpacked(unpacked),
             }
         };
-        then(self.finish_call(call, write_key, (stored, timestamp, lifetime), options))
+        then(self.finish_call(call, write_key, stored, timestamp, lifetime, options))
     }
 
     #[inline(never)]
@@ -80,16 +85,19 @@ impl<'py> Reader<'_, 'py> {
         &self,
         call: &Call<'_, 'py>,
         write_key: WriteKey<'_>,
-        (stored, timestamp, lifetime): (Stored, Timestamp, Lifetime),
+        stored: Stored,
+        timestamp: Timestamp,
+        lifetime: Lifetime,
         options: Options,
     ) -> PyResult<Lookup<'py>> {
         self.with_key(write_key, |key| match stored {
             Stored::Unpacked(unpacked) => Ok(Lookup::Hit(self.decode(key, unpacked)?, timestamp, lifetime)),
             Stored::Invalidated => self.or_from_servers(key, options, Ok(self.discard(key, timestamp))),
             Stored::Changed(fetched) => {
-                let note = |(stored, version)| self.cache.hot.note_call(call, version, stored, options.shares);
-                let is_warm = matches!(fetched.stored().map(note), Some(Heat::Warm));
-                let found = self.finish_stored((key, Some(call)), (timestamp, lifetime), fetched, is_warm, options);
+                let note = |(stored, version)| self.cache.hot.record_call(call, version, stored, options.shares);
+                let is_warm = matches!(fetched.stored().map(note), Some(HotLookup::Warm));
+                let target = Target { key, call: Some(call) };
+                let found = self.finish_stored(target, timestamp, lifetime, fetched, is_warm, options);
                 self.or_from_servers(key, options, found)
             }
         })
@@ -97,7 +105,9 @@ impl<'py> Reader<'_, 'py> {
 
     #[inline(never)]
     fn get_by_key(&self, call: &Call<'_, 'py>, write_key: WriteKey<'_>, options: Options) -> PyResult<Lookup<'py>> {
-        self.with_key(write_key, |key| self.lookup((key, Some(call)), options, |found| found))
+        self.with_key(write_key, |key| {
+            self.lookup(Target { key, call: Some(call) }, options, |found| found)
+        })
     }
 
     /// Builds the key for a lookup.

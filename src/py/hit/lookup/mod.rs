@@ -14,7 +14,7 @@ use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::{Cache, miss};
-use crate::hit::hot::{Call, Heat, Markers};
+use crate::hit::hot::{Call, Decoder, HotLookup, SharedStamps};
 use crate::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
@@ -83,13 +83,17 @@ pub(crate) trait Then<'py, R>: FnOnce(PyResult<Lookup<'py>>) -> R {}
 impl<'py, R, F: FnOnce(PyResult<Lookup<'py>>) -> R> Then<'py, R> for F {}
 
 /// A key, and the call that it belongs to.
-type Target<'a, 'py> = (Key<'a>, Option<&'a Call<'a, 'py>>);
+#[derive(Clone, Copy)]
+struct Target<'a, 'py> {
+    key: Key<'a>,
+    call: Option<&'a Call<'a, 'py>>,
+}
 
 /// What a read has taken from a node.
 struct Taken {
     fetched: FetchedValue,
     /// An object here is the value itself, even with a serializer.
-    hot: Option<(FetchedValue, Markers)>,
+    hot: Option<(FetchedValue, SharedStamps)>,
     lifetime: Lifetime,
     source: Source,
 }
@@ -163,16 +167,18 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
     }
 
-    /// Looks a key up. Its value becomes hot under `call`, if there is one. The errors are those of `Cache.get`.
+    /// Looks a key up. Its value becomes hot under the target's call, if there is one. The errors are those of `Cache.get`.
     #[inline(always)]
-    fn lookup<R>(&self, (key, call): Target<'_, 'py>, options: Options, then: impl Then<'py, R>) -> R {
+    fn lookup<R>(&self, target: Target<'_, 'py>, options: Options, then: impl Then<'py, R>) -> R {
+        let key = target.key;
         let mut taken = Taken {
             fetched: FetchedValue::Nothing,
             hot: None,
             lifetime: Lifetime::NONE,
             source: Source::Stored,
         };
-        let take = &mut |read, lent: BorrowedValue<'_>| self.take((key, call), options.shares, read, lent, &mut taken);
+        let take =
+            &mut |read, borrowed: BorrowedValue<'_>| self.take(target, options.shares, read, borrowed, &mut taken);
         let answer = self.read(key, options.quorum, take);
         let Taken {
             fetched,
@@ -188,16 +194,12 @@ impl<'c, 'py> Reader<'c, 'py> {
                 return then(Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime)));
             }
             (Answer::Miss, ..) => return then(Ok(Lookup::Miss)),
-            (Answer::Hit(timestamp), Source::Hot, _, Some(hot)) => {
-                self.finish_hot(key, (timestamp, lifetime), hot, options)
+            (Answer::Hit(timestamp), Source::Hot, _, Some((hot, stamps))) => {
+                self.finish_hot(key, timestamp, lifetime, hot, stamps, options)
             }
-            (Answer::Hit(timestamp), _, fetched, _) => self.finish_stored(
-                (key, call),
-                (timestamp, lifetime),
-                fetched,
-                source == Source::Warm,
-                options,
-            ),
+            (Answer::Hit(timestamp), _, fetched, _) => {
+                self.finish_stored(target, timestamp, lifetime, fetched, source == Source::Warm, options)
+            }
             (Answer::Busy, ..) if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
             (Answer::Busy, ..) => self.lookup_waiting(key, options.quorum),
             (answer, ..) => answer.found().map(|_| Lookup::Miss).map_err(raise),
@@ -215,12 +217,14 @@ impl<'c, 'py> Reader<'c, 'py> {
 
     /// Takes a value under its node's lock. A read of several owners may call this again with a newer value.
     #[inline(always)]
-    fn take(&self, (key, call): Target<'_, 'py>, shares: bool, read: Read, lent: BorrowedValue<'_>, taken: &mut Taken) {
+    fn take(&self, target: Target<'_, 'py>, shares: bool, read: Read, borrowed: BorrowedValue<'_>, taken: &mut Taken) {
         let Some(version) = read.known.version() else { return };
+        let Target { key, call } = target;
         let Cache { format, codec, hot, .. } = self.cache;
         taken.lifetime = version.lifetime;
-        let of_call = call.map(|call| hot.note_call(call, version, lent.value(), shares));
-        if let (BorrowedValue::Now(value), None | Some(Heat::Cold)) = (&lent, &of_call)
+        let call_heat = call.map(|call| hot.record_call(call, version, borrowed.value(), shares));
+        if let BorrowedValue::Now(value) = &borrowed
+            && matches!(call_heat, None | Some(HotLookup::Cold))
             && value.bytes().len() < HOT_FROM_BYTES
             && let Some(object) = format.take_atom(self.py, codec, *value)
         {
@@ -229,15 +233,24 @@ impl<'c, 'py> Reader<'c, 'py> {
             return;
         }
         // A hot object stays in `taken.hot` until the lock is released, because dropping it could run Python code.
-        let heat = match of_call {
-            None if !shares && format.is_plainly_mutable(codec, lent.value()) => Heat::Cold,
-            None if taken.hot.is_none() => hot.find(self.py, key, version, lent.value(), shares),
-            heat => heat.unwrap_or(Heat::Cold),
+        let heat = match call_heat {
+            None if !shares && format.is_plainly_mutable(codec, borrowed.value()) => HotLookup::Cold,
+            None if taken.hot.is_none() => hot.find(self.py, key, version, borrowed.value(), shares),
+            heat => heat.unwrap_or(HotLookup::Cold),
         };
         match heat {
-            Heat::Hot(fetched, markers) => (taken.hot, taken.source) = (Some((fetched, markers)), Source::Hot),
-            Heat::Warm => (taken.fetched, taken.source) = (FetchedValue::keep(read, lent), Source::Warm),
-            Heat::Cold => (taken.fetched, taken.source) = (format.take(self.py, codec, read, lent), Source::Stored),
+            HotLookup::Hot(fetched, stamps) => {
+                taken.hot = Some((fetched, stamps));
+                taken.source = Source::Hot;
+            }
+            HotLookup::Warm => {
+                taken.fetched = FetchedValue::keep(read, borrowed);
+                taken.source = Source::Warm;
+            }
+            HotLookup::Cold => {
+                taken.fetched = format.take(self.py, codec, read, borrowed);
+                taken.source = Source::Stored;
+            }
         }
     }
 
@@ -246,15 +259,17 @@ impl<'c, 'py> Reader<'c, 'py> {
     fn finish_hot(
         &self,
         key: Key<'_>,
-        (timestamp, lifetime): (Timestamp, Lifetime),
-        (hot, markers): (FetchedValue, Markers),
+        timestamp: Timestamp,
+        lifetime: Lifetime,
+        hot: FetchedValue,
+        stamps: SharedStamps,
         options: Options,
     ) -> PyResult<Lookup<'py>> {
-        if markers.as_ref().is_some_and(|stamps| !self.are_current(stamps)) {
+        if stamps.as_ref().is_some_and(|stamps| !self.are_current(stamps)) {
             return Ok(self.discard(key, timestamp));
         }
-        let mut markers = markers.iter().flat_map(|stamps| &stamps.markers);
-        if options.needs_function_tag && !markers.any(|of| marker::is_function(of.key().bytes())) {
+        let mut tags = stamps.iter().flat_map(|stamps| &stamps.tags);
+        if options.needs_function_tag && !tags.any(|tag| marker::is_function(tag.key().bytes())) {
             return Ok(Lookup::Unknown);
         }
         let value = match hot {
@@ -267,20 +282,21 @@ impl<'c, 'py> Reader<'c, 'py> {
     #[inline(never)]
     fn finish_stored(
         &self,
-        (key, call): Target<'_, 'py>,
-        (timestamp, lifetime): (Timestamp, Lifetime),
+        target: Target<'_, 'py>,
+        timestamp: Timestamp,
+        lifetime: Lifetime,
         fetched: FetchedValue,
         is_warm: bool,
         options: Options,
     ) -> PyResult<Lookup<'py>> {
+        let Target { key, call } = target;
         let mut has_function_tag = false;
-        let timestamp_of = |marker: &[u8]| {
-            has_function_tag |= marker::is_function(marker);
-            self.timestamp_of(Key::new(marker).ok()?)
+        let timestamp_of = |generation_key: &[u8]| {
+            has_function_tag |= marker::is_function(generation_key);
+            self.timestamp_of(Key::new(generation_key).ok()?)
         };
-        if fetched
-            .tagged()
-            .is_some_and(|value| !all_markers_match(value, timestamp_of))
+        if let Some(value) = fetched.tagged()
+            && !all_markers_match(value, timestamp_of)
         {
             return Ok(self.discard(key, timestamp));
         }
@@ -291,11 +307,15 @@ impl<'c, 'py> Reader<'c, 'py> {
             return Ok(Lookup::Hit(self.decode(key, fetched)?, timestamp, lifetime));
         }
         self.now.set(0);
-        let parts = (self.engine, &self.cache.format, self.unpacker());
+        let decoder = Decoder {
+            engine: self.engine,
+            format: &self.cache.format,
+            unpacker: self.unpacker(),
+        };
         let value = self
             .cache
             .hot
-            .decode_and_admit(self.py, parts, (key, call), fetched, options.shares)?;
+            .decode_and_admit(self.py, decoder, key, call, fetched, options.shares)?;
         Ok(Lookup::Hit(value, timestamp, lifetime))
     }
 
@@ -334,12 +354,14 @@ impl<'c, 'py> Reader<'c, 'py> {
         let engine = self.engine;
         let read = || match engine {
             Engine::Nodes(cluster) => {
-                let (store, mut kept): (&dyn Store, _) = (&**cluster, None);
-                let found = store.read(key, true, quorum, &mut |read, lent| {
-                    kept = entry::<FetchedValue>(read, lent)
+                let store: &dyn Store = &**cluster;
+                let mut kept = None;
+                let found = store.read(key, true, quorum, &mut |read, borrowed| {
+                    kept = entry::<FetchedValue>(read, borrowed)
                 })?;
-                Ok(found.and(kept).filter(|(version, of)| {
-                    of.tagged()
+                Ok(found.and(kept).filter(|(version, fetched)| {
+                    fetched
+                        .tagged()
                         .is_none_or(|value| store.keep_current(key, version.timestamp, value))
                 }))
             }
@@ -369,17 +391,17 @@ impl<'c, 'py> Reader<'c, 'py> {
     #[inline(always)]
     pub(crate) fn get<R>(&self, key: Key<'_>, options: Options, then: impl Then<'py, R>) -> R {
         let _timer = self.timer(options.asks_servers);
-        self.lookup((key, None), options, then)
+        self.lookup(Target { key, call: None }, options, then)
     }
 
     /// Times a sample of the gets. On servers, a caller that does not ask them has not made the whole call.
     #[inline(always)]
     fn timer(&self, asks_servers: bool) -> Option<Timer<'c>> {
         let counters = self.engine.counters();
-        let is_whole = asks_servers || matches!(self.engine, Engine::Nodes(_));
-        (is_whole && counters.is_timed(counters::Call::Get)).then(|| Timer {
+        let is_complete_call = asks_servers || matches!(self.engine, Engine::Nodes(_));
+        (is_complete_call && counters.is_timed(counters::Call::Get)).then(|| Timer {
             counters,
-            began: Instant::now(),
+            started_at: Instant::now(),
         })
     }
 }
@@ -387,12 +409,12 @@ impl<'c, 'py> Reader<'c, 'py> {
 /// Records the time of a get when it is dropped.
 struct Timer<'c> {
     counters: &'c Counters,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl Drop for Timer<'_> {
     #[cold]
     fn drop(&mut self) {
-        self.counters.took(counters::Call::Get, self.began.elapsed());
+        self.counters.took(counters::Call::Get, self.started_at.elapsed());
     }
 }

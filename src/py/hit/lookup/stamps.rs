@@ -4,45 +4,47 @@ use std::sync::atomic::Ordering;
 
 use super::Reader;
 use crate::engine::Engine;
-use crate::hit::hot::{Stamps, TagMarker};
+use crate::hit::hot::{Stamps, TagStamp};
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::key::Key;
 use dcc_core::model::marker;
 use dcc_core::model::version::Timestamp;
 use dcc_embedded::cluster::get::Answer;
 
-/// With fewer markers, reading them costs about as much as their fingerprint.
-const MANY: usize = 3;
+/// With fewer generation keys, reading them costs about as much as their fingerprint.
+const FINGERPRINT_FROM_TAGS: usize = 3;
 
-/// A check in the near cache is repeated after 2 to this power microseconds, so that its markers count as used.
+/// A check in the near cache is repeated after 2 to this power microseconds, so that its generation keys count as used.
 const RECHECK_BITS: u32 = 17;
 
 impl Reader<'_, '_> {
-    /// Whether all markers of a hot value are unchanged.
+    /// Whether all generation keys of a hot value are unchanged.
     #[inline]
     pub(super) fn are_current(&self, stamps: &Stamps) -> bool {
-        if stamps.markers.len() < MANY {
-            return stamps.markers.iter().all(|marker| self.is_current(marker));
+        if stamps.tags.len() < FINGERPRINT_FROM_TAGS {
+            return stamps.tags.iter().all(|tag| self.is_current(tag));
         }
         self.are_many_current(stamps)
     }
 
     #[inline(never)]
-    fn are_many_current(&self, Stamps { markers, checked }: &Stamps) -> bool {
+    fn are_many_current(&self, stamps: &Stamps) -> bool {
+        let Stamps { tags, checked } = stamps;
         let state = match self.engine {
             Engine::Nodes(cluster) => cluster.key_markers().changes() + 1,
             Engine::Servers(servers) => {
                 let Some(near) = servers.near() else { return false };
-                let fingerprint = near.fingerprint(markers.iter().map(|marker| marker.hash));
-                ((self.now() >> RECHECK_BITS) + 1) << 32 | u64::from(fingerprint)
+                let fingerprint = near.fingerprint(tags.iter().map(|tag| tag.hash));
+                let period = (self.now() >> RECHECK_BITS) + 1;
+                period << 32 | u64::from(fingerprint)
             }
         };
         if checked.load(Ordering::Relaxed) == state {
-            // For nodes, the state covers only the markers of keys.
-            let is_valid = |of: &TagMarker| marker::key_of(of.key().bytes()).is_some() || self.is_current(of);
-            return matches!(self.engine, Engine::Servers(_)) || markers.iter().all(is_valid);
+            // For nodes, the state covers only the generation keys of single entries.
+            let is_valid = |tag: &TagStamp| marker::key_of(tag.key().bytes()).is_some() || self.is_current(tag);
+            return matches!(self.engine, Engine::Servers(_)) || tags.iter().all(is_valid);
         }
-        let are_current = markers.iter().all(|marker| self.is_current(marker));
+        let are_current = tags.iter().all(|tag| self.is_current(tag));
         if are_current {
             checked.store(state, Ordering::Relaxed);
         }
@@ -50,25 +52,25 @@ impl Reader<'_, '_> {
     }
 
     #[inline]
-    fn is_current(&self, marker: &TagMarker) -> bool {
-        self.timestamp_of(marker.key()) == Some(marker.expected)
+    fn is_current(&self, tag: &TagStamp) -> bool {
+        self.timestamp_of(tag.key()) == Some(tag.expected)
     }
 
-    /// The timestamp of a marker. `None` if it is missing, unreadable, or not in the near cache.
+    /// The timestamp of a generation key. `None` if it is missing, unreadable, or not in the near cache.
     #[inline(never)]
-    pub(super) fn timestamp_of(&self, marker: Key<'_>) -> Option<Timestamp> {
+    pub(super) fn timestamp_of(&self, generation_key: Key<'_>) -> Option<Timestamp> {
         if let Engine::Nodes(cluster) = self.engine
-            && let Some(hash) = marker::key_hash_of(marker.bytes())
+            && let Some(hash) = marker::key_hash_of(generation_key.bytes())
         {
             return cluster.key_marker(hash, None);
         }
-        match (self.read(marker, None, &mut |_, _| {}), self.engine) {
+        match (self.read(generation_key, None, &mut |_, _| {}), self.engine) {
             (Answer::Hit(timestamp), _) => Some(timestamp),
             (Answer::Busy, Engine::Nodes(_)) => {
                 let store = self.engine.store();
                 self.now.set(0);
                 self.py
-                    .without_gil(|| store.read(marker, true, None, &mut |_, _| {}))
+                    .without_gil(|| store.read(generation_key, true, None, &mut |_, _| {}))
                     .ok()?
             }
             _ => None,

@@ -78,6 +78,15 @@ impl Memo {
         CacheInfo::has_slots(self.cache.get())
     }
 
+    /// Writes the key of a call. Returns false if Python code must build it.
+    #[inline(always)]
+    fn write_key(&self, arguments: Arguments<'_, '_>, text: &mut KeyText) -> PyResult<bool> {
+        match self.plan.get() {
+            Some(plan) => plan.write(arguments, self.has_slots(), text),
+            None => Ok(false),
+        }
+    }
+
     #[inline(always)]
     fn read_through(&self) -> ReadThrough<'_> {
         let levels = Some(&self.levels).filter(|levels| !levels.is_empty());
@@ -117,10 +126,7 @@ impl Memo {
         let py = slf.py();
         let memo = slf.get();
         let mut text = KeyText::new();
-        let is_written = memo
-            .plan
-            .get()
-            .map_or(Ok(false), |plan| plan.write(arguments, memo.has_slots(), &mut text))?;
+        let is_written = memo.write_key(arguments, &mut text)?;
         if is_written && no_hit.is_none() && memo.callbacks.awaiting.is_none() {
             let resume = |no_hit| Self::call_python(slf, arguments, Some(text.bytes()), Some(no_hit));
             return memo.read_through().find(memo.cache.bind(py), text.bytes(), resume);
@@ -227,10 +233,7 @@ impl Memo {
             kwargs: Some(kwargs),
         };
         let mut text = KeyText::new();
-        let is_written = self
-            .plan
-            .get()
-            .map_or(Ok(false), |plan| plan.write(arguments, self.has_slots(), &mut text))?;
+        let is_written = self.write_key(arguments, &mut text)?;
         Ok(is_written.then(|| String::from_utf8_lossy(text.bytes()).into_owned()))
     }
 
@@ -258,14 +261,12 @@ impl Memo {
         args: &Bound<'py, PyTuple>,
         kwargs: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        Self::call(
-            slf,
-            Arguments {
-                instance: None,
-                args,
-                kwargs,
-            },
-        )
+        let arguments = Arguments {
+            instance: None,
+            args,
+            kwargs,
+        };
+        Self::call(slf, arguments)
     }
 
     fn __get__<'py>(
@@ -316,14 +317,8 @@ impl BoundMemo {
         kwargs: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let py = args.py();
-        Memo::call(
-            self.function.bind(py),
-            Arguments {
-                instance: Some(self.instance.bind(py)),
-                args,
-                kwargs,
-            },
-        )
+        let instance = Some(self.instance.bind(py));
+        Memo::call(self.function.bind(py), Arguments { instance, args, kwargs })
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {

@@ -63,20 +63,29 @@ pub(super) struct Plan {
 }
 
 /// Why no key was built.
-enum Stop {
+enum KeyFailure {
     /// `KeyBuilder.text` must build it, or raise.
-    Unusual,
+    NeedsPython,
     Raised(PyErr),
 }
 
-impl From<PyErr> for Stop {
+impl From<PyErr> for KeyFailure {
     fn from(error: PyErr) -> Self {
         Self::Raised(error)
     }
 }
 
-/// Keyword arguments, each with the index of its parameter. Those for `**kwargs` have [`EXTRA`].
-type Keywords<'py> = SmallVec<[(usize, Bound<'py, PyString>, Bound<'py, PyAny>); 4]>;
+/// A keyword argument of a call.
+struct Keyword<'py> {
+    /// The index of its parameter, or [`EXTRA`].
+    index: usize,
+    name: Bound<'py, PyString>,
+    value: Bound<'py, PyAny>,
+}
+
+type Keywords<'py> = SmallVec<[Keyword<'py>; 4]>;
+
+/// The index of an argument that goes to `**kwargs`.
 const EXTRA: usize = usize::MAX;
 
 impl Plan {
@@ -99,56 +108,61 @@ impl Plan {
         }
         match written {
             Ok(()) => Ok(true),
-            Err(Stop::Unusual) => Ok(false),
-            Err(Stop::Raised(error)) => Err(error),
+            Err(KeyFailure::NeedsPython) => Ok(false),
+            Err(KeyFailure::Raised(error)) => Err(error),
         }
     }
 
     #[inline]
-    fn write_arguments(&self, arguments: Arguments<'_, '_>, text: &mut KeyText) -> Result<(), Stop> {
+    fn write_arguments(&self, arguments: Arguments<'_, '_>, text: &mut KeyText) -> Result<(), KeyFailure> {
         let Arguments { instance, args, kwargs } = arguments;
-        let bound = usize::from(instance.is_some());
+        let instance_count = usize::from(instance.is_some());
         let start = text.len();
-        let given = bound + args.len();
-        if given > self.positional && self.args_name.is_none() {
-            return Err(Stop::Unusual);
+        let positional_count = instance_count + args.len();
+        if positional_count > self.positional && self.args_name.is_none() {
+            return Err(KeyFailure::NeedsPython);
         }
         let mut keywords = Keywords::new();
         if let Some(kwargs) = kwargs {
-            self.bind(kwargs, given.min(self.positional), &mut keywords)?;
+            self.bind(kwargs, positional_count.min(self.positional), &mut keywords)?;
         }
-        for (at, parameter) in self.parameters.iter().enumerate().skip(given.min(self.positional)) {
-            if parameter.default.is_none() && !keywords.iter().any(|keyword| keyword.0 == at) {
-                return Err(Stop::Unusual);
+        for (index, parameter) in self
+            .parameters
+            .iter()
+            .enumerate()
+            .skip(positional_count.min(self.positional))
+        {
+            if parameter.default.is_none() && !keywords.iter().any(|keyword| keyword.index == index) {
+                return Err(KeyFailure::NeedsPython);
             }
         }
 
-        let positional = |at: usize| match instance {
-            Some(instance) if at == 0 => Ok(instance.as_borrowed()),
-            _ => args.get_borrowed_item(at - bound),
+        let positional = |index: usize| match instance {
+            Some(instance) if index == 0 => Ok(instance.as_borrowed()),
+            _ => args.get_borrowed_item(index - instance_count),
         };
-        let write_parameter = |at: usize, text: &mut KeyText| {
-            let value = match at < given.min(self.positional) {
-                true => Some(positional(at)?),
+        let write_parameter = |index: usize, text: &mut KeyText| {
+            let value = match index < positional_count.min(self.positional) {
+                true => Some(positional(index)?),
                 false => keywords
                     .iter()
-                    .find(|keyword| keyword.0 == at)
-                    .map(|keyword| keyword.2.as_borrowed()),
+                    .find(|keyword| keyword.index == index)
+                    .map(|keyword| keyword.value.as_borrowed()),
             };
-            self.write_parameter(at, value.as_deref(), text, start)
+            self.write_parameter(index, value.as_deref(), text, start)
         };
-        for at in 0..self.positional {
-            write_parameter(at, text)?;
+        for index in 0..self.positional {
+            write_parameter(index, text)?;
         }
         if let Some(name) = &self.args_name {
-            for at in self.positional..given {
-                separate(text, start);
+            for index in self.positional..positional_count {
+                write_separator(text, start);
                 text.push(b"*");
-                self.write_value(name, &*positional(at)?, text)?;
+                self.write_value(name, &*positional(index)?, text)?;
             }
         }
-        for at in self.positional..self.parameters.len() {
-            write_parameter(at, text)?;
+        for index in self.positional..self.parameters.len() {
+            write_parameter(index, text)?;
         }
         if self.takes_kwargs {
             self.write_extra(&keywords, text, start)
@@ -158,11 +172,18 @@ impl Plan {
     }
 
     /// Finds the parameter of each keyword argument. The first `filled` parameters have positional arguments.
-    fn bind<'py>(&self, kwargs: &Bound<'py, PyDict>, filled: usize, keywords: &mut Keywords<'py>) -> Result<(), Stop> {
+    fn bind<'py>(
+        &self,
+        kwargs: &Bound<'py, PyDict>,
+        filled: usize,
+        keywords: &mut Keywords<'py>,
+    ) -> Result<(), KeyFailure> {
         for (name, value) in kwargs {
-            let name = name.cast_into_exact::<PyString>().map_err(|_| Stop::Unusual)?;
+            let name = name
+                .cast_into_exact::<PyString>()
+                .map_err(|_| KeyFailure::NeedsPython)?;
             // Names in source code are interned, so they are nearly always the same object.
-            let at = self
+            let index = self
                 .parameters
                 .iter()
                 .position(|parameter| parameter.name.is(&name))
@@ -172,12 +193,18 @@ impl Plan {
                         .iter()
                         .position(|parameter| parameter.name.bind(name.py()) == content)
                 });
-            match at {
-                Some(at) if at >= filled.max(self.positional_only) => keywords.push((at, name, value)),
-                None if self.takes_kwargs && name.to_str().is_ok_and(is_ascii_identifier) => {
-                    keywords.push((EXTRA, name, value));
+            match index {
+                Some(index) if index >= filled.max(self.positional_only) => {
+                    keywords.push(Keyword { index, name, value })
                 }
-                _ => return Err(Stop::Unusual),
+                None if self.takes_kwargs && name.to_str().is_ok_and(is_ascii_identifier) => {
+                    keywords.push(Keyword {
+                        index: EXTRA,
+                        name,
+                        value,
+                    });
+                }
+                _ => return Err(KeyFailure::NeedsPython),
             }
         }
         Ok(())
@@ -186,51 +213,51 @@ impl Plan {
     #[inline(always)]
     fn write_parameter(
         &self,
-        at: usize,
+        index: usize,
         value: Option<&Bound<'_, PyAny>>,
         text: &mut KeyText,
         start: usize,
-    ) -> Result<(), Stop> {
-        let parameter = &self.parameters[at];
+    ) -> Result<(), KeyFailure> {
+        let parameter = &self.parameters[index];
         if parameter.is_ignored {
             return Ok(());
         }
-        separate(text, start);
+        write_separator(text, start);
         if !parameter.label.is_empty() {
             text.push(parameter.label.as_bytes());
         }
         match value {
-            Some(instance) if at == 0 && self.is_method => self.write_self(&parameter.name, instance, text),
+            Some(instance) if index == 0 && self.is_method => self.write_self(&parameter.name, instance, text),
             Some(value) => self.write_value(&parameter.name, value, text),
-            None => parameter
-                .default
-                .as_ref()
-                .map(|default| text.push(default.as_bytes()))
-                .ok_or(Stop::Unusual),
+            None => {
+                let default = parameter.default.as_ref().ok_or(KeyFailure::NeedsPython)?;
+                text.push(default.as_bytes());
+                Ok(())
+            }
         }
     }
 
     /// Writes the arguments for `**kwargs`, sorted by name.
-    fn write_extra(&self, keywords: &Keywords<'_>, text: &mut KeyText, start: usize) -> Result<(), Stop> {
+    fn write_extra(&self, keywords: &Keywords<'_>, text: &mut KeyText, start: usize) -> Result<(), KeyFailure> {
         let mut extra: SmallVec<[_; 4]> = SmallVec::new();
-        for (_, name_object, value) in keywords.iter().filter(|keyword| keyword.0 == EXTRA) {
-            let name = name_object.to_str()?;
+        for keyword in keywords.iter().filter(|keyword| keyword.index == EXTRA) {
+            let name = keyword.name.to_str()?;
             if !self.ignore.iter().any(|ignored| ignored == name) {
-                extra.push((name, name_object, value));
+                extra.push((name, keyword));
             }
         }
         extra.sort_unstable_by_key(|&(name, ..)| name);
-        for (name, name_object, value) in extra {
-            separate(text, start);
+        for (name, keyword) in extra {
+            write_separator(text, start);
             text.push(name.as_bytes());
             text.push(b"=");
-            self.write_value(name_object.as_unbound(), value, text)?;
+            self.write_value(keyword.name.as_unbound(), &keyword.value, text)?;
         }
         Ok(())
     }
 
     #[inline(always)]
-    fn write_value(&self, name: &Py<PyString>, value: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), Stop> {
+    fn write_value(&self, name: &Py<PyString>, value: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), KeyFailure> {
         let start = text.len();
         if write_plain(value, text).is_some() {
             return Ok(());
@@ -239,7 +266,12 @@ impl Plan {
         self.write_result(&self.text_of, name, value, text)
     }
 
-    fn write_self(&self, name: &Py<PyString>, instance: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), Stop> {
+    fn write_self(
+        &self,
+        name: &Py<PyString>,
+        instance: &Bound<'_, PyAny>,
+        text: &mut KeyText,
+    ) -> Result<(), KeyFailure> {
         match self.identity_of(instance)? {
             Some(identity) => write_object(&identity, text),
             None => self.write_result(&self.text_of_self, name, instance, text),
@@ -254,7 +286,7 @@ impl Plan {
         name: &Py<PyString>,
         value: &Bound<'_, PyAny>,
         text: &mut KeyText,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), KeyFailure> {
         let py = value.py();
         let result = match call(function.bind(py), &[value.as_ptr()]) {
             // The value may be a sentinel default. If not, the error needs the parameter's name.
@@ -279,7 +311,7 @@ impl Plan {
 
     /// Replaces the arguments, which begin at `start`, by their digest if they have too many characters.
     #[cold]
-    fn shorten(&self, py: Python<'_>, text: &mut KeyText, start: usize) -> Result<(), Stop> {
+    fn shorten(&self, py: Python<'_>, text: &mut KeyText, start: usize) -> Result<(), KeyFailure> {
         let arguments = PyString::from_bytes(py, &text.bytes()[start..])?;
         text.truncate(start);
         write_object(&call(self.bounded.bind(py), &[arguments.as_ptr()])?, text)
@@ -300,7 +332,7 @@ impl Plan {
 
 /// Writes a comma unless the next argument is the first, which begins at `start`. No argument has an empty text.
 #[inline(always)]
-fn separate(text: &mut KeyText, start: usize) {
+fn write_separator(text: &mut KeyText, start: usize) {
     if text.len() > start {
         text.push(b", ");
     }
@@ -324,10 +356,11 @@ fn is_ascii_identifier(name: &str) -> bool {
     is_word && name.bytes().next().is_some_and(|first| !first.is_ascii_digit()) && name != "self"
 }
 
-fn write_object(string: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), Stop> {
+fn write_object(string: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), KeyFailure> {
     let content = string.cast::<PyString>().ok().and_then(|string| string.to_str().ok());
-    content
+    let content = content
         .filter(|content| !content.is_empty())
-        .map(|content| text.push(content.as_bytes()))
-        .ok_or(Stop::Unusual)
+        .ok_or(KeyFailure::NeedsPython)?;
+    text.push(content.as_bytes());
+    Ok(())
 }

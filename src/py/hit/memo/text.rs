@@ -42,8 +42,8 @@ fn write_nested(value: &Bound<'_, PyAny>, text: &mut KeyText, len_max: usize, de
         write_int(number.extract().ok()?, text);
     } else if value.is_none() {
         text.push(b"None");
-    } else if let Ok(truth) = value.cast_exact::<PyBool>() {
-        text.push(if truth.is_true() { b"True" } else { b"False" });
+    } else if let Ok(flag) = value.cast_exact::<PyBool>() {
+        text.push(if flag.is_true() { b"True" } else { b"False" });
     } else if value.is_exact_instance_of::<PyFloat>()
         || value
             .cast_exact::<PyBytes>()
@@ -68,11 +68,11 @@ fn write_items<'py>(
     len_max: usize,
     depth: u8,
 ) -> Option<()> {
-    for (at, item) in items.enumerate() {
+    for (index, item) in items.enumerate() {
         if depth == DEPTH_MAX || text.len() > len_max {
             return None;
         }
-        if at > 0 {
+        if index > 0 {
             text.push(b", ");
         }
         write_nested(&item, text, len_max, depth + 1)?;

@@ -1,8 +1,9 @@
+//! The few classes whose objects count as plain data: `date`, `time`, `datetime`, `timedelta`, `timezone`, `complex` and
+//! `Decimal`. A pickle names a class and the arguments it is called with.
+//!
 //! ```text
 //!   "datetime", "date"  ->  the class, found once  ->  class(arguments), if they are those that pickle writes
 //! ```
-//! The few classes whose objects count as plain data: `date`, `time`, `datetime`, `timedelta`, `timezone`, `complex` and
-//! `Decimal`. A pickle names a class and the arguments it is called with.
 //!
 //! Invariant: a name is looked up in a fixed list, and never imported as it was read. A class is called only with arguments of
 //! the types and ranges that pickle writes for it. So a call's time is bounded by its arguments, and no call creates an object
@@ -24,15 +25,15 @@ enum Kind {
     Decimal,
 }
 
-struct Plain {
+struct PlainClass {
     module: &'static str,
     name: &'static str,
     kind: Kind,
     class: Once<Py<PyType>>,
 }
 
-const fn plain(module: &'static str, name: &'static str, kind: Kind) -> Plain {
-    Plain {
+const fn plain(module: &'static str, name: &'static str, kind: Kind) -> PlainClass {
+    PlainClass {
         module,
         name,
         kind,
@@ -40,7 +41,7 @@ const fn plain(module: &'static str, name: &'static str, kind: Kind) -> Plain {
     }
 }
 
-static PLAIN: [Plain; 7] = [
+static PLAIN_CLASSES: [PlainClass; 7] = [
     plain("datetime", "datetime", Kind::DateTime),
     plain("datetime", "date", Kind::Date),
     plain("datetime", "time", Kind::Time),
@@ -50,10 +51,10 @@ static PLAIN: [Plain; 7] = [
     plain("builtins", "complex", Kind::Complex),
 ];
 
-/// The longest number in text. Longer ones are hashed and compared in more than the time of reading them.
+/// The longest text of a `Decimal`. Hashing and comparing a longer one takes more time than reading it.
 const DECIMAL_BYTES_MAX: usize = 4300;
 
-impl Plain {
+impl PlainClass {
     /// The class, looked up at its first use. `None` while it is replaced, as libraries that freeze time do.
     fn class<'py>(&'static self, py: Python<'py>) -> Option<&'py Bound<'py, PyType>> {
         if let Some(class) = self.class.get() {
@@ -66,10 +67,10 @@ impl Plain {
             .ok()?
             .cast_into::<PyType>()
             .ok()?;
-        let is_itself = class.module().is_ok_and(|module| module == self.module)
+        let is_original = class.module().is_ok_and(|module| module == self.module)
             && class.qualname().is_ok_and(|name| name == self.name)
             && class.get_type().is(py.get_type::<PyType>());
-        if !is_itself {
+        if !is_original {
             return None;
         }
         Some(self.class.get_or_init(|| class.unbind()).bind(py))
@@ -78,15 +79,15 @@ impl Plain {
 
 /// The class of a name, if its objects are plain data.
 pub(crate) fn find<'py>(py: Python<'py>, module: &str, name: &str) -> Option<Bound<'py, PyAny>> {
-    let plain = PLAIN
+    let plain = PLAIN_CLASSES
         .iter()
         .find(|plain| plain.name == name && plain.module == module)?;
     plain.class(py).map(|class| class.clone().into_any())
 }
 
-/// What the class makes of these arguments; `None` when it is another object, or they are not those that pickle writes.
+/// Calls a plain class. Returns `None` for any other callable, and for arguments that pickle would not write.
 pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyTuple>) -> Option<Bound<'py, PyAny>> {
-    let kind = PLAIN
+    let kind = PLAIN_CLASSES
         .iter()
         .find(|plain| plain.class.get().is_some_and(|class| class.is(callable)))?
         .kind;
@@ -94,26 +95,29 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
     let second = arguments.get_borrowed_item(1).ok();
     let is_written_by_pickle = match kind {
         Kind::Date => arguments.len() == 1 && is_date(first.cast_exact::<PyBytes>().ok()?.as_bytes()),
-        Kind::Time => is_time(first.cast_exact::<PyBytes>().ok()?.as_bytes()) && has_zone(arguments),
+        Kind::Time => is_time(first.cast_exact::<PyBytes>().ok()?.as_bytes()) && has_valid_zone(arguments),
         Kind::DateTime => {
             let state = first.cast_exact::<PyBytes>().ok()?;
             let (date, time) = state.as_bytes().split_at_checked(4)?;
             // The fold is in the month of a datetime, and in the hour of a time.
             let unfolded = [date[0], date[1], date[2] & 0x7f, date[3]];
-            is_date(&unfolded) && time.first()? < &24 && is_time(time) && has_zone(arguments)
+            is_date(&unfolded) && time.first()? < &24 && is_time(time) && has_valid_zone(arguments)
         }
         Kind::TimeDelta => {
-            arguments.len() == 3 && arguments.iter_borrowed().all(|one| one.is_exact_instance_of::<PyInt>())
+            arguments.len() == 3
+                && arguments
+                    .iter_borrowed()
+                    .all(|argument| argument.is_exact_instance_of::<PyInt>())
         }
         Kind::TimeZone => {
             let name_is_text = second.is_none_or(|name| name.is_exact_instance_of::<PyString>());
-            is_a(&first, Kind::TimeDelta) && arguments.len() <= 2 && name_is_text
+            is_kind(&first, Kind::TimeDelta) && arguments.len() <= 2 && name_is_text
         }
         Kind::Complex => {
             arguments.len() == 2
                 && arguments
                     .iter_borrowed()
-                    .all(|one| one.is_exact_instance_of::<PyFloat>())
+                    .all(|argument| argument.is_exact_instance_of::<PyFloat>())
         }
         Kind::Decimal => {
             let text = first.cast_exact::<PyString>().ok()?;
@@ -131,7 +135,7 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
 /// Whether an object is of exactly one of these classes, which are all immutable.
 pub(crate) fn is_instance(object: &Bound<'_, PyAny>) -> bool {
     let class = object.get_type();
-    let is_class = |plain: &'static Plain| match plain.class.get() {
+    let is_class = |plain: &'static PlainClass| match plain.class.get() {
         Some(known) => class.is(known),
         None => {
             class.name().is_ok_and(|name| name == plain.name)
@@ -140,39 +144,39 @@ pub(crate) fn is_instance(object: &Bound<'_, PyAny>) -> bool {
     };
     // A time zone of another class may be mutable.
     let has_plain_zone = || {
-        let has_zone = is_a(object, Kind::DateTime) || is_a(object, Kind::Time);
+        let has_zone = is_kind(object, Kind::DateTime) || is_kind(object, Kind::Time);
         !has_zone
             || object
                 .getattr("tzinfo")
                 .is_ok_and(|zone| zone.is_none() || is_instance(&zone))
     };
-    PLAIN.iter().any(is_class) && has_plain_zone()
+    PLAIN_CLASSES.iter().any(is_class) && has_plain_zone()
 }
 
-/// Whether this is a number of `decimal`.
+/// Whether an object is a `Decimal`.
 pub(crate) fn is_decimal(object: &Bound<'_, PyAny>) -> bool {
-    is_a(object, Kind::Decimal)
+    is_kind(object, Kind::Decimal)
 }
 
-fn is_a(object: &Bound<'_, PyAny>, kind: Kind) -> bool {
-    let class = |plain: &&Plain| plain.kind == kind && plain.class.get().is_some();
-    PLAIN
+fn is_kind(object: &Bound<'_, PyAny>, kind: Kind) -> bool {
+    let class = |plain: &&PlainClass| plain.kind == kind && plain.class.get().is_some();
+    PLAIN_CLASSES
         .iter()
         .find(class)
         .and_then(|plain| plain.class.get())
         .is_some_and(|class| object.get_type().is(class))
 }
 
-/// At most a timezone follows.
-fn has_zone(arguments: &Bound<'_, PyTuple>) -> bool {
+/// Whether the first argument is the last, or is followed only by a `timezone`.
+fn has_valid_zone(arguments: &Bound<'_, PyTuple>) -> bool {
     match (arguments.len(), arguments.get_item(1)) {
         (1, _) => true,
-        (2, Ok(zone)) => is_a(&zone, Kind::TimeZone),
+        (2, Ok(zone)) => is_kind(&zone, Kind::TimeZone),
         _ => false,
     }
 }
 
-/// Year (two bytes), month, day. The class takes what it is given.
+/// Validates a year (two bytes), month and day. The class itself does not check a pickled state.
 fn is_date(state: &[u8]) -> bool {
     let &[high, low, month @ 1..=12, day] = state else {
         return false;

@@ -1,7 +1,5 @@
-//! ```text
-//!   stored bytes  ->  is it tagged?  ->  pickle | lengths | buffers  ->  `loads`, with each buffer lent where it lies
-//! ```
-//! Decodes values with out-of-band buffers. The caller gets a copy, and the stored bytes are only read.
+//! Decodes values with out-of-band buffers, whose format `buffers.rs` describes. The caller gets a copy, and the stored
+//! bytes are only read.
 
 use super::buffers::{Kind, READ_ONLY, TAG};
 use super::objects::{Copying, byte_array, bytes_object, bytes_of};
@@ -26,43 +24,50 @@ pub(crate) fn is_tagged(stored: &[u8]) -> bool {
 struct Parts<'a> {
     kind: Kind,
     pickle: &'a [u8],
-    /// The bytes of each buffer, and whether they may not be written to.
-    buffers: Vec<(&'a [u8], bool)>,
+    buffers: Vec<StoredBuffer<'a>>,
+}
+
+struct StoredBuffer<'a> {
+    bytes: &'a [u8],
+    is_read_only: bool,
 }
 
 impl<'a> Parts<'a> {
-    /// `None` when the bytes were not put together here.
-    fn of(stored: &'a [u8]) -> Option<Self> {
+    /// Returns `None` if the bytes are malformed.
+    fn parse(stored: &'a [u8]) -> Option<Self> {
         let (&kind, rest) = stored.strip_prefix(&[TAG])?.split_first()?;
-        let kind = [Kind::Value, Kind::View, Kind::Met]
+        let kind = [Kind::Value, Kind::View, Kind::BuffersFirst]
             .into_iter()
             .find(|known| *known as u8 == kind)?;
-        let (lengths, pickle, mut rest) = if kind == Kind::Met {
-            met_parts(rest)
+        let (lengths, pickle, mut rest) = if kind == Kind::BuffersFirst {
+            split_buffers_first(rest)
         } else {
-            parts(rest)
+            split_lengths_first(rest)
         }?;
         let mut buffers = Vec::with_capacity(lengths.len() / 8);
         for length in lengths.as_chunks::<8>().0 {
             let length = u64::from_le_bytes(*length);
             let (buffer, others) = rest.split_at_checked((length & !READ_ONLY) as usize)?;
-            buffers.push((buffer, length & READ_ONLY != 0));
+            buffers.push(StoredBuffer {
+                bytes: buffer,
+                is_read_only: length & READ_ONLY != 0,
+            });
             rest = others;
         }
         rest.is_empty().then_some(Self { kind, pickle, buffers })
     }
 
     fn objects<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        let object = |&(bytes, read_only): &(&[u8], bool)| match read_only {
-            true => bytes_object(py, bytes).ok_or_else(|| pyo3::exceptions::PyMemoryError::new_err(())),
-            false => byte_array(py, bytes),
+        let object = |buffer: &StoredBuffer<'_>| match buffer.is_read_only {
+            true => bytes_object(py, buffer.bytes).ok_or_else(|| pyo3::exceptions::PyMemoryError::new_err(())),
+            false => byte_array(py, buffer.bytes),
         };
         self.buffers.iter().map(object).collect()
     }
 }
 
 /// Lengths, pickle and buffers in the order in which `Kind::Value` and `Kind::View` have them.
-fn parts(rest: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+fn split_lengths_first(rest: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let (count, rest) = rest.split_first_chunk::<4>()?;
     let (pickle_len, rest) = rest.split_first_chunk::<8>()?;
     let (lengths, rest) = rest.split_at_checked(8usize.checked_mul(u32::from_le_bytes(*count) as usize)?)?;
@@ -70,8 +75,8 @@ fn parts(rest: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     Some((lengths, pickle, rest))
 }
 
-/// Lengths, pickle and buffers in the order of `Kind::Met`.
-fn met_parts(rest: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+/// Lengths, pickle and buffers in the order of `Kind::BuffersFirst`.
+fn split_buffers_first(rest: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let (rest, pickle_len) = rest.split_last_chunk::<8>()?;
     let (rest, count) = rest.split_last_chunk::<4>()?;
     let before = |rest: &[u8], len: usize| rest.len().checked_sub(len);
@@ -91,23 +96,23 @@ pub(crate) fn read<'py>(
     stored: &[u8],
     load: impl FnOnce(&[u8], Vec<Bound<'py, PyAny>>) -> PyResult<Bound<'py, PyAny>>,
 ) -> PyResult<Bound<'py, PyAny>> {
-    let broken = || PyValueError::new_err("its bytes are corrupt");
-    let parts = Parts::of(stored).ok_or_else(broken)?;
+    let corrupt = || PyValueError::new_err("its bytes are corrupt");
+    let parts = Parts::parse(stored).ok_or_else(corrupt)?;
     let mut objects = parts.objects(py)?;
     if parts.kind != Kind::View {
         return load(parts.pickle, objects);
     }
-    let about = plain::decode(py, parts.pickle)?.and_then(|about| about.cast_into_exact::<PyTuple>().ok());
-    let view = PyMemoryView::from(&objects.pop().ok_or_else(broken)?)?;
-    view.run_method("cast", about.ok_or_else(broken)?)
+    let layout = plain::decode(py, parts.pickle)?.and_then(|layout| layout.cast_into_exact::<PyTuple>().ok());
+    let view = PyMemoryView::from(&objects.pop().ok_or_else(corrupt)?)?;
+    view.run_method("cast", layout.ok_or_else(corrupt)?)
 }
 
 /// A value's bytes, exposed as a read-only buffer. They do not change, and stay alive while that buffer is held.
 #[pyclass(frozen)]
-pub(crate) struct Lending(pub(crate) OwnedValue);
+pub(crate) struct ValueBuffer(pub(crate) OwnedValue);
 
 #[pymethods]
-impl Lending {
+impl ValueBuffer {
     #[expect(unsafe_code, reason = "Python's buffers")]
     unsafe fn __getbuffer__(slf: Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
         let bytes = slf.get().0.value().bytes();
