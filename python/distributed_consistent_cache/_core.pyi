@@ -82,7 +82,10 @@ __all__ = [
     "__version__",
     "_break_down",
     "_check_room_for_miss",
+    "_count_probes",
     "_deliver_pending",
+    "_format_quantities",
+    "_format_table",
     "_is_stack_low",
     "_parse_setting",
     "_run_background_tick",
@@ -253,6 +256,15 @@ def _is_stack_low() -> bool:
 
 def _break_down(detached: bool) -> None:
     """Raises InternalError, as a bug in this package would. For tests."""
+
+def _count_probes(hashes: list[int], is_set: bool) -> int:
+    """Counts the occupied slots that keys with these hashes probe. For tests."""
+
+def _format_table(rows: list[list[str]]) -> str:
+    """Formats a header and its rows as reports do. For tests."""
+
+def _format_quantities(counts: list[int], sizes: list[int], seconds: list[float]) -> list[str]:
+    """Formats counts, then sizes, then durations, as reports do. For tests."""
 
 def _run_background_tick(cache: Cache[Any]) -> None:
     """Runs one tick of the cache's background work to its end. For tests."""

@@ -1,4 +1,4 @@
-"""Options and cache locations as people type them. `src/py/settings.rs` has the syntax of each option."""
+"""Options and cache locations as people type them. `src/py/arguments/settings.rs` has their syntax."""
 
 from __future__ import annotations
 

@@ -147,9 +147,11 @@ impl ExceptionClass {
             } else {
                 bases.push(CACHE_ERROR.class(py)?.clone());
             }
+
             if self.also_value_error {
                 bases.push(py.get_type::<PyValueError>());
             }
+
             let body = PyDict::new(py);
             body.set_item("__module__", MODULE)?;
             body.set_item("__doc__", self.doc)?;
@@ -163,7 +165,7 @@ impl ExceptionClass {
 
     fn error(&'static self, py: Python<'_>, message: String) -> PyErr {
         match self.class(py) {
-            Ok(class) => made(py, PyErr::from_type(class.clone(), message)),
+            Ok(class) => instantiated(py, PyErr::from_type(class.clone(), message)),
             Err(error) => error,
         }
     }
@@ -191,12 +193,14 @@ fn internal_error(py: Python<'_>) -> PyResult<Bound<'_, PyType>> {
     for name in ["__name__", "__qualname__"] {
         class.setattr(name, "InternalError")?;
     }
+
     class.setattr("__module__", MODULE)?;
     class.setattr(
         "__doc__",
         "A bug in this package. The call may be partly done. The cache stays open,\n\
          but should be replaced with a new one.",
     )?;
+
     let method = py
         .import("functools")?
         .getattr("partialmethod")?
@@ -225,7 +229,7 @@ pub(crate) fn break_down(py: Python<'_>, detached: bool) {
 /// An error that is already instantiated. pyo3 creates any other lazily and takes the GIL again for that, which fails during
 /// interpreter shutdown, when only finalizers still run.
 #[cold]
-pub(crate) fn made(py: Python<'_>, error: PyErr) -> PyErr {
+pub(crate) fn instantiated(py: Python<'_>, error: PyErr) -> PyErr {
     error.restore(py);
     PyErr::fetch(py)
 }
@@ -238,14 +242,15 @@ pub(crate) fn raise(error: Error) -> PyErr {
     if let Error::BrokenOff { cause: inner, .. } = &error {
         cause = inner;
     }
+
     let kind = match cause {
         Error::File { path, os_error, why } | Error::FileReplaced { path, os_error, why } => {
             return file_error(path, *os_error, why, &error);
         }
         Error::Invalid { .. } | Error::NoSuchNode { .. } | Error::Url { .. } => {
-            return Python::attach(|py| made(py, PyValueError::new_err(message)));
+            return Python::attach(|py| instantiated(py, PyValueError::new_err(message)));
         }
-        Error::OutOfMemory { .. } => return Python::attach(|py| made(py, PyMemoryError::new_err(message))),
+        Error::OutOfMemory { .. } => return Python::attach(|py| instantiated(py, PyMemoryError::new_err(message))),
         Error::KeyTooLarge { .. } => &KEY_TOO_LARGE,
         Error::ValueTooLarge { .. } | Error::UnpacksTooLarge { .. } => &VALUE_TOO_LARGE,
         Error::NoLiveNode | Error::Unreachable { .. } => &NO_LIVE_NODE,
@@ -269,6 +274,7 @@ fn file_error(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> P
             Error::FileReplaced { .. } => IS_REPLACED.to_owned(),
             _ => "nothing was changed".to_owned(),
         };
+
         let raised = match os_error {
             // Windows has numbers of its own: from the fourth argument Python finds the `errno` and the class.
             Some(number) if cfg!(windows) => PyOSError::new_err((0, why.to_owned(), path.to_owned(), number)),
@@ -286,13 +292,13 @@ fn file_error(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> P
             }
             None => PyOSError::new_err(error.to_string()),
         };
-        noted(py, raised, note)
+        with_note(py, raised, note)
     })
 }
 
 /// Adds a note on what happened to the cache. If that fails, the error is returned without it.
-pub(crate) fn noted(py: Python<'_>, error: PyErr, note: impl AsRef<str>) -> PyErr {
-    let error = made(py, error);
+pub(crate) fn with_note(py: Python<'_>, error: PyErr, note: impl AsRef<str>) -> PyErr {
+    let error = instantiated(py, error);
     let _ = error.value(py).run_method("add_note", (note.as_ref(),));
     error
 }
@@ -300,7 +306,7 @@ pub(crate) fn noted(py: Python<'_>, error: PyErr, note: impl AsRef<str>) -> PyEr
 /// A `SerializationError` caused by an error that concerns the value. Any other error passes unchanged.
 #[cold]
 pub(crate) fn serialization(py: Python<'_>, what: &str, cause: PyErr) -> PyErr {
-    let cause = made(py, cause);
+    let cause = instantiated(py, cause);
     if !is_about_the_value(py, &cause) {
         return cause;
     }
@@ -333,10 +339,12 @@ fn is_about_the_value(py: Python<'_>, error: &PyErr) -> bool {
     // Pickle raises it for a value that changes meanwhile. Python code raises it for any reason, and then it has a traceback.
     let is_raised_by_pickle =
         || error.get_type(py).is(py.get_type::<PyRuntimeError>()) && error.traceback(py).is_none();
+
     let is_a_pickle_error = || {
         let class = py.import("pickle").and_then(|pickle| pickle.getattr("PickleError"));
         class.is_ok_and(|class| error.matches(py, class).unwrap_or_default())
     };
+
     error.is_instance_of::<PyTypeError>(py)
         || error.is_instance_of::<PyValueError>(py)
         || error.is_instance_of::<PyAttributeError>(py)

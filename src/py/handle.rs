@@ -184,6 +184,7 @@ impl Cache {
         let hot = Arc::new(HotValues::new(&engine));
         let background = Some(Background::new(engine.clone(), Arc::clone(&codec), Arc::clone(&hot)));
         let generation = AtomicU32::new(process::generation());
+
         Ok(Self {
             engine: Some(engine),
             format,
@@ -289,6 +290,7 @@ impl Cache {
             let native = py.get_type::<Self>().getattr(name);
             own.is_ok_and(|own| native.is_ok_and(|native| own.is(native)))
         };
+
         !cache.get().memoizes_in_python.load(Ordering::Relaxed)
             && (cache.is_exact_instance_of::<Self>() || inherits_get())
     }
@@ -323,18 +325,21 @@ impl Drop for Cache {
         let (Some(engine), Some(background)) = (self.engine.take(), self.background.take()) else {
             return;
         };
+
         if background.is_lost() {
             // The parent's threads may have been changing this state during the fork, so it cannot be dropped safely.
             std::mem::forget((engine, background));
             return;
         }
+
         // Callbacks are Python objects, so they are dropped with the GIL. Background threads are joined without it.
         // During shutdown they are not joined: a thread that waits for the GIL for ever may hold a lock that they need.
         background.listeners.clear();
         self.hot.clear(&engine);
+
         let close = || {
             match &engine {
-                Engine::Nodes(cluster) if interpreter::is_ending() => cluster.close_soon(),
+                Engine::Nodes(cluster) if interpreter::is_shutting_down() => cluster.close_soon(),
                 engine => engine.store().close(),
             }
             drop((engine, background));

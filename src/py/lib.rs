@@ -84,6 +84,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<views::statistics::Stats>()?;
     module.add_class::<arguments::timestamps::ManualClock>()?;
     add_functions(module)?;
+
     // Look it up now: its first use may be during shutdown, when imports fail.
     PyMapping::type_object(module.py());
     hit::hot::prepare(module.py())?;
@@ -119,6 +120,9 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(arguments::timestamps::seconds, module)?)?;
     module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;
     module.add_function(wrap_pyfunction!(test_hooks::run_background_tick, module)?)?;
+    module.add_function(wrap_pyfunction!(test_hooks::count_probes, module)?)?;
+    module.add_function(wrap_pyfunction!(test_hooks::format_table, module)?)?;
+    module.add_function(wrap_pyfunction!(test_hooks::format_quantities, module)?)?;
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use pyo3::types::PyDict;
 use pyo3::{PyTraverseError, PyVisit};
 
 use crate::engine::Engine;
-use crate::errors::made;
+use crate::errors::instantiated;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::ids::NodeId;
@@ -118,10 +118,12 @@ impl Event {
                 ("value_too_large", None)
             }
         };
+
         let time = event
             .at
             .duration_since(UNIX_EPOCH)
             .map_or(0.0, |since| since.as_secs_f64());
+
         Ok(Self {
             kind,
             time,
@@ -152,10 +154,11 @@ impl Listeners {
                 "cannot start the callback thread: {}; nothing was done",
                 error.value(py)
             );
-            let raised = made(py, PyOSError::new_err(message));
+            let raised = instantiated(py, PyOSError::new_err(message));
             raised.set_cause(py, Some(error));
             raised
         })?;
+
         self.callbacks.lock().push(callback);
         Ok(())
     }
@@ -165,6 +168,7 @@ impl Listeners {
         if self.is_running.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
+
         let events = engine.store().events();
         events.subscribe();
 
@@ -172,12 +176,14 @@ impl Listeners {
             Engine::Nodes(cluster) => Arc::downgrade(cluster),
             Engine::Servers(_) => Weak::new(),
         };
+
         let feed = Feed {
             cluster,
             events: Arc::clone(events),
             listeners: Arc::clone(self),
             evicted: Mutex::default(),
         };
+
         let start = || {
             let threads = py.import("distributed_consistent_cache._threads")?;
             threads.run_method(
@@ -293,10 +299,12 @@ impl Feed {
                 }
             }
         });
+
         if events.is_none() {
             // They are no longer called, and may keep an object alive that other code waits for.
             self.listeners.clear();
         }
+
         events
             .map(|events| events.iter().map(|event| Event::new(py, event)).collect())
             .transpose()

@@ -21,7 +21,11 @@ use dcc_core::values::ValueCodec;
 use distributed_consistent_cache::monitor::{Values, metrics, serve};
 
 /// OpenMetrics text.
-pub(crate) fn text<'py>(py: Python<'py>, engine: &dyn Observe, codec: &ValueCodec) -> PyResult<Bound<'py, PyString>> {
+pub(crate) fn metrics_text<'py>(
+    py: Python<'py>,
+    engine: &dyn Observe,
+    codec: &ValueCodec,
+) -> PyResult<Bound<'py, PyString>> {
     let gauges = interruptible(py, |should_continue| engine.recent_gauges(should_continue))?.map_err(raise)?;
     let text = py.without_gil(|| metrics::openmetrics(engine, gauges, codec.stats()));
     // Unlike `PyString::new`, this raises `MemoryError` instead of panicking.
@@ -41,7 +45,8 @@ pub(crate) struct ServerHandle {
 impl ServerHandle {
     pub(crate) fn start(
         py: Python<'_>,
-        (engine, codec): (&Arc<dyn Observe>, &Arc<ValueCodec>),
+        engine: &Arc<dyn Observe>,
+        codec: &Arc<ValueCodec>,
         host: Option<&Bound<'_, PyAny>>,
         port: Option<&Bound<'_, PyAny>>,
         allow_remote: bool,
@@ -51,12 +56,15 @@ impl ServerHandle {
             Some((_, Ok(host))) => host.to_string_lossy().into_owned(),
             Some((host, Err(_))) => return Err(convert::wrong_type("host", "str", host)),
         };
+
         let ports = port.map_or(Ok(0..=0), parse_ports)?;
         engine.check_open().map_err(raise)?;
+
         // Resolving a name may block on the network.
         let addresses = py
             .without_gil(|| resolve(&host))
             .map_err(|error| os_error(&error, &host, &ports))?;
+
         if let Some(remote) = addresses.iter().find(|address| !address.ip().is_loopback())
             && !allow_remote
         {
@@ -67,6 +75,7 @@ impl ServerHandle {
                 remote.ip()
             )));
         }
+
         let codec = Arc::clone(codec);
         let values: Values = Arc::new(move || codec.stats());
         let server = py.without_gil(|| {
@@ -84,6 +93,7 @@ impl ServerHandle {
             Err(in_use_error.unwrap_or_else(|| std::io::ErrorKind::AddrInUse.into()))
         });
         let server = server.map_err(|error| os_error(&error, &host, &ports))?;
+
         Ok(Self {
             server: Some(server),
             host,
@@ -101,6 +111,7 @@ impl ServerHandle {
     fn url_of(&self, server: &serve::Server) -> String {
         let address = server.address().ip();
         let port = server.address().port();
+
         // A server on the wildcard address is reached through loopback.
         let host = match address {
             IpAddr::V4(ip) if ip.is_unspecified() => "127.0.0.1".to_owned(),
@@ -108,6 +119,7 @@ impl ServerHandle {
             IpAddr::V6(ip) => format!("[{ip}]"),
             IpAddr::V4(ip) => ip.to_string(),
         };
+
         format!("http://{host}:{port}/")
     }
 }
@@ -126,6 +138,7 @@ fn parse_ports(port: &Bound<'_, PyAny>) -> PyResult<RangeInclusive<u16>> {
     let Ok(range) = port.cast::<PyRange>() else {
         return parse_port(port).map(|port| port..=port);
     };
+
     if range.step()? != 1 || range.stop()? <= range.start()? {
         return Err(convert::out_of_range(
             "port",
@@ -133,6 +146,7 @@ fn parse_ports(port: &Bound<'_, PyAny>) -> PyResult<RangeInclusive<u16>> {
             "a range of ports that goes up by 1, such as range(9100, 9110)",
         ));
     }
+
     let first = range.start()?.into_pyobject(port.py())?;
     let last = (range.stop()? - 1).into_pyobject(port.py())?;
     Ok(parse_port(first.as_any())?..=parse_port(last.as_any())?)
@@ -140,7 +154,7 @@ fn parse_ports(port: &Bound<'_, PyAny>) -> PyResult<RangeInclusive<u16>> {
 
 fn parse_port(port: &Bound<'_, PyAny>) -> PyResult<u16> {
     // Within the range of a `u16`.
-    convert::whole("port", port, 0..=u64::from(u16::MAX), "from 0 to 65535").map(|port| port as u16)
+    convert::int_in_range("port", port, 0..=u64::from(u16::MAX), "from 0 to 65535").map(|port| port as u16)
 }
 
 #[cold]
@@ -156,13 +170,16 @@ fn resolve(host: &str) -> std::io::Result<Vec<SocketAddr>> {
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'))
         .unwrap_or(host);
+
     // A resolver may read an empty name as the wildcard address, and does not expect null characters.
     if bare.is_empty() || bare.contains('\0') {
         return Err(unknown("the host name is unknown"));
     }
+
     let mut addresses: Vec<SocketAddr> = (bare, 0).to_socket_addrs()?.collect();
     // IPv4 first, because most clients try it first.
     addresses.sort_by_key(SocketAddr::is_ipv6);
+
     if addresses.is_empty() {
         Err(unknown("the host has no address"))
     } else {
@@ -178,10 +195,12 @@ fn os_error(error: &std::io::Error, host: &str, ports: &RangeInclusive<u16>) -> 
     } else {
         format!("ports {first} to {last}")
     };
+
     let message = format!(
         "cannot serve at {}, {ports}: {error}; nothing was started",
         Quoted(host)
     );
+
     match error.raw_os_error() {
         Some(number) => PyOSError::new_err((number, message)),
         None => PyOSError::new_err(message),

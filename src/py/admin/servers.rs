@@ -5,11 +5,11 @@
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyDict};
 
-use crate::arguments::connect::{Arguments, connect, urls_of};
+use crate::arguments::connect::{Arguments, connect, parse_url_texts};
 use crate::arguments::convert::{self, Given};
 use crate::errors::raise;
 use crate::handle::Cache;
-use crate::runtime::interrupts::{interruptible, watched};
+use crate::runtime::interrupts::{interruptible, with_signals_and_callback};
 use crate::runtime::unwinding::Run;
 use crate::views::reports::SyncReport;
 use dcc_core::model::error::Error;
@@ -64,7 +64,7 @@ pub(crate) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
 /// NoLiveNodeError if no server can be scanned.
 #[pyfunction]
 pub(crate) fn list_caches(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
-    let targets = urls_of(urls)?
+    let targets = parse_url_texts(urls)?
         .iter()
         .map(|url| parse_urls(url))
         .collect::<Result<Vec<_>, _>>();
@@ -152,7 +152,7 @@ fn with_progress<T: Send>(
         }
     };
 
-    match watched(py, watch, |should_continue| run(servers, should_continue)) {
+    match with_signals_and_callback(py, watch, |should_continue| run(servers, should_continue)) {
         (_, Some(raised)) => Err(raised),
         (done, None) => report_progress(py, 100).map(|()| done),
     }

@@ -11,7 +11,7 @@ use pyo3::types::{PyDict, PyType};
 
 use crate::arguments::convert;
 use crate::arguments::timestamps;
-use crate::bulk::stopped::saying;
+use crate::bulk::stopped::with_context;
 use crate::engine::Engine;
 use crate::errors::{is_cache_error, raise};
 use crate::runtime::native::WithoutGil;
@@ -89,6 +89,7 @@ fn run_restore<T: Target + Send>(
                 .map_or(Ok(()), |ahead| timestamps::warn_snapshot_ahead(py, ahead));
             return Ok((report.into(), warned));
         }
+
         if let Err(error) = py.check_signals() {
             let done = restoring.done();
             let records = restoring.records();
@@ -113,12 +114,15 @@ pub(crate) fn load<'py>(
     let arguments = PyDict::new(py);
     let set = |name: &str, saved: Bound<'py, PyAny>| arguments.set_item(name, saved);
     let override_of = |name: &str| overrides.map_or(Ok(None), |overrides| overrides.get_item(name));
+
     let capped_by_override = |name: &str, saved: u8| {
         let value = override_of(name)?.and_then(|value| value.extract::<u8>().ok());
         Ok::<_, PyErr>(value.map_or(saved, |value| value.min(saved)))
     };
+
     let config = &info.header.config;
     set("nodes", config.nodes().into_pyobject(py)?.into_any())?;
+
     // The constructor rejects invalid overrides, so only valid ones lower the saved settings.
     let replicas = config
         .replicas()
@@ -126,15 +130,18 @@ pub(crate) fn load<'py>(
         .max(1);
     set("replicas", replicas.into_pyobject(py)?.into_any())?;
     set("node_capacity", config.bytes_of_a_node().into_pyobject(py)?.into_any())?;
+
     let owners = match override_of("replicas")? {
         // None stands for three, or as many as there are nodes.
         Some(value) if value.is_none() => replicas.min(3),
         Some(value) => value.extract::<u8>().unwrap_or(replicas),
         None => replicas,
     };
+
     for (name, saved) in [("write_quorum", config.writes()), ("read_quorum", config.reads())] {
         set(name, quorum_argument(py, saved, owners)?)?;
     }
+
     let gossip_interval = config.interval().as_ref().map(Duration::as_secs_f64);
     set("gossip_interval", gossip_interval.into_pyobject(py)?)?;
     set("compression", config.compression_wanted().name().into_pyobject(py)?)?;
@@ -143,6 +150,7 @@ pub(crate) fn load<'py>(
     if let Some(overrides) = overrides {
         arguments.update(overrides.as_mapping())?;
     }
+
     let cache = class.run_with((), Some(&arguments))?;
     if let Err(error) = cache.run_method("restore", (path,)) {
         // The caller will not get it.
@@ -151,7 +159,7 @@ pub(crate) fn load<'py>(
         return Err(if is_file_error {
             error
         } else {
-            saying(py, error, "load closed the cache that it made")
+            with_context(py, error, "load closed the cache that it made")
         });
     }
     Ok(cache)
@@ -196,6 +204,7 @@ pub(crate) fn verify_snapshot(
     if let Some(progress) = progress.filter(|progress| !progress.is_callable()) {
         return Err(convert::wrong_type("progress", "a callable or None", progress));
     }
+
     let path = convert::path(path)?;
     let mut verifying = py.without_gil(|| Verifying::begin(path).map(Box::new)).map_err(raise)?;
     loop {
@@ -233,6 +242,7 @@ impl From<stats::SaveReport> for SaveReport {
             bytes,
             seconds,
         } = report;
+
         Self {
             entries,
             removes,
@@ -291,6 +301,7 @@ impl From<stats::RestoreReport> for RestoreReport {
             bytes,
             seconds,
         } = report;
+
         Self {
             entries,
             removes,
@@ -317,6 +328,7 @@ impl RestoreReport {
             bytes,
             seconds,
         } = self;
+
         format!(
             "RestoreReport(entries={entries}, removes={removes}, applied={applied}, expired={expired}, \
              superseded={superseded}, too_large={too_large}, bytes={bytes}, seconds={seconds:.6})"
@@ -406,6 +418,7 @@ impl SnapshotInfo {
             file_bytes,
             ..
         } = self;
+
         format!(
             "SnapshotInfo(format={format}, entries={entries}, removes={removes}, nodes={nodes}, replicas={replicas}, \
              file_bytes={file_bytes})"

@@ -18,7 +18,7 @@ use crate::engine::Engine;
 use crate::errors::{not_on_windows, raise};
 use crate::handle::Cache;
 use crate::pickle::format::Format;
-use crate::runtime::interrupts::connecting;
+use crate::runtime::interrupts::connect_interruptibly;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
 use dcc_core::model::error::Error;
@@ -76,7 +76,7 @@ pub(crate) struct Arguments<'a, 'py> {
 }
 
 pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Arguments<'_, '_>) -> PyResult<Cache> {
-    let urls = urls_of(urls)?;
+    let urls = parse_url_texts(urls)?;
     let format = Format::new(arguments.serializer, arguments.decode)?;
     let config = parse_codec_config(&arguments)?;
     let copies = parse_flag("copy", arguments.copy, true)?;
@@ -84,6 +84,7 @@ pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Argume
     let near_adaptive = parse_flag("near_adaptive", arguments.near_adaptive, true)?;
     let unsigned = arguments.unsigned;
     let credentials = arguments.credentials;
+
     // `Cache.local` checks its options with an invalid URL, so a bad option is reported first.
     let targets = urls
         .iter()
@@ -96,18 +97,21 @@ pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Argume
     if cfg!(windows) && targets.iter().any(Target::is_local) {
         return Err(not_on_windows(py, "unix://"));
     }
+
     let only_local = check_unpickling_is_safe(&targets, &format, config.keys().is_empty(), unsigned)?;
     let options = Options { only_local, ..options };
     let refresher = credentials
         .map(|callable| Refresher::start(callable, options.connect_timeout.is_some()))
         .transpose()?;
+
     if let Some(refresher) = &refresher {
         targets = targets
             .into_iter()
             .map(|target| target.with_credentials(refresher.provider()))
             .collect();
     }
-    let servers = connecting(py, move |should_continue| {
+
+    let servers = connect_interruptibly(py, move |should_continue| {
         Servers::connect_with(targets, options, near_adaptive, should_continue)
     })?;
     let engine = Engine::Servers(servers.map_err(raise)?);
@@ -132,6 +136,7 @@ pub(crate) fn connect_locally<'py>(
     if !name.is_instance_of::<PyString>() {
         return Err(convert::wrong_type("name", "str", name));
     }
+
     let options = options.map_or_else(|| Ok(PyDict::new(py)), |options| options.copy())?;
     let mut bytes = memory.map(local_memory).transpose()?;
 
@@ -171,14 +176,16 @@ fn local_capacity(capacity: &Bound<'_, PyAny>) -> PyResult<u64> {
             "node_capacity is too small for a server, so each gets 8 MiB: pass at least that",
         );
     }
+
     Ok(bytes.max(LOCAL_BYTES_MIN))
 }
 
 /// The texts in the `urls` argument. Each may be a list of URLs.
-pub(crate) fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+pub(crate) fn parse_url_texts(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
     if let Ok(text) = urls.cast::<PyString>() {
         return Ok(vec![text.to_string_lossy().into_owned()]);
     }
+
     convert::check_iterable("urls", "a str or an iterable of str", urls)?;
     let text = |url: PyResult<Bound<'_, PyAny>>| {
         let url = url?;
@@ -186,6 +193,7 @@ pub(crate) fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
         text.map_err(|_| convert::wrong_type("urls", "a str or an iterable of str", &url))
     };
     let texts = urls.iterate()?.map(text).collect::<PyResult<Vec<_>>>()?;
+
     if texts.is_empty() {
         Err(PyValueError::new_err(
             "urls is empty: pass at least one server URL; nothing was connected",
@@ -205,6 +213,7 @@ fn parse_codec_config(arguments: &Arguments<'_, '_>) -> PyResult<Config> {
         };
         config = config.compression(compression);
     }
+
     if let Given(Some(key)) = &arguments.signing_key {
         config = config.signing_keys(convert::signing_keys(key)?).map_err(raise)?;
     }
@@ -225,6 +234,7 @@ fn check_unpickling_is_safe(
     if targets.iter().all(Target::is_local) {
         return Ok(true);
     }
+
     Err(PyValueError::new_err(
         "values from a network are pickles, so anyone who can write to the servers could run code in this process: \
          pass signing_key=, decode=\"plain\" or a serializer=, or accept the risk with unsigned=True; nothing was \
@@ -233,9 +243,10 @@ fn check_unpickling_is_safe(
 }
 
 fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_>) -> PyResult<Options> {
-    let clock = timestamps::given_clock(arguments.clock)?;
+    let clock = timestamps::parse_clock(arguments.clock)?;
     let near = parse_near_settings(&arguments)?;
     let reporting = parse_reporting(&arguments)?;
+
     let mut options = Options {
         only_looks: arguments.read_only,
         clock,
@@ -244,13 +255,15 @@ fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_
         ..Options::default()
     };
     options.timeout = targets.iter().find_map(Target::timeout).unwrap_or(options.timeout);
+
     options.connect_timeout = targets
         .iter()
         .find_map(Target::connect_timeout)
         .or(options.connect_timeout);
+
     if let Some(replicas) = arguments.replicas {
         let replicas_max = servers.min(100) as u64;
-        let count = convert::whole(
+        let count = convert::int_in_range(
             "replicas",
             replicas,
             1..=replicas_max,
@@ -258,6 +271,7 @@ fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_
         )?;
         options.replicas = Some(count as u8);
     }
+
     let replicas = options.replicas.unwrap_or(servers.min(2) as u8);
     if let Some(prefix) = arguments.prefix {
         let Ok(text) = prefix.cast::<PyString>() else {
@@ -269,6 +283,7 @@ fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_
     if let Some(timeout) = arguments.timeout {
         options.timeout = parse_duration("timeout", timeout)?;
     }
+
     if let Given(Some(timeout)) = arguments.connect_timeout {
         options.connect_timeout = if timeout.is_none() {
             None
@@ -276,19 +291,22 @@ fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_
             Some(parse_duration("connect_timeout", &timeout)?)
         };
     }
+
     if let Some(choice) = arguments.on_data_loss {
         options.on_data_loss = parse_on_data_loss(choice)?;
     }
     if let Some(time) = arguments.remember_removes {
         options.remember_removes = parse_duration("remember_removes", time)?;
     }
+
     let quorum = |argument, value: Option<&Bound<'_, PyAny>>| {
         value.map_or(Ok(Quorum::One), |value| convert::quorum(argument, value, replicas))
     };
     options.write_quorum = quorum("write_quorum", arguments.write_quorum)?;
     options.read_quorum = quorum("read_quorum", arguments.read_quorum)?;
+
     if let Some(ttl) = arguments.default_ttl
-        && let Ttl::For(ttl) = convert::given_ttl("default_ttl", ttl)?
+        && let Ttl::For(ttl) = convert::explicit_ttl("default_ttl", ttl)?
     {
         options.default_ttl = Some(ttl);
     }
@@ -296,7 +314,7 @@ fn parse_options(servers: usize, targets: &[Target], arguments: Arguments<'_, '_
 }
 
 fn parse_flag(argument: &str, value: Option<&Bound<'_, PyAny>>, default: bool) -> PyResult<bool> {
-    value.map_or(Ok(default), |value| convert::truth(argument, value))
+    value.map_or(Ok(default), |value| convert::boolean(argument, value))
 }
 
 fn parse_duration(argument: &'static str, value: &Bound<'_, PyAny>) -> PyResult<Duration> {
@@ -349,17 +367,20 @@ fn parse_near_settings(arguments: &Arguments<'_, '_>) -> PyResult<Option<near::S
             ));
         }
     }
+
     if let Some(ttl) = arguments.near_ttl
-        && let Ttl::For(ttl) = convert::given_ttl("near_ttl", ttl)?
+        && let Ttl::For(ttl) = convert::explicit_ttl("near_ttl", ttl)?
     {
         settings.ttl = Some(ttl);
     }
+
     let Given(Some(bytes)) = &arguments.near else {
         return Ok(Some(settings));
     };
     if bytes.is_none() {
         return Ok(None);
     }
+
     settings.bytes = convert::size("near", bytes)?;
     let is_in_range = (64 << 10..=1 << 40).contains(&settings.bytes);
     if is_in_range {

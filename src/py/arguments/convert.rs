@@ -12,7 +12,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyIterator, PyList, PyString, PyTuple};
 
 use crate::arguments::repr::{shown, type_name};
-use crate::errors::{made, raise};
+use crate::errors::{instantiated, raise};
 use crate::runtime::unwinding::Run;
 use dcc_core::model::config::{
     Compression, NODE_BYTES_MAX, NODE_BYTES_MIN, Quorum, SigningKey, check_signing_key_count, parse_bytes,
@@ -100,6 +100,7 @@ pub(crate) fn expected(value: &Bound<'_, PyAny>) -> PyResult<Condition> {
         };
         return Err(wrong_type("expected", expected, value));
     };
+
     match number.extract::<i64>() {
         Ok(-1) => Ok(Condition::IfAbsent),
         Ok(seen @ 0..) => Ok(Condition::IfNothingSince(
@@ -138,16 +139,18 @@ fn timestamp_slow_path(value: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
     if let Some(timestamp) = number.extract::<u64>().ok().and_then(Timestamp::new) {
         return Ok(timestamp);
     }
+
     let message = format!(
         "timestamp is {}, but must be from 0 to 2**63-1; nothing was done",
         shown(&number)
     );
+
     let error = if number.lt(0)? {
         PyValueError::new_err(message)
     } else {
         PyOverflowError::new_err(message)
     };
-    Err(made(value.py(), error))
+    Err(instantiated(value.py(), error))
 }
 
 /// A path: `str`, `bytes` or `os.PathLike`.
@@ -157,6 +160,7 @@ pub(crate) fn path(value: &Bound<'_, PyAny>) -> PyResult<PathBuf> {
     if !is_path && !value.hasattr("__fspath__")? {
         return Err(wrong_type("path", "str, bytes or os.PathLike", value));
     }
+
     // Decode as the system's file names are decoded, so that any bytes are accepted.
     let text = os.run_method("fsdecode", (value,))?;
     let path: PathBuf = text.extract::<OsString>()?.into();
@@ -176,6 +180,7 @@ pub(crate) fn size(argument: &'static str, size: &Bound<'_, PyAny>) -> PyResult<
     let Some(bytes) = index(size)? else {
         return Err(wrong_type(argument, "int or str", size));
     };
+
     bytes
         .extract::<u64>()
         .map_err(|_| out_of_range(argument, &bytes, &range()))
@@ -183,11 +188,11 @@ pub(crate) fn size(argument: &'static str, size: &Bound<'_, PyAny>) -> PyResult<
 
 /// A count: an int from 0 to 2**32-1. `expected` describes the caller's range, for the error message.
 pub(crate) fn count(argument: &'static str, count: &Bound<'_, PyAny>, expected: &str) -> PyResult<usize> {
-    whole(argument, count, 0..=u64::from(u32::MAX), expected).map(|count| count as usize)
+    int_in_range(argument, count, 0..=u64::from(u32::MAX), expected).map(|count| count as usize)
 }
 
 /// An int within a range. `expected` says the range.
-pub(crate) fn whole(
+pub(crate) fn int_in_range(
     argument: &str,
     number: &Bound<'_, PyAny>,
     range: RangeInclusive<u64>,
@@ -199,7 +204,7 @@ pub(crate) fn whole(
 }
 
 /// A number within a range, whole or not. `expected` says the range.
-pub(crate) fn real(
+pub(crate) fn float_in_range(
     argument: &str,
     value: &Bound<'_, PyAny>,
     range: RangeInclusive<f64>,
@@ -221,6 +226,7 @@ pub(crate) fn node(cluster: &Cluster<Embedded>, node: &Bound<'_, PyAny>) -> PyRe
     let number = node.extract::<u32>().map_or(usize::MAX, |number| number as usize);
     let view = cluster.view();
     let nodes = || view.members().map(|member| member.peer.node).collect();
+
     view.find(number).map_err(|_| {
         raise(Error::NoSuchNode {
             node: shown(&node),
@@ -257,12 +263,14 @@ pub(crate) fn quorum(argument: &'static str, quorum: &Bound<'_, PyAny>, replicas
             )),
         };
     }
+
     let Some(quorum) = index(quorum)? else {
         return Err(wrong_type(argument, "int or str", quorum));
     };
+
     let range = 1..=u64::from(replicas);
     // At most the replicas, of which there are at most 100.
-    whole(argument, &quorum, range, &format!("from 1 to {replicas}")).map(|count| Quorum::Count(count as u8))
+    int_in_range(argument, &quorum, range, &format!("from 1 to {replicas}")).map(|count| Quorum::Count(count as u8))
 }
 
 /// An optional argument that tells an explicit `None` from an omitted one.
@@ -277,7 +285,7 @@ impl<'py> FromPyObject<'_, 'py> for Given<'py> {
 }
 
 /// True or false: a `bool`, also one of numpy's.
-pub(crate) fn truth(argument: &str, value: &Bound<'_, PyAny>) -> PyResult<bool> {
+pub(crate) fn boolean(argument: &str, value: &Bound<'_, PyAny>) -> PyResult<bool> {
     if value.is_instance_of::<PyBool>() || is_numpy_type(value, &["bool", "bool_"]) {
         return value.is_truthy();
     }
@@ -304,6 +312,7 @@ pub(crate) fn compression(name: &Bound<'_, PyAny>) -> PyResult<Compression> {
     let Ok(text) = name.cast::<PyString>() else {
         return Err(wrong_type("compression", "a str or None", name));
     };
+
     match &*text.to_string_lossy() {
         "lz4" => Ok(Compression::Lz4),
         "zstd" => Ok(Compression::Zstd),
@@ -326,22 +335,27 @@ pub(crate) fn signing_keys(value: &Bound<'_, PyAny>) -> PyResult<Vec<SigningKey>
             );
             PyTypeError::new_err(message)
         };
+
         if let Ok(text) = value.cast::<PyString>() {
             let text = text.to_string_lossy();
             // A secret in text is often longer than a key in bytes may be.
             let hash = (text.len() > *SigningKey::BYTES.end()).then(|| blake3::hash(text.as_bytes()));
             return SigningKey::new(hash.as_ref().map_or(text.as_bytes(), |hash| hash.as_bytes())).map_err(raise);
         }
+
         SigningKey::new(value.cast::<PyBytes>().map_err(|_| invalid())?.as_bytes()).map_err(raise)
     };
+
     if value.is_none() {
         return Ok(Vec::new());
     }
+
     let listed: Vec<_> = match (value.cast::<PyList>(), value.cast::<PyTuple>()) {
         (Ok(list), _) => list.iter().collect(),
         (_, Ok(tuple)) => tuple.iter().collect(),
         _ => vec![value.clone()],
     };
+
     // Before any key is hashed, because the list may be huge.
     check_signing_key_count(listed.len()).map_err(raise)?;
     let keys = listed.iter().map(key).collect::<PyResult<Vec<_>>>()?;
@@ -359,17 +373,18 @@ const TTL_EXPECTED: &str = "above 0 and at most 3153600000 seconds (100 years), 
 /// A TTL in seconds: a number or a `timedelta`, infinity for no expiry, or `None` for the cache's default.
 #[inline]
 pub(crate) fn ttl(value: Option<&Bound<'_, PyAny>>) -> PyResult<Ttl> {
-    value.map_or(Ok(Ttl::OfCache), |value| given_ttl("ttl", value))
+    value.map_or(Ok(Ttl::OfCache), |value| explicit_ttl("ttl", value))
 }
 
 /// A TTL that is not `None`.
-pub(crate) fn given_ttl(argument: &'static str, value: &Bound<'_, PyAny>) -> PyResult<Ttl> {
+pub(crate) fn explicit_ttl(argument: &'static str, value: &Bound<'_, PyAny>) -> PyResult<Ttl> {
     let Some((number, value)) = seconds(value)? else {
         return Err(wrong_type(argument, "float, int, timedelta or None", value));
     };
     if number == f64::INFINITY {
         return Ok(Ttl::Forever);
     }
+
     // A positive TTL below a nanosecond must not become 0.
     let ttl = Duration::try_from_secs_f64(number).ok().filter(|_| number > 0.0);
     let ttl = ttl
@@ -403,6 +418,7 @@ pub(crate) fn check_iterable(argument: &str, expected: &str, value: &Bound<'_, P
         Some(method) => !method.is_none(),
         None => class.hasattr("__getitem__")?,
     };
+
     if is_iterable {
         Ok(())
     } else {
@@ -423,12 +439,14 @@ fn index<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> 
     if is_pseudo_number(value) || !value.get_type().hasattr("__index__")? {
         return Ok(None);
     }
+
     let py = value.py();
     let index = match py.import("operator")?.run_method("index", (value,)) {
         // An array of two numbers raises this.
         Err(error) if error.is_instance_of::<PyTypeError>(py) => return Ok(None),
         index => index?,
     };
+
     // A user's subclass could override its conversions.
     py.get_type::<PyInt>().run_method("__int__", (index,)).map(Some)
 }
@@ -445,6 +463,7 @@ fn number<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, Py
     if is_pseudo_number(value) || !value.get_type().hasattr("__float__")? {
         return Ok(None);
     }
+
     let py = value.py();
     match py.get_type::<PyFloat>().run((value,)) {
         Err(error) if error.is_instance_of::<PyTypeError>(py) => Ok(None),
@@ -471,6 +490,7 @@ fn seconds<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, P
     if let Some(number) = number(value)? {
         return Ok(Some(number));
     }
+
     let py = value.py();
     let class = py.import("datetime")?.getattr("timedelta")?;
     let item = if is_numpy_type(value, &["timedelta64"]) {
@@ -487,6 +507,7 @@ fn seconds<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, P
     if !item.is_instance(&class)? {
         return Ok(None);
     }
+
     let seconds = class.run_method("total_seconds", (item,))?;
     Ok(Some((seconds.extract()?, seconds)))
 }
@@ -503,6 +524,7 @@ fn is_pseudo_number(value: &Bound<'_, PyAny>) -> bool {
         "complex128",
         "clongdouble",
     ];
+
     value.is_instance_of::<PyBool>()
         || value.is_instance_of::<PyString>()
         || value.is_instance_of::<PyBytes>()
@@ -520,7 +542,7 @@ pub(crate) fn out_of_range(argument: &str, value: &Bound<'_, PyAny>, expected: &
         "{argument} is {}, but must be {expected}; nothing was done",
         shown(value)
     );
-    made(value.py(), PyValueError::new_err(message))
+    instantiated(value.py(), PyValueError::new_err(message))
 }
 
 pub(crate) fn wrong_type(argument: &str, expected: &str, value: &Bound<'_, PyAny>) -> PyErr {
@@ -528,5 +550,5 @@ pub(crate) fn wrong_type(argument: &str, expected: &str, value: &Bound<'_, PyAny
         "{argument} must be {expected}, not {}; nothing was done",
         type_name(value)
     );
-    made(value.py(), PyTypeError::new_err(message))
+    instantiated(value.py(), PyTypeError::new_err(message))
 }

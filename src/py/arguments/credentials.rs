@@ -88,6 +88,7 @@ impl Refresher {
         if !callable.is_callable() {
             return Err(convert::wrong_type("credentials", "a callable or None", callable));
         }
+
         let latest = Arc::new(LatestCredentials {
             credentials: ArcSwap::from_pointee(Credentials {
                 username: None,
@@ -101,10 +102,12 @@ impl Refresher {
             thread: ArcSwapOption::empty(),
         });
         let slot = CredentialSlot(Arc::clone(&latest));
+
         let refresher = Self {
             callable: callable.clone().unbind(),
             latest,
         };
+
         callable
             .py()
             .import(MODULE)?
@@ -169,6 +172,7 @@ impl CredentialSlot {
             let started_at = Instant::now();
             latest.thread.store(Some(Arc::new(std::thread::current())));
             latest.fetches.fetch_add(1, Ordering::AcqRel);
+
             while !latest.is_stopped.load(Ordering::SeqCst) {
                 let futile_fetches = latest.futile_fetches.load(Ordering::Relaxed);
                 let backoff = least.saturating_mul(2_u32.saturating_pow(futile_fetches));
@@ -178,11 +182,13 @@ impl CredentialSlot {
                 } else {
                     most
                 };
+
                 let Some(remaining) = due.checked_sub(started_at.elapsed()) else {
                     latest.futile_fetches.fetch_add(needs_refresh.into(), Ordering::Relaxed);
                     latest.needs_refresh.store(false, Ordering::SeqCst);
                     return true;
                 };
+
                 std::thread::park_timeout(remaining);
             }
             false

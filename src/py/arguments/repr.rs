@@ -74,6 +74,7 @@ fn builtin_repr<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> 
     if value.is_none() || value.is_instance_of::<PyBool>() {
         return text(value.repr().map(Bound::into_any));
     }
+
     if value.is_instance_of::<PyInt>() {
         let int = py.get_type::<PyInt>();
         let bits: usize = call_builtin(&int, "bit_length").ok()?.extract().ok()?;
@@ -84,12 +85,14 @@ fn builtin_repr<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> 
                 .map(|prefix| format!("{prefix}... ({} digits)", digits.len()));
             return Some(prefix.unwrap_or(digits));
         }
+
         let is_negative: bool = int.run_method("__lt__", (value, 0)).ok()?.extract().ok()?;
         return Some(format!(
             "{} of {bits} bits",
             if is_negative { "a negative int" } else { "an int" }
         ));
     }
+
     if value.is_instance_of::<PyFloat>() {
         return text(call_builtin(&py.get_type::<PyFloat>(), "__repr__"));
     }
@@ -99,6 +102,7 @@ fn builtin_repr<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> 
     if value.is_instance_of::<PyBytes>() {
         return truncated_repr(value, &py.get_type::<PyBytes>(), "bytes");
     }
+
     let parts = |parts: &mut dyn Iterator<Item = Bound<'_, PyAny>>, count: usize| {
         let mut parts: Vec<String> = parts
             .take(ITEMS_MAX)
@@ -109,12 +113,14 @@ fn builtin_repr<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> 
         }
         parts.join(", ")
     };
+
     if depth > 1 {
         return None;
     }
     if let Ok(list) = value.cast_exact::<PyList>() {
         return Some(format!("[{}]", parts(&mut list.iter(), list.len())));
     }
+
     if let Ok(tuple) = value.cast_exact::<PyTuple>() {
         let comma = if tuple.len() == 1 { "," } else { "" };
         return Some(format!("({}{comma})", parts(&mut tuple.iter(), tuple.len())));
@@ -130,6 +136,7 @@ fn truncated_repr(value: &Bound<'_, PyAny>, class: &Bound<'_, PyType>, unit: &st
         .ok()?;
     let repr = class.run_method("__repr__", (prefix,)).ok()?;
     let repr = repr.cast::<PyString>().ok()?.to_string_lossy().into_owned();
+
     Some(if length > CHARS_MAX {
         format!("{repr}... ({length} {unit})")
     } else {

@@ -85,6 +85,7 @@ fn parse<'py>(name: &str, value: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'p
     if text.is_empty() && name != "ttl" {
         return Ok(None);
     }
+
     parse_text(value.py(), name, syntax, text).map(Some)
 }
 

@@ -78,7 +78,7 @@ pub(crate) fn seconds(name: &str, given: &Bound<'_, PyAny>) -> PyResult<f64> {
         .into_iter()
         .find(|known| *known == name)
         .unwrap_or("seconds");
-    match convert::given_ttl(name, given)? {
+    match convert::explicit_ttl(name, given)? {
         Ttl::For(time) => Ok(time.as_secs_f64()),
         Ttl::Forever | Ttl::OfCache => Ok(f64::INFINITY),
     }
@@ -90,7 +90,7 @@ pub(crate) fn seconds_left(left: Option<Option<Duration>>) -> Option<f64> {
 }
 
 /// Parses the `clock` argument.
-pub(crate) fn given_clock(clock: Option<&Bound<'_, PyAny>>) -> PyResult<Option<hybrid_clock::ManualClock>> {
+pub(crate) fn parse_clock(clock: Option<&Bound<'_, PyAny>>) -> PyResult<Option<hybrid_clock::ManualClock>> {
     let Some(given) = clock else { return Ok(None) };
     match given.cast::<ManualClock>() {
         Ok(clock) => Ok(Some(clock.get().0.clone())),
@@ -122,7 +122,8 @@ pub(crate) fn explain_rejection(
 /// with an error.
 #[cold]
 pub(crate) fn retry_put<E>(
-    (py, store): (Python<'_>, &dyn Store),
+    py: Python<'_>,
+    store: &dyn Store,
     key: Key<'_>,
     first: Attempt,
     mut warned: impl FnMut(PyResult<()>, RejectReason) -> Result<(), E>,
@@ -132,6 +133,7 @@ pub(crate) fn retry_put<E>(
         let (reason, warning) = explain_rejection(py, store, key, attempted.timestamp, attempted.by_clock);
         ready(warned(warning, reason).map(|()| reason))
     };
+
     let retry = || {
         let timestamp = store.now();
         ready(write_at(timestamp).map(|outcome| Attempt {
@@ -145,7 +147,7 @@ pub(crate) fn retry_put<E>(
 
 /// Warns about a write if it was rejected for a reason that deserves it.
 #[inline]
-pub(crate) fn tell_written(py: Python<'_>, store: &dyn Store, key: Key<'_>, written: &Written) -> PyResult<()> {
+pub(crate) fn warn_if_rejected(py: Python<'_>, store: &dyn Store, key: Key<'_>, written: &Written) -> PyResult<()> {
     let (attempt, Some(reason)) = written else {
         return Ok(());
     };
@@ -154,13 +156,14 @@ pub(crate) fn tell_written(py: Python<'_>, store: &dyn Store, key: Key<'_>, writ
 
 /// Warns once if a put with a clock's timestamp has replaced a value with a small one. Fails if warnings are errors.
 #[inline]
-pub(crate) fn tell_replaced(py: Python<'_>, store: &dyn Store, key: Key<'_>, put: Attempt) -> PyResult<()> {
+pub(crate) fn warn_if_units_mixed(py: Python<'_>, store: &dyn Store, key: Key<'_>, put: Attempt) -> PyResult<()> {
     let Outcome {
         newest,
         was_live,
         was_numbered,
         ..
     } = put.outcome;
+
     let is_mixed = was_numbered && was_live && newest && hybrid_clock::was_of_clock(put.timestamp);
     if is_mixed {
         warn_replaced(py, store, key, put.timestamp)
@@ -174,6 +177,7 @@ fn warn_replaced(py: Python<'_>, store: &dyn Store, key: Key<'_>, timestamp: Tim
     if !store.told().is_first_overwrite() {
         return Ok(());
     }
+
     let message = format!(
         "a clock's timestamp has replaced a small one: {} was stored with {timestamp}, and later puts with small \
          timestamps will be refused. Give every write of a key a timestamp, or none. The third argument of put is a \
@@ -226,6 +230,7 @@ fn warn_rejected(
             format_duration(skew)
         ),
     };
+
     if store.told().is_first(reason) {
         warn(py, &message)
     } else {

@@ -10,7 +10,7 @@ use rayon::prelude::*;
 
 use super::stopped::{LaterOutcomes, Progress};
 use crate::arguments::convert;
-use crate::arguments::timestamps::tell_written;
+use crate::arguments::timestamps::warn_if_rejected;
 use crate::errors::raise;
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyHash;
@@ -33,7 +33,7 @@ pub(crate) const PARALLEL_FROM: usize = 64;
 pub(crate) type EntryResult = Option<Result<Outcome, Error>>;
 
 /// Why a batch ended.
-pub(crate) enum Ending {
+pub(crate) enum BatchEnd {
     /// It is full.
     Full,
     /// There are no more entries.
@@ -46,41 +46,42 @@ pub(crate) enum Ending {
 
 /// Whether a call has finished.
 #[derive(PartialEq, Eq)]
-pub(crate) enum Ended {
-    All,
-    NotYet,
+pub(crate) enum BulkState {
+    Finished,
+    Unfinished,
 }
 
-impl Ending {
+impl BatchEnd {
     /// Decides after a batch whether the call continues. Checks for Ctrl-C.
-    pub(crate) fn check_continue(self, py: Python<'_>, progress: &Progress, done: usize) -> PyResult<Ended> {
+    pub(crate) fn check_continue(self, py: Python<'_>, progress: &Progress, done: usize) -> PyResult<BulkState> {
         match self {
-            Self::Exhausted => Ok(Ended::All),
+            Self::Exhausted => Ok(BulkState::Finished),
             Self::InvalidEntry(error, key) => Err(progress.error_at(py, error, done, key.bind(py))),
             Self::IteratorFailed(error) => Err(progress.error_after(py, error, done)),
             Self::Full => py
                 .check_signals()
-                .map(|()| Ended::NotYet)
+                .map(|()| BulkState::Unfinished)
                 .map_err(|error| progress.error_after(py, error, done)),
         }
     }
 }
 
 /// Takes keys until a batch is full.
-pub(crate) fn take_keys<'py>(keys: &mut Bound<'py, PyIterator>) -> (Vec<Bound<'py, PyString>>, Ending) {
+pub(crate) fn take_keys<'py>(keys: &mut Bound<'py, PyIterator>) -> (Vec<Bound<'py, PyString>>, BatchEnd) {
     let mut batch = Vec::with_capacity(BATCH_KEYS);
     while batch.len() < BATCH_KEYS {
         let key = match crate::runtime::unwinding::next(keys) {
             Some(Ok(key)) => key,
-            Some(Err(error)) => return (batch, Ending::IteratorFailed(error)),
-            None => return (batch, Ending::Exhausted),
+            Some(Err(error)) => return (batch, BatchEnd::IteratorFailed(error)),
+            None => return (batch, BatchEnd::Exhausted),
         };
         match convert::text_of_key(key.clone()) {
             Ok(key) => batch.push(key),
-            Err(error) => return (batch, Ending::InvalidEntry(error, key.unbind())),
+            Err(error) => return (batch, BatchEnd::InvalidEntry(error, key.unbind())),
         }
     }
-    (batch, Ending::Full)
+
+    (batch, BatchEnd::Full)
 }
 
 pub(crate) fn hashed<'a>(batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
@@ -108,10 +109,11 @@ pub(crate) fn outcomes_of(
     let mut warned = Ok(());
     for (key, written) in keys.iter().zip(&results) {
         if let Ok(written @ (_, Some(_))) = written {
-            let warning = convert::key(key).and_then(|key| tell_written(py, store, key, written));
+            let warning = convert::key(key).and_then(|key| warn_if_rejected(py, store, key, written));
             warned = warned.and(warning);
         }
     }
+
     let mut outcomes: Vec<EntryResult> = results
         .into_iter()
         .map(|result| Some(result.map(|(attempt, _)| attempt.outcome)))
@@ -134,6 +136,7 @@ pub(crate) fn check_outcomes<'a, 'py: 'a>(
         .iter()
         .position(|result| !matches!(result, Some(Ok(_))))
         .map(|index| LaterOutcomes::of(&outcomes[index + 1..]));
+
     for (index, result) in outcomes.into_iter().enumerate() {
         match result {
             Some(Ok(outcome)) => {
@@ -171,10 +174,12 @@ pub(crate) fn run_in_parallel<T: Sync>(
         }
         result
     };
+
     if entries.len() < PARALLEL_FROM {
         let mut buffer = Vec::new();
         return (0..entries.len()).map(|index| try_entry(index, &mut buffer)).collect();
     }
+
     let shards = workers::divide(|| {
         let count = rayon::current_num_threads() as u64;
         let run_shard = |shard: u64| {
@@ -188,6 +193,7 @@ pub(crate) fn run_in_parallel<T: Sync>(
         };
         (0..count).into_par_iter().map(run_shard).collect::<Vec<_>>()
     });
+
     // Every entry belongs to exactly one share.
     let mut outcomes: Vec<EntryResult> = entries.iter().map(|_| None).collect();
     for (index, result) in shards.into_iter().flatten() {

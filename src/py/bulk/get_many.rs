@@ -6,7 +6,7 @@ use std::time::Instant;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyIterator, PyString};
 
-use super::batches::{Ended, Ending, GIL_HOLD_MAX, hashed, take_keys};
+use super::batches::{BatchEnd, BulkState, GIL_HOLD_MAX, hashed, take_keys};
 use super::stopped::{GET_MANY, Progress};
 use crate::arguments::convert;
 use crate::engine::Engine;
@@ -49,6 +49,7 @@ impl OnError {
         let Ok(text) = given.cast::<PyString>() else {
             return Err(convert::wrong_type("on_error", "str", given));
         };
+
         match &*text.to_string_lossy() {
             "raise" => Ok(Self::Raise),
             "skip" => Ok(Self::Skip),
@@ -82,6 +83,7 @@ impl Reads {
         cache.store().check_open().map_err(raise)?;
         let found = PyDict::new(keys.py()).unbind();
         let progress = Progress::begin(&GET_MANY);
+
         Ok(Self {
             keys: convert::keys(keys)?.unbind(),
             on_error,
@@ -92,7 +94,7 @@ impl Reads {
     }
 
     /// The next batch of keys.
-    pub(crate) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, Ending) {
+    pub(crate) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, BatchEnd) {
         take_keys(&mut self.keys.bind(py).clone())
     }
 
@@ -109,19 +111,22 @@ impl Reads {
         batch: &[Bound<'_, PyString>],
         hashed: &[Key<'_>],
         found: FetchedBatch,
-        ending: Ending,
-    ) -> PyResult<Ended> {
+        ending: BatchEnd,
+    ) -> PyResult<BulkState> {
         let FetchedBatch { answers, mut fetched } = found;
         let unpacker = cache.unpacker();
         let mut unpacked = 0;
+
         for (index, ((key, hashed_key), answer)) in batch.iter().zip(hashed).zip(answers).enumerate() {
             if index == unpacked {
                 unpacked += unpack_ahead(py, unpacker, &hashed[index..], &mut fetched[index..]);
             }
+
             let with_progress = |error| self.progress.error_at(py, error, self.done + index, key);
             let Some(timestamp) = answer.map_err(raise).map_err(with_progress)? else {
                 continue;
             };
+
             let fetched = std::mem::replace(&mut fetched[index], FetchedValue::Nothing);
             let value = match cache.format.decode(py, unpacker, fetched, *hashed_key) {
                 Err(error) if self.on_error != OnError::Raise && is_serialization(py, &error) => match self.on_error {
@@ -134,6 +139,7 @@ impl Reads {
             hit.and_then(|hit| self.found.bind(py).set_item(key, hit))
                 .map_err(with_progress)?;
         }
+
         self.done += batch.len();
         ending.check_continue(py, &self.progress, self.done)
     }
@@ -151,11 +157,14 @@ pub(crate) fn get_many<'py>(
         let hashed = reads.hashed(py, &batch)?;
         let found = match cache.engine {
             Engine::Nodes(cluster) => read_nodes(py, cache, cluster, &hashed, quorum),
-            Engine::Servers(servers) => wait_for(py, || split(block_on(servers.client.get_many(&hashed, quorum))))?,
+            Engine::Servers(servers) => {
+                wait_for(py, || split_entries(block_on(servers.client.get_many(&hashed, quorum))))?
+            }
         };
-        if reads.read(py, cache, &batch, &hashed, found, ending)? == Ended::All {
+        if reads.read(py, cache, &batch, &hashed, found, ending)? == BulkState::Finished {
             return Ok(reads.found.into_bound(py));
         }
+
         if gil_held_since.elapsed() > GIL_HOLD_MAX {
             // Let a waiting thread take the GIL.
             py.without_gil(|| {});
@@ -165,7 +174,7 @@ pub(crate) fn get_many<'py>(
 }
 
 /// Separates the values that servers returned from their timestamps, so that they can be unpacked together.
-pub(crate) fn split(entries: Vec<Result<Entry<FetchedValue>, Error>>) -> FetchedBatch {
+pub(crate) fn split_entries(entries: Vec<Result<Entry<FetchedValue>, Error>>) -> FetchedBatch {
     let split = |entry: Result<Entry<FetchedValue>, Error>| match entry {
         Ok(Some((version, fetched))) => (Ok(Some(version.timestamp)), fetched),
         other => (other.map(|_| None), FetchedValue::Nothing),
@@ -190,6 +199,7 @@ fn read_nodes(
     if answers.contains(&Answer::Busy) {
         py.without_gil(|| read_busy(cluster, keys, quorum, &mut answers, &mut fetched));
     }
+
     let mut answers: Vec<Found> = answers.into_iter().map(Answer::found).collect();
     for (key, (answer, fetched)) in keys.iter().zip(answers.iter_mut().zip(&fetched)) {
         if let Ok(Some(seen)) = &*answer
@@ -199,6 +209,7 @@ fn read_nodes(
             *answer = Ok(None);
         }
     }
+
     FetchedBatch { answers, fetched }
 }
 
@@ -210,6 +221,7 @@ fn unpack_ahead(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], fetche
         bytes += fetched[count].unpacked_bytes(unpacker.codec);
         count += 1;
     }
+
     if bytes >= UNPACKED_BYTES_MIN {
         FetchedValue::unpack_all(py, unpacker, keys, &mut fetched[..count]);
     }

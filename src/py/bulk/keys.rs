@@ -34,12 +34,14 @@ pub(crate) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestam
     store.check_open().map_err(raise)?;
     let progress = Progress::begin(&CLEAR);
     let (cleared, raised) = with_signals(py, |should_continue| store.clear_older(timestamp, should_continue));
+
     let Cleared {
         removed,
         error,
         of_other_unit,
         ..
     } = cleared;
+
     let warn = || match &of_other_unit {
         Some(key) => timestamps::explain_rejection(py, store, Key::new(key).map_err(raise)?, timestamp, false).1,
         None => Ok(()),
@@ -47,6 +49,7 @@ pub(crate) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestam
     let Some(error) = raised.or_else(|| error.map(raise)).or_else(|| warn().err()) else {
         return Ok(removed);
     };
+
     Err(progress.error_after(py, error, removed))
 }
 
@@ -80,6 +83,7 @@ impl KeyIterator {
             returned: 0,
             keys_since_yield: 0,
         };
+
         Ok(Self {
             cache: Mutex::new(Some(cache.unbind())),
             state: Mutex::new(state),
@@ -125,6 +129,7 @@ impl KeyIterator {
                     Some(state.next)
                 }
             };
+
             let Some(cursor) = cursor else {
                 py.without_gil(|| {});
                 py.check_signals()?;
@@ -133,14 +138,17 @@ impl KeyIterator {
             let Some(cache) = self.cache.lock().as_ref().map(|cache| cache.clone_ref(py)) else {
                 return Ok(None);
             };
+
             let store = cache.get().engine()?.store();
             let page = wait_for(py, || store.some_keys(cursor))?.map_err(raise)?;
             py.check_signals()?;
+
             let Some((keys, next)) = page else {
                 let ended = self.cache.lock().take();
                 drop(ended);
                 return Ok(None);
             };
+
             let mut state = self.state.lock();
             // Another thread may have scanned the same partitions. Their keys are returned only once.
             if state.next == cursor {

@@ -7,7 +7,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyIterator, PyList, PyMapping, PyString, PyTuple};
 
 use super::batches::{
-    BATCH_KEYS, Ended, Ending, EntryResult, GIL_HOLD_MAX, PARALLEL_FROM, check_outcomes, outcomes_of, run_in_parallel,
+    BATCH_KEYS, BatchEnd, BulkState, EntryResult, GIL_HOLD_MAX, PARALLEL_FROM, check_outcomes, outcomes_of,
+    run_in_parallel,
 };
 use super::stopped::{PUT_MANY, Progress};
 use super::unreached::Unreached;
@@ -68,6 +69,7 @@ impl Writes {
         let rows = rows_of(items)?;
         let rows = rows.iterate()?.0.unbind();
         let refused = PyList::empty(items.py()).unbind();
+
         Ok(Self {
             rows,
             timestamp,
@@ -79,28 +81,29 @@ impl Writes {
     }
 
     /// The next batch of items, serialized.
-    pub(crate) fn batch<'py>(&self, py: Python<'py>, cache: Handle<'_>) -> (Vec<Item<'py>>, Ending) {
+    pub(crate) fn batch<'py>(&self, py: Python<'py>, cache: Handle<'_>) -> (Vec<Item<'py>>, BatchEnd) {
         serialize_batch(py, cache, &mut self.rows.bind(py).clone(), self.timestamp)
     }
 
     /// Adds the call's progress to the error of a batch that was not written.
-    pub(crate) fn not_written(&self, py: Python<'_>, error: PyErr) -> PyErr {
+    pub(crate) fn unwritten_error(&self, py: Python<'_>, error: PyErr) -> PyErr {
         self.progress.error_after(py, error, self.written)
     }
 
     /// Records the outcomes of a batch. A warning that is an error stops the call now that the whole batch is written.
-    pub(crate) fn wrote<'py>(
+    pub(crate) fn record_batch<'py>(
         &mut self,
         py: Python<'py>,
         keys: &[Bound<'py, PyString>],
         outcomes: Vec<EntryResult>,
         warned: PyResult<()>,
-        ending: Ending,
-    ) -> PyResult<Ended> {
+        ending: BatchEnd,
+    ) -> PyResult<BulkState> {
         self.unreached
             .record(keys.iter().map(Bound::as_any), &outcomes, self.rows.bind(py));
         let progress = &self.progress;
         let refused = self.refused.bind(py);
+
         let record_refusal = |index: usize, outcome: Outcome| {
             if outcome.newest {
                 return Ok(());
@@ -108,6 +111,7 @@ impl Writes {
             progress.set_refused(refused.len() + 1);
             refused.append(&keys[index])
         };
+
         check_outcomes(
             py,
             progress,
@@ -130,11 +134,13 @@ fn rows_of<'py>(items: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     {
         return Ok(dict.as_mapping().items()?.into_any());
     }
+
     let py = items.py();
     let is_mapping = py.get_type::<PyMapping>().run_method("__instancecheck__", (items,))?;
     if !is_mapping.is_truthy()? {
         return Ok(items.clone());
     }
+
     let len = items.run_method("__len__", ())?.extract::<usize>()?;
     let rows = items.run_method("items", ())?;
     if len <= LISTED_MAX {
@@ -158,8 +164,9 @@ pub(crate) fn put_many<'py>(
             .iter()
             .map(|item| item.put(lifetime))
             .collect::<PyResult<Vec<_>>>();
-        let puts = puts.map_err(|error| writes.not_written(py, error))?;
+        let puts = puts.map_err(|error| writes.unwritten_error(py, error))?;
         let keys: Vec<_> = batch.iter().map(|item| item.key.clone()).collect();
+
         let (outcomes, warned) = match cache.engine {
             Engine::Nodes(_) => write_to_nodes(py, cache, &puts, quorum)?,
             Engine::Servers(servers) => {
@@ -167,7 +174,8 @@ pub(crate) fn put_many<'py>(
                 outcomes_of(py, cache.store(), &keys, results)
             }
         };
-        if writes.wrote(py, &keys, outcomes, warned, ending)? == Ended::All {
+
+        if writes.record_batch(py, &keys, outcomes, warned, ending)? == BulkState::Finished {
             return Ok(writes.refused.into_bound(py));
         }
     }
@@ -189,6 +197,7 @@ fn write_to_nodes(
         }
         store.write(codec.pack(write)?.write(), quorum)
     };
+
     let mut outcomes = wait_for(py, || {
         run_in_parallel(
             puts,
@@ -196,24 +205,29 @@ fn write_to_nodes(
             |put, buffer| write(put, put.stamp.timestamp, buffer),
         )
     })?;
+
     let mut warned = Ok(());
     for (put, result) in puts.iter().zip(&mut outcomes) {
         let Some(Ok(outcome @ Outcome { newest: false, .. })) = *result else {
             continue;
         };
+
         let first = Attempt {
             timestamp: put.stamp.timestamp,
             by_clock: put.stamp.by_clock,
             outcome,
         };
+
         // A warning that is an error ends the call only after the whole batch is written.
         let keep_first = |warning, _| {
             warned = std::mem::replace(&mut warned, Ok(())).and(warning);
             Ok(())
         };
+
         let write_at = |timestamp| py.without_gil(|| write(put, timestamp, &mut Vec::new()));
-        *result = Some(timestamps::retry_put((py, store), put.key, first, keep_first, write_at));
+        *result = Some(timestamps::retry_put(py, store, put.key, first, keep_first, write_at));
     }
+
     Ok((outcomes, warned))
 }
 
@@ -227,11 +241,13 @@ fn write_to_servers(
     // Each value needs its own buffer until all are written.
     let mut buffers = vec![Vec::new(); puts.len()];
     let mut writes = Vec::with_capacity(puts.len());
+
     let assembled = puts.iter().zip(&mut buffers).try_for_each(|(put, buffer)| {
         let value = put.value(buffer)?;
         writes.push(put.stamp.put(put.key, value));
         Ok(())
     });
+
     let mut results = block_on(servers.client.put_many(codec, &writes, quorum));
     if let Err(error) = assembled
         && results.len() == writes.len()
@@ -270,12 +286,14 @@ impl Item<'_> {
                 ItemValue::Deferred(text)
             }
         };
+
         let stamp = Stamp {
             timestamp: self.timestamp,
             by_clock: self.by_clock,
             only: Condition::Always,
             lifetime,
         };
+
         Ok(BorrowedItem {
             key: convert::key(self.key.as_any())?,
             stamp,
@@ -301,17 +319,20 @@ fn serialize_item<'py>(
         ),
         _ => return Err(invalid()),
     };
+
     let key = convert::text_of_key(key)?;
     let by_clock = item_timestamp.is_none() && timestamp.is_none();
     let timestamp = match item_timestamp {
         Some(item_timestamp) => convert::timestamp(&item_timestamp)?,
         None => timestamp.unwrap_or_else(|| cache.store().now()),
     };
-    let encoded = if cache.format.is_own() || DeferredText::of(&value).is_none() {
+
+    let encoded = if cache.format.has_serializer() || DeferredText::of(&value).is_none() {
         Some(Box::new(cache.format.encode(&value)?))
     } else {
         None
     };
+
     Ok(Item {
         key,
         timestamp,
@@ -360,24 +381,28 @@ fn serialize_batch<'py>(
     cache: Handle<'_>,
     rows: &mut Bound<'py, PyIterator>,
     timestamp: Option<Timestamp>,
-) -> (Vec<Item<'py>>, Ending) {
+) -> (Vec<Item<'py>>, BatchEnd) {
     let mut batch = Vec::with_capacity(BATCH_KEYS);
     let mut bytes = 0;
     let gil_held_since = Instant::now();
+
     while batch.len() < BATCH_WRITES && bytes < BATCH_BYTES {
         // Reading the clock costs a noticeable part of an item, so do it rarely.
         if batch.len() % PARALLEL_FROM == PARALLEL_FROM - 1 && gil_held_since.elapsed() > GIL_HOLD_MAX {
             break;
         }
+
         let row = match crate::runtime::unwinding::next(rows) {
             Some(Ok(row)) => row,
-            Some(Err(error)) => return (batch, Ending::IteratorFailed(error)),
-            None => return (batch, Ending::Exhausted),
+            Some(Err(error)) => return (batch, BatchEnd::IteratorFailed(error)),
+            None => return (batch, BatchEnd::Exhausted),
         };
+
         let item = serialize_item(cache, &row, timestamp).and_then(|item| {
             let fits = check_fits(py, cache, &item.put(Lifetime::NONE)?).map_err(raise);
             fits.map(|item_bytes| (item, item_bytes))
         });
+
         match item {
             Ok((item, item_bytes)) => {
                 bytes += item_bytes;
@@ -389,11 +414,12 @@ fn serialize_batch<'py>(
                     .ok()
                     .and_then(|row| row.get_item(0).ok())
                     .unwrap_or(row);
-                return (batch, Ending::InvalidEntry(error, key.unbind()));
+                return (batch, BatchEnd::InvalidEntry(error, key.unbind()));
             }
         }
     }
-    (batch, Ending::Full)
+
+    (batch, BatchEnd::Full)
 }
 
 /// Checks that a put fits, packing it if necessary. Returns the bytes that it needs.

@@ -3,7 +3,9 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyString};
 
-use super::batches::{Ended, Ending, EntryResult, check_outcomes, hashed, outcomes_of, run_in_parallel, take_keys};
+use super::batches::{
+    BatchEnd, BulkState, EntryResult, check_outcomes, hashed, outcomes_of, run_in_parallel, take_keys,
+};
 use super::stopped::{Progress, REMOVE_MANY};
 use super::unreached::Unreached;
 use crate::arguments::convert;
@@ -40,6 +42,7 @@ impl Removes {
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
         let progress = Progress::begin(&REMOVE_MANY);
         let unreached = Unreached::new(engine, keys, timestamp, false);
+
         Ok(Self {
             keys: convert::keys(keys)?.unbind(),
             timestamp,
@@ -51,7 +54,7 @@ impl Removes {
     }
 
     /// The next batch of keys.
-    pub(crate) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, Ending) {
+    pub(crate) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, BatchEnd) {
         take_keys(&mut self.keys.bind(py).clone())
     }
 
@@ -61,21 +64,23 @@ impl Removes {
     }
 
     /// Records the outcomes of a batch. A warning that is an error stops the call now that the whole batch is done.
-    pub(crate) fn removed(
+    pub(crate) fn record_batch(
         &mut self,
         py: Python<'_>,
         batch: &[Bound<'_, PyString>],
         outcomes: Vec<EntryResult>,
         warned: PyResult<()>,
-        ending: Ending,
-    ) -> PyResult<Ended> {
+        ending: BatchEnd,
+    ) -> PyResult<BulkState> {
         self.unreached
             .record(batch.iter().map(Bound::as_any), &outcomes, self.keys.bind(py));
         let mut removed = 0;
+
         let done = |_, outcome: Outcome| {
             removed += usize::from(outcome.newest && outcome.was_live);
             Ok(())
         };
+
         check_outcomes(
             py,
             &self.progress,
@@ -123,7 +128,8 @@ pub(crate) fn remove_many(
                 outcomes_of(py, store, &batch, without_clock_warnings(results))
             }
         };
-        if removes.removed(py, &batch, outcomes, warned, ending)? == Ended::All {
+
+        if removes.record_batch(py, &batch, outcomes, warned, ending)? == BulkState::Finished {
             return Ok(removes.removed);
         }
     }

@@ -18,7 +18,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString, PyTuple, PyType};
 
 use crate::arguments::repr;
-use crate::errors::made;
+use crate::errors::instantiated;
 use crate::pickle::objects::has_free_memory;
 use crate::runtime::once::Once;
 use crate::runtime::unwinding::Run;
@@ -104,11 +104,13 @@ impl Progress {
             self.wording.noun,
             self.describe_outcome()
         );
+
         let text = format!(
             "{} {position}: {}, {rest}",
             self.wording.name,
             self.describe_count(index)
         );
+
         // At index 0, what the single-key error says about the cache holds for the whole call.
         let suffix = if index == 0 { Suffix::Keep } else { Suffix::Drop };
         self.annotate(py, error, &text, suffix, &note)
@@ -130,6 +132,7 @@ impl Progress {
             LaterOutcomes { done, unknown: 0 } => format!("so are {done} of those after it, and the others are not"),
             LaterOutcomes { done, .. } => format!("so are {done} of those after it, and the others may be"),
         };
+
         let text = format!(
             "{} {position}: {} before it, {rest}",
             self.wording.name,
@@ -187,16 +190,18 @@ impl Progress {
 
     /// Adds `text` and `note` to an error where possible. Always returns that error.
     fn annotate(&self, py: Python<'_>, error: PyErr, text: &str, suffix: Suffix, note: &str) -> PyErr {
-        let error = made(py, error);
+        let error = instantiated(py, error);
         // Without memory, even a note cannot be allocated.
         if error.is_instance_of::<PyMemoryError>(py) && !has_free_memory(py) {
             return error;
         }
+
         let value = error.value(py);
         // An annotation made since this call began is from a nested call, and still holds.
         if ANNOTATED.get() == self.annotated_before {
             let _ = remove_annotation(value);
         }
+
         ANNOTATED.set(ANNOTATED.get() + 1);
         let _ = extend_message(value, text, suffix);
         let _ = value.run_method("add_note", (note,));
@@ -205,8 +210,8 @@ impl Progress {
 }
 
 /// Adds `text` to an error's message, or else as a note.
-pub(crate) fn saying(py: Python<'_>, error: PyErr, text: &str) -> PyErr {
-    let error = made(py, error);
+pub(crate) fn with_context(py: Python<'_>, error: PyErr, text: &str) -> PyErr {
+    let error = instantiated(py, error);
     let value = error.value(py);
     if !extend_message(value, text, Suffix::Keep).unwrap_or_default() {
         let _ = value.run_method("add_note", (text,));
@@ -227,11 +232,13 @@ fn extend_message(error: &Bound<'_, PyBaseException>, text: &str, suffix: Suffix
     let Some((slot, message)) = MessageSlot::of(error)? else {
         return Ok(false);
     };
+
     let longer = slot.extended(error, &message, text, suffix)?;
     slot.set(error, &longer)?;
     if error.text()?.to_string_lossy().contains(text) {
         return Ok(true);
     }
+
     // The message comes from somewhere else, so undo the change.
     slot.set(error, &message)?;
     Ok(false)
@@ -242,6 +249,7 @@ fn remove_annotation(error: &Bound<'_, PyBaseException>) -> PyResult<()> {
     let Some(notes) = error.getattr_opt("__notes__")? else {
         return Ok(());
     };
+
     let notes = notes.cast_into_exact::<PyList>()?;
     let kept = PyList::empty(error.py());
     for note in &notes {
@@ -252,13 +260,16 @@ fn remove_annotation(error: &Bound<'_, PyBaseException>) -> PyResult<()> {
             kept.append(note)?;
         }
     }
+
     if kept.len() == notes.len() {
         return Ok(());
     }
+
     error.setattr("__notes__", kept)?;
     let Some((slot, message)) = MessageSlot::of(error)? else {
         return Ok(());
     };
+
     match progress_offset(&message) {
         Some(index) => slot.set(error, &message[..index]),
         None => Ok(()),
@@ -289,12 +300,14 @@ fn progress_offset(message: &str) -> Option<usize> {
         .flat_map(|separator| message.match_indices(separator))
         .collect::<Vec<_>>();
     separators.sort_unstable();
+
     let later = || {
         separators
             .iter()
             .find(|(index, separator)| starts_with_progress(&message[index + separator.len()..]))
             .map(|(index, _)| *index)
     };
+
     if starts_with_progress(message) {
         Some(0)
     } else {
@@ -322,6 +335,7 @@ impl MessageSlot {
         if !has_method_type("__str__", "wrapper_descriptor")? || error.is_instance_of::<PySystemExit>() {
             return Ok(None);
         }
+
         let text = |name: &str| {
             let text = error.getattr(name)?;
             Ok::<_, PyErr>(
@@ -330,6 +344,7 @@ impl MessageSlot {
                     .map(|text| text.to_string_lossy().into_owned()),
             )
         };
+
         let attribute = if error.is_instance_of::<PyUnicodeError>() {
             Some("reason").filter(|reason| error.hasattr(*reason).unwrap_or_default())
         } else if error.is_instance_of::<PyImportError>() || error.is_instance_of::<PySyntaxError>() {
@@ -342,6 +357,7 @@ impl MessageSlot {
         if let Some(name) = attribute {
             return Ok(text(name)?.map(|message| (Self::Attribute(name), message)));
         }
+
         // Pickle recreates an exception by passing `args` to its class, which must accept the new message.
         let is_made_of_arguments = has_method_type("__init__", "wrapper_descriptor")?
             && has_method_type("__new__", "builtin_function_or_method")?;
@@ -349,10 +365,12 @@ impl MessageSlot {
         if args.len() > 1 || !(is_made_of_arguments || has_method_type("__reduce__", "function")?) {
             return Ok(None);
         }
+
         let is_key_error = error.is_instance_of::<PyKeyError>();
         let Ok(argument) = args.get_item(0) else {
             return Ok((!is_key_error).then(|| (Self::Argument, String::new())));
         };
+
         if is_key_error {
             let is_key =
                 argument.is_exact_instance_of::<PyString>() || argument.get_type().is(annotated_key_class(error.py())?);
@@ -361,6 +379,7 @@ impl MessageSlot {
                 .map_or(Ok(String::new()), |annotation| annotation.extract())?;
             return Ok(is_key.then_some((Self::Key, annotation)));
         }
+
         let message = argument
             .cast_exact::<PyString>()
             .ok()
@@ -380,6 +399,7 @@ impl MessageSlot {
         if self == Self::Attribute("strerror") && !error.getattr("filename")?.is_none() {
             return Ok(format!("{message} ({text})"));
         }
+
         let (problem, ending) = split_ending(message);
         let parts = [problem, text, if suffix == Suffix::Keep { ending } else { "" }];
         Ok(parts

@@ -56,6 +56,7 @@ impl Unreached {
         let Some(servers) = self.servers.as_ref().filter(|_| outcomes.iter().any(has_failed)) else {
             return;
         };
+
         let record = |key: &Bound<'_, PyAny>, item_timestamp: Option<Timestamp>| {
             // An invalid key has no stored value.
             if let Ok(key) = convert::key(key) {
@@ -65,15 +66,18 @@ impl Unreached {
                 servers.client.invalidate_later(key, timestamp, by_clock, self.is_put);
             }
         };
+
         let is_skipped = |index: usize| outcomes.get(index).is_none_or(Option::is_none);
         for (index, key) in batch.enumerate() {
             if is_skipped(index) {
                 record(key, None);
             }
         }
+
         if self.source.bind(rest.py()).run_method("__len__", ()).is_err() {
             return;
         }
+
         while let Some(Ok(entry)) = next(rest) {
             match entry.cast::<PyTuple>().ok().filter(|_| self.is_put) {
                 Some(row) => {

@@ -122,7 +122,7 @@ impl Cache {
                         key,
                         recipe: &recipe,
                     };
-                    match miss.run(no_hit, || call(factory, &[]))? {
+                    match miss.run(no_hit, || call(factory, None))? {
                         MissOutcome::Value(value) => return Ok(value),
                         MissOutcome::Unusual(read) => no_hit = read,
                     }
@@ -188,12 +188,8 @@ impl ComputeOps {
     ) -> PyResult<Bound<'py, PyAny>> {
         check_room_for_miss()?;
 
-        let miss = BlockingMiss {
-            cache: cache,
-            key,
-            recipe,
-        };
-        let (MissOutcome::Value(result) | MissOutcome::Unusual(result)) = miss.run(no_hit, || call(factory, &[]))?;
+        let miss = BlockingMiss { cache, key, recipe };
+        let (MissOutcome::Value(result) | MissOutcome::Unusual(result)) = miss.run(no_hit, || call(factory, None))?;
         Ok(result)
     }
 

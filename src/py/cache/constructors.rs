@@ -106,17 +106,17 @@ impl Cache {
             config = config.signing_keys(convert::signing_keys(&key)?).map_err(raise)?;
         }
         if let Some(ttl) = default_ttl
-            && let Ttl::For(ttl) = convert::given_ttl("default_ttl", ttl)?
+            && let Ttl::For(ttl) = convert::explicit_ttl("default_ttl", ttl)?
         {
             config = config.default_ttl(Some(ttl)).map_err(raise)?;
         }
 
-        let copies = copy.map_or(Ok(true), |copy| convert::truth("copy", copy))?;
-        let guards_sets = guard_sets.map_or(Ok(false), |guards| convert::truth("guard_sets", guards))?;
+        let copies = copy.map_or(Ok(true), |copy| convert::boolean("copy", copy))?;
+        let guards_sets = guard_sets.map_or(Ok(false), |guards| convert::boolean("guard_sets", guards))?;
 
         shortage::check(Need::Node).map_err(raise)?;
         let codec = Arc::new(ValueCodec::new(&config));
-        let clock = timestamps::given_clock(clock)?;
+        let clock = timestamps::parse_clock(clock)?;
         let cluster = stack::with_room(|| {
             let nodes = clock.as_ref().map_or_else(Embedded::default, Embedded::in_time_of);
             Arc::new(Cluster::new(config, nodes))

@@ -100,7 +100,7 @@ impl Cache {
     /// >>> "dcc_hits_total" in cache.metrics()
     /// True
     fn metrics<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyString>> {
-        monitor::text(py, &*self.engine()?.observed(), &self.codec)
+        monitor::metrics_text(py, &*self.engine()?.observed(), &self.codec)
     }
 
     /// Starts a read-only HTTP server with the dashboard at `/`, `/metrics`
@@ -141,8 +141,8 @@ impl Cache {
 
         let allow_remote = allow_remote
             .0
-            .map_or(Ok(false), |given| convert::truth("allow_remote", &given))?;
-        ServerHandle::start(py, (&self.engine()?.observed(), &self.codec), host, port, allow_remote)
+            .map_or(Ok(false), |given| convert::boolean("allow_remote", &given))?;
+        ServerHandle::start(py, &self.engine()?.observed(), &self.codec, host, port, allow_remote)
     }
 
     /// Predicts the hit rate at 0.25, 0.5, 1, 2 and 4 times the current

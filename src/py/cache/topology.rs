@@ -6,7 +6,7 @@ use pyo3::types::{PyList, PyString};
 use crate::admin::node::NodeHandle;
 use crate::arguments::convert::{self, Given};
 use crate::engine::Engine;
-use crate::errors::{not_a_local_server, noted, raise};
+use crate::errors::{not_a_local_server, raise, with_note};
 use crate::handle::Cache;
 use crate::runners::green::wait_for;
 use crate::runtime::interrupts::{interruptible, with_signals};
@@ -48,7 +48,7 @@ impl Cache {
         let cache = slf.get();
         let lose_memory = lose_memory
             .0
-            .map_or(Ok(true), |given| convert::truth("lose_memory", &given))?;
+            .map_or(Ok(true), |given| convert::boolean("lose_memory", &given))?;
 
         if let Engine::Servers(_) = cache.engine()? {
             let servers = cache.on_servers()?;
@@ -88,7 +88,7 @@ impl Cache {
         result.map_err(raise)?;
 
         let note = || format!("node {node} is back, and pulls the rest in the next gossip rounds");
-        interrupt.map_or(Ok(()), |interrupt| Err(noted(py, interrupt, note())))
+        interrupt.map_or(Ok(()), |interrupt| Err(with_note(py, interrupt, note())))
     }
 
     /// Adds a node and returns its id, the lowest free one. On return, the
@@ -120,7 +120,7 @@ impl Cache {
         let (result, interrupt) = with_signals(py, |should_continue| cluster.add_node_while(capacity, should_continue));
         let node = result.map_err(raise)?;
         let note = || format!("node {node} was added, and pulls the rest in the next gossip rounds");
-        interrupt.map_or(Ok(node), |interrupt| Err(noted(py, interrupt, note())))
+        interrupt.map_or(Ok(node), |interrupt| Err(with_note(py, interrupt, note())))
     }
 
     /// Removes a node permanently. A live node first transfers the entries
@@ -143,7 +143,7 @@ impl Cache {
                 )
             }
         };
-        interrupt.map_or(Ok(()), |interrupt| Err(noted(py, interrupt, note)))
+        interrupt.map_or(Ok(()), |interrupt| Err(with_note(py, interrupt, note)))
     }
 
     /// Simulates a network partition between two groups of nodes. Callers
@@ -230,7 +230,7 @@ impl Cache {
     /// Raises ValueError if there is no such server or it is the last, and
     /// otherwise as `add_server` does.
     fn remove_server(&self, py: Python<'_>, server: &Bound<'_, PyAny>) -> PyResult<()> {
-        let server = convert::whole("server", server, 0..=255, "the id of a server")? as NodeId;
+        let server = convert::int_in_range("server", server, 0..=255, "the id of a server")? as NodeId;
         let servers = self.on_servers()?;
         py.without_gil(|| servers.remove(server)).map_err(raise)
     }

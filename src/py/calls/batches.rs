@@ -9,8 +9,8 @@ use pyo3::types::PyString;
 
 use super::caller::{Caller, Reply, hashed_keys};
 use crate::arguments::stamp::OwnedPut;
-use crate::bulk::batches::{Ended, outcomes_of};
-use crate::bulk::get_many::{Reads, split};
+use crate::bulk::batches::{BulkState, outcomes_of};
+use crate::bulk::get_many::{Reads, split_entries};
 use crate::bulk::put_many::Writes;
 use crate::bulk::remove_many::{Removes, without_clock_warnings};
 use crate::errors::not_for_nodes;
@@ -48,13 +48,17 @@ pub(super) fn read_next(
         .collect();
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
 
-    let read = move || async move { Ok(split(servers.client.get_many(&hashed_keys(&keys)?, quorum).await)) };
+    let read = move || async move {
+        Ok(split_entries(
+            servers.client.get_many(&hashed_keys(&keys)?, quorum).await,
+        ))
+    };
     Caller::reading(cache, Some(executor)).run(read, move |cache, found| {
         let py = cache.py();
         let batch = bind_keys(cache.py(), batch);
         let hashed = reads.hashed(py, &batch)?;
 
-        if reads.read(py, cache.get().handle()?, &batch, &hashed, found, ending)? == Ended::All {
+        if reads.read(py, cache.get().handle()?, &batch, &hashed, found, ending)? == BulkState::Finished {
             return Ok(reads.found.into_any());
         }
         read_next(cache, &next, reads, quorum)
@@ -80,7 +84,7 @@ pub(super) fn write_next(
         .iter()
         .map(|item| item.own(lifetime))
         .collect::<PyResult<Vec<_>>>();
-    let puts = puts.map_err(|error| writes.not_written(py, error))?;
+    let puts = puts.map_err(|error| writes.unwritten_error(py, error))?;
     let batch: Vec<_> = batch.into_iter().map(|item| item.key.unbind()).collect();
 
     let write = move || async move {
@@ -93,7 +97,7 @@ pub(super) fn write_next(
         let batch = bind_keys(cache.py(), batch);
         let (outcomes, warned) = outcomes_of(py, cache.get().engine()?.store(), &batch, results);
 
-        if writes.wrote(py, &batch, outcomes, warned, ending)? == Ended::All {
+        if writes.record_batch(py, &batch, outcomes, warned, ending)? == BulkState::Finished {
             return Ok(writes.refused.into_any());
         }
         write_next(cache, &next, writes, ttl, quorum)
@@ -136,7 +140,7 @@ pub(super) fn remove_next(
             without_clock_warnings(results),
         );
 
-        if removes.removed(py, &batch, outcomes, warned, ending)? == Ended::All {
+        if removes.record_batch(py, &batch, outcomes, warned, ending)? == BulkState::Finished {
             return removes.removed.into_py_any(py);
         }
         remove_next(cache, &next, removes, quorum)

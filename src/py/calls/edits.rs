@@ -162,7 +162,11 @@ impl EditOps {
         let ttl = convert::ttl(ttl)?;
 
         // Another serializer could not read a counter.
-        let servers = cache.engine()?.servers().filter(|_| !cache.format.is_own()).cloned();
+        let servers = cache
+            .engine()?
+            .servers()
+            .filter(|_| !cache.format.has_serializer())
+            .cloned();
         let (Some(servers), Ok(by)) = (servers, by.extract::<i64>()) else {
             return not_applicable(caller);
         };

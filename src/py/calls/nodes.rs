@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 use crate::arguments::convert;
 use crate::arguments::stamp::Stamp;
 use crate::arguments::timestamps;
-use crate::bulk::stopped::saying;
+use crate::bulk::stopped::with_context;
 use crate::errors::raise;
 use crate::handle::Handle;
 use crate::pickle::objects::LARGE_BYTES;
@@ -76,15 +76,15 @@ pub(crate) fn put(
         outcome,
     };
     if outcome.newest {
-        return timestamps::tell_replaced(py, cache.store(), key, first).map(|()| true);
+        return timestamps::warn_if_units_mixed(py, cache.store(), key, first).map(|()| true);
     }
 
     let warned = |warning: PyResult<()>, reason| match reason {
         // The other warnings already say that nothing changed.
-        RejectReason::ByClockAhead(_) => warning.map_err(|error| saying(py, error, "nothing was written")),
+        RejectReason::ByClockAhead(_) => warning.map_err(|error| with_context(py, error, "nothing was written")),
         _ => warning,
     };
-    timestamps::retry_put((py, cache.store()), key, first, warned, put).map(|outcome| outcome.newest)
+    timestamps::retry_put(py, cache.store(), key, first, warned, put).map(|outcome| outcome.newest)
 }
 
 /// Writes a value with a condition or tags. It may wait, so call it without the GIL.

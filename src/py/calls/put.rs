@@ -101,8 +101,8 @@ impl<'a, 'py> Put<'a, 'py> {
 
         let finish = move |py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written| {
             if warns {
-                timestamps::tell_written(py, store, key, &written)?;
-                timestamps::tell_replaced(py, store, key, written.0)?;
+                timestamps::warn_if_rejected(py, store, key, &written)?;
+                timestamps::warn_if_units_mixed(py, store, key, written.0)?;
             }
             written.0.outcome.newest.into_py_any(py)
         };

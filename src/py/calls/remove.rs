@@ -70,7 +70,7 @@ impl CacheOps {
         caller.run(remove, |cache, (written, key)| {
             let py = cache.py();
             let store = cache.get().engine()?.store();
-            timestamps::tell_written(py, store, Key::new(&key).map_err(raise)?, &written)?;
+            timestamps::warn_if_rejected(py, store, Key::new(&key).map_err(raise)?, &written)?;
             has_removed(written.0.outcome).into_py_any(py)
         })
     }

@@ -94,7 +94,7 @@ fn margin_seconds(
     stale: Option<&Bound<'_, PyAny>>,
     refresh_ahead: Option<&Bound<'_, PyAny>>,
 ) -> Option<f64> {
-    let seconds = |value| match convert::given_ttl("ttl", value) {
+    let seconds = |value| match convert::explicit_ttl("ttl", value) {
         Ok(Ttl::For(time)) => Some(time.as_secs_f64()),
         _ => None,
     };

@@ -76,7 +76,7 @@ pub(crate) fn note_recording_getter(getter: impl FnOnce() -> PyResult<Py<PyAny>>
 fn is_recording(py: Python<'_>) -> bool {
     RECORDING
         .get()
-        .is_some_and(|get| !call(get.bind(py), &[]).is_ok_and(|found| found.is_none()))
+        .is_some_and(|get| !call(get.bind(py), None).is_ok_and(|found| found.is_none()))
 }
 
 /// The operations that track which results a computation has used.

@@ -102,7 +102,7 @@ fn dependencies_variable<'py>(recipe: &Bound<'py, PyAny>) -> PyResult<Bound<'py,
 /// Whether a call is on a plain cache, and is not nested in a computation.
 pub(super) fn is_usual(cache: &Bound<'_, Cache>, recipe: &Bound<'_, PyAny>) -> PyResult<bool> {
     for variable in variables(recipe)? {
-        if !call(&variable.getattr(intern!(cache.py(), "get"))?, &[])?.is_none() {
+        if !call(&variable.getattr(intern!(cache.py(), "get"))?, None)?.is_none() {
             return Ok(false);
         }
     }
@@ -111,11 +111,11 @@ pub(super) fn is_usual(cache: &Bound<'_, Cache>, recipe: &Bound<'_, PyAny>) -> P
 
 /// Whether the class of a value has `__await__`.
 fn is_awaitable(value: &Bound<'_, PyAny>) -> bool {
-    // Safety: the class is alive, and the slot's number is valid.
     #[expect(
         unsafe_code,
         reason = "pyo3 has no binding, and `hasattr` on a class creates an AttributeError"
     )]
+    // Safety: the class is alive, and the slot's number is valid.
     unsafe {
         !ffi::PyType_GetSlot(value.get_type_ptr(), ffi::Py_am_await).is_null()
     }
@@ -143,7 +143,7 @@ impl MissLeader {
     fn ttl_of(&self, value: &Bound<'_, PyAny>) -> PyResult<Ttl> {
         let ttl = self.recipe.bind(value.py()).getattr(intern!(value.py(), "ttl"))?;
         let ttl = if ttl.is_callable() {
-            call(&ttl, &[value.as_ptr()])?
+            call(&ttl, Some(value))?
         } else {
             ttl
         };
@@ -243,7 +243,7 @@ impl MissLeader {
 
         self.fill = Some(fill.clone().unbind());
         self.stamps = stamps;
-        self.started = call(&recipe.getattr(intern!(py, "next_sequence"))?, &[])?.extract()?;
+        self.started = call(&recipe.getattr(intern!(py, "next_sequence"))?, None)?.extract()?;
 
         let engine = cache.engine()?;
         let variables = variables(recipe)?;
@@ -261,7 +261,7 @@ impl MissLeader {
             is_recording,
         });
         for variable in variables {
-            let token = call(&variable.getattr(intern!(py, "set"))?, &[self.miss.as_ptr()])?;
+            let token = call(&variable.getattr(intern!(py, "set"))?, Some(self.miss.bind(py)))?;
             running.tokens.push((variable.unbind(), token.unbind()));
         }
         Ok(())
@@ -283,7 +283,7 @@ impl MissLeader {
         cache.recordings.fetch_sub(isize::from(is_recording), Ordering::Relaxed);
 
         for (variable, token) in tokens {
-            match call(&variable.bind(py).getattr(intern!(py, "reset"))?, &[token.as_ptr()]) {
+            match call(&variable.bind(py).getattr(intern!(py, "reset"))?, Some(token.bind(py))) {
                 // A task whose event loop is gone is finalized in another context.
                 Err(error) if !error.is_instance_of::<PyValueError>(py) => return Err(error),
                 _ => {}
@@ -352,7 +352,7 @@ impl MissLeader {
 
         let on_new = self.recipe.bind(py).getattr(intern!(py, "on_new"))?;
         if !on_new.is_none() {
-            call(&on_new, &[])?;
+            call(&on_new, None)?;
         }
 
         let is_alone = self.miss.get().end_unless_followed(py).is_none();

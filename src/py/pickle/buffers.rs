@@ -78,10 +78,12 @@ pub(crate) fn pickle<'py>(value: &Bound<'py, PyAny>) -> PyResult<Pickled<'py>> {
     if let Ok(view) = value.cast_exact::<PyMemoryView>() {
         return pickle_view(view);
     }
+
     let pickler = Pickler::acquire(value.py())?;
     let (pickled, buffers) = pickler.dump(value)?;
     let pickle = pickled.bytes();
     pickler.release(pickle.len());
+
     if buffers.lengths.is_empty() {
         Ok(pickled)
     } else {
@@ -132,6 +134,7 @@ impl CollectedBuffers {
         for length in &self.lengths {
             self.bytes.extend_from_slice(&length.to_le_bytes());
         }
+
         self.bytes.extend_from_slice(&(self.lengths.len() as u32).to_le_bytes());
         self.bytes.extend_from_slice(&(pickle.len() as u64).to_le_bytes());
         Ok(self.bytes)
@@ -156,6 +159,7 @@ impl BufferCallback {
         if bytes.len_bytes() < LARGE_BYTES {
             return Ok(true);
         }
+
         let memory = ContiguousBuffer::new(&bytes)?;
         with_owner_locked(&raw, || self.0.lock().push(memory))?;
         Ok(false)
@@ -178,6 +182,7 @@ impl Piece {
             let py = Python::assume_attached();
             (py, Bound::from_borrowed_ptr(py, object))
         };
+
         let mut bytes = Vec::new();
         match append(&mut bytes, &object).and_then(|()| Bound::new(py, Self(bytes))) {
             Ok(piece) => piece.into_ptr(),
@@ -197,6 +202,7 @@ fn joined(written: &Bound<'_, PyList>) -> PyResult<Vec<u8>> {
             Err(_) => Ok(&piece.cast_exact::<Piece>()?.get().0),
         }
     }
+
     let pieces: Vec<_> = written.iter().collect();
     let pieces = pieces.iter().map(bytes_of).collect::<PyResult<Vec<&[u8]>>>()?;
     shortage::joined(Need::Value, &pieces).map_err(raise)
@@ -229,6 +235,7 @@ unsafe extern "C" fn write(list: *mut ffi::PyObject, piece: *mut ffi::PyObject) 
         if appended < 0 {
             return std::ptr::null_mut();
         }
+
         let none = ffi::Py_None();
         ffi::Py_INCREF(none);
         none
@@ -265,6 +272,7 @@ impl Pickler {
         let buffer_callback = Bound::new(py, BufferCallback(Mutex::default()))?;
         let file = py.import("types")?.getattr("SimpleNamespace")?;
         let options = PyDict::new(py);
+
         // Safety: the definition is constant and lives for ever, though Python asks for a pointer that could be written
         // through; the function takes over no reference, and the answer is a new one or null with an exception set.
         #[expect(unsafe_code, reason = "creates a built-in function from a C callback")]
@@ -273,6 +281,7 @@ impl Pickler {
                 ffi::PyCFunction_NewEx((&raw const WRITE.0).cast_mut(), written.as_ptr(), std::ptr::null_mut());
             Bound::from_owned_ptr_or_err(py, function)?
         };
+
         options.set_item("write", write)?;
         let file = file.run_with((), Some(&options))?;
         let pickler = py
@@ -285,6 +294,7 @@ impl Pickler {
         if let Some(copies) = &copies {
             pickler.setattr("persistent_id", copies.getattr(py, "persistent_id")?)?;
         }
+
         Ok(Self {
             copies,
             dump: pickler.getattr("dump")?.unbind(),
@@ -298,13 +308,14 @@ impl Pickler {
     #[inline]
     fn dump<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<(Pickled<'py>, CollectedBuffers)> {
         let py = value.py();
-        serializing(py, || call(self.dump.bind(py), &[value.as_ptr()]))?;
-        call(self.clear_memo.bind(py), &[])?;
+        serializing(py, || call(self.dump.bind(py), Some(value)))?;
+        call(self.clear_memo.bind(py), None)?;
         let written = self.written.bind(py);
         let mut pickle = match written.len() {
             1 => Pickled::Pickle(written.get_item(0)?.cast_into()?),
             _ => Pickled::Joined(joined(written)?),
         };
+
         written.del_slice(0, usize::MAX)?;
         if FREE_THREADED
             && let Some(copies) = &self.copies
@@ -312,6 +323,7 @@ impl Pickler {
         {
             pickle = Pickled::Joined(ordinary);
         }
+
         let buffers = std::mem::take(&mut *self.buffer_callback.get().0.lock());
         Ok((pickle, buffers))
     }
@@ -354,6 +366,7 @@ impl<'a> ContiguousBuffer<'a> {
         let start = self.buffer.buf_ptr().cast::<u8>();
         let len = self.buffer.len_bytes();
         reserve(bytes, len)?;
+
         // Safety: the buffer is contiguous and held, so that its memory stays; the room was reserved, and fresh memory overlaps
         // nothing. If another thread writes into the buffer with neither, as numpy does, the copy has some of both states, as
         // every copy of a buffer.
@@ -408,14 +421,17 @@ fn pickle_view<'py>(view: &Bound<'py, PyMemoryView>) -> PyResult<Pickled<'py>> {
     let format = view.getattr("format")?;
     let shape = view.getattr("shape")?;
     let buffer = PyUntypedBuffer::get(view)?;
+
     // A format that `cast` refuses cannot be restored: one with several fields, or with another byte order.
     let sample = PyMemoryView::from(&PyBytes::new(py, &vec![0; buffer.item_size()]))?;
     sample.run_method("cast", (&format,))?;
+
     if buffer.len_bytes() == 0 && buffer.dimensions() != 1 {
         return Err(PyValueError::new_err(
             "a memoryview of several dimensions, one of which is 0",
         ));
     }
+
     let layout = if buffer.dimensions() == 1 {
         (format,).into_pyobject(py)?
     } else {
@@ -424,10 +440,12 @@ fn pickle_view<'py>(view: &Bound<'py, PyMemoryView>) -> PyResult<Pickled<'py>> {
     let Pickled::Pickle(layout) = pickle(layout.as_any())? else {
         return Err(PyValueError::new_err("a memoryview of too many dimensions"));
     };
+
     if buffer.is_c_contiguous() {
         let memory = ContiguousBuffer::new(&buffer)?;
         return with_owner_locked(view, || join_view(layout.as_bytes(), memory)).map(Pickled::Joined);
     }
+
     let copy = view.run_method("tobytes", ())?;
     let copied_buffer = PyUntypedBuffer::get(&copy)?;
     let mut memory = ContiguousBuffer::new(&copied_buffer)?;

@@ -29,11 +29,13 @@ impl ByteArrayCopies {
         if !object.is_exact_instance_of::<PyByteArray>() {
             return Ok(None);
         }
+
         let py = object.py();
         let address = object.as_ptr() as usize;
         if let Some([_, copy]) = self.0.lock().get(&address) {
             return Ok(Some(copy.clone_ref(py)));
         }
+
         let copy = object.run_method("copy", ())?.unbind();
         self.0
             .lock()
@@ -49,6 +51,7 @@ impl ByteArrayCopies {
         if copies.is_empty() {
             return Ok(None);
         }
+
         drop(copies);
         let mut kept = shortage::vector(Need::Value, pickle.len()).map_err(raise)?;
         let mut rest = pickle;

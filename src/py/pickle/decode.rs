@@ -79,6 +79,7 @@ impl FetchedValue {
         if let Some(object) = decode_atom(py, value.bytes()) {
             return Self::Object(object.unbind());
         }
+
         // The node is locked, so the GIL is not released here. A failure to create bytes means that memory is exhausted. The
         // next attempt, with no node locked, reports that.
         match to_pickle_bytes(py, value, Copying::Attached) {
@@ -157,6 +158,7 @@ impl FetchedValue {
             .enumerate()
             .filter_map(|(index, fetched)| Some((index, fetched.packed(codec)?)))
             .collect();
+
         // Verifying signatures is worth the workers. Only reading a length is not.
         let open = |&(index, (value, version)): &(usize, _)| (index, codec.open(keys[index], version, value, library));
         let opened: Vec<_> = if codec.signs() {
@@ -164,6 +166,7 @@ impl FetchedValue {
         } else {
             packed.iter().map(open).collect()
         };
+
         let mut buffers = Vec::new();
         let mut broken = Vec::new();
         for (index, opened) in opened {
@@ -173,6 +176,7 @@ impl FetchedValue {
                 Err(error) => broken.push((index, error)),
             }
         }
+
         py.without_gil(|| {
             workers::divide(|| {
                 buffers
@@ -181,6 +185,7 @@ impl FetchedValue {
                     .for_each(|(_, buffer)| buffer.fill(codec))
             })
         });
+
         let unpacked: Vec<_> = buffers
             .into_iter()
             .map(|(index, buffer)| (index, buffer.finish()))
@@ -188,6 +193,7 @@ impl FetchedValue {
         for (index, value) in unpacked {
             values[index] = value;
         }
+
         for (index, error) in broken {
             values[index] = Self::Corrupt(Box::new(error));
         }
@@ -250,9 +256,11 @@ fn decode<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> Option<PyResu
     {
         return Some(decode_tagged(py, bytes, plain_only));
     }
+
     if plain_only {
         return Some(plain::decode(py, bytes).and_then(|value| value.ok_or_else(|| not_plain(py, bytes))));
     }
+
     if plain::is_faster_than_pickle(bytes) {
         plain::decode(py, bytes).transpose()
     } else {
@@ -267,6 +275,7 @@ fn decode_tagged<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> PyResu
             "it was written by a serializer, and this cache has none",
         ));
     }
+
     out_of_band::read(py, bytes, |pickle, buffers| {
         if plain_only {
             plain::decode_with_buffers(py, pickle, &buffers)?.ok_or_else(|| not_plain(py, pickle))
@@ -302,14 +311,17 @@ impl<'a> UnpackBuffer<'a> {
             &[]
         };
         let len = proto.len() + opened.bytes();
+
         let bytes = PyBytes::new_with(py, len, |bytes| {
             bytes[..proto.len()].copy_from_slice(proto);
             Ok(())
         });
         let bytes = bytes.ok()?;
+
         // Safety: the pointer is to a live `bytes` object.
         #[expect(unsafe_code, reason = "bytes that are filled by another thread")]
         let start = unsafe { ffi::PyBytes_AsString(bytes.as_ptr()) } as usize;
+
         Some(Self {
             opened,
             bytes: bytes.unbind(),
@@ -359,11 +371,13 @@ fn unpack(
         let owned = OwnedValue::Copy(bytes, opened.form());
         return Ok(FetchedValue::Owned(Box::new((owned, version))));
     }
+
     let start = if opened.form() == Form::Unframed {
         op::PROTO_5.len()
     } else {
         0
     };
+
     let bytes = PyBytes::new_with(py, start + opened.bytes(), |bytes| {
         let (proto, body) = bytes.split_at_mut(start);
         proto.copy_from_slice(&op::PROTO_5[..start]);
@@ -409,6 +423,7 @@ pub(super) fn decode_atom<'py>(py: Python<'py>, bytes: &[u8]) -> Option<Bound<'p
     let (&op::STOP, body) = bytes.split_last()? else {
         return None;
     };
+
     let body = body.strip_prefix(&op::PROTO_5).unwrap_or(body);
     let (&opcode, rest) = body.split_first()?;
     match (opcode, rest.len()) {
@@ -456,5 +471,5 @@ fn unpickle<'py>(pickled: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let loads = LOADS
         .get_or_try_init(|| py.import("pickle")?.getattr("loads").map(Bound::unbind))?
         .bind(py);
-    serializing(loads.py(), || call(loads, &[pickled.as_ptr()]))
+    serializing(loads.py(), || call(loads, Some(pickled)))
 }

@@ -62,9 +62,11 @@ impl Encoded<'_> {
         if len > SHORT_BYTES {
             return shortage::joined(Need::Value, &[&[tag], written]).map(|bytes| Self::Long { bytes, framed: false });
         }
+
         let mut bytes = [0; SHORT_BYTES];
         bytes[0] = tag;
         bytes[1..len].copy_from_slice(written);
+
         Ok(Self::Short {
             bytes,
             len: len as u8,
@@ -144,6 +146,7 @@ pub(crate) fn encode<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
             None => Ok(Encoded::Pickle(bytes.clone())),
         };
     }
+
     if let Ok(text) = value.cast_exact::<PyString>() {
         if let Ok(text) = text.to_str()
             && let Some(encoded) = encode_text(value.py(), text.as_bytes(), op::SHORT_BINUNICODE, op::BINUNICODE)
@@ -152,6 +155,7 @@ pub(crate) fn encode<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
         }
         return pickle(value);
     }
+
     if let Some((bytes, len, framed)) = encode_number(value) {
         return Ok(Encoded::Short { bytes, len, framed });
     }
@@ -167,6 +171,7 @@ fn encode_object<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
     if let Some(body) = records::encode(value) {
         return Ok(Encoded::Record(body));
     }
+
     match value.cast_exact::<PyByteArray>() {
         Ok(array) => encode_byte_array(array),
         Err(_) => pickle(value),
@@ -190,6 +195,7 @@ fn encode_byte_array<'py>(array: &Bound<'py, PyByteArray>) -> PyResult<Encoded<'
     if framed {
         bytes.drain(..op::PROTO_5.len());
     }
+
     Ok(Encoded::Long { bytes, framed })
 }
 
@@ -207,6 +213,7 @@ fn encode_text<'py>(py: Python<'py>, text: &[u8], short: u8, long: u8) -> Option
             framed: true,
         }));
     }
+
     let header = text_header(text.len(), short, long)?;
     let header = header.bytes();
     if text.len() >= LARGE_BYTES {
@@ -216,6 +223,7 @@ fn encode_text<'py>(py: Python<'py>, text: &[u8], short: u8, long: u8) -> Option
                 .map(|(bytes, framed)| Encoded::Long { bytes, framed }),
         );
     }
+
     Some(long_text(header, text).map(|(bytes, framed)| Encoded::Long { bytes, framed }))
 }
 
@@ -238,6 +246,7 @@ impl<'a> DeferredText<'a> {
                 op::BINUNICODE,
             )
         };
+
         Some(Self {
             header: text_header(text.len(), short, long)?,
             text,
@@ -253,6 +262,7 @@ impl<'a> DeferredText<'a> {
         buffer.extend_from_slice(self.header.bytes());
         buffer.extend_from_slice(self.text);
         buffer.extend_from_slice(&[op::MEMOIZE, op::STOP]);
+
         if framed {
             Value::unframed(buffer)
         } else {
@@ -279,6 +289,7 @@ fn long_text(header: &[u8], text: &[u8]) -> Result<(Vec<u8>, bool), Error> {
 fn encode_number(value: &Bound<'_, PyAny>) -> Option<([u8; SHORT_BYTES], u8, bool)> {
     let (mut body, len) = number_opcodes(value)?;
     body[len] = op::STOP;
+
     // Pickle frames what has at least four bytes.
     let framed = len + 1 >= 4;
     let start = if framed { 0 } else { op::PROTO_5.len() };

@@ -76,6 +76,7 @@ impl Format {
         let Some(serializer) = serializer else {
             return Ok(pickle_format);
         };
+
         if let Ok(text) = serializer.cast::<PyString>() {
             let is_pickle = text.to_string_lossy() == "pickle";
             return if is_pickle {
@@ -84,15 +85,18 @@ impl Format {
                 Err(convert::out_of_range("serializer", serializer, expected))
             };
         }
+
         let method = |name| serializer.getattr(name).ok().filter(|method| method.is_callable());
         let (Some(dumps), Some(loads)) = (method("dumps"), method("loads")) else {
             return Err(convert::wrong_type("serializer", expected, serializer));
         };
+
         if plain {
             let message = "decode is 'plain', but must be omitted with a serializer, which does its own decoding; \
                            nothing was done";
             return Err(PyValueError::new_err(message));
         }
+
         Ok(Self::Custom(Serializer {
             dumps: dumps.unbind(),
             loads: loads.unbind(),
@@ -108,7 +112,7 @@ impl Format {
     }
 
     /// Whether the user's serializer is used.
-    pub(crate) const fn is_own(&self) -> bool {
+    pub(crate) const fn has_serializer(&self) -> bool {
         matches!(self, Self::Custom(_))
     }
 
@@ -148,7 +152,7 @@ impl Format {
     /// Decodes a string, bytes or number that is stored as it is. It runs no Python code, so a node may be locked.
     #[inline(always)]
     pub(crate) fn take_atom(&self, py: Python<'_>, codec: &ValueCodec, stored: Value<'_>) -> Option<Py<PyAny>> {
-        if self.is_own() || !codec.is_raw(stored.form()) {
+        if self.has_serializer() || !codec.is_raw(stored.form()) {
             return None;
         }
         decode_atom(py, stored.bytes()).map(Bound::unbind)
@@ -158,7 +162,7 @@ impl Format {
     /// instance. The pickle of a string or a tuple ends with `MEMOIZE`.
     #[inline(always)]
     pub(crate) fn is_plainly_mutable(&self, codec: &ValueCodec, stored: Value<'_>) -> bool {
-        !self.is_own() && codec.is_raw(stored.form()) && !stored.bytes().ends_with(&[op::MEMOIZE, op::STOP])
+        !self.has_serializer() && codec.is_raw(stored.form()) && !stored.bytes().ends_with(&[op::MEMOIZE, op::STOP])
     }
 
     /// The value that was taken from a node, with no node held. `key` is for the message of an error.
@@ -174,7 +178,7 @@ impl Format {
         key: Key<'_>,
     ) -> PyResult<Bound<'py, PyAny>> {
         match fetched {
-            FetchedValue::Object(object) if !self.is_own() => Ok(object.into_bound(py)),
+            FetchedValue::Object(object) if !self.has_serializer() => Ok(object.into_bound(py)),
             fetched => self.decode_bytes(py, unpacker, fetched, key),
         }
     }
@@ -235,19 +239,20 @@ impl Serializer {
             );
             serialization(value.py(), &message, error)
         };
-        let dumped =
-            serializing(value.py(), || call(self.dumps.bind(value.py()), &[value.as_ptr()])).map_err(failed)?;
+        let dumped = serializing(value.py(), || call(self.dumps.bind(value.py()), Some(value))).map_err(failed)?;
         if let Ok(bytes) = dumped.cast::<PyBytes>() {
             return Encoded::tagged(BYTES, bytes.as_bytes()).map_err(raise);
         }
         if let Ok(text) = dumped.cast::<PyString>() {
             return Encoded::tagged(TEXT, text.to_str().map_err(failed)?.as_bytes()).map_err(raise);
         }
+
         if dumped.is_instance_of::<PyByteArray>() {
             let mut bytes = Vec::new();
             buffers::append(&mut bytes, &dumped).map_err(failed)?;
             return Encoded::tagged(BYTE_ARRAY, &bytes).map_err(raise);
         }
+
         let message = format!("dumps must return bytes, bytearray or str, not {}", type_name(&dumped));
         Err(failed(PyTypeError::new_err(message)))
     }
@@ -260,7 +265,7 @@ impl Serializer {
             // A broken value was reported earlier.
             FetchedValue::Nothing | FetchedValue::Corrupt(_) => restore_dumped(py, &[])?,
         };
-        serializing(py, || call(self.loads.bind(py), &[dumped.as_ptr()]))
+        serializing(py, || call(self.loads.bind(py), Some(&dumped)))
     }
 }
 

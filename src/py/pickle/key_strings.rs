@@ -48,12 +48,14 @@ impl KeyStrings {
         if text.len() > TEXT_BYTES_MAX {
             return text_object(py, text);
         }
+
         let slot = &mut self.0[slot_index(text)];
         if let Some(object) = &slot.object
             && slot.text[..usize::from(slot.len)] == *text
         {
             return Some(object.bind(py).clone());
         }
+
         let object = text_object(py, text)?;
         slot.text[..text.len()].copy_from_slice(text);
         slot.len = text.len() as u8;
@@ -70,10 +72,12 @@ fn slot_index(text: &[u8]) -> usize {
             .rev()
             .fold(0, |word: u64, &byte| word << 8 | u64::from(byte))
     };
+
     let (first, last) = match (text.first_chunk::<8>(), text.last_chunk::<8>()) {
         (Some(first), Some(last)) => (u64::from_le_bytes(*first), u64::from_le_bytes(*last)),
         _ => (word(text), 0),
     };
+
     let mixed = (first ^ last.rotate_left(29) ^ text.len() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed >> (64 - SLOTS.trailing_zeros())) as usize
 }

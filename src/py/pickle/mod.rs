@@ -6,14 +6,6 @@
 //! * `buffers` writes large arrays out of band, and `out_of_band` reads them.
 //! * `opcodes` and `objects` have what they all share.
 
-//!
-//! * `format` chooses between pickle, plain data only, and the user's serializer.
-//! * `encode` writes atoms itself, small containers with `records`, and the rest with C pickle (`buffers`).
-//! * `decode` reads atoms itself, plain data with `plain`, which runs no code, and the rest with C pickle.
-//! * `buffers` writes large arrays out of band, and `out_of_band` reads them.
-//! * `opcodes` and `objects` have what they all share.
-//DEL
-
 pub(crate) mod buffers;
 mod byte_arrays;
 pub(crate) mod decode;
@@ -24,6 +16,5 @@ pub(crate) mod objects;
 pub(crate) mod opcodes;
 pub(crate) mod out_of_band;
 pub(crate) mod plain;
-
 pub(crate) mod records;
 pub(crate) mod serialized_once;

@@ -32,6 +32,7 @@ pub(crate) fn bytes_of<'py>(py: Python<'py>, parts: &[&[u8]], copying: Copying) 
         let object = ffi::PyBytes_FromStringAndSize(std::ptr::null(), len as ffi::Py_ssize_t);
         let object = Bound::from_owned_ptr_or_err(py, object)?.cast_into_unchecked::<PyBytes>();
         let start = ffi::PyBytes_AsString(object.as_ptr()) as usize;
+
         let fill = || {
             let mut to = start as *mut u8;
             for part in parts {
@@ -39,6 +40,7 @@ pub(crate) fn bytes_of<'py>(py: Python<'py>, parts: &[&[u8]], copying: Copying) 
                 to = to.add(part.len());
             }
         };
+
         if len >= LARGE_BYTES && copying == Copying::Detached {
             py.without_gil(fill)
         } else {
@@ -89,6 +91,7 @@ pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'
     if bytes.len() < LARGE_BYTES {
         return Ok(PyByteArray::new(py, bytes).into_any());
     }
+
     // Safety: the object is fresh and not shared, so it may be filled without the GIL. It has the length of the bytes.
     // Zeroing it first, as the safe API does, makes a large array take 1.5 times as long.
     #[expect(unsafe_code, reason = "memory that is filled once")]

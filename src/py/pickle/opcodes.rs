@@ -143,6 +143,7 @@ fn encode_int(int: i64, body: &mut [u8; 12]) -> usize {
             return 2 + bytes;
         }
     };
+
     body[0] = opcode;
     body[1..1 + bytes].copy_from_slice(&little_endian[..bytes]);
     1 + bytes

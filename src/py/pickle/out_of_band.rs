@@ -44,6 +44,7 @@ impl<'a> Parts<'a> {
         } else {
             split_lengths_first(rest)
         }?;
+
         let mut buffers = Vec::with_capacity(lengths.len() / 8);
         for length in lengths.as_chunks::<8>().0 {
             let length = u64::from_le_bytes(*length);
@@ -54,6 +55,7 @@ impl<'a> Parts<'a> {
             });
             rest = others;
         }
+
         rest.is_empty().then_some(Self { kind, pickle, buffers })
     }
 
@@ -102,6 +104,7 @@ pub(crate) fn read<'py>(
     if parts.kind != Kind::View {
         return load(parts.pickle, objects);
     }
+
     let layout = plain::decode(py, parts.pickle)?.and_then(|layout| layout.cast_into_exact::<PyTuple>().ok());
     let view = PyMemoryView::from(&objects.pop().ok_or_else(corrupt)?)?;
     view.run_method("cast", layout.ok_or_else(corrupt)?)
@@ -122,6 +125,7 @@ impl ValueBuffer {
             let start = bytes.as_ptr().cast_mut().cast::<c_void>();
             ffi::PyBuffer_FillInfo(view, slf.as_ptr(), start, bytes.len() as ffi::Py_ssize_t, 1, flags)
         };
+
         if filled == 0 {
             Ok(())
         } else {

@@ -67,6 +67,7 @@ impl<'py> Pairs<'_, 'py> {
         let py = self.dict.py();
         let mut key = std::ptr::null_mut();
         let mut value = std::ptr::null_mut();
+
         // Safety: a position outside the dict ends the iteration. The borrowed references become owned before anything
         // can change the dict, because the GIL or the dict's lock is held.
         #[expect(unsafe_code, reason = "pyo3's iterator panics when the dict is changed")]
@@ -86,11 +87,13 @@ impl Writer {
             if self.write_reference(value) {
                 return Some(());
             }
+
             self.body.push(op::EMPTY_DICT);
             self.memoize(value)?;
             if len > 1 {
                 self.body.push(op::MARK);
             }
+
             let mut pairs = Pairs { dict, position: 0 };
             let mut remaining = len;
             while let Some((key, value)) = pairs.next() {
@@ -98,6 +101,7 @@ impl Writer {
                 self.write_object(&key, depth + 1)?;
                 self.write_object(&value, depth + 1)?;
             }
+
             self.end_container(len, remaining, op::SETITEM, op::SETITEMS)?;
         } else if let Ok(list) = value.cast_exact::<PyList>() {
             let len = list.len();
@@ -105,16 +109,19 @@ impl Writer {
             if self.write_reference(value) {
                 return Some(());
             }
+
             self.body.push(op::EMPTY_LIST);
             self.memoize(value)?;
             if len > 1 {
                 self.body.push(op::MARK);
             }
+
             let mut remaining = len;
             for item in list {
                 remaining = remaining.checked_sub(1)?;
                 self.write_object(&item, depth + 1)?;
             }
+
             self.end_container(len, remaining, op::APPEND, op::APPENDS)?;
         } else {
             let tuple = value.cast_exact::<PyTuple>().ok()?;
@@ -123,19 +130,23 @@ impl Writer {
                 self.body.push(op::EMPTY_TUPLE);
                 return Some(());
             }
+
             if self.write_reference(value) {
                 return Some(());
             }
             if tuple.len() > 3 {
                 self.body.push(op::MARK);
             }
+
             for item in tuple.iter_borrowed() {
                 self.write_object(&item, depth + 1)?;
             }
+
             // It may hold itself, through a list: pickle knows what to do then.
             if self.memo_index(value).is_some() {
                 return None;
             }
+
             let opcode = match tuple.len() {
                 len @ 1..=3 => op::TUPLE1 + (len as u8 - 1),
                 _ => op::TUPLE,
@@ -176,12 +187,14 @@ impl Writer {
         } else {
             return self.write_container(object, depth);
         };
+
         if self.write_reference(object) {
             return Some(());
         }
         if text.len() > TEXT_BYTES_MAX {
             return None;
         }
+
         let header = text_header_for(text.len(), is_bytes)?;
         self.body.extend_from_slice(header.bytes());
         self.body.extend_from_slice(text);

@@ -21,13 +21,13 @@ pub(crate) fn begin_shutdown() {
 }
 
 /// Whether shutdown has begun.
-pub(crate) fn is_ending() -> bool {
+pub(crate) fn is_shutting_down() -> bool {
     IS_SHUTTING_DOWN.load(Ordering::SeqCst)
 }
 
 /// Whether another thread has begun the shutdown.
-pub(crate) fn is_too_late() -> bool {
-    is_ending() && !IS_SHUTDOWN_THREAD.get()
+pub(crate) fn is_shutting_down_elsewhere() -> bool {
+    is_shutting_down() && !IS_SHUTDOWN_THREAD.get()
 }
 
 /// Whether this is a Python thread, which may acquire the GIL.
@@ -41,7 +41,7 @@ pub(crate) fn is_python_thread() -> bool {
 
 /// Schedules a call on the main thread, with the GIL, for when it next runs Python code. Returns false if that fails.
 pub(crate) fn call_soon(call: extern "C" fn(*mut c_void) -> c_int) -> bool {
-    if is_ending() {
+    if is_shutting_down() {
         return false;
     }
     // Safety: it needs no GIL, and shutdown has not begun.

@@ -42,7 +42,7 @@ fn poll(raised: &mut Option<PyErr>, watch: impl FnOnce(Python<'_>) -> PyResult<(
 }
 
 /// Like [`with_signals`], and also calls `watch` at each poll. It blocks all greenlets, so it may open a first connection.
-pub(crate) fn watched<T: Send>(
+pub(crate) fn with_signals_and_callback<T: Send>(
     py: Python<'_>,
     mut watch: impl FnMut(Python<'_>) -> PyResult<()> + Send,
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
@@ -53,14 +53,15 @@ pub(crate) fn watched<T: Send>(
 }
 
 /// Like [`interruptible`], for a first connection, which blocks its thread. A greenlet gives it a thread of its own, and sleeps.
-pub(crate) fn connecting<T: Send + 'static>(
+pub(crate) fn connect_interruptibly<T: Send + 'static>(
     py: Python<'_>,
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send + 'static,
 ) -> PyResult<T> {
     let Some(sleep) = hub_sleep(py)? else {
-        let (result, raised) = watched(py, |_| Ok(()), run);
+        let (result, raised) = with_signals_and_callback(py, |_| Ok(()), run);
         return raised.map_or(Ok(result), Err);
     };
+
     // After an exception in the greenlet, `waiting` is gone. The thread then stops, and drops its result.
     let waiting = Arc::new(());
     let (sender, receiver) = mpsc::channel();
@@ -69,6 +70,7 @@ pub(crate) fn connecting<T: Send + 'static>(
     signals::begin("cache-connect", move || {
         drop(sender.send(run(&mut || waiter.strong_count() > 0)))
     })?;
+
     while fork::generation() == generation {
         match receiver.try_recv() {
             Ok(result) => return Ok(result),
@@ -76,6 +78,7 @@ pub(crate) fn connecting<T: Send + 'static>(
             Err(TryRecvError::Disconnected) => break,
         };
     }
+
     // A result that a fork has copied belongs to the parent.
     std::mem::forget(receiver);
     Err(PyRuntimeError::new_err(

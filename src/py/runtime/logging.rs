@@ -79,6 +79,7 @@ fn handle_exception(py: Python<'_>) {
     {
         return;
     }
+
     let is_from_signal_handler = || {
         let threads = py.import("distributed_consistent_cache._threads")?;
         threads
@@ -88,6 +89,7 @@ fn handle_exception(py: Python<'_>) {
     if !is_from_signal_handler().unwrap_or(false) {
         return raised.write_unraisable(py, None);
     }
+
     RAISED.lock().push(raised);
     if !interpreter::call_soon(raise_pending) {
         // The process is exiting. Dropping an exception may run Python code, so no lock is held for it.
@@ -107,17 +109,18 @@ struct PythonLogger(pyo3_log::Logger);
 
 impl log::Log for PythonLogger {
     fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
-        metadata.level() <= log::Level::Info && !seeds::is_simulating() && !interpreter::is_too_late()
+        metadata.level() <= log::Level::Info && !seeds::is_simulating() && !interpreter::is_shutting_down_elsewhere()
     }
 
     fn log(&self, record: &log::Record<'_>) {
         if !self.enabled(record.metadata()) {
             return;
         }
+
         // A log handler could switch to another greenlet, and must not run on the spare stack.
         if interpreter::is_python_thread() && !has_scheduler() && !stack::is_on_spare() {
             LOGGING_THREADS.fetch_add(1, Ordering::SeqCst);
-            if !interpreter::is_too_late() {
+            if !interpreter::is_shutting_down_elsewhere() {
                 self.0.log(record);
                 Python::attach(handle_exception);
             }
@@ -139,10 +142,12 @@ fn enqueue(record: &log::Record<'_>) {
         target: record.target().to_owned(),
         text: record.args().to_string(),
     };
+
     let mut queue = QUEUE.lock();
     if queue.len() == QUEUE_MAX {
         queue.pop_front();
     }
+
     queue.push_back(queued);
     drop(queue);
     interpreter::call_soon(log_queued);

@@ -47,6 +47,7 @@ pub(crate) fn claim(py: Python<'_>) -> PyResult<()> {
     static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
     const MAIN: i64 = 0;
     let claim_key = "distributed_consistent_cache._core";
+
     // Safety: the GIL is held, so an interpreter exists. Its dict is borrowed and outlives this function.
     #[expect(unsafe_code, reason = "only the C API identifies the interpreter")]
     let (number, state_dict) = unsafe {
@@ -54,6 +55,7 @@ pub(crate) fn claim(py: Python<'_>) -> PyResult<()> {
         let state_dict = Bound::from_borrowed_ptr_or_opt(py, ffi::PyInterpreterState_GetDict(interpreter));
         (ffi::PyInterpreterState_GetID(interpreter), state_dict)
     };
+
     if number != MAIN {
         return Err(import_refused(
             py,
@@ -64,6 +66,7 @@ pub(crate) fn claim(py: Python<'_>) -> PyResult<()> {
             ),
         ));
     }
+
     let state_dict = state_dict.ok_or_else(|| PyImportError::new_err("the interpreter has no room for this module"))?;
     let state_dict = state_dict.cast::<PyDict>()?;
     if IS_CLAIMED.load(Ordering::Relaxed) && !state_dict.contains(claim_key)? {
@@ -73,6 +76,7 @@ pub(crate) fn claim(py: Python<'_>) -> PyResult<()> {
              one only; nothing was imported",
         ));
     }
+
     state_dict.set_item(claim_key, true)?;
     IS_CLAIMED.store(true, Ordering::Relaxed);
     Ok(())
@@ -143,12 +147,14 @@ fn at_exit(py: Python<'_>) {
     deliver_pending(py);
     interpreter::begin_shutdown();
     let caches = live_caches();
+
     py.without_gil(|| {
         for cache in caches.iter().filter(|cache| !cache.is_lost()) {
             if let Engine::Servers(servers) = &cache.engine {
                 servers.publish_last();
             }
         }
+
         let started_at = Instant::now();
         let has_undelivered = || {
             logging::is_in_progress()
@@ -160,6 +166,7 @@ fn at_exit(py: Python<'_>) {
             std::thread::sleep(Duration::from_millis(1));
         }
     });
+
     logging::flush_queue();
 }
 
@@ -190,6 +197,7 @@ impl Background {
             thread_generation: AtomicU32::new(generation()),
             is_lost: AtomicBool::new(false),
         });
+
         let weak: Weak<Self> = Arc::downgrade(&background);
         {
             let mut caches = LIVE_CACHES.lock();
@@ -208,6 +216,7 @@ impl Background {
             Engine::Servers(servers) => return servers.start(),
         };
         cluster.start_gossip();
+
         if self.codec.trains() {
             let codec = Arc::clone(&self.codec);
             cluster.start_training(move |cluster| codec.train_if_due(cluster, Instant::now()));
@@ -220,6 +229,7 @@ impl Background {
         if self.is_lost() {
             return false;
         }
+
         let current = generation();
         if self.thread_generation.swap(current, Ordering::Relaxed) != current && !self.engine.store().is_closed() {
             self.start_threads();
@@ -254,10 +264,12 @@ impl Forked for Background {
             self.is_lost.store(true, Ordering::Relaxed);
             return;
         }
+
         match &self.engine {
             Engine::Nodes(cluster) => cluster.in_child(only_thread),
             Engine::Servers(servers) => servers.in_child(only_thread),
         }
+
         self.codec.in_child(only_thread);
         self.listeners.in_child();
         if let Some(refresher) = self.credentials.get() {

@@ -39,6 +39,7 @@ fn park_on_unwind<R>(call: impl FnOnce() -> R) -> R {
             }
         }
     }
+
     let guard = ParkOnUnwind;
     let result = call();
     std::mem::forget(guard);
@@ -122,15 +123,16 @@ pub(crate) fn next<'py>(iterator: &Bound<'py, PyIterator>) -> Option<CallResult<
     item.map(Ok).or_else(|| PyErr::take(py).map(Err))
 }
 
-/// Calls with zero or one argument, which the caller keeps alive. 10 to 30 ns faster than [`Run::run`].
+/// Calls with zero or one argument. 10 to 30 ns faster than [`Run::run`].
 #[inline]
-pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &[*mut PyObject]) -> CallResult<'py> {
-    let nothing = null_mut::<PyObject>();
-    let first = arguments.first().copied().unwrap_or(nothing);
-    // Safety: callable and argument are alive, the list ends with a null pointer, and the result is a new reference or
+pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, argument: Option<&Bound<'_, PyAny>>) -> CallResult<'py> {
+    let end = null_mut::<PyObject>();
+    let argument = argument.map_or(end, Bound::as_ptr);
+
+    // Safety: both objects are borrowed, the list ends with a null pointer, and the result is a new reference or
     // null with an exception set.
     unsafe {
-        let result = park_on_unwind(|| PyObject_CallFunctionObjArgs(callable.as_ptr(), first, nothing));
+        let result = park_on_unwind(|| PyObject_CallFunctionObjArgs(callable.as_ptr(), argument, end));
         Bound::from_owned_ptr_or_err(callable.py(), result)
     }
 }

@@ -81,7 +81,7 @@ pub(crate) fn run_fleet_scenario(
     let seed = seed.map_or(Ok(0), |given| seeds::seed("seed", given))?;
     let count = |argument, given: Option<&Bound<'_, PyAny>>, default: u64, max: u64| {
         given.map_or(Ok(default), |given| {
-            convert::whole(argument, given, 1..=max, &format!("from 1 to {max}"))
+            convert::int_in_range(argument, given, 1..=max, &format!("from 1 to {max}"))
         })
     };
     let servers = count("servers", servers, 3, SERVERS_MAX)?;
@@ -93,6 +93,7 @@ pub(crate) fn run_fleet_scenario(
     let until_us = parse_until(until, last_us)?;
     let servers = servers as usize;
     let clients = clients as usize;
+
     let scenario = Scenario {
         seed,
         servers,
@@ -113,12 +114,14 @@ impl Scenario {
             fleet::Scenario::new(self.seed, self.servers, self.replicas, &skews, HINTS_MAX).map_err(raise)?;
         world.run_until(WARM_UP_US);
         world.lose_messages(self.lost_permille, 0);
+
         for (at_us, step) in &self.steps {
             match step {
                 Step::Call(client, call) => world.call(WARM_UP_US + at_us, *client, call.clone()),
                 Step::Fault(fault) => world.fault(WARM_UP_US + at_us, *fault),
             }
         }
+
         let mut signals_checked_at = Instant::now();
         let mut now_us = 0;
         while now_us < self.until_us {
@@ -129,6 +132,7 @@ impl Scenario {
                 signals_checked_at = Instant::now();
             }
         }
+
         let result = world.settle();
         let seconds = seconds(world.now_us().saturating_sub(WARM_UP_US));
         Ok(match result {
@@ -156,10 +160,12 @@ fn parse(steps: &Bound<'_, PyAny>, servers: u64, clients: u64) -> PyResult<Vec<(
     convert::check_iterable("steps", "an iterable of steps", steps)?;
     let rows = steps.iterate()?.collect::<PyResult<Vec<_>>>()?;
     let is_join = |row: &&Bound<'_, PyAny>| row.get_item(1).is_ok_and(|kind| kind.eq("add").unwrap_or(false));
+
     let parser = StepParser {
         servers: servers + rows.iter().filter(is_join).count() as u64,
         clients,
     };
+
     if parser.servers > SERVERS_MAX {
         let message = format!(
             "steps add servers until there are {}, above {SERVERS_MAX}; nothing was done",
@@ -167,6 +173,7 @@ fn parse(steps: &Bound<'_, PyAny>, servers: u64, clients: u64) -> PyResult<Vec<(
         );
         return Err(PyValueError::new_err(message));
     }
+
     parse_rows(&rows, |row| parser.step(row))
 }
 
@@ -181,14 +188,17 @@ impl StepParser {
         let Ok(row) = row.cast::<PyTuple>() else {
             return Err(convert::wrong_type("a step", "tuple", row));
         };
+
         let parts: Vec<_> = row.iter().collect();
         let [at, kind, arguments @ ..] = parts.as_slice() else {
             return Err(invalid_step());
         };
-        let at = convert::real("at", at, 0.0..=SECONDS_MAX, &format!("from 0 to {SECONDS_MAX} seconds"))?;
+
+        let at = convert::float_in_range("at", at, 0.0..=SECONDS_MAX, &format!("from 0 to {SECONDS_MAX} seconds"))?;
         let Ok(kind) = kind.cast::<PyString>() else {
             return Err(invalid_step());
         };
+
         let kind = kind.to_string_lossy();
         let step = match self.call(&kind, arguments)? {
             Some((client, call)) => Step::Call(client, call),
@@ -207,17 +217,20 @@ impl StepParser {
                 convert::timestamp(given).map(|timestamp| Some(timestamp.get()))
             }
         };
+
         let ttl = |given| parse_ttl(given).map(|ttl| ttl.map(|ttl| ttl.as_millis() as u64));
         let (client, call) = match (kind, arguments) {
             ("put", [client, name, value, time, seconds]) => {
                 let Ok(value) = value.cast::<PyBytes>() else {
                     return Err(convert::wrong_type("value", "bytes", value));
                 };
+
                 Value::new(value.as_bytes()).map_err(raise)?;
                 let key = key(name)?;
                 let value = Some(value.as_bytes().to_vec());
                 let timestamp = timestamp(time)?;
                 let ttl_ms = ttl(seconds)?;
+
                 (
                     client,
                     Call::Put {
@@ -246,6 +259,7 @@ impl StepParser {
             ("get", [client, name]) => (client, Call::Get { keys: vec![key(name)?] }),
             _ => return Ok(None),
         };
+
         Ok(Some((self.client(client)?, call)))
     }
 
@@ -253,15 +267,16 @@ impl StepParser {
         let server = |given| self.server(given);
         let time = |argument, given| {
             let expected = format!("from 0 to {SECONDS_MAX} seconds");
-            convert::real(argument, given, 0.0..=SECONDS_MAX, &expected).map(microseconds)
+            convert::float_in_range(argument, given, 0.0..=SECONDS_MAX, &expected).map(microseconds)
         };
+
         Ok(match (kind, arguments) {
             ("stop", [id]) => Fault::Stop(server(id)?),
             ("start", [id, memory]) => Fault::Start(server(id)?, parse_restart_data(memory)?),
             ("save", [id]) => Fault::Save(server(id)?),
             ("evict", [id, keys]) => Fault::Evict(
                 server(id)?,
-                convert::whole("keys", keys, 1..=255, "from 1 to 255")? as u8,
+                convert::int_in_range("keys", keys, 1..=255, "from 1 to 255")? as u8,
             ),
             ("flush", [id]) => Fault::Flush(server(id)?),
             ("fill", [id]) => Fault::Full(server(id)?, true),
@@ -289,7 +304,7 @@ impl StepParser {
 /// Parses an index below `count`.
 fn parse_index(argument: &str, given: &Bound<'_, PyAny>, count: u64) -> PyResult<usize> {
     let last = count - 1;
-    Ok(convert::whole(argument, given, 0..=last, &format!("from 0 to {last}"))? as usize)
+    Ok(convert::int_in_range(argument, given, 0..=last, &format!("from 0 to {last}"))? as usize)
 }
 
 fn parse_restart_data(memory: &Bound<'_, PyAny>) -> PyResult<Comeback> {
@@ -297,6 +312,7 @@ fn parse_restart_data(memory: &Bound<'_, PyAny>) -> PyResult<Comeback> {
     let Ok(text) = memory.cast::<PyString>() else {
         return Err(convert::wrong_type("memory", "str", memory));
     };
+
     Ok(match &*text.to_string_lossy() {
         "kept" => Comeback::Whole,
         "saved" => Comeback::Old,

@@ -79,6 +79,7 @@ impl ScenarioReport {
             trace,
             ..
         } = counts;
+
         Self {
             seconds,
             events,
@@ -111,9 +112,11 @@ impl ScenarioReport {
             violation,
             ..
         } = self;
+
         let violation = violation
             .as_ref()
             .map_or_else(|| "None".to_owned(), Violation::__repr__);
+
         format!(
             "ScenarioReport(seconds={seconds:.6}, events={events}, faults={faults}, rounds={rounds}, \
              values={}, violation={violation})",

@@ -131,41 +131,23 @@ pub(crate) fn run_scenario(
     broken: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<ScenarioReport> {
     let seed = seed.map_or(Ok(0), |given| seeds::seed("seed", given))?;
-    let nodes_range = format!("from 1 to {NODES_MAX}");
-    let nodes = nodes.map_or(Ok(3), |given| {
-        convert::whole("nodes", given, 1..=NODES_MAX, &nodes_range)
-    })? as usize;
-    let replicas = replicas
-        .map(|given| convert::count("replicas", given, &format!("from 1 to {nodes}")))
-        .transpose()?;
-    let mut config = Config::new(nodes, replicas).map_err(raise)?;
-    if let Some(given) = node_capacity {
-        config = config
-            .node_bytes(convert::size("node_capacity", given)?)
-            .map_err(raise)?;
-    }
-    let replicas = config.replicas();
-    if let Some(given) = write_quorum {
-        config = config
-            .write_quorum(convert::quorum("write_quorum", given, replicas)?)
-            .map_err(raise)?;
-    }
-    if let Some(given) = read_quorum {
-        config = config
-            .read_quorum(convert::quorum("read_quorum", given, replicas)?)
-            .map_err(raise)?;
-    }
-    let interval = |given| convert::real("gossip_interval", given, 0.001..=3600.0, "from 0.001 to 3600 seconds");
+    let config = parse_config(nodes, replicas, node_capacity, write_quorum, read_quorum)?;
+    let nodes = usize::from(config.nodes());
+
+    let interval =
+        |given| convert::float_in_range("gossip_interval", given, 0.001..=3600.0, "from 0.001 to 3600 seconds");
     let gossip_us = gossip_interval.map_or(Ok(0.1), interval).map(microseconds)?;
     let delay = delay.map_or(Ok(0.01), |given| {
-        convert::real("delay", given, 0.0..=60.0, "from 0 to 60 seconds")
+        convert::float_in_range("delay", given, 0.0..=60.0, "from 0 to 60 seconds")
     })?;
+
     let network_faults = Weather {
         delay_us_max: microseconds(delay),
         lost_permille: permille("loss", loss)?,
         twice_permille: permille("duplication", duplication)?,
         late_permille: permille("lateness", lateness)?,
     };
+
     let (steps, parser) = parse(steps, nodes)?;
     let last_us = steps.iter().map(|(at_us, _)| *at_us).max().unwrap_or(0);
     let until_us = parse_until(until, last_us)?;
@@ -175,6 +157,7 @@ pub(crate) fn run_scenario(
             "broken has every node, but one must come back; nothing was done",
         ));
     }
+
     let scenario = Scenario {
         seed,
         config,
@@ -187,6 +170,37 @@ pub(crate) fn run_scenario(
     py.without_gil(|| without_logging(|| ScenarioReport::or_panic(seed, || scenario.run())))
 }
 
+fn parse_config(
+    nodes: Option<&Bound<'_, PyAny>>,
+    replicas: Option<&Bound<'_, PyAny>>,
+    node_capacity: Option<&Bound<'_, PyAny>>,
+    write_quorum: Option<&Bound<'_, PyAny>>,
+    read_quorum: Option<&Bound<'_, PyAny>>,
+) -> PyResult<Config> {
+    let nodes = match nodes {
+        Some(nodes) => convert::int_in_range("nodes", nodes, 1..=NODES_MAX, &format!("from 1 to {NODES_MAX}"))?,
+        None => 3,
+    };
+    let replicas = replicas
+        .map(|replicas| convert::count("replicas", replicas, &format!("from 1 to {nodes}")))
+        .transpose()?;
+    let mut config = Config::new(nodes as usize, replicas).map_err(raise)?;
+
+    if let Some(capacity) = node_capacity {
+        let bytes = convert::size("node_capacity", capacity)?;
+        config = config.node_bytes(bytes).map_err(raise)?;
+    }
+    if let Some(quorum) = write_quorum {
+        let quorum = convert::quorum("write_quorum", quorum, config.replicas())?;
+        config = config.write_quorum(quorum).map_err(raise)?;
+    }
+    if let Some(quorum) = read_quorum {
+        let quorum = convert::quorum("read_quorum", quorum, config.replicas())?;
+        config = config.read_quorum(quorum).map_err(raise)?;
+    }
+    Ok(config)
+}
+
 impl Scenario {
     /// Runs it, and ends early only when a signal does.
     fn run(&self) -> PyResult<ScenarioReport> {
@@ -194,6 +208,7 @@ impl Scenario {
         for (at_us, step) in &self.steps {
             step.add_to(&mut world, *at_us);
         }
+
         let mut signals_checked_at = Instant::now();
         let mut now_us = 0;
         while now_us < self.until_us {
@@ -204,6 +219,7 @@ impl Scenario {
                 signals_checked_at = Instant::now();
             }
         }
+
         let result = world.settle(|node| self.broken >> node & 1 == 1);
         let seconds = seconds(world.now_us());
         match result {
@@ -219,12 +235,14 @@ impl Scenario {
             let Step::Call { key: name, .. } = step else { continue };
             let Ok(key) = Key::new(name.as_bytes()) else { continue };
             let mut bytes = Vec::new();
+
             let mut take = |_, borrowed: BorrowedValue<'_>| {
                 bytes = match borrowed {
                     BorrowedValue::Now(value) => value.whole().into_owned(),
                     BorrowedValue::Shared(share) => share.value().whole().into_owned(),
                 };
             };
+
             let answer = world
                 .cluster()
                 .read(key, false, Some(Quorum::One), Wait::Blocking, &mut take);
@@ -241,16 +259,19 @@ fn parse(steps: &Bound<'_, PyAny>, nodes: usize) -> PyResult<(Vec<(u64, Step)>, 
     convert::check_iterable("steps", "an iterable of steps", steps)?;
     let rows = steps.iterate()?.collect::<PyResult<Vec<_>>>()?;
     let is_join = |row: &&Bound<'_, PyAny>| row.get_item(1).is_ok_and(|kind| kind.eq("join").unwrap_or(false));
+
     let parser = StepParser {
         nodes,
         joins: rows.iter().filter(is_join).count(),
     };
+
     if parser.node_count() > usize::from(ids::NODES_MAX) {
         let joins = parser.joins;
         let max = usize::from(ids::NODES_MAX) - nodes;
         let message = format!("steps have {joins} nodes join, but at most {max} may; nothing was done");
         return Err(PyValueError::new_err(message));
     }
+
     let steps = parse_rows(&rows, |row| parser.step(row))?;
     Ok((steps, parser))
 }
@@ -283,7 +304,7 @@ pub(super) fn parse_until(until: Option<&Bound<'_, PyAny>>, last_us: u64) -> PyR
 
     let earliest = seconds(last_us);
     let expected = format!("from {earliest} seconds, the time of the last step, to {SECONDS_MAX}");
-    convert::real("until", until, earliest..=SECONDS_MAX, &expected).map(microseconds)
+    convert::float_in_range("until", until, earliest..=SECONDS_MAX, &expected).map(microseconds)
 }
 
 /// Parses steps, which may name the initial nodes and those that join later.
@@ -301,14 +322,17 @@ impl StepParser {
         let Ok(row) = row.cast::<PyTuple>() else {
             return Err(convert::wrong_type("a step", "tuple", row));
         };
+
         let parts: Vec<_> = row.iter().collect();
         let [at, kind, arguments @ ..] = parts.as_slice() else {
             return Err(invalid_step());
         };
-        let at = convert::real("at", at, 0.0..=SECONDS_MAX, &format!("from 0 to {SECONDS_MAX} seconds"))?;
+
+        let at = convert::float_in_range("at", at, 0.0..=SECONDS_MAX, &format!("from 0 to {SECONDS_MAX} seconds"))?;
         let Ok(kind) = kind.cast::<PyString>() else {
             return Err(invalid_step());
         };
+
         let node = |given| self.node("node", given);
         let fault = match (&*kind.to_string_lossy(), arguments) {
             ("put", [home, key, value, timestamp, ttl]) => {
@@ -328,7 +352,7 @@ impl StepParser {
             ("get", [home, key]) => return self.call(at, home, key, Action::Get),
             ("crash", [given, noticed_after]) => {
                 let expected = format!("from 0 to {SECONDS_MAX} seconds");
-                let noticed = convert::real("noticed_after", noticed_after, 0.0..=SECONDS_MAX, &expected)?;
+                let noticed = convert::float_in_range("noticed_after", noticed_after, 0.0..=SECONDS_MAX, &expected)?;
                 Fault::Crash {
                     node: node(given)?,
                     noticed_us: microseconds(noticed),
@@ -370,7 +394,7 @@ impl StepParser {
 
     fn node(&self, argument: &str, node: &Bound<'_, PyAny>) -> PyResult<NodeId> {
         let last = self.node_count() - 1;
-        let number = convert::whole(argument, node, 0..=last as u64, &format!("from 0 to {last}"))?;
+        let number = convert::int_in_range(argument, node, 0..=last as u64, &format!("from 0 to {last}"))?;
         // There are at most `NODES_MAX` nodes.
         Ok(number as NodeId)
     }
@@ -380,6 +404,7 @@ impl StepParser {
         let Ok(nodes) = nodes.iterate() else {
             return Err(convert::wrong_type(argument, "an iterable of int", nodes));
         };
+
         let name = format!("a node of {argument}");
         let mut mask = 0;
         for node in nodes {
@@ -419,7 +444,7 @@ pub(super) fn invalid_step() -> PyErr {
 /// A probability, in thousandths.
 pub(super) fn permille(argument: &str, given: Option<&Bound<'_, PyAny>>) -> PyResult<u64> {
     let Some(given) = given else { return Ok(0) };
-    let share = convert::real(argument, given, 0.0..=1.0, "from 0 to 1")?;
+    let share = convert::float_in_range(argument, given, 0.0..=1.0, "from 0 to 1")?;
     Ok((share * 1000.0).round() as u64)
 }
 

@@ -113,7 +113,7 @@ pub(crate) fn simulate_deployment(
 fn parse_seed_range(first_seed: Option<&Bound<'_, PyAny>>, seeds: Option<&Bound<'_, PyAny>>) -> PyResult<Range<u64>> {
     let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
     let count = match seeds {
-        Some(seeds) => convert::whole("seeds", seeds, 0..=1 << 32, "from 0 to 2**32")?,
+        Some(seeds) => convert::int_in_range("seeds", seeds, 0..=1 << 32, "from 0 to 2**32")?,
         None => 1000,
     };
     Ok(first..first + count)
@@ -129,10 +129,12 @@ fn run_seeds(
     if let Some(progress) = progress.filter(|progress| !progress.is_callable()) {
         return Err(convert::wrong_type("progress", "a callable or None", progress));
     }
+
     let mut report = SimulationReport::default();
     let mut unreported = 0;
     let mut raised = None;
     let progress = progress.map(|progress| progress.clone().unbind());
+
     let report_progress = |py: Python<'_>, unreported: &mut u64| {
         py.check_signals()?;
         let unreported = std::mem::take(unreported);
@@ -141,9 +143,11 @@ fn run_seeds(
         }
         Ok::<(), PyErr>(())
     };
+
     // Results arrive in any order, but are added in seed order.
     let mut waiting = BTreeMap::new();
     let mut next = seeds.start;
+
     // This thread only waits and calls Python code, so it stays on its own stack.
     py.detach(|| {
         let run = |seed, is_cancelled: &_| (seed, without_logging(|| run(seed, is_cancelled)));
@@ -159,13 +163,16 @@ fn run_seeds(
                     return true;
                 }
             }
+
             raised = Python::attach(|py| report_progress(py, &mut unreported)).err();
             raised.is_none()
         });
     });
+
     if let Some(raised) = raised {
         return Err(raised);
     }
+
     report_progress(py, &mut unreported)?;
     Ok(report)
 }
@@ -185,6 +192,7 @@ pub(crate) fn shrink(
     let options = parse_options(nodes, replicas)?;
     let mut shrunken = None;
     let mut raised = None;
+
     // This thread only waits and calls Python code, so it stays on its own stack.
     py.detach(|| {
         let run = |seed, is_cancelled: &_| without_logging(|| dcc_simulation::shrink(seed, options, is_cancelled));
@@ -196,9 +204,11 @@ pub(crate) fn shrink(
             raised.is_none()
         });
     });
+
     if let Some(raised) = raised {
         return Err(raised);
     }
+
     let line = |(at_us, fault): &(u64, dcc_simulation::Fault)| format!("{:.6} s: {fault}", *at_us as f64 / 1e6);
     Ok(shrunken.map(|(trial, _)| trial.faults.iter().map(line).collect()))
 }
@@ -223,23 +233,25 @@ pub(crate) fn without_logging<T>(run: impl FnOnce() -> T) -> T {
 
 /// A seed: an `int` from 0 to 2**63-1.
 pub(crate) fn seed(argument: &str, seed: &Bound<'_, PyAny>) -> PyResult<u64> {
-    convert::whole(argument, seed, 0..=i64::MAX.cast_unsigned(), "from 0 to 2**63-1")
+    convert::int_in_range(argument, seed, 0..=i64::MAX.cast_unsigned(), "from 0 to 2**63-1")
 }
 
 /// Parses the settings that apply to every seed.
 fn parse_options(nodes: Option<&Bound<'_, PyAny>>, replicas: Option<&Bound<'_, PyAny>>) -> PyResult<Options> {
     let nodes_range = format!("from 1 to {NODES_MAX}");
     let nodes = nodes
-        .map(|given| convert::whole("nodes", given, 1..=NODES_MAX, &nodes_range))
+        .map(|given| convert::int_in_range("nodes", given, 1..=NODES_MAX, &nodes_range))
         .transpose()?;
     let (max, reason) = match nodes {
         Some(nodes) => (nodes, ""),
         None => (DEFAULT_NODES_MIN, ", because some seeds pick 2 nodes by default"),
     };
+
     let replicas_range = format!("from 1 to {max}{reason}");
     let replicas = replicas
-        .map(|given| convert::whole("replicas", given, 1..=max, &replicas_range))
+        .map(|given| convert::int_in_range("replicas", given, 1..=max, &replicas_range))
         .transpose()?;
+
     // Both are at most `NODES_MAX`.
     Ok(Options {
         nodes: nodes.map(|nodes| nodes as u8),
@@ -375,6 +387,7 @@ impl SimulationReport {
             violations,
             ..
         } = self;
+
         let violations = violations.len();
         format!(
             "SimulationReport(seeds={seeds}, events={events}, faults={faults}, node_seconds={node_seconds:.6}, \

@@ -55,6 +55,7 @@ impl Advice {
             gets,
             watched,
         } = advice;
+
         let size = |size: advise::Size| {
             Py::new(
                 py,
@@ -66,6 +67,7 @@ impl Advice {
             )
         };
         let sizes = sizes.into_iter().map(size).collect::<PyResult<_>>()?;
+
         Ok(Self {
             sizes,
             hit_rate,
@@ -104,17 +106,20 @@ impl Advice {
                 ]);
             }
         });
+
         let Self {
             hit_rate,
             gets,
             watched,
             ..
         } = self;
+
         let caveat = if *watched < 2000 {
             "; small sample: may be off by over 2 points"
         } else {
             ""
         };
+
         format!(
             "{}\n\nmeasured at 1 x: {:.1} % of {} gets; {} calls were sampled{caveat}",
             table(&rows),

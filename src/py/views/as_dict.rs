@@ -19,6 +19,7 @@ fn to_plain(value: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyAny>> {
         let items: Vec<_> = list.iter().map(to_plain).collect::<PyResult<_>>()?;
         return items.into_bound_py_any(value.py());
     }
+
     if let Ok(dict) = value.cast::<PyDict>() {
         let converted = PyDict::new(value.py());
         for (name, item) in dict.iter() {
@@ -26,6 +27,7 @@ fn to_plain(value: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyAny>> {
         }
         return Ok(converted.into_any());
     }
+
     if value.hasattr("as_dict")? {
         value.run_method("as_dict", ())
     } else {

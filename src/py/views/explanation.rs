@@ -70,6 +70,7 @@ impl From<OwnerReport> for OwnerView {
             idle,
             used_since,
         } = report;
+
         Self {
             node,
             state,
@@ -151,6 +152,7 @@ impl Explanation {
             sentence,
             near,
         } = explained;
+
         let timestamp = answer.ok().flatten();
         let owners = owners.into_iter().map(|owner| Py::new(py, OwnerView::from(owner)));
         Ok(Self {
@@ -181,6 +183,7 @@ impl Explanation {
             .reason
             .map_or_else(|| "None".to_owned(), |reason| format!("'{reason}'"));
         let hit = if self.hit { "True" } else { "False" };
+
         format!(
             "Explanation(partition={}, hit={hit}, timestamp={timestamp}, reason={reason})",
             self.partition
@@ -201,6 +204,7 @@ impl Explanation {
         ];
         let mut rows = vec![names.map(str::to_owned).to_vec()];
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+
         Python::attach(|py| {
             for owner in &self.owners {
                 let owner = owner.bind(py).get();
@@ -220,14 +224,17 @@ impl Explanation {
                 ]);
             }
         });
+
         let mut key: String = self.key.chars().take(60).collect();
         if key.len() < self.key.len() {
             key.push_str("..");
         }
+
         let near = self
             .near
             .as_ref()
             .map_or_else(String::new, |near| format!("\nnear cache: {near}"));
+
         format!(
             "{key:?}, partition {}: {}{near}\n\n{}",
             self.partition,

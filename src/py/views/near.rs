@@ -30,6 +30,7 @@ impl From<Measured> for Staleness {
             p995,
             ..
         } = measured;
+
         Self {
             compared,
             stale,
@@ -120,6 +121,7 @@ impl NearStats {
             pushes,
             ..
         } = report;
+
         let (prefixes, reason) = scope.map(|scope| (scope.prefixes.clone(), scope.reason())).unzip();
         Self {
             hits,
@@ -155,6 +157,7 @@ impl NearStats {
             trusted,
             ..
         } = self;
+
         let trusted = if *trusted { "True" } else { "False" };
         format!(
             "NearStats(hits={hits}, misses={misses}, keys={keys}, bytes_used={bytes_used}, bytes_max={bytes_max}, \

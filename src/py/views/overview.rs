@@ -21,6 +21,7 @@ pub(crate) fn overview(report: &Statistics, gauges: &Gauges) -> String {
     if latencies.len() > 1 {
         parts.push(table(&latencies));
     }
+
     let members = if report.fleet.is_none() {
         node_rows(report)
     } else {
@@ -55,9 +56,11 @@ fn call_rows(report: &Statistics) -> Vec<Vec<String>> {
     if let Some(near) = &report.near {
         rows.push(row("    from the near cache", number(near.hits)));
     }
+
     rows.push(row("  misses", number(activity.misses_in_all())));
     let reasons = Miss::ALL.iter().zip(activity.misses).filter(|(_, count)| *count > 0);
     rows.extend(reasons.map(|(reason, count)| row(&format!("    {}", spaced(reason.name())), number(count))));
+
     rows.extend([
         row("puts", number(activity.puts)),
         row("  refused as older", number(activity.puts_refused)),
@@ -69,6 +72,7 @@ fn call_rows(report: &Statistics) -> Vec<Vec<String>> {
         .filter(|counter| !FIXED_ROWS.contains(&counter.name) && !counter.name.ends_with("_bytes"));
     let others = others.filter(|counter| counter.of_calls || report.fleet.is_none());
     rows.extend(others.map(|counter| row(&spaced(counter.name), number((counter.read)(activity)))));
+
     rows.extend(match &report.fleet {
         None => vec![
             row("gossip rounds", number(report.gossip_rounds)),
@@ -111,6 +115,7 @@ fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
         row("bytes", size(contents.bytes_max)),
         row("  used", size(contents.bytes_used)),
     ];
+
     if report.fleet.is_some() {
         // The size of each entry there is unknown.
         rows.retain(|row| !["markers", "unsynced partitions"].contains(&&*row[0]));
@@ -118,6 +123,7 @@ fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
         let kinds = KINDS.iter().zip(contents.bytes_by_kind());
         rows.extend(kinds.map(|(kind, bytes)| row(&format!("    {kind}"), size(bytes))));
     }
+
     rows.push(row("  utilization", percent(contents.bytes_used, contents.bytes_max)));
     if let Some(near) = &report.near {
         rows.extend([
@@ -132,6 +138,7 @@ fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
             rows.push(row("  scope", text));
         }
     }
+
     rows.push(row(
         "hit rate",
         percent(activity.hits, activity.hits + activity.misses_in_all()),
@@ -145,6 +152,7 @@ fn latency_rows(latencies: &[Latency]) -> Vec<Vec<String>> {
             .map(str::to_owned)
             .to_vec(),
     ];
+
     for (call, latency) in Call::ALL.iter().zip(latencies).filter(|(_, latency)| latency.count > 0) {
         let Latency {
             count,
@@ -172,6 +180,7 @@ fn node_rows(report: &Statistics) -> Vec<Vec<String>> {
             node.node.to_string(),
             if node.is_live { "live" } else { "down" }.to_owned(),
         ];
+
         row.extend(
             [
                 activity.hits,
@@ -202,6 +211,7 @@ fn server_rows(report: &Statistics) -> Vec<Vec<String>> {
     ];
     let mut rows = vec![names.map(str::to_owned).to_vec()];
     let or_dash = |known: Option<String>| known.unwrap_or_else(|| "-".to_owned());
+
     for node in &report.nodes {
         let Some(server) = &node.server else { continue };
         let activity = &node.activity;
@@ -216,6 +226,7 @@ fn server_rows(report: &Statistics) -> Vec<Vec<String>> {
             ]
             .map(number),
         );
+
         row.extend([
             or_dash(server.round_trip.map(duration)),
             or_dash(server.missed.map(number)),
@@ -232,6 +243,7 @@ fn side_by_side(left: &str, right: &str) -> String {
     let rows = left.lines().count().max(right.lines().count());
     let mut left = left.lines();
     let mut right = right.lines();
+
     let line = |_| {
         let left = left.next().unwrap_or("");
         let right = right.next().unwrap_or("");

@@ -72,6 +72,7 @@ impl NodeStatus {
             expired,
             ..
         } = self;
+
         format!(
             "NodeStatus(id={id}, state='{state}', entries={entries}, bytes_used={bytes_used}, bytes_max={bytes_max}, \
              markers={markers}, evictions={evictions}, expired={expired})"
@@ -130,6 +131,7 @@ impl From<engine::ServerStatus> for ServerStatus {
             missed,
             ..
         } = status;
+
         let (round_trip, facts) = health.map_or((None, None), |health| (health.round_trip, health.facts));
         Self {
             id,
@@ -244,6 +246,7 @@ impl ValueStats {
             samples,
             ..
         } = self;
+
         let Self {
             dictionaries,
             trainings,
@@ -251,9 +254,11 @@ impl ValueStats {
             refused,
             ..
         } = self;
+
         let compression = self
             .compression
             .map_or_else(|| "None".to_owned(), |name| format!("'{name}'"));
+
         format!(
             "ValueStats(compression={compression}, tried={tried}, packed={packed}, bytes_in={bytes_in}, \
              bytes_out={bytes_out}, ratio={ratio:.3}, dictionary='{dictionary}', samples={samples}, \
@@ -288,6 +293,7 @@ impl From<stats::SyncReport> for SyncReport {
             converged,
             seconds,
         } = report;
+
         Self {
             rounds,
             items,
@@ -308,6 +314,7 @@ impl SyncReport {
             converged,
             seconds,
         } = self;
+
         let converged = if *converged { "True" } else { "False" };
         format!(
             "SyncReport(rounds={rounds}, items={items}, bytes={bytes}, converged={converged}, seconds={seconds:.6})"
@@ -362,6 +369,7 @@ impl Gauges {
             unseen_writes,
             oldest_unseen,
         } = self;
+
         let in_use = copies_in_use.map_or_else(|| "None".to_owned(), |mean| format!("{mean:.3}"));
         let oldest = oldest_unseen.map_or_else(|| "None".to_owned(), |oldest| oldest.to_string());
         format!(

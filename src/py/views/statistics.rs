@@ -48,6 +48,7 @@ impl From<stats::Latency> for Latency {
             p999,
             max,
         } = latency;
+
         Self {
             count,
             mean,
@@ -77,6 +78,7 @@ impl Latency {
             p999,
             max,
         } = self;
+
         format!(
             "Latency(count={count}, mean={mean:.3e}, p50={p50:.3e}, p90={p90:.3e}, p99={p99:.3e}, p999={p999:.3e}, \
              max={max:.3e})"
@@ -284,6 +286,7 @@ impl Stats {
             .map(|node| Py::new(py, NodeStats(node.clone())))
             .collect::<PyResult<_>>()?;
         let values = Py::new(py, ValueStats::from(values))?;
+
         Ok(Self {
             nodes,
             values,

@@ -20,6 +20,7 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
     let is_right_aligned: Vec<bool> = (0..columns)
         .map(|column| rows.len() > 1 && rows[1..].iter().filter_map(|row| row.get(column)).all(is_number))
         .collect();
+
     let line = |row: &Vec<String>| {
         let cells = row.iter().enumerate().map(|(column, cell)| {
             let width = widths[column];
@@ -39,6 +40,7 @@ pub(crate) fn number(number: u64) -> String {
     let digits = number.to_string();
     let first = digits.len() % 3;
     let mut text = digits[..first].to_owned();
+
     for (index, digit) in digits[first..].chars().enumerate() {
         if index % 3 == 0 && !text.is_empty() {
             text.push(',');
@@ -54,6 +56,7 @@ pub(crate) fn size(bytes: u64) -> String {
     if bytes < 1024 {
         return format!("{bytes} B");
     }
+
     let mut size = bytes as f64 / 1024.0;
     let mut unit = UNITS[0];
     for larger in &UNITS[1..] {
@@ -63,6 +66,7 @@ pub(crate) fn size(bytes: u64) -> String {
         size /= 1024.0;
         unit = larger;
     }
+
     format!("{size:.1} {unit}")
 }
 

@@ -85,6 +85,7 @@ impl<'a, 'py> Call<'a, 'py> {
             .split_last()
             .and_then(|(_, rest)| rest.last_chunk())
             .map_or(0, |last| u64::from_le_bytes(*last));
+
         Self {
             caller,
             prefix,
@@ -101,20 +102,24 @@ impl<'a, 'py> Call<'a, 'py> {
             keywords,
             ..
         } = self.atoms;
+
         let arguments: Vec<&Bound<'py, PyAny>> = positional
             .iter()
             .flatten()
             .map(|argument| &**argument)
             .chain(keywords)
             .collect();
+
         let bytes = arguments
             .iter()
             .map(|argument| atom_bytes(argument))
             .sum::<Option<usize>>()?;
+
         let arguments = arguments
             .into_iter()
             .map(|argument| argument.clone().unbind())
             .collect();
+
         Some(OwnedCall {
             caller: self.caller,
             prefix_bytes: self.prefix.len(),
@@ -144,6 +149,7 @@ impl OwnedCall {
             keywords,
             ..
         } = call.atoms;
+
         let (own_positional, own_keywords) = self.arguments.split_at(self.positional);
         self.caller == call.caller
             && self.prefix_bytes == call.prefix.len()
@@ -169,6 +175,7 @@ fn atom_hash(object: &Bound<'_, PyAny>) -> Option<u64> {
         || object.is_none()
         || object.is_exact_instance_of::<PyBool>()
         || object.is_exact_instance_of::<PyFloat>();
+
     if is_atom {
         object.hash().ok().map(|hash| hash as u64)
     } else {

@@ -128,6 +128,7 @@ impl HotValues {
                 .near()
                 .map_or(0, |near| near.settings().bytes / NEAR_SHARE_DIVISOR),
         };
+
         let cores = || {
             std::thread::available_parallelism()
                 .map_or(1, NonZero::get)
@@ -155,8 +156,10 @@ impl HotValues {
         if stored_bytes >= COMMON_FROM_BYTES {
             return (&self.common, self.limit / 2);
         }
+
         let tables = self.per_core.len();
         let table = &self.per_core[stripes::stripe() & (tables - 1)].value;
+
         // The per-core tables share the other half of the limit.
         let limit = self.limit >> (1 + tables.trailing_zeros());
         (table, limit)
@@ -184,6 +187,7 @@ impl HotValues {
                 self.common.try_lock()
             });
         }
+
         match self.is_split.load(Ordering::Relaxed) {
             true => stripes::move_on(),
             false => self.is_split.store(true, Ordering::Relaxed),
@@ -210,6 +214,7 @@ impl HotValues {
         let Some(mut table) = self.try_table(stored.bytes().len()) else {
             return HotLookup::Cold;
         };
+
         if let Some(entry) = table.find(key, version, stored) {
             match (&entry.content, shares) {
                 (Content::Immutable(object), _) | (Content::Mutable(object), true) => {
@@ -222,6 +227,7 @@ impl HotValues {
                 (Content::Unpacked(_), true) => {}
             }
         }
+
         self.record_read(&mut table, key.hash().0, version, stored, shares)
     }
 
@@ -286,9 +292,11 @@ impl HotValues {
             false => None,
         };
         let table = lock.as_ref().map_or(&self.common, MutexGuard::mutex).data_ptr();
+
         // Safety: the table is locked, and not used through its guard. Or it has no guard, and this thread keeps the GIL, which
         // every user of a table needs. The fork handler may take the lock without the GIL, but does not touch the table.
         let table = unsafe { &mut *table };
+
         Some(HotCall {
             entry: table.find_call(call)?,
             _lock: lock,
@@ -317,32 +325,40 @@ impl HotValues {
             format,
             unpacker,
         } = decoder;
+
         let Some((stored, version)) = fetched.stored() else {
             return format.decode(py, unpacker, fetched, key);
         };
+
         let identity = Identity::of(key, call, version, stored);
         let stamps = parse_stamps(stored);
         let (table, limit) = self.table_for(stored.bytes().len());
+
         if FREE_THREADED && stored.bytes().len() >= COMMON_FROM_BYTES {
             self.has_large.store(true, Ordering::Relaxed);
             // A call would find the entry of its earlier, smaller value first.
             let outdated = self.table_for(0).0.lock().remove(&identity);
             drop(outdated);
         }
+
         let unpacked = fetched.unpacked(py, unpacker, key)?;
         let encoded = unpacked.duplicate(py, value_bytes_max(limit));
         let value = format.decode_unpacked(py, unpacked, key)?;
+
         let content = match encoded.filter(|_| identity.has_call() == call.is_some()) {
             Some(encoded) => Self::choose_content(format, &value, encoded, shares, limit)?,
             None => None,
         };
+
         let Some((content, content_bytes)) = content else {
             table.lock().reject(&identity, shares);
             return Ok(value);
         };
+
         let tags = stamps.iter().flat_map(|stamps| &stamps.tags);
         let tag_bytes: usize = tags.map(|tag| size_of::<TagStamp>() + tag.key.len()).sum();
         let bytes = content_bytes + identity.bytes() + tag_bytes + ENTRY_OVERHEAD_BYTES;
+
         let entry = Entry {
             identity,
             content,
@@ -370,9 +386,11 @@ impl HotValues {
                 _ => None,
             });
         };
+
         // A pickle that calls a function may give another result each time, even if each is immutable.
         let is_constant = weight.is_immutable && (!format.runs_pickles() || encoded.into_object(py, true).is_ok());
         let object = value.clone().unbind();
+
         Ok(match is_constant {
             true => Some((Content::Immutable(object), weight.bytes)),
             // An extension type may own memory that it does not report.
@@ -385,11 +403,13 @@ impl HotValues {
         if limit < self.limit && self.common.lock().granted > self.limit / 2 {
             self.clear_table(engine, &self.common);
         }
+
         let mut table = table.lock();
         let wanted = table
             .bytes_with(&entry)
             .next_multiple_of(limit.div_ceil(BORROW_STEPS))
             .min(limit);
+
         if wanted > table.granted {
             // `lend` only tries the nodes' locks, so it cannot deadlock with a read that holds one.
             let mut granted = self.granted.lock();
@@ -397,6 +417,7 @@ impl HotValues {
             *granted = engine.lend((to_others + wanted).min(self.limit)).max(*granted);
             table.granted = *granted - to_others;
         }
+
         let removed = table.insert(entry);
         drop(table);
         drop(removed);
@@ -450,6 +471,7 @@ fn parse_stamps(stored: Value<'_>) -> SharedStamps {
         key: key.into(),
         expected,
     });
+
     Some(Arc::new(Stamps {
         tags: stamps.collect(),
         checked: 0.into(),

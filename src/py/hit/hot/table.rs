@@ -88,6 +88,7 @@ impl Identity {
         } else {
             0
         };
+
         Self {
             table_hash: call.map_or(key.hash().0, |call| call.hash),
             call: call.and_then(Call::keep),
@@ -180,6 +181,7 @@ impl Table {
         if self.doorkeeper.is_empty() {
             self.doorkeeper = vec![0; (limit / BYTES_PER_SLOT).next_power_of_two().min(SLOTS_MAX)];
         }
+
         // A linear congruential generator (Numerical Recipes). Its high bits are the good ones.
         self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         let random = self.random >> 16;
@@ -190,6 +192,7 @@ impl Table {
         if *slot == fingerprint || (is_eager && *slot != fingerprint + 1) {
             return !is_full || random.is_multiple_of(FULL_ADMITS_ONE_IN);
         }
+
         // The high byte comes from the key alone: a new version always displaces an older one.
         let is_same_key = *slot >> 8 == fingerprint >> 8;
         if *slot != fingerprint + 1 && (*slot == 0 || is_same_key || random.is_multiple_of(DISPLACES_ONE_IN)) {
@@ -241,6 +244,7 @@ impl Table {
         let mut removed = Vec::from_iter(self.remove(&entry.identity));
         self.is_full = self.bytes_with(&entry) > self.granted;
         let mut second_chances = 0;
+
         while self.bytes_with(&entry) > self.granted {
             if second_chances == SECOND_CHANCES_MAX || self.entries.is_empty() || entry.bytes > self.granted {
                 removed.push(entry);
@@ -251,9 +255,11 @@ impl Table {
                 None => second_chances += 1,
             }
         }
+
         if let Some((slot, _)) = self.slot(table_hash, entry.identity.version, false) {
             *slot = 0;
         }
+
         self.entry_bytes += entry.bytes;
         self.entries
             .insert_unique(table_hash, entry, |entry| entry.identity.table_hash);

@@ -37,6 +37,7 @@ pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
     let size_of = find("sys", "getsizeof")?;
     let referents_of = find("gc", "get_referents")?;
     let function = find("types", "FunctionType")?;
+
     IMPORTS.get_or_init(py, || Imports {
         size_of,
         referents_of,
@@ -57,6 +58,7 @@ pub(super) fn weigh(value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutable: 
     let Some(imports) = IMPORTS.get(value.py()) else {
         return Ok(None);
     };
+
     match walk(imports, value, bytes_max, allows_mutable) {
         Err(error) if error.is_instance_of::<PyException>(value.py()) => Ok(None),
         weight => weight,
@@ -74,6 +76,7 @@ fn walk(
         bytes: 0,
         is_immutable: true,
     };
+
     let mut pending = Vec::new();
     let mut seen = HashSet::new();
     let mut next = Some(value.clone());
@@ -85,11 +88,13 @@ fn walk(
         if is_global(imports, &object) {
             continue;
         }
-        let bytes: usize = call(imports.size_of.bind(py), &[object.as_ptr()])?.extract()?;
+
+        let bytes: usize = call(imports.size_of.bind(py), Some(&object))?.extract()?;
         weight.bytes = weight.bytes.saturating_add(bytes).saturating_add(ALLOCATION_BYTES);
         if weight.bytes > bytes_max {
             return Ok(None);
         }
+
         for child in children_of(imports, &object)? {
             if !child.is(value) && seen.insert(child.as_ptr()) {
                 pending.push(child);
@@ -130,14 +135,17 @@ fn children_of<'py>(imports: &Imports, object: &Bound<'py, PyAny>) -> PyResult<V
     if is_atom(object) {
         return Ok(Vec::new());
     }
+
     let referents = imports.referents_of.bind(object.py()).run((object,))?;
     // An instance of a heap type, such as `Decimal` since Python 3.13, refers to its class, which is no part of the value.
     let class = object.get_type();
+
     let mut children: Vec<_> = referents
         .cast::<PyList>()?
         .iter()
         .filter(|child| !child.is(&class))
         .collect();
+
     // The garbage collector does not visit keys that are strings.
     if let Ok(dict) = object.cast::<PyDict>() {
         children.extend(dict.keys());

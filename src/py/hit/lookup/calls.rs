@@ -47,6 +47,7 @@ impl<'py> Reader<'_, 'py> {
         let Some(mut entry) = entry else {
             return then(self.get_by_key(call, write_key, options));
         };
+
         let mut lifetime = Lifetime::NONE;
         let mut changed = None;
         let compare = &mut |read: Read, borrowed: BorrowedValue<'_>| {
@@ -55,6 +56,7 @@ impl<'py> Reader<'_, 'py> {
             changed = (!entry.has_value(version, borrowed.value())).then(|| FetchedValue::keep(read, borrowed));
         };
         let answer = self.read(entry.key(), None, compare);
+
         let Answer::Hit(timestamp) = answer else {
             drop(entry);
             return then(match answer {
@@ -62,6 +64,7 @@ impl<'py> Reader<'_, 'py> {
                 answer => answer.found().map(|_| Lookup::Miss).map_err(raise),
             });
         };
+
         let stored = if let Some(fetched) = changed {
             drop(entry);
             Stored::Changed(fetched)

@@ -59,7 +59,7 @@ impl Cache {
         read_quorum: Option<&Bound<'_, PyAny>>,
         copy: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Options> {
-        let copies = copy.map_or(Ok(self.copies), |copy| convert::truth("copy", copy))?;
+        let copies = copy.map_or(Ok(self.copies), |copy| convert::boolean("copy", copy))?;
         Ok(Options {
             quorum: self.quorum("read_quorum", read_quorum)?,
             shares: !copies,
@@ -177,15 +177,18 @@ impl<'c, 'py> Reader<'c, 'py> {
             lifetime: Lifetime::NONE,
             source: Source::Stored,
         };
+
         let take =
             &mut |read, borrowed: BorrowedValue<'_>| self.take(target, options.shares, read, borrowed, &mut taken);
         let answer = self.read(key, options.quorum, take);
+
         let Taken {
             fetched,
             hot,
             lifetime,
             source,
         } = taken;
+
         let found = match (answer, source, fetched, hot) {
             (Answer::Hit(timestamp), Source::Atom, FetchedValue::Object(object), _)
             | (Answer::Hit(timestamp), Source::Hot, _, Some((FetchedValue::Object(object), None)))
@@ -223,6 +226,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         let Cache { format, codec, hot, .. } = self.cache;
         taken.lifetime = version.lifetime;
         let call_heat = call.map(|call| hot.record_call(call, version, borrowed.value(), shares));
+
         if let BorrowedValue::Now(value) = &borrowed
             && matches!(call_heat, None | Some(HotLookup::Cold))
             && value.bytes().len() < HOT_FROM_BYTES
@@ -232,12 +236,14 @@ impl<'c, 'py> Reader<'c, 'py> {
             taken.source = Source::Atom;
             return;
         }
+
         // A hot object stays in `taken.hot` until the lock is released, because dropping it could run Python code.
         let heat = match call_heat {
             None if !shares && format.is_plainly_mutable(codec, borrowed.value()) => HotLookup::Cold,
             None if taken.hot.is_none() => hot.find(self.py, key, version, borrowed.value(), shares),
             heat => heat.unwrap_or(HotLookup::Cold),
         };
+
         match heat {
             HotLookup::Hot(fetched, stamps) => {
                 taken.hot = Some((fetched, stamps));
@@ -268,10 +274,12 @@ impl<'c, 'py> Reader<'c, 'py> {
         if stamps.as_ref().is_some_and(|stamps| !self.are_current(stamps)) {
             return Ok(self.discard(key, timestamp));
         }
+
         let mut tags = stamps.iter().flat_map(|stamps| &stamps.tags);
         if options.needs_function_tag && !tags.any(|tag| marker::is_function(tag.key().bytes())) {
             return Ok(Lookup::Unknown);
         }
+
         let value = match hot {
             FetchedValue::Object(object) => object.into_bound(self.py),
             unpacked => self.decode(key, unpacked)?,
@@ -295,23 +303,27 @@ impl<'c, 'py> Reader<'c, 'py> {
             has_function_tag |= marker::is_function(generation_key);
             self.timestamp_of(Key::new(generation_key).ok()?)
         };
+
         if let Some(value) = fetched.tagged()
             && !all_markers_match(value, timestamp_of)
         {
             return Ok(self.discard(key, timestamp));
         }
+
         if options.needs_function_tag && !has_function_tag {
             return Ok(Lookup::Unknown);
         }
         if !is_warm {
             return Ok(Lookup::Hit(self.decode(key, fetched)?, timestamp, lifetime));
         }
+
         self.now.set(0);
         let decoder = Decoder {
             engine: self.engine,
             format: &self.cache.format,
             unpacker: self.unpacker(),
         };
+
         let value = self
             .cache
             .hot
@@ -340,6 +352,7 @@ impl<'c, 'py> Reader<'c, 'py> {
             servers.profile().add(key, "near_repeats", 1);
             return Lookup::Unknown;
         }
+
         let store = self.engine.store();
         // An unreachable replica keeps the value, but its tags are invalid there too.
         let _ = self
@@ -367,6 +380,7 @@ impl<'c, 'py> Reader<'c, 'py> {
             }
             Engine::Servers(servers) => block_on(servers.client.get(key, true, quorum)),
         };
+
         Ok(match wait_for(self.py, read)?.map_err(raise)? {
             Some((version, fetched)) => Lookup::Hit(self.decode(key, fetched)?, version.timestamp, version.lifetime),
             None => Lookup::Miss,

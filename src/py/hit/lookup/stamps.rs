@@ -39,11 +39,13 @@ impl Reader<'_, '_> {
                 period << 32 | u64::from(fingerprint)
             }
         };
+
         if checked.load(Ordering::Relaxed) == state {
             // For nodes, the state covers only the generation keys of single entries.
             let is_valid = |tag: &TagStamp| marker::key_of(tag.key().bytes()).is_some() || self.is_current(tag);
             return matches!(self.engine, Engine::Servers(_)) || tags.iter().all(is_valid);
         }
+
         let are_current = tags.iter().all(|tag| self.is_current(tag));
         if are_current {
             checked.store(state, Ordering::Relaxed);
@@ -64,6 +66,7 @@ impl Reader<'_, '_> {
         {
             return cluster.key_marker(hash, None);
         }
+
         match (self.read(generation_key, None, &mut |_, _| {}), self.engine) {
             (Answer::Hit(timestamp), _) => Some(timestamp),
             (Answer::Busy, Engine::Nodes(_)) => {

@@ -103,7 +103,10 @@ impl Memo {
         let memo = slf.get();
         let mut atoms = Atoms::new();
         memo.foreign_calls.note(slf.as_any());
-        if let (Some(plan), None, None) = (memo.plan.get(), &memo.callbacks.awaiting, arguments.instance)
+
+        if let Some(plan) = memo.plan.get()
+            && memo.callbacks.awaiting.is_none()
+            && arguments.instance.is_none()
             && atoms.add_all(arguments.args, arguments.kwargs).is_some()
         {
             let cache = memo.cache.bind(slf.py());
@@ -113,6 +116,7 @@ impl Memo {
                 .read_through()
                 .find_call(cache, memo.number, &atoms, write_key, resume);
         }
+
         Self::call_by_key(slf, arguments, None)
     }
 
@@ -131,6 +135,7 @@ impl Memo {
             let resume = |no_hit| Self::call_python(slf, arguments, Some(text.bytes()), Some(no_hit));
             return memo.read_through().find(memo.cache.bind(py), text.bytes(), resume);
         }
+
         Self::call_python(slf, arguments, is_written.then(|| text.bytes()), no_hit)
     }
 
@@ -145,14 +150,17 @@ impl Memo {
         let py = slf.py();
         let memo = slf.get();
         let (args, kwargs) = arguments.objects()?;
+
         let key = match key {
             Some(key) => PyString::from_bytes(py, key)?.into_any(),
             None => memo.callbacks.build_key.bind(py).run((slf, &args, &kwargs))?,
         };
+
         if let Some(awaiting) = &memo.callbacks.awaiting {
             // The lookup waits until the coroutine runs, so that it sees what was invalidated before.
             return awaiting.bind(py).run((slf, key, args, kwargs));
         }
+
         let mut found = no_hit.map_or_else(|| memo.read_through().find_object(memo.cache.bind(py), &key), Ok)?;
         if !found.is_exact_instance_of::<NoHit>() {
             return Ok(found);
@@ -164,16 +172,19 @@ impl Memo {
                 memo.misses.fetch_add(1, Ordering::Relaxed);
                 function.bind(py).run_with(&args, arguments.kwargs)
             };
+
             let missed = BlockingMiss {
                 cache: memo.cache.bind(py),
                 key: key.cast()?,
                 recipe: recipe.bind(py),
             };
+
             match missed.run(found, factory)? {
                 MissOutcome::Value(value) => return Ok(value),
                 MissOutcome::Unusual(read) => found = read,
             }
         }
+
         // Two calls in a row, so that a recursive function has one Python frame less for each level.
         let coroutine = memo.callbacks.resolve.bind(py).run((slf, key, found, args, kwargs))?;
         memo.callbacks.run.bind(py).run((coroutine,))

@@ -102,10 +102,12 @@ impl Plan {
                 Ok(())
             }
         });
+
         text.push(b")");
         if has_slots {
             escape_braces(text, start - self.prefix.len());
         }
+
         match written {
             Ok(()) => Ok(true),
             Err(KeyFailure::NeedsPython) => Ok(false),
@@ -122,10 +124,12 @@ impl Plan {
         if positional_count > self.positional && self.args_name.is_none() {
             return Err(KeyFailure::NeedsPython);
         }
+
         let mut keywords = Keywords::new();
         if let Some(kwargs) = kwargs {
             self.bind(kwargs, positional_count.min(self.positional), &mut keywords)?;
         }
+
         for (index, parameter) in self
             .parameters
             .iter()
@@ -141,6 +145,7 @@ impl Plan {
             Some(instance) if index == 0 => Ok(instance.as_borrowed()),
             _ => args.get_borrowed_item(index - instance_count),
         };
+
         let write_parameter = |index: usize, text: &mut KeyText| {
             let value = match index < positional_count.min(self.positional) {
                 true => Some(positional(index)?),
@@ -151,9 +156,11 @@ impl Plan {
             };
             self.write_parameter(index, value.as_deref(), text, start)
         };
+
         for index in 0..self.positional {
             write_parameter(index, text)?;
         }
+
         if let Some(name) = &self.args_name {
             for index in self.positional..positional_count {
                 write_separator(text, start);
@@ -161,9 +168,11 @@ impl Plan {
                 self.write_value(name, &*positional(index)?, text)?;
             }
         }
+
         for index in self.positional..self.parameters.len() {
             write_parameter(index, text)?;
         }
+
         if self.takes_kwargs {
             self.write_extra(&keywords, text, start)
         } else {
@@ -182,6 +191,7 @@ impl Plan {
             let name = name
                 .cast_into_exact::<PyString>()
                 .map_err(|_| KeyFailure::NeedsPython)?;
+
             // Names in source code are interned, so they are nearly always the same object.
             let index = self
                 .parameters
@@ -193,6 +203,7 @@ impl Plan {
                         .iter()
                         .position(|parameter| parameter.name.bind(name.py()) == content)
                 });
+
             match index {
                 Some(index) if index >= filled.max(self.positional_only) => {
                     keywords.push(Keyword { index, name, value })
@@ -222,10 +233,12 @@ impl Plan {
         if parameter.is_ignored {
             return Ok(());
         }
+
         write_separator(text, start);
         if !parameter.label.is_empty() {
             text.push(parameter.label.as_bytes());
         }
+
         match value {
             Some(instance) if index == 0 && self.is_method => self.write_self(&parameter.name, instance, text),
             Some(value) => self.write_value(&parameter.name, value, text),
@@ -246,6 +259,7 @@ impl Plan {
                 extra.push((name, keyword));
             }
         }
+
         extra.sort_unstable_by_key(|&(name, ..)| name);
         for (name, keyword) in extra {
             write_separator(text, start);
@@ -288,7 +302,7 @@ impl Plan {
         text: &mut KeyText,
     ) -> Result<(), KeyFailure> {
         let py = value.py();
-        let result = match call(function.bind(py), &[value.as_ptr()]) {
+        let result = match call(function.bind(py), Some(value)) {
             // The value may be a sentinel default. If not, the error needs the parameter's name.
             Err(error) if error.is_instance_of::<PyTypeError>(py) => {
                 self.text_after_error.bind(py).run((name, value, error.into_value(py)))
@@ -305,7 +319,7 @@ impl Plan {
             return Ok(None);
         };
         let (reference, name, class): (Bound<'py, PyAny>, Bound<'py, PyAny>, usize) = known.extract()?;
-        let is_known = class == instance.get_type_ptr() as usize && call(&reference, &[])?.is(instance);
+        let is_known = class == instance.get_type_ptr() as usize && call(&reference, None)?.is(instance);
         Ok((is_known && !has_attribute(instance, intern!(py, "__cache_key__"))).then_some(name))
     }
 
@@ -314,7 +328,7 @@ impl Plan {
     fn shorten(&self, py: Python<'_>, text: &mut KeyText, start: usize) -> Result<(), KeyFailure> {
         let arguments = PyString::from_bytes(py, &text.bytes()[start..])?;
         text.truncate(start);
-        write_object(&call(self.bounded.bind(py), &[arguments.as_ptr()])?, text)
+        write_object(&call(self.bounded.bind(py), Some(&arguments))?, text)
     }
 
     pub(super) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
@@ -340,11 +354,11 @@ fn write_separator(text: &mut KeyText, start: usize) {
 
 /// `hasattr` without the cost of an exception. The object's class must not customise attribute access.
 fn has_attribute(object: &Bound<'_, PyAny>, name: &Bound<'_, PyString>) -> bool {
-    // Safety: both objects are alive, and the function leaves no exception set.
     #[expect(
         unsafe_code,
         reason = "pyo3 creates an AttributeError for each missing attribute before Python 3.13"
     )]
+    // Safety: both objects are alive, and the function leaves no exception set.
     unsafe {
         pyo3::ffi::PyObject_HasAttr(object.as_ptr(), name.as_ptr()) == 1
     }

@@ -23,6 +23,7 @@ pub(super) fn escape_braces(text: &mut KeyText, start: usize) {
     if !text.bytes()[start..].contains(&b'{') {
         return;
     }
+
     let key = text.bytes()[start..].to_vec();
     text.truncate(start);
     for byte in key {
@@ -38,6 +39,7 @@ fn write_nested(value: &Bound<'_, PyAny>, text: &mut KeyText, len_max: usize, de
     if let Ok(string) = value.cast_exact::<PyString>() {
         return write_string(string, text);
     }
+
     if let Ok(number) = value.cast_exact::<PyInt>() {
         write_int(number.extract().ok()?, text);
     } else if value.is_none() {
@@ -85,15 +87,18 @@ fn write_int(number: i64, text: &mut KeyText) {
     if let Ok(digit @ 0..10) = u8::try_from(number) {
         return text.push(&[b'0' + digit]);
     }
+
     // The buffer starts as minus signs, so a negative number only has to include one more byte.
     let mut digits = [b'-'; 20];
     let mut rest = number.unsigned_abs();
     let mut start = digits.len();
+
     while rest > 0 {
         start -= 1;
         digits[start] = b'0' + (rest % 10) as u8;
         rest /= 10;
     }
+
     text.push(&digits[start - usize::from(number < 0)..]);
 }
 
@@ -103,13 +108,16 @@ fn write_string(string: &Bound<'_, PyString>, text: &mut KeyText) -> Option<()> 
     if string.len().ok()? > CHARS_MAX {
         return None;
     }
+
     let Ok(content) = string.to_str() else {
         return write_repr(string, text);
     };
+
     let is_ascii_literal = |byte: u8| matches!(byte, b' '..=b'~') & (byte != b'\'') & (byte != b'\\');
     if !content.bytes().all(is_ascii_literal) && !content.chars().all(is_literal) {
         return write_repr(string, text);
     }
+
     text.push(b"'");
     text.push(content.as_bytes());
     text.push(b"'");

@@ -52,6 +52,7 @@ pub(super) fn is_flat_dict(mut rest: &[u8]) -> bool {
         };
         rest = &after[bytes..];
     }
+
     rest.first() == Some(&op::SETITEMS)
 }
 
@@ -62,6 +63,7 @@ pub(super) fn long_object<'py>(py: Python<'py>, little_endian: &[u8]) -> PyResul
     digits.extend_from_slice(if is_negative { b"-0" } else { b"0" });
     let start = digits.len();
     let mut carry = is_negative;
+
     for byte in little_endian {
         // Negate a negative number to get its magnitude.
         let (byte, overflowed) = if is_negative {
@@ -72,11 +74,14 @@ pub(super) fn long_object<'py>(py: Python<'py>, little_endian: &[u8]) -> PyResul
         carry = overflowed;
         digits.extend([byte & 15, byte >> 4].map(|digit| b"0123456789abcdef"[usize::from(digit)]));
     }
+
     if carry {
         digits.push(b'1');
     }
+
     digits[start..].reverse();
     digits.push(0);
+
     // Safety: the text ends with a null byte, and the answer is a new reference or null with an exception set.
     #[expect(unsafe_code, reason = "`int.from_bytes` takes four times as long")]
     unsafe {

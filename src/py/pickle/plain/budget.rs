@@ -150,10 +150,12 @@ impl<'py> KeyBudget<'py> {
         if !is_text || key.len()? <= TEXT_BYTES_MAX / CHAR_BYTES_MAX {
             return Ok(None);
         }
+
         let address = key.as_ptr() as usize;
         if let Some([_, interned]) = self.long_texts.get(&address) {
             return Ok(Some(interned.clone()));
         }
+
         let texts = self.interned_texts.get_or_insert_with(|| PyDict::new(key.py()));
         let interned = match texts.get_item(key)? {
             Some(interned) => interned,
@@ -196,6 +198,7 @@ impl<'py> KeyBudget<'py> {
         if self.non_string_keys == before && self.slots.is_empty() {
             return true;
         }
+
         if keys.len() < PROBES_COUNTED_FROM
             && container
                 .len()
@@ -203,6 +206,7 @@ impl<'py> KeyBudget<'py> {
         {
             return true;
         }
+
         if !self.slots.contains_key(&address) {
             if !self.uncounted.is_zero() || self.non_string_keys == before {
                 self.started_at = Some(Instant::now());
@@ -212,6 +216,7 @@ impl<'py> KeyBudget<'py> {
                 return false;
             }
         }
+
         self.charge_probes(address, keys)
     }
 
@@ -223,12 +228,14 @@ impl<'py> KeyBudget<'py> {
             self.uncounted = self.uncounted.saturating_sub(started_at.elapsed());
             return true;
         }
+
         if self.slots.is_empty() {
             return true;
         }
         let Some((_, slots)) = self.slots.get(&(container.as_ptr() as usize)) else {
             return true;
         };
+
         let length = container.len().unwrap_or_default();
         slots.len() == length || (self.charge(length) && self.model_table(container))
     }
@@ -248,12 +255,14 @@ impl<'py> KeyBudget<'py> {
                 return false;
             }
         }
+
         if let Some(set) = set {
             set.clear();
             if keys.iter().any(|key| set.add(key).is_err()) {
                 return false;
             }
         }
+
         self.slots
             .insert(container.as_ptr() as usize, (container.clone(), slots));
         true
@@ -268,6 +277,7 @@ impl<'py> KeyBudget<'py> {
         let Some((_, slots)) = self.slots.get_mut(&address) else {
             return true;
         };
+
         for key in keys {
             // An unhashable key is reported when it is put into the container.
             let Ok(hash) = key.hash() else { return true };
@@ -286,11 +296,13 @@ impl<'py> KeyBudget<'py> {
         let non_string_keys = self.non_string_keys;
         let compared = self.compared;
         self.frozensets += 1;
+
         // No real object has this address.
         let container = usize::MAX - self.frozensets;
         if !keys.iter().all(|key| self.charge_key(container, key, true)) {
             return None;
         }
+
         let mut probes = 0;
         if self.non_string_keys > non_string_keys && keys.len() >= FROZEN_PROBES_COUNTED_FROM {
             let mut slots = ProbeModel::new(true);
@@ -304,6 +316,7 @@ impl<'py> KeyBudget<'py> {
                 probes += probe_visits;
             }
         }
+
         Some(probes + self.compared - compared)
     }
 
@@ -324,6 +337,7 @@ impl<'py> KeyBudget<'py> {
         if key.is_exact_instance_of::<PyString>() || key.is_exact_instance_of::<PyBytes>() {
             return true;
         }
+
         self.non_string_keys += 1;
         // Only a few short numbers can share a hash.
         let is_short = (!self.has_long_int && key.is_exact_instance_of::<PyInt>())
@@ -338,21 +352,25 @@ impl<'py> KeyBudget<'py> {
         let Some(cost) = self.charge_traversal(key) else {
             return false;
         };
+
         self.collidable_keys += 1;
         let is_cheap = cost.visits <= CHEAP_KEY_VISITS_MAX && cost.conversion_visits == 0 && !cost.has_decimal;
         if is_cheap && !is_frozen && self.collidable_keys <= COLLISIONS_COUNTED_FROM {
             return true;
         }
+
         // An unhashable key is reported when it is put into the container.
         let Ok(hash) = key.hash() else { return true };
         let colliding = self.collisions.entry((container, hash)).or_default();
         let compared = colliding.keys.saturating_mul(cost.visits.max(VISITS_PER_COLLISION));
         let converted = cost.conversion_visits.saturating_mul(colliding.with_decimal);
+
         let conversion_visits = if cost.has_decimal {
             colliding.conversion_visits
         } else {
             0
         };
+
         colliding.keys += 1;
         colliding.conversion_visits = colliding.conversion_visits.saturating_add(cost.conversion_visits);
         colliding.with_decimal += usize::from(cost.has_decimal);
@@ -377,9 +395,11 @@ impl<'py> KeyBudget<'py> {
     fn charge_traversal(&mut self, object: &Bound<'_, PyAny>) -> Option<KeyCost> {
         let before = self.visits;
         let mut cost = KeyCost::default();
+
         // For each enclosing container: its remaining items, and how often each may be compared.
         let mut path = Vec::new();
         let mut next = Some(object.clone());
+
         loop {
             if let Some(object) = next.take() {
                 let mut times: usize = path.last().map_or(1, |(_, times)| *times);
@@ -391,6 +411,7 @@ impl<'py> KeyBudget<'py> {
                 if !self.charge((1 + bytes / BYTES_PER_VISIT).saturating_add(lookup_cost.unwrap_or(0))) {
                     return None;
                 }
+
                 if frozen.is_some() || object.is_exact_instance_of::<PyTuple>() {
                     if path.len() == HASHED_DEPTH_MAX || path.len() * STACK_BYTES_PER_LEVEL > stack::remaining_bytes() {
                         return None;
@@ -411,6 +432,7 @@ impl<'py> KeyBudget<'py> {
                 cost.visits = before - self.visits;
                 return Some(cost);
             }
+
             while let Some((items, _)) = path.last_mut() {
                 next = items.next().and_then(Result::ok);
                 if next.is_some() {

@@ -60,6 +60,7 @@ impl PlainClass {
         if let Some(class) = self.class.get() {
             return Some(class.bind(py));
         }
+
         let class = py
             .import(self.module)
             .ok()?
@@ -73,6 +74,7 @@ impl PlainClass {
         if !is_original {
             return None;
         }
+
         Some(self.class.get_or_init(|| class.unbind()).bind(py))
     }
 }
@@ -93,6 +95,7 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
         .kind;
     let first = arguments.get_borrowed_item(0).ok()?;
     let second = arguments.get_borrowed_item(1).ok();
+
     let is_written_by_pickle = match kind {
         Kind::Date => arguments.len() == 1 && is_date(first.cast_exact::<PyBytes>().ok()?.as_bytes()),
         Kind::Time => is_time(first.cast_exact::<PyBytes>().ok()?.as_bytes()) && has_valid_zone(arguments),
@@ -124,6 +127,7 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
             arguments.len() == 1 && text.len().is_ok_and(|length| length <= DECIMAL_BYTES_MAX)
         }
     };
+
     // Any remaining error, such as a timezone of more than a day, is left for pickle to raise.
     if is_written_by_pickle {
         callable.run(arguments).ok()
@@ -142,6 +146,7 @@ pub(crate) fn is_instance(object: &Bound<'_, PyAny>) -> bool {
                 && plain.class(object.py()).is_some_and(|known| class.is(known))
         }
     };
+
     // A time zone of another class may be mutable.
     let has_plain_zone = || {
         let has_zone = is_kind(object, Kind::DateTime) || is_kind(object, Kind::Time);
@@ -150,6 +155,7 @@ pub(crate) fn is_instance(object: &Bound<'_, PyAny>) -> bool {
                 .getattr("tzinfo")
                 .is_ok_and(|zone| zone.is_none() || is_instance(&zone))
     };
+
     PLAIN_CLASSES.iter().any(is_class) && has_plain_zone()
 }
 
@@ -181,6 +187,7 @@ fn is_date(state: &[u8]) -> bool {
     let &[high, low, month @ 1..=12, day] = state else {
         return false;
     };
+
     let year = u16::from_be_bytes([high, low]);
     let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
     let days = match month {

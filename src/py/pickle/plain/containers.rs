@@ -22,6 +22,7 @@ impl<'py> Reader<'py, '_> {
         if !items.len().is_multiple_of(2) {
             return Err(ReadError::NotPlain);
         }
+
         let end = self.stack.len();
         for from in (start..end).step_by(2 * KEYS_PER_BATCH) {
             let to = end.min(from + 2 * KEYS_PER_BATCH);
@@ -31,6 +32,7 @@ impl<'py> Reader<'py, '_> {
             }
             self.check_inserted(&dict)?;
         }
+
         self.stack.truncate(start);
         Ok(())
     }
@@ -92,11 +94,13 @@ impl<'py> Reader<'py, '_> {
         let start = self.pop_mark()?;
         self.check_values(start)?;
         self.intern_long_keys(start, self.stack.len(), 1)?;
+
         // Try the keys in a set first: that takes as long, and reveals duplicate keys.
         if self.stack.len() - start > 4 * KEYS_PER_BATCH {
             let set = PySet::empty(py).map_err(classify_error)?;
             self.add_items(&set, start)?;
         }
+
         let keys = &self.stack[start..];
         let cost = self.budget.charge_frozen_keys(keys).ok_or(ReadError::NotPlain)?;
         let set = PyFrozenSet::new(py, keys).map_err(classify_error)?;

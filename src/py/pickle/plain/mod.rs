@@ -183,20 +183,7 @@ impl<'py, 'b> Reader<'py, 'b> {
                 self.stack
                     .push(float_object(py, f64::from_be_bytes(bits)).ok_or_else(no_memory)?);
             }
-            op::MARK => {
-                let above_fence = self.stack.len() > self.fence();
-                let dict = self.stack.last().and_then(|below| below.cast_exact::<PyDict>().ok());
-                let in_dict = dict.is_some() && above_fence;
-                if let Some(dict) = dict.filter(|_| above_fence).cloned()
-                    && self.read_flat_dict(&dict)?
-                {
-                    return Ok(());
-                }
-                self.marks.push(Mark {
-                    start: self.stack.len(),
-                    in_dict,
-                });
-            }
+            op::MARK => self.push_mark()?,
             op::EMPTY_DICT => self.stack.push(dict_object(py).ok_or_else(no_memory)?),
             op::EMPTY_LIST => self.stack.push(list_object(py).ok_or_else(no_memory)?),
             op::EMPTY_TUPLE => self.stack.push(PyTuple::empty(py).into_any()),
@@ -229,6 +216,23 @@ impl<'py, 'b> Reader<'py, 'b> {
         Ok(())
     }
 
+    /// Pushes a mark, unless the items of a flat dict follow, which are read at once.
+    #[inline(always)]
+    fn push_mark(&mut self) -> Result<(), ReadError> {
+        let above_fence = self.stack.len() > self.fence();
+        let dict = self.stack.last().and_then(|below| below.cast_exact::<PyDict>().ok());
+        let in_dict = dict.is_some() && above_fence;
+        if let Some(dict) = dict.filter(|_| above_fence).cloned()
+            && self.read_flat_dict(&dict)?
+        {
+            return Ok(());
+        }
+
+        let start = self.stack.len();
+        self.marks.push(Mark { start, in_dict });
+        Ok(())
+    }
+
     /// Reads the items of a dict without the stack, if all keys are short strings and all values are atoms. Otherwise
     /// it reads nothing and returns false.
     #[inline]
@@ -236,6 +240,7 @@ impl<'py, 'b> Reader<'py, 'b> {
         if self.budget.counts_probes() || !is_flat_dict(self.rest) {
             return Ok(false);
         }
+
         while let [op::SHORT_BINUNICODE, length, rest @ ..] = self.rest
             && let Some((text, [op::MEMOIZE, opcode, rest @ ..])) = rest.split_at_checked(usize::from(*length))
             && let Some(bytes) = atom_bytes(*opcode, rest)
@@ -249,13 +254,15 @@ impl<'py, 'b> Reader<'py, 'b> {
             let value = self.atom(*opcode, atom)?;
             dict.set_item(&key, &value).map_err(classify_error)?;
             self.rest = rest;
+
             if let Some(memo) = &mut self.memo {
                 memo.push(key);
-                if matches!(opcode, op::SHORT_BINUNICODE | op::SHORT_BINBYTES) {
+                if matches!(*opcode, op::SHORT_BINUNICODE | op::SHORT_BINBYTES) {
                     memo.push(value);
                 }
             }
         }
+
         // Skip the closing `SETITEMS`.
         self.take(1)?;
         Ok(true)
@@ -341,10 +348,12 @@ impl<'py, 'b> Reader<'py, 'b> {
             Some(mark) if mark.in_dict => (self.stack.len() - mark.start).is_multiple_of(2),
             _ => self.stack.last().is_some_and(Bound::is_exact_instance_of::<PyDict>),
         };
+
         let object = match &mut self.keys {
             Some(keys) if is_key => keys.get(self.py, text),
             _ => text_object(self.py, text),
         };
+
         match object {
             Some(object) => self.stack.push(object),
             None => self.stack.push(text_with_surrogates(self.py, text)?),
@@ -372,6 +381,7 @@ impl<'py, 'b> Reader<'py, 'b> {
         let length = self.read_uint(length_bytes)?;
         let bytes = self.take(length)?;
         self.budget.record_int(length);
+
         let int = match parse_long(bytes) {
             Some(int) => int_object(self.py, int).ok_or_else(no_memory)?,
             None => long_object(self.py, bytes).map_err(classify_error)?,
@@ -386,6 +396,7 @@ impl<'py, 'b> Reader<'py, 'b> {
         let top = self.start_of_top(1)?;
         let memo = self.memo.as_mut().ok_or(ReadError::NeedsMemo)?;
         let top = self.stack[top].clone();
+
         if index == memo.len() {
             memo.push(top);
         } else {

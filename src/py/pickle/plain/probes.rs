@@ -58,6 +58,7 @@ impl ProbeModel {
                 probes += self.grow(3 * used, probes_max);
             }
         }
+
         probes += self.insert(hash);
         self.hashes.push(hash);
         let used = self.hashes.len();
@@ -75,6 +76,7 @@ impl ProbeModel {
         self.occupied.clear();
         self.occupied.resize(slots.div_ceil(64), 0);
         let mut probes = 0;
+
         for index in 0..self.hashes.len() {
             probes += self.insert(self.hashes[index]);
             if probes > probes_max {
@@ -107,6 +109,7 @@ impl ProbeModel {
                 }
                 probes += LINEAR_PROBES_COST;
             }
+
             perturb >>= PERTURB_SHIFT;
             *index = index.wrapping_mul(5).wrapping_add(perturb).wrapping_add(1) & self.mask;
             if self.try_occupy(*index) {
