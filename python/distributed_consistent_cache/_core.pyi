@@ -7,6 +7,7 @@ from os import PathLike
 from types import GenericAlias, TracebackType
 from typing import (
     Any,
+    ClassVar,
     Generic,
     Literal,
     ParamSpec,
@@ -15,17 +16,19 @@ from typing import (
     SupportsFloat,
     SupportsIndex,
     TypeAlias,
+    TypedDict,
     final,
     overload,
+    type_check_only,
 )
 
 from typing_extensions import TypeVar, disjoint_base
 
-from ._compute.dependencies import Dependencies
-from ._compute.nesting import Frame
 from ._compute.singleflight import Waiter
-from ._compute.usual_miss import Recipe
-from ._memoize import Memoized, MemoizedCoroutine
+from ._compute.usual_miss import MissScope, Recipe
+from ._keys.calls import KeyPlan
+from ._local.nodes import LocalNodes
+from ._memoize import MemoCallbacks, Memoized, MemoizedCoroutine
 from .mapping import CacheMapping
 from .namespace import Namespace
 
@@ -67,18 +70,38 @@ __all__ = [
     "ValueStats",
     "ValueTooLargeError",
     "Violation",
-    "_Answer",
     "_BoundMemo",
-    "_Conversations",
+    "_CacheInfo",
+    "_CacheOps",
+    "_ComputeOps",
+    "_Counter",
     "_CredentialSlot",
+    "_DependencyOps",
+    "_EditOps",
+    "_EditResult",
     "_Feed",
     "_Fill",
-    "_Lead",
+    "_FillOps",
+    "_GuardOps",
+    "_IncrementResult",
+    "_LastWrite",
+    "_LeasedRead",
+    "_LoopExecutor",
     "_Memo",
-    "_Miss",
+    "_MissLeader",
+    "_MissPlaceholder",
     "_NoHit",
+    "_PendingCall",
     "_Scope",
     "_SerializedOnce",
+    "_ServerOps",
+    "_StatsOps",
+    "_StoredSummary",
+    "_TagStamp",
+    "_Turn",
+    "_ValueInfo",
+    "_Verdict",
+    "_WriteHistory",
     "__version__",
     "_break_down",
     "_check_room_for_miss",
@@ -90,6 +113,7 @@ __all__ = [
     "_parse_setting",
     "_run_background_tick",
     "_seconds",
+    "_set_callbacks",
     "check_servers",
     "key_hash",
     "list_caches",
@@ -276,9 +300,11 @@ class _Memo:
         cls,
         cache: Cache[Any],
         names: tuple[str, ...],
-        policy: tuple[Any, Any, Any, Any],
-        awaiting: Callable[..., Any] | None,
-        bound_class: type,
+        ttl: float | Callable[[Any], Any] | None,
+        stale: float | None,
+        refresh_ahead: float | None,
+        copy: bool | None,
+        callbacks: MemoCallbacks,
     ) -> Self: ...
     @property
     def _hits(self) -> int:
@@ -288,7 +314,7 @@ class _Memo:
         """The number of calls whose function was run natively."""
     def _use_recipe(self, function: Callable[..., Any], recipe: Recipe) -> None:
         """Runs the usual miss natively from now on, by this `Recipe`."""
-    def _use_plan(self, plan: tuple[Any, ...]) -> None:
+    def _use_plan(self, plan: KeyPlan) -> None:
         """Builds keys natively from now on, by this `KeyPlan`."""
     def _native_text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
         """Returns the key of a call if it can be built natively, or None."""
@@ -317,7 +343,7 @@ class _NoHit:
     def fill(self) -> _Fill | None:
         """The fill that began with that read. The caller must end it."""
     @property
-    def markers(self) -> tuple[tuple[Any, int], ...]:
+    def generation_keys(self) -> tuple[tuple[Any, int], ...]:
         """The results of `get` for the markers of its namespaces, outermost
         first, as far as they were read.
         """
@@ -325,7 +351,7 @@ class _NoHit:
 @disjoint_base
 class _Scope:
     """The base class of namespaces. It serves their hits."""
-    def __new__(cls, cache: Cache[Any], names: tuple[str, ...]) -> Self: ...
+    def __new__(cls, cache: Cache[Any], names: tuple[str, ...], resume_get: Callable[..., tuple[Any, int]]) -> Self: ...
     def get(
         self, key: str, default: Any = None, *, read_quorum: _Quorum | None = None, copy: bool | None = None
     ) -> tuple[Any, int]:
@@ -359,11 +385,11 @@ class _Feed:
         """Returns the registered callbacks."""
 
 @final
-class _Miss:
+class _MissPlaceholder:
     """Stands in for the waiter, the frame and the dependencies of a usual
     miss until another call needs them.
     """
-    def scope(self) -> tuple[Frame, Dependencies] | None:
+    def scope(self) -> MissScope | None:
         """Returns the frame and the dependencies of the computation, and makes
         them if needed. Returns None if it is too late for that.
         """
@@ -373,7 +399,7 @@ class _Miss:
         """
 
 @final
-class _Lead:
+class _MissLeader:
     """The leader of a usual miss. Its steps are `claim`, `enter`, `stage` and
     `finish`. If one returns False, Python code continues. `leave` must follow.
     """
@@ -382,13 +408,13 @@ class _Lead:
     def key(self) -> str:
         """The key that it computes."""
     @property
-    def miss(self) -> _Miss:
+    def miss(self) -> _MissPlaceholder:
         """What other calls see of it."""
     @property
     def fill(self) -> _Fill:
         """The key's fill, from `enter` on."""
     @property
-    def stamps(self) -> list[tuple[str, bool, int]]:
+    def stamps(self) -> list[_TagStamp]:
         """The argument of `enter`."""
     @property
     def started(self) -> int:
@@ -397,7 +423,7 @@ class _Lead:
         """Makes the caller the leader of the key, if its call is a usual one
         and the key has no leader.
         """
-    def enter(self, fill: _Fill, stamps: list[tuple[str, bool, int]]) -> None:
+    def enter(self, fill: _Fill, stamps: list[_TagStamp]) -> None:
         """Begins the computation. The fill must be `is_vacant`. Each stamp is the
         key of a tag's marker, whether a clear has written it, and its timestamp.
         """
@@ -451,7 +477,7 @@ class _Fill:
         """Serializes the value to store. Each stamp is the key and the timestamp
         of a marker. Raises as `Cache.put` does.
         """
-    def extend_markers(self, markers: Sequence[str], least: float, ttl: float) -> list[str]:
+    def extend_generation_keys(self, generation_keys: Sequence[str], min_ttl: float, ttl: float) -> list[str]:
         """When the value is stored, gives each marker the TTL `ttl` if it has less
         than `least`. Returns the markers for which the caller must do that.
         """
@@ -461,16 +487,16 @@ class _Fill:
         """
 
 @final
-class _Answer(Generic[_Default]):
+class _PendingCall(Generic[_Default]):
     """The handle of an awaited call."""
     @property
     def number(self) -> int | None:
         """The number that `turn` reports when the call finishes, or None if it
         finished at once.
         """
-    def take(self) -> _Default | _Answer[_Default]:
+    def take(self) -> _Default | _PendingCall[_Default]:
         """Returns the call's result or raises its error. A bulk call may
-        return another _Answer for its remaining entries. Call it once,
+        return another _PendingCall for its remaining entries. Call it once,
         after the call has finished.
         """
     def discard(self) -> None:
@@ -479,27 +505,339 @@ class _Answer(Generic[_Default]):
         """
 
 @final
-class _Conversations:
+class _LoopExecutor:
     """Runs the server calls of one event loop. Only the loop's thread may use
     it.
     """
     def __new__(cls) -> Self: ...
-    @staticmethod
-    def are_for(cache: Cache[Any]) -> bool:
-        """Whether a cache stores its entries on servers."""
     @property
-    def are_here(self) -> bool:
+    def is_in_this_process(self) -> bool:
         """False in a forked child."""
     def fileno(self) -> int:
         """The descriptor for the loop to watch. Call `turn` when it is
         readable.
         """
-    def turn(self) -> tuple[list[int], float | None]:
+    def turn(self) -> _Turn:
         """Advances all calls that are ready. Returns the numbers of the
         finished calls, and the most seconds until the next turn.
         """
-    def leave(self, number: int) -> None:
+    def cancel(self, number: int) -> None:
         """Cancels a call. A write still runs to completion."""
+
+@final
+class _EditResult:
+    @property
+    def is_applied(self) -> bool: ...
+    @property
+    def previous(self) -> Any: ...
+    @property
+    def timestamp(self) -> int: ...
+
+@final
+class _IncrementResult:
+    @property
+    def total(self) -> int | None: ...
+
+@final
+class _LeasedRead:
+    @property
+    def found(self) -> tuple[Any, int]: ...
+    @property
+    def fill(self) -> _Fill | None: ...
+
+@final
+class _LastWrite:
+    @property
+    def timestamp(self) -> int: ...
+    @property
+    def is_remove(self) -> bool: ...
+
+@final
+class _WriteHistory:
+    @property
+    def writes(self) -> list[_LastWrite]: ...
+    @property
+    def cleared(self) -> int: ...
+
+@final
+class _ValueInfo:
+    @property
+    def timestamp(self) -> int: ...
+    @property
+    def remaining(self) -> float: ...
+    @property
+    def stamps(self) -> list[tuple[str, int]]: ...
+
+@final
+class _Turn:
+    @property
+    def finished(self) -> list[int]: ...
+    @property
+    def timeout(self) -> float | None: ...
+
+@final
+class _StoredSummary:
+    @property
+    def period(self) -> int: ...
+    @property
+    def process(self) -> bytes: ...
+    @property
+    def data(self) -> bytes: ...
+
+@final
+class _TagStamp:
+    @property
+    def key(self) -> str: ...
+    @property
+    def is_cleared(self) -> bool: ...
+    @property
+    def timestamp(self) -> int: ...
+    def __new__(cls, key: str, is_cleared: bool, timestamp: int) -> Self: ...
+
+@final
+class _Verdict:
+    STORED: ClassVar[_Verdict]
+    LOST: ClassVar[_Verdict]
+    PRESENT: ClassVar[_Verdict]
+    UNGUARDED: ClassVar[_Verdict]
+
+@final
+class _Counter:
+    COMPUTED: ClassVar[_Counter]
+    COMPUTE_WAITS: ClassVar[_Counter]
+    STALE_ANSWERS: ClassVar[_Counter]
+    REFRESHES: ClassVar[_Counter]
+    SETS_LOST: ClassVar[_Counter]
+    FILLS_LOST: ClassVar[_Counter]
+    VERIFIED: ClassVar[_Counter]
+    MISMATCHES: ClassVar[_Counter]
+
+# The private operations on a cache, by job. With an `executor`, each returns a `_PendingCall` of its result.
+@final
+class _CacheOps:
+    @staticmethod
+    def get(
+        cache: Cache[Any], key: str, default: Any, read_quorum: _Quorum | None, executor: _LoopExecutor | None = None
+    ) -> tuple[Any, int]: ...
+    @staticmethod
+    def get_many(
+        cache: Cache[Any],
+        keys: Iterable[str],
+        on_error: str,
+        read_quorum: _Quorum | None,
+        executor: _LoopExecutor | None = None,
+    ) -> dict[str, tuple[Any, int]]: ...
+    @staticmethod
+    def contains(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> bool: ...
+    @staticmethod
+    def ttl(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> float | None: ...
+    @staticmethod
+    def touch(cache: Cache[Any], key: str, ttl: _Seconds | None, executor: _LoopExecutor | None = None) -> bool: ...
+    @staticmethod
+    def put(
+        cache: Cache[Any],
+        key: str,
+        value: Any,
+        timestamp: _Int | None,
+        ttl: _Seconds | None,
+        write_quorum: _Quorum | None,
+        executor: _LoopExecutor | None = None,
+    ) -> bool: ...
+    @staticmethod
+    def compare_and_put(
+        cache: Cache[Any],
+        key: str,
+        value: Any,
+        expected: _Int,
+        ttl: _Seconds | None,
+        write_quorum: _Quorum | None,
+        executor: _LoopExecutor | None = None,
+    ) -> bool: ...
+    @staticmethod
+    def put_many(
+        cache: Cache[Any],
+        items: Any,
+        timestamp: _Int | None,
+        ttl: _Seconds | None,
+        write_quorum: _Quorum | None,
+        executor: _LoopExecutor | None = None,
+    ) -> list[str]: ...
+    @staticmethod
+    def remove(
+        cache: Cache[Any],
+        key: str,
+        timestamp: _Int | None,
+        write_quorum: _Quorum | None,
+        executor: _LoopExecutor | None = None,
+    ) -> bool: ...
+    @staticmethod
+    def compare_and_remove(
+        cache: Cache[Any], key: str, expected: _Int, write_quorum: _Quorum | None, executor: _LoopExecutor | None = None
+    ) -> bool: ...
+    @staticmethod
+    def remove_many(
+        cache: Cache[Any],
+        keys: Iterable[str],
+        timestamp: _Int | None,
+        write_quorum: _Quorum | None,
+        executor: _LoopExecutor | None = None,
+    ) -> int: ...
+
+@final
+class _EditOps:
+    @staticmethod
+    def increment(
+        cache: Cache[Any],
+        key: str,
+        by: int,
+        ttl: _Seconds | None,
+        creates: bool,
+        write_quorum: _Quorum | None,
+        executor: _LoopExecutor | None = None,
+    ) -> _IncrementResult | None: ...
+    @staticmethod
+    def add(
+        cache: Cache[Any],
+        keys: list[str],
+        value: Any,
+        ttl: _Seconds | None,
+        decodes: bool,
+        executor: _LoopExecutor | None = None,
+    ) -> list[_EditResult] | None: ...
+    @staticmethod
+    def touch(
+        cache: Cache[Any], keys: list[str], ttl: _Seconds | None, executor: _LoopExecutor | None = None
+    ) -> list[_EditResult] | None: ...
+    @staticmethod
+    def remove(
+        cache: Cache[Any],
+        keys: list[str],
+        releases: list[bool] | None,
+        decodes: bool,
+        executor: _LoopExecutor | None = None,
+    ) -> list[_EditResult] | None: ...
+    @staticmethod
+    def get_or_begin_fill(
+        cache: Cache[Any], key: str, generation_keys: list[str], executor: _LoopExecutor | None = None
+    ) -> _LeasedRead | None: ...
+
+@final
+class _GuardOps:
+    @staticmethod
+    def put_after_misses(
+        cache: Cache[Any],
+        items: list[tuple[str, Any, int]],
+        ttl: _Seconds | None,
+        is_add: bool,
+        executor: _LoopExecutor | None = None,
+    ) -> list[_Verdict]: ...
+    @staticmethod
+    def deleted_since(
+        cache: Cache[Any], keys: list[str], misses: list[int], is_add: bool, executor: _LoopExecutor | None = None
+    ) -> list[bool]: ...
+    @staticmethod
+    def record_deletes(
+        cache: Cache[Any], keys: list[str], releases: list[bool], executor: _LoopExecutor | None = None
+    ) -> bool: ...
+    @staticmethod
+    def last_writes(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> _WriteHistory: ...
+
+@final
+class _FillOps:
+    @staticmethod
+    def begin(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> list[_Fill]: ...
+    @staticmethod
+    def end(cache: Cache[Any], fills: list[_Fill], executor: _LoopExecutor | None = None) -> list[bool | Exception]: ...
+    @staticmethod
+    def cancel(cache: Cache[Any], prefix: str) -> None: ...
+    @staticmethod
+    def lease(cache: Cache[Any], key: str, holder: int, ms: int) -> bool: ...
+    @staticmethod
+    def serialize(cache: Cache[Any], value: _SerializedOnce) -> None: ...
+    @staticmethod
+    def encode(cache: Cache[Any], value: Any) -> bytes: ...
+
+@final
+class _DependencyOps:
+    @staticmethod
+    def count_recording(cache: Cache[Any], change: int, recording: Callable[[], object]) -> None: ...
+    @staticmethod
+    def describe(
+        cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None
+    ) -> list[_ValueInfo | None]: ...
+    @staticmethod
+    def stamp_keys(
+        cache: Cache[Any], used: list[tuple[str, int | None]], ttl: float, executor: _LoopExecutor | None = None
+    ) -> list[tuple[str, int] | None]: ...
+    @staticmethod
+    def invalidate_dependents(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> object: ...
+    @staticmethod
+    def last_tag_clear(cache: Cache[Any]) -> int | None: ...
+
+@final
+class _ComputeOps:
+    @staticmethod
+    def find_fresh(cache: Cache[Any], key: str, ttl: Any, stale: Any, refresh_ahead: Any, copy: bool | None) -> Any: ...
+    @staticmethod
+    def lead_miss(cache: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, recipe: Recipe) -> Any: ...
+    @staticmethod
+    def disable_fast_paths(cache: Cache[Any]) -> None: ...
+
+@final
+class _ServerOps:
+    @staticmethod
+    def cut_off(cache: Cache[Any], is_cut_off: bool) -> bool | None: ...
+    @staticmethod
+    def refresh(cache: Cache[Any]) -> None: ...
+    @staticmethod
+    def set_local_nodes(cache: Cache[Any], nodes: LocalNodes) -> None: ...
+    @staticmethod
+    def remove_later_unless(cache: Cache[Any], key: str, known: int | None) -> None: ...
+
+@final
+class _CacheInfo:
+    @staticmethod
+    def is_on_servers(cache: Cache[Any]) -> bool: ...
+    @staticmethod
+    def is_fleet(cache: Cache[Any]) -> bool: ...
+    @staticmethod
+    def has_slots(cache: Cache[Any]) -> bool: ...
+    @staticmethod
+    def always_asks_servers(cache: Cache[Any]) -> bool: ...
+    @staticmethod
+    def default_ttl(cache: Cache[Any]) -> float | None: ...
+    @staticmethod
+    def ttl_clock_ms(cache: Cache[Any]) -> int: ...
+
+@final
+class _StatsOps:
+    @staticmethod
+    def count(cache: Cache[Any], key: str, counter: _Counter) -> None: ...
+    @staticmethod
+    def add_compute_time(cache: Cache[Any], key: str, microseconds: int) -> None: ...
+    @staticmethod
+    def add_repeated_hits(cache: Cache[Any], key: str, hits: int) -> None: ...
+    @staticmethod
+    def declare_function(cache: Cache[Any], prefix: str) -> None: ...
+    @staticmethod
+    def declare_namespace(cache: Cache[Any], name: str) -> None: ...
+
+def _set_callbacks(
+    *,
+    recipe_for: Callable[[Cache[Any], str, Any], Recipe | None],
+    resume: Callable[[Cache[Any], str, Callable[[], Any], _NoHit, dict[str, Any]], Coroutine[Any, Any, Any]],
+    run: Callable[[Coroutine[Any, Any, Any]], Any],
+    before_clear: Callable[[Cache[Any]], None],
+) -> None: ...
+
+# The result of `survey_servers`.
+@type_check_only
+class _Survey(TypedDict):
+    prefix: str
+    since_ms: int
+    time_ms: int
+    info: dict[int, str]
+    summaries: list[_StoredSummary]
 
 # The decorator that `cache.memoize(..)` returns.
 class _Memoize(Protocol):
@@ -1047,13 +1385,6 @@ class Cache(Generic[_Value]):
 
         ttl: as in `touch`. Raises the errors of `get` and `touch`.
         """
-    def _refresh_servers(self) -> None:
-        """Updates the servers' states now, and flushes the near cache."""
-    def _cut_off(self, is_cut_off: bool) -> bool | None:
-        """Disconnects this cache from all its servers, or reconnects it.
-        Returns whether it was disconnected before, or None if it has no
-        servers.
-        """
 
     def get_or_compute_many(
         self,
@@ -1081,201 +1412,10 @@ class Cache(Generic[_Value]):
         >>> cache.get_or_compute_many(["a", "b"], lambda keys: {"a": 1}, ttl=60)
         {'a': 1}
         """
-    def _run_get(
-        self, key: str, default: Any, read_quorum: _Quorum | None, executor: _Conversations | None = None
-    ) -> tuple[Any, int]:
-        """Continues a `get` that `_get_here` could not answer."""
-    def _run_get_many(
-        self, keys: Iterable[str], on_error: str, read_quorum: _Quorum | None, executor: _Conversations | None = None
-    ) -> Any:
-        """See `get_many`."""
-    def _run_contains(self, key: str, executor: _Conversations | None = None) -> bool:
-        """See `__contains__`."""
-    def _run_ttl(self, key: str, executor: _Conversations | None = None) -> float | None:
-        """See `ttl`."""
-    def _run_touch(self, key: str, ttl: _Seconds | None, executor: _Conversations | None = None) -> bool:
-        """See `touch`."""
-    def _run_put(
-        self,
-        key: str,
-        value: Any,
-        timestamp: _Int | None,
-        ttl: _Seconds | None,
-        write_quorum: _Quorum | None,
-        executor: _Conversations | None = None,
-    ) -> bool:
-        """See `put`."""
-    def _run_compare_and_put(
-        self,
-        key: str,
-        value: Any,
-        expected: _Int,
-        ttl: _Seconds | None,
-        write_quorum: _Quorum | None,
-        executor: _Conversations | None = None,
-    ) -> bool:
-        """See `compare_and_put`."""
-    def _run_put_many(
-        self,
-        items: Any,
-        timestamp: _Int | None,
-        ttl: _Seconds | None,
-        write_quorum: _Quorum | None,
-        executor: _Conversations | None = None,
-    ) -> list[str]:
-        """See `put_many`."""
-    def _run_remove(
-        self, key: str, timestamp: _Int | None, write_quorum: _Quorum | None, executor: _Conversations | None = None
-    ) -> bool:
-        """See `remove`."""
-    def _run_compare_and_remove(
-        self, key: str, expected: _Int, write_quorum: _Quorum | None, executor: _Conversations | None = None
-    ) -> bool:
-        """See `compare_and_remove`."""
-    def _run_remove_many(
-        self,
-        keys: Iterable[str],
-        timestamp: _Int | None,
-        write_quorum: _Quorum | None,
-        executor: _Conversations | None = None,
-    ) -> int:
-        """See `remove_many`."""
-    def _begin_fills(self, keys: list[str], executor: _Conversations | None = None) -> list[_Fill]:
-        """Begins to fill keys. On servers this takes their leases, which are
-        renewed until the fills end.
-        """
-    def _end_fills(self, fills: list[_Fill], executor: _Conversations | None = None) -> list[bool | Exception]:
-        """Stores the values that were set, and ends the fills. Returns for each
-        whether a value was stored, or the exception that prevented it.
-        """
-    def _increment(
-        self,
-        key: str,
-        by: int,
-        ttl: _Seconds | None,
-        creates: bool,
-        write_quorum: _Quorum | None,
-        executor: _Conversations | None = None,
-    ) -> Any:
-        """Adds to a counter on its server. Returns the sum in a tuple, which
-        holds None for a missing key unless `creates` is set.
-        """
-    def _read_and_apply(
-        self,
-        keys: list[str],
-        verb: Literal["add", "touch", "remove"],
-        value: Any,
-        ttl: _Seconds | None,
-        decodes: bool,
-        executor: _Conversations | None = None,
-    ) -> Any:
-        """Reads keys and applies "add", "touch" or "remove" to each. Returns for
-        each whether that was done, and the value and timestamp that it
-        met. An unreadable value is its SerializationError. After a
-        successful add, the timestamp is the new one. The value of a remove is
-        None, or the `releases` of `_record_deletes`.
-        """
-    def _count_recording(self, change: int, recording: Callable[[], object]) -> None:
-        """Counts a computation that begins (1) or ends (-1). While one runs,
-        Python code makes the calls for which `recording()` is not None.
-        """
 
-    def _stamps_of(self, keys: list[str], executor: _Conversations | None = None) -> Any:
-        """Returns the timestamp, the remaining seconds and the stamps of each
-        key's value, or None. It does not count as a read.
-        """
-
-    def _mark_keys(self, used: list[tuple[str, int | None]], ttl: float, executor: _Conversations | None = None) -> Any:
-        """Returns the stamp of each key's marker, which is created with this TTL
-        if needed. Each key has the timestamp of the value that was used, or
-        None. The result is None if that value may have been invalidated.
-        """
-
-    def _invalidate_dependents(self, key: str, executor: _Conversations | None = None) -> Any:
-        """Invalidates the results that have used a key, and leaves its value."""
-
-    @property
-    def _last_tag_clear(self) -> int | None:
-        """The timestamp of the last clear of any tag. None on servers, where
-        that is unknown.
-        """
-
-    def _last_writes(self, keys: list[str], executor: _Conversations | None = None) -> Any:
-        """Returns a list and the timestamp of the last clear, or -1. For each key,
-        the list has the timestamp of its last write, or -1, and whether that
-        was a remove. Expired values count.
-        """
-    def _put_after_misses(
-        self,
-        items: list[tuple[str, Any, int]],
-        ttl: _Seconds | None,
-        is_add: bool,
-        executor: _Conversations | None = None,
-    ) -> Any:
-        """Sets or adds values. Each item is a key, a value and the timestamp of
-        the key's miss. Returns for each "stored", "lost" after a delete since
-        the miss, "present" if an add met a value, or "unguarded" if the
-        caller must make the plain call.
-        """
-    def _deleted_since(
-        self, keys: list[str], misses: list[int], is_add: bool, executor: _Conversations | None = None
-    ) -> Any:
-        """Returns for each key whether a set or an add would lose, after a miss
-        with the timestamp in `misses`.
-        """
-    def _record_deletes(self, keys: list[str], releases: list[bool], executor: _Conversations | None = None) -> Any:
-        """Records that keys are about to be deleted, and for each whether that
-        releases a lock. Returns True.
-        """
     @property
     def _guards_sets(self) -> bool:
         """The cache's `guard_sets` argument."""
-    def _note_clear(self) -> None:
-        """Keep the caller's sets from losing to its own `clear`."""
-    def _ttl_clock_ms(self) -> int:
-        """The time by which TTLs are measured, in milliseconds since 1970."""
-    def _get_or_begin_fill(self, key: str, markers: list[str], executor: _Conversations | None = None) -> Any:
-        """Reads a key from its server. Returns what `get` does, and a fill if it
-        missed and got the lease. `markers` are read into the near cache.
-        """
-    def _call_memoized_in_python(self) -> None:
-        """Makes every memoized call of this cache go through Python from now on."""
-    def _serialize(self, value: _SerializedOnce) -> None:
-        """Serializes a value now, for a later write. Raises as `put` does."""
-    def _cancel_fills(self, prefix: str) -> None:
-        """Cancels the running fills of the keys that start with `prefix`. For
-        nodes in this process only.
-        """
-    def _remove_later_unless(self, key: str, known: int | None) -> None:
-        """Removes a key as soon as its server can be reached, unless it has the
-        timestamp `known` or is written after this call. Does nothing for nodes.
-        """
-    @property
-    def _is_fleet(self) -> bool:
-        """Whether the cache is on a fleet of independent servers."""
-    @property
-    def _has_slots(self) -> bool:
-        """Whether the servers place keys by hash slot: a Cluster, or a proxy that enforces slots."""
-    @property
-    def _default_ttl(self) -> float | None:
-        """The default TTL in seconds, or None."""
-    def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
-        """Takes the lease to compute a key's value for `ms` milliseconds; 0
-        releases it. Returns whether `holder` has the lease, and the key's
-        `ttl`.
-        """
-    def _tally(self, key: str, name: str, amount: int) -> None:
-        """Adds to a count of the key's function or namespace in the published
-        summary. Does nothing for nodes.
-        """
-    def _declare(self, name: str, is_function: bool) -> None:
-        """Declares the key prefix of a memoized function, or the name of a
-        namespace, so that the published summary counts it by itself.
-        """
-    def _encoded(self, value: Any) -> bytes:
-        """Returns a value as the serializer encodes it."""
-    def _count(self, key: str, name: str) -> None:
-        """Increments the counter with this name."""
     def touch(self, key: str, ttl: _Seconds | None) -> bool:
         """Gives a key a new TTL that starts now. Its value and timestamp do
         not change.
@@ -1346,19 +1486,8 @@ class Cache(Generic[_Value]):
         self, key: str, default: _Default, *, read_quorum: _Quorum | None = None, copy: bool | None = None
     ) -> tuple[_Value | _Default, int]: ...
     @property
-    def _always_asks_servers(self) -> bool:
-        """Whether `get` always asks servers, and `get_many` may stand in for it."""
-    @property
     def _copies(self) -> bool:
         """The cache's `copy` argument."""
-    def _find_fresh(self, key: str, ttl: Any, stale: Any, refresh_ahead: Any, copy: bool | None) -> Any:
-        """Returns a fresh value if this process has it, or a `_NoHit`. The
-        arguments are those of `get_or_compute`.
-        """
-    def _lead_miss(self, key: str, factory: Callable[[], Any], no_hit: _NoHit, recipe: Recipe) -> Any:
-        """Continues a call from its `_NoHit` by a `Recipe`. Returns the value, or
-        a `_NoHit` for Python code if the factory has not run.
-        """
     def _get_here(
         self, key: str, default: Any, read_quorum: _Quorum | None, copy: bool | None = None
     ) -> tuple[Any, int] | Any:
@@ -1980,7 +2109,7 @@ class NodeStatus:
         """The capacity in bytes."""
     @property
     def markers(self) -> int:
-        """Markers: the versions kept for removed or evicted keys."""
+        """SeenGenerations: the versions kept for removed or evicted keys."""
     @property
     def marker_bytes(self) -> int:
         """Bytes of evicted entries."""
@@ -2020,7 +2149,7 @@ class Gauges:
         """Average replicas per key. It equals `replicas` when none is missing."""
     @property
     def unstable_markers(self) -> int:
-        """Markers that must be kept, because an owner may not have seen their
+        """SeenGenerations that must be kept, because an owner may not have seen their
         write.
         """
     @property
@@ -2222,7 +2351,7 @@ class NodeStats:
         """
     @property
     def markers(self) -> int:
-        """Markers: the versions kept for removed or evicted keys."""
+        """SeenGenerations: the versions kept for removed or evicted keys."""
     @property
     def bytes_used(self) -> int:
         """Bytes used now."""
@@ -2334,7 +2463,7 @@ class Stats:
         """
     @property
     def markers(self) -> int:
-        """Markers: the versions kept for removed or evicted keys."""
+        """SeenGenerations: the versions kept for removed or evicted keys."""
     @property
     def bytes_used(self) -> int:
         """Bytes used now."""
@@ -2887,7 +3016,7 @@ def list_caches(urls: str | Iterable[str]) -> list[str]:
     NoLiveNodeError if no server can be scanned.
     """
 
-def survey_servers(cache: Cache[Any]) -> dict[str, Any]:
+def survey_servers(cache: Cache[Any]) -> _Survey:
     """Reads the summaries that the processes of a cache have published.
 
     Returns a dict: `prefix`; `since_ms` and `time_ms`, the time that they
@@ -3072,7 +3201,7 @@ class SimulationReport:
         """Expired entries whose memory was freed."""
     @property
     def markers_lost(self) -> int:
-        """Markers that had to be dropped before every owner had seen them."""
+        """SeenGenerations that had to be dropped before every owner had seen them."""
     @property
     def late_keys(self) -> int:
         """Keys with a late write that counted as new, because every reachable node
@@ -3139,7 +3268,7 @@ class ScenarioReport:
         """Expired entries whose memory was freed."""
     @property
     def markers_lost(self) -> int:
-        """Markers that had to be dropped before every owner had seen them."""
+        """SeenGenerations that had to be dropped before every owner had seen them."""
     @property
     def late_keys(self) -> int:
         """Keys with a late write that counted as new, because every reachable node

@@ -12,7 +12,7 @@ import sys
 import weakref
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from ._core import _Conversations
+from ._core import _LoopExecutor
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -80,7 +80,7 @@ class HubDriver:
 
     def __init__(self, library: _Gevent | _Eventlet) -> None:
         self.library = library
-        self.native = _Conversations()
+        self.executor = _LoopExecutor()
         # The semaphores of the waiting greenlets, by call number.
         self._waiting: dict[int, Gate] = {}
         self._is_pumping = False
@@ -90,35 +90,37 @@ class HubDriver:
         gate = self._waiting[number] = self.library.semaphore(0)
         try:
             while True:
-                due = self._turn()
+                timeout = self._turn()
                 if number not in self._waiting:
                     return
+
                 if not self._is_pumping:
                     self._is_pumping = True
                     self.library.spawn(self._pump)
                 # The pump may be asleep past this call's timer.
-                if gate.acquire(timeout=due):
+                if gate.acquire(timeout=timeout):
                     return
         finally:
             self._waiting.pop(number, None)
 
     def _turn(self) -> float | None:
         """Wake the calls that can continue, and return the most seconds until the next turn."""
-        if not self.native.are_here:
+        if not self.executor.is_in_this_process:
             # In a forked child, the parent's calls never end.
             return None
-        woken, due = self.native.turn()
-        for number in woken:
+
+        turn = self.executor.turn()
+        for number in turn.finished:
             if (gate := self._waiting.pop(number, None)) is not None:
                 gate.release()
-        return due
+        return turn.timeout
 
     def _pump(self) -> None:
         try:
-            while self._waiting and self.native.are_here:
-                due = self._turn()
+            while self._waiting and self.executor.is_in_this_process:
+                timeout = self._turn()
                 if self._waiting:
-                    self.library.wait_readable(self.native.fileno(), _PUMP_SECONDS if due is None else due)
+                    self.library.wait_readable(self.executor.fileno(), _PUMP_SECONDS if timeout is None else timeout)
         finally:
             self._is_pumping = False
 
@@ -127,10 +129,11 @@ def current_driver() -> HubDriver | None:
     """Return the driver of this thread's hub, if the caller may switch to one."""
     if "greenlet" not in sys.modules or sys.platform == "win32":
         return None
+
     for library in (_Gevent, _Eventlet):
         if (hub := library.hub()) is not None:
             driver: HubDriver | None = getattr(hub, "_dcc_driver", None)
-            if driver is None or not driver.native.are_here:
+            if driver is None or not driver.executor.is_in_this_process:
                 driver = hub._dcc_driver = HubDriver(library())
                 for waiting in list(on_new_hub):
                     waiting.attach()
@@ -143,6 +146,7 @@ def closed_gate() -> Gate:
     if (driver := current_driver()) is not None:
         semaphore: Gate = driver.library.semaphore(0)
         return semaphore
+
     lock: Gate = unpatched("_thread", "allocate_lock")()
     lock.acquire()
     return lock

@@ -34,6 +34,7 @@ class HubCalls:
         """Use this thread's hub, if sockets are patched and no hub is in use yet."""
         if self._submit is not None or self._is_closed:
             return
+
         monkey = sys.modules.get("gevent.monkey")
         patcher = sys.modules.get("eventlet.patcher")
         if monkey is not None and monkey.is_module_patched("socket"):
@@ -57,7 +58,10 @@ class HubCalls:
         """Call `function`, which must not raise, and wait until it has returned."""
         if self._submit is None:
             return function()
-        claim, finished = (unpatched("_thread", "allocate_lock")() for _ in range(2))
+
+        new_lock = unpatched("_thread", "allocate_lock")
+        claim = new_lock()
+        finished = new_lock()
         finished.acquire()
 
         def run_once() -> None:

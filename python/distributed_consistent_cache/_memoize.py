@@ -24,7 +24,7 @@ from ._compute.policy import NEVER_FRESH, Policy, parse_tags
 from ._compute.runner import Call, run_async, run_sync
 from ._compute.sync_driver import SyncDriver
 from ._compute.usual_miss import Recipe
-from ._core import Cache, CacheError, _BoundMemo, _Memo, _NoHit
+from ._core import Cache, CacheError, _BoundMemo, _Memo, _NoHit, _StatsOps
 from ._hints import unexpected_keyword
 from ._keys.calls import KeyBuilder, parse_ignore
 from ._transactions.state import has_written
@@ -48,8 +48,10 @@ _POLICY_OPTIONS = frozenset(inspect.signature(Policy.of).parameters)
 
 _FUNCTION_ATTRIBUTES = ("__code__", "__defaults__", "__kwdefaults__", "__globals__", "__closure__")
 # The attributes that a bound method takes from its function: always, and if that is a coroutine function.
-_NAMING = frozenset({"__name__", "__qualname__", "__module__", "__doc__"})
-_OF_COROUTINES = frozenset({*_FUNCTION_ATTRIBUTES, "_is_coroutine", "_is_coroutine_mark", "_is_coroutine_marker"})
+_NAME_ATTRIBUTES = frozenset({"__name__", "__qualname__", "__module__", "__doc__"})
+_COROUTINE_ATTRIBUTES = frozenset(
+    {*_FUNCTION_ATTRIBUTES, "_is_coroutine", "_is_coroutine_mark", "_is_coroutine_marker"}
+)
 
 
 class MemoizeInfo(NamedTuple):
@@ -59,6 +61,20 @@ class MemoizeInfo(NamedTuple):
     """Calls that were served from the cache."""
     misses: int
     """Calls that computed the result, or waited for another call to compute it."""
+
+
+class MemoCallbacks(NamedTuple):
+    """The Python code with which the native base class continues a call."""
+
+    # Returns the key of a call for which the base class has built none.
+    build_key: Callable[[Any, tuple[Any, ...], dict[str, Any]], str]
+    # Returns the coroutine that continues a call without a fresh hit. `run` runs it.
+    resolve: Callable[[Any, str, _NoHit, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]
+    run: Callable[[Coroutine[Any, Any, Any]], Any]
+    # For a coroutine function: returns the coroutine of a call.
+    awaiting: Callable[[Any, str, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]] | None
+    # The class of its bound form.
+    bound_class: type
 
 
 class Memoized(_Memo, Generic[_Params, _Result]):
@@ -79,16 +95,15 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         copy: bool | None = None,
     ) -> Self:
         """See `memoized`."""
-        is_async = issubclass(cls, MemoizedCoroutine)
-        freshness = NEVER_FRESH if policy.verify else (policy.ttl, policy.stale or None, policy.refresh_ahead)
-        return super().__new__(
-            cls,
-            cache,
-            namespace,
-            (*freshness, copy),
-            MemoizedCoroutine._await if is_async else None,
-            BoundMemoized,
+        callbacks = MemoCallbacks(
+            build_key=cls._text,
+            resolve=cls._resolve,
+            run=run_sync,
+            awaiting=MemoizedCoroutine._await if issubclass(cls, MemoizedCoroutine) else None,
+            bound_class=BoundMemoized,
         )
+        freshness = NEVER_FRESH if policy.verify else (policy.ttl, policy.stale or None, policy.refresh_ahead)
+        return super().__new__(cls, cache, namespace, *freshness, copy, callbacks)
 
     def __init__(
         self,
@@ -101,20 +116,23 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     ) -> None:
         functools.update_wrapper(self, function)
         _copy_function_attributes(self, function)
+
         self._cache = cache
         self._function = function
         self._key_builder = key_builder
         self._namespace = namespace
         self._policy = policy
         self._results = FunctionResults(cache, key_builder.prefix, policy)
-        cache._declare(key_builder.prefix, is_function=True)
+        _StatsOps.declare_function(cache, key_builder.prefix)
+
         self._driver: Driver = SyncDriver(cache)
         self._calls = count()
         self._misses = count()
         # Computes the tags of a result from the arguments of its call.
         self._tags_of: Callable[..., Any] | None = None
         self._may_lose_class = CLASSMETHOD_SKIPS_BINDING and key_builder.takes_class
-        self._copy, self._is_unplanned = copy, not self._plan_keys()
+        self._copy = copy
+        self._is_unplanned = not self._plan_keys()
 
     if TYPE_CHECKING:
 
@@ -151,8 +169,8 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     def _policy_of(self, path: Path, factory: Call) -> Policy:
         """Return the policy for one call."""
-        of_call = self._tags_of
-        tags = self._policy.tags if of_call is None else parse_tags(of_call(*factory.args, **factory.keywords))
+        tags_of = self._tags_of
+        tags = self._policy.tags if tags_of is None else parse_tags(tags_of(*factory.args, **factory.keywords))
         return self._results.policy_of(path, tags)
 
     def _text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -184,28 +202,29 @@ class Memoized(_Memo, Generic[_Params, _Result]):
                 self._use_plan(plan)
         return plan is not None
 
-    _run = staticmethod(run_sync)
-
     async def _resolve(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Continue a call that the native base class could not answer. That passes this coroutine to `_run`."""
+        """Continue a call that the native base class could not answer."""
         driver = self._driver
         names = self._namespace
-        path = await find_path(driver, names, Purpose.FILL, no_hit.markers) if names else ROOT
+        path = await find_path(driver, names, Purpose.FILL, no_hit.generation_keys) if names else ROOT
         key = path.prefix + text
         tags = self._results.known_tags(path)
         found, fill = (no_hit.found, no_hit.fill) if no_hit.found else await read(driver, key, self._copy, path, tags)
         next(self._calls)
-        is_hit = found[1] >= 0 and not has_written(self._cache)
-        results = self._results
-        if is_hit and not results.is_surely_valid(path, found[1]):
-            is_hit = await results.is_valid(driver, path, key, found[1])
+
+        value, timestamp = found
+        is_hit = timestamp >= 0 and not has_written(self._cache)
+        if is_hit and not self._results.is_surely_valid(path, timestamp):
+            is_hit = await self._results.is_valid(driver, path, key, timestamp)
         if is_hit and (outer := inheriting(self._cache)) is not None:
             may_change = not self._policy.serves_any_hit
             await outer.add_hits(driver, {key: found}, path, self._key_builder.prefix, may_change=may_change)
+
         if not is_hit:
             next(self._misses)
         elif self._policy.serves_any_hit and not self._policy.verify:
-            return found[0]
+            return value
+
         factory = Call(self._function, *args, **kwargs)
         try:
             return await resolve(driver, key, factory, self._policy_of(path, factory), found if is_hit else None, fill)
@@ -215,7 +234,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     async def _invalidate(self, driver: Driver, text: str) -> bool:
         path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
-        keys = [path.prefix + one for one in self._key_builder.forms(text)]
+        keys = [path.prefix + form for form in self._key_builder.forms(text)]
         was_cached = await driver.remove(keys[0], None) if len(keys) == 1 else await driver.remove_many(keys) > 0
         self._results.add_to_count(-was_cached)
         return was_cached
@@ -227,6 +246,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         except CacheError:
             # The namespace will be cleared instead.
             path = await find_path(driver, self._namespace, Purpose.FILL)
+
         stored = self._key_builder.stored(text)
         if others := [other for other in self._key_builder.forms(text) if other != stored]:
             # A failed remove is repeated when the servers return.
@@ -269,7 +289,8 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     def cache_info(self) -> MemoizeInfo:
         """Return the number of hits and misses in this process."""
-        calls, misses = (_peek(counter) for counter in (self._calls, self._misses))
+        calls = _peek(self._calls)
+        misses = _peek(self._misses)
         return MemoizeInfo(self._hits + max(0, calls - misses), misses + self._native_misses)
 
     def __repr__(self) -> str:
@@ -360,7 +381,9 @@ class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
             # One is made for each call of a method, so it copies no attributes.
             if name == "__wrapped__":
                 return MethodType(self.__func__.__wrapped__, self.__self__)
-            if name in _NAMING or (name in _OF_COROUTINES and isinstance(self.__func__, MemoizedCoroutine)):
+            if name in _NAME_ATTRIBUTES or (
+                name in _COROUTINE_ATTRIBUTES and isinstance(self.__func__, MemoizedCoroutine)
+            ):
                 return vars(self).get(name) or getattr(self.__func__, name)
             return super().__getattribute__(name)
 
@@ -432,6 +455,7 @@ def memoizer(
         raise TypeError(f"key must be a function of the same arguments, not {type(key).__name__}; nothing was done")
     if copy is not None and not isinstance(copy, bool):
         raise TypeError(f"copy must be a bool or None, not {type(copy).__name__}; nothing was done")
+
     policy = Policy.of(None if ttl is OMITTED else ttl, **kwargs, tags=() if callable(tags) else tags)
     tags_of = tags if callable(tags) else None
     key_builder_of = functools.partial(KeyBuilder, cache, version=version, key=key, ignore=parse_ignore(ignore))
@@ -455,6 +479,7 @@ def memoized(
     if isinstance(function, (classmethod, staticmethod)):
         kind_of_method = BindingClassMethod if isinstance(function, classmethod) else staticmethod
         return kind_of_method(memoized(cache, function.__func__, key_builder_of, policy, tags_of, namespace, copy))
+
     if not callable(function):
         raise TypeError(
             f"memoize is for functions, not {type(function).__name__}: write @cache.memoize(ttl=60) above a def"
@@ -467,10 +492,12 @@ def memoized(
         raise TypeError(
             f"{function.__qualname__} is a generator, which can be consumed only once: return a list instead"
         )
+
     key_builder = key_builder_of(function)
     kind = MemoizedCoroutine if inspect.iscoroutinefunction(function) else Memoized
     wrapper: Memoized[..., Any] = kind(cache, function, key_builder, policy, namespace, copy)
     wrapper._tags_of = tags_of
+
     if kind is Memoized and tags_of is None and not (namespace or callable(policy.ttl)):
         wrapper._use_recipe(function, Recipe(cache, wrapper._results.policy_of(ROOT, policy.tags), copy))
     if CLASSMETHOD_SKIPS_BINDING:

@@ -8,15 +8,16 @@ from __future__ import annotations
 import pickle  # noqa: F401 - the native module needs it for its first put
 from typing import TYPE_CHECKING, Any, Never
 
-# Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
 from . import _recent
-from ._compute import cas, dependencies, markers
+from ._compute import cas, dependencies, generation_keys
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._compute.usual_miss import Recipe, recipe_of
-from ._core import Cache, _check_room_for_miss
+
+# Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
+from ._core import Cache, _check_room_for_miss, _set_callbacks
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 from ._keys.key_function import check_keys
@@ -73,24 +74,19 @@ def delete(self: Cache[Any], key: str) -> bool:
     return run_sync(GuardedCalls(SyncDriver(self)).delete(key)) if self._guards_sets else self.remove(key)
 
 
-def _note_clear(self: Cache[Any]) -> None:
-    """Keep the caller's sets from losing to its own `clear`."""
-    _recent.forget_all(self)
-
-
-def _recipe(self: Cache[Any], key: str, ttl: Any) -> Recipe | None:
-    """Return how the native `get_or_compute` runs a miss that has only a ttl, or None if `_compute` must."""
-    check_keys(self, "get_or_compute", (key,))
+def _recipe_for(cache: Cache[Any], key: str, ttl: Any) -> Recipe | None:
+    """Return how the native `get_or_compute` runs a miss that has only a ttl, or None if `_resume` must."""
+    check_keys(cache, "get_or_compute", (key,))
     try:
-        return recipe_of(self, ttl) if ttl is None or type(ttl) in (int, float) else None
+        return recipe_of(cache, ttl) if ttl is None or type(ttl) in (int, float) else None
     except ValueError:
         # Only a miss reports that.
         return None
 
 
-def _compute(self: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
-    """Continue a `get_or_compute` that the native method could not answer. That runs it with `_run_computation`."""
-    return resume(SyncDriver(self), key, factory, no_hit, options)
+def _resume(cache: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
+    """Continue a `get_or_compute` that the native method could not answer. That runs it with `run_sync`."""
+    return resume(SyncDriver(cache), key, factory, no_hit, options)
 
 
 def get_or_compute_many(
@@ -289,7 +285,7 @@ def clear_tag(self: Cache[Any], tag: str) -> None:
     >>> cache.clear_tag("shop"), cache.get("price:7")
     (None, (None, -1))
     """
-    run_sync(markers.invalidate(SyncDriver(self), markers.tag_key(tag)))
+    run_sync(generation_keys.invalidate(SyncDriver(self), generation_keys.tag_key(tag)))
 
 
 def add_tags(self: Cache[Any], *tags: str) -> None:
@@ -310,7 +306,7 @@ def add_tags(self: Cache[Any], *tags: str) -> None:
     >>> brand_of.key_for("tea") in cache
     False
     """
-    names = [markers.stored_tag(tag) for tag in tags]
+    names = [generation_keys.stored_tag(tag) for tag in tags]
     if (computation := dependencies.running(self)) is not None:
         computation.tags.update(dict.fromkeys(names))
 
@@ -327,7 +323,7 @@ def clear_tags(self: Cache[Any], tags: Iterable[str]) -> None:
     >>> cache.clear_tags(["tea", "coffee"]), cache.get("price:8")
     (None, (None, -1))
     """
-    run_sync(markers.invalidate_tags(SyncDriver(self), tags))
+    run_sync(generation_keys.invalidate_tags(SyncDriver(self), tags))
 
 
 def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[Any]:
@@ -359,8 +355,6 @@ _METHODS: tuple[Callable[..., Any], ...] = (
     set,
     get_value,
     delete,
-    _recipe,
-    _compute,
     get_or_compute_many,
     memoize,
     mapping,
@@ -372,10 +366,10 @@ _METHODS: tuple[Callable[..., Any], ...] = (
     pop,
     get_and_touch,
     clear_tags,
-    _note_clear,
     _set_attribute,
 )
 for _method in _METHODS:
     setattr(Cache, _method.__name__, _method)
 setattr(Cache, from_url.__name__, staticmethod(from_url))
-setattr(Cache, "_run_computation", staticmethod(run_sync))  # noqa: B010 - the stub does not declare it
+
+_set_callbacks(recipe_for=_recipe_for, resume=_resume, run=run_sync, before_clear=_recent.forget_all)

@@ -2,51 +2,39 @@
 
 A call that can be answered in this process returns without suspending. A request to servers suspends the task until the
 reply arrives (`_aio/loop_driver.py`). A slow operation, such as `sync`, runs in a thread.
+
+This file has the methods for one key. The class inherits the others from `_aio/`.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
-from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, Literal, Never, ParamSpec, Self, TypeVar, overload
+import inspect
+from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, Self, TypeVar, overload
 
 from . import _recent
-from ._compute import cas, markers
-from ._compute.get_or_compute import resolve_many, resume
+from ._aio.admin import _AdminMethods
+from ._aio.base import _AsyncCacheBase, in_thread
+from ._aio.bulk import _BulkMethods
+from ._aio.computed import _ComputeMethods
+from ._compute import cas
 from ._compute.guarded_sets import GuardedCalls
-from ._compute.policy import NEVER_FRESH, Policy
-from ._compute.runner import run_async
-from ._core import Cache, CacheError, SerializationError, _Conversations, _NoHit
+from ._core import Cache, _CacheOps
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
-from ._transactions import view
-from ._transactions.hooks import HOOKS
+from ._transactions import hooks, view
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
+    from collections.abc import Callable, Coroutine
     from types import TracebackType
 
     from typing_extensions import TypeVar as TypeVarWithDefault
 
-    from ._aio.loop_driver import LoopDrivers
-    from ._compute.driver import Driver
     from ._core import (
-        Explanation,
-        Gauges,
-        RestoreReport,
-        SaveReport,
-        Stats,
-        SyncReport,
-        _Factory,
-        _Fill,
         _Int,
-        _Memoize,
-        _Path,
         _Quorum,
         _Seconds,
     )
-    from ._memoize import Memoized, MemoizedCoroutine
     from .namespace import AsyncNamespace
 
     _Value = TypeVarWithDefault("_Value", default=Any)
@@ -54,30 +42,19 @@ else:
     _Value = TypeVar("_Value")
 
 _Default = TypeVar("_Default")
-_Result = TypeVar("_Result")
 _Params = ParamSpec("_Params")
-
-# Iteration fetches keys in batches of this size, and lets other tasks run in between.
-_KEYS_AT_ONCE = 1000
-
-
-async def _in_thread(call: Callable[_Params, _Result], *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
-    """Run a slow call in a thread, so that other tasks can continue."""
-    from asyncio import to_thread
-
-    return await to_thread(call, *args, **kwargs)
 
 
 def _connecting(connect: Callable[_Params, Cache[Any]]) -> Callable[_Params, Coroutine[Any, Any, AsyncCache[Any]]]:
     @functools.wraps(connect)
     async def connecting(*args: _Params.args, **kwargs: _Params.kwargs) -> AsyncCache[Any]:
-        return AsyncCache(await _in_thread(connect, *args, **kwargs))
+        return AsyncCache(await in_thread(connect, *args, **kwargs))
 
     connecting.__doc__ = f"See `Cache.{connect.__name__}`. Returns an AsyncCache."
     return connecting
 
 
-class AsyncCache(Generic[_Value]):
+class AsyncCache(_BulkMethods[_Value], _ComputeMethods[_Value], _AdminMethods[_Value], Generic[_Value]):
     """A cache for asyncio: the methods of `Cache` as coroutines.
 
     AsyncCache(cache) wraps a `Cache`, which can still be used directly.
@@ -105,27 +82,7 @@ class AsyncCache(Generic[_Value]):
     ({'name': 'Ada'}, 1)
     """
 
-    # `__dict__` lets a test patch a method of one instance.
-    __slots__ = ("__dict__", "__weakref__", "_drivers", "cache")
-
-    cache: Cache[_Value]
-    """The wrapped `Cache`."""
-
-    def __init__(self, cache: Cache[_Value]) -> None:
-        """cache: a `Cache`. Raises TypeError for anything else."""
-        if not isinstance(cache, Cache):
-            hint = ". For a URL, use `await AsyncCache.from_url(url)`" if isinstance(cache, str) else ""
-            raise TypeError(f"cache must be a Cache, not {type(cache).__name__}{hint}")
-        self.cache = cache
-        self._drivers: LoopDrivers | None = None
-        # Import here, so that programs without an event loop do not load asyncio. It must not be left to the first call
-        # of a method either: see the note on forks in _methods.py.
-        from ._compute import async_driver  # noqa: F401
-
-        if _Conversations.are_for(cache):
-            from ._aio.loop_driver import drivers_of
-
-            self._drivers = drivers_of(cache)
+    __slots__ = ()
 
     connect = staticmethod(_connecting(Cache.connect))
     local = staticmethod(_connecting(Cache.local))
@@ -146,10 +103,10 @@ class AsyncCache(Generic[_Value]):
     async def get_value(self, key: str, default: _Default) -> _Value | _Default: ...
     async def get_value(self, key: str, default: Any = None) -> Any:
         """See `Cache.get_value`."""
-        found = await self.get(key, default)
+        value, timestamp = await self.get(key, default)
         if self.cache._guards_sets:
-            _recent.note_read(self.cache, (), key, is_found=found[1] >= 0)
-        return found[0]
+            _recent.note_read(self.cache, (), key, is_found=timestamp >= 0)
+        return value
 
     async def delete(self, key: str) -> bool:
         """See `Cache.delete`."""
@@ -174,7 +131,7 @@ class AsyncCache(Generic[_Value]):
         found = self.cache._get_here(key, default, read_quorum, copy)
         if found is not None or self._drivers is None:
             return found
-        return await self._drivers.current().call(self.cache._run_get, key, default, read_quorum)
+        return await self._drivers.current().call(_CacheOps.get, self.cache, key, default, read_quorum)
 
     async def put(
         self,
@@ -188,162 +145,13 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.put`."""
         if self._drivers is None:
             return self.cache.put(key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
-        return await self._request(
-            "put", self.cache._run_put, key, value, timestamp, ttl=ttl, write_quorum=write_quorum
-        )
+        return await self._request(hooks.PUT, _CacheOps.put, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
 
     async def remove(self, key: str, timestamp: _Int | None = None, *, write_quorum: _Quorum | None = None) -> bool:
         """See `Cache.remove`."""
         if self._drivers is None:
             return self.cache.remove(key, timestamp, write_quorum=write_quorum)
-        return await self._request("remove", self.cache._run_remove, key, timestamp, write_quorum=write_quorum)
-
-    @overload
-    async def get_or_compute(
-        self,
-        key: str,
-        factory: _Factory[Awaitable[_Result], Awaitable[_Value]],
-        *,
-        ttl: _Seconds | Callable[[_Result], _Seconds | None] | None,
-        stale: _Seconds | None = None,
-        refresh_ahead: float | None = None,
-        on_error: Literal["raise", "stale"] = "raise",
-        timeout: _Seconds | None = None,
-        jitter: float = 0.0,
-        negative_ttl: _Seconds | None = None,
-        tags: Iterable[str] = (),
-        copy: bool | None = None,
-        verify: float = 0.0,
-        inherit: bool = True,
-    ) -> _Result: ...
-    @overload
-    async def get_or_compute(
-        self,
-        key: str,
-        factory: _Factory[Awaitable[_Result] | _Result, Awaitable[_Value] | _Value],
-        *,
-        ttl: _Seconds | Callable[[_Result], _Seconds | None] | None,
-        stale: _Seconds | None = None,
-        refresh_ahead: float | None = None,
-        on_error: Literal["raise", "stale"] = "raise",
-        timeout: _Seconds | None = None,
-        jitter: float = 0.0,
-        negative_ttl: _Seconds | None = None,
-        tags: Iterable[str] = (),
-        copy: bool | None = None,
-        verify: float = 0.0,
-        inherit: bool = True,
-    ) -> _Result: ...
-    async def get_or_compute(
-        self,
-        key: str,
-        factory: Callable[[], Awaitable[Any] | Any],
-        *,
-        ttl: _Seconds | Callable[[Any], _Seconds | None] | None,
-        stale: _Seconds | None = None,
-        refresh_ahead: float | None = None,
-        on_error: Literal["raise", "stale"] = "raise",
-        timeout: _Seconds | None = None,
-        jitter: float = 0.0,
-        negative_ttl: _Seconds | None = None,
-        tags: Iterable[str] = (),
-        copy: bool | None = None,
-        verify: float = 0.0,
-        inherit: bool = True,
-    ) -> Any:
-        """See `Cache.get_or_compute`.
-
-        factory: a coroutine function, or one that returns at once.
-        """
-        if verify:
-            outcome = self.cache._find_fresh(key, *NEVER_FRESH, copy)
-        else:
-            outcome = self.cache._find_fresh(key, ttl, stale, refresh_ahead, copy)
-        if type(outcome) is not _NoHit:
-            return outcome
-        options: dict[str, Any] = {"ttl": ttl, "stale": stale, "refresh_ahead": refresh_ahead, "on_error": on_error}
-        options |= {"timeout": timeout, "jitter": jitter, "negative_ttl": negative_ttl, "tags": tags, "copy": copy}
-        options |= {"verify": verify, "inherit": inherit}
-        return await run_async(resume(self._driver(), key, factory, outcome, options))
-
-    async def get_or_compute_many(
-        self,
-        keys: Iterable[str],
-        factory: Callable[[list[str]], Awaitable[Mapping[str, _Value]] | Mapping[str, _Value]],
-        *,
-        ttl: _Seconds | Callable[[_Value], _Seconds | None] | None,
-        tags: Iterable[str] | Callable[[str], Iterable[str]] = (),
-        **options: Any,
-    ) -> dict[str, _Value]:
-        """See `Cache.get_or_compute_many`.
-
-        factory: a coroutine function, or one that returns at once.
-        """
-        policy = Policy.of_batch(ttl, tags, **options)
-        values: dict[str, _Value] = await run_async(resolve_many(self._driver(), keys, factory, policy))
-        return values
-
-    @overload
-    def memoize(
-        self, function: Callable[_Params, Coroutine[Any, Any, _Result]], /, **kwargs: Any
-    ) -> MemoizedCoroutine[_Params, _Result]: ...
-    @overload
-    def memoize(self, function: Callable[_Params, _Result], /, **kwargs: Any) -> Memoized[_Params, _Result]: ...
-    @overload
-    def memoize(self, /, **kwargs: Any) -> _Memoize: ...
-    def memoize(self, /, *args: Any, **kwargs: Any) -> Any:
-        """See `Cache.memoize`, which is for coroutine functions, too."""
-        return self.cache.memoize(*args, **kwargs)
-
-    def _driver(self) -> Driver:
-        from ._compute import async_driver
-
-        return async_driver.AsyncDriver(self)
-
-    def _request(self, name: str, method: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> Awaitable[_Result]:
-        """Run the binding of a method on the event loop, through the method's transaction hook if that applies."""
-        assert self._drivers is not None, "the cache is on servers"
-        call = self._drivers.current().call
-        hook = HOOKS[name]
-        if hook.applies(self.cache):
-            return hook.run(self._driver(), functools.partial(call, method), *args, **kwargs)
-        return call(method, *args, **kwargs)
-
-    async def _on_server(self, method: Callable[..., Any], *args: Any) -> Any:
-        return None if self._drivers is None else await self._drivers.current().call(method, *args)
-
-    async def _begin_fills(self, keys: list[str]) -> list[_Fill]:
-        if self._drivers is None:
-            return self.cache._begin_fills(keys)
-        from asyncio import CancelledError, ensure_future, shield
-
-        # The new task starts the request and waits for it in one step. A poll in between would drop the reply.
-        begun = ensure_future(self._drivers.current().call(self.cache._begin_fills, keys))
-        try:
-            fills: list[_Fill] = await shield(begun)
-        except CancelledError:
-            # The request is on its way. Release the leases now, so that other processes do not wait for them.
-            with contextlib.suppress(CacheError):
-                await self._end_fills(await begun)
-            raise
-        return fills
-
-    async def _end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
-        if self._drivers is None:
-            return self.cache._end_fills(fills)
-        return await self._drivers.current().call(self.cache._end_fills, fills)
-
-    def add_tags(self, *tags: str) -> None:
-        """See `Cache.add_tags`. It does not wait, so it is not awaited."""
-        self.cache.add_tags(*tags)
-
-    async def clear_tag(self, tag: str) -> None:
-        """See `Cache.clear_tag`."""
-        await markers.invalidate(self._driver(), markers.tag_key(tag))
-
-    async def clear_tags(self, tags: Iterable[str]) -> None:
-        """See `Cache.clear_tags`."""
-        await markers.invalidate_tags(self._driver(), tags)
+        return await self._request(hooks.REMOVE, _CacheOps.remove, key, timestamp, write_quorum=write_quorum)
 
     if TYPE_CHECKING:
         # Added by namespace.py, which builds on this class.
@@ -363,7 +171,7 @@ class AsyncCache(Generic[_Value]):
         if self._drivers is None:
             return self.cache.compare_and_put(key, value, expected, ttl=ttl, write_quorum=write_quorum)
         return await self._request(
-            "compare_and_put", self.cache._run_compare_and_put, key, value, expected, ttl=ttl, write_quorum=write_quorum
+            hooks.COMPARE_AND_PUT, _CacheOps.compare_and_put, key, value, expected, ttl=ttl, write_quorum=write_quorum
         )
 
     async def compare_and_remove(self, key: str, expected: _Int, *, write_quorum: _Quorum | None = None) -> bool:
@@ -371,7 +179,7 @@ class AsyncCache(Generic[_Value]):
         if self._drivers is None:
             return self.cache.compare_and_remove(key, expected, write_quorum=write_quorum)
         return await self._request(
-            "compare_and_remove", self.cache._run_compare_and_remove, key, expected, write_quorum=write_quorum
+            hooks.COMPARE_AND_REMOVE, _CacheOps.compare_and_remove, key, expected, write_quorum=write_quorum
         )
 
     async def add(
@@ -396,9 +204,7 @@ class AsyncCache(Generic[_Value]):
 
     async def pop(self, key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:
         """See `Cache.pop`."""
-
-        found: tuple[Any, int] = await cas.pop(self._driver(), key, default, write_quorum)
-        return found
+        return await cas.pop(self._driver(), key, default, write_quorum)
 
     async def get_and_touch(self, key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:
         """See `Cache.get_and_touch`."""
@@ -411,120 +217,23 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.touch`."""
         if self._drivers is None or view.is_hidden(self.cache, key):
             return self.cache.touch(key, ttl)
-        return await self._drivers.current().call(self.cache._run_touch, key, ttl)
+        return await self._drivers.current().call(_CacheOps.touch, self.cache, key, ttl)
 
     async def ttl(self, key: str) -> float | None:
         """See `Cache.ttl`."""
         if self._drivers is None or view.is_hidden(self.cache, key):
             return self.cache.ttl(key)
-        return await self._drivers.current().call(self.cache._run_ttl, key)
+        return await self._drivers.current().call(_CacheOps.ttl, self.cache, key)
 
     async def contains(self, key: str) -> bool:
         """Return whether `get` would find the key. Does not affect LRU order."""
         if self._drivers is None or view.is_hidden(self.cache, key):
             return key in self.cache
-        return await self._drivers.current().call(self.cache._run_contains, key)
-
-    @overload
-    async def get_many(
-        self, keys: Iterable[str], *, on_error: Literal["raise", "skip"] = "raise", read_quorum: _Quorum | None = None
-    ) -> dict[str, tuple[_Value, int]]: ...
-    @overload
-    async def get_many(
-        self, keys: Iterable[str], *, on_error: Literal["return"], read_quorum: _Quorum | None = None
-    ) -> dict[str, tuple[_Value | SerializationError, int]]: ...
-    async def get_many(self, keys: Iterable[str], *, on_error: Any = "raise", read_quorum: Any = None) -> Any:
-        """See `Cache.get_many`."""
-        if self._drivers is None:
-            return self.cache.get_many(keys, on_error=on_error, read_quorum=read_quorum)
-        return await self._request(
-            "get_many", self.cache._run_get_many, keys, on_error=on_error, read_quorum=read_quorum
-        )
-
-    async def put_many(
-        self,
-        items: Mapping[str, _Value] | Iterable[tuple[str, _Value] | tuple[str, _Value, _Int]],
-        timestamp: _Int | None = None,
-        *,
-        ttl: _Seconds | None = None,
-        write_quorum: _Quorum | None = None,
-    ) -> list[str]:
-        """See `Cache.put_many`."""
-        if self._drivers is None:
-            return self.cache.put_many(items, timestamp, ttl=ttl, write_quorum=write_quorum)
-        return await self._request(
-            "put_many", self.cache._run_put_many, items, timestamp, ttl=ttl, write_quorum=write_quorum
-        )
-
-    async def remove_many(
-        self, keys: Iterable[str], timestamp: _Int | None = None, *, write_quorum: _Quorum | None = None
-    ) -> int:
-        """See `Cache.remove_many`."""
-        if self._drivers is None:
-            return self.cache.remove_many(keys, timestamp, write_quorum=write_quorum)
-        return await self._request(
-            "remove_many", self.cache._run_remove_many, keys, timestamp, write_quorum=write_quorum
-        )
-
-    async def clear(self, timestamp: _Int | None = None) -> int | None:
-        """See `Cache.clear`."""
-        try:
-            return await _in_thread(self.cache.clear, timestamp)
-        finally:
-            # The thread has recorded it only in its copy of the context.
-            view.note_deleted(self.cache, [""], are_prefixes=True)
-            _recent.forget_all(self.cache)
-
-    async def count(self) -> int:
-        """Return the number of live keys, as `len` of a `Cache` does."""
-        return await _in_thread(len, self.cache)
-
-    async def __aiter__(self) -> AsyncGenerator[str, None]:
-        """Iterate over the live keys, as a `Cache` does."""
-        keys = iter(self.cache)
-        while some := await _in_thread(list, islice(keys, _KEYS_AT_ONCE)):
-            for key in some:
-                yield key
-
-    async def owners(self, key: str) -> list[int]:
-        """See `Cache.owners`."""
-        return await _in_thread(self.cache.owners, key)
-
-    async def fail_node(self, node: _Int, lose_memory: bool = True) -> None:
-        """See `Cache.fail_node`."""
-        await _in_thread(self.cache.fail_node, node, lose_memory)
-
-    async def recover_node(self, node: _Int) -> None:
-        """See `Cache.recover_node`."""
-        await _in_thread(self.cache.recover_node, node)
-
-    async def sync(self) -> SyncReport:
-        """See `Cache.sync`."""
-        return await _in_thread(self.cache.sync)
-
-    async def gauges(self) -> Gauges:
-        """See `Cache.gauges`."""
-        return await _in_thread(self.cache.gauges)
-
-    async def stats(self) -> Stats:
-        """See `Cache.stats`."""
-        return await _in_thread(self.cache.stats)
-
-    async def explain(self, key: str) -> Explanation:
-        """See `Cache.explain`."""
-        return await _in_thread(self.cache.explain, key)
-
-    async def save(self, path: _Path) -> SaveReport:
-        """See `Cache.save`."""
-        return await _in_thread(self.cache.save, path)
-
-    async def restore(self, path: _Path) -> RestoreReport:
-        """See `Cache.restore`."""
-        return await _in_thread(self.cache.restore, path)
+        return await self._drivers.current().call(_CacheOps.contains, self.cache, key)
 
     async def close(self) -> None:
         """See `Cache.close`: it ends the `Cache` itself, for all who use it."""
-        await _in_thread(self.cache.close)
+        await in_thread(self.cache.close)
         if self._drivers is not None:
             self._drivers.detach()
 
@@ -539,3 +248,9 @@ class AsyncCache(Generic[_Value]):
 
     def __repr__(self) -> str:
         return f"<AsyncCache of {self.cache!r}>"
+
+
+# Python's error for a wrong argument quotes this name, and should not show a private class.
+for _base in (_AsyncCacheBase, _BulkMethods, _ComputeMethods, _AdminMethods):
+    for _method in filter(inspect.isfunction, vars(_base).values()):
+        _method.__qualname__ = f"AsyncCache.{_method.__name__}"

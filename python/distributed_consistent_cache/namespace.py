@@ -15,8 +15,8 @@ from . import (
     _methods,  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
     _recent,
 )
-from ._compute import generations, markers
-from ._compute.generations import Guess, Markers, Path, Purpose, find_path
+from ._compute import generation_keys, generations
+from ._compute.generations import Guess, Path, Purpose, SeenGenerations, find_path
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy, require_ttl
@@ -99,8 +99,10 @@ class _NamespaceBase(_Scope):
             raise ValueError("a namespace needs a name")
 
         if isinstance(cache, _NamespaceBase):
-            return super().__new__(cls, cache._driver.cache, (*cache._names, name))
-        return super().__new__(cls, cache.cache if isinstance(cache, AsyncCache) else cache, (name,))
+            return super().__new__(cls, cache._driver.cache, (*cache._names, name), _SyncNamespace._get)
+        return super().__new__(
+            cls, cache.cache if isinstance(cache, AsyncCache) else cache, (name,), _SyncNamespace._get
+        )
 
     def __getnewargs__(self) -> tuple[Any, str]:
         return self.cache, self.name
@@ -124,7 +126,9 @@ class _NamespaceBase(_Scope):
         if method in _TTL_POSITIONS:
             position = _TTL_POSITIONS[method]
             ttl = args[position] if position is not None and position < len(args) else kwargs.get("ttl")
-            await markers.outlast(self._driver, path.markers, None if ttl is None else _seconds("ttl", ttl))
+            await generation_keys.outlast(
+                self._driver, path.generation_keys, None if ttl is None else _seconds("ttl", ttl)
+            )
 
         parameter, add_prefix = _BULK_ARGUMENTS.get(method, ("key", _prefixed))
         if args:
@@ -139,7 +143,7 @@ class _NamespaceBase(_Scope):
         return f"{self.name}:{generation}:"
 
     async def _compute(self, key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
-        path = await find_path(self._driver, self._names, Purpose.FILL, no_hit.markers)
+        path = await find_path(self._driver, self._names, Purpose.FILL, no_hit.generation_keys)
         return await resume(self._driver, _prefixed(path.prefix, key), factory, no_hit, options, path)
 
     async def _get_or_compute_many(self, keys: Iterable[str], factory: Any, options: dict[str, Any]) -> Any:
@@ -191,7 +195,7 @@ class _SyncNamespace(_NamespaceBase):
     def _read_prefix(self) -> str:
         return run_sync(find_path(self._driver, self._names, Purpose.READ)).prefix
 
-    def _get(self, key: str, default: Any, read_quorum: Any, copy: Any, seen: Markers) -> Any:
+    def _get(self, key: str, default: Any, read_quorum: Any, copy: Any, seen: SeenGenerations) -> Any:
         """Continue a `get` whose prefix the native method could not find."""
         guess = Guess.of(self._driver.cache, self._names, key) if read_quorum is None else None
         if guess and (found := guess.result(self._root.get_many(guess.keys(), on_error="return"), default)):
@@ -286,7 +290,7 @@ class _AsyncNamespace(_NamespaceBase):
         if guess and (entry := guess.result(await self._root.get_many(guess.keys(), on_error="return"), default)):
             return entry
 
-        prefix = (await find_path(self._driver, self._names, Purpose.READ, found.markers)).prefix
+        prefix = (await find_path(self._driver, self._names, Purpose.READ, found.generation_keys)).prefix
         return await self._root.get(
             _prefixed(prefix, key), default, **_without_none(read_quorum=read_quorum, copy=copy)
         )

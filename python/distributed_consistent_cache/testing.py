@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any
 
-from ._core import Cache, ManualClock
+from ._core import Cache, ManualClock, _ServerOps
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -52,7 +52,7 @@ def failing(cache: Cache[Any]) -> Iterator[None]:
     (None, -1)
     ('Ada', 1)
     """
-    was_cut_off = cache._cut_off(is_cut_off=True)
+    was_cut_off = _ServerOps.cut_off(cache, is_cut_off=True)
     live = [node.id for node in cache.nodes() if node.state == "live"] if was_cut_off is None else []
     for node in live:
         cache.fail_node(node, lose_memory=False)
@@ -61,6 +61,6 @@ def failing(cache: Cache[Any]) -> Iterator[None]:
         yield
     finally:
         if was_cut_off is False:
-            cache._cut_off(is_cut_off=False)
+            _ServerOps.cut_off(cache, is_cut_off=False)
         for node in live:
             cache.recover_node(node)

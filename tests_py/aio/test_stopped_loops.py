@@ -14,7 +14,7 @@ def test_a_task_of_a_stopped_loop_does_not_block_other_callers(
     is_closed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Without a takeover, a caller that waited for the task would hang.
-    monkeypatch.setattr("distributed_consistent_cache._compute.patience._TAKEOVER_SECONDS", 3600.0)
+    monkeypatch.setattr("distributed_consistent_cache._compute.wait_limits._TAKEOVER_SECONDS", 3600.0)
     cache: Cache[Any] = Cache(nodes=1)
     loop = asyncio.new_event_loop()
     has_started = asyncio.Event()
@@ -42,7 +42,7 @@ def test_a_task_of_a_stopped_loop_does_not_block_other_callers(
 def test_blocking_call_computes_instead_of_waiting_for_a_task_of_its_event_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("distributed_consistent_cache._compute.patience.Patience.sleep", None)
+    monkeypatch.setattr("distributed_consistent_cache._compute.wait_limits.WaitLimits.sleep", None)
     cache: Cache[Any] = Cache(nodes=1)
 
     async def main() -> None:

@@ -115,8 +115,8 @@ def nested_results(cache):
 
 
 def hung_computation_is_taken_over(cache):
-    patience = importlib.import_module("distributed_consistent_cache._compute.patience")
-    before, patience._TAKEOVER_SECONDS, results = patience._TAKEOVER_SECONDS, 0.1, []
+    wait_limits = importlib.import_module("distributed_consistent_cache._compute.wait_limits")
+    before, wait_limits._TAKEOVER_SECONDS, results = wait_limits._TAKEOVER_SECONDS, 0.1, []
 
     def waiter():
         results.append(cache.get_or_compute("hung", lambda: "new", ttl=60))
@@ -127,7 +127,7 @@ def hung_computation_is_taken_over(cache):
         wait_until(lambda: len(results) == 10)
 
     cache.get_or_compute("hung", hang, ttl=60)
-    patience._TAKEOVER_SECONDS = before
+    wait_limits._TAKEOVER_SECONDS = before
     assert results == ["new"] * 10
 
 

@@ -72,7 +72,7 @@ def is_command_line(module):
 
 def test_no_modules_import_each_other():
     graph = import_graph(ROOT, with_types=False)
-    assert f"{PACKAGE}._compute.async_driver" in graph[f"{PACKAGE}.aio"], "imports in functions are included"
+    assert f"{PACKAGE}._compute.async_driver" in graph[f"{PACKAGE}._aio.base"], "imports in functions are included"
     assert find_cycle(graph) is None
 
 

@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from distributed_consistent_cache._core import _FillOps
 from support.helpers import wait_until
 
 pytestmark = pytest.mark.slow
@@ -69,5 +70,5 @@ def test_overlapping_batches_of_several_clients_compute_each_key_once(site, run_
 
 def test_lease_of_a_missing_key_is_granted_to_one_client(site):
     first, second = site.connect(), site.connect()
-    fills = first._begin_fills(["row"]) + second._begin_fills(["row"])
+    fills = _FillOps.begin(first, ["row"]) + _FillOps.begin(second, ["row"])
     assert [fill.is_granted for fill in fills] == [True, False]

@@ -6,7 +6,7 @@ import pytest
 
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache._compute import computation, patience
+from distributed_consistent_cache._compute import computation, wait_limits
 from support import servers
 from support.connecting import open_cache
 
@@ -35,8 +35,8 @@ def limits(monkeypatch):
     """Sets the time limits. One that a test does not name is never reached."""
 
     def set_limits(holder=3600.0, takeover=3600.0):
-        monkeypatch.setattr(patience, "_HOLDER_SECONDS", holder)
-        monkeypatch.setattr(patience, "_TAKEOVER_SECONDS", takeover)
+        monkeypatch.setattr(wait_limits, "_HOLDER_SECONDS", holder)
+        monkeypatch.setattr(wait_limits, "_TAKEOVER_SECONDS", takeover)
 
     monkeypatch.setattr(computation, "_LEADER_CHECK_SECONDS", 0.02)
     set_limits()

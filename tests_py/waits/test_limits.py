@@ -9,9 +9,9 @@ import sqlalchemy as sa
 from freezegun import freeze_time
 
 from distributed_consistent_cache import AsyncCache, Cache
-from distributed_consistent_cache._compute.patience import Patience
 from distributed_consistent_cache._compute.policy import Policy
 from distributed_consistent_cache._compute.sync_driver import SyncDriver, run_sync
+from distributed_consistent_cache._compute.wait_limits import WaitLimits
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 from support.helpers import wait_until, wait_until_async
 
@@ -30,7 +30,7 @@ def nested(function):
 def test_limits_are_3_seconds_for_a_holder_and_doubling_from_30_for_others(monkeypatch):
     driver = SyncDriver(Cache(nodes=1))
     monkeypatch.setattr(time, "monotonic", lambda: 0)
-    holder, other = (Patience(driver, Policy(), is_nested=is_nested) for is_nested in (True, False))
+    holder, other = (WaitLimits(driver, Policy(), is_nested=is_nested) for is_nested in (True, False))
     timeline = {}
     for seconds in (2.9, 3, 29.9, 30, 59.9, 60, 119.9, 120):
         monkeypatch.setattr(time, "monotonic", lambda seconds=seconds: seconds)

@@ -89,7 +89,7 @@ def test_picklable_result_that_is_not_stored_is_copied_for_each_waiter(style, ma
 
     def factory():
         count = next(queued)
-        wait_until(lambda: len(singleflight_of(cache)._queues["key"]) == count)
+        wait_until(lambda: len(singleflight_of(cache).queues["key"]) == count)
         return make()
 
     def request():

@@ -11,6 +11,7 @@ import pytest
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._compute.computation import Computation
 from distributed_consistent_cache._compute.singleflight import singleflight_of
+from distributed_consistent_cache._core import _CacheInfo
 from support.helpers import functions_called
 
 from .callers import start, unexpected, wait_for_waiters
@@ -30,7 +31,7 @@ class WhenPickled:
 @pytest.mark.parametrize("way", ["get_or_compute", "memoize"])
 def test_blocking_miss_runs_few_python_functions(connect, way):
     cache = connect()
-    if cache._is_fleet and way == "memoize":
+    if _CacheInfo.is_fleet(cache) and way == "memoize":
         pytest.skip("in a fleet, Python code extends the function's marker")
     memoized = cache.memoize(ttl=60)(lambda key: key)
     call = memoized if way == "memoize" else lambda key: cache.get_or_compute(key, lambda: key, ttl=60)
@@ -38,12 +39,12 @@ def test_blocking_miss_runs_few_python_functions(connect, way):
     assert min(len(functions_called(lambda key=key: call(str(key)))) for key in range(50)) <= 10
     assert (call("7"), cache.stats().computed) == ("7", 50)
     assert memoized.cache_info() == ((1, 50) if way == "memoize" else (0, 0))
-    assert not singleflight_of(cache)._queues
+    assert not singleflight_of(cache).queues
 
 
 def test_miss_with_options_makes_no_computation(connect, style, monkeypatch):
     cache = connect()
-    if cache._is_fleet:
+    if _CacheInfo.is_fleet(cache):
         pytest.skip("in a fleet, Python code extends the markers")
     monkeypatch.setattr(Computation, "__init__", unexpected)
     users = style.of(cache).namespace("users")
@@ -76,7 +77,7 @@ def test_caller_that_arrives_during_serialization_gets_the_value(connect, style)
     value = WhenPickled(follow)
     assert style.run(style.of(cache).get_or_compute("key", lambda: value, ttl=60)) is value
     assert followers[0]() == "value"
-    assert not singleflight_of(cache)._queues
+    assert not singleflight_of(cache).queues
 
 
 def test_result_depends_on_a_result_that_its_serialization_uses(connect):
@@ -95,7 +96,7 @@ def test_interrupt_during_serialization_stores_nothing_and_frees_the_key(connect
     cache = connect()
     with pytest.raises(KeyboardInterrupt):
         cache.get_or_compute("key", lambda: WhenPickled(interrupt), ttl=60)
-    assert not singleflight_of(cache)._queues
+    assert not singleflight_of(cache).queues
     assert start(connect().get_or_compute, "key", lambda: "next", ttl=60)() == "next"
 
 
@@ -152,4 +153,4 @@ def test_threads_that_race_through_many_keys_compute_each_once():
         sys.setswitchinterval(interval)
     assert results == [[number * number for number in range(1000)]] * 4
     assert sorted(computed) == list(range(1000))
-    assert not singleflight_of(cache)._queues
+    assert not singleflight_of(cache).queues

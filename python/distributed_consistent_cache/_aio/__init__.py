@@ -1,1 +1,5 @@
-"""How `AsyncCache` waits for servers: on the event loop (`loop_driver`), or in threads (`thread_fallback`)."""
+"""The parts of `AsyncCache`.
+
+Its state is in `base`, and its methods are in `bulk`, `computed`, `admin` and `aio.py`. It waits for servers on the
+event loop (`loop_driver`), or in threads (`thread_fallback`).
+"""

@@ -15,7 +15,7 @@ import weakref
 from asyncio import AbstractEventLoop, Future, get_running_loop
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from .._core import Cache, _Answer, _Conversations
+from .._core import Cache, _LoopExecutor, _PendingCall
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,32 +34,33 @@ class LoopDriver:
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         """loop: the running event loop."""
-        self.native = _Conversations()
+        self.executor = _LoopExecutor()
         self.loop = weakref.ref(loop)
         # The futures of the waiting tasks, by request number.
         self._waiting: dict[int, Future[None]] = {}
         self._is_poll_scheduled = self._is_detaching = False
         # When the earliest timer fires, by the loop's clock.
         self._timer_at = math.inf
-        loop.add_reader(self.native.fileno(), self._poll)
+        loop.add_reader(self.executor.fileno(), self._poll)
 
     async def call(self, method: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> _Result:
         """Call a native method of the cache that takes an executor, and wait for its result."""
-        answer: Any = method(*args, **kwargs, executor=self.native)
+        pending: Any = method(*args, **kwargs, executor=self.executor)
         while True:
-            if (number := answer.number) is not None:
+            if (number := pending.number) is not None:
                 try:
                     await self._reply(number)
                 except BaseException:
                     self._waiting.pop(number, None)
-                    self.native.leave(number)
-                    answer.discard()
+                    self.executor.cancel(number)
+                    pending.discard()
                     raise
-            result: _Result | _Answer[Any] = answer.take()
-            if not isinstance(result, _Answer):
+
+            result: _Result | _PendingCall[Any] = pending.take()
+            if not isinstance(result, _PendingCall):
                 return result
             # A bulk call has finished one batch; wait for the next.
-            answer = result
+            pending = result
 
     def _reply(self, number: int) -> Future[None]:
         loop = self.loop()
@@ -69,26 +70,30 @@ class LoopDriver:
             loop.call_soon(self._poll)
             # Only now: if that call raised RecursionError, no later request would schedule a poll.
             self._is_poll_scheduled = True
+
         self._waiting[number] = future = loop.create_future()
         return future
 
     def _poll(self) -> None:
         self._is_poll_scheduled = False
-        answered, due = self.native.turn()
-        for number in answered:
+        turn = self.executor.turn()
+        for number in turn.finished:
             future = self._waiting.pop(number, None)
             if future is not None and not future.done():
                 future.set_result(None)
+
         loop = get_running_loop()
+        timeout = turn.timeout
         # A short pause must not wait for the timer of a request's timeout.
-        if due is not None and (at := loop.time() + due) < self._timer_at - _TIMER_SLACK_SECONDS:
-            loop.call_later(due, self._poll_on_timer, at)
-            self._timer_at = at
+        if timeout is not None and (deadline := loop.time() + timeout) < self._timer_at - _TIMER_SLACK_SECONDS:
+            loop.call_later(timeout, self._poll_on_timer, deadline)
+            self._timer_at = deadline
+
         if self._is_detaching:
             self.detach()
 
-    def _poll_on_timer(self, at: float) -> None:
-        if at == self._timer_at:
+    def _poll_on_timer(self, deadline: float) -> None:
+        if deadline == self._timer_at:
             self._timer_at = math.inf
         self._poll()
 
@@ -97,7 +102,7 @@ class LoopDriver:
         self._is_detaching = True
         loop = self.loop()
         if not self._waiting and loop is not None:
-            loop.remove_reader(self.native.fileno())
+            loop.remove_reader(self.executor.fileno())
 
 
 class LoopDrivers:
@@ -111,7 +116,7 @@ class LoopDrivers:
         """Return the driver of the running loop, creating it on first use."""
         loop = get_running_loop()
         driver = self._by_loop.get(id(loop))
-        if driver is None or driver.loop() is not loop or not driver.native.are_here:
+        if driver is None or driver.loop() is not loop or not driver.executor.is_in_this_process:
             driver = self._by_loop[id(loop)] = LoopDriver(loop)
         return driver
 
@@ -119,7 +124,7 @@ class LoopDrivers:
         """Unregister from all loops."""
         for driver in list(self._by_loop.values()):
             loop = driver.loop()
-            if loop is not None and driver.native.are_here:
+            if loop is not None and driver.executor.is_in_this_process:
                 # The loop may be closed.
                 with contextlib.suppress(RuntimeError):
                     loop.call_soon_threadsafe(driver.detach)
@@ -132,6 +137,7 @@ def drivers_of(cache: Cache[Any]) -> LoopDrivers:
     """Return the drivers of a cache, creating the collection on first use."""
     if sys.platform == "win32":
         return cast("LoopDrivers", ThreadFallback())
+
     drivers = _BY_CACHE.get(cache)
     if drivers is None:
         drivers = _BY_CACHE.setdefault(cache, LoopDrivers())

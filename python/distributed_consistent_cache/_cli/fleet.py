@@ -216,8 +216,7 @@ def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     found = _with_progress(arguments, lambda progress: _core.check_servers(cache, progress=progress))
     counts = {kind: found[kind] for kind in ("agree", "missing", "older", "unknown")}
     keys = sum(counts.values())
-    samples = [{"key": key, "is": kind, "on": servers} for key, kind, servers in found["named"]]
-    result = {"well": keys == counts["agree"], "keys": keys, **counts, "named": samples}
+    result = {"well": keys == counts["agree"], "keys": keys, **counts, "named": found["named"]}
 
     if cache.replicas > 1 or not result["well"]:
         return result, check_text

@@ -19,7 +19,7 @@ from .singleflight import Waiter
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from .._core import Cache
+    from .._core import Cache, _Fill
 
 _Result = TypeVar("_Result")
 
@@ -30,12 +30,13 @@ _DATABASE_THREAD_SECONDS: Final = 0.5
 
 
 class AsyncOperations(Protocol):
-    """The part of `AsyncCache` that the driver calls directly. `aio.py` imports this module."""
+    """The part of `AsyncCache` that the driver calls directly. `_aio/base.py` imports this module."""
 
     cache: Cache[Any]
 
-    async def contains(self, key: str) -> bool: ...
-    async def _on_server(self, method: Callable[..., Any], *args: Any) -> Any: ...
+    async def _on_server(self, operation: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> _Result | None: ...
+    async def _begin_fills(self, keys: list[str]) -> list[_Fill]: ...
+    async def _end_fills(self, fills: list[_Fill]) -> list[bool | Exception]: ...
 
 
 class _TaskWaiter(Waiter):
@@ -54,6 +55,7 @@ class _TaskWaiter(Waiter):
         if asyncio._get_running_loop() is self._loop:
             self._end_sleep()
             return True
+
         try:
             self._loop.call_soon_threadsafe(self._end_sleep)
         except RuntimeError:
@@ -91,16 +93,24 @@ class AsyncDriver(Driver):
 
     def __init__(self, async_cache: AsyncOperations) -> None:
         self.async_cache = async_cache
+        self.target = async_cache
         self.cache = async_cache.cache
 
-    def forward(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
-        return getattr(self.async_cache, method)(*args, **kwargs)
+    def forward(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return method(*args, **kwargs)
 
     async def contains(self, key: str) -> bool:
-        return await self.async_cache.contains(key)
+        is_present: bool = await self.target.contains(key)
+        return is_present
 
-    async def on_server(self, method: Callable[..., Any], *args: Any) -> Any:
-        return await self.async_cache._on_server(method, *args)
+    def begin_fills(self, keys: list[str]) -> Coroutine[Any, Any, list[_Fill]]:
+        return self.async_cache._begin_fills(keys)
+
+    def end_fills(self, fills: list[_Fill]) -> Coroutine[Any, Any, list[bool | Exception]]:
+        return self.async_cache._end_fills(fills)
+
+    async def on_server(self, operation: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> _Result | None:
+        return await self.async_cache._on_server(operation, *args, **kwargs)
 
     async def in_thread(self, call: Callable[[], int]) -> int:
         return await asyncio.to_thread(call)
@@ -119,6 +129,7 @@ class AsyncDriver(Driver):
     async def is_in_django_transaction(self) -> bool:
         if not django_db.is_used():
             return False
+
         # In a task of its own: `sync_to_async` does not end on cancellation while its call runs.
         answer = asyncio.create_task(django_db.in_database_thread(django_db.is_in_transaction))
         try:

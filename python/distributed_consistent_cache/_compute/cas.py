@@ -37,6 +37,7 @@ async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awa
     """Repeat `attempt` until it returns a result. It returns None if the key changed after it was read."""
     if (result := await attempt()) is not None:
         return result
+
     singleflight = singleflight_of(driver.cache)
     queue_key = f"dcc:turn:{key}"
     waiter = driver.new_waiter()
@@ -46,6 +47,7 @@ async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awa
             leader = singleflight.leader(waiter)
             if not await driver.sleep(waiter, _TURN_SECONDS) and singleflight.leader(waiter) is leader:
                 break
+
         for _ in range(TRIES_MAX):
             if (result := await attempt()) is not None:
                 return result
@@ -70,9 +72,10 @@ async def add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bo
 
 
 async def _add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
-    met = await single_trip.add(driver, key, value, ttl, decodes=False) if _is_any_quorum(quorum) else None
-    if met is not None and met[2] != _MISS:
-        return met[0]
+    result = await single_trip.add(driver, key, value, ttl, decodes=False) if _is_any_quorum(quorum) else None
+    if result is not None and result.timestamp != _MISS:
+        return result.is_applied
+
     if await driver.compare_and_put(key, value, -1, ttl, quorum):
         return True
     # `contains` removes a value whose tag was cleared, but no later write. So try once more.
@@ -95,9 +98,9 @@ async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -
 async def incr(driver: Driver, key: str, by: Any, ttl: Any, quorum: Any) -> int:
     """See `Cache.incr`."""
     by = index(by)
-    total = await single_trip.incr(driver, key, by, ttl, quorum, creates=True)
-    if total is not None and total[0] is not None:
-        return total[0]
+    result = await single_trip.incr(driver, key, by, ttl, quorum, creates=True)
+    if result is not None and result.total is not None:
+        return result.total
 
     async def attempt() -> int | None:
         number, timestamp = await driver.get(key)
@@ -112,9 +115,9 @@ async def incr(driver: Driver, key: str, by: Any, ttl: Any, quorum: Any) -> int:
                 # The entry has expired since the get, or its replica does not respond. The retry finds out which.
                 return None
             storage_ttl = float("inf") if remaining is None else max(remaining, 0.001)
-        return (
-            int(number + by) if await driver.compare_and_put(key, number + by, timestamp, storage_ttl, quorum) else None
-        )
+
+        total: int = number + by
+        return total if await driver.compare_and_put(key, total, timestamp, storage_ttl, quorum) else None
 
     return await _retry_on_conflict(driver, key, attempt)
 
@@ -123,14 +126,15 @@ async def pop(driver: Driver, key: str, default: Any, quorum: Any) -> tuple[Any,
     """See `Cache.pop`."""
 
     async def attempt() -> tuple[Any, int] | None:
-        found = await driver.get(key)
+        value, timestamp = await driver.get(key)
         # Remove even after a miss, so that a computation that started earlier cannot store its value.
-        if await driver.compare_and_remove(key, found[1], quorum) and found[1] >= 0:
-            return found
-        return (default, -1) if found[1] < 0 and not await driver.contains(key) else None
+        if await driver.compare_and_remove(key, timestamp, quorum) and timestamp >= 0:
+            return value, timestamp
+        return (default, -1) if timestamp < 0 and not await driver.contains(key) else None
 
     if not is_tracking(driver.cache):
         return await _retry_on_conflict(driver, key, attempt)
+
     own = view.own_entry(driver.cache, key, default) if view.is_hidden(driver.cache, key) else None
     found, _ = await writes.remove(driver, [key], None, lambda: _retry_on_conflict(driver, key, attempt))
     return own or found

@@ -32,35 +32,38 @@ def has_same_data(cached: Any, fresh: Any) -> bool:
         return True
 
 
-def _is_same(one: Any, other: Any, seen: _Seen) -> bool:
+def _is_same(left: Any, right: Any, seen: _Seen) -> bool:
     """Compare what pickle would store, without regard to object identity or to the order of dicts and sets."""
-    if one is other or (id(one), id(other)) in seen:
+    if left is right or (id(left), id(right)) in seen:
         return True
-    if isinstance(one, _ATOMS) or isinstance(other, _ATOMS):
-        is_nan = all(isinstance(value, float) and math.isnan(value) for value in (one, other))
-        return isinstance(one, _ATOMS) and isinstance(other, _ATOMS) and (is_nan or bool(one == other))
-    seen[id(one), id(other)] = one, other
-    if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
-        return len(one) == len(other) and all(_is_same(*pair, seen) for pair in zip(one, other, strict=True))
-    if isinstance(one, (set, frozenset)) and isinstance(other, (set, frozenset)):
-        return _has_same_items(dict.fromkeys(one), dict.fromkeys(other), seen)
-    if isinstance(one, dict) and isinstance(other, dict):
-        return _has_same_items(one, other, seen)
-    if type(one) is not type(other) or isinstance(one, type):
+    if isinstance(left, _ATOMS) or isinstance(right, _ATOMS):
+        is_nan = all(isinstance(value, float) and math.isnan(value) for value in (left, right))
+        return isinstance(left, _ATOMS) and isinstance(right, _ATOMS) and (is_nan or bool(left == right))
+
+    seen[id(left), id(right)] = left, right
+    if isinstance(left, (list, tuple)) and isinstance(right, (list, tuple)):
+        return len(left) == len(right) and all(_is_same(*pair, seen) for pair in zip(left, right, strict=True))
+    if isinstance(left, (set, frozenset)) and isinstance(right, (set, frozenset)):
+        return _has_same_items(dict.fromkeys(left), dict.fromkeys(right), seen)
+    if isinstance(left, dict) and isinstance(right, dict):
+        return _has_same_items(left, right, seen)
+
+    if type(left) is not type(right) or isinstance(left, type):
         return False
-    if (loaded := _loaded_attributes(one)) is not None and (also_loaded := _loaded_attributes(other)) is not None:
+    if (loaded := _loaded_attributes(left)) is not None and (also_loaded := _loaded_attributes(right)) is not None:
         # Which columns and relations are loaded depends on what the session or the caller has used so far.
         return all(_is_same(loaded[name], also_loaded[name], seen) for name in loaded.keys() & also_loaded.keys())
-    return _is_same(_state(one), _state(other), seen)
+    return _is_same(_state(left), _state(right), seen)
 
 
-def _has_same_items(one: dict[Any, Any], other: dict[Any, Any], seen: _Seen) -> bool:
-    if len(one) != len(other):
+def _has_same_items(left: dict[Any, Any], right: dict[Any, Any], seen: _Seen) -> bool:
+    if len(left) != len(right):
         return False
+
     # Keys that equal only themselves, such as SQLAlchemy objects, are matched by their data afterwards.
-    others = {item[0]: item for item in other.items()}
+    others = {item[0]: item for item in right.items()}
     unmatched = []
-    for item in one.items():
+    for item in left.items():
         if (match := others.pop(item[0], None)) is None:
             unmatched.append(item)
         elif not _is_same(item, match, seen):
@@ -68,9 +71,9 @@ def _has_same_items(one: dict[Any, Any], other: dict[Any, Any], seen: _Seen) -> 
     return all(_has_match(item, others.values(), seen) for item in unmatched)
 
 
-def _has_match(one: Any, candidates: Collection[Any], seen: _Seen) -> bool:
+def _has_match(left: Any, candidates: Collection[Any], seen: _Seen) -> bool:
     # The pairs of a comparison that fails must not count as met.
-    return any(_is_same(one, other, ChainMap({}, seen)) for other in candidates)
+    return any(_is_same(left, right, ChainMap({}, seen)) for right in candidates)
 
 
 def _is_instance(value: Any, module: str, name: str) -> bool:

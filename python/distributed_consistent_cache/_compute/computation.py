@@ -4,7 +4,7 @@ One call gets values for the keys that it has missed, and computes only those th
 
   per process        the first waiter of a key leads; the others take its outcome (singleflight.py)
   across processes   a leader needs the key's lease; without it, it polls for the value
-  after a long wait  a caller computes without the lease (patience.py); its fill is guarded like any other
+  after a long wait  a caller computes without the lease (wait_limits.py); its fill is guarded like any other
 
 Invariant: a computed value is returned even if the cache cannot store it. A call never waits while it could compute.
 """
@@ -15,25 +15,25 @@ import contextlib
 import logging
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._core import Cache, CacheError, QuorumError, SerializationError
+from .._core import Cache, CacheError, QuorumError, SerializationError, _Counter, _FillOps, _StatsOps
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import has_written, repeat_at_end, suspended
-from . import markers
+from . import generation_keys
 from .dependencies import inheriting, invalidate_dependents
 from .fills import Fills, log_unstorable
 from .nesting import Frame
-from .patience import Patience
 from .runner import Raised
 from .sharing import UNSHAREABLE, share, take
 from .singleflight import Outcome, Waiter, next_sequence, singleflight_of
+from .wait_limits import WaitLimits
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
+    from collections.abc import Awaitable, Callable, Container, Mapping
 
-    from .._core import _Fill, _Lead
+    from .._core import _Fill, _MissLeader
     from .dependencies import Stamps
     from .driver import Driver
     from .policy import Policy
@@ -55,15 +55,21 @@ _BEFORE_ALL: Final = -1
 ABSENT: Final = object()
 
 
-class Wanted:
+class Fallback(NamedTuple):
+    """An older value that may be served in place of a new one."""
+
+    value: Any
+
+
+class PendingKey:
     """A key that a call needs computed."""
 
     __slots__ = ("fallback", "fill", "has_polled", "has_waited", "is_alone", "is_leader", "is_refresh", "key", "waiter")
 
     waiter: Waiter
 
-    def __init__(self, key: str, fallback: tuple[Any] | None = None, *, is_refresh: bool = False) -> None:
-        """fallback: an older value that may be served instead, in a 1-tuple. is_refresh: that value is still fresh."""
+    def __init__(self, key: str, fallback: Fallback | None = None, *, is_refresh: bool = False) -> None:
+        """is_refresh: the fallback is still fresh."""
         self.key = key
         self.fallback = fallback
         self.is_refresh = is_refresh
@@ -75,12 +81,12 @@ class Wanted:
 
 
 def _failing_key(key: str) -> str:
-    return f"dcc:failing:{markers.digest(key)}"
+    return f"dcc:failing:{generation_keys.digest(key)}"
 
 
 def _takeover_key(key: str, number: int) -> str:
     """Return the key whose lease lets one process make a takeover. It never gets a value."""
-    return f"dcc:takeover:{number}:{markers.digest(key)}"
+    return f"dcc:takeover:{number}:{generation_keys.digest(key)}"
 
 
 class Computation:
@@ -105,16 +111,15 @@ class Computation:
         self._results: dict[str, Any] = {}
         self._raised: Raised | None = None
 
-    def _count(self, key: str, what: str) -> None:
+    def _count(self, key: str, counter: _Counter) -> None:
         # The cache may have been closed in the meantime.
         with contextlib.suppress(CacheError):
-            self._driver.cache._count(key, what)
-            self._driver.cache._tally(key, what, 1)
+            _StatsOps.count(self._driver.cache, key, counter)
 
-    def _tally(self, keys: Iterable[str], what: str, amount: int) -> None:
-        with contextlib.suppress(CacheError):
-            for key in keys:
-                self._driver.cache._tally(key, what, amount)
+    def _take_raised(self) -> Raised | None:
+        raised = self._raised
+        self._raised = None
+        return raised
 
     async def _get(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
         """Return the hits among these keys. An unreadable entry is a miss: it is recomputed and overwritten."""
@@ -126,8 +131,11 @@ class Computation:
                 hits = {keys[0]: found} if found[1] >= 0 else {}
         except (SerializationError, QuorumError):
             return {}
+
         # The call has been counted already, by its first read.
-        self._tally(hits, "repeats", 1)
+        with contextlib.suppress(CacheError):
+            for key in hits:
+                _StatsOps.add_repeated_hits(self._driver.cache, key, 1)
         await self._pass_on_hits(hits)
         return hits
 
@@ -142,182 +150,194 @@ class Computation:
         if self._outer is not None:
             self._outer.add(None if stamps is None else stamps.items())
 
-    async def run(self, wanted: list[Wanted]) -> dict[str, Any] | Raised:
+    async def run(self, wanted: list[PendingKey]) -> dict[str, Any] | Raised:
         """Return a value or `ABSENT` for each key, or the factory's exception."""
         if wanted and has_written(self._driver.cache):
-            return await self._compute_privately([one.key for one in wanted])
+            return await self._compute_privately([item.key for item in wanted])
+
         frame = self._frame
         pause = _POLL_SECONDS
         has_slept = False
-        patience = Patience(self._driver, self._policy, is_nested=frame.parent is not None)
+        limits = WaitLimits(self._driver, self._policy, is_nested=frame.parent is not None)
+
         if wanted and self._outer is not None:
-            keys = [one.key for one in wanted]
+            keys = [item.key for item in wanted]
             await self._outer.add_misses(self._driver, keys, self._policy.path, self._policy.function)
-        for one in wanted:
-            one.waiter = self._driver.new_waiter()
-            one.waiter.frame = frame
-            one.is_alone = not one.is_refresh and frame.reenters(one.key)
+        for item in wanted:
+            item.waiter = self._driver.new_waiter()
+            item.waiter.frame = frame
+            item.is_alone = not item.is_refresh and frame.reenters(item.key)
+
         try:
-            pending = [one for one in wanted if not self._is_served_during_backoff(one)]
+            pending = [item for item in wanted if not self._is_served_during_backoff(item)]
             while pending:
-                for one in pending:
-                    one.is_leader = self._singleflight.join(one.key, one.waiter)
-                if has_slept and (number := patience.takeover()):
+                for item in pending:
+                    item.is_leader = self._singleflight.join(item.key, item.waiter)
+                if has_slept and (number := limits.takeover()):
                     await self._take_over(pending, number)
                 else:
-                    await self._advance(pending, has_slept=has_slept, is_impatient=pause == _POLL_SECONDS_MAX)
+                    await self._advance(pending, has_slept=has_slept, has_waited_long=pause == _POLL_SECONDS_MAX)
                 if self._raised is not None or len(self._results) == len(wanted):
                     break
-                pending = [one for one in pending if self._must_wait(one, patience)]
-                has_slept = await self._wait(pending, patience, pause)
-                if has_slept and any(one.is_leader for one in pending):
+
+                pending = [item for item in pending if self._must_wait(item, limits)]
+                has_slept = await self._wait(pending, limits, pause)
+                if has_slept and any(item.is_leader for item in pending):
                     pause = min(2 * pause, _POLL_SECONDS_MAX)
                 pending = await self._take_outcomes(pending)
-            raised, self._raised = self._raised, None
-            return self._results if raised is None else raised
-        finally:
-            for one in wanted:
-                self._singleflight.leave(one.key, one.waiter)
 
-    async def _wait(self, pending: list[Wanted], patience: Patience, pause: float) -> bool:
+            return self._take_raised() or self._results
+        finally:
+            for item in wanted:
+                self._singleflight.leave(item.key, item.waiter)
+
+    async def _wait(self, pending: list[PendingKey], limits: WaitLimits, pause: float) -> bool:
         """Sleep until it is time to try again, or mark the keys to compute alone.
 
         Returns whether it has slept for the full time, without being woken.
         """
-        must_stop = await patience.must_compute_alone()
-        for one in pending:
-            one.is_alone = must_stop or (not one.is_leader and self._singleflight.would_deadlock(one.waiter))
-        if not pending or any(one.is_alone or one.waiter.outcome is not None for one in pending):
+        must_stop = await limits.must_compute_alone()
+        for item in pending:
+            item.is_alone = must_stop or (not item.is_leader and self._singleflight.would_deadlock(item.waiter))
+        if not pending or any(item.is_alone or item.waiter.outcome is not None for item in pending):
             return False
-        if any(one.is_leader for one in pending):
-            await patience.pause(pause)
+
+        if any(item.is_leader for item in pending):
+            await limits.pause(pause)
             return True
-        if await patience.sleep(pending[0].waiter, _LEADER_CHECK_SECONDS):
+        if await limits.sleep(pending[0].waiter, _LEADER_CHECK_SECONDS):
             return False
-        for one in pending:
-            self._singleflight.skip_stalled_leaders(one.waiter)
+        for item in pending:
+            self._singleflight.skip_stalled_leaders(item.waiter)
         return True
 
     async def _compute_privately(self, keys: list[str]) -> dict[str, Any] | Raised:
         """Compute for a transaction with uncommitted writes, which neither shares nor takes results."""
         for key in keys:
-            self._count(key, "computed")
+            self._count(key, _Counter.COMPUTED)
         try:
             values = await self._compute(keys)
         except Exception as error:  # noqa: BLE001 - raised again
             return Raised(error)
         return {key: values.get(key, ABSENT) for key in keys}
 
-    async def _take_outcomes(self, pending: list[Wanted]) -> list[Wanted]:
+    async def _take_outcomes(self, pending: list[PendingKey]) -> list[PendingKey]:
         """Take what the leaders have passed on, and return the keys that still need a value."""
-        outcomes = [(one, outcome) for one in pending if (outcome := one.waiter.outcome) is not None]
-        found = await self._get([one.key for one, outcome in outcomes if outcome.is_stored])
-        for one, outcome in outcomes:
-            one.waiter.outcome = None
-            if one.key in found:
-                self._results[one.key] = found[one.key][0]
+        outcomes = [(item, outcome) for item in pending if (outcome := item.waiter.outcome) is not None]
+        found = await self._get([item.key for item, outcome in outcomes if outcome.is_stored])
+
+        for item, outcome in outcomes:
+            item.waiter.outcome = None
+            if item.key in found:
+                self._results[item.key] = found[item.key][0]
             elif type(outcome.value) is Raised:
-                if not self._policy.stale_on_error or not self._fall_back(one):
+                if not self._policy.stale_on_error or not self._fall_back(item):
                     self._raised = outcome.value
                     self._pass_on(outcome.stamps)
                     return []
-            elif one.waiter.arrived >= outcome.started:
-                one.is_alone |= outcome.value is UNSHAREABLE
+            elif item.waiter.arrived >= outcome.started:
+                item.is_alone |= outcome.value is UNSHAREABLE
             elif (value := take(outcome.value)) is UNSHAREABLE:
-                one.is_alone = True
+                item.is_alone = True
             elif self._may_be_absent or value is not ABSENT:
-                self._results[one.key] = value
+                self._results[item.key] = value
                 self._pass_on(outcome.stamps)
-        return [one for one in pending if one.key not in self._results and not self._is_served_during_backoff(one)]
+        return [item for item in pending if item.key not in self._results and not self._is_served_during_backoff(item)]
 
-    def _is_served_during_backoff(self, one: Wanted) -> bool:
+    def _is_served_during_backoff(self, item: PendingKey) -> bool:
         """Serve the older value if the key's factory has just failed."""
-        return one.fallback is not None and self._singleflight.is_backing_off(one.key) and self._fall_back(one)
+        return item.fallback is not None and self._singleflight.is_backing_off(item.key) and self._fall_back(item)
 
-    def _fall_back(self, one: Wanted) -> bool:
+    def _fall_back(self, item: PendingKey) -> bool:
         """Serve the older value, if there is one."""
-        if one.fallback is not None:
-            self._results[one.key] = one.fallback[0]
-            if not one.is_refresh:
-                self._count(one.key, "stale_answers")
-        return one.fallback is not None
+        if item.fallback is not None:
+            self._results[item.key] = item.fallback.value
+            if not item.is_refresh:
+                self._count(item.key, _Counter.STALE_ANSWERS)
+        return item.fallback is not None
 
-    def _must_wait(self, one: Wanted, patience: Patience) -> bool:
+    def _must_wait(self, item: PendingKey, limits: WaitLimits) -> bool:
         """Return whether to wait for the caller that computes this key, or else leave. Raises TimeoutError."""
-        is_late = patience.has_timed_out() and one.waiter.outcome is None
-        may_fall_back = one.is_refresh or self._policy.timeout is None or is_late
-        if one.key in self._results or (may_fall_back and self._fall_back(one)):
-            self._singleflight.leave(one.key, one.waiter)
+        is_late = limits.has_timed_out() and item.waiter.outcome is None
+        may_fall_back = item.is_refresh or self._policy.timeout is None or is_late
+        if item.key in self._results or (may_fall_back and self._fall_back(item)):
+            self._singleflight.leave(item.key, item.waiter)
             return False
-        if not one.has_waited:
-            one.has_waited = True
-            self._count(one.key, "compute_waits")
+        if not item.has_waited:
+            item.has_waited = True
+            self._count(item.key, _Counter.COMPUTE_WAITS)
+
         if is_late:
             raise TimeoutError(
                 f"timed out after {self._policy.timeout:g} seconds waiting for another caller to compute "
-                f"{quoted(one.key)}; that computation continues"
+                f"{quoted(item.key)}; that computation continues"
             )
         return True
 
-    def _complete(self, one: Wanted, value: Any, started: int, stamps: Stamps | None, *, is_stored: bool) -> None:
-        self._results[one.key] = value
+    def _complete(self, item: PendingKey, value: Any, started: int, stamps: Stamps | None, *, is_stored: bool) -> None:
+        self._results[item.key] = value
         # A follower reads a stored value from the cache. If it is gone by then, only an earlier arrival may use ours.
-        if self._singleflight.has_followers(one.waiter, started if is_stored else math.inf):
+        if self._singleflight.has_followers(item.waiter, started if is_stored else math.inf):
             outcome = Outcome(share(value), started, is_stored, stamps)
         else:
             outcome = Outcome(None, _BEFORE_ALL, is_stored)
-        self._singleflight.complete(one.key, one.waiter, outcome)
+        self._singleflight.complete(item.key, item.waiter, outcome)
 
-    async def _take_over(self, pending: list[Wanted], number: int) -> None:
+    async def _take_over(self, pending: list[PendingKey], number: int) -> None:
         """Like `_advance`, and also compute the keys for which no other caller makes the takeover with this number."""
         claimed = {
-            _takeover_key(one.key, number): one.key
-            for one in pending
-            if self._singleflight.claim_takeover(one.waiter, number)
+            _takeover_key(item.key, number): item.key
+            for item in pending
+            if self._singleflight.claim_takeover(item.waiter, number)
         }
         async with Fills(self._driver, self._policy) as leases:
             await leases.begin(list(claimed))
             granted = {lease: key for lease, key in claimed.items() if leases.is_granted(lease)}
             await leases.end(keep=granted)
-            await self._advance(pending, has_slept=True, is_impatient=True, taken_over=set(granted.values()))
+            await self._advance(pending, has_slept=True, has_waited_long=True, taken_over=set(granted.values()))
 
     async def _advance(
-        self, pending: list[Wanted], *, has_slept: bool, is_impatient: bool, taken_over: Container[str] = ()
+        self, pending: list[PendingKey], *, has_slept: bool, has_waited_long: bool, taken_over: Container[str] = ()
     ) -> None:
         """Take the values that the keys have by now, and compute those that this call may compute."""
         active = [
-            one
-            for one in pending
-            if one.is_leader
-            or one.is_alone
-            or one.key in taken_over
-            or (has_slept and self._singleflight.claim_check(one.waiter, _LEADER_CHECK_SECONDS))
+            item
+            for item in pending
+            if item.is_leader
+            or item.is_alone
+            or item.key in taken_over
+            or (has_slept and self._singleflight.claim_check(item.waiter, _LEADER_CHECK_SECONDS))
         ]
-        fill, pending[0].fill = pending[0].fill, None
+        fill = pending[0].fill
+        pending[0].fill = None
         if not active:
             if fill is not None:
                 # The leader needs the lease.
                 await self._driver.end_fills([fill])
             return
+
         async with Fills(self._driver, self._policy) as fills:
             if fill is None:
-                await fills.begin([one.key for one in active])
+                await fills.begin([item.key for item in active])
             else:
                 fills.adopt(active[0].key, fill)
-            present = [one for one in active if fills.has_value(one.key)]
+
+            present = [item for item in active if fills.has_value(item.key)]
             if present and await self._take_stored(present, fills):
                 # Reading an invalid value has removed it, which cancels a fill.
                 await fills.end()
-                await fills.begin([one.key for one in active if one.key not in self._results])
+                await fills.begin([item.key for item in active if item.key not in self._results])
+
             computing = [
-                one
-                for one in active
-                if one.key not in self._results
-                and (one.is_alone or one.key in taken_over or await self._may_lead(one, fills, is_impatient))
+                item
+                for item in active
+                if item.key not in self._results
+                and (item.is_alone or item.key in taken_over or await self._may_lead(item, fills, has_waited_long))
             ]
             if len(computing) < len(active):
-                await fills.end(keep={one.key for one in computing})
-            if overdue := [one.key for one in computing if one.key in taken_over]:
+                await fills.end(keep={item.key for item in computing})
+
+            if overdue := [item.key for item in computing if item.key in taken_over]:
                 _LOG.warning(
                     "the computation of %s is slow or hangs, so a waiting caller runs the function too. "
                     "If it is only slow, give memoize or get_or_compute a timeout above its duration",
@@ -326,28 +346,28 @@ class Computation:
             if computing:
                 await self._compute_and_store(computing, fills)
 
-    async def _may_lead(self, one: Wanted, fills: Fills, is_impatient: bool) -> bool:
+    async def _may_lead(self, item: PendingKey, fills: Fills, has_waited_long: bool) -> bool:
         """Return whether this call leads the key in its process, and need not wait for another process."""
-        if not one.is_leader:
+        if not item.is_leader:
             return False
-        if fills.is_granted(one.key) or (is_impatient and await self._driver.contains(_failing_key(one.key))):
+        if fills.is_granted(item.key) or (has_waited_long and await self._driver.contains(_failing_key(item.key))):
             return True
-        one.has_polled = True
+        item.has_polled = True
         return False
 
-    async def _take_stored(self, present: list[Wanted], fills: Fills) -> bool:
+    async def _take_stored(self, present: list[PendingKey], fills: Fills) -> bool:
         """Take the values that others have stored since the miss.
 
         Returns whether one of them has turned out to be invalid.
         """
-        found = await self._get([one.key for one in present])
-        for one in present:
-            if one.key in found:
-                value = found[one.key][0]
-                remaining = fills.remaining(one.key)
-                is_due = one.is_refresh and self._policy.needs_refresh(value, remaining)
+        found = await self._get([item.key for item in present])
+        for item in present:
+            if item.key in found:
+                value = found[item.key][0]
+                remaining = fills.remaining(item.key)
+                is_due = item.is_refresh and self._policy.needs_refresh(value, remaining)
                 if self._policy.is_fresh(value, remaining) and not is_due:
-                    self._complete(one, value, one.waiter.arrived, None, is_stored=True)
+                    self._complete(item, value, item.waiter.arrived, None, is_stored=True)
         return len(found) < len(present)
 
     async def _run_factory(self, keys: list[str], fills: Fills) -> Mapping[str, Any]:
@@ -358,21 +378,21 @@ class Computation:
             await fills.stage(values)
         return values
 
-    async def _compute_and_store(self, computing: list[Wanted], fills: Fills) -> None:
-        await fills.read_markers()
+    async def _compute_and_store(self, computing: list[PendingKey], fills: Fills) -> None:
+        await fills.read_generation_keys()
         started = next_sequence()
-        for one in computing:
-            self._count(one.key, "computed")
-            if one.is_refresh:
-                self._count(one.key, "refreshes")
+        for item in computing:
+            self._count(item.key, _Counter.COMPUTED)
+            if item.is_refresh:
+                self._count(item.key, _Counter.REFRESHES)
         await self._run_and_store(computing, fills, started)
 
-    async def _run_and_store(self, computing: list[Wanted], fills: Fills, started: int) -> None:
+    async def _run_and_store(self, computing: list[PendingKey], fills: Fills, started: int) -> None:
         began = time.perf_counter()
         span = self._singleflight.span
         try:
             with contextlib.nullcontext() if span is None else span(computing[0].key):
-                values = await self._run_factory([one.key for one in computing], fills)
+                values = await self._run_factory([item.key for item in computing], fills)
         except Exception as error:  # noqa: BLE001 - raised again, or logged
             if fills.reads.is_dirty():
                 self._raised = Raised(error)
@@ -381,27 +401,33 @@ class Computation:
             return
         finally:
             each_us = round((time.perf_counter() - began) * 1e6 / len(computing))
-            self._tally((one.key for one in computing), "compute_us", each_us)
+            with contextlib.suppress(CacheError):
+                for item in computing:
+                    _StatsOps.add_compute_time(self._driver.cache, item.key, each_us)
+
         if fills.reads.is_dirty():
             # Without an outcome, the next waiter of each key takes over.
-            self._results.update({one.key: values.get(one.key, ABSENT) for one in computing})
+            self._results.update({item.key: values.get(item.key, ABSENT) for item in computing})
             return
-        timestamps = {one.key: fills.timestamp(one.key) for one in computing}
+
+        timestamps = {item.key: fills.timestamp(item.key) for item in computing}
         # Followers get a value from a snapshot only through the cache, which rejects it if it is outdated.
-        started = _BEFORE_ALL if any(fills.is_from_snapshot(one.key) for one in computing) else started
-        stamps = {one.key: await self._stamps_to_pass_on(one, fills) for one in computing}
+        started = _BEFORE_ALL if any(fills.is_from_snapshot(item.key) for item in computing) else started
+        stamps = {item.key: await self._stamps_to_pass_on(item, fills) for item in computing}
+
         stored, lost = await fills.store()
         stamps.update({key: None for key in lost if not fills.is_unstorable(key)})
-        for one in computing:
-            self._pass_on(stamps[one.key])
-            self._complete(one, values.get(one.key, ABSENT), started, stamps[one.key], is_stored=one.key in stored)
+        for item in computing:
+            self._pass_on(stamps[item.key])
+            self._complete(item, values.get(item.key, ABSENT), started, stamps[item.key], is_stored=item.key in stored)
         if lost:
             await self._take_newer(lost, timestamps)
 
     async def _take_newer(self, lost: list[str], timestamps: Mapping[str, int]) -> None:
         """Count the fills that have lost, and take the values that they have lost to."""
         for key in lost:
-            self._count(key, "fills_lost")
+            self._count(key, _Counter.FILLS_LOST)
+
         # A read that misses would count the call as a second miss. A batch is not worth a request for each key.
         with contextlib.suppress(QuorumError):
             if len(lost) == 1 and not await self._driver.contains(lost[0]):
@@ -411,64 +437,70 @@ class Computation:
             if timestamp >= timestamps[key]:
                 self._results[key] = value
 
-    def _leader_of(self, lead: _Lead) -> Wanted:
-        one = Wanted(lead.key)
-        waiter = self._singleflight.leader_of(lead.key, lead.miss)
+    def _leader_of(self, leader: _MissLeader) -> PendingKey:
+        item = PendingKey(leader.key)
+        waiter = self._singleflight.leader_of(leader.key, leader.miss)
         assert waiter is not None, "the miss has not ended"
-        one.waiter, one.is_leader = waiter, True
-        return one
+        item.waiter = waiter
+        item.is_leader = True
+        return item
 
-    async def after_factory(self, lead: _Lead) -> Any:
+    async def after_factory(self, leader: _MissLeader) -> Any:
         """Continue a usual miss. `compute` must repeat the outcome of its factory. Returns the value, or `Raised`."""
-        one = self._leader_of(lead)
+        item = self._leader_of(leader)
         async with Fills(self._driver, self._policy) as fills:
-            fills.adopt(one.key, lead.fill)
-            fills.adopt_stamps(one.key, lead.stamps)
-            fills.adopt_serialized(one.key, lead.take_serialized())
-            if (scope := lead.miss.scope()) is not None:
-                self._frame, fills.dependencies = scope
-            one.waiter.frame = self._frame
+            fills.adopt(item.key, leader.fill)
+            fills.adopt_stamps(item.key, leader.stamps)
+            fills.adopt_serialized(item.key, leader.take_serialized())
+
+            if (scope := leader.miss.scope()) is not None:
+                self._frame = scope.frame
+                fills.dependencies = scope.dependencies
+            item.waiter.frame = self._frame
             if type(self._driver.cache) is not Cache:
                 # The factory has begun to track transactions, so it is unknown which it has read from.
                 fills.dependencies.is_spoiled = True
-            await self._run_and_store([one], fills, lead.started)
-        raised, self._raised = self._raised, None
-        return self._results[one.key] if raised is None else raised
+            await self._run_and_store([item], fills, leader.started)
+        return self._take_raised() or self._results[item.key]
 
-    async def after_store(self, lead: _Lead, result: bool | Exception) -> Any:
+    async def after_store(self, leader: _MissLeader, result: bool | Exception) -> Any:
         """Continue a usual miss whose fill has ended with this result. `compute` must repeat its value."""
-        one = self._leader_of(lead)
-        key = lead.key
+        item = self._leader_of(leader)
+        key = leader.key
         if isinstance(result, Exception):
             log_unstorable(self._driver.cache, key, result)
-        stamps = None if result is False else {marker: timestamp for marker, _, timestamp in lead.stamps}
-        self._complete(one, (await self._compute([key]))[key], lead.started, stamps, is_stored=result is True)
+
+        stamps = None if result is False else {stamp.key: stamp.timestamp for stamp in leader.stamps}
+        values = await self._compute([key])
+        self._complete(item, values[key], leader.started, stamps, is_stored=result is True)
         if result is not True:
-            await self._take_newer([key], {key: lead.fill.timestamp})
+            await self._take_newer([key], {key: leader.fill.timestamp})
         return self._results[key]
 
-    async def _stamps_to_pass_on(self, one: Wanted, fills: Fills) -> Stamps | None:
+    async def _stamps_to_pass_on(self, item: PendingKey, fills: Fills) -> Stamps | None:
         # For a value from a snapshot this may take a round trip, and followers get no such value.
-        is_unused = self._outer is None and fills.is_from_snapshot(one.key)
-        return None if is_unused else await fills.stamps_to_pass_on(one.key)
+        is_unused = self._outer is None and fills.is_from_snapshot(item.key)
+        return None if is_unused else await fills.stamps_to_pass_on(item.key)
 
-    async def _fail(self, computing: list[Wanted], error: Exception, fills: Fills) -> None:
+    async def _fail(self, computing: list[PendingKey], error: Exception, fills: Fills) -> None:
         """Handle the factory's exception.
 
         Serve older values where that is allowed, and otherwise keep it to be raised.
         """
-        for one in computing:
-            if (one.is_refresh or self._policy.stale_on_error) and self._fall_back(one):
-                self._singleflight.back_off(one.key)
+        for item in computing:
+            if (item.is_refresh or self._policy.stale_on_error) and self._fall_back(item):
+                self._singleflight.back_off(item.key)
                 continue
+
             self._raised = Raised(error)
             # A caller that catches the exception depends on what has caused it.
-            stamps = await self._stamps_to_pass_on(one, fills)
+            stamps = await self._stamps_to_pass_on(item, fills)
             self._pass_on(stamps)
-            self._singleflight.fail(one.waiter, type(error), Outcome(self._raised, 0, is_stored=False, stamps=stamps))
-            if one.has_polled and not one.is_alone:
+            self._singleflight.fail(item.waiter, type(error), Outcome(self._raised, 0, is_stored=False, stamps=stamps))
+            if item.has_polled and not item.is_alone:
                 with contextlib.suppress(CacheError), suspended():
-                    await self._driver.put(_failing_key(one.key), "", None, _FAILING_SECONDS)
+                    await self._driver.put(_failing_key(item.key), "", None, _FAILING_SECONDS)
+
         if self._raised is None and computing[0].is_refresh:
             log_raised(f"{quoted(computing[0].key)} could not be refreshed; it is recomputed when it expires")
         elif self._raised is None:
@@ -479,22 +511,25 @@ class Computation:
         repeat_at_end(self._driver.cache, key, lambda driver: driver.remove(key, None), only_if_written=True)
         async with Fills(self._driver, self._policy) as fills:
             await fills.begin([key])
-            await fills.read_markers()
+            await fills.read_generation_keys()
             before = await self._encoded(key) if fills.has_value(key) else None
+
             try:
                 values = await self._run_factory([key], fills)
             except Exception as error:  # noqa: BLE001 - raised again
                 self._pass_on(None)
                 return Raised(error)
+
             timestamp = fills.timestamp(key)
             if fills.reads.is_dirty():
                 # The factory may have begun the transaction.
                 with contextlib.suppress(CacheError):
                     await self._driver.remove(key, None)
-            elif (await fills.store())[1]:
-                self._count(key, "fills_lost")
+            elif (await fills.store()).lost:
+                self._count(key, _Counter.FILLS_LOST)
                 # The caller counts on the older value being gone, even one that another fill has just stored.
                 await fills.remove_older(key, timestamp)
+
             # The application refreshes after a change, so another value is an invalidation.
             if before is None or before != await self._encoded(key):
                 await invalidate_dependents(self._driver, key)
@@ -505,6 +540,10 @@ class Computation:
         """Return a key's value as it is stored, or None."""
         with contextlib.suppress(CacheError):
             value, timestamp = await self._driver.get(key)
-            self._tally([key], "repeats", int(timestamp >= 0))
-            return await self._driver.serialize(lambda: self._driver.cache._encoded(value)) if timestamp >= 0 else None
+            _StatsOps.add_repeated_hits(self._driver.cache, key, int(timestamp >= 0))
+            return (
+                await self._driver.serialize(lambda: _FillOps.encode(self._driver.cache, value))
+                if timestamp >= 0
+                else None
+            )
         return None

@@ -28,7 +28,9 @@ def is_used() -> bool:
 def is_in_transaction() -> bool:
     """Return whether this thread is in an `atomic` block, or has turned autocommit off."""
     opened = _connections().all(initialized_only=True) if is_used() else ()
-    return any(one.connection is not None and (one.in_atomic_block or not one.autocommit) for one in opened)
+    return any(
+        database.connection is not None and (database.in_atomic_block or not database.autocommit) for database in opened
+    )
 
 
 def close_connections() -> None:

@@ -6,9 +6,9 @@ thread, `async_driver.py` by suspending the calling task.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, cast
 
-from .._core import _Conversations
+from .._core import _CacheInfo
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -17,15 +17,18 @@ if TYPE_CHECKING:
     from .singleflight import Waiter
 
 _Result = TypeVar("_Result")
+_Params = ParamSpec("_Params")
 
 
 class Driver(Protocol):
     """The cache operations, and the ways of waiting that differ between threads and tasks."""
 
     cache: Cache[Any]
+    # The `Cache` or `AsyncCache` whose public methods it calls, which a subclass may override.
+    target: Any
 
-    def forward(self, method: str, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        """Call a method that `Cache` and `AsyncCache` both have. A subclass may override it."""
+    def forward(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        """Call a method of `target`."""
 
     def get(
         self, key: str, quorum: Literal["one"] | None = None, copy: bool | None = True
@@ -33,58 +36,74 @@ class Driver(Protocol):
         """See `Cache.get`."""
         # The `get` of a subclass may not know `copy`.
         if copy is None or copy is self.cache._copies:
-            return self.forward("get", key, read_quorum=quorum)
-        return self.forward("get", key, read_quorum=quorum, copy=copy)
+            return self.forward(self.target.get, key, read_quorum=quorum)
+        return self.forward(self.target.get, key, read_quorum=quorum, copy=copy)
 
     def ttl(self, key: str) -> Coroutine[Any, Any, float | None]:
         """See `Cache.ttl`."""
-        return self.forward("ttl", key)
+        return self.forward(self.target.ttl, key)
 
     def get_many(self, keys: list[str]) -> Coroutine[Any, Any, dict[str, tuple[Any, int]]]:
         """See `Cache.get_many`. Unreadable values are skipped."""
-        return self.forward("get_many", keys, on_error="skip")
+        return self.forward(self.target.get_many, keys, on_error="skip")
 
     def put(self, key: str, value: Any, timestamp: int | None, ttl: float | None) -> Coroutine[Any, Any, bool]:
         """See `Cache.put`."""
-        return self.forward("put", key, value, timestamp, ttl=ttl)
+        return self.forward(self.target.put, key, value, timestamp, ttl=ttl)
+
+    def put_many(self, items: dict[str, Any], ttl: float | None) -> Coroutine[Any, Any, list[str]]:
+        """See `Cache.put_many`."""
+        return self.forward(self.target.put_many, items, ttl=ttl)
 
     def remove(self, key: str, timestamp: int | None) -> Coroutine[Any, Any, bool]:
         """See `Cache.remove`."""
-        return self.forward("remove", key, timestamp)
+        return self.forward(self.target.remove, key, timestamp)
 
     def remove_many(self, keys: list[str]) -> Coroutine[Any, Any, int]:
         """See `Cache.remove_many`."""
-        return self.forward("remove_many", keys)
+        return self.forward(self.target.remove_many, keys)
 
     def touch(self, key: str, ttl: float) -> Coroutine[Any, Any, bool]:
         """See `Cache.touch`."""
-        return self.forward("touch", key, ttl)
+        return self.forward(self.target.touch, key, ttl)
 
     def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> Coroutine[Any, Any, bool]:
         """See `Cache.compare_and_put`."""
-        return self.forward("compare_and_put", key, value, expected, ttl=ttl, write_quorum=quorum)
+        return self.forward(self.target.compare_and_put, key, value, expected, ttl=ttl, write_quorum=quorum)
 
     def compare_and_remove(self, key: str, expected: int, quorum: Any) -> Coroutine[Any, Any, bool]:
         """See `Cache.compare_and_remove`."""
-        return self.forward("compare_and_remove", key, expected, write_quorum=quorum)
+        return self.forward(self.target.compare_and_remove, key, expected, write_quorum=quorum)
 
     def begin_fills(self, keys: list[str]) -> Coroutine[Any, Any, list[_Fill]]:
-        """See `Cache._begin_fills`."""
-        return self.forward("_begin_fills", keys)
+        """See `_FillOps.begin`."""
 
     def end_fills(self, fills: list[_Fill]) -> Coroutine[Any, Any, list[bool | Exception]]:
-        """See `Cache._end_fills`."""
-        return self.forward("_end_fills", fills)
+        """See `_FillOps.end`."""
 
     async def contains(self, key: str) -> bool:
         """See `Cache.__contains__`."""
 
-    async def on_server(self, method: Callable[..., Any], *args: Any) -> Any:
-        """Call a native method that a server decides in one round trip: see single_trip.py."""
+    async def on_server(
+        self,
+        operation: Callable[Concatenate[Cache[Any], _Params], _Result],
+        /,
+        *args: _Params.args,
+        **kwargs: _Params.kwargs,
+    ) -> _Result | None:
+        """Run a native operation on the cache's servers. Without servers it may return None: see single_trip.py."""
 
-    async def native(self, method: Callable[..., Any], *args: Any) -> Any:
-        """Call a native method that works on every engine, and takes an event loop's executor."""
-        return await self.on_server(method, *args) if _Conversations.are_for(self.cache) else method(*args)
+    async def native(
+        self,
+        operation: Callable[Concatenate[Cache[Any], _Params], _Result],
+        /,
+        *args: _Params.args,
+        **kwargs: _Params.kwargs,
+    ) -> _Result:
+        """Run a native operation that works on every engine, and takes an event loop's executor."""
+        if not _CacheInfo.is_on_servers(self.cache):
+            return operation(self.cache, *args, **kwargs)
+        return cast("_Result", await self.on_server(operation, *args, **kwargs))
 
     async def in_thread(self, call: Callable[[], int]) -> int:
         """Make a slow call without blocking an event loop."""

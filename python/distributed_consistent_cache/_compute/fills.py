@@ -1,12 +1,12 @@
 """Stores computed values so that they lose to every invalidation since their computation began.
 
-The native `_Fill` guards the key itself against a put, a remove or a clear. The markers of tags and functions are read
-before the factory runs and stored with the value. A namespace's generation is part of the key. The
-value also stores the stamps of what its factory has used (dependencies.py).
+The native `_Fill` guards the key itself against a put, a remove or a clear. The generation keys of tags and functions
+are read before the factory runs and stored with the value. A namespace's generation is part of the key. The value also
+stores the stamps of what its factory has used (dependencies.py).
 
 A value that was read in a database transaction is as old as that transaction. It gets that older timestamp, and is not
-stored if one of its markers was cleared since. Serializing a value may read the database too, as with a lazy queryset.
-So storing has two steps: `stage` serializes as part of the computation, and `store` writes.
+stored if one of its generation keys was cleared since. Serializing a value may read the database too, as with a lazy
+queryset. So storing has two steps: `stage` serializes as part of the computation, and `store` writes.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
-from .._core import CacheError, _SerializedOnce
+from .._core import CacheError, _DependencyOps, _FillOps, _GuardOps, _SerializedOnce, _TagStamp
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import Reads, suspended
-from . import markers, single_trip
+from . import generation_keys, single_trip
 from .dependencies import Dependencies
 from .singleflight import singleflight_of
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from .policy import Policy
 
 _MISS: Final = -1
-# An older snapshot fills nothing: by default, tombstones and unused markers expire after this long.
+# An older snapshot fills nothing: by default, tombstones and unused generation keys expire after this long.
 _SNAPSHOT_AGE_MAX_US: Final = 3600 * 1_000_000
 
 
@@ -41,6 +41,13 @@ def log_unstorable(cache: Cache[Any], key: str, error: Exception) -> None:
     """Log why a computed value was rejected, once for each type of error."""
     if singleflight_of(cache).should_log(type(error)):
         log_raised(f"{quoted(key)} was computed but cannot be stored, so every call recomputes it", error)
+
+
+class StoreResult(NamedTuple):
+    """The keys that were stored, and those that should have been but were not."""
+
+    stored: set[str]
+    lost: list[str]
 
 
 class Fills:
@@ -52,9 +59,10 @@ class Fills:
         self._policy = policy
         self._since = since
         self._open: dict[str, _Fill] = {}
-        # By key. A key is left out if one of its markers cannot be stored, or if its value may be invalid already.
+        # By key. A key is left out if one of its generation keys cannot be stored, or if its value may be invalid
+        # already.
         self._stamps: dict[str, Stamps] = {}
-        # The markers whose timestamps may be those of a clear.
+        # The generation keys whose timestamps may be those of a clear.
         self._cleared: set[str] = set()
         self._is_settled = False
         # The keys whose values were rejected with an error.
@@ -62,7 +70,7 @@ class Fills:
         # The TTLs of the values that are to be stored, and those of them that passed `stage`.
         self._ttls: dict[str, float | None] = {}
         self._staged: set[str] = set()
-        # The values on their way through `stage`. An exception is that of a `_Lead`, and is yet to be handled.
+        # The values on their way through `stage`. An exception is that of a `_MissLeader`, and is yet to be handled.
         self._serialized: dict[str, _SerializedOnce | Exception] = {}
         # The keys whose fills may hold a value that `store` has not approved. Ending such a fill would write it.
         self._withheld: set[str] = set()
@@ -93,13 +101,13 @@ class Fills:
         """Take over a fill that began with the read of its key."""
         self._open[key] = fill
 
-    def adopt_stamps(self, key: str, stamps: list[tuple[str, bool, int]]) -> None:
-        """Stand in for `read_markers`, with the stamps of a `_Lead`."""
-        self._stamps[key] = {marker: timestamp for marker, _, timestamp in stamps}
-        self._cleared.update(marker for marker, is_cleared, _ in stamps if is_cleared)
+    def adopt_stamps(self, key: str, stamps: list[_TagStamp]) -> None:
+        """Stand in for `read_generation_keys`, with the stamps of a `_MissLeader`."""
+        self._stamps[key] = {stamp.key: stamp.timestamp for stamp in stamps}
+        self._cleared.update(stamp.key for stamp in stamps if stamp.is_cleared)
 
     def adopt_serialized(self, key: str, outcome: _SerializedOnce | Exception | None) -> None:
-        """Take the outcome of a `_Lead`'s serialization, so that `stage` does not repeat it."""
+        """Take the outcome of a `_MissLeader`'s serialization, so that `stage` does not repeat it."""
         if outcome is not None:
             self._serialized[key] = outcome
 
@@ -108,6 +116,7 @@ class Fills:
         closing = {key: fill for key, fill in self._open.items() if key not in keep}
         ending = {key: fill for key, fill in closing.items() if key not in self._withheld}
         self._open = {key: fill for key, fill in self._open.items() if key in keep}
+
         results: list[bool | Exception] = []
         try:
             for part in single_trip.in_parts(list(ending.values())):
@@ -152,9 +161,10 @@ class Fills:
         policy = self._policy
         if as_of == began:
             return False
+
         cleared = [
             policy.path.cleared,
-            *(stamp for marker, stamp in self._stamps[key].items() if marker in self._cleared),
+            *(stamp for generation_key, stamp in self._stamps[key].items() if generation_key in self._cleared),
         ]
         if policy.function is not None:
             cleared.append(singleflight_of(self._driver.cache).last_scan(policy.function))
@@ -165,53 +175,70 @@ class Fills:
         with contextlib.suppress(CacheError), suspended():
             await self._driver.remove(key, timestamp - 1)
 
-    async def read_markers(self) -> None:
-        """Read the markers of all tags. Call this before the factory reads its source."""
+    async def read_generation_keys(self) -> None:
+        """Read the generation keys of all tags. Call this before the factory reads its source."""
         if not self._policy.tags and self._policy.tags_by_key is None:
             self._stamps = {key: {} for key in self._open}
             return
-        tags_by_key = {key: [markers.stored_tag(tag) for tag in self._policy.tags_of(key)] for key in self._open}
+
+        tags_by_key = {
+            key: [generation_keys.stored_tag(tag) for tag in self._policy.tags_of(key)] for key in self._open
+        }
         all_tags = dict.fromkeys(tag for tags in tags_by_key.values() for tag in tags)
-        known = await markers.tag_stamps(self._driver, all_tags) if all_tags else {}
-        self._cleared.update(markers.tag_key(tag) for tag, (is_cleared, _) in known.items() if is_cleared)
+        known = await generation_keys.tag_stamps(self._driver, all_tags) if all_tags else {}
+
+        self._cleared.update(stamp.key for stamp in known.values() if stamp.is_cleared)
         for key, tags in tags_by_key.items():
             if all(tag in known for tag in tags):
-                self._stamps[key] = {markers.tag_key(tag): known[tag][1] for tag in tags}
+                self._stamps[key] = {known[tag].key: known[tag].timestamp for tag in tags}
 
     async def settle(self, response_tags: Iterable[str] = ()) -> None:
         """Add what the factory has depended on to the stamps of all keys. `stage` calls this.
 
-        response_tags: like those of `add_tags`, but a missing marker is not taken for an evicted clear.
+        response_tags: like those of `add_tags`, but a missing generation key is not taken for an evicted clear.
         """
         if self._is_settled or not self._stamps:
             return
-        self._is_settled, dependencies = True, self.dependencies
+        self._is_settled = True
+
+        dependencies = self.dependencies
         inherited = await dependencies.settle(self._driver, next(iter(self._stamps)))
         late = await self._late_stamps(list(response_tags)) if dependencies.tags or response_tags else {}
+
         if inherited is None or late is None:
             self._stamps = {}
         elif inherited or late:
             for key, own in list(self._stamps.items()):
                 first = late | own
                 self._stamps[key] = merged = first | inherited
-                if not all(merged[marker] == stamp for part in (late, own) for marker, stamp in part.items()):
+                if not all(
+                    merged[generation_key] == stamp for part in (late, own) for generation_key, stamp in part.items()
+                ):
                     del self._stamps[key]
 
     async def _late_stamps(self, response_tags: list[str]) -> Stamps | None:
         """Return the stamps of the tags that the factory has added, or None if one may have been cleared meanwhile."""
         cache = self._driver.cache
         own = self._stamps.values()
-        added = {tag for tag in list(self.dependencies.tags) if not all(markers.tag_key(tag) in of for of in own)}
-        tags = sorted({*added, *map(markers.stored_tag, response_tags)})
-        known = await markers.tag_stamps(self._driver, tags)
+        added = {
+            tag
+            for tag in list(self.dependencies.tags)
+            if not all(generation_keys.tag_key(tag) in stamps for stamps in own)
+        }
+        tags = sorted({*added, *map(generation_keys.stored_tag, response_tags)})
+        known = await generation_keys.tag_stamps(self._driver, tags)
         as_of = self._as_of(min(fill.timestamp for fill in self._open.values()))
-        # A marker that is newer than the computation may stand where a clear was evicted. In the process that is known.
-        is_quiet = (last_clear := cache._last_tag_clear) is not None and last_clear < as_of
-        strict = {tag for tag, (is_cleared, _) in known.items() if is_cleared or (tag in added and not is_quiet)}
-        if len(known) < len(tags) or any(known[tag][1] >= as_of for tag in strict):
+
+        # A generation key that is newer than the computation may stand where a clear was evicted. In the process that
+        # is known.
+        last_clear = _DependencyOps.last_tag_clear(cache)
+        may_hide_clear = last_clear is None or last_clear >= as_of
+        strict = [stamp for tag, stamp in known.items() if stamp.is_cleared or (tag in added and may_hide_clear)]
+        if len(known) < len(tags) or any(stamp.timestamp >= as_of for stamp in strict):
             return None
-        self._cleared.update(map(markers.tag_key, strict))
-        return {markers.tag_key(tag): known[tag][1] for tag in tags}
+
+        self._cleared.update(stamp.key for stamp in strict)
+        return {known[tag].key: known[tag].timestamp for tag in tags}
 
     async def stamps_to_pass_on(self, key: str) -> Stamps | None:
         """Return what a user of the key's outcome depends on, or None if it may be invalid. Call before `store`."""
@@ -219,13 +246,17 @@ class Fills:
         stamps = self._stamps.get(key)
         if stamps is None or key in self._staged or not self.is_from_snapshot(key):
             return stamps
+
         # No write will compare the snapshot with the key's last invalidation.
         as_of = self._as_of(self.timestamp(key))
         try:
-            ((written, _),), cleared = await self._driver.native(self._driver.cache._last_writes, [key])
+            history = await self._driver.native(_GuardOps.last_writes, [key])
         except CacheError:
             return None
-        return None if max(written, cleared) > as_of or self._is_outdated(key, as_of) else stamps
+
+        (last_write,) = history.writes
+        has_changed = max(last_write.timestamp, history.cleared) > as_of
+        return None if has_changed or self._is_outdated(key, as_of) else stamps
 
     def is_unstorable(self, key: str) -> bool:
         """Return whether the key's value was rejected with an error, and not by an invalidation."""
@@ -260,7 +291,7 @@ class Fills:
         try:
             if isinstance(outcome, Exception):
                 raise outcome
-            self._driver.cache._serialize(outcome)
+            _FillOps.serialize(self._driver.cache, outcome)
             self._serialized[key] = outcome
         except (CacheError, MemoryError) as error:
             self._log(key, error)
@@ -284,11 +315,8 @@ class Fills:
         else:
             self._staged.add(key)
 
-    async def store(self) -> tuple[set[str], list[str]]:
-        """Store the staged values and end all fills. The caller must have checked that `reads` is not dirty.
-
-        Returns the keys that were stored, and those that should have been but were not.
-        """
+    async def store(self) -> StoreResult:
+        """Store the staged values and end all fills. The caller must have checked that `reads` is not dirty."""
         policy = self._policy
         ttls = self._ttls
         self._withheld -= self._staged
@@ -296,7 +324,8 @@ class Fills:
             (key, fill.timestamp) for key, fill in self._open.items() if key not in ttls and self.has_value(key)
         ]
         new = {key for key in ttls if not self.has_value(key)}
-        await self._extend_markers()
+
+        await self._extend_generation_keys()
         stored = set()
         for key, result in (await self.end()).items():
             if isinstance(result, Exception):
@@ -305,22 +334,27 @@ class Fills:
                 stored.add(key)
                 if policy.on_new is not None and key in new:
                     policy.on_new()
+
         for key, timestamp in outdated:
             # The new result is not to be stored, and the old one must not be served in its place.
             await self.remove_older(key, timestamp)
-        return stored, [key for key in ttls if key not in stored]
+        return StoreResult(stored, lost=[key for key in ttls if key not in stored])
 
-    async def _extend_markers(self) -> None:
-        """Make the markers outlive the staged values. The first fill that has a marker takes its new TTL along."""
+    async def _extend_generation_keys(self) -> None:
+        """Make the generation keys outlive the staged values. The first fill that has one takes its TTL along."""
         longest = max((ttl for ttl in self._ttls.values() if ttl is not None and ttl != math.inf), default=None)
         extended: dict[float | None, set[str]] = {}
         for key in self._staged:
             ttl = self._ttls[key] if self._ttls[key] in (None, math.inf) else longest
             done = extended.setdefault(ttl, set())
-            if new := [marker for marker in (*self._policy.path.markers, *self._stamps[key]) if marker not in done]:
+            if new := [
+                generation_key
+                for generation_key in (*self._policy.path.generation_keys, *self._stamps[key])
+                if generation_key not in done
+            ]:
                 done.update(new)
                 with contextlib.suppress(CacheError):
-                    await markers.outlast(self._driver, new, ttl, self._open[key])
+                    await generation_keys.outlast(self._driver, new, ttl, self._open[key])
 
     def _log(self, key: str, error: Exception) -> None:
         self._unstorable.add(key)

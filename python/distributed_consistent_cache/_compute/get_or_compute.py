@@ -12,16 +12,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import Cache, QuorumError, SerializationError
+from .._core import Cache, QuorumError, SerializationError, _EditOps
 from .._keys.key_function import check_keys
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import has_written
 from . import single_trip
-from .computation import ABSENT, Computation, Wanted
+from .computation import ABSENT, Computation, Fallback, PendingKey
 from .dependencies import inheriting
+from .generation_keys import tag_key
 from .generations import ROOT, Path
-from .markers import tag_key
 from .policy import Policy, require_ttl, system_random
 from .refresh import may_outlive_request
 from .runner import Call, Raised
@@ -50,8 +50,9 @@ async def read(
         if path.is_writable and single_trip.may_begin_fill(cache, key):
             if (found := cache._get_here(key, None, None, copy)) is not None:
                 return found, None
-            if (begun := await single_trip.get_or_begin_fill(driver, key, list(map(tag_key, tags)))) is not None:
-                return begun
+            leased = await driver.on_server(_EditOps.get_or_begin_fill, key, list(map(tag_key, tags)))
+            if leased is not None:
+                return leased.found, leased.fill
         return await driver.get(key, None, copy), None
     except (SerializationError, QuorumError):
         return (None, _MISS), None
@@ -76,12 +77,14 @@ async def resume(
     tags = options.get("tags")
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
     found, fill = (no_hit.found, no_hit.fill) if no_hit.found else await read(driver, key, copy, path, known_tags)
+
     is_hit = found[1] != _MISS and not has_written(driver.cache)
     serves_any_hit = options.get("stale") is options.get("refresh_ahead") is None
     if is_hit and (outer := inheriting(driver.cache)) is not None:
         await outer.add_hits(driver, {key: found}, path, None, may_change=not serves_any_hit)
     if is_hit and serves_any_hit and not options.get("verify"):
         return found[0]
+
     try:
         require_ttl("get_or_compute", options)
         policy = Policy.of_options(options)
@@ -93,24 +96,26 @@ async def resume(
             fill.abandon()
 
 
-def _of_one(driver: Driver, factory: Callable[[], Any], policy: Policy) -> Computation:
+def _single_key_computation(driver: Driver, factory: Callable[[], Any], policy: Policy) -> Computation:
     async def compute(keys: list[str]) -> Mapping[str, Any]:
         return {keys[0]: await driver.call(factory)}
 
     return Computation(driver, compute, policy)
 
 
-async def _wanted(driver: Driver, key: str, policy: Policy, found: tuple[Any, int] | None) -> Wanted | None:
+async def _pending_key(driver: Driver, key: str, policy: Policy, found: tuple[Any, int] | None) -> PendingKey | None:
     """Return what to compute for a key, or None if the value that was found is good."""
     if found is None or found[1] == _MISS or has_written(driver.cache):
-        return Wanted(key)
+        return PendingKey(key)
     if policy.serves_any_hit:
         return None
+
+    value, _ = found
     remaining = await driver.ttl(key)
-    if not policy.is_fresh(found[0], remaining):
+    if not policy.is_fresh(value, remaining):
         # An entry that has disappeared since the get must not be served as a stale value.
-        return Wanted(key, None if remaining == _MISS else (found[0],))
-    return Wanted(key, (found[0],), is_refresh=True) if policy.needs_refresh(found[0], remaining) else None
+        return PendingKey(key, None if remaining == _MISS else Fallback(value))
+    return PendingKey(key, Fallback(value), is_refresh=True) if policy.needs_refresh(value, remaining) else None
 
 
 async def resolve(
@@ -126,27 +131,29 @@ async def resolve(
     found: the result of the caller's `get`, or None if that failed. fill: one that began with that `get`. The
     caller abandons it afterwards, in case it was not used.
     """
-    wanted = await _wanted(driver, key, policy, found)
+    wanted = await _pending_key(driver, key, policy, found)
     if wanted is None or (wanted.is_refresh and _refresh_later(driver, wanted, factory, policy)):
         assert found is not None
         if wanted is None and policy.verify and system_random.random() < policy.verify:
             return await verified(driver, key, factory, policy, found)
         return found[0]
+
     if wanted.fallback is None and type(driver.cache) is Cache:
         outcome = await try_to_lead(driver, key, factory, policy, fill)
         if type(outcome) is not Unusual:
             return outcome
         fill = outcome.fill
+
     wanted.fill = fill
     try:
-        results = await _of_one(driver, factory, policy).run([wanted])
+        results = await _single_key_computation(driver, factory, policy).run([wanted])
     finally:
         if fill is not None:
             fill.abandon()
     return results if isinstance(results, Raised) else results[key]
 
 
-def _refresh_later(driver: Driver, wanted: Wanted, factory: Callable[[], Any], policy: Policy) -> bool:
+def _refresh_later(driver: Driver, wanted: PendingKey, factory: Callable[[], Any], policy: Policy) -> bool:
     """Start a refresh in the background, or skip it if too many are running.
 
     Returns False if the caller must refresh.
@@ -158,7 +165,7 @@ def _refresh_later(driver: Driver, wanted: Wanted, factory: Callable[[], Any], p
 
     async def refresh() -> None:
         try:
-            await _of_one(driver, factory, policy).run([wanted])
+            await _single_key_computation(driver, factory, policy).run([wanted])
         except Exception:  # noqa: BLE001 - there is no caller to raise it to
             log_raised(f"{quoted(key)} could not be refreshed; it is recomputed when it expires")
 
@@ -176,18 +183,20 @@ async def resolve_many(
         raise TypeError(f"keys must be an iterable of str, not {type(keys).__name__}; nothing was done")
     if not callable(factory):
         raise TypeError(f"factory must be a function of a list of keys, not {type(factory).__name__}; nothing was done")
+
     prefix = policy.path.prefix
     # Other types are passed through, so that the cache reports the error.
     given: Iterable[Any] = keys
     names = {prefix + key if isinstance(key, str) else key: key for key in given}
     check_keys(driver.cache, "get_or_compute_many", names)
+
     try:
         found = await driver.get_many(list(names))
     except QuorumError:
         found = {}
     if found and (outer := inheriting(driver.cache)) is not None:
         await outer.add_hits(driver, found, policy.path, None, may_change=not policy.serves_any_hit)
-    wanted = [one for key in names if (one := await _wanted(driver, key, policy, found.get(key))) is not None]
+    wanted = [item for key in names if (item := await _pending_key(driver, key, policy, found.get(key))) is not None]
 
     async def compute(missing: list[str]) -> Mapping[str, Any]:
         values = await driver.call(Call(factory, [names[key] for key in missing]))
@@ -206,4 +215,4 @@ async def resolve_many(
 
 async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy: Policy) -> Any:
     """Call the factory and store its result, even on a hit. Returns the value, or `Raised`."""
-    return await _of_one(driver, factory, policy).force(key)
+    return await _single_key_computation(driver, factory, policy).force(key)

@@ -1,7 +1,8 @@
 """Guarded sets: a `set` or `add` after a miss loses to another context's delete since that miss, and to nothing else.
 
 Used by the Django and Flask backends, and by a cache with `guard_sets`. `_recent.py` knows what the caller has missed,
-and the native module decides (`src/core/store/guarded_set.rs`). A key that the caller has not missed takes the plain call.
+and the native module decides (`src/core/store/guarded_set.rs`). A key that the caller has not missed takes the plain
+call.
 
 A lock is taken with `add` too, and must not look taken because another holder has released it. So no `add` loses
 to a release. That is a delete by the process that has added the key without a miss, or by the context that has added a
@@ -13,24 +14,21 @@ from __future__ import annotations
 import contextlib
 import datetime
 import uuid
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from .. import _recent
-from .._core import NoLiveNodeError, _seconds
+from .._core import NoLiveNodeError, _Counter, _GuardOps, _seconds, _StatsOps, _Verdict
 from .._serialized import original, serialized_once
 from .._subclasses import overrides
 from .._transactions import view, writes
 from .._transactions.state import has_written, open_for
-from . import cas, markers, single_trip
+from . import cas, generation_keys, single_trip
 from .generations import ROOT, Path, Purpose, find_path
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from .driver import Driver
-
-# With "present", an add has met a value. With "unguarded", nothing has happened, and the caller makes the plain call.
-Verdict: TypeAlias = Literal["stored", "lost", "present", "unguarded"]
 
 # What programs store in a lock: a constant, a token, or a time.
 _TOKEN_TYPES: Final = (str, bytes, int, float, type(None), uuid.UUID, datetime.datetime)
@@ -48,10 +46,13 @@ class GuardedCalls:
         value = serialized_once(self._driver, value)
         path = await self._path_for_values(Purpose.INVALIDATE, ttl)
         verdicts = await self.decide({key: value} if isinstance(key, str) else {}, ttl, path)
-        verdict = next(iter(verdicts.values()), "unguarded")
-        is_stored = await self._driver.put(_full(path, key), value, None, ttl) if verdict == "unguarded" else False
+        verdict = next(iter(verdicts.values()), _Verdict.UNGUARDED)
+
+        is_stored = (
+            await self._driver.put(_full_key(path, key), value, None, ttl) if verdict == _Verdict.UNGUARDED else False
+        )
         _recent.forget_misses(self._cache, self._names, [key])
-        return is_stored or verdict == "stored"
+        return is_stored or verdict == _Verdict.STORED
 
     async def set_many(self, items: Mapping[str, Any], ttl: Any) -> list[str]:
         path = await self._path_for_values(Purpose.INVALIDATE, ttl)
@@ -59,16 +60,18 @@ class GuardedCalls:
         items = {**items, **{key: serialized_once(self._driver, items[key]) for key in missed}}
 
         async def put_plainly(keys: list[str]) -> list[str]:
-            plain = {_full(path, key): items[key] for key in keys}
-            rejected = await self._driver.forward("put_many", plain, ttl=ttl) if plain else []
+            plain = {_full_key(path, key): items[key] for key in keys}
+            rejected = await self._driver.put_many(plain, ttl) if plain else []
             return [key.removeprefix(path.prefix) for key in rejected]
 
         # These go first: they replace values, which an error of the others must not prevent.
         rejected = await put_plainly([key for key in items if key not in missed])
         verdicts = await self.decide(items, ttl, path)
-        rejected += await put_plainly([key for key in missed if verdicts.get(key, "unguarded") == "unguarded"])
+        rejected += await put_plainly(
+            [key for key in missed if verdicts.get(key, _Verdict.UNGUARDED) == _Verdict.UNGUARDED]
+        )
         _recent.forget_misses(self._cache, self._names, missed)
-        return rejected + [key for key, verdict in verdicts.items() if verdict == "lost"]
+        return rejected + [key for key, verdict in verdicts.items() if verdict == _Verdict.LOST]
 
     async def add(self, key: Any, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
         value = serialized_once(self._driver, value)
@@ -76,10 +79,11 @@ class GuardedCalls:
         items = {key: value} if isinstance(key, str) else {}
         # The native call has no argument for a quorum.
         verdicts = await self.decide(items, ttl, path, is_add=True, may_store=write_quorum is None)
-        verdict = next(iter(verdicts.values()), "unguarded")
-        is_added = verdict == "stored"
-        if verdict == "unguarded":
-            is_added = await cas.add(self._driver, _full(path, key), value, ttl, write_quorum)
+        verdict = next(iter(verdicts.values()), _Verdict.UNGUARDED)
+
+        is_added = verdict == _Verdict.STORED
+        if verdict == _Verdict.UNGUARDED:
+            is_added = await cas.add(self._driver, _full_key(path, key), value, ttl, write_quorum)
         self.note_add(key, value, is_added=is_added)
         return is_added
 
@@ -89,11 +93,13 @@ class GuardedCalls:
     async def delete_many(self, keys: Collection[str]) -> int:
         releases = _recent.note_deletes(self._cache, self._names, keys)
         path = await find_path(self._driver, self._names, Purpose.INVALIDATE) if self._names else ROOT
-        full_keys = [_full(path, key) for key in keys]
+        full_keys = [_full_key(path, key) for key in keys]
+
         if not overrides(self._cache, "remove"):
-            all_met = await single_trip.remove(self._driver, full_keys, releases, decodes=False)
-            if all_met is not None:
-                return sum(met[0] for met in all_met)
+            results = await single_trip.remove(self._driver, full_keys, releases, decodes=False)
+            if results is not None:
+                return sum(result.is_applied for result in results)
+
         await single_trip.record_deletes(self._driver, full_keys, releases)
         if len(full_keys) == 1:
             return await self._driver.remove(full_keys[0], None)
@@ -108,26 +114,32 @@ class GuardedCalls:
 
     async def decide(
         self, items: Mapping[str, Any], ttl: Any, path: Path = ROOT, *, is_add: bool = False, may_store: bool = True
-    ) -> dict[str, Verdict]:
+    ) -> dict[str, _Verdict]:
         """Set or add those items that the caller has missed, and return their verdicts. Raises the errors of `put`."""
         driver = self._driver
         cache = self._cache
         if not (missed := _recent.misses_among(cache, self._names, items)):
             return {}
-        verdicts: dict[str, Verdict] = {key: "lost" for key, at in missed.items() if path.cleared > at}
-        left = {path.prefix + key: at for key, at in missed.items() if key not in verdicts}
-        found: list[Verdict] = []
+
+        verdicts: dict[str, _Verdict] = {
+            key: _Verdict.LOST for key, missed_at in missed.items() if path.cleared > missed_at
+        }
+        undecided = {path.prefix + key: missed_at for key, missed_at in missed.items() if key not in verdicts}
+
+        found: list[_Verdict] = []
         if not may_store or open_for(cache) or overrides(cache, "put"):
-            lost = await _find_lost(driver, left, is_add=is_add)
-            found = ["lost" if key in lost else "unguarded" for key in left]
+            lost = await _find_lost(driver, undecided, is_add=is_add)
+            found = [_Verdict.LOST if key in lost else _Verdict.UNGUARDED for key in undecided]
         else:
-            for part in single_trip.in_parts([(key, items[key[len(path.prefix) :]], at) for key, at in left.items()]):
-                found += await driver.native(cache._put_after_misses, part, ttl, is_add)
+            puts = [(key, items[key.removeprefix(path.prefix)], missed_at) for key, missed_at in undecided.items()]
+            for part in single_trip.in_parts(puts):
+                found += await driver.native(_GuardOps.put_after_misses, part, ttl, is_add)
         verdicts.update(zip([key for key in missed if key not in verdicts], found, strict=True))
+
         for key, verdict in verdicts.items():
-            if verdict == "lost":
-                cache._count(path.prefix + key, "sets_lost")
-            elif verdict == "stored" and is_add:
+            if verdict == _Verdict.LOST:
+                _StatsOps.count(cache, path.prefix + key, _Counter.SETS_LOST)
+            elif verdict == _Verdict.STORED and is_add:
                 await writes.note_added(driver, path.prefix + key)
         return verdicts
 
@@ -135,11 +147,11 @@ class GuardedCalls:
         if not self._names:
             return ROOT
         path = await find_path(self._driver, self._names, purpose)
-        await markers.outlast(self._driver, path.markers, None if ttl is None else _seconds("ttl", ttl))
+        await generation_keys.outlast(self._driver, path.generation_keys, None if ttl is None else _seconds("ttl", ttl))
         return path
 
 
-def _full(path: Path, key: Any) -> Any:
+def _full_key(path: Path, key: Any) -> Any:
     # Pass other types through, so that the cache reports the error.
     return path.prefix + key if isinstance(key, str) else key
 
@@ -153,11 +165,13 @@ async def _find_lost(driver: Driver, missed: Mapping[str, int], *, is_add: bool)
     if open_for(cache) and not (is_add or is_deferred):
         # The put itself loses to every delete since the transaction began.
         keys = [key for key in keys if missed[key] < (view.deletes_after(cache, key) or 0)]
+
     # Without a server, the plain call reports the error.
     with contextlib.suppress(NoLiveNodeError):
         for part in single_trip.in_parts(keys):
-            found = await driver.native(cache._deleted_since, part, [missed[key] for key in part], is_add)
+            found = await driver.native(_GuardOps.deleted_since, part, [missed[key] for key in part], is_add)
             lost += (key for key, is_lost in zip(part, found, strict=True) if is_lost)
+
     if lost and is_deferred:
         # The value may be from before the delete, or from the caller's own write. So neither it nor a refill may stay.
         await single_trip.record_deletes(driver, lost, [False] * len(lost))

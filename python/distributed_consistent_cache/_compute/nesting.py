@@ -1,7 +1,7 @@
 """The computations that the current thread or task is nested in, on any cache.
 
-A factory may use a cache itself. Such a call holds keys that others wait for, so its own wait is short (patience.py),
-and it does not wait at all for a key that it is nested in.
+A factory may use a cache itself. Such a call holds keys that others wait for, so its own wait is short
+(wait_limits.py), and it does not wait at all for a key that it is nested in.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from .._context import context_variable
-from .._core import _Miss
+from .._core import _MissPlaceholder
 from .._text import quoted
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 # recursion gets our message before it gets Python's. Nested tasks have no other limit.
 _PYTHON_FRAMES_PER_LEVEL: Final = 20
 
-_innermost: Final[contextvars.ContextVar[Frame | _Miss | None]] = context_variable("dcc_frame", default=None)
+_innermost: Final[contextvars.ContextVar[Frame | _MissPlaceholder | None]] = context_variable("dcc_frame", default=None)
 
 
 class Frame:
@@ -35,13 +35,15 @@ class Frame:
         self._owner = owner
         # The keys that its factory is computing. It is empty while that is not running.
         self._keys: Collection[str] = ()
+
         # A task that a factory has started may outlive that factory.
         parent = _innermost.get()
-        if isinstance(parent, _Miss):
-            parent = None if (scope := parent.scope()) is None else scope[0]
+        if isinstance(parent, _MissPlaceholder):
+            parent = None if (scope := parent.scope()) is None else scope.frame
         while parent is not None and not parent._keys:
             parent = parent.parent
         self.parent: Frame | None = parent
+
         self.is_reentrant = False
         # The waiters of the calls that are nested in this one, as an ordered set. See singleflight.py.
         self.needs: dict[Any, None] = {}
@@ -62,6 +64,7 @@ class Frame:
             frame = frame.parent
         if frame is None:
             return False
+
         self.is_reentrant = True
         depth = sum(frame.is_reentrant for frame in self.ancestors())
         if depth >= sys.getrecursionlimit() // _PYTHON_FRAMES_PER_LEVEL:
@@ -80,7 +83,8 @@ class Frame:
         self._token = _innermost.set(self)
 
     def __exit__(self, *_: object) -> None:
-        token, self._keys = self._token, ()
+        self._keys = ()
+        token = self._token
         del self._token
         # A task whose event loop is gone is finalized in another context.
         with contextlib.suppress(ValueError):

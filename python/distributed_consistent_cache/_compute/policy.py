@@ -92,6 +92,7 @@ class Policy(NamedTuple):
             raise ValueError(
                 'on_error="stale" requires stale, the seconds that a value may be used after its ttl; nothing was done'
             )
+
         for name, part in (("refresh_ahead", refresh_ahead), ("jitter", jitter)):
             if part is not None and not (hasattr(part, "__float__") and 0 <= float(part) < 1):
                 raise ValueError(
@@ -103,34 +104,35 @@ class Policy(NamedTuple):
             raise ValueError(f"verify is {quoted(verify)}, but must be a share of the hits, 0 to 1; nothing was done")
         if not isinstance(inherit, bool):
             raise TypeError(f"inherit must be a bool, not {type(inherit).__name__}; nothing was done")
+
         return cls(
-            ttl if ttl is None or callable(ttl) else _seconds("ttl", ttl),
-            0.0 if stale is None else min(_seconds("stale", stale), _STALE_SECONDS_MAX),
-            None if refresh_ahead is None else float(refresh_ahead),
-            on_error == "stale",
-            None if timeout is None else _seconds("timeout", timeout),
-            float(jitter or 0),
-            None if negative_ttl is None else _seconds("negative_ttl", negative_ttl),
-            parse_tags(tags),
-            float(verify or 0),
-            inherit,
+            ttl=ttl if ttl is None or callable(ttl) else _seconds("ttl", ttl),
+            stale=0.0 if stale is None else min(_seconds("stale", stale), _STALE_SECONDS_MAX),
+            refresh_ahead=None if refresh_ahead is None else float(refresh_ahead),
+            stale_on_error=on_error == "stale",
+            timeout=None if timeout is None else _seconds("timeout", timeout),
+            jitter=float(jitter or 0),
+            negative_ttl=None if negative_ttl is None else _seconds("negative_ttl", negative_ttl),
+            tags=parse_tags(tags),
+            verify=float(verify or 0),
+            inherit=inherit,
         )
 
     @classmethod
     def of_options(cls, options: Mapping[str, Any]) -> Policy:
         """Like `of`. A call that gives only a number of seconds is validated once."""
-        return (
-            _of_seconds(ttl) if len(options) == 1 and type(ttl := options["ttl"]) in (int, float) else cls.of(**options)
-        )
+        if len(options) == 1 and type(ttl := options["ttl"]) in (int, float):
+            return _of_seconds(ttl)
+        return cls.of(**options)
 
     @classmethod
     def of_batch(cls, ttl: Any, tags: Any = (), **options: Any) -> Policy:
         """Validate the arguments of `get_or_compute_many`, whose tags may be a function of the key."""
         if options.get("verify"):
             raise TypeError("verify is for get_or_compute and memoize, not for get_or_compute_many; nothing was done")
-        return (
-            cls.of(ttl, **options)._replace(tags_by_key=tags) if callable(tags) else cls.of(ttl, tags=tags, **options)
-        )
+        if callable(tags):
+            return cls.of(ttl, **options)._replace(tags_by_key=tags)
+        return cls.of(ttl, tags=tags, **options)
 
     def tags_of(self, key: str) -> tuple[str, ...]:
         """Return the tags of a key's value."""
@@ -140,13 +142,17 @@ class Policy(NamedTuple):
         """Return the seconds for which a value is fresh. 0 means that it is not stored."""
         if not callable(self.ttl):
             return self.ttl
+
         ttl = self.ttl(value)
         if ttl is None and not self.serves_any_hit:
             raise ValueError(
                 "the ttl function returned None, but stale and refresh_ahead require a ttl; nothing was stored"
             )
+        if ttl is None:
+            return None
+
         is_zero = not isinstance(ttl, bool) and ttl in (0, timedelta(0))
-        return None if ttl is None else 0.0 if is_zero else _seconds("ttl", ttl)
+        return 0.0 if is_zero else _seconds("ttl", ttl)
 
     @property
     def serves_any_hit(self) -> bool:
@@ -163,7 +169,10 @@ class Policy(NamedTuple):
             return self.negative_ttl
         if not (ttl := self._ttl_of(value)):
             return ttl
-        return ttl * (1 - self.jitter * system_random.random() if self.jitter else 1) + self.stale
+
+        if self.jitter:
+            ttl *= 1 - self.jitter * system_random.random()
+        return ttl + self.stale
 
     def is_fresh(self, value: object, remaining: float | None) -> bool:
         """Whether a value is within its TTL. remaining: seconds until its entry expires."""

@@ -42,6 +42,7 @@ def may_outlive_request(factory: Callable[..., Any]) -> bool:
     names = {variable.name for variable in contextvars.copy_context()} - _HARMLESS_VARIABLES
     if not all(name.startswith(_OWN_PREFIX) for name in names):
         return False
+
     # A memoized function's own closure was made when it was defined. Only its arguments belong to the request.
     held = [*factory.args, *factory.keywords.values()] if isinstance(factory, Call) else [factory]
     return not may_hold(held, is_resource)
@@ -86,8 +87,10 @@ def _parts(held: Any) -> Iterable[Any]:
         return list(held)
     if type(held).__module__.startswith(("asyncio", "distributed_consistent_cache")):
         return ()
+
     slots = [getattr(held, name, None) for name in getattr(type(held), "__slots__", ())]
-    return getattr(held, "__self__", None) if callable(held) else None, *getattr(held, "__dict__", {}).values(), *slots
+    receiver = getattr(held, "__self__", None) if callable(held) else None
+    return receiver, *getattr(held, "__dict__", {}).values(), *slots
 
 
 def _is_filled(cell: CellType) -> bool:

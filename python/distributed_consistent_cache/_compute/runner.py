@@ -44,8 +44,14 @@ class Invocation:
 
     def __init__(self, factory: Callable[[], Any]) -> None:
         # Calling a `Call` would count against the recursion limit too.
-        parts = (factory.func, factory.args, factory.keywords) if type(factory) is Call else (factory, (), {})
-        self.function, self.args, self.kwargs = parts
+        if type(factory) is Call:
+            self.function = factory.func
+            self.args = factory.args
+            self.kwargs = factory.keywords
+        else:
+            self.function = factory
+            self.args = ()
+            self.kwargs = {}
         self.error: BaseException | None = None
 
     def __await__(self) -> Generator[Invocation, None, Any]:
@@ -78,6 +84,7 @@ def run_sync(coroutine: Coroutine[Any, Any, _Result | Raised]) -> _Result:
         except StopIteration as stop:
             results.append(stop.value)
             break
+
         assert type(call) is Invocation, "the coroutine suspended"
         try:
             call.value = call.function(*call.args, **call.kwargs)
@@ -99,6 +106,7 @@ def run_async(coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
         except StopIteration as stop:
             results.append(stop.value)
             break
+
         step = coroutine.send
         if type(call) is Invocation:
             arguments.append(None)
@@ -111,6 +119,7 @@ def run_async(coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
             except BaseException as error:  # noqa: BLE001 - raised again in the coroutine
                 call.error = error
             continue
+
         # The coroutine waits for the event loop.
         try:
             arguments.append((yield call))

@@ -4,10 +4,11 @@
   followers   join  ->  sleep  . . . . . . . . .  ->  take the outcome, or become the leader if the leader left
 
 Each call that misses is a `Waiter` in the key's queue. Threads and tasks share a queue; they differ in how they wake.
-The leader of a usual miss (usual_miss.py) leaves a `_Miss` in place of a queue, and its first follower makes the queue.
+The leader of a usual miss (usual_miss.py) leaves a `_MissPlaceholder` in place of a queue, and its first follower makes
+the queue.
 
 Invariant: the first waiter in the queue computes. If it leaves for any reason, the next does. A follower computes only
-when it may wait no longer (patience.py). It stays in the queue, and the first result that is ready completes all.
+when it may wait no longer (wait_limits.py). It stays in the queue, and the first result that is ready completes all.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from abc import abstractmethod
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._core import _Miss
+from .._core import _MissPlaceholder
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -123,12 +124,13 @@ class SingleFlight:
     """The keys of one cache that are being computed, and their waiters."""
 
     def __init__(self) -> None:
-        self._queues: dict[str, dict[Waiter, None] | _Miss] = {}
+        # The native steps of a usual miss use this too.
+        self.queues: dict[str, dict[Waiter, None] | _MissPlaceholder] = {}
         # By key: when its background refresh started, and until when it backs off after a failed factory.
         self._refreshing: dict[str, float] = {}
         self._backoff_until: dict[str, float] = {}
         self._logged_errors: set[type] = set()
-        # By marker key: the generation of a namespace that this process saw last, and its timestamp.
+        # By generation key: the generation of a namespace that this process saw last, and its timestamp.
         self.generations: dict[str, tuple[str, int]] = {}
         # By function: the timestamp of its last in-process `invalidate_all`. The key None stands for all others.
         self._scans: dict[str | None, int] = {None: -1}
@@ -146,27 +148,29 @@ class SingleFlight:
         with _lock:
             if waiter.outcome is not None:
                 return False
+
             # A miss that has just ended is about to remove itself.
-            while isinstance(queue := self._queues.setdefault(key, {}), _Miss):
+            while isinstance(queue := self.queues.setdefault(key, {}), _MissPlaceholder):
                 self.leader_of(key, queue)
             waiter.queue = queue
             queue[waiter] = None
             if waiter._leader() is waiter:
                 return True
+
             waiter.has_followed = True
             for ancestor in waiter._ancestors():
                 ancestor.needs[waiter] = None
             return False
 
-    def leader_of(self, key: str, miss: _Miss) -> Waiter | None:
+    def leader_of(self, key: str, miss: _MissPlaceholder) -> Waiter | None:
         """Replace a usual miss by a queue that it leads, and return its waiter. Returns None if it has ended."""
         with _lock:
             scope = miss.scope()
             leader = miss.follow(_BlockingLeader())
-            if leader is not None and self._queues.get(key) is miss:
-                leader.frame = None if scope is None else scope[0]
+            if leader is not None and self.queues.get(key) is miss:
+                leader.frame = None if scope is None else scope.frame
                 leader.queue[leader] = None
-                self._queues[key] = leader.queue
+                self.queues[key] = leader.queue
             return leader
 
     def would_deadlock(self, waiter: Waiter) -> bool:
@@ -180,6 +184,7 @@ class SingleFlight:
             ancestors = waiter._ancestors()
             if leader is not None and leader.is_on_running_loop() and not waiter.is_on_running_loop():
                 return True
+
             visited: set[Frame] = set()
             pending = [waiter] if ancestors else []
             while pending:
@@ -232,12 +237,14 @@ class SingleFlight:
         with _lock:
             if waiter not in waiter.queue:
                 return
-            if self._queues.get(key) is waiter.queue:
-                del self._queues[key]
+            if self.queues.get(key) is waiter.queue:
+                del self.queues[key]
+
             followers = [other for other in waiter.queue if other is not waiter]
             waiter.queue.clear()
             for other in followers:
                 other.outcome = outcome
+
         for other in followers:
             other.wake()
 
@@ -255,6 +262,7 @@ class SingleFlight:
                     del waiter.queue[other]
                     other.outcome = outcome
                 other.failures += (kind,)
+
         for other in followers:
             if other.outcome is outcome:
                 other.wake()
@@ -264,11 +272,13 @@ class SingleFlight:
         with _lock:
             for ancestor in waiter._ancestors() if waiter.has_followed else ():
                 ancestor.needs.pop(waiter, None)
+
             queue = waiter.queue
             was_leader = waiter._leader() is waiter
             queue.pop(waiter, None)
-            if not queue and self._queues.get(key) is queue:
-                del self._queues[key]
+            if not queue and self.queues.get(key) is queue:
+                del self.queues[key]
+
         while was_leader:
             with _lock:
                 successor = next(iter(queue), None)
@@ -282,8 +292,9 @@ class SingleFlight:
         """Return whether a background refresh of the key may start. If so, `end_refresh` must follow."""
         now = time.monotonic()
         with _lock:
-            if key in self._queues or self._backoff_until.get(key, 0.0) > now:
+            if key in self.queues or self._backoff_until.get(key, 0.0) > now:
                 return False
+
             if key in self._refreshing or len(self._refreshing) >= REFRESHES_MAX:
                 # Drop old entries: an event loop may have closed before it ran its refresh.
                 self._refreshing = {
@@ -344,7 +355,8 @@ def _reset_after_fork() -> None:
     global _lock  # noqa: PLW0603 - a thread of the parent may have held it
     _lock = threading.RLock()
     for singleflight in list(_BY_CACHE.values()):
-        singleflight._queues, singleflight._refreshing = {}, {}
+        singleflight.queues = {}
+        singleflight._refreshing = {}
 
 
 if sys.platform != "win32":

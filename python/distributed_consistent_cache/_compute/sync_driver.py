@@ -8,6 +8,7 @@ import threading
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .. import _green
+from .._core import _Fill, _FillOps
 from . import django_db
 from .awaitables import is_awaitable
 from .driver import Driver
@@ -44,15 +45,22 @@ class SyncDriver(Driver):
 
     def __init__(self, cache: Cache[Any]) -> None:
         self.cache = cache
+        self.target = cache
 
-    async def forward(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
-        return getattr(self.cache, method)(*args, **kwargs)
+    async def forward(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return method(*args, **kwargs)
 
     async def contains(self, key: str) -> bool:
         return key in self.cache
 
-    async def on_server(self, method: Callable[..., Any], *args: Any) -> Any:
-        return method(*args)
+    async def begin_fills(self, keys: list[str]) -> list[_Fill]:
+        return _FillOps.begin(self.cache, keys)
+
+    async def end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
+        return _FillOps.end(self.cache, fills)
+
+    async def on_server(self, operation: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> _Result | None:
+        return operation(self.cache, *args, **kwargs)
 
     async def in_thread(self, call: Callable[[], int]) -> int:
         return call()

@@ -10,8 +10,8 @@ from __future__ import annotations
 import contextvars
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
-from .._core import CacheError, _Lead
-from . import dependencies, markers, nesting
+from .._core import CacheError, _MissLeader, _TagStamp
+from . import dependencies, generation_keys, nesting
 from .computation import Computation
 from .dependencies import Dependencies
 from .nesting import Frame
@@ -36,14 +36,29 @@ class Unusual(NamedTuple):
     fill: _Fill | None
 
 
+class MissScope(NamedTuple):
+    """What a `_MissPlaceholder` stands in for."""
+
+    frame: Frame
+    dependencies: Dependencies
+
+
+class Extension(NamedTuple):
+    """The generation keys that must outlive a value. Each gets `new_ttl` if it has less than `min_ttl`."""
+
+    keys: tuple[str, ...]
+    min_ttl: float
+    new_ttl: float
+
+
 class _Replay:
     """The outcome of a factory that has run already."""
 
     __slots__ = ("_errors", "_value")
 
     def __init__(self, value: Any, error: BaseException | None) -> None:
-        # In a list, so that no frame in the exception's traceback keeps the exception.
         self._value = value
+        # In a list, so that no frame in the exception's traceback keeps the exception.
         self._errors = [] if error is None else [error]
 
     def __call__(self) -> Any:
@@ -56,11 +71,19 @@ class Recipe:
     """A `Policy` whose TTL is not a function, as the native steps read it. It does not keep its cache alive."""
 
     __slots__ = (
-        *("copy", "extension", "inherit", "on_new", "policy"),
-        *("serves_any_hit", "singleflight", "tag_markers", "ttl"),
+        "copy",
+        "extension",
+        "inherit",
+        "on_new",
+        "policy",
+        "serves_any_hit",
+        "singleflight",
+        "tag_keys",
+        "ttl",
     )
 
-    variables = nesting._innermost, dependencies._current
+    frame_variable = nesting._innermost
+    dependencies_variable = dependencies._current
     next_sequence: ClassVar[Callable[[], int]] = next_sequence
     run = staticmethod(run_sync)
 
@@ -73,27 +96,28 @@ class Recipe:
         self.on_new = policy.on_new
         # A memoized result from a server needs another check.
         self.serves_any_hit = policy.function is None and policy.serves_any_hit and not policy.verify
+
         longest = None if policy.ttl is None else policy.ttl + policy.stale
         self.ttl = policy.storage_ttl if policy.jitter or policy.negative_ttl is not None else longest
-        self.tag_markers = tuple(dict.fromkeys(map(markers.tag_key, policy.tags)))
-        # The arguments of `_Fill.extend_markers`.
-        self.extension: tuple[tuple[str, ...], float, float] | None = None
-        if keys := (*policy.path.markers, *self.tag_markers):
-            seconds = max(markers.seconds_of(cache, longest), policy.negative_ttl or 0.0)
-            self.extension = keys, *markers.extension(seconds)
+        self.tag_keys = tuple(dict.fromkeys(map(generation_keys.tag_key, policy.tags)))
+        self.extension: Extension | None = None
+        if keys := (*policy.path.generation_keys, *self.tag_keys):
+            seconds = max(generation_keys.seconds_of(cache, longest), policy.negative_ttl or 0.0)
+            self.extension = Extension(keys, *generation_keys.extension(seconds))
 
-    def new_scope(self, cache: Cache[Any], key: str) -> tuple[Frame, Dependencies]:
-        """Make what a `_Miss` stands in for."""
+    def new_scope(self, cache: Cache[Any], key: str) -> MissScope:
+        """Make the scope of a miss, when another call first needs it."""
 
-        def make() -> tuple[Frame, Dependencies]:
+        def make() -> MissScope:
             recorded = Dependencies(inherits=self.inherit, function=self.policy.function)
-            return Frame(self.singleflight).computing({key}), recorded.recording(cache)
+            frame = Frame(self.singleflight).computing({key})
+            return MissScope(frame, recorded.recording(cache))
 
         # The miss is not nested in a computation, but the caller may be.
         return contextvars.Context().run(make)
 
     def after_factory(
-        self, cache: Cache[Any], lead: _Lead, value: Any, error: BaseException | None
+        self, cache: Cache[Any], leader: _MissLeader, value: Any, error: BaseException | None
     ) -> Coroutine[Any, Any, Any]:
         """Continue a blocking call whose factory has returned or raised."""
         driver = SyncDriver(cache)
@@ -102,13 +126,13 @@ class Recipe:
         async def compute(keys: list[str]) -> Mapping[str, Any]:
             return {keys[0]: await driver.call(replay)}
 
-        return Computation(driver, compute, self.policy).after_factory(lead)
+        return Computation(driver, compute, self.policy).after_factory(leader)
 
     def after_store(
-        self, cache: Cache[Any], lead: _Lead, value: Any, result: bool | Exception
+        self, cache: Cache[Any], leader: _MissLeader, value: Any, result: bool | Exception
     ) -> Coroutine[Any, Any, Any]:
         """Continue a blocking call whose fill has ended."""
-        return _replaying(SyncDriver(cache), self.policy, _Replay(value, None)).after_store(lead, result)
+        return _replaying(SyncDriver(cache), self.policy, _Replay(value, None)).after_store(leader, result)
 
 
 def recipe_of(cache: Cache[Any], ttl: float | None, takeover: float | None = None) -> Recipe:
@@ -134,41 +158,47 @@ async def try_to_lead(driver: Driver, key: str, factory: Callable[[], Any], poli
     is_nested = nesting._innermost.get() is not None
     if is_nested or callable(policy.ttl) or not policy.path.is_writable or not (fill is None or fill.is_vacant):
         return Unusual(fill)
-    lead = _Lead(driver.cache, key, Recipe(driver.cache, policy), driver.new_waiter())
+
+    leader = _MissLeader(driver.cache, key, Recipe(driver.cache, policy), driver.new_waiter())
     try:
-        if not lead.claim():
+        if not leader.claim():
             return Unusual(fill)
         if fill is None:
             (fill,) = await driver.begin_fills([key])
-        if not fill.is_vacant or (stamps := await _tag_stamps(driver, policy.tags) if policy.tags else []) is None:
+        if not fill.is_vacant:
             return Unusual(fill)
-        lead.enter(fill, stamps)
+
+        stamps = await _tag_stamps(driver, policy.tags) if policy.tags else []
+        if stamps is None:
+            return Unusual(fill)
+
+        leader.enter(fill, stamps)
         try:
             value = await driver.call(factory)
         except BaseException as error:  # noqa: BLE001 - raised again
-            lead.exit()
+            leader.exit()
             replay = _Replay(None, error)
         else:
             replay = _Replay(value, None)
-            if lead.stage(value):
+            if leader.stage(value):
                 result = await _end(driver, fill)
-                if lead.finish(result is True):
+                if leader.finish(result is True):
                     return value
-                return await _replaying(driver, policy, replay).after_store(lead, result)
-        return await _replaying(driver, policy, replay).after_factory(lead)
+                return await _replaying(driver, policy, replay).after_store(leader, result)
+        return await _replaying(driver, policy, replay).after_factory(leader)
     except BaseException:
         if fill is not None:
             fill.abandon()
         raise
     finally:
-        lead.leave()
+        leader.leave()
 
 
-async def _tag_stamps(driver: Driver, tags: tuple[str, ...]) -> list[tuple[str, bool, int]] | None:
-    """Return the argument of `_Lead.enter`, or None if a marker cannot be stored."""
-    names = dict.fromkeys(map(markers.stored_tag, tags))
-    known = await markers.tag_stamps(driver, names)
-    return [(markers.tag_key(name), *known[name]) for name in names] if len(known) == len(names) else None
+async def _tag_stamps(driver: Driver, tags: tuple[str, ...]) -> list[_TagStamp] | None:
+    """Return the argument of `_MissLeader.enter`, or None if a generation key cannot be stored."""
+    names = dict.fromkeys(map(generation_keys.stored_tag, tags))
+    known = await generation_keys.tag_stamps(driver, names)
+    return [known[name] for name in names] if len(known) == len(names) else None
 
 
 async def _end(driver: Driver, fill: _Fill) -> bool | Exception:

@@ -13,7 +13,7 @@ import weakref
 from typing import TYPE_CHECKING, Any, Final
 
 from .._context import context_variable
-from .._core import CacheError
+from .._core import CacheError, _Counter, _FillOps, _StatsOps
 from .._text import escape_text, quoted
 from .._threads import log_raised
 from .comparison import has_same_data
@@ -45,12 +45,16 @@ _logged: Final[weakref.WeakKeyDictionary[Cache[Any], dict[tuple[str, str], objec
 
 async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy: Policy, found: tuple[Any, int]) -> Any:
     """Return the value of a hit, or the factory's result if that differs."""
+    cached, timestamp = found
     if _is_verifying.get():
-        return found[0]
-    cache, name, (cached, timestamp) = driver.cache, _name_of(factory), found
+        return cached
+
+    cache = driver.cache
+    name = _name_of(factory)
     async with Fills(driver, policy) as fills:
         await fills.begin([key])
-        await fills.read_markers()
+        await fills.read_generation_keys()
+
         token = _is_verifying.set(True)
         try:
             with Frame(singleflight_of(cache)).computing({key}), fills.reads:
@@ -65,18 +69,21 @@ async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy:
             # A task whose event loop is gone is finalized in another context.
             with contextlib.suppress(ValueError):
                 _is_verifying.reset(token)
+
         if fills.reads.is_dirty() or (fills.is_from_snapshot(key) and fills.reads.as_of(cache.now()) < timestamp):
             # The caller's transaction sees other data than the cached value was computed from.
             return cached
-        _count(cache, key, "verified")
+
+        _count(cache, key, _Counter.VERIFIED)
         if (encoded is not None and encoded == _encoded(cache, cached)) or has_same_data(cached, fresh):
             return cached
+
         is_known = (name, "differs") in _logged.get(cache, ())
-        if await _is_invalidated(
-            driver, key, policy, timestamp, _REPEATED_GRACE_SECONDS if is_known else _GRACE_SECONDS
-        ):
+        grace_seconds = _REPEATED_GRACE_SECONDS if is_known else _GRACE_SECONDS
+        if await _is_invalidated(driver, key, policy, timestamp, grace_seconds):
             return fresh
-        _count(cache, key, "mismatches")
+
+        _count(cache, key, _Counter.MISMATCHES)
         if _is_first(cache, name, "differs"):
             _LOG.warning(
                 "verify: the cached result of %s for the key %s differs from a new one, and was replaced. "
@@ -84,8 +91,9 @@ async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy:
                 escape_text(name),
                 quoted(key),
             )
+
         await fills.stage({key: fresh})
-        if (await fills.store())[1]:
+        if (await fills.store()).lost:
             with contextlib.suppress(CacheError):
                 await driver.compare_and_remove(key, timestamp, None)
         await invalidate_dependents(driver, key)
@@ -100,35 +108,37 @@ def _name_of(factory: Any) -> str:
     return f"{name}:{code.co_firstlineno}" if code is not None and name.endswith("<lambda>") else name
 
 
-def _is_first(cache: Cache[Any], name: str, why: str) -> bool:
+def _is_first(cache: Cache[Any], name: str, reason: str) -> bool:
     ticket = object()
-    return _logged.setdefault(cache, {}).setdefault((name, why), ticket) is ticket
+    return _logged.setdefault(cache, {}).setdefault((name, reason), ticket) is ticket
 
 
-def _count(cache: Cache[Any], key: str, what: str) -> None:
+def _count(cache: Cache[Any], key: str, counter: _Counter) -> None:
     with contextlib.suppress(CacheError):
-        cache._count(key, what)
-        cache._tally(key, what, 1)
+        _StatsOps.count(cache, key, counter)
 
 
 async def _is_invalidated(driver: Driver, key: str, policy: Policy, timestamp: int, seconds: float) -> bool:
     """Return whether the value with this timestamp is invalidated within this time, or whether that is unknown."""
     # The pauses are added up, because a test may have frozen the clock.
-    left = seconds
+    remaining = seconds
     pause = 0.002
     try:
         while True:
             # A read with a quorum bypasses the near cache.
-            current = (await driver.get(key, "one"))[1]
-            driver.cache._tally(key, "repeats", int(current >= 0))
-            generations = [(await driver.get(marker, "one"))[0] for marker in policy.path.markers]
+            _, current = await driver.get(key, "one")
+            _StatsOps.add_repeated_hits(driver.cache, key, int(current >= 0))
+            generations = [
+                (await driver.get(generation_key, "one"))[0] for generation_key in policy.path.generation_keys
+            ]
             if current != timestamp or any(f":{generation}:" not in policy.path.prefix for generation in generations):
                 return True
-            if left <= 0:
+            if remaining <= 0:
                 return False
-            await driver.pause(min(pause, left))
-            left = left - pause
-            pause = 4 * pause
+
+            await driver.pause(min(pause, remaining))
+            remaining -= pause
+            pause *= 4
     except CacheError:
         return True
 
@@ -136,6 +146,6 @@ async def _is_invalidated(driver: Driver, key: str, policy: Policy, timestamp: i
 def _encoded(cache: Cache[Any], value: Any) -> bytes | None:
     """Return a value as the cache would store it, or None if it cannot."""
     try:
-        return cache._encoded(value)
+        return _FillOps.encode(cache, value)
     except CacheError:
         return None

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._core import Cache, _Conversations
+from .._core import Cache, _CacheInfo
 from .._text import quoted
 from .closures import Captured, distinct_name
 from .key_function import MEMOIZE_ADVICE, check_keys
@@ -250,7 +250,7 @@ class KeyBuilder:
 
     def stored(self, text: str) -> str:
         """Return the form of a key under which this process stores the result."""
-        return without_hash_tag(text) if "{" in text and self._cache._has_slots else text
+        return without_hash_tag(text) if "{" in text and _CacheInfo.has_slots(self._cache) else text
 
     def forms(self, text: str) -> list[str]:
         """Return every key under which a process may have stored the result of the call with the key `text`.
@@ -258,7 +258,7 @@ class KeyBuilder:
         Earlier releases never escape braces, and this process may not know yet whether the servers have slots.
         """
         texts = [text, *(prefix + text.removeprefix(self.prefix) for prefix in self.other_prefixes)]
-        if "{" in text and _Conversations.are_for(self._cache):
+        if "{" in text and _CacheInfo.is_on_servers(self._cache):
             texts += [without_hash_tag(form) for form in texts]
         return texts
 

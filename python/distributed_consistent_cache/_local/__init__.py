@@ -28,7 +28,7 @@ import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import Cache, CacheError
+from .._core import Cache, CacheError, _ServerOps
 from .._from_url import local_options, node_count
 from .._green import sleep, unpatched
 from .._options import is_local_url, local_name, parse_values
@@ -110,7 +110,7 @@ def connect(name: str, bytes_max: int | None, options: dict[str, Any]) -> Cache[
     cache = Cache.connect([node.url for node in files], replicas=user.layout.replicas, **options)
     # The cache holds the callback, and so the locks, until it is closed or collected.
     cache.on_event(user)
-    vars(cache)["_local_nodes"] = LocalNodes(user.folder, start)
+    _ServerOps.set_local_nodes(cache, LocalNodes(user.folder, start))
 
     if all(server.state == "cold" for server in cache.servers()):
         # A new fleet gets in sync only while all servers are up, so that must precede any `fail_node`.

@@ -1,4 +1,4 @@
-"""`fail_node` and `recover_node` of a local cache. Rust finds a `LocalNodes` in the cache's attribute `_local_nodes`.
+"""`fail_node` and `recover_node` of a local cache. The native methods call the cache's `LocalNodes`.
 
 Only the supervisor signals the servers. A client writes the node's fault file, and waits until that has been applied.
 """
@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from .._core import Cache, CacheError
+from .._core import Cache, CacheError, _ServerOps
 from .._green import sleep
 from . import supervisor
 from .layout import change_lock
@@ -28,7 +28,7 @@ class LocalNodes:
     def fail(self, cache: Cache[Any], node: int, lose_memory: bool) -> None:
         """Implement `Cache.fail_node`."""
         self._apply(self._files(cache, node), KILLED if lose_memory else CUT_OFF)
-        cache._refresh_servers()
+        _ServerOps.refresh(cache)
 
     def recover(self, cache: Cache[Any], node: int) -> None:
         """Implement `Cache.recover_node`."""
@@ -49,7 +49,7 @@ class LocalNodes:
 
         if state != "live":
             cache.sync()
-            cache._refresh_servers()
+            _ServerOps.refresh(cache)
 
     def _files(self, cache: Cache[Any], node: int) -> NodeFiles:
         addresses = {server.id: server.address for server in cache.servers()}
@@ -82,5 +82,5 @@ class LocalNodes:
 
 
 def _current_state(cache: Cache[Any], node: int) -> str | None:
-    cache._refresh_servers()
+    _ServerOps.refresh(cache)
     return next((server.state for server in cache.servers() if server.id == node), None)

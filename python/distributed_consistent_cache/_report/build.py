@@ -50,7 +50,7 @@ def read_report(cache: Cache[Any]) -> Report:
             surveys.append(_core.survey_servers(cache))
 
     survey = surveys[-1]
-    info = dict(survey["info"])
+    info = survey["info"]
     servers = [_server_row(server, info.get(server.id, "")) for server in cache.servers()]
     summaries, malformed = _newest({stored for reading in surveys for stored in reading["summaries"]})
     has_evicted = any(server["evictions"] != 0 for server in servers)
@@ -70,17 +70,18 @@ def read_report(cache: Cache[Any]) -> Report:
     return {"findings": findings(report), **report}
 
 
-def _newest(stored: Iterable[tuple[int, bytes, bytes]]) -> tuple[list[Summary], int]:
+def _newest(stored: Iterable[_core._StoredSummary]) -> tuple[list[Summary], int]:
     """Return the newest summary of each process and period, oldest first, and the number of malformed ones."""
     newest: dict[tuple[int, bytes], Summary] = {}
     malformed = set()
-    for period, process, data in stored:
-        summary = parse(process, data)
-        known = newest.get((period, process))
+    for published in stored:
+        source = published.period, published.process
+        summary = parse(published.process, published.data)
+        known = newest.get(source)
         if summary is None:
-            malformed.add((period, process))
+            malformed.add(source)
         elif known is None or known.time_ms < summary.time_ms:
-            newest[period, process] = summary
+            newest[source] = summary
 
     return sorted(newest.values(), key=lambda summary: summary.time_ms), len(malformed)
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from .. import _recent
 from .._compute import single_trip
 from .._compute.sync_driver import SyncDriver, run_sync
-from .._core import CacheError, ClosedError, SerializationError, ValueTooLargeError
+from .._core import CacheError, ClosedError, SerializationError, ValueTooLargeError, _CacheInfo
 from .._threads import log_raised
 from . import history, view
 from .changes import Applied, Changes, Clear, Put, Step
@@ -122,7 +122,7 @@ class Ending:
     async def _publish(self, put: Put, was_deleted: bool, driver: Driver) -> None:
         """Store a deferred value."""
         key = put.key
-        remaining_seconds = (put.expires_ms - self.cache._ttl_clock_ms()) / 1000
+        remaining_seconds = (put.expires_ms - _CacheInfo.ttl_clock_ms(self.cache)) / 1000
         ttl = max(remaining_seconds, _TTL_MIN_SECONDS)
 
         try:

@@ -15,7 +15,7 @@ import hashlib
 import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._core import CacheError, NoLiveNodeError
+from .._core import CacheError, NoLiveNodeError, _GuardOps
 from .._subclasses import overrides
 
 if TYPE_CHECKING:
@@ -37,13 +37,6 @@ class Event(enum.StrEnum):
     COMMITTED = "committed"
 
 
-class LastWrite(NamedTuple):
-    """The newest record of a key. Its timestamp is -1 if there is none."""
-
-    timestamp: int
-    is_remove: bool
-
-
 def record_key(event: Event, key: str) -> str:
     """Return the key whose tombstone records an event."""
     return f"dcc:{event}:{hashlib.blake2b(key.encode(), digest_size=12).hexdigest()}"
@@ -55,17 +48,11 @@ async def record(driver: Driver, event: Event, keys: Iterable[str]) -> None:
         await driver.remove_many([record_key(event, key) for key in keys])
 
 
-async def _last_writes(driver: Driver, keys: list[str]) -> tuple[list[LastWrite], int]:
-    """Return the last write of each key, and the timestamp of the last clear."""
-    writes, cleared_at = await driver.native(driver.cache._last_writes, keys)
-    return [LastWrite(*write) for write in writes], cleared_at
-
-
 async def locks_among(driver: Driver, keys: list[str]) -> set[str]:
     """Return the keys that an `add` has taken since their last delete."""
     records = [record_key(event, key) for key in keys for event in (Event.ADDED, Event.DELETED)]
     try:
-        writes, _ = await _last_writes(driver, [*records, *keys])
+        writes = (await driver.native(_GuardOps.last_writes, [*records, *keys])).writes
     except CacheError:
         return set()
 
@@ -87,10 +74,11 @@ class Guard(NamedTuple):
 async def expected_timestamp(driver: Driver, key: str, guard: Guard) -> int | None:
     """Return what a compare-and-swap must expect to replace the key's entry, or None if the put has lost."""
     records = [record_key(event, key) for event in (Event.DELETED, Event.COMMITTED)]
-    (last, deleted, committed), cleared_at = await _last_writes(driver, [key, *records])
+    history = await driver.native(_GuardOps.last_writes, [key, *records])
+    last, deleted, committed = history.writes
 
     # A cache that is not tracked leaves only the key's own tombstone.
-    last_delete = max(cleared_at, deleted.timestamp, last.timestamp if last.is_remove else -1)
+    last_delete = max(history.cleared, deleted.timestamp, last.timestamp if last.is_remove else -1)
     if last_delete > guard.deletes_after or committed.timestamp > guard.commits_after:
         return None
     return max(guard.deletes_after, last.timestamp + last.is_remove)

@@ -35,12 +35,21 @@ async def _get_many(driver: Driver, native: writes.Native, keys: Any, **options:
     return view.with_own_changes(driver.cache, keys, await native(keys, **options))
 
 
+GET_MANY: Final = Hook(is_tracking, _get_many)
+PUT: Final = Hook(_is_in_transaction, writes.put)
+PUT_MANY: Final = Hook(_is_in_transaction, writes.put_many)
+COMPARE_AND_PUT: Final = Hook(_is_in_transaction, writes.compare_and_put)
+REMOVE: Final = Hook(is_tracking, writes.remove_one)
+REMOVE_MANY: Final = Hook(is_tracking, writes.remove_many)
+COMPARE_AND_REMOVE: Final = Hook(is_tracking, writes.compare_and_remove)
+
+# By the name of the method that each replaces.
 HOOKS: Final = {
-    "get_many": Hook(is_tracking, _get_many),
-    "put": Hook(_is_in_transaction, writes.put),
-    "put_many": Hook(_is_in_transaction, writes.put_many),
-    "compare_and_put": Hook(_is_in_transaction, writes.compare_and_put),
-    "remove": Hook(is_tracking, writes.remove_one),
-    "remove_many": Hook(is_tracking, writes.remove_many),
-    "compare_and_remove": Hook(is_tracking, writes.compare_and_remove),
+    "get_many": GET_MANY,
+    "put": PUT,
+    "put_many": PUT_MANY,
+    "compare_and_put": COMPARE_AND_PUT,
+    "remove": REMOVE,
+    "remove_many": REMOVE_MANY,
+    "compare_and_remove": COMPARE_AND_REMOVE,
 }

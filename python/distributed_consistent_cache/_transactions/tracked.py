@@ -10,7 +10,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from .._compute.sync_driver import SyncDriver, run_sync
-from .._core import Cache, _parse_setting, _seconds
+from .._core import Cache, _CacheInfo, _ComputeOps, _parse_setting, _seconds
 from ..aio import AsyncCache
 from . import view, writes
 from .hooks import HOOKS, Hook
@@ -44,7 +44,7 @@ def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
             "A namespace is tracked with its cache"
         )
 
-    cache._call_memoized_in_python()
+    _ComputeOps.disable_fast_paths(cache)
     if not isinstance(cache, Tracked):
         base: type = type(cache)
         cache.__class__ = _tracked_class(base)
@@ -104,7 +104,7 @@ class Tracked(_Base):  # type: ignore[misc]
             return super().ttl(key)
         if (put := own_put(self, key)) is None:
             return float(MISS)
-        return None if put.expires_ms == math.inf else max(0.0, put.expires_ms - self._ttl_clock_ms()) / 1000
+        return None if put.expires_ms == math.inf else max(0.0, put.expires_ms - _CacheInfo.ttl_clock_ms(self)) / 1000
 
     def touch(self, key: str, ttl: Any) -> Any:
         if not is_hidden(self, key):

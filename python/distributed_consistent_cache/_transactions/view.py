@@ -6,7 +6,7 @@ import contextlib
 import math
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import CacheError
+from .._core import CacheError, _CacheInfo
 from . import own_calls
 from .changes import Applied, Clear, Put
 from .state import _transactions, is_tracking, open_for, tracked
@@ -43,7 +43,7 @@ def own_put(cache: Cache[Any], key: str) -> Put | None:
     """Return the caller's deferred put of a key, unless it has removed the key since or the value has expired."""
     for transaction in open_for(cache):
         if cache in transaction.changes and isinstance(put := transaction.changes[cache].last(key), Put):
-            return put if put.expires_ms > cache._ttl_clock_ms() else None
+            return put if put.expires_ms > _CacheInfo.ttl_clock_ms(cache) else None
     return None
 
 
@@ -73,7 +73,7 @@ def with_own_changes(cache: Cache[Any], keys: list[str], found: dict[str, Any]) 
 
 def expiry_ms(cache: Cache[Any], ttl: float | None) -> float:
     """Return when a value expires that gets this TTL now. None is the cache's default."""
-    return cache._ttl_clock_ms() + 1000 * (ttl or cache._default_ttl or math.inf)
+    return _CacheInfo.ttl_clock_ms(cache) + 1000 * (ttl or _CacheInfo.default_ttl(cache) or math.inf)
 
 
 def defer_put(cache: Cache[Any], key: str, load: Callable[[], Any], timestamp: int | None, ttl: float | None) -> None:

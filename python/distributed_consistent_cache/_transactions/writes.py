@@ -17,7 +17,7 @@ import pickle
 from operator import index
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from .._core import CacheError, _seconds
+from .._core import CacheError, _FillOps, _seconds
 from .._serialized import original
 from . import history, own_calls, view
 from .changes import Applied
@@ -99,7 +99,7 @@ def _freeze(cache: Cache[Any], key: str, value: Any) -> Callable[[], Any]:
     except Exception:  # noqa: BLE001 - the cache may have another serializer, and has the better message
         pass
 
-    (fill,) = cache._begin_fills([key])
+    (fill,) = _FillOps.begin(cache, [key])
     try:
         fill.set(cache, value, fill.timestamp, None, [])
     finally:
@@ -121,7 +121,7 @@ async def put_many(driver: Driver, native: Native, items: Any, timestamp: Any = 
 
         key, value = item[:2]
         item_timestamp = item[2] if len(item) == 3 else timestamp
-        if not await driver.forward("put", key, value, item_timestamp, **options):
+        if not await driver.forward(driver.target.put, key, value, item_timestamp, **options):
             rejected.append(key)
     return rejected
 

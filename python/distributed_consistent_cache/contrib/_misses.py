@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import CacheError, NoLiveNodeError, QuorumError
+from .._core import CacheError, NoLiveNodeError, QuorumError, _GuardOps
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -52,9 +52,9 @@ async def _stored_keys(driver: Driver, keys: list[str]) -> list[str]:
         return []
 
     try:
-        writes, _ = await driver.on_server(driver.cache._last_writes, keys)
+        history = await driver.native(_GuardOps.last_writes, keys)
     except NoLiveNodeError:
         raise NoLiveNodeError(
             "the cache server does not answer, so it is unknown whether the key has a value; try again when it is back"
         ) from None
-    return [key for key, (timestamp, is_remove) in zip(keys, writes, strict=True) if timestamp >= 0 and not is_remove]
+    return [key for key, last in zip(keys, history.writes, strict=True) if last.timestamp >= 0 and not last.is_remove]

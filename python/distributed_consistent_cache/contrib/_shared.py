@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from .. import AsyncCache, Cache, _core
 from .._compute.singleflight import counting
-from .._core import CacheError, SerializationError, ValueTooLargeError
+from .._core import CacheError, SerializationError, ValueTooLargeError, _CacheInfo
 from .._green import holding
 from .._options import check_encoding, is_local_url, local_name, trim
 
@@ -123,7 +123,7 @@ class Shared:
 
     def is_fleet(self) -> bool:
         """Whether the cache is on several independent servers. Raises as `cache` does."""
-        return self.cache()._is_fleet
+        return _CacheInfo.is_fleet(self.cache())
 
     def cache(self) -> Cache[Any]:
         """Return the cache. Raises CacheError if it cannot be created, ValueError or TypeError for a bad option."""

@@ -15,7 +15,7 @@ from dogpile.cache.api import NO_VALUE, CacheBackend, CachedValue, CacheMutex
 
 from .. import _green
 from .._compute.policy import system_random
-from .._core import CacheError
+from .._core import CacheError, _FillOps
 from .._options import parse_options
 from ._shared import TTL_MAX_SECONDS, Shared, as_ttl
 
@@ -121,7 +121,7 @@ class _Mutex(CacheMutex):
     def _lease(self, holder: int, lease_ms: int) -> bool:
         """Take the lease for `lease_ms` milliseconds, or release it with 0. Returns whether this holder has it."""
         try:
-            return self._shared.cache()._lease_fill(self._key, holder, lease_ms)[0]
+            return _FillOps.lease(self._shared.cache(), self._key, holder, lease_ms)
         except CacheError as error:
             self._shared.record_failure(error)
             return True

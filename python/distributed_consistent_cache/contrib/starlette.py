@@ -201,7 +201,7 @@ class CacheMiddleware:
     async def _store(self, call: _AppCall, page: Page, fills: Fills) -> None:
         """Store a page, unless it is stale, or its key, a tag or a result in it was invalidated meanwhile."""
         fills.dependencies = call.dependencies
-        await fills.read_markers()
+        await fills.read_generation_keys()
         await fills.settle(page.tags)
         await fills.stage({call.key: tuple(page)})
         await fills.store()

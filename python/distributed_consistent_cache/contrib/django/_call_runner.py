@@ -134,7 +134,7 @@ class _CallRunner(BaseCache):
                 first_failure = Failure(started_at, error)
 
         if result is direct.UNTRIED:
-            result = Call(getattr(self._operations, write.operation), args, write.fallback)
+            result = write.general_call(self._guards_sets, args)
         return self._run(result, key, first_failure) if type(result) is Call else result
 
     async def _write_async(self, write: direct.Write, key: object, *args: Any) -> Any:
@@ -156,7 +156,7 @@ class _CallRunner(BaseCache):
                 first_failure = Failure(started_at, error)
 
         if result is direct.UNTRIED:
-            result = Call(getattr(self._operations, write.operation), args, write.fallback)
+            result = write.general_call(self._guards_sets, args)
         return await self._run_async(result, key, first_failure) if type(result) is Call else result
 
     async def _open_async_cache(self) -> AsyncCache[Any]:

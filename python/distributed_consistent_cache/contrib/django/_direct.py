@@ -10,16 +10,25 @@ import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ... import _recent
-from ..._core import SerializationError
+from ..._core import (
+    SerializationError,
+    _CacheOps,
+    _Counter,
+    _EditOps,
+    _EditResult,
+    _GuardOps,
+    _IncrementResult,
+    _StatsOps,
+    _Verdict,
+)
 from . import _guarded as guarded
 from . import _operations as operations
 from ._operations import Call
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Coroutine
 
     from ... import Cache
-    from ..._compute.single_trip import Met
 
     # Runs a native method on the event loop.
     Request = Callable[..., Awaitable[Any]]
@@ -33,9 +42,14 @@ class Write(NamedTuple):
 
     blocking: Callable[..., Any]
     awaited: Callable[..., Awaitable[Any]]
-    operation: str
+    operation: Callable[..., Coroutine[Any, Any, Any]]
+    guarded_operation: Callable[..., Coroutine[Any, Any, Any]]
     # The result if the cache fails.
     fallback: Any = False
+
+    def general_call(self, guards_sets: bool, args: tuple[Any, ...]) -> Call:
+        """Return the call that makes this write from its start."""
+        return Call(self.guarded_operation if guards_sets else self.operation, args, self.fallback)
 
 
 def _put(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
@@ -46,7 +60,7 @@ def _put(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float)
     if miss.lost is not None:
         return UNTRIED
 
-    verdicts = cache._put_after_misses([(key, value, miss.timestamp)], ttl, False)
+    verdicts = _GuardOps.put_after_misses(cache, [(key, value, miss.timestamp)], ttl, False)
     return _finish_guarded_put(cache, key, value, ttl, verdicts)
 
 
@@ -54,55 +68,60 @@ async def _put_async(request: Request, cache: Cache[Any], guards_sets: bool, key
     if ttl <= 0:
         return UNTRIED
     if not guards_sets or (miss := _recent.miss_of(cache, key)) is None:
-        return await request(cache._run_put, key, value, None, ttl, None)
+        return await request(_CacheOps.put, cache, key, value, None, ttl, None)
     if miss.lost is not None:
         return UNTRIED
 
-    verdicts = await request(cache._put_after_misses, [(key, value, miss.timestamp)], ttl, False)
+    verdicts = await request(_GuardOps.put_after_misses, cache, [(key, value, miss.timestamp)], ttl, False)
     return _finish_guarded_put(cache, key, value, ttl, verdicts)
 
 
-def _finish_guarded_put(cache: Cache[Any], key: str, value: Any, ttl: float, verdicts: list[Any]) -> bool | Call:
-    if verdicts[0] == "lost":
-        cache._count(key, "sets_lost")
+def _finish_guarded_put(cache: Cache[Any], key: str, value: Any, ttl: float, verdicts: list[_Verdict]) -> bool | Call:
+    (verdict,) = verdicts
+    if verdict == _Verdict.LOST:
+        _StatsOps.count(cache, key, _Counter.SETS_LOST)
         return Call(guarded.end_lost_put, (key, value, ttl))
 
     _recent.forget_miss(cache, key)
-    return verdicts[0] == "stored" or Call(operations.put, (key, value, ttl))
+    return verdict == _Verdict.STORED or Call(operations.put, (key, value, ttl))
 
 
 def _add(cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
     if ttl <= 0 or (guards_sets and _recent.miss_of(cache, key) is not None):
         return UNTRIED
 
-    met = cache._read_and_apply([key], "add", value, ttl, True)
-    if (timestamp := _unreadable_timestamp(met)) is not None:
+    results = _EditOps.add(cache, [key], value, ttl, True)
+    if (timestamp := _unreadable_timestamp(results)) is not None:
         return cache.compare_and_put(key, value, timestamp, ttl=ttl) and _note_added(cache, guards_sets, key)
-    return _finish_add(cache, guards_sets, key, met)
+    return _finish_add(cache, guards_sets, key, results)
 
 
 async def _add_async(request: Request, cache: Cache[Any], guards_sets: bool, key: str, value: Any, ttl: float) -> Any:
     if ttl <= 0 or (guards_sets and _recent.miss_of(cache, key) is not None):
         return UNTRIED
 
-    met = await request(cache._read_and_apply, [key], "add", value, ttl, True)
-    if (timestamp := _unreadable_timestamp(met)) is not None:
-        is_added = await request(cache._run_compare_and_put, key, value, timestamp, ttl, None)
+    results = await request(_EditOps.add, cache, [key], value, ttl, True)
+    if (timestamp := _unreadable_timestamp(results)) is not None:
+        is_added = await request(_CacheOps.compare_and_put, cache, key, value, timestamp, ttl, None)
         return is_added and _note_added(cache, guards_sets, key)
-    return _finish_add(cache, guards_sets, key, met)
+    return _finish_add(cache, guards_sets, key, results)
 
 
-def _unreadable_timestamp(met: list[Met] | None) -> int | None:
-    """Return the timestamp of the value that an add has met, if that is unreadable and so counts as absent."""
-    if met is None:
+def _unreadable_timestamp(results: list[_EditResult] | None) -> int | None:
+    """Return the timestamp of the value that an add has found, if that is unreadable and so counts as absent."""
+    if results is None:
         return None
-    _, value, timestamp = met[0]
-    return timestamp if isinstance(value, SerializationError) else None
+    (result,) = results
+    return result.timestamp if isinstance(result.previous, SerializationError) else None
 
 
-def _finish_add(cache: Cache[Any], guards_sets: bool, key: str, met: list[Met] | None) -> Any:
-    if met is None or not met[0][0]:
-        return False if met is not None and operations.is_present(met[0]) else UNTRIED
+def _finish_add(cache: Cache[Any], guards_sets: bool, key: str, results: list[_EditResult] | None) -> Any:
+    if results is None:
+        return UNTRIED
+
+    (result,) = results
+    if not result.is_applied:
+        return False if operations.is_present(result) else UNTRIED
     return _note_added(cache, guards_sets, key)
 
 
@@ -114,22 +133,27 @@ def _note_added(cache: Cache[Any], guards_sets: bool, key: str) -> bool:
 
 def _delete(cache: Cache[Any], guards_sets: bool, key: str) -> bool | Call:
     releases = [_recent.note_delete(cache, (), key)] if guards_sets else None
-    return _finish_delete(key, releases, cache._read_and_apply([key], "remove", releases, None, True))
+    return _finish_delete(key, releases, _EditOps.remove(cache, [key], releases, True))
 
 
 async def _delete_async(request: Request, cache: Cache[Any], guards_sets: bool, key: str) -> bool | Call:
     releases = [_recent.note_delete(cache, (), key)] if guards_sets else None
-    return _finish_delete(key, releases, await request(cache._read_and_apply, [key], "remove", releases, None, True))
+    return _finish_delete(key, releases, await request(_EditOps.remove, cache, [key], releases, True))
 
 
-def _finish_delete(key: str, releases: list[bool] | None, met: list[Met] | None) -> bool | Call:
-    return Call(operations.delete, (key, releases)) if met is None else met[0][0] and operations.is_present(met[0])
+def _finish_delete(key: str, releases: list[bool] | None, results: list[_EditResult] | None) -> bool | Call:
+    if results is None:
+        # The server cannot decide this in one round trip.
+        return Call(operations.delete, (key, releases))
+
+    (result,) = results
+    return result.is_applied and operations.is_present(result)
 
 
 def _incr(cache: Cache[Any], guards_sets: bool, key: str, delta: int, creates: bool) -> Any:
     if type(delta) is not int or (guards_sets and _recent.miss_of(cache, key) is not None):
         return UNTRIED
-    return _finish_incr(key, delta, creates, cache._increment(key, delta, math.inf, creates, None))
+    return _finish_incr(key, delta, creates, _EditOps.increment(cache, key, delta, math.inf, creates, None))
 
 
 async def _incr_async(
@@ -137,14 +161,16 @@ async def _incr_async(
 ) -> Any:
     if type(delta) is not int or (guards_sets and _recent.miss_of(cache, key) is not None):
         return UNTRIED
-    return _finish_incr(key, delta, creates, await request(cache._increment, key, delta, math.inf, creates, None))
+    return _finish_incr(
+        key, delta, creates, await request(_EditOps.increment, cache, key, delta, math.inf, creates, None)
+    )
 
 
-def _finish_incr(key: str, delta: int, creates: bool, total: tuple[int | None] | None) -> int | Call | None:
-    return Call(operations.incr_by_swap, (key, delta, creates), None) if total is None else total[0]
+def _finish_incr(key: str, delta: int, creates: bool, result: _IncrementResult | None) -> int | Call | None:
+    return Call(operations.incr_by_swap, (key, delta, creates), None) if result is None else result.total
 
 
-PUT: Final = Write(_put, _put_async, "put")
-ADD: Final = Write(_add, _add_async, "add")
-DELETE: Final = Write(_delete, _delete_async, "delete")
-INCR: Final = Write(_incr, _incr_async, "incr", None)
+PUT: Final = Write(_put, _put_async, operations.put, guarded.put)
+ADD: Final = Write(_add, _add_async, operations.add, guarded.add)
+DELETE: Final = Write(_delete, _delete_async, operations.delete, guarded.delete)
+INCR: Final = Write(_incr, _incr_async, operations.incr, guarded.incr, None)

@@ -16,7 +16,7 @@ from ..._compute.refresh import may_hold
 from ..._compute.runner import run_async
 from ..._compute.sync_driver import SyncDriver, run_sync
 from ..._compute.usual_miss import recipe_of
-from ..._core import CacheError, _NoHit
+from ..._core import CacheError, _ComputeOps, _NoHit
 from ..._transactions.state import has_written
 from ..._transactions.view import own_put
 from . import _operations as operations
@@ -53,9 +53,9 @@ class _GetOrSet(_FullKeys, _CallRunner):
             found = self._read(full_key)
             return factory() if found is MISSED else found
 
-        found = cache._find_fresh(full_key, ttl, None, None, None)
+        found = _ComputeOps.find_fresh(cache, full_key, ttl, None, None, None)
         if type(found) is _NoHit and type(ttl) in (int, float) and isinstance(full_key, str):
-            found = cache._lead_miss(full_key, factory, found, recipe_of(cache, ttl, _TAKEOVER_SECONDS))
+            found = _ComputeOps.lead_miss(cache, full_key, factory, found, recipe_of(cache, ttl, _TAKEOVER_SECONDS))
         if type(found) is not _NoHit:
             return found
 
@@ -83,7 +83,7 @@ class _GetOrSet(_FullKeys, _CallRunner):
             value = factory()
             return await value if inspect.isawaitable(value) else value
 
-        found = cache.cache._find_fresh(full_key, ttl, None, None, None)
+        found = _ComputeOps.find_fresh(cache.cache, full_key, ttl, None, None, None)
         if type(found) is not _NoHit:
             return found
         return await run_async(_compute(cache._driver(), full_key, factory, found, ttl))

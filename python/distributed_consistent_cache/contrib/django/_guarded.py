@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from ... import _recent
 from ..._compute import single_trip
 from ..._compute.guarded_sets import GuardedCalls
-from ..._core import ValueTooLargeError
+from ..._core import ValueTooLargeError, _Verdict
 from ..._serialized import original
 from . import _operations as operations
 from ._operations import MISS, AnyCache, driver_of
@@ -39,17 +39,17 @@ async def put(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
 
     try:
         verdicts = await GuardedCalls(driver_of(cache)).decide({key: value}, ttl)
-        verdict = verdicts.get(key, "unguarded")
+        verdict = verdicts.get(key, _Verdict.UNGUARDED)
     except ValueTooLargeError:
         # The plain call removes the old value, and raises this again.
-        verdict = "unguarded"
+        verdict = _Verdict.UNGUARDED
 
-    if verdict == "unguarded":
+    if verdict == _Verdict.UNGUARDED:
         _recent.forget_miss(cache.cache, key)
         return await operations.put(cache, key, value, ttl)
 
-    await _end_miss(cache, key, value, ttl, has_lost=verdict == "lost")
-    return verdict == "stored"
+    await _end_miss(cache, key, value, ttl, has_lost=verdict == _Verdict.LOST)
+    return verdict == _Verdict.STORED
 
 
 async def end_lost_put(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
@@ -88,16 +88,18 @@ async def add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
 
     calls = GuardedCalls(driver_of(cache))
     verdicts = await calls.decide({key: value}, ttl, is_add=True)
-    verdict = verdicts.get(key, "unguarded")
-    if verdict == "present":
+    verdict = verdicts.get(key, _Verdict.UNGUARDED)
+    if verdict == _Verdict.PRESENT:
         # An unreadable value counts as absent.
         entry = await operations.read(cache, key, None)
         if entry.timestamp != MISS and not entry.is_present:
-            verdict = "unguarded"
+            verdict = _Verdict.UNGUARDED
 
-    is_added = await operations.add(cache, key, value, ttl) if verdict == "unguarded" else verdict == "stored"
+    is_added = (
+        await operations.add(cache, key, value, ttl) if verdict == _Verdict.UNGUARDED else verdict == _Verdict.STORED
+    )
     calls.note_add(key, value, is_added=is_added)
-    await _end_miss(cache, key, value, ttl, has_lost=verdict == "lost")
+    await _end_miss(cache, key, value, ttl, has_lost=verdict == _Verdict.LOST)
     return is_added
 
 

@@ -17,7 +17,7 @@ from ..._compute import single_trip
 from ..._compute.async_driver import AsyncDriver
 from ..._compute.cas import _retry_on_conflict
 from ..._compute.sync_driver import SyncDriver
-from ..._core import SerializationError, ValueTooLargeError, _SerializedOnce
+from ..._core import SerializationError, ValueTooLargeError, _EditResult, _SerializedOnce
 from ..._transactions import view, writes
 from ..._transactions.state import suspended
 
@@ -80,8 +80,8 @@ def driver_of(cache: AnyCache) -> Driver:
     return AsyncDriver(cache) if isinstance(cache, AsyncCache) else cache.driver
 
 
-def is_present(met: single_trip.Met) -> bool:
-    return met[2] != MISS and not isinstance(met[1], SerializationError)
+def is_present(result: _EditResult) -> bool:
+    return result.timestamp != MISS and not isinstance(result.previous, SerializationError)
 
 
 async def present(cache: AnyCache, keys: Collection[str]) -> list[str]:
@@ -153,10 +153,10 @@ async def get_or_add(cache: AnyCache, key: str, value: Any, ttl: float) -> Any:
 
 async def _add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if ttl > 0:
-        met = await single_trip.add(driver_of(cache), key, value, ttl, decodes=True)
-        if met is not None and (met[0] or is_present(met)):
-            return met[0]
-        if met is None and await cache.compare_and_put(key, value, MISS, ttl=ttl):
+        result = await single_trip.add(driver_of(cache), key, value, ttl, decodes=True)
+        if result is not None and (result.is_applied or is_present(result)):
+            return result.is_applied
+        if result is None and await cache.compare_and_put(key, value, MISS, ttl=ttl):
             return True
 
     entry = await read(cache, key)
@@ -183,7 +183,7 @@ async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
 async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | None:
     """Return the sum, or None for an absent key unless `creates` is set. The key keeps its remaining TTL."""
     if (counted := await single_trip.incr(driver_of(cache), key, delta, math.inf, creates=creates)) is not None:
-        return counted[0]
+        return counted.total
     return await incr_by_swap(cache, key, delta, creates)
 
 
@@ -214,8 +214,8 @@ async def incr_by_swap(cache: AnyCache, key: str, delta: int, creates: bool) -> 
 async def touch(cache: AnyCache, key: str, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
-    if (met := await single_trip.touch(driver_of(cache), key, ttl)) is not None:
-        return met[0] and is_present(met)
+    if (result := await single_trip.touch(driver_of(cache), key, ttl)) is not None:
+        return result.is_applied and is_present(result)
     return (await read(cache, key)).is_present and await cache.touch(key, ttl)
 
 
@@ -251,8 +251,8 @@ async def delete_many(cache: AnyCache, keys: Collection[str], releases: list[boo
     """
     if not keys:
         return None
-    if (all_met := await single_trip.remove(driver_of(cache), keys, releases)) is not None:
-        return sum(met[0] and is_present(met) for met in all_met)
+    if (results := await single_trip.remove(driver_of(cache), keys, releases)) is not None:
+        return sum(result.is_applied and is_present(result) for result in results)
 
     try:
         found = await cache.get_many(keys, on_error="return")

@@ -30,7 +30,7 @@ _HOLDER_SECONDS: Final = 3.0
 _TAKEOVER_SECONDS: Final = 30.0
 
 
-class Patience:
+class WaitLimits:
     """The time that one call has waited, and its limits."""
 
     __slots__ = ("_began", "_driver", "_holds", "_is_nested", "_slept", "_takeover", "_timeout")
