@@ -142,6 +142,8 @@ def test_a_result_that_cannot_be_stored_reaches_all_waiters(
 
     def lock() -> Any:
         wait_until(lambda: cache.stats().compute_waits >= 19)
+        # No counter shows when the waiters have joined a second computation.
+        time.sleep(0.1)
         calls.append(threading.Lock())
         return calls[-1]
 
@@ -190,11 +192,12 @@ def test_a_hit_close_to_expiry_is_refreshed_in_the_background(make_cache: MakeCa
     assert cache.get_or_compute("key", factory, **how) == "value 1"
     clock.advance(2)
 
-    # The refresh cannot end before the hit has returned.
-    has_returned = threading.Event()
-    factory.until = has_returned.is_set
-    wait_until(lambda: cache.get_or_compute("key", factory, **how) == "value 1" and factory.calls == 2)
-    has_returned.set()
+    # The refresh cannot end before the hit has returned. On an event loop, this factory would block the hit.
+    if isinstance(cache, Cache):
+        has_returned = threading.Event()
+        factory.until = has_returned.is_set
+        wait_until(lambda: cache.get_or_compute("key", factory, **how) == "value 1" and factory.calls == 2)
+        has_returned.set()
 
     wait_until(lambda: cache.get_or_compute("key", factory, **how) != "value 1")
     assert (cache.get("key")[0], factory.calls) == ("value 2", 2)

@@ -1,6 +1,7 @@
 """The package's utilities for its users' tests."""
 
 import asyncio
+import time
 from typing import Any
 from unittest import mock
 
@@ -41,6 +42,8 @@ def test_a_namespace_computes_once_while_the_cache_is_down(run_threads: Any) -> 
     def slow() -> int:
         calls.append(1)
         wait_until(lambda: len(calls) + cache.stats().compute_waits >= 12)
+        # No counter shows when the waiters have joined a second computation.
+        time.sleep(0.2)
         return 1
 
     with failing(cache):
