@@ -42,9 +42,9 @@ PROMISES = [
     "tests_py/embedded/test_nodes_fail.py",
     "tests_py/embedded/test_snapshot.py",
     "tests_py/embedded/test_processes.py",
-    "tests_py/face/test_interpreter.py",
-    "tests_py/face/test_gil.py",
-    "tests_py/face/test_parallel_reads.py",
+    "tests_py/interpreter/test_lifecycle.py",
+    "tests_py/interpreter/test_gil.py",
+    "tests_py/interpreter/test_parallel_reads.py",
 ]
 TESTERS = [
     needed for needed in PROJECT["dependency-groups"]["test"] if str(needed).startswith(("hypothesis", "pytest"))
@@ -143,7 +143,8 @@ def wheel_of_sdist() -> str:
     """What pip makes of the source distribution is that wheel."""
     (sources,) = UNPACKED.iterdir()
     # Its files have an old date: cargo would take them for those that it has just built.
-    (sources / "src/cache/lib.rs").touch()
+    for crate_root in sources.glob("src/*/lib.rs"):
+        crate_root.touch()
     run(*PIP, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", AGAIN, sources)
     here, again = (contents(built) for folder in (DIST, AGAIN) for built in folder.glob("*.whl"))
     if other := sorted(name for name in here | again if here.get(name) != again.get(name)):

@@ -1,3 +1,5 @@
+//! The package's exception classes.
+//!
 //! ```text
 //!   CacheError
 //!    +- ValueTooLargeError, KeyTooLargeError   also ValueError
@@ -24,9 +26,9 @@ use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyTuple, PyType};
 use std::path::Path;
 
-use super::given::text_of;
-use super::runtime::native::WithoutGil;
-use super::runtime::unwinding::Run;
+use crate::arguments::repr::text_of;
+use crate::runtime::native::WithoutGil;
+use crate::runtime::unwinding::Run;
 use dcc_core::model::error::{Error, IS_REPLACED};
 use dcc_core::model::escape::{Shown, ShownWhole};
 
@@ -36,15 +38,15 @@ const MODULE: &str = "distributed_consistent_cache";
 /// No system allows longer paths, and few allow this length.
 const PATH_BYTES_MAX: usize = 1024;
 
-struct Kind {
+struct ExceptionClass {
     name: &'static str,
     doc: &'static str,
     also_value_error: bool,
     class: PyOnceLock<Py<PyType>>,
 }
 
-const fn kind(name: &'static str, doc: &'static str, also_value_error: bool) -> Kind {
-    Kind {
+const fn exception(name: &'static str, doc: &'static str, also_value_error: bool) -> ExceptionClass {
+    ExceptionClass {
         name,
         doc,
         also_value_error,
@@ -52,42 +54,42 @@ const fn kind(name: &'static str, doc: &'static str, also_value_error: bool) -> 
     }
 }
 
-static CACHE_ERROR: Kind = kind(
+static CACHE_ERROR: ExceptionClass = exception(
     "CacheError",
     "The base class of all cache errors. The message says what happened to the\n\
      data.",
     false,
 );
-static VALUE_TOO_LARGE: Kind = kind(
+static VALUE_TOO_LARGE: ExceptionClass = exception(
     "ValueTooLargeError",
     "The entry is too large for its replicas. The message gives the key, its\n\
      size, the limit, and the setting to raise. Nothing was written and nothing\n\
      was evicted.",
     true,
 );
-static KEY_TOO_LARGE: Kind = kind(
+static KEY_TOO_LARGE: ExceptionClass = exception(
     "KeyTooLargeError",
     "The key has more than 64 KiB in UTF-8. Nothing was written.",
     true,
 );
-static NO_LIVE_NODE: Kind = kind(
+static NO_LIVE_NODE: ExceptionClass = exception(
     "NoLiveNodeError",
     "No node or server that could store the key is usable. Nothing was written.\n\
      On servers, an unconditional write is retried when they are back.",
     false,
 );
-static NODE_DOWN: Kind = kind(
+static NODE_DOWN: ExceptionClass = exception(
     "NodeDownError",
     "The node that was addressed is down. Nothing was done.",
     false,
 );
-static QUORUM: Kind = kind(
+static QUORUM: ExceptionClass = exception(
     "QuorumError",
     "Fewer replicas responded than the quorum requires. A write that some of\n\
      them stored is not undone, and will be replicated.",
     false,
 );
-static SERIALIZATION: Kind = kind(
+static SERIALIZATION: ExceptionClass = exception(
     "SerializationError",
     "A value could not be serialized or deserialized; `__cause__` is the\n\
      original error. The cache is unchanged.\n\n\
@@ -99,20 +101,20 @@ static SERIALIZATION: Kind = kind(
      handler, MemoryError or KeyboardInterrupt.",
     false,
 );
-static SNAPSHOT: Kind = kind(
+static SNAPSHOT: ExceptionClass = exception(
     "SnapshotError",
     "A file is not a snapshot, is damaged or truncated, or has another format.\n\
      The message gives the byte offset.",
     false,
 );
-static CLOSED: Kind = kind(
+static CLOSED: ExceptionClass = exception(
     "ClosedError",
     "The cache is closed, or the HTTP server belongs to a parent process.\n\
      Nothing was done.",
     false,
 );
 
-static TIMESTAMP_WARNING: Kind = kind(
+static TIMESTAMP_WARNING: ExceptionClass = exception(
     "TimestampWarning",
     "Writes of one key have inconsistent timestamps: in different units, or\n\
      from a clock that is far ahead or not set. If warnings are errors, the\n\
@@ -120,7 +122,7 @@ static TIMESTAMP_WARNING: Kind = kind(
     false,
 );
 
-static KINDS: [&Kind; 10] = [
+static EXCEPTIONS: [&ExceptionClass; 10] = [
     &CACHE_ERROR,
     &VALUE_TOO_LARGE,
     &KEY_TOO_LARGE,
@@ -133,7 +135,7 @@ static KINDS: [&Kind; 10] = [
     &TIMESTAMP_WARNING,
 ];
 
-impl Kind {
+impl ExceptionClass {
     /// The exception's class, made at its first use.
     fn class<'py>(&'static self, py: Python<'py>) -> PyResult<&'py Bound<'py, PyType>> {
         let make = || {
@@ -145,9 +147,11 @@ impl Kind {
             } else {
                 bases.push(CACHE_ERROR.class(py)?.clone());
             }
+
             if self.also_value_error {
                 bases.push(py.get_type::<PyValueError>());
             }
+
             let body = PyDict::new(py);
             body.set_item("__module__", MODULE)?;
             body.set_item("__doc__", self.doc)?;
@@ -161,20 +165,20 @@ impl Kind {
 
     fn error(&'static self, py: Python<'_>, message: String) -> PyErr {
         match self.class(py) {
-            Ok(class) => made(py, PyErr::from_type(class.clone(), message)),
+            Ok(class) => instantiated(py, PyErr::from_type(class.clone(), message)),
             Err(error) => error,
         }
     }
 }
 
 /// The class of warnings about timestamps.
-pub(super) fn timestamp_warning(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
+pub(crate) fn timestamp_warning(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
     TIMESTAMP_WARNING.class(py)
 }
 
 /// Adds every exception to the module.
-pub(super) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    KINDS
+pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    EXCEPTIONS
         .iter()
         .try_for_each(|kind| module.add(kind.name, kind.class(module.py())?))?;
     module.add("InternalError", internal_error(module.py())?)
@@ -189,12 +193,14 @@ fn internal_error(py: Python<'_>) -> PyResult<Bound<'_, PyType>> {
     for name in ["__name__", "__qualname__"] {
         class.setattr(name, "InternalError")?;
     }
+
     class.setattr("__module__", MODULE)?;
     class.setattr(
         "__doc__",
         "A bug in this package. The call may be partly done. The cache stays open,\n\
          but should be replaced with a new one.",
     )?;
+
     let method = py
         .import("functools")?
         .getattr("partialmethod")?
@@ -215,7 +221,7 @@ fn describe(error: &Bound<'_, PyAny>) -> PyResult<String> {
 /// Raises InternalError, as a bug in this package would. For tests.
 #[pyfunction]
 #[pyo3(name = "_break_down")]
-pub(super) fn break_down(py: Python<'_>, detached: bool) {
+pub(crate) fn break_down(py: Python<'_>, detached: bool) {
     let fail = || panic!("broken on purpose");
     if detached { py.without_gil(fail) } else { fail() }
 }
@@ -223,27 +229,28 @@ pub(super) fn break_down(py: Python<'_>, detached: bool) {
 /// An error that is already instantiated. pyo3 creates any other lazily and takes the GIL again for that, which fails during
 /// interpreter shutdown, when only finalizers still run.
 #[cold]
-pub(super) fn made(py: Python<'_>, error: PyErr) -> PyErr {
+pub(crate) fn instantiated(py: Python<'_>, error: PyErr) -> PyErr {
     error.restore(py);
     PyErr::fetch(py)
 }
 
 /// The Python exception for an error of the core.
 #[cold]
-pub(super) fn raise(error: Error) -> PyErr {
+pub(crate) fn raise(error: Error) -> PyErr {
     let message = error.to_string();
     let mut cause = &error;
     if let Error::BrokenOff { cause: inner, .. } = &error {
         cause = inner;
     }
+
     let kind = match cause {
         Error::File { path, os_error, why } | Error::FileReplaced { path, os_error, why } => {
-            return os_error_of(path, *os_error, why, &error);
+            return file_error(path, *os_error, why, &error);
         }
         Error::Invalid { .. } | Error::NoSuchNode { .. } | Error::Url { .. } => {
-            return Python::attach(|py| made(py, PyValueError::new_err(message)));
+            return Python::attach(|py| instantiated(py, PyValueError::new_err(message)));
         }
-        Error::OutOfMemory { .. } => return Python::attach(|py| made(py, PyMemoryError::new_err(message))),
+        Error::OutOfMemory { .. } => return Python::attach(|py| instantiated(py, PyMemoryError::new_err(message))),
         Error::KeyTooLarge { .. } => &KEY_TOO_LARGE,
         Error::ValueTooLarge { .. } | Error::UnpacksTooLarge { .. } => &VALUE_TOO_LARGE,
         Error::NoLiveNode | Error::Unreachable { .. } => &NO_LIVE_NODE,
@@ -259,7 +266,7 @@ pub(super) fn raise(error: Error) -> PyErr {
 }
 
 /// A file error, as the matching subclass of `OSError`. A note says what happened to the cache.
-fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> PyErr {
+fn file_error(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> PyErr {
     Python::attach(|py| {
         let path = path.as_os_str();
         let note = match error {
@@ -267,38 +274,39 @@ fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> 
             Error::FileReplaced { .. } => IS_REPLACED.to_owned(),
             _ => "nothing was changed".to_owned(),
         };
+
         let raised = match os_error {
             // Windows has numbers of its own: from the fourth argument Python finds the `errno` and the class.
             Some(number) if cfg!(windows) => PyOSError::new_err((0, why.to_owned(), path.to_owned(), number)),
             Some(number) => {
-                let said = py.import("os").and_then(|os| os.run_method("strerror", (number,)));
-                let said = said
-                    .and_then(|said| said.extract::<String>())
+                let description = py.import("os").and_then(|os| os.run_method("strerror", (number,)));
+                let description = description
+                    .and_then(|description| description.extract::<String>())
                     .unwrap_or_else(|_| why.to_owned());
                 // A longer path cannot name a file, so it need not be returned whole.
                 if path.len() > PATH_BYTES_MAX {
-                    PyOSError::new_err((number, said, Shown(&path.to_string_lossy()).to_string()))
+                    PyOSError::new_err((number, description, Shown(&path.to_string_lossy()).to_string()))
                 } else {
-                    PyOSError::new_err((number, said, path.to_owned()))
+                    PyOSError::new_err((number, description, path.to_owned()))
                 }
             }
             None => PyOSError::new_err(error.to_string()),
         };
-        noted(py, raised, note)
+        with_note(py, raised, note)
     })
 }
 
 /// Adds a note on what happened to the cache. If that fails, the error is returned without it.
-pub(super) fn noted(py: Python<'_>, error: PyErr, note: impl AsRef<str>) -> PyErr {
-    let error = made(py, error);
+pub(crate) fn with_note(py: Python<'_>, error: PyErr, note: impl AsRef<str>) -> PyErr {
+    let error = instantiated(py, error);
     let _ = error.value(py).run_method("add_note", (note.as_ref(),));
     error
 }
 
 /// A `SerializationError` caused by an error that concerns the value. Any other error passes unchanged.
 #[cold]
-pub(super) fn serialization(py: Python<'_>, what: &str, cause: PyErr) -> PyErr {
-    let cause = made(py, cause);
+pub(crate) fn serialization(py: Python<'_>, what: &str, cause: PyErr) -> PyErr {
+    let cause = instantiated(py, cause);
     if !is_about_the_value(py, &cause) {
         return cause;
     }
@@ -309,17 +317,17 @@ pub(super) fn serialization(py: Python<'_>, what: &str, cause: PyErr) -> PyErr {
 }
 
 /// Whether a value could not be turned into bytes or back.
-pub(super) fn is_serialization(py: Python<'_>, error: &PyErr) -> bool {
+pub(crate) fn is_serialization(py: Python<'_>, error: &PyErr) -> bool {
     SERIALIZATION.class(py).is_ok_and(|class| error.is_instance(py, class))
 }
 
 /// Whether an error is a `CacheError`.
-pub(super) fn is_cache_error(py: Python<'_>, error: &PyErr) -> bool {
+pub(crate) fn is_cache_error(py: Python<'_>, error: &PyErr) -> bool {
     CACHE_ERROR.class(py).is_ok_and(|class| error.is_instance(py, class))
 }
 
 /// Whether a read failed in a way that makes a read-through call compute the value.
-pub(super) fn is_unreadable(py: Python<'_>, error: &PyErr) -> bool {
+pub(crate) fn is_unreadable(py: Python<'_>, error: &PyErr) -> bool {
     [&SERIALIZATION, &QUORUM]
         .iter()
         .any(|kind| kind.class(py).is_ok_and(|class| error.is_instance(py, class)))
@@ -329,12 +337,14 @@ pub(super) fn is_unreadable(py: Python<'_>, error: &PyErr) -> bool {
 /// that it raises, from any source. Others only interrupted the pickling: a time limit, Ctrl-C, or a lack of memory.
 fn is_about_the_value(py: Python<'_>, error: &PyErr) -> bool {
     // Pickle raises it for a value that changes meanwhile. Python code raises it for any reason, and then it has a traceback.
-    let is_of_pickle_itself =
+    let is_raised_by_pickle =
         || error.get_type(py).is(py.get_type::<PyRuntimeError>()) && error.traceback(py).is_none();
+
     let is_a_pickle_error = || {
         let class = py.import("pickle").and_then(|pickle| pickle.getattr("PickleError"));
         class.is_ok_and(|class| error.matches(py, class).unwrap_or_default())
     };
+
     error.is_instance_of::<PyTypeError>(py)
         || error.is_instance_of::<PyValueError>(py)
         || error.is_instance_of::<PyAttributeError>(py)
@@ -345,18 +355,18 @@ fn is_about_the_value(py: Python<'_>, error: &PyErr) -> bool {
         || error.is_instance_of::<PyBufferError>(py)
         || error.is_instance_of::<PyNotImplementedError>(py)
         || error.is_instance_of::<PyRecursionError>(py)
-        || is_of_pickle_itself()
+        || is_raised_by_pickle()
         || is_a_pickle_error()
 }
 
 /// Escapes untrusted text for a message, without shortening it.
-pub(super) fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     ShownWhole(text).to_string()
 }
 
 /// The error of a cache that a fork brought into another process.
 #[cold]
-pub(super) fn forked() -> PyErr {
+pub(crate) fn forked() -> PyErr {
     closed(
         "this object was created in another process and did not survive the fork; create a new one; nothing was done",
     )
@@ -364,7 +374,7 @@ pub(super) fn forked() -> PyErr {
 
 /// The error for an operation of in-process nodes that was called on servers.
 #[cold]
-pub(super) fn not_for_servers() -> PyErr {
+pub(crate) fn not_for_servers() -> PyErr {
     Python::attach(|py| {
         CACHE_ERROR.error(
             py,
@@ -377,7 +387,7 @@ pub(super) fn not_for_servers() -> PyErr {
 
 /// The error for failing or recovering a server that the cache has not started.
 #[cold]
-pub(super) fn not_a_local_server() -> PyErr {
+pub(crate) fn not_a_local_server() -> PyErr {
     let why = "this cache has not started its servers, so it cannot stop or restart them; nothing was done. To try \
                failures on real servers, open local://NAME?nodes=3";
     Python::attach(|py| CACHE_ERROR.error(py, why.to_owned()))
@@ -385,7 +395,7 @@ pub(super) fn not_a_local_server() -> PyErr {
 
 /// The error for an operation of servers that was called on in-process nodes.
 #[cold]
-pub(super) fn not_for_nodes() -> PyErr {
+pub(crate) fn not_for_nodes() -> PyErr {
     let why =
         "this call needs a cache on servers, from Cache.connect; this one has nodes in this process; nothing was done";
     Python::attach(|py| CACHE_ERROR.error(py, why.to_owned()))
@@ -393,13 +403,13 @@ pub(super) fn not_for_nodes() -> PyErr {
 
 /// A `ClosedError`.
 #[cold]
-pub(super) fn closed(message: &str) -> PyErr {
+pub(crate) fn closed(message: &str) -> PyErr {
     Python::attach(|py| CLOSED.error(py, message.to_owned()))
 }
 
 /// The error for a feature that needs a Unix socket.
 #[cold]
-pub(super) fn not_on_windows(py: Python<'_>, what: &str) -> PyErr {
+pub(crate) fn not_on_windows(py: Python<'_>, what: &str) -> PyErr {
     let message = format!(
         "{what} is not supported on Windows: use Cache.connect(\"valkey://host:port\", ..) for a server that you \
          run, or Cache(..) for one process; nothing was connected"

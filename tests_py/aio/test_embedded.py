@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import AsyncCache, Cache, ClosedError
+from support.helpers import wait_until_async
 
 
 def at_once(verb: Coroutine[Any, Any, Any]) -> Any:
@@ -19,7 +20,7 @@ def at_once(verb: Coroutine[Any, Any, Any]) -> Any:
     return ended.value.value
 
 
-def test_no_call_for_some_keys_sleeps() -> None:
+def test_in_process_calls_for_given_keys_never_suspend() -> None:
     cache = AsyncCache(Cache(nodes=3))
     assert at_once(cache.put("key", 1, timestamp=1, ttl=60))
     assert at_once(cache.get("key")) == (1, 1)
@@ -35,18 +36,18 @@ def test_no_call_for_some_keys_sleeps() -> None:
         cache.get("key").send(None)
 
 
-def test_only_a_cache_has_another_face() -> None:
+def test_async_cache_wraps_only_a_cache() -> None:
     with pytest.raises(TypeError, match="cache must be a Cache, not dict"):
         AsyncCache({})  # type: ignore[arg-type]
 
 
 @pytest.mark.slow
-def test_what_ten_thousand_tasks_and_some_threads_miss_is_computed_once() -> None:
+def test_concurrent_misses_of_ten_thousand_tasks_and_a_thread_compute_once() -> None:
     calls: list[int] = []
 
     async def compute() -> str:
         calls.append(threading.active_count())
-        await asyncio.sleep(0.2)
+        await wait_until_async(lambda: cache.stats().compute_waits >= 10_000)
         return "value"
 
     async def main(cache: AsyncCache[Any]) -> None:
@@ -61,18 +62,18 @@ def test_what_ten_thousand_tasks_and_some_threads_miss_is_computed_once() -> Non
         asyncio.run(main(AsyncCache(cache)))
 
 
-@pytest.mark.timing
-def test_a_task_that_is_cancelled_while_it_computes_is_followed_by_the_next() -> None:
+def test_waiter_takes_over_when_the_computing_task_is_cancelled() -> None:
     calls: list[int] = []
 
     async def compute() -> int:
         calls.append(1)
-        await asyncio.sleep(0.1)
+        if len(calls) == 1:
+            await asyncio.Event().wait()
         return len(calls)
 
     async def main(cache: AsyncCache[Any]) -> None:
         tasks = [asyncio.create_task(cache.get_or_compute("key", compute, ttl=60)) for _ in range(5)]
-        await asyncio.sleep(0.02)
+        await wait_until_async(lambda: cache.cache.stats().compute_waits >= 4)
         tasks[0].cancel()
         tasks[3].cancel()
         answers = await asyncio.gather(*tasks, return_exceptions=True)
@@ -84,7 +85,7 @@ def test_a_task_that_is_cancelled_while_it_computes_is_followed_by_the_next() ->
         asyncio.run(main(AsyncCache(cache)))
 
 
-def test_a_loop_that_ends_in_the_middle_leaves_the_key_to_others() -> None:
+def test_key_is_released_when_the_loop_ends_during_its_computation() -> None:
     async def never(cache: AsyncCache[Any]) -> None:
         await cache.get_or_compute("key", functools.partial(asyncio.sleep, 60), ttl=60, stale=1, refresh_ahead=0.5)
 

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-import outside
-import servers
 from conftest import RunProgram, RunThreads
-from distributed_consistent_cache import AsyncCache, Cache
+from distributed_consistent_cache import AsyncCache
 from faults.proxy import Proxy
-from helpers import wait_until
+from support import outside, servers
+from support.connecting import open_async, open_cache
+from support.helpers import run_background_ticks, wait_until, wait_until_async
 
 
 def _run_under_uvloop(main: Coroutine[Any, Any, Any]) -> Any:
@@ -37,12 +37,12 @@ def server() -> Iterator[servers.Server]:
     """One of its own, which a test may kill."""
     started = servers.Server()
     yield started
-    started.go_on()
+    started.resume()
     started.kill()
 
 
 # Each get asks a server.
-connect = functools.partial(AsyncCache.connect, near=None)
+connect = functools.partial(open_async, near=None)
 
 
 def connections_of(server: servers.Server) -> int:
@@ -57,7 +57,7 @@ def wait_for_connections(server: servers.Server, count: int) -> None:
 @pytest.mark.slow
 def test_ten_thousand_tasks_share_two_connections(run: Any, server: servers.Server) -> None:
     async def main() -> None:
-        async with await connect(server.url, timeout=20) as cache:
+        async with await connect(server.url) as cache:
 
             async def task(number: int) -> None:
                 assert await cache.put(f"key {number}", number, timestamp=1)
@@ -76,7 +76,7 @@ def test_a_reply_reaches_its_task_when_others_are_cancelled(run: Any, server: se
     chance = random.Random(1)
 
     async def main() -> None:
-        async with await connect(server.url, timeout=20) as cache:
+        async with await connect(server.url) as cache:
             await cache.put_many({f"key {number}": f"value {number}" for number in range(1000)}, 1)
 
             async def task() -> None:
@@ -105,7 +105,7 @@ def test_a_reply_reaches_its_task_when_others_are_cancelled(run: Any, server: se
 def test_a_put_whose_task_is_cancelled_is_on_all_owners_or_on_none(run: Any) -> None:
     async def main() -> None:
         urls = [server.url for server in servers.three()]
-        async with await connect(urls, replicas=3, prefix=f"cancelled-{os.getpid()}:", timeout=20) as cache:
+        async with await connect(urls, replicas=3, prefix=f"cancelled-{os.getpid()}:") as cache:
             for number in range(100):
                 task = asyncio.create_task(cache.put(f"key {number}", number, timestamp=1))
                 for _ in range(number % 4):
@@ -123,7 +123,7 @@ def test_a_put_whose_task_is_cancelled_is_on_all_owners_or_on_none(run: Any) -> 
 
 
 @pytest.mark.timing
-def test_a_server_that_says_nothing_ends_calls_in_time_and_others_answer(run: Any) -> None:
+def test_unresponsive_server_times_out_while_other_servers_answer(run: Any) -> None:
     async def main() -> None:
         three = [servers.Server() for _ in range(3)]
         urls = [server.url for server in three]
@@ -134,45 +134,48 @@ def test_a_server_that_says_nothing_ends_calls_in_time_and_others_answer(run: An
             async with asyncio.timeout(60):
                 found = await asyncio.gather(*(cache.get(f"key {number}") for number in range(300)))
             assert found == [(number, 1) for number in range(300)]
-            three[1].go_on()
+            three[1].resume()
         for server in three:
             server.kill()
 
     run(main())
 
 
-def test_a_server_that_dies_in_the_middle_takes_no_answer_with_it(run: Any) -> None:
+def test_reads_succeed_while_a_server_is_killed(run: Any) -> None:
     async def main() -> None:
         three = [servers.Server() for _ in range(3)]
         urls = [server.url for server in three]
-        async with await connect(urls, replicas=2, timeout=20) as cache:
+        async with await connect(urls, replicas=2) as cache:
             await cache.sync()
             await cache.put_many({f"key {number}": number for number in range(300)}, 1)
             is_over = False
+            reads = [0] * 50
 
-            async def read() -> int:
-                count = 0
+            async def read(reader: int) -> None:
                 while not is_over:
                     number = random.randrange(300)
                     assert await cache.get(f"key {number}") == (number, 1)
-                    count += 1
-                return count
+                    reads[reader] += 1
 
-            readers = [asyncio.create_task(read()) for _ in range(50)]
-            await asyncio.sleep(0.2)
-            await asyncio.to_thread(three[2].kill)
-            await asyncio.sleep(0.5)
-            is_over = True
-            assert all(await asyncio.gather(*readers))
+            async with asyncio.TaskGroup() as readers:
+                for reader in range(len(reads)):
+                    readers.create_task(read(reader))
+                await wait_until_async(lambda: all(reads))
+
+                await asyncio.to_thread(three[2].kill)
+                await asyncio.to_thread(run_background_ticks, cache.cache)
+                before = reads.copy()
+                await wait_until_async(lambda: all(now > then + 20 for now, then in zip(reads, before, strict=True)))
+                is_over = True
         for server in three[:2]:
             server.kill()
 
     run(main())
 
 
-def test_a_connection_that_is_cut_is_made_again(run: Any, server: servers.Server, tmp_path: Any) -> None:
+def test_closed_connection_is_reopened(run: Any, server: servers.Server, tmp_path: Any) -> None:
     async def main() -> None:
-        async with await connect(f"unix://{tmp_path}/line", timeout=20) as cache:
+        async with await connect(f"unix://{tmp_path}/line") as cache:
             await cache.put("key", 1, timestamp=1)
             for _ in range(5):
                 server.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
@@ -183,9 +186,9 @@ def test_a_connection_that_is_cut_is_made_again(run: Any, server: servers.Server
         run(main())
 
 
-def test_long_values_come_and_go_while_short_ones_do(run: Any, server: servers.Server) -> None:
+def test_large_and_small_values_are_transferred_concurrently(run: Any, server: servers.Server) -> None:
     async def main() -> None:
-        async with await connect(server.url, timeout=20, compression=None) as cache:
+        async with await connect(server.url, compression=None) as cache:
 
             async def task(number: int) -> None:
                 value = bytes([number]) * (8 << 20 if number % 10 == 0 else 10)
@@ -198,7 +201,7 @@ def test_long_values_come_and_go_while_short_ones_do(run: Any, server: servers.S
 
 
 def test_two_loops_in_two_threads_share_a_cache(run: Any, server: servers.Server, run_threads: RunThreads) -> None:
-    with Cache.connect(server.url, near=None, timeout=20) as cache:
+    with open_cache(server.url, near=None) as cache:
         both = threading.Barrier(2)
 
         async def main(thread: int) -> None:
@@ -213,7 +216,7 @@ def test_two_loops_in_two_threads_share_a_cache(run: Any, server: servers.Server
 
 
 def test_connections_end_with_their_loop_and_with_the_cache(run: Any, server: servers.Server) -> None:
-    cache = Cache.connect(server.url, near=None, timeout=20)
+    cache = open_cache(server.url, near=None)
     before = connections_of(server)
 
     async def main() -> None:
@@ -238,7 +241,7 @@ def test_connections_end_with_their_loop_and_with_the_cache(run: Any, server: se
 
 def test_a_near_cache_hit_returns_at_once(server: servers.Server) -> None:
     async def main() -> None:
-        async with await AsyncCache.connect(server.url, timeout=20) as cache:
+        async with await open_async(server.url) as cache:
             await cache.put("key", 1, timestamp=1)
             while cache.cache._get_here("key", None, None) is None:
                 await cache.get("key")
@@ -250,10 +253,10 @@ def test_a_near_cache_hit_returns_at_once(server: servers.Server) -> None:
     asyncio.run(main())
 
 
-def test_a_forked_child_goes_on_in_a_loop_of_its_own(run_program: RunProgram) -> None:
+def test_forked_child_works_in_its_own_event_loop(run_program: RunProgram) -> None:
     output = run_program("""
         import asyncio, os, sys
-        import servers
+        from support import servers
         from distributed_consistent_cache import AsyncCache, Cache
 
         server = servers.Server()

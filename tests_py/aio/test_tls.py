@@ -6,14 +6,13 @@ from pathlib import Path
 
 import pytest
 
-import outside
-import servers
-from distributed_consistent_cache import AsyncCache
-from face.test_fleet_page import certificates
+from support import outside, servers
+from support.connecting import open_async
+from support.tls import certificates
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed")
-def test_tasks_are_answered_over_tls(tmp_path: Path) -> None:
+def test_async_calls_work_over_tls(tmp_path: Path) -> None:
     certificates(tmp_path)
     port = servers.free_port()
     files = {"ca-cert": "ca.pem", "cert": "cache.pem", "key": "cache.key"}
@@ -23,7 +22,7 @@ def test_tasks_are_answered_over_tls(tmp_path: Path) -> None:
 
     async def main() -> None:
         url = f"valkeys://localhost:{port}?{query}"
-        async with await AsyncCache.connect(url, near=None, unsigned=True, compression=None, timeout=20) as cache:
+        async with await open_async(url, near=None, unsigned=True, compression=None) as cache:
 
             async def task(number: int) -> None:
                 value = bytes([number]) * (4 << 20 if number % 10 == 0 else 10)

@@ -1,4 +1,4 @@
-"""What is missed is computed once for all who ask, and never covers what was written meanwhile."""
+"""Concurrent misses compute once, and the result never overwrites a concurrent write."""
 
 import math
 import os
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, ManualClock
-from helpers import wait_until
+from support.helpers import wait_until
 
 MakeCache = Callable[..., Cache[Any]]
 
@@ -20,23 +20,25 @@ LATE_FILLS = int(os.environ.get("LATE_FILLS", "100"))
 
 
 class Factory:
-    """Counts how often it was called. It takes a while, so that others come meanwhile."""
+    """Counts how often it was called. Each call lasts until `until()` is true."""
 
-    def __init__(self, *errors: Exception, seconds: float = 0.0) -> None:
-        self.calls, self.errors, self.seconds = 0, list(errors), seconds
+    def __init__(self, *errors: Exception, until: Callable[[], bool] = lambda: True) -> None:
+        self.calls = 0
+        self.errors = errors
+        self.until = until
         self.lock = threading.Lock()
 
     def __call__(self) -> str:
         with self.lock:
             self.calls += 1
             call = self.calls
-        time.sleep(self.seconds)
+        wait_until(self.until)
         if call <= len(self.errors):
             raise self.errors[call - 1]
         return f"value {call}"
 
 
-def test_a_value_is_computed_once_and_is_there_then(cache: Cache[Any]) -> None:
+def test_value_is_computed_once_and_stored(cache: Cache[Any]) -> None:
     factory = Factory()
     assert [cache.get_or_compute("key", factory, ttl=60) for _ in range(3)] == ["value 1"] * 3
     assert cache.get("key")[0] == "value 1"
@@ -52,14 +54,14 @@ def test_none_is_a_value_and_may_have_its_own_ttl(cache: Cache[Any]) -> None:
     assert 0 < (cache.ttl("absent") or 0) <= 30
 
 
-def test_of_many_threads_one_computes(cache: Cache[Any], run_threads: Any) -> None:
-    factory = Factory(seconds=0.2)
+def test_concurrent_misses_compute_once(cache: Cache[Any], run_threads: Any) -> None:
+    factory = Factory(until=lambda: cache.stats().compute_waits >= 49)
     assert run_threads(50, lambda _: cache.get_or_compute("key", factory, ttl=60)) == ["value 1"] * 50
     assert factory.calls == 1
 
 
-def test_an_error_is_its_callers_and_the_next_computes(cache: Cache[Any], run_threads: Any) -> None:
-    factory = Factory(KeyError("first"), StopIteration("second"), seconds=0.05)
+def test_error_reaches_only_its_caller_and_a_waiter_computes_next(cache: Cache[Any], run_threads: Any) -> None:
+    factory = Factory(KeyError("first"), StopIteration("second"), until=lambda: cache.stats().compute_waits >= 11)
 
     def call(_: int) -> str:
         try:
@@ -74,7 +76,7 @@ def test_an_error_is_its_callers_and_the_next_computes(cache: Cache[Any], run_th
     assert factory.calls == 3
 
 
-def test_a_remove_or_a_put_meanwhile_wins(cache: Cache[Any]) -> None:
+def test_remove_or_put_during_a_computation_wins(cache: Cache[Any]) -> None:
     def removed() -> str:
         cache.put("key", "old")
         cache.remove("key")
@@ -92,7 +94,7 @@ def test_a_remove_or_a_put_meanwhile_wins(cache: Cache[Any]) -> None:
     assert cache.stats().fills_lost == 2
 
 
-def test_a_late_fill_never_stays(cache: Cache[Any]) -> None:
+def test_late_fill_loses_to_a_concurrent_remove(cache: Cache[Any]) -> None:
     rows, key = {"row": 0}, "row"
 
     def read() -> int:
@@ -139,30 +141,34 @@ def test_a_result_that_cannot_be_stored_reaches_all_waiters(
     calls = []
 
     def lock() -> Any:
+        wait_until(lambda: cache.stats().compute_waits >= 19)
+        # No counter shows when the waiters have joined a second computation.
         time.sleep(0.1)
         calls.append(threading.Lock())
         return calls[-1]
 
     results = run_threads(20, lambda _: cache.get_or_compute("lock", lock, ttl=60))
-    assert len(calls) <= 3, "who came while it was computed waits for one more at most"
+    assert len(calls) <= 3, "a waiter waits for at most one more computation"
     assert set(results) <= set(calls)
     assert [record.getMessage() for record in caplog.records if "cannot be stored" in record.getMessage()]
 
 
 @pytest.mark.timing
-def test_what_is_stale_is_an_answer_while_one_computes(make_cache: MakeCache, run_threads: Any) -> None:
+def test_stale_value_is_served_while_one_caller_recomputes(make_cache: MakeCache, run_threads: Any) -> None:
     clock = ManualClock()
-    cache, factory = make_cache(clock=clock), Factory(seconds=0.2)
+    cache, factory = make_cache(clock=clock), Factory()
     how: dict[str, Any] = {"ttl": 10, "stale": 100}
     assert cache.get_or_compute("key", factory, **how) == "value 1"
     clock.advance(11)
-    results = run_threads(10, lambda _: cache.get_or_compute("key", factory, **how))
+    results: list[str] = []
+    factory.until = lambda: len(results) >= 9
+    run_threads(10, lambda _: results.append(cache.get_or_compute("key", factory, **how)))
     assert sorted(results) == [*["value 1"] * 9, "value 2"]
     clock.advance(111)
     assert cache.get_or_compute("key", factory, **how) == "value 3"
 
 
-def test_an_error_is_answered_with_what_is_stale_and_the_source_is_left_alone(make_cache: MakeCache) -> None:
+def test_stale_value_is_served_after_an_error_without_calling_the_source_again(make_cache: MakeCache) -> None:
     clock = ManualClock()
     cache, factory = make_cache(clock=clock), Factory()
     how: dict[str, Any] = {"ttl": 10, "stale": 100, "on_error": "stale"}
@@ -185,22 +191,29 @@ def test_a_hit_close_to_expiry_is_refreshed_in_the_background(make_cache: MakeCa
     clock.advance(4)
     assert cache.get_or_compute("key", factory, **how) == "value 1"
     clock.advance(2)
-    until = time.monotonic() + 20
-    while (value := cache.get_or_compute("key", factory, **how)) == "value 1":
-        assert time.monotonic() < until
-        time.sleep(0.01)
-    assert (value, factory.calls) == ("value 2", 2)
+
+    # The refresh cannot end before the hit has returned. On an event loop, this factory would block the hit.
+    if isinstance(cache, Cache):
+        has_returned = threading.Event()
+        factory.until = has_returned.is_set
+        wait_until(lambda: cache.get_or_compute("key", factory, **how) == "value 1" and factory.calls == 2)
+        has_returned.set()
+
+    wait_until(lambda: cache.get_or_compute("key", factory, **how) != "value 1")
+    assert (cache.get("key")[0], factory.calls) == ("value 2", 2)
     assert (cache.ttl("key") or 0) > 9
 
 
 @pytest.mark.timing
-def test_a_caller_waits_no_longer_than_it_says(cache: Cache[Any], run_threads: Any) -> None:
-    factory = Factory(seconds=0.5)
+def test_waiter_raises_after_its_timeout(cache: Cache[Any], run_threads: Any) -> None:
+    has_timed_out = threading.Event()
+    factory = Factory(until=has_timed_out.is_set)
 
     def call(_: int) -> str:
         try:
             value: str = cache.get_or_compute("key", factory, ttl=60, timeout=0.1)
         except TimeoutError as error:
+            has_timed_out.set()
             return str(error)
         return value
 
@@ -224,7 +237,7 @@ def test_wrong_arguments_are_refused_before_anything_is_computed(cache: Cache[An
     assert (factory.calls, "key" in cache) == (0, False)
 
 
-def test_a_value_that_cannot_be_read_is_computed_anew(make_cache: MakeCache, reopen: MakeCache) -> None:
+def test_a_value_that_cannot_be_read_is_recomputed(make_cache: MakeCache, reopen: MakeCache) -> None:
     cache = make_cache(signing_key=b"0123456789abcdef")
     cache.put("key", "signed by another")
     other = reopen(cache, signing_key=b"fedcba9876543210")
@@ -248,7 +261,7 @@ def test_none_with_a_negative_ttl_is_computed_once(cache: Cache[Any]) -> None:
     assert len(calls) == 2
 
 
-def test_a_pop_of_what_is_being_computed_wins(cache: Cache[Any]) -> None:
+def test_pop_during_a_computation_wins(cache: Cache[Any]) -> None:
     def popped() -> str:
         cache.pop("key")
         return "computed from what was there before"
@@ -257,13 +270,13 @@ def test_a_pop_of_what_is_being_computed_wins(cache: Cache[Any]) -> None:
     assert cache.get("key") == (None, -1)
 
 
-def test_what_has_lost_its_tag_is_no_number_to_count_on(cache: Cache[Any]) -> None:
+def test_incr_ignores_a_value_with_a_cleared_tag(cache: Cache[Any]) -> None:
     cache.get_or_compute("number", lambda: 5, ttl=60, tags=["numbers"])
     cache.clear_tag("numbers")
     assert cache.incr("number") == 1
 
 
-def test_the_random_numbers_of_the_program_are_left_alone(cache: Cache[Any]) -> None:
+def test_global_random_state_is_unchanged(cache: Cache[Any]) -> None:
     before = random.getstate()
     cache.get_or_compute("key", lambda: 1, ttl=60, jitter=0.1)
     assert random.getstate() == before

@@ -2,19 +2,19 @@
 
 import random
 import re
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
-from contract.test_where_bulk_calls_stop import names
+from contract.test_bulk_errors import names
 from distributed_consistent_cache import (
     Cache,
     NoLiveNodeError,
     QuorumError,
     ValueTooLargeError,
 )
+from support.helpers import wait_until
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def cache() -> Cache:
     return Cache(4, 2, gossip_interval=None)
 
 
-def test_an_error_of_the_nodes_says_what_became_of_the_items(cache: Cache) -> None:
+def test_node_error_reports_the_outcome_of_the_items(cache: Cache) -> None:
     for node in range(1, 4):
         cache.fail_node(node)
     with pytest.raises(QuorumError) as quorum:
@@ -63,7 +63,7 @@ def outcome(read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("quorum", ["one", "majority", "all"])
 @pytest.mark.parametrize("name", SETUPS)
-def test_get_many_finds_what_a_loop_of_get_does(name: str, quorum: Any) -> None:
+def test_get_many_agrees_with_a_loop_of_get(name: str, quorum: Any) -> None:
     nodes, replicas = SETUPS[name]
     with Cache(nodes, replicas, "8MiB", gossip_interval=None, read_quorum=quorum) as cache:
         keys = [f"key {number}" for number in range(700)]
@@ -72,7 +72,7 @@ def test_get_many_finds_what_a_loop_of_get_does(name: str, quorum: Any) -> None:
         cache.put_many(dict.fromkeys(keys[1::7], "goes on"), 2, ttl=1000)
         for key in keys[::5]:
             cache.remove(key, 3)
-        time.sleep(0.01)
+        wait_until(lambda: not any(key in cache for key in keys[::7]))
         sought = [*keys, "absent", *keys[:9]]
 
         def found_by_a_loop() -> dict[str, Any]:
@@ -111,7 +111,7 @@ def test_get_many_asks_as_many_owners_as_get_does(quorum: Any) -> None:
             assert set(found.values()) == {("after", 2)}
 
 
-def test_a_generator_that_calls_the_cache_itself(cache: Cache) -> None:
+def test_generator_may_call_the_cache_during_a_bulk_call(cache: Cache) -> None:
     def rows() -> Iterator[tuple[str, Any]]:
         for number in range(5000):
             if number % 500 == 0:

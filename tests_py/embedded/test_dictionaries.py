@@ -12,6 +12,8 @@ import pytest
 
 from distributed_consistent_cache import Cache, SnapshotError
 from distributed_consistent_cache._core import verify_snapshot
+from support import outside
+from support.helpers import wait_until
 
 
 def user(number: int) -> dict[str, Any]:
@@ -84,19 +86,28 @@ def test_a_dictionary_is_trained_in_the_background() -> None:
         assert cache.get("key")[0] == user(1)
 
 
-def test_closing_ends_the_training() -> None:
+@outside.needs("/proc")
+def test_close_stops_the_training_thread() -> None:
+    threads = Path("/proc/self/task")
+
+    # The pauses move `close` across the training thread's interval of 0.1 s.
     for pause in (0, 0.1, 0.12):
+        before = set(threads.iterdir())
         cache = Cache(3, 2, "1MiB", gossip_interval=0.01, compression="zstd-dict")
+        started = set(threads.iterdir()) - before
+        assert len(started) >= 2, "gossip and training have a thread each"
+
         for number in range(25_000):
             cache.put(f"key {number % 3_000}", user(number))
         time.sleep(pause)
         cache.close()
+
         stats = cache.value_stats()
-        time.sleep(0.15)
+        wait_until(lambda started=started: started.isdisjoint(threads.iterdir()))
         assert cache.value_stats().trainings == stats.trainings
 
 
-def test_a_node_holds_more_small_values() -> None:
+def test_dictionary_lets_a_node_hold_more_small_values() -> None:
     def held(compression: Any) -> int:
         cache = Cache(1, node_capacity="1MiB", gossip_interval=None, compression=compression)
         for number in range(40_000):
@@ -108,7 +119,7 @@ def test_a_node_holds_more_small_values() -> None:
     assert held("zstd-dict") > 1.35 * held("lz4")
 
 
-def test_every_value_survives_failures_recoveries_and_newcomers(cache: Cache) -> None:
+def test_values_survive_node_failures_recoveries_and_additions(cache: Cache) -> None:
     taught(cache)
     values = {f"key {number}": user(number) for number in range(500)}
     cache.put_many(values)
@@ -165,7 +176,7 @@ def test_a_snapshot_carries_its_dictionaries(cache: Cache, tmp_path: Path) -> No
         verify_snapshot(tmp_path / "snapshot")
 
 
-def test_values_of_which_none_is_like_another_are_left_as_they_are(cache: Cache) -> None:
+def test_dissimilar_values_stay_uncompressed(cache: Cache) -> None:
     noise = random.Random(3)
     taught(cache, lambda _: noise.randbytes(200))
     stats = cache.value_stats()
@@ -176,7 +187,7 @@ def test_values_of_which_none_is_like_another_are_left_as_they_are(cache: Cache)
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_forked_child_may_use_a_cache_of_its_own() -> None:
+def test_a_forked_child_may_use_its_own_cache() -> None:
     with Cache(3, 2, "1MiB", gossip_interval=0.01, compression="zstd-dict") as cache:
         for number in range(5_000):
             cache.put(str(number), user(number))

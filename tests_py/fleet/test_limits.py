@@ -1,4 +1,4 @@
-"""What a server cannot do is said, and takes nothing else with it: it hangs, a value is large, a key is another's."""
+"""A paused server, an oversized value or a foreign key is reported, and affects no other key."""
 
 import asyncio
 import os
@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-import servers
 from conftest import RunThreads
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, ValueTooLargeError
-from helpers import wait_until
+from support import servers
+from support.helpers import wait_until
 
 pytestmark = pytest.mark.timing
 
@@ -18,7 +18,7 @@ KEYS = [f"key {number}" for number in range(200)]
 
 
 @pytest.mark.slow
-def test_a_server_that_hangs_costs_a_moment_and_no_key(run_threads: RunThreads) -> None:
+def test_reads_miss_no_key_while_a_server_is_paused(run_threads: RunThreads) -> None:
     all_of_them = [servers.Server() for _ in range(2)]
     missed: list[str] = []
     over = threading.Event()
@@ -29,7 +29,7 @@ def test_a_server_that_hangs_costs_a_moment_and_no_key(run_threads: RunThreads) 
             for _ in range(3):
                 all_of_them[0].stop()
                 time.sleep(0.7)
-                all_of_them[0].go_on()
+                all_of_them[0].resume()
                 time.sleep(1.2)
             over.set()
 
@@ -43,7 +43,7 @@ def test_a_server_that_hangs_costs_a_moment_and_no_key(run_threads: RunThreads) 
     assert missed == []
 
 
-def test_what_cannot_reach_all_keys_says_so() -> None:
+def test_scans_raise_while_a_server_is_paused() -> None:
     server = servers.Server()
     with Cache.connect(server.url) as cache:
         cache.put_many(dict.fromkeys(KEYS, "value"), 1)
@@ -51,13 +51,13 @@ def test_what_cannot_reach_all_keys_says_so() -> None:
         for what in (lambda: cache.clear(1), lambda: len(cache), lambda: list(cache)):
             with pytest.raises(CacheError, match="may have keys that no other server has"):
                 what()
-        server.go_on()
+        server.resume()
         wait_until(lambda: cache.get(KEYS[0]) == ("value", 1))
         assert cache.clear(1) == len(KEYS)
     server.kill()
 
 
-def test_a_value_that_would_push_out_all_others_is_refused() -> None:
+def test_value_that_would_evict_all_others_is_rejected() -> None:
     server = servers.Server("--maxmemory", "32mb")
     with Cache.connect(server.url, near=None) as cache:
         cache.put_many(dict.fromkeys(KEYS, "value"), 1)
@@ -71,7 +71,7 @@ def test_a_value_that_would_push_out_all_others_is_refused() -> None:
     server.kill()
 
 
-def test_a_large_value_takes_its_time_and_no_server_down() -> None:
+def test_slow_transfer_of_a_large_value_marks_no_server_down() -> None:
     server = servers.Server("--maxmemory", "2gb")
     with Cache.connect(server.url, near=None) as cache:
         cache.put("other", 1, 1)

@@ -1,4 +1,4 @@
-"""What many processes miss at once, one of them computes."""
+"""Stampede protection across processes: concurrent misses compute once."""
 
 import contextlib
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import servers
+from support import servers
 
 # Each process says that it is ready, waits until it is told to begin, and says how often it computed.
 PROGRAM = """
@@ -19,6 +19,7 @@ cache, calls = {cache}, []
 
 def compute():
     calls.append(1)
+    # Time for the other processes to miss too.
     time.sleep(0.3)
     return {{"rows": 12}}
 
@@ -60,7 +61,7 @@ def computations(cache: str, *, processes: int, threads: int) -> int:
 
 
 @pytest.mark.parametrize("near", ['"64MiB"', None])
-def test_of_the_processes_of_a_fleet_one_computes(near: str | None) -> None:
+def test_concurrent_misses_across_processes_compute_once(near: str | None) -> None:
     urls = [server.url for server in servers.three()]
     cache = f"Cache.connect({urls!r}, prefix='{time.monotonic_ns()}:', timeout=20, near={near})"
     assert computations(cache, processes=6, threads=20) == 1

@@ -14,14 +14,14 @@ import pytest
 from flask import Flask
 from flask_caching import Cache as FlaskCaching
 
-import outside
-import servers
 from distributed_consistent_cache import ManualClock
 from distributed_consistent_cache.contrib.cachelib import Cache
 from frameworks.sources import PLACES, passed, released
-from helpers import wait_until
 from local.test_examples import runs
-from servers import free_port
+from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS
+from support.helpers import wait_until
+from support.servers import free_port
 
 HERE = Path(__file__).parent
 EXAMPLE = HERE.parents[1] / "examples" / "flask"
@@ -77,7 +77,7 @@ def test_a_timeout_of_0_never_expires_and_a_negative_one_has_expired() -> None:
     assert cache.get_dict("ever", "ended") == {"ever": 1, "ended": None}
 
 
-def test_a_value_without_room_leaves_no_older_one_behind() -> None:
+def test_oversized_value_deletes_the_old_value() -> None:
     cache = Cache("little", node_capacity="1MiB")
     assert cache.set("key", "small")
     assert not cache.set("key", random.randbytes(2_000_000))
@@ -88,7 +88,7 @@ def test_a_value_without_room_leaves_no_older_one_behind() -> None:
 
 def test_an_unreachable_cache_is_a_miss() -> None:
     server = servers.Server()
-    cache = Cache(server.url, timeout=20)
+    cache = Cache(server.url, timeout=TIMEOUT_SECONDS)
     assert cache.set("key", 1)
     server.kill()
     answers = [cache.get("none"), cache.get_many("none"), cache.has("none"), cache.add("none", 1), cache.inc("none")]
@@ -100,7 +100,7 @@ def test_an_unreachable_cache_is_a_miss() -> None:
         Cache(server.url, ignore_delete_many_errors=False).delete_many("none")
 
 
-def test_what_flask_caching_has_on_a_network_is_signed_with_a_key_made_of_the_apps() -> None:
+def test_flask_caching_signs_network_values_with_a_key_derived_from_the_secret_key() -> None:
     port = free_port()
     servers.Server("--port", str(port))
 
@@ -109,7 +109,8 @@ def test_what_flask_caching_has_on_a_network_is_signed_with_a_key_made_of_the_ap
         app.config.update(SECRET_KEY=secret, SECRET_KEY_FALLBACKS=list(older))
         kind = "distributed_consistent_cache.contrib.flask.cache"
         return FlaskCaching(
-            app, config={"CACHE_TYPE": kind, "CACHE_ARGS": [f"valkey://127.0.0.1:{port}?socket_timeout=20"]}
+            app,
+            config={"CACHE_TYPE": kind, "CACHE_ARGS": [f"valkey://127.0.0.1:{port}?socket_timeout={TIMEOUT_SECONDS}"]},
         ).cache
 
     cache("first").set("key", 1)

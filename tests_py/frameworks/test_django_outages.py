@@ -12,11 +12,12 @@ from django.http import HttpRequest, HttpResponse
 from django.test import override_settings
 from django.views.decorators.cache import cache_page
 
-import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import CacheError, NoLiveNodeError
 from distributed_consistent_cache.contrib.django import Cache, _outages
-from helpers import wait_until
+from support import servers
+from support.connecting import TIMEOUT_SECONDS
+from support.helpers import wait_until
 
 BACKEND = "distributed_consistent_cache.contrib.django.Cache"
 # Beyond any test's time limit: a call that waits hangs.
@@ -65,7 +66,7 @@ def test_session_is_read_during_a_stall(server, style, wait):
     wait(60)
     session = SessionStore(log_in())
     server.stop()
-    threading.Timer(1, server.go_on).start()
+    threading.Timer(1, server.resume).start()
     assert call(style, session, "load") == {"user": "ada"}
 
 
@@ -78,7 +79,7 @@ def test_session_that_cannot_be_read_raises_and_keeps_its_key(server, style, wai
         call(style, session, "get", "user")
     # Django deletes the cookie of an empty session.
     assert (session.session_key, session.is_empty()) == (key, False)
-    server.go_on()
+    server.resume()
     wait(60)
     assert call(style, session, "get", "user") == "ada"
 
@@ -88,7 +89,7 @@ def test_session_is_saved_during_a_stall(server, style, wait):
     session = SessionStore(log_in())
     session["user"] += " lovelace"
     server.stop()
-    threading.Timer(1, server.go_on).start()
+    threading.Timer(1, server.resume).start()
     call(style, session, "save")
     assert SessionStore(session.session_key)["user"] == "ada lovelace"
 
@@ -141,7 +142,7 @@ def test_creating_a_session_in_an_outage_fails_at_the_first_call(server, style, 
 
 def test_creating_a_session_on_a_full_server_fails_at_the_first_call(server, wait):
     wait(FOREVER)
-    cache = Cache(server.url, {"OPTIONS": {"timeout": 20}})
+    cache = Cache(server.url, {"OPTIONS": {"timeout": TIMEOUT_SECONDS}})
     server.ask("CONFIG", "SET", "maxmemory-policy", "noeviction")
     server.ask("CONFIG", "SET", "maxmemory", 1)
     with pytest.raises(CacheError, match="no room"):

@@ -12,13 +12,13 @@ import django
 import pytest
 from django.conf import settings
 
-import outside
-import servers
 from distributed_consistent_cache import CacheError, ManualClock
 from distributed_consistent_cache.contrib.django import Cache
 from distributed_consistent_cache.contrib.django._patterns import compile_pattern
 from distributed_consistent_cache.contrib.django.lock import LockError, LockNotOwnedError
 from frameworks.sources import PLACES, passed, released
+from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -34,7 +34,7 @@ def connect():
     prefix, caches = f"{uuid.uuid4().hex}:", []
 
     def connect(location=None, **options):
-        options = {"prefix": prefix, "timeout": 20, **options}
+        options = {"prefix": prefix, "timeout": TIMEOUT_SECONDS, **options}
         caches.append(Cache(location or servers.three()[0].url, {"OPTIONS": options}))
         return caches[-1]
 

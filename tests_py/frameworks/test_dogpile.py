@@ -8,11 +8,11 @@ import pytest
 from dogpile.cache import CacheRegion, register_backend
 from dogpile.cache.api import NO_VALUE
 
-import outside
-import servers
 from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import ManualClock
 from frameworks.sources import PLACES, passed
+from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS
 
 BACKEND = "distributed_consistent_cache"
 register_backend(BACKEND, "distributed_consistent_cache.contrib.dogpile", "Backend")
@@ -43,7 +43,7 @@ def test_concurrent_misses_call_the_creator_once(run_program: RunProgram, run_th
         import threading, uuid
         from distributed_consistent_cache import Cache
         from frameworks.test_dogpile import region
-        from helpers import wait_until
+        from support.helpers import wait_until
 
         asking = Cache.local("{name}", **{options})
         shared = region("local:{name}", arguments={options})
@@ -83,7 +83,7 @@ def test_a_process_that_dies_while_it_creates_is_replaced(run_program: RunProgra
     assert region(location).get_or_create("key", lambda: "created") == "created"
 
 
-def test_what_was_kept_without_a_serializer_is_a_miss_to_one_that_has_it() -> None:
+def test_value_stored_without_a_serializer_is_a_miss_with_one() -> None:
     plain = region("serializers")
     text = region("serializers", serializer=str.encode, deserializer=bytes.decode)
     plain.set("key", 1)
@@ -104,7 +104,7 @@ def test_a_region_has_the_arguments_of_a_cache() -> None:
 @outside.needs("server")
 def test_an_unreachable_region_calls_the_creator() -> None:
     server = servers.Server()
-    one = region(server.url, arguments={"timeout": 20})
+    one = region(server.url, arguments={"timeout": TIMEOUT_SECONDS})
     one.set("key", 1)
     assert one.get("key") == 1
     server.kill()

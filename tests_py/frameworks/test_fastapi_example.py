@@ -10,19 +10,19 @@ import httpx
 import pytest
 from fastapi import Depends, FastAPI
 
-import outside
 from distributed_consistent_cache import Cache
 from frameworks.web import at_once
-from helpers import wait_until
 from local.test_examples import ask, runs
-from servers import free_port
+from support import outside
+from support.helpers import wait_until
+from support.servers import free_port
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "fastapi"
 
 
 @pytest.mark.slow
 @outside.needs("server")
-def test_what_one_worker_made_all_have_until_it_changes(tmp_path: Path) -> None:
+def test_workers_share_a_result_until_it_is_invalidated(tmp_path: Path) -> None:
     port = free_port()
     command = f"{sys.executable} -m uvicorn --workers 4 --port {port} --app-dir {EXAMPLE} app:app"
     with runs(command.split(), tmp_path) as output:

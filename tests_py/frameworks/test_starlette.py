@@ -16,18 +16,22 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-import outside
-import servers
 from distributed_consistent_cache import AsyncCache, Cache
 from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 from distributed_consistent_cache.testing import failing
 from frameworks.web import Said, at_once, serving
-from helpers import wait_until
+from support import outside, servers
+from support.connecting import TIMEOUT_SECONDS, Connect
+from support.helpers import wait_until, wait_until_async
 
 
 @pytest.fixture(params=["nodes", pytest.param("local", marks=outside.needs("server"))])
 def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
-    url = "memory://?node_capacity=8MiB" if request.param == "nodes" else f"local://{uuid.uuid4().hex}?timeout=20"
+    url = (
+        "memory://?node_capacity=8MiB"
+        if request.param == "nodes"
+        else f"local://{uuid.uuid4().hex}?timeout={TIMEOUT_SECONDS}"
+    )
     with Cache.from_url(url) as cache:
         yield cache
 
@@ -35,7 +39,7 @@ def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
 GOOD = {"Cache-Control": "max-age=60"}
 
 
-def test_a_page_that_the_visitor_has_is_not_sent_again(cache: Cache) -> None:
+def test_matching_etag_gets_a_304(cache: Cache) -> None:
     said = Said()
     with serving(said.answer, cache) as client:
         first = client.get("/", params=GOOD)
@@ -55,7 +59,7 @@ def test_a_page_that_the_visitor_has_is_not_sent_again(cache: Cache) -> None:
     assert said.calls == 2
 
 
-def test_each_has_the_page_for_their_headers(cache: Cache) -> None:
+def test_vary_stores_a_page_per_header_value(cache: Cache) -> None:
     calls: list[str] = []
 
     async def greet(request: Request) -> Response:
@@ -78,7 +82,7 @@ def test_concurrent_misses_of_a_page_call_the_app_once(cache: Cache) -> None:
 
     async def slow(request: Request) -> Response:
         calls.append(1)
-        await asyncio.sleep(0.2)
+        await wait_until_async(lambda: len(calls) + cache.stats().compute_waits >= 50)
         return JSONResponse(len(calls), headers=GOOD)
 
     with serving(slow, cache) as client:
@@ -97,8 +101,7 @@ def test_no_request_waits_for_an_uncacheable_or_failing_response() -> None:
         if first := within == 0:
             await asyncio.sleep(0.1)
         within += 1
-        while not first and within < 10:
-            await asyncio.sleep(0.01)
+        await wait_until_async(lambda: first or within >= 10)
         if request.url.path == "/fails":
             raise ValueError
         return Response("mine", headers={"Cache-Control": "private"})
@@ -115,8 +118,7 @@ def test_a_client_that_disconnects_does_not_affect_other_responses(cache: Cache)
 
     async def slow(request: Request) -> Response:
         calls.append(1)
-        while not may_answer.is_set():
-            await asyncio.sleep(0.01)
+        await wait_until_async(may_answer.is_set)
         return Response("whole", headers=GOOD)
 
     with serving(slow, cache) as client:
@@ -127,15 +129,14 @@ def test_a_client_that_disconnects_does_not_affect_other_responses(cache: Cache)
     assert len(calls) == 1
 
 
-def test_what_has_no_length_passes_on_as_it_comes_and_is_kept_when_it_ended(cache: Cache) -> None:
+def test_response_without_a_length_is_streamed_and_stored_when_complete(cache: Cache) -> None:
     is_read, calls = threading.Event(), []
 
     async def pieces(request: Request) -> Response:
         async def made() -> Any:
             calls.append(1)
             yield "one "
-            while not is_read.is_set():
-                await asyncio.sleep(0.01)
+            await wait_until_async(is_read.is_set)
             yield "two"
 
         return StreamingResponse(made(), headers=GOOD)
@@ -154,8 +155,7 @@ def test_a_long_response_is_not_cached_and_background_tasks_delay_no_request() -
     has_read, done = threading.Event(), []
 
     async def afterwards() -> None:
-        while not has_read.is_set():
-            await asyncio.sleep(0.01)
+        await wait_until_async(has_read.is_set)
         done.append(1)
 
     async def long(request: Request) -> Response:
@@ -193,7 +193,7 @@ def test_an_unsafe_method_or_a_cleared_tag_invalidates_the_page(cache: Cache) ->
             assert (tag, calls(), calls()) == (tag, forgotten, 0)
 
 
-def test_a_page_may_have_a_tag_that_what_it_shows_has_given_first(cache: Cache) -> None:
+def test_page_may_share_a_tag_with_a_result_that_it_uses(cache: Cache) -> None:
     calls: list[int] = []
 
     @cache.memoize(ttl=60, tags=["row"])
@@ -210,14 +210,13 @@ def test_a_page_may_have_a_tag_that_what_it_shows_has_given_first(cache: Cache) 
 
 
 @pytest.mark.parametrize("tag", ["row", "/rows", "pages"])
-def test_a_page_that_was_begun_before_a_change_is_not_kept(cache: Cache, tag: str) -> None:
+def test_page_invalidated_during_rendering_is_not_stored(cache: Cache, tag: str) -> None:
     row, has_read, has_changed = ["old"], threading.Event(), threading.Event()
 
     async def read(request: Request) -> Response:
         found = row[0]
         has_read.set()
-        while not has_changed.is_set():
-            await asyncio.sleep(0.01)
+        await wait_until_async(has_changed.is_set)
         return Response(found, headers={**GOOD, "Cache-Tag": "row"})
 
     def change() -> None:
@@ -234,25 +233,28 @@ def test_a_page_that_was_begun_before_a_change_is_not_kept(cache: Cache, tag: st
         assert (client.get("/rows").text, client.get("/rows").headers["age"]) == ("new", "0")
 
 
-def test_a_request_that_is_cancelled_leaves_the_page_to_the_next() -> None:
+def test_waiter_takes_over_from_a_cancelled_request() -> None:
     said = Said()
+    cache = Cache(nodes=1)
+    is_cancelled = asyncio.Event()
 
     async def answer(scope: Any, receive: Any, send: Any) -> None:
-        await asyncio.sleep(0.1)
+        await is_cancelled.wait()
         await (await said.answer(Request(scope)))(scope, receive, send)
 
     async def main() -> None:
-        app = httpx.ASGITransport(CacheMiddleware(answer, Cache(nodes=1)))
+        app = httpx.ASGITransport(CacheMiddleware(answer, cache))
         async with httpx.AsyncClient(transport=app, base_url="http://test", params=GOOD) as client:
             asked = [asyncio.create_task(client.get("/")) for _ in range(5)]
-            await asyncio.sleep(0.05)
+            await wait_until_async(lambda: cache.stats().compute_waits >= 4)
             asked.pop(0).cancel()
+            is_cancelled.set()
             assert {answer.text for answer in await asyncio.gather(*asked)} == {"1"}
 
     asyncio.run(main())
 
 
-def test_it_keeps_what_other_middleware_has_compressed() -> None:
+def test_response_compressed_by_other_middleware_is_stored() -> None:
     said = Said()
 
     async def dispatch(request: Request, call_next: Any) -> Response:
@@ -317,7 +319,7 @@ def test_a_server_that_dies_fails_no_request_and_its_cache_comes_back() -> None:
         wait_until(lambda: "age" in client.get("/", params=GOOD).headers)
 
 
-def test_a_host_cannot_name_the_page_of_another_path(cache: Cache) -> None:
+def test_host_header_cannot_select_the_page_of_another_path(cache: Cache) -> None:
     async def path(request: Request) -> Response:
         return Response(request.scope["path"], headers=GOOD)
 
@@ -326,12 +328,12 @@ def test_a_host_cannot_name_the_page_of_another_path(cache: Cache) -> None:
         assert client.get("/products/7", headers={"Host": "shop"}).text == "/products/7"
 
 
-def test_what_is_added_to_the_headers_for_one_visitor_reaches_no_other() -> None:
+def test_headers_added_for_one_client_reach_no_other() -> None:
     cache = Cache(nodes=1)
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
-        await asyncio.sleep(0.05)
-        # So the page is not kept, and each who waited is given the same.
+        await wait_until_async(lambda: cache.stats().compute_waits >= 3)
+        # The page is then not stored, and all waiters get the same response.
         cache.clear_tag("/")
         await Response("page", headers=GOOD)(scope, receive, send)
 
@@ -366,7 +368,7 @@ def test_page_is_invalidated_with_a_result_that_it_has_used(cache: Cache, how: s
 
 
 @outside.needs("server")
-def test_page_is_a_guarded_fill_and_marked_as_a_computed_result() -> None:
+def test_page_is_a_guarded_fill_and_marked_as_a_computed_result(connect: Connect) -> None:
     server, said = servers.Server(), Said()
 
     async def answer(request: Request) -> Response:
@@ -376,7 +378,7 @@ def test_page_is_a_guarded_fill_and_marked_as_a_computed_result() -> None:
         return await said.answer(request)
 
     try:
-        with Cache.connect(server.url, unsigned=True, timeout=20) as cache, serving(answer, cache) as client:
+        with connect(server.url, unsigned=True) as cache, serving(answer, cache) as client:
             assert [client.get("/", params=GOOD).text for _ in range(3)] == ["1", "2", "2"]
             [key] = server.ask("KEYS", "dcc:page*")
             # The top bit of the lifetime, which follows the 10 bytes of the mark and the timestamp.

@@ -4,8 +4,9 @@ import json
 import subprocess
 import sys
 
-import outside
 from distributed_consistent_cache import Cache
+from support import outside
+from support.connecting import open_local
 
 pytestmark = outside.needs("server")
 
@@ -18,7 +19,7 @@ def run(*arguments: str) -> "subprocess.CompletedProcess[str]":
 def test_a_server_that_was_started_stays_until_it_is_stopped() -> None:
     done = run("start", "shop", "--memory", "64MiB")
     assert (done.returncode, done.stderr) == (0, "")
-    with Cache.local("shop", timeout=20) as cache:
+    with open_local("shop") as cache:
         cache.put("key", "value")
         used = run("stop", "shop")
         assert (used.returncode, used.stdout) == (3, "The server is in use. It stops 10 seconds after its last user.\n")
@@ -30,7 +31,7 @@ def test_a_server_that_was_started_stays_until_it_is_stopped() -> None:
     assert run("status", "shop").returncode == 3
 
 
-def test_those_that_run_are_listed_and_names_do_nothing_to_a_terminal() -> None:
+def test_list_shows_running_servers_with_escaped_names() -> None:
     assert run("list").stdout == "No Cache.local server is running for this user.\n"
     with Cache.local("shop"), Cache.local("\x1b[2J" + "x" * 100):
         done = run("list")

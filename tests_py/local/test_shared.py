@@ -12,12 +12,13 @@ from typing import Any
 
 import pytest
 
-import outside
 from conftest import RunProgram
 from distributed_consistent_cache import Cache, CacheError, _local
 from distributed_consistent_cache._local import supervisor
 from fleet.test_stampede import computations
-from helpers import wait_until
+from support import outside
+from support.connecting import open_local
+from support.helpers import wait_until
 
 pytestmark = outside.needs("server")
 
@@ -76,13 +77,13 @@ sys.stdin.read()
         for process in all_of_them:
             assert process.stdout is not None
             assert process.stdout.readline() == "ready\n"
-        with Cache.local("shop", timeout=20) as cache, Cache.local("another", timeout=20) as another:
+        with open_local("shop") as cache, open_local("another") as another:
             assert set(cache) == {str(process.pid) for process in all_of_them}
             assert list(another) == []
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_processes_of_multiprocessing_share_it(method: str, temporary: Path, run_program: RunProgram) -> None:
+def test_multiprocessing_workers_share_the_server(method: str, temporary: Path, run_program: RunProgram) -> None:
     (temporary / "work.py").write_text(
         "from distributed_consistent_cache import Cache\n"
         "cache = Cache.local('shop', timeout=20)\n"
@@ -102,7 +103,7 @@ def test_processes_of_multiprocessing_share_it(method: str, temporary: Path, run
 
 
 @pytest.mark.slow
-def test_a_server_ends_after_its_last_user_however_that_ended() -> None:
+def test_server_stops_after_its_last_client_exits_or_is_killed() -> None:
     source = """
 from distributed_consistent_cache import Cache
 import os, sys
@@ -136,7 +137,7 @@ os.wait()
 
 
 @pytest.mark.slow
-def test_a_server_that_dies_is_started_again_with_the_memory_that_it_had() -> None:
+def test_crashed_server_restarts_with_its_memory_limit() -> None:
     with Cache.local("shop", memory="64MiB") as cache:
         cache.put("key", 1)
         before = pid_of_server("shop")
@@ -185,7 +186,7 @@ def test_ctrl_c_in_the_starting_process_does_not_reach_the_server(run_program: R
     """
     # What it started holds none of its files: its output ends with it.
     assert run_program(program) == "interrupted\n"
-    with Cache.local("shop", timeout=20) as cache:
+    with open_local("shop") as cache:
         assert cache.get("key")[0] == "value"
 
 
@@ -200,5 +201,5 @@ def test_a_wrong_option_starts_no_server() -> None:
     assert not supervisor.is_ready(socket_of("wrong"))
 
 
-def test_what_the_workers_of_a_host_miss_at_once_is_computed_once() -> None:
+def test_concurrent_misses_of_local_workers_compute_once() -> None:
     assert computations("Cache.local('stampede', timeout=20)", processes=4, threads=50) == 1

@@ -5,9 +5,8 @@ import socket
 
 import pytest
 
-from distributed_consistent_cache import Cache
 from faults.proxy import Proxy
-from helpers import wait_until
+from support.helpers import wait_until
 
 METADATA = "dcc:~ledger"
 WITHOUT_INFO = ("--user", "default", "on", "nopass", "~*", "&*", "+@all", "-info")
@@ -40,12 +39,12 @@ def check_recovery(reader):
     wait_until(lambda: reader.get_or_compute("price", lambda: "new", ttl=600) == "new" == reader.get_value("price"))
 
 
-def test_new_client_notices_a_snapshot_on_a_server_without_a_run_id(start, tmp_path_factory):
+def test_new_client_notices_a_snapshot_on_a_server_without_a_run_id(start, tmp_path_factory, connect):
     site, path = start(1), str(tmp_path_factory.mktemp("p") / "s")
     with WithoutRunId(site.servers[0].socket, path):
-        lose_a_remove(site, lambda: Cache.connect(f"unix://{path}", timeout=20))
+        lose_a_remove(site, lambda: connect(f"unix://{path}"))
         restart(site)
-        with Cache.connect(f"unix://{path}", timeout=20, connect_timeout=60) as reader:
+        with connect(f"unix://{path}", connect_timeout=60) as reader:
             check_recovery(reader)
 
 
@@ -100,7 +99,7 @@ def test_processes_that_end_at_once_get_hits_again_after_a_restart(start):
 
 
 @pytest.mark.parametrize(("has_evicted", "expected"), [(True, None), (False, "old")])
-def test_results_are_misses_when_the_server_may_have_evicted_a_clear_marker(start, has_evicted, expected):
+def test_results_are_misses_when_the_server_may_have_evicted_a_clear_record(start, has_evicted, expected):
     site = start(1, "--maxmemory", "8mb", "--maxmemory-policy", "volatile-ttl")
     (server,) = site.servers
     with site.connect() as writer:

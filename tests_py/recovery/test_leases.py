@@ -4,7 +4,8 @@ import time
 
 import pytest
 
-from helpers import wait_until
+from distributed_consistent_cache._core import _FillOps
+from support.helpers import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -38,8 +39,10 @@ def test_clients_do_not_queue_for_a_failing_source(site, run_threads):
         def load():
             running.add(number)
             wait_until(lambda: sum(client.stats().compute_waits for client in clients) >= 4)
-            time.sleep(0.4)
             overlaps.append(len(running))
+            # After two failures the other clients compute together. Clients that queued would time out here.
+            if len(overlaps) > 2:
+                wait_until(lambda: max(overlaps) > 1)
             running.remove(number)
             raise OSError("the database is down")
 
@@ -67,5 +70,5 @@ def test_overlapping_batches_of_several_clients_compute_each_key_once(site, run_
 
 def test_lease_of_a_missing_key_is_granted_to_one_client(site):
     first, second = site.connect(), site.connect()
-    fills = first._begin_fills(["row"]) + second._begin_fills(["row"])
+    fills = _FillOps.begin(first, ["row"]) + _FillOps.begin(second, ["row"])
     assert [fill.is_granted for fill in fills] == [True, False]

@@ -8,10 +8,12 @@ from pathlib import Path
 
 import pytest
 
-import topologies
 from distributed_consistent_cache import Cache, __version__
 from distributed_consistent_cache._report import metrics
-from topologies import poll
+from support import topologies
+from support.connecting import open_local
+from support.helpers import run_background_ticks
+from support.topologies import poll
 
 HOSTILE = '<img src=x onerror=alert(1)>"\\\x1b[2J\n\u202e'
 
@@ -31,6 +33,14 @@ def close(server, cache):
     closed_ms = time.time() * 1000 - 5
     cache.close()
     poll(lambda: any(json.loads(text)["time_ms"] >= closed_ms for text in stored(server)), "the last summary")
+
+
+def run_publisher(cache):
+    """Run background work at a time when a summary is due."""
+    run_background_ticks(cache)
+    # The fixture's report interval, which starts with the first tick.
+    time.sleep(0.1)
+    run_background_ticks(cache)
 
 
 def by_name(groups):
@@ -103,7 +113,7 @@ def test_invalidations_are_not_taken_for_other_causes(server, connect, report):
 @pytest.mark.timing
 def test_summary_expires_is_no_entry_and_is_not_repeated_while_idle(server, connect):
     cache = connect(server.url, staleness=0.1)
-    time.sleep(0.3)
+    run_publisher(cache)
     assert stored(server) == []
     cache.put("key", 1)
     poll(lambda: stored(server), "a summary")
@@ -111,7 +121,7 @@ def test_summary_expires_is_no_entry_and_is_not_repeated_while_idle(server, conn
     poll(lambda: 0 < server.ask("TTL", name) <= 240, "its TTL")
     assert (list(cache), len(cache), cache.stats().puts) == (["key"], 1, 1)
     published = commands(server, "pexpire")
-    time.sleep(0.4)
+    run_publisher(cache)
     assert commands(server, "pexpire") == published
 
 
@@ -121,7 +131,7 @@ def test_summary_is_published_again_when_a_full_server_evicts_it(start_server, c
     for number in range(100):
         cache.put(str(number), bytes(50_000))
     poll(lambda: stored(server) and cache.servers()[0].bytes_used > 3 << 20, "a summary")
-    time.sleep(0.3)
+    run_publisher(cache)
     server.ask("DEL", *server.ask("KEYS", "*~report:*"))
     poll(lambda: stored(server), "the summary again")
 
@@ -129,7 +139,7 @@ def test_summary_is_published_again_when_a_full_server_evicts_it(start_server, c
 def test_publishing_can_be_turned_off(server, connect, report):
     cache = connect(server.url, report_interval=None, staleness=0.1)
     cache.put("key", 1)
-    time.sleep(0.3)
+    run_publisher(cache)
     cache.close()
     assert [finding["kind"] for finding in report(server.url)["findings"]] == ["no_summaries"]
 
@@ -176,7 +186,7 @@ def test_summary_and_labels_are_bounded(server, connect, report):
     assert metrics.as_metrics(found).count("\ndcc_report_namespace_calls{") <= metrics.GROUPS_MAX
 
 
-def test_hostile_text_stays_text(server, connect, report, dccache):
+def test_hostile_text_is_escaped(server, connect, report, dccache):
     cache = connect(server.url, prefix=f"{HOSTILE}:", report_interval=120)
     cache.namespace(HOSTILE).get_or_compute(HOSTILE, int, ttl=60)
     for _ in range(10):
@@ -316,7 +326,7 @@ def test_server_evictions_are_in_status_and_metrics(start_server, connect, dccac
 def test_local_cache_is_reported_by_its_name(report, dccache):
     name = f"reported-{os.getpid()}"
     assert "dccache local list" in dccache("report", "--server", f"local://{name}", "--json", code=1)
-    with Cache.local(name, report_interval=0.1, staleness=0.2, timeout=20) as cache:
+    with open_local(name, report_interval=0.1, staleness=0.2) as cache:
         cache.get("key")
         poll(lambda: report(f"local://{name}")["calls"] == 1, "the summary")
 

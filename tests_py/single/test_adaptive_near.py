@@ -1,27 +1,24 @@
 """A near cache drops the keys whose invalidations cost more than their hits save, and tries them again.
 
-The rules and their times are tested in src/remote/near, without a clock. These tests wait for what real listeners then do.
+The rules and their times are tested in src/remote/near, without a clock. These tests use real listeners.
 """
 
-import contextlib
+import functools
 import json
 import os
 import warnings
 
 import pytest
 
-import servers
-import topologies
-from distributed_consistent_cache import Cache
 from distributed_consistent_cache.__main__ import main
-from helpers import wait_until
+from support import servers, topologies
+from support.helpers import wait_until
 
 
 @pytest.fixture
-def connect(request):
-    options = {"prefix": f"{request.node.name}-{os.getpid()}:", "unsigned": True, "timeout": 20, "report_interval": 0.1}
-    with contextlib.ExitStack() as stack:
-        yield lambda urls, **others: stack.enter_context(Cache.connect(urls, **options | others))
+def connect(connect, request):
+    options = {"prefix": f"{request.node.name}-{os.getpid()}:", "unsigned": True, "report_interval": 0.1}
+    return functools.partial(connect, **options)
 
 
 def near(cache):
@@ -79,7 +76,7 @@ def test_process_without_hits_stops_listening_until_it_would_have_hits(start, co
 
 
 @pytest.mark.parametrize("kind", ["single", "cluster", "fleet"])
-def test_families_that_pay_are_kept_and_still_invalidated(kind, connect):
+def test_key_families_with_hits_stay_in_the_near_cache_and_are_invalidated(kind, connect):
     urls = {
         "single": lambda: servers.three()[0].url,
         "cluster": lambda: topologies.shared_cluster().url,
@@ -124,7 +121,7 @@ def test_families_that_pay_are_kept_and_still_invalidated(kind, connect):
     assert near(reader).prefixes
 
 
-def test_report_says_what_was_decided_and_why(start, connect, capsys):
+def test_report_explains_the_near_cache_scope(start, connect, capsys):
     server = start()
     writer, paused = connect(server.url, prefix="shop:", near=None), connect(server.url, prefix="shop:")
     narrowed = [connect(server.url, prefix="shop:", report_keys=shows) for shows in (True, False)]

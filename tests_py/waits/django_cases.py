@@ -14,7 +14,8 @@ from django.core.cache import caches
 from django.db import OperationalError, connections, transaction
 
 from distributed_consistent_cache import AsyncCache, Cache, ManualClock
-from distributed_consistent_cache.contrib.django import _backend, track_transactions
+from distributed_consistent_cache.contrib.django import _get_or_set, track_transactions
+from support.helpers import wait_until_async
 
 from .callers import GUARD_SECONDS, hanging, start, unexpected
 
@@ -67,7 +68,7 @@ def manual_transaction():
 @pytest.mark.parametrize("method", ["get_or_set", "aget_or_set", "memoize"])
 def test_caller_in_an_untracked_transaction_computes_for_itself(backend, limits, monkeypatch, begin, method):
     limits(holder=0.05)
-    monkeypatch.setattr(_backend, "_TAKEOVER_SECONDS", 3600)
+    monkeypatch.setattr(_get_or_set, "_TAKEOVER_SECONDS", 3600)
     memoized = backend.cache.memoize(ttl=60)(lambda: "own")
     call = {
         "get_or_set": lambda: backend.get_or_set("key", lambda: "own"),
@@ -92,6 +93,8 @@ def test_task_outside_a_transaction_keeps_waiting(limits, monkeypatch, is_databa
     async def main():
         busy = asyncio.create_task(sync_to_async(is_done.wait)(GUARD_SECONDS if is_database_thread_busy else 0))
         waiter = asyncio.create_task(AsyncCache(cache).get_or_compute("key", unexpected, ttl=60))
+        await wait_until_async(lambda: cache.stats().compute_waits > 0)
+        # Longer than both limits, which must not apply.
         await asyncio.sleep(0.2)
         cache.put("key", "put")
         assert await waiter == "put"
@@ -105,8 +108,8 @@ def test_task_outside_a_transaction_keeps_waiting(limits, monkeypatch, is_databa
 @pytest.mark.usefixtures("limits")
 @pytest.mark.parametrize("is_async", [False, True])
 def test_get_or_set_has_its_own_takeover_time(backend, monkeypatch, is_async):
-    assert _backend._TAKEOVER_SECONDS == 10
-    monkeypatch.setattr(_backend, "_TAKEOVER_SECONDS", 0.05)
+    assert _get_or_set._TAKEOVER_SECONDS == 10
+    monkeypatch.setattr(_get_or_set, "_TAKEOVER_SECONDS", 0.05)
     get_or_set = async_to_sync(backend.aget_or_set) if is_async else backend.get_or_set
     with hanging(backend.cache, backend.make_key("key")):
         assert start(get_or_set, "key", lambda: "own")() == "own"

@@ -9,11 +9,11 @@ import sqlalchemy as sa
 from freezegun import freeze_time
 
 from distributed_consistent_cache import AsyncCache, Cache
-from distributed_consistent_cache._compute.patience import Patience
 from distributed_consistent_cache._compute.policy import Policy
 from distributed_consistent_cache._compute.sync_driver import SyncDriver, run_sync
+from distributed_consistent_cache._compute.wait_limits import WaitLimits
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
-from helpers import wait_until
+from support.helpers import wait_until, wait_until_async
 
 from .callers import GUARD_SECONDS, hanging, start, unexpected, wait_for_waiters
 
@@ -30,7 +30,7 @@ def nested(function):
 def test_limits_are_3_seconds_for_a_holder_and_doubling_from_30_for_others(monkeypatch):
     driver = SyncDriver(Cache(nodes=1))
     monkeypatch.setattr(time, "monotonic", lambda: 0)
-    holder, other = (Patience(driver, Policy(), is_nested=is_nested) for is_nested in (True, False))
+    holder, other = (WaitLimits(driver, Policy(), is_nested=is_nested) for is_nested in (True, False))
     timeline = {}
     for seconds in (2.9, 3, 29.9, 30, 59.9, 60, 119.9, 120):
         monkeypatch.setattr(time, "monotonic", lambda seconds=seconds: seconds)
@@ -170,6 +170,8 @@ def test_task_that_outlives_its_factory_holds_nothing(limits):
         with hanging(cache.cache):
             later = cache.get_or_compute("key", unexpected, ttl=60)
             await cache.get_or_compute("outer", lambda: tasks.append(asyncio.create_task(later)), ttl=60)
+            await wait_until_async(lambda: cache.cache.stats().compute_waits > 0)
+            # Longer than the limit for a holder, which must not apply.
             await asyncio.sleep(0.1)
         return await tasks[0]
 

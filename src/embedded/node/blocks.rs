@@ -155,14 +155,16 @@ impl Memory {
     fn compact(&mut self, pool: usize) {
         let Allocators { heap, reserved, .. } = &mut self.allocators;
 
-        heap.compact_pool(pool, |owner, bytes| match owner {
+        let follow_move = |owner, bytes| match owner {
             NONE => *reserved = reserved.map(|_| Block::small(bytes)),
             slot_id => {
                 let slot = &mut self.pages[slot_id as usize / PAGE_SLOTS][slot_id as usize % PAGE_SLOTS];
                 // Safety: the heap has moved this slot's block to `bytes`.
                 unsafe { slot.payload_mut().moved_to(bytes) };
-            }
-        });
+}
+};
+// Safety: no payload is borrowed beside `&mut self`, and each block's one owner gets its new address.
+unsafe { heap.compact_pool(pool, follow_move) };
     }
 
     /// Records in a small payload's block that its slot has moved to `slot_id`.

@@ -77,7 +77,7 @@ impl Node {
             },
             Request::Release { partition, vector } => Reply::Released(self.release(*partition, vector)),
 
-            _ => self.handle_anti_entropy(request)?,
+            Request::Digest { .. } | Request::Compare { .. } | Request::InSync { .. } | Request::BeginPull { .. } | Request::Pull { .. } | Request::Apply { .. } | Request::Summarize { .. } | Request::CompareSummaries { .. } | Request::List { .. } | Request::Audit { .. } | Request::Redot { .. } | Request::Audited { .. } => self.handle_anti_entropy(request)?,
         })
     }
 
@@ -135,7 +135,7 @@ impl Node {
                 Reply::Done
             }
 
-            _ => unreachable!("a request has no handler"),
+            _ => unreachable!("not an anti-entropy request"),
         })
     }
 }

@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 
 use super::native::WithoutGil;
 use super::unwinding::Run;
-use crate::green::{hub_sleep, outside, wait_and_catch};
+use crate::runners::green::{hub_sleep, outside, wait_and_catch};
 use dcc_core::store::ShouldContinue;
 use dcc_core::system::{fork, signals, stack};
 
@@ -25,8 +25,8 @@ pub(crate) fn with_signals<T: Send>(
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
 ) -> (T, Option<PyErr>) {
     let mut raised = None;
-    let (done, thrown) = wait_and_catch(py, || run(&mut || outside(|| poll(&mut raised, |_| Ok(())))));
-    (done, raised.or(thrown))
+    let (result, thrown) = wait_and_catch(py, || run(&mut || outside(|| poll(&mut raised, |_| Ok(())))));
+    (result, raised.or(thrown))
 }
 
 /// Runs signal handlers and `watch`, and returns whether none has raised.
@@ -42,25 +42,26 @@ fn poll(raised: &mut Option<PyErr>, watch: impl FnOnce(Python<'_>) -> PyResult<(
 }
 
 /// Like [`with_signals`], and also calls `watch` at each poll. It blocks all greenlets, so it may open a first connection.
-pub(crate) fn watched<T: Send>(
+pub(crate) fn with_signals_and_callback<T: Send>(
     py: Python<'_>,
     mut watch: impl FnMut(Python<'_>) -> PyResult<()> + Send,
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
 ) -> (T, Option<PyErr>) {
     let mut raised = None;
-    let done = py.without_gil(|| run(&mut || poll(&mut raised, &mut watch)));
-    (done, raised)
+    let result = py.without_gil(|| run(&mut || poll(&mut raised, &mut watch)));
+    (result, raised)
 }
 
 /// Like [`interruptible`], for a first connection, which blocks its thread. A greenlet gives it a thread of its own, and sleeps.
-pub(crate) fn connecting<T: Send + 'static>(
+pub(crate) fn connect_interruptibly<T: Send + 'static>(
     py: Python<'_>,
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send + 'static,
 ) -> PyResult<T> {
     let Some(sleep) = hub_sleep(py)? else {
-        let (done, raised) = watched(py, |_| Ok(()), run);
-        return raised.map_or(Ok(done), Err);
+        let (result, raised) = with_signals_and_callback(py, |_| Ok(()), run);
+        return raised.map_or(Ok(result), Err);
     };
+
     // After an exception in the greenlet, `waiting` is gone. The thread then stops, and drops its result.
     let waiting = Arc::new(());
     let (sender, receiver) = mpsc::channel();
@@ -69,13 +70,15 @@ pub(crate) fn connecting<T: Send + 'static>(
     signals::begin("cache-connect", move || {
         drop(sender.send(run(&mut || waiter.strong_count() > 0)))
     })?;
+
     while fork::generation() == generation {
         match receiver.try_recv() {
-            Ok(done) => return Ok(done),
+            Ok(result) => return Ok(result),
             Err(TryRecvError::Empty) => sleep.run((CONNECT_POLL_SECONDS,))?,
             Err(TryRecvError::Disconnected) => break,
         };
     }
+
     // A result that a fork has copied belongs to the parent.
     std::mem::forget(receiver);
     Err(PyRuntimeError::new_err(
@@ -87,6 +90,6 @@ pub(crate) fn connecting<T: Send + 'static>(
 pub(crate) fn interruptible<T: Send>(py: Python<'_>, run: impl FnOnce(ShouldContinue<'_>) -> T + Send) -> PyResult<T> {
     match with_signals(py, run) {
         (_, Some(raised)) => Err(raised),
-        (done, None) => Ok(done),
+        (result, None) => Ok(result),
     }
 }

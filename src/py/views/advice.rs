@@ -1,7 +1,4 @@
-//! ```text
-//!   Cluster::advise  ->  Advice: one SizeAdvice for each size; prints as a table
-//! ```
-//! What other sizes of the cache would have brought, as Python objects.
+//! The result of `Cache.advise`: predicted hit rates at other capacities, as Python objects.
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -58,6 +55,7 @@ impl Advice {
             gets,
             watched,
         } = advice;
+
         let size = |size: advise::Size| {
             Py::new(
                 py,
@@ -69,6 +67,7 @@ impl Advice {
             )
         };
         let sizes = sizes.into_iter().map(size).collect::<PyResult<_>>()?;
+
         Ok(Self {
             sizes,
             hit_rate,
@@ -98,8 +97,8 @@ impl Advice {
     fn __str__(&self) -> String {
         let mut rows = vec![["size", "bytes", "hit rate"].map(str::to_owned).to_vec()];
         Python::attach(|py| {
-            for size_of in &self.sizes {
-                let SizeAdvice { times, bytes, hit_rate } = *size_of.bind(py).get();
+            for prediction in &self.sizes {
+                let SizeAdvice { times, bytes, hit_rate } = *prediction.bind(py).get();
                 rows.push(vec![
                     format!("{times} x"),
                     size(bytes),
@@ -107,19 +106,22 @@ impl Advice {
                 ]);
             }
         });
+
         let Self {
             hit_rate,
             gets,
             watched,
             ..
         } = self;
-        let few = if *watched < 2000 {
+
+        let caveat = if *watched < 2000 {
             "; small sample: may be off by over 2 points"
         } else {
             ""
         };
+
         format!(
-            "{}\n\nmeasured at 1 x: {:.1} % of {} gets; {} calls were sampled{few}",
+            "{}\n\nmeasured at 1 x: {:.1} % of {} gets; {} calls were sampled{caveat}",
             table(&rows),
             100.0 * hit_rate,
             number(*gets),

@@ -1,7 +1,4 @@
-//! ```text
-//!   Observe::explain  ->  Explanation: what a get answers and why, and one OwnerView for each owner; prints as a table
-//! ```
-//! Why a key is found or not, as Python objects.
+//! The result of `Cache.explain`: why a key is a hit or a miss, and its state on each replica.
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -44,7 +41,7 @@ pub(crate) struct OwnerView {
     used_since: Option<u32>,
 }
 
-const OWNER_VIEW: [&str; 11] = [
+const OWNER_VIEW_FIELDS: [&str; 11] = [
     "node",
     "state",
     "synced",
@@ -73,6 +70,7 @@ impl From<OwnerReport> for OwnerView {
             idle,
             used_since,
         } = report;
+
         Self {
             node,
             state,
@@ -93,7 +91,7 @@ impl From<OwnerReport> for OwnerView {
 impl OwnerView {
     /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
-        to_dict(slf.as_any(), &OWNER_VIEW)
+        to_dict(slf.as_any(), &OWNER_VIEW_FIELDS)
     }
 
     fn __repr__(&self) -> String {
@@ -133,7 +131,7 @@ pub(crate) struct Explanation {
     near: Option<String>,
 }
 
-const EXPLANATION: [&str; 8] = [
+const EXPLANATION_FIELDS: [&str; 8] = [
     "key",
     "partition",
     "owners",
@@ -154,6 +152,7 @@ impl Explanation {
             sentence,
             near,
         } = explained;
+
         let timestamp = answer.ok().flatten();
         let owners = owners.into_iter().map(|owner| Py::new(py, OwnerView::from(owner)));
         Ok(Self {
@@ -173,7 +172,7 @@ impl Explanation {
 impl Explanation {
     /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
-        to_dict(slf.as_any(), &EXPLANATION)
+        to_dict(slf.as_any(), &EXPLANATION_FIELDS)
     }
 
     fn __repr__(&self) -> String {
@@ -184,6 +183,7 @@ impl Explanation {
             .reason
             .map_or_else(|| "None".to_owned(), |reason| format!("'{reason}'"));
         let hit = if self.hit { "True" } else { "False" };
+
         format!(
             "Explanation(partition={}, hit={hit}, timestamp={timestamp}, reason={reason})",
             self.partition
@@ -204,6 +204,7 @@ impl Explanation {
         ];
         let mut rows = vec![names.map(str::to_owned).to_vec()];
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+
         Python::attach(|py| {
             for owner in &self.owners {
                 let owner = owner.bind(py).get();
@@ -223,14 +224,17 @@ impl Explanation {
                 ]);
             }
         });
+
         let mut key: String = self.key.chars().take(60).collect();
         if key.len() < self.key.len() {
             key.push_str("..");
         }
+
         let near = self
             .near
             .as_ref()
             .map_or_else(String::new, |near| format!("\nnear cache: {near}"));
+
         format!(
             "{key:?}, partition {}: {}{near}\n\n{}",
             self.partition,

@@ -1,4 +1,4 @@
-//! What a near cache holds and has done, as Python objects.
+//! The statistics of a near cache, as Python objects.
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -30,6 +30,7 @@ impl From<Measured> for Staleness {
             p995,
             ..
         } = measured;
+
         Self {
             compared,
             stale,
@@ -90,7 +91,7 @@ pub(crate) struct NearStats {
     reason: Option<String>,
 }
 
-const NEAR_STATS: [&str; 12] = [
+const NEAR_STATS_FIELDS: [&str; 12] = [
     "hits",
     "misses",
     "invalidated",
@@ -120,6 +121,7 @@ impl NearStats {
             pushes,
             ..
         } = report;
+
         let (prefixes, reason) = scope.map(|scope| (scope.prefixes.clone(), scope.reason())).unzip();
         Self {
             hits,
@@ -142,7 +144,7 @@ impl NearStats {
 impl NearStats {
     /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
-        to_dict(slf.as_any(), &NEAR_STATS)
+        to_dict(slf.as_any(), &NEAR_STATS_FIELDS)
     }
 
     fn __repr__(&self) -> String {
@@ -155,6 +157,7 @@ impl NearStats {
             trusted,
             ..
         } = self;
+
         let trusted = if *trusted { "True" } else { "False" };
         format!(
             "NearStats(hits={hits}, misses={misses}, keys={keys}, bytes_used={bytes_used}, bytes_max={bytes_max}, \

@@ -17,7 +17,7 @@ from ..._compute import single_trip
 from ..._compute.async_driver import AsyncDriver
 from ..._compute.cas import _retry_on_conflict
 from ..._compute.sync_driver import SyncDriver
-from ..._core import SerializationError, ValueTooLargeError, _SerializedOnce
+from ..._core import SerializationError, ValueTooLargeError, _EditResult, _SerializedOnce
 from ..._transactions import view, writes
 from ..._transactions.state import suspended
 
@@ -80,8 +80,8 @@ def driver_of(cache: AnyCache) -> Driver:
     return AsyncDriver(cache) if isinstance(cache, AsyncCache) else cache.driver
 
 
-def is_present(met: single_trip.Met) -> bool:
-    return met[2] != MISS and not isinstance(met[1], SerializationError)
+def is_present(result: _EditResult) -> bool:
+    return result.timestamp != MISS and not isinstance(result.previous, SerializationError)
 
 
 async def present(cache: AnyCache, keys: Collection[str]) -> list[str]:
@@ -90,7 +90,8 @@ async def present(cache: AnyCache, keys: Collection[str]) -> list[str]:
 
 async def get_many(cache: AnyCache, names: Mapping[str, str]) -> dict[str, Any]:
     """Return the values that are present. `names` maps each full key to its key in the result."""
-    return {names[key]: value for key, (value, _) in (await cache.get_many(names, on_error="skip")).items()}
+    found = await cache.get_many(names, on_error="skip")
+    return {names[key]: value for key, (value, _) in found.items()}
 
 
 async def has_key(cache: AnyCache, key: str) -> bool:
@@ -125,6 +126,7 @@ async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str
     if ttl <= 0:
         await cache.remove_many(items)
         return []
+
     try:
         return [names[key] for key in await cache.put_many(items, ttl=ttl)]
     except ValueTooLargeError:
@@ -144,19 +146,23 @@ async def get_or_add(cache: AnyCache, key: str, value: Any, ttl: float) -> Any:
         return entry.value
     if await add(cache, key, _SerializedOnce(value), ttl):
         return value
+
     entry = await read(cache, key)
     return entry.value if entry.is_present else value
 
 
 async def _add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if ttl > 0:
-        met = await single_trip.add(driver_of(cache), key, value, ttl, decodes=True)
-        if met is not None and (met[0] or is_present(met)):
-            return met[0]
-        if met is None and await cache.compare_and_put(key, value, MISS, ttl=ttl):
+        result = await single_trip.add(driver_of(cache), key, value, ttl, decodes=True)
+        if result is not None and (result.is_applied or is_present(result)):
+            return result.is_applied
+        if result is None and await cache.compare_and_put(key, value, MISS, ttl=ttl):
             return True
+
     entry = await read(cache, key)
-    return not entry.is_present and (ttl <= 0 or await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl))
+    if entry.is_present:
+        return False
+    return ttl <= 0 or await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl)
 
 
 async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
@@ -165,7 +171,11 @@ async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
 
     async def attempt() -> bool | None:
         entry = await read(cache, key)
-        return entry.is_present and (await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl) or None)
+        if not entry.is_present:
+            return False
+
+        # None asks for another attempt.
+        return await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl) or None
 
     return await _retry_on_conflict(driver_of(cache), key, attempt)
 
@@ -173,7 +183,7 @@ async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
 async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | None:
     """Return the sum, or None for an absent key unless `creates` is set. The key keeps its remaining TTL."""
     if (counted := await single_trip.incr(driver_of(cache), key, delta, math.inf, creates=creates)) is not None:
-        return counted[0]
+        return counted.total
     return await incr_by_swap(cache, key, delta, creates)
 
 
@@ -190,9 +200,11 @@ async def incr_by_swap(cache: AnyCache, key: str, delta: int, creates: bool) -> 
             ttl = None
         else:
             return (None,)
+
         if ttl == MISS:
             # It has expired since the read.
             return None
+
         ttl = math.inf if ttl is None else max(ttl, _TTL_MIN_SECONDS)
         return (total,) if await cache.compare_and_put(key, total, entry.timestamp, ttl=ttl) else None
 
@@ -202,8 +214,8 @@ async def incr_by_swap(cache: AnyCache, key: str, delta: int, creates: bool) -> 
 async def touch(cache: AnyCache, key: str, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
-    if (met := await single_trip.touch(driver_of(cache), key, ttl)) is not None:
-        return met[0] and is_present(met)
+    if (result := await single_trip.touch(driver_of(cache), key, ttl)) is not None:
+        return result.is_applied and is_present(result)
     return (await read(cache, key)).is_present and await cache.touch(key, ttl)
 
 
@@ -216,9 +228,11 @@ async def rename(cache: AnyCache, key: str, new_key: str) -> bool:
     """Move a value and its TTL to another key, not atomically. Returns whether it was present."""
     entry = await read(cache, key)
     ttl = await cache.ttl(key)
+
     if entry.is_present and new_key != key:
         # The remove acts at once. So must the put, or a rollback would lose the value.
-        with contextlib.nullcontext() if (is_deferred := view.is_hidden(cache.cache, key)) else suspended():
+        is_deferred = view.is_hidden(cache.cache, key)
+        with contextlib.nullcontext() if is_deferred else suspended():
             await put(cache, new_key, entry.value, math.inf if ttl is None else ttl)
         if not is_deferred:
             view.note_applied(cache.cache, new_key)
@@ -237,8 +251,9 @@ async def delete_many(cache: AnyCache, keys: Collection[str], releases: list[boo
     """
     if not keys:
         return None
-    if (all_met := await single_trip.remove(driver_of(cache), keys, releases)) is not None:
-        return sum(met[0] and is_present(met) for met in all_met)
+    if (results := await single_trip.remove(driver_of(cache), keys, releases)) is not None:
+        return sum(result.is_applied and is_present(result) for result in results)
+
     try:
         found = await cache.get_many(keys, on_error="return")
     finally:
@@ -246,7 +261,9 @@ async def delete_many(cache: AnyCache, keys: Collection[str], releases: list[boo
         if releases is not None:
             await single_trip.record_deletes(driver_of(cache), list(keys), releases)
         removed = await cache.remove_many(keys)
-    return max(0, removed - sum(isinstance(value, SerializationError) for value, _ in found.values()))
+
+    unreadable = sum(isinstance(value, SerializationError) for value, _ in found.values())
+    return max(0, removed - unreadable)
 
 
 async def clear(cache: AnyCache) -> int | None:

@@ -8,7 +8,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from ....._core import CacheError, mask_urls
 from ....._report.command import add_output_arguments, show
-from ....._text import shown
+from ....._text import escape_text
 from ... import Cache
 
 
@@ -27,6 +27,7 @@ class Command(BaseCommand):
         name = f"CACHES[{mask_urls(options['alias'])!r}]"
         if options["alias"] not in settings.CACHES:
             raise CommandError(f"{name} does not exist. Choose from: {', '.join(settings.CACHES)}")
+
         backend = caches[options["alias"]]
         if not isinstance(backend, Cache):
             raise CommandError(f"{name} does not use the backend distributed_consistent_cache.contrib.django.Cache")
@@ -35,10 +36,11 @@ class Command(BaseCommand):
                 f"{name} is private to each process, so no other can report on it. Call cache.cache.stats() in the "
                 "worker, or set LOCATION to a server or to local://NAME"
             )
+
         try:
             show(backend.cache, options, self._write)
         except (CacheError, ValueError, OSError) as error:
-            raise CommandError(shown(str(error))) from error
+            raise CommandError(escape_text(str(error))) from error
 
     def _write(self, text: str) -> None:
         self.stdout.write(text)

@@ -1,0 +1,375 @@
+"""The methods of `Cache` that are written in Python, on top of its native ones. `aio.py` has the asyncio versions.
+
+They are added to the native class itself, so every `Cache` has them, however it was created.
+"""
+
+from __future__ import annotations
+
+import pickle  # noqa: F401 - the native module needs it for its first put
+from typing import TYPE_CHECKING, Any, Never
+
+from . import _recent
+from ._compute import cas, dependencies, generation_keys
+from ._compute.get_or_compute import resolve_many, resume
+from ._compute.guarded_sets import GuardedCalls
+from ._compute.policy import Policy
+from ._compute.sync_driver import SyncDriver, run_sync
+from ._compute.usual_miss import Recipe, recipe_of
+
+# Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
+from ._core import Cache, _check_room_for_miss, _set_callbacks
+from ._from_url import from_url
+from ._hints import hides_unknown, unexpected_keyword
+from ._keys.key_function import check_keys
+from ._memoize import OMITTED, memoizer
+from ._options import parse_values
+from .mapping import CacheMapping
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from ._core import _Int, _NoHit, _Quorum, _Seconds
+
+
+@hides_unknown
+def set(  # noqa: A001 - the name that other caches use
+    self: Cache[Any], key: str, value: Any, ttl: _Seconds | None = None, **unknown: Never
+) -> bool:
+    """Store a value: `put` with the cache's clock as the timestamp.
+
+    ttl: seconds until the value expires, as in `put`; None for the cache's
+    default_ttl. Returns and raises as `put` does. With `guard_sets`, it
+    also returns False if it has lost to a delete: see the class.
+
+    >>> cache.set("greeting", "hello", 60)
+    True
+    """
+    if unknown:
+        raise unexpected_keyword("set", unknown)
+    if self._guards_sets:
+        return run_sync(GuardedCalls(SyncDriver(self)).set(key, value, ttl))
+    return self.put(key, value, ttl=ttl)
+
+
+def get_value(self: Cache[Any], key: str, default: Any = None) -> Any:
+    """Return the value of a key without its timestamp, or `default` for a
+    miss. Raises as `get` does.
+
+    >>> cache.get_value("user:1"), cache.get_value("user:2", "unknown")
+    ({'name': 'Ada'}, 'unknown')
+    """
+    found = self.get(key, default)
+    if self._guards_sets:
+        _recent.note_read(self, (), key, is_found=found[1] >= 0)
+    return found[0]
+
+
+def delete(self: Cache[Any], key: str) -> bool:
+    """Remove a key, and return whether it had a value. It is `remove`
+    without a timestamp, and raises as that does.
+
+    >>> cache.delete("user:1"), cache.delete("user:1")
+    (True, False)
+    """
+    return run_sync(GuardedCalls(SyncDriver(self)).delete(key)) if self._guards_sets else self.remove(key)
+
+
+def _recipe_for(cache: Cache[Any], key: str, ttl: Any) -> Recipe | None:
+    """Return how the native `get_or_compute` runs a miss that has only a ttl, or None if `_resume` must."""
+    check_keys(cache, "get_or_compute", (key,))
+    try:
+        return recipe_of(cache, ttl) if ttl is None or type(ttl) in (int, float) else None
+    except ValueError:
+        # Only a miss reports that.
+        return None
+
+
+def _resume(cache: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
+    """Continue a `get_or_compute` that the native method could not answer. That runs it with `run_sync`."""
+    return resume(SyncDriver(cache), key, factory, no_hit, options)
+
+
+def get_or_compute_many(
+    self: Cache[Any],
+    keys: Iterable[str],
+    factory: Callable[[list[str]], Mapping[str, Any]],
+    *,
+    ttl: _Seconds | Callable[[Any], _Seconds | None] | None,
+    tags: Iterable[str] | Callable[[str], Iterable[str]] = (),
+    **options: Any,
+) -> dict[str, Any]:
+    """Return the values of many keys, and compute the missing ones together.
+
+    factory: gets the list of missing keys and returns a mapping. A key that
+    it leaves out is not stored, and is absent from the result. It does not
+    get keys that another caller is computing, so it may be called again if
+    that caller fails.
+
+    tags: names, or a function of a key that returns names. ttl and the
+    other options are those of `get_or_compute`, and apply to each key. With
+    refresh_ahead, the calling thread refreshes.
+
+    Returns a dict in the order of `keys`. Raises as `get_or_compute` does,
+    and TypeError if the factory returns no mapping.
+
+    >>> cache.get_or_compute_many(["a", "b"], lambda keys: {"a": 1}, ttl=60)
+    {'a': 1}
+    """
+    _check_room_for_miss()
+    policy = Policy.of_batch(ttl, tags, **options)
+    values: dict[str, Any] = run_sync(resolve_many(SyncDriver(self), keys, factory, policy))
+    return values
+
+
+def add(
+    self: Cache[Any], key: str, value: Any, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None
+) -> bool:
+    """Store a value only if the key has none.
+
+    value, ttl, write_quorum: as in `put`. Returns True if it was stored,
+    False if the key has a value. Among concurrent calls one returns True,
+    unless replicas are partitioned or a server loses the entry, so do not
+    use it as a lock. Raises the errors of `put`.
+
+    >>> cache.add("first", "Ada"), cache.add("first", "Bob")
+    (True, False)
+    """
+    if self._guards_sets:
+        return run_sync(GuardedCalls(SyncDriver(self)).add(key, value, ttl, write_quorum))
+    return run_sync(cas.add(SyncDriver(self), key, value, ttl, write_quorum))
+
+
+def replace(
+    self: Cache[Any], key: str, value: Any, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
+) -> bool:
+    """Store a value only if the key already has one.
+
+    value, ttl, write_quorum: as in `put`. Returns False, and changes
+    nothing, if the key has no value. Raises the errors of `put`.
+
+    >>> cache.replace("missing", "Ada")
+    False
+    """
+    return run_sync(cas.replace(SyncDriver(self), key, value, ttl, write_quorum))
+
+
+def incr(
+    self: Cache[Any], key: str, by: _Int = 1, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
+) -> int:
+    """Add to a counter and return the sum. A missing key counts as 0.
+
+    ttl: applies to a new key; an existing key keeps its expiry time. No
+    increment is lost or applied twice while the key's replicas can reach
+    each other. An evicted counter restarts at 0. write_quorum: as in `put`.
+
+    Raises TypeError if the value is not an int, CacheError if other writes
+    keep conflicting, and the errors of `put`. After QuorumError the number
+    may have been added, so a retry can count twice. After the other errors
+    it was not.
+
+    >>> cache.incr("visits:today"), cache.incr("visits:today", 10)
+    (1, 11)
+    """
+    return run_sync(cas.incr(SyncDriver(self), key, by, ttl, write_quorum))
+
+
+def pop(self: Cache[Any], key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:
+    """Remove a key and return its value and timestamp, as `get` does.
+
+    Among concurrent calls, one gets the value. Raises the errors of `get`
+    and `remove`. write_quorum: as in `put`.
+
+    >>> cache.put("job:1", "paint", timestamp=1)
+    True
+    >>> cache.pop("job:1"), cache.pop("job:1")
+    (('paint', 1), (None, -1))
+    """
+    return run_sync(cas.pop(SyncDriver(self), key, default, write_quorum))
+
+
+def get_and_touch(self: Cache[Any], key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:
+    """Return what `get` returns, and give the entry a new TTL.
+
+    ttl: as in `touch`. Raises the errors of `get` and `touch`.
+    """
+    found = self.get(key, default)
+    if found[1] >= 0:
+        self.touch(key, ttl)
+    return found
+
+
+@hides_unknown
+def memoize(
+    self: Cache[Any],
+    function: Any = None,
+    /,
+    *,
+    ttl: _Seconds | Callable[[Any], _Seconds | None] | None = OMITTED,
+    key: Callable[..., object] | None = None,
+    ignore: Iterable[str] = (),
+    version: object = None,
+    stale: _Seconds | None = None,
+    refresh_ahead: float | None = None,
+    on_error: str = "raise",
+    timeout: _Seconds | None = None,
+    jitter: float = 0.0,
+    negative_ttl: _Seconds | None = None,
+    tags: Iterable[str] | Callable[..., Iterable[str]] = (),
+    copy: bool | None = None,
+    verify: float = 0.0,
+    inherit: bool = True,
+    **unknown: Never,
+) -> Any:
+    """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
+    `@cache.memoize` for the cache's default_ttl.
+
+    It works on functions, coroutine functions, methods, class methods and
+    static methods. It calls `get_or_compute`, so it has stampede
+    protection. The arguments that are not described here are its own.
+
+    The cache key consists of the function's name and its arguments,
+    positional or keyword alike, and is the same in every process. An
+    argument may be plain data, a dataclass, an attrs or pydantic object, a
+    saved Django model, a numpy array, a pandas frame, or an object whose
+    `__cache_key__` method returns those. The `self` of a method may be any
+    object; failing the above, results are cached per instance while it
+    lives. Immutable values that a closure captured are part of the key.
+
+    key: a function of the same arguments, whose result replaces them in the
+    cache key. ignore: names of parameters or captured variables to leave
+    out of the key. tags: names, or a function of the same arguments that
+    returns names. version: part of the key; change it to stop using old
+    results.
+
+    The decorated function has `invalidate(..)`, `refresh(..)` and
+    `key_for(..)`, which take the arguments of a call, and
+    `invalidate_all()` and `cache_info()`.
+
+    Raises TypeError for a generator. A call raises TypeError if no key can
+    be built from an argument.
+
+    >>> @cache.memoize(ttl=60)
+    ... def square(number):
+    ...     return number * number
+    >>> square(3), square(number=3), square.cache_info()
+    (9, 9, MemoizeInfo(hits=1, misses=1))
+    >>> square.invalidate(3)
+    True
+    """
+    options: dict[str, Any] = {
+        "ttl": ttl,
+        "stale": stale,
+        "refresh_ahead": refresh_ahead,
+        "on_error": on_error,
+        "timeout": timeout,
+        "jitter": jitter,
+        "negative_ttl": negative_ttl,
+        "copy": copy,
+        "verify": verify,
+        "inherit": inherit,
+    }
+    options = parse_values(options)
+    return memoizer(self, (), function, key=key, ignore=ignore, version=version, tags=tags, **options, **unknown)
+
+
+def clear_tag(self: Cache[Any], tag: str) -> None:
+    """Invalidate all computed values with this tag, with a single write.
+
+    It applies to the values of `get_or_compute` and `memoize` in every
+    process that shares the cache, including computations in progress. Their
+    memory is freed when it is needed, or when they are next read. Raises
+    the errors of `put`.
+
+    >>> cache.get_or_compute("price:7", lambda: 12, ttl=60, tags=["shop"])
+    12
+    >>> cache.clear_tag("shop"), cache.get("price:7")
+    (None, (None, -1))
+    """
+    run_sync(generation_keys.invalidate(SyncDriver(self), generation_keys.tag_key(tag)))
+
+
+def add_tags(self: Cache[Any], *tags: str) -> None:
+    """Add tags to the value that the caller is computing on this cache, and
+    so to the results that use it. Outside a computation it does nothing.
+
+    Use it for tags that are known only after the source was read. The value
+    is not stored if one of them was cleared during the computation. On
+    servers, neither is the first value of a new tag. Raises TypeError
+    unless each tag is a str.
+
+    >>> @cache.memoize(ttl=60)
+    ... def brand_of(product):
+    ...     cache.add_tags("brand:acme")
+    ...     return "Acme"
+    >>> brand_of("tea"), cache.clear_tag("brand:acme")
+    ('Acme', None)
+    >>> brand_of.key_for("tea") in cache
+    False
+    """
+    names = [generation_keys.stored_tag(tag) for tag in tags]
+    if (computation := dependencies.running(self)) is not None:
+        computation.tags.update(dict.fromkeys(names))
+
+
+def clear_tags(self: Cache[Any], tags: Iterable[str]) -> None:
+    """Invalidate all computed values with any of these tags.
+
+    It has the effect of `clear_tag` for each, in few round trips. Raises
+    TypeError for a tag that is not a str, and nothing was done. Raises the
+    errors of `put_many`; the call may then be repeated.
+
+    >>> cache.get_or_compute("price:8", lambda: 15, ttl=60, tags=["tea"])
+    15
+    >>> cache.clear_tags(["tea", "coffee"]), cache.get("price:8")
+    (None, (None, -1))
+    """
+    run_sync(generation_keys.invalidate_tags(SyncDriver(self), tags))
+
+
+def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[Any]:
+    """Return a dict-like view of the cache: a `MutableMapping` from str.
+
+    ttl: for values stored through the view, as in `put`. Values are copies,
+    so store a value again after you modify it. The view shares the cache's
+    entries, and is thread-safe.
+
+    >>> users = cache.mapping(ttl=3600)
+    >>> users["user:7"] = {"name": "Grace"}
+    >>> users["user:7"], "user:8" in users, users.get("user:8")
+    ({'name': 'Grace'}, False, None)
+    """
+    return CacheMapping(self, ttl)
+
+
+def _set_attribute(self: Cache[Any], name: str, value: object) -> None:
+    """Let a test replace a method. Refuse other names, such as options."""
+    cache_class = type(self)
+    if not hasattr(cache_class, name) and cache_class.__module__ == Cache.__module__:
+        raise AttributeError(f"a Cache has no attribute {name!r}; nothing was changed. Pass options when you open it")
+    super(Cache, self).__setattr__(name, value)
+
+
+_set_attribute.__name__ = "__setattr__"
+
+_METHODS: tuple[Callable[..., Any], ...] = (
+    set,
+    get_value,
+    delete,
+    get_or_compute_many,
+    memoize,
+    mapping,
+    clear_tag,
+    add_tags,
+    add,
+    replace,
+    incr,
+    pop,
+    get_and_touch,
+    clear_tags,
+    _set_attribute,
+)
+for _method in _METHODS:
+    setattr(Cache, _method.__name__, _method)
+setattr(Cache, from_url.__name__, staticmethod(from_url))
+
+_set_callbacks(recipe_for=_recipe_for, resume=_resume, run=run_sync, before_clear=_recent.forget_all)

@@ -1,0 +1,224 @@
+//! Functions for `dccache fleet` that `Cache` has no method for. `status` uses `look_at_servers`, `check` uses
+//! `check_servers`, and `repair`, `add` and `remove` use `repair_servers`. `dccache report` uses `list_caches` and
+//! `survey_servers`.
+
+use pyo3::prelude::*;
+use pyo3::types::{IntoPyDict, PyDict};
+
+use crate::arguments::connect::{Arguments, connect, parse_url_texts};
+use crate::arguments::convert::{self, Given};
+use crate::errors::raise;
+use crate::handle::Cache;
+use crate::runtime::interrupts::{interruptible, with_signals_and_callback};
+use crate::runtime::unwinding::Run;
+use crate::views::reports::SyncReport;
+use dcc_core::model::error::Error;
+use dcc_core::model::tokens;
+use dcc_core::store::{ShouldContinue, Store};
+use dcc_remote::client::check::Copies;
+use dcc_remote::engine::Servers;
+use dcc_remote::targets::parse_urls;
+
+/// Connects read-only: it creates no cache where none exists, and runs no
+/// background repair.
+///
+/// urls, prefix: as for `Cache.connect`. Raises as that does, and
+/// NoLiveNodeError if no cache has this prefix.
+#[pyfunction]
+#[pyo3(signature = (urls, *, prefix))]
+pub(crate) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &Bound<'_, PyAny>) -> PyResult<Cache> {
+    let plain = "plain".into_pyobject(py)?.into_any();
+    let arguments = Arguments {
+        replicas: None,
+        prefix: Some(prefix),
+        near: Given(None),
+        staleness: None,
+        near_ttl: None,
+        near_adaptive: None,
+        timeout: None,
+        connect_timeout: Given(None),
+        write_quorum: None,
+        read_quorum: None,
+        remember_removes: None,
+        default_ttl: None,
+        serializer: None,
+        decode: Some(&plain),
+        compression: Given(None),
+        signing_key: Given(None),
+        unsigned: None,
+        clock: None,
+        credentials: None,
+        on_data_loss: None,
+        copy: None,
+        guard_sets: None,
+        report_interval: Given(None),
+        report_keys: None,
+        read_only: true,
+    };
+    connect(py, urls, arguments)
+}
+
+/// Scans the servers for caches, and returns their prefixes.
+///
+/// urls: as for `Cache.connect`. Raises ValueError for an invalid URL, and
+/// NoLiveNodeError if no server can be scanned.
+#[pyfunction]
+pub(crate) fn list_caches(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+    let targets = parse_url_texts(urls)?
+        .iter()
+        .map(|url| parse_urls(url))
+        .collect::<Result<Vec<_>, _>>();
+    let targets = targets
+        .map_err(|why| raise(Error::Url { why: why.to_string() }))?
+        .concat();
+    interruptible(py, |should_continue| Servers::list_caches(&targets, should_continue))?.map_err(raise)
+}
+
+/// A summary as a process has published it.
+#[derive(PartialEq, Eq, Hash)]
+#[pyclass(
+    frozen,
+    eq,
+    hash,
+    get_all,
+    name = "_StoredSummary",
+    module = "distributed_consistent_cache"
+)]
+pub(crate) struct PublishedSummary {
+    /// The number of the period that it covers.
+    period: u64,
+    /// The id of the process.
+    process: Vec<u8>,
+    /// Its unchecked bytes.
+    data: Vec<u8>,
+}
+
+/// Reads the summaries that the processes of a cache have published.
+///
+/// Returns a dict: `prefix`; `since_ms` and `time_ms`, the time that they
+/// cover; `info`, each server's INFO text by its id; and `summaries`.
+///
+/// Raises CacheError for an in-process cache, and ClosedError.
+#[pyfunction]
+pub(crate) fn survey_servers<'py>(py: Python<'py>, cache: &Bound<'py, Cache>) -> PyResult<Bound<'py, PyDict>> {
+    let servers = cache.get().on_servers()?;
+    let survey = interruptible(py, |should_continue| servers.survey(should_continue))?.map_err(raise)?;
+    let summaries = survey
+        .summaries
+        .into_iter()
+        .map(|(period, process, data)| PublishedSummary { period, process, data });
+
+    let found = PyDict::new(py);
+    found.set_item("summaries", summaries.collect::<Vec<_>>())?;
+    found.set_item("prefix", survey.prefix)?;
+    found.set_item("since_ms", survey.since_ms)?;
+    found.set_item("time_ms", survey.time_ms)?;
+    found.set_item("info", survey.info.into_py_dict(py)?)?;
+    Ok(found)
+}
+
+/// Runs an operation that compares all keys. `progress` receives each increase in percentage points.
+fn with_progress<T: Send>(
+    py: Python<'_>,
+    cache: &Bound<'_, Cache>,
+    progress: Option<&Bound<'_, PyAny>>,
+    run: impl FnOnce(&Servers, ShouldContinue<'_>) -> T + Send,
+) -> PyResult<T> {
+    let servers = cache.get().on_servers()?;
+    if let Some(progress) = progress.filter(|progress| !progress.is_callable()) {
+        return Err(convert::wrong_type("progress", "a callable or None", progress));
+    }
+
+    let progress = progress.map(|progress| progress.clone().unbind());
+    let mut reported = 0;
+    let mut report_progress = |py: Python<'_>, done: u32| match &progress {
+        Some(progress) if done > reported => {
+            let increase = done - reported;
+            reported = done;
+            progress.bind(py).run((increase,)).map(drop)
+        }
+        _ => Ok(()),
+    };
+
+    let percent = || (servers.progress() * 100.0) as u32;
+    // Until the operation starts, the progress is that of the previous one.
+    let mut has_begun = false;
+    let watch = |py: Python<'_>| {
+        has_begun |= percent() < 100;
+        if has_begun {
+            report_progress(py, percent())
+        } else {
+            Ok(())
+        }
+    };
+
+    match with_signals_and_callback(py, watch, |should_continue| run(servers, should_continue)) {
+        (_, Some(raised)) => Err(raised),
+        (done, None) => report_progress(py, 100).map(|()| done),
+    }
+}
+
+/// Compares the replicas of all keys without changing them.
+///
+/// progress: called periodically with the percentage points completed since
+/// its last call. An exception from it stops the check.
+///
+/// Returns a dict that counts the keys that `agree`, are `missing` on an
+/// owner, are `older` on one, or are `unknown` because an owner did not
+/// respond. `named` lists up to ten keys that do not agree, each as a dict:
+/// the `key`, the category that it `is` in, and the servers that it is `on`.
+///
+/// Raises CacheError for an in-process cache, and ClosedError.
+#[pyfunction]
+#[pyo3(signature = (cache, *, progress=None))]
+pub(crate) fn check_servers<'py>(
+    py: Python<'py>,
+    cache: &Bound<'py, Cache>,
+    progress: Option<&Bound<'py, PyAny>>,
+) -> PyResult<Bound<'py, PyDict>> {
+    let name = |category| match category {
+        Copies::Agree => "agree",
+        Copies::Missing => "missing",
+        Copies::Older => "older",
+        Copies::Unknown => "unknown",
+    };
+    let checked = with_progress(py, cache, progress, |servers, should_continue| {
+        servers.check(should_continue)
+    })?
+    .map_err(raise)?;
+
+    let report = PyDict::new(py);
+    for category in [Copies::Agree, Copies::Missing, Copies::Older, Copies::Unknown] {
+        report.set_item(name(category), checked.count(category))?;
+    }
+
+    let mut samples = Vec::new();
+    for (key, category, servers) in &checked.named {
+        let servers: Vec<u32> = servers.iter().map(|&server| server.into()).collect();
+        let sample = PyDict::new(py);
+        sample.set_item("key", tokens::mask(&String::from_utf8_lossy(key)))?;
+        sample.set_item("is", name(*category))?;
+        sample.set_item("on", servers)?;
+        samples.push(sample);
+    }
+    report.set_item("named", samples)?;
+    Ok(report)
+}
+
+/// Reconciles all servers, as `Cache.sync` does.
+///
+/// progress: as for `check_servers`. Returns and raises as `Cache.sync`
+/// does, and raises CacheError for an in-process cache.
+#[pyfunction]
+#[pyo3(signature = (cache, *, progress=None))]
+pub(crate) fn repair_servers(
+    py: Python<'_>,
+    cache: &Bound<'_, Cache>,
+    progress: Option<&Bound<'_, PyAny>>,
+) -> PyResult<SyncReport> {
+    with_progress(py, cache, progress, |servers, should_continue| {
+        servers.sync(should_continue)
+    })?
+    .map(SyncReport::from)
+    .map_err(raise)
+}

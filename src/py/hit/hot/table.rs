@@ -1,0 +1,288 @@
+//! The hash table behind [`HotValues`](super::HotValues), with its admission and eviction policy.
+//!
+//! A value is admitted when the same version is read twice (a doorkeeper, as in TinyLFU). Eviction is CLOCK. A full table
+//! considers only a few candidates, so that a working set that does not fit costs little.
+//!
+//! Nothing here drops a Python object: removed entries are returned to the caller, who drops them without the lock.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use hashbrown::HashTable;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+use super::calls::{Call, OwnedCall};
+use dcc_core::model::hash::KeyHash;
+use dcc_core::model::key::Key;
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::{Timestamp, Version};
+use dcc_core::values::layout::{LENGTH_BYTES_MAX, SIGNATURE_BYTES, tags_of};
+
+/// This many stored bytes are compared on a hit, and the tags in addition: the flag, the signature and the length of the tags.
+const HEAD_BYTES: usize = 1 + SIGNATURE_BYTES + LENGTH_BYTES_MAX;
+
+/// A full table considers one candidate in this many.
+const FULL_ADMITS_ONE_IN: u32 = 16;
+
+/// A first read displaces another key from the doorkeeper once in this many times. If it always did, two keys that share a
+/// slot and are read in turn would keep each other out for ever.
+const DISPLACES_ONE_IN: u32 = 4;
+
+/// An admission fails after it has passed over this many recently used entries.
+const SECOND_CHANCES_MAX: usize = 4;
+
+/// The doorkeeper has a slot for every so many bytes of the limit, which is about the smallest entry.
+const BYTES_PER_SLOT: usize = 512;
+const SLOTS_MAX: usize = 1 << 15;
+
+/// What is kept of a value.
+pub(crate) enum Content {
+    /// A deeply immutable object.
+    Immutable(Py<PyAny>),
+    /// The object, for callers that passed `copy=False`.
+    Mutable(Py<PyAny>),
+    /// The verified and decompressed bytes, from which each caller decodes a copy.
+    Unpacked(Py<PyBytes>),
+}
+
+/// The generation key of one of a value's tags, and the timestamp that it must have.
+pub(crate) struct TagStamp {
+    pub(super) key: Box<[u8]>,
+    pub(crate) hash: KeyHash,
+    pub(crate) expected: Timestamp,
+}
+
+/// The stamps of all tags of a value.
+pub(crate) struct Stamps {
+    pub(crate) tags: Box<[TagStamp]>,
+    /// Stands for the state of the engine in which they were last found unchanged, or is 0.
+    pub(crate) checked: AtomicU64,
+}
+
+impl TagStamp {
+    #[inline]
+    pub(crate) fn key(&self) -> Key<'_> {
+        Key::hashed(&self.key, self.hash)
+    }
+}
+
+/// Identifies one stored value of one key, and the call that reads it, if the entry is found by that.
+pub(super) struct Identity {
+    /// The hash of the call, or else of the key.
+    table_hash: u64,
+    call: Option<OwnedCall>,
+    key: Box<[u8]>,
+    hash: KeyHash,
+    version: Version,
+    stored_bytes: usize,
+    /// A version covers neither the tags nor the signature, so those of a packed value are compared byte for byte.
+    head: Box<[u8]>,
+}
+
+impl Identity {
+    pub(super) fn of(key: Key<'_>, call: Option<&Call<'_, '_>>, version: Version, stored: Value<'_>) -> Self {
+        let bytes = stored.bytes();
+        let head_bytes = if stored.form() == Form::Packed {
+            HEAD_BYTES + tags_of(stored).len()
+        } else {
+            0
+        };
+
+        Self {
+            table_hash: call.map_or(key.hash().0, |call| call.hash),
+            call: call.and_then(Call::keep),
+            key: key.bytes().into(),
+            hash: key.hash(),
+            version,
+            stored_bytes: bytes.len(),
+            head: bytes[..bytes.len().min(head_bytes)].into(),
+        }
+    }
+
+    pub(super) const fn has_call(&self) -> bool {
+        self.call.is_some()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.key.len() + self.head.len() + self.call.as_ref().map_or(0, |call| call.bytes)
+    }
+
+    #[inline(always)]
+    pub(super) fn key(&self) -> Key<'_> {
+        Key::hashed(&self.key, self.hash)
+    }
+
+    #[inline(always)]
+    pub(super) fn has_value(&self, version: Version, stored: Value<'_>) -> bool {
+        let bytes = stored.bytes();
+        let is_packed = stored.form() == Form::Packed;
+        self.version.is_same_value(version)
+            && self.stored_bytes == bytes.len()
+            && if self.head.is_empty() {
+                !is_packed
+            } else {
+                is_packed && bytes.starts_with(&self.head)
+            }
+    }
+}
+
+pub(super) struct Entry {
+    pub(super) identity: Identity,
+    pub(super) content: Content,
+    pub(super) stamps: Option<Arc<Stamps>>,
+    /// What it takes outside the table's own allocation.
+    pub(super) bytes: usize,
+    /// CLOCK's reference bit.
+    pub(super) is_used: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Table {
+    entries: HashTable<Entry>,
+    entry_bytes: usize,
+    /// The bytes that the engine has set aside for this table.
+    pub(super) granted: usize,
+    /// CLOCK's hand: a bucket of `entries`.
+    hand: usize,
+    /// The last candidate did not fit in free space.
+    is_full: bool,
+    /// By hash: an even fingerprint of a version that was read once, or that plus one if it cannot be kept.
+    doorkeeper: Vec<u16>,
+    random: u32,
+}
+
+impl Table {
+    /// Finds the entry for this stored value, and marks it as used.
+    #[inline]
+    pub(super) fn find(&mut self, key: Key<'_>, version: Version, stored: Value<'_>) -> Option<&Entry> {
+        let entry = self.entries.find_mut(key.hash().0, |entry| {
+            !entry.identity.has_call() && *entry.identity.key == *key.bytes()
+        })?;
+        entry.identity.has_value(version, stored).then(|| {
+            entry.is_used = true;
+            &*entry
+        })
+    }
+
+    /// Finds the entry of a call, whatever its version.
+    #[inline(always)]
+    pub(super) fn find_call(&mut self, call: &Call<'_, '_>) -> Option<&mut Entry> {
+        self.entries.find_mut(call.hash, |Entry { identity, .. }| {
+            identity
+                .call
+                .as_ref()
+                .is_some_and(|kept| kept.matches(&identity.key, call))
+        })
+    }
+
+    /// Records a read that found no entry. Returns whether the value should be offered for admission.
+    pub(super) fn record_read(&mut self, table_hash: u64, version: Version, limit: usize, is_eager: bool) -> bool {
+        if self.doorkeeper.is_empty() {
+            self.doorkeeper = vec![0; (limit / BYTES_PER_SLOT).next_power_of_two().min(SLOTS_MAX)];
+        }
+
+        // A linear congruential generator (Numerical Recipes). Its high bits are the good ones.
+        self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        let random = self.random >> 16;
+        let is_full = self.is_full;
+        let Some((slot, fingerprint)) = self.slot(table_hash, version, is_eager) else {
+            return false;
+        };
+        if *slot == fingerprint || (is_eager && *slot != fingerprint + 1) {
+            return !is_full || random.is_multiple_of(FULL_ADMITS_ONE_IN);
+        }
+
+        // The high byte comes from the key alone: a new version always displaces an older one.
+        let is_same_key = *slot >> 8 == fingerprint >> 8;
+        if *slot != fingerprint + 1 && (*slot == 0 || is_same_key || random.is_multiple_of(DISPLACES_ONE_IN)) {
+            *slot = fingerprint;
+        }
+        false
+    }
+
+    /// Records that a value cannot be kept, so that it is not examined on every read.
+    pub(super) fn reject(&mut self, identity: &Identity, is_eager: bool) {
+        if let Some((slot, fingerprint)) = self.slot(identity.table_hash, identity.version, is_eager) {
+            *slot = fingerprint + 1;
+        }
+    }
+
+    fn slot(&mut self, table_hash: u64, version: Version, is_eager: bool) -> Option<(&mut u16, u16)> {
+        let mixed = (version.timestamp.get() ^ version.digest).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let version_bits = (mixed >> 58) as u16;
+        let key_bits = (table_hash >> 32) as u16 & 0xff00 | 0x100;
+        let fingerprint = key_bits | version_bits << 2 | u16::from(is_eager) << 1;
+
+        let index = table_hash as usize & self.doorkeeper.len().checked_sub(1)?;
+        Some((&mut self.doorkeeper[index], fingerprint))
+    }
+
+    /// The bytes that the table would take with this entry.
+    pub(super) fn bytes_with(&self, entry: &Entry) -> usize {
+        let allocated = self.entries.allocation_size();
+        let is_growing = self.entries.len() == self.entries.capacity();
+        let table = if is_growing {
+            (2 * allocated).max(5 * size_of::<Entry>())
+        } else {
+            allocated
+        };
+        self.entry_bytes + entry.bytes + table + size_of_val(&*self.doorkeeper)
+    }
+
+    /// Removes the entry of a key or call, whatever its version.
+    pub(super) fn remove(&mut self, identity: &Identity) -> Option<Entry> {
+        let is_same = |old: &Entry| old.identity.table_hash == identity.table_hash && old.identity.key == identity.key;
+        let (old, _) = self.entries.find_entry(identity.table_hash, is_same).ok()?.remove();
+        self.entry_bytes -= old.bytes;
+        Some(old)
+    }
+
+    /// Adds an entry if room can be made. Returns the entries that were replaced or evicted, and a rejected `entry`.
+    pub(super) fn insert(&mut self, entry: Entry) -> Vec<Entry> {
+        let table_hash = entry.identity.table_hash;
+        let mut removed = Vec::from_iter(self.remove(&entry.identity));
+        self.is_full = self.bytes_with(&entry) > self.granted;
+        let mut second_chances = 0;
+
+        while self.bytes_with(&entry) > self.granted {
+            if second_chances == SECOND_CHANCES_MAX || self.entries.is_empty() || entry.bytes > self.granted {
+                removed.push(entry);
+                return removed;
+            }
+            match self.advance_hand() {
+                Some(evicted) => removed.push(evicted),
+                None => second_chances += 1,
+            }
+        }
+
+        if let Some((slot, _)) = self.slot(table_hash, entry.identity.version, false) {
+            *slot = 0;
+        }
+
+        self.entry_bytes += entry.bytes;
+        self.entries
+            .insert_unique(table_hash, entry, |entry| entry.identity.table_hash);
+        removed
+    }
+
+    /// Moves the hand to the next entry, and evicts it unless it was used since the hand last passed. Needs an entry.
+    fn advance_hand(&mut self) -> Option<Entry> {
+        loop {
+            self.hand = (self.hand + 1) % self.entries.num_buckets();
+            let Ok(mut found) = self.entries.get_bucket_entry(self.hand) else {
+                continue;
+            };
+            if std::mem::take(&mut found.get_mut().is_used) {
+                return None;
+            }
+            let (evicted, _) = found.remove();
+            self.entry_bytes -= evicted.bytes;
+            return Some(evicted);
+        }
+    }
+
+    pub(super) fn contents(&self) -> impl Iterator<Item = &Content> {
+        self.entries.iter().map(|entry| &entry.content)
+    }
+}

@@ -1,0 +1,290 @@
+//! The classes `_Fill` and `_FillOps`: how `get_or_compute` stores a computed value, on any engine.
+//!
+//! ```text
+//!   fills = _FillOps.begin(cache, keys)  ->  compute  ->  fill.set(value, ..)  ->  _FillOps.end(cache, fills)
+//! ```
+
+use std::sync::Arc;
+
+use pyo3::IntoPyObjectExt;
+use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedStr;
+use pyo3::types::{PyBool, PyBytes, PyList};
+
+use crate::arguments::convert;
+use crate::arguments::timestamps::seconds_left;
+use crate::calls::caller::{Caller, Reply, hashed_keys, on_nodes, owned_keys};
+use crate::engine::Engine;
+use crate::errors::raise;
+use crate::handle::Cache;
+use crate::pickle::objects::LARGE_BYTES;
+use crate::pickle::serialized_once::SerializedOnce;
+use crate::runners::asyncio::executor::LoopExecutor;
+use crate::runners::green::wait_for;
+use crate::runtime::native::WithoutGil;
+use dcc_core::model::error::{Error, Need};
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::marker;
+use dcc_core::model::version::Timestamp;
+use dcc_core::store::fill::{Computed, FillStart};
+use dcc_core::system::block_on::block_on;
+use dcc_core::system::lock::Mutex;
+use dcc_core::system::shortage;
+use dcc_core::values::tags;
+use dcc_embedded::cluster::fills::NodeFill;
+use dcc_embedded::runtime::embedded::Embedded;
+use dcc_remote::client;
+use dcc_remote::engine::Servers;
+
+enum OpenFill {
+    Node(NodeFill<Embedded>),
+    Server(Arc<Servers>, client::fill::Fill),
+}
+
+/// A fill that has begun. Its value is stored only if its key is not
+/// written, removed or evicted until then.
+#[pyclass(frozen, name = "_Fill", module = "distributed_consistent_cache")]
+pub(crate) struct Fill {
+    /// No other process is computing the key.
+    #[pyo3(get)]
+    is_granted: bool,
+    /// What `Cache.ttl` returned when the fill began.
+    #[pyo3(get)]
+    remaining: Option<f64>,
+    /// The timestamp for the value.
+    #[pyo3(get)]
+    pub(crate) timestamp: u64,
+    /// `None` once the fill has ended.
+    state: Mutex<Option<(OpenFill, Option<Computed>)>>,
+}
+
+impl Fill {
+    fn new(open: OpenFill, start: FillStart) -> Self {
+        let remaining = seconds_left(start.time_left);
+        let timestamp = start.timestamp.get();
+        Self {
+            is_granted: start.is_granted,
+            remaining,
+            timestamp,
+            state: Mutex::new(Some((open, None))),
+        }
+    }
+
+    pub(crate) fn on_servers(servers: &Arc<Servers>, fill: client::fill::Fill) -> Self {
+        let start = fill.start;
+        Self::new(OpenFill::Server(Arc::clone(servers), fill), start)
+    }
+
+    /// Sets the value to store.
+    pub(crate) fn hold(&self, computed: Computed) {
+        if let Some((_, slot)) = &mut *self.state.lock() {
+            *slot = Some(computed);
+        }
+    }
+}
+
+/// Serializes the value of a fill. `tags`: its stamps, as they are stored.
+pub(crate) fn serialized(
+    cache: &Cache,
+    value: &Bound<'_, PyAny>,
+    timestamp: Timestamp,
+    ttl: Ttl,
+    tags: Vec<u8>,
+) -> PyResult<Computed> {
+    let handle = cache.handle()?;
+    let encoded = handle.format.encode(value)?;
+    let value = encoded.value()?;
+    let bytes = shortage::joined(Need::Value, &[value.bytes()]).map_err(raise)?;
+
+    Ok(Computed {
+        value: (bytes, value.form()),
+        timestamp,
+        lifetime: handle.store().lifetime(ttl),
+        tags,
+    })
+}
+
+#[pymethods]
+impl Fill {
+    /// The key had no value, and no other process is computing it.
+    #[getter]
+    pub(crate) fn is_vacant(&self) -> bool {
+        self.is_granted && self.remaining == seconds_left(None)
+    }
+
+    /// Serializes the value to store. Each stamp is a generation key and its
+    /// timestamp. Raises as `Cache.put` does.
+    fn set(
+        &self,
+        cache: &Bound<'_, Cache>,
+        value: &Bound<'_, PyAny>,
+        timestamp: &Bound<'_, PyAny>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        stamps: Vec<(PyBackedStr, u64)>,
+    ) -> PyResult<()> {
+        let timestamp = convert::timestamp(timestamp)?;
+        let ttl = convert::ttl(ttl)?;
+
+        let tags =
+            tags::write(stamps.iter().map(|(generation_key, stamp)| {
+                (generation_key.as_bytes(), Timestamp::new(*stamp).unwrap_or_default())
+            }));
+        self.hold(serialized(cache.get(), value, timestamp, ttl, tags)?);
+        Ok(())
+    }
+
+    /// When the value is stored, gives each generation key the TTL `ttl` if it
+    /// has less than `min_ttl`. Returns those for which the caller must do that.
+    pub(crate) fn extend_generation_keys<'py>(
+        &self,
+        mut generation_keys: Vec<Bound<'py, PyAny>>,
+        min_ttl: &Bound<'py, PyAny>,
+        ttl: &Bound<'py, PyAny>,
+    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
+        let min_ttl = convert::ttl(Some(min_ttl))?;
+        let ttl = convert::ttl(Some(ttl))?;
+        let keys = generation_keys.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
+
+        let are_done: Vec<bool> = match &mut *self.state.lock() {
+            Some((OpenFill::Server(servers, fill), _)) => keys
+                .iter()
+                .map(|&key| servers.client.extend_marker(fill, key, min_ttl, ttl))
+                .collect(),
+            // In the process, the generation key of a key has no TTL.
+            _ => keys.iter().map(|key| marker::key_of(key.bytes()).is_some()).collect(),
+        };
+
+        let mut are_done = are_done.into_iter();
+        generation_keys.retain(|_| are_done.next() == Some(false));
+        Ok(generation_keys)
+    }
+
+    /// Ends the fill without storing a value and without waiting for a server.
+    /// Does nothing if it has ended.
+    pub(crate) fn abandon(&self) {
+        let state = self.state.lock().take();
+        drop(state);
+    }
+}
+
+/// A list with a bool or an exception for each fill.
+fn results_of(py: Python<'_>, results: Vec<Result<bool, Error>>) -> Reply {
+    let convert = |result| match result {
+        Ok(is_stored) => PyBool::new(py, is_stored).to_owned().into_any(),
+        Err(error) => raise(error).into_value(py).into_bound(py).into_any(),
+    };
+    PyList::new(py, results.into_iter().map(convert))?.into_py_any(py)
+}
+
+/// The operations that store computed values.
+#[pyclass(frozen, name = "_FillOps", module = "distributed_consistent_cache")]
+pub(crate) struct FillOps;
+
+#[pymethods]
+impl FillOps {
+    /// Begins to fill keys. On servers this takes their leases, which are
+    /// renewed until the fills end.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, executor=None))]
+    pub(crate) fn begin(
+        cache: &Bound<'_, Cache>,
+        keys: Vec<Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let keys = owned_keys(&keys)?;
+        let servers = match cache.get().engine()? {
+            Engine::Nodes(cluster) => {
+                let begin = |key| {
+                    cluster
+                        .begin_fill(key)
+                        .map(|(fill, start)| Fill::new(OpenFill::Node(fill), start))
+                };
+                return on_nodes(cache.py(), || {
+                    hashed_keys(&keys)?
+                        .into_iter()
+                        .map(begin)
+                        .collect::<Result<Vec<_>, _>>()
+                });
+            }
+            Engine::Servers(servers) => Arc::clone(servers),
+        };
+
+        Caller::writing(cache, executor).run_plain(move || async move {
+            let fills = servers.client.begin_fills(&hashed_keys(&keys)?).await?;
+            let fills = fills.into_iter().map(|fill| Fill::on_servers(&servers, fill));
+            Ok(Vec::from_iter(fills))
+        })
+    }
+
+    /// Stores the values that were set, and ends the fills. Returns for each
+    /// whether a value was stored, or the exception that prevented it.
+    #[staticmethod]
+    #[pyo3(signature = (cache, fills, executor=None))]
+    pub(crate) fn end(cache: &Bound<'_, Cache>, fills: Vec<Bound<'_, Fill>>, executor: Option<&LoopExecutor>) -> Reply {
+        let py = cache.py();
+        let engine = cache.get().engine()?;
+        let codec = Arc::clone(&cache.get().codec);
+        let states = Vec::from_iter(fills.iter().map(|fill| fill.get().state.lock().take())).into_iter();
+
+        let Some(servers) = engine.servers().cloned() else {
+            let store = |state| match state {
+                Some((OpenFill::Node(fill), Some(computed))) => {
+                    fill.store(Computed::pack(&computed, Key::new(fill.key())?, &codec)?.write())
+                }
+                _ => Ok(false),
+            };
+            return results_of(py, py.without_gil(|| states.map(store).collect()));
+        };
+
+        let on_servers = |state| match state {
+            Some((OpenFill::Server(_, fill), computed)) => Ok((fill, computed)),
+            _ => Err(raise(Error::Closed)),
+        };
+        let fills: Vec<(_, Option<Computed>)> = states.map(on_servers).collect::<PyResult<_>>()?;
+        let values = fills.iter().filter_map(|(_, computed)| computed.as_ref());
+        let bytes: usize = values.map(|computed| computed.value.0.len()).sum();
+
+        let end = move || async move { servers.client.end_fills(&codec, fills).await };
+        let caller = Caller::writing(cache, executor).long(bytes >= LARGE_BYTES);
+        caller.run(end, |cache, results| results_of(cache.py(), results))
+    }
+
+    /// Cancels the running fills of the keys that start with `prefix`. For
+    /// nodes in this process only.
+    #[staticmethod]
+    fn cancel(cache: &Cache, prefix: &Bound<'_, PyAny>) -> PyResult<()> {
+        cache.cluster()?.cancel_fills(convert::key(prefix)?.bytes());
+        Ok(())
+    }
+
+    /// Takes the lease to compute a key's value for `ms` milliseconds; 0
+    /// releases it. Returns whether `holder` has the lease.
+    #[staticmethod]
+    fn lease(py: Python<'_>, cache: &Cache, key: &Bound<'_, PyAny>, holder: u64, ms: u64) -> PyResult<bool> {
+        let engine = cache.engine()?;
+        let key = convert::key(key)?;
+
+        let lease = || match engine {
+            Engine::Nodes(cluster) => cluster.time_left(key).map(|_| true),
+            Engine::Servers(servers) => {
+                let (is_granted, _) = block_on(servers.client.lease_fill(key, holder, ms))?;
+                Ok(is_granted)
+            }
+        };
+        wait_for(py, lease)?.map_err(raise)
+    }
+
+    /// Serializes a value now, for a later write. Raises as `put` does.
+    #[staticmethod]
+    fn serialize(cache: &Cache, value: &Bound<'_, SerializedOnce>) -> PyResult<()> {
+        cache.handle()?.format.encode(value).map(drop)
+    }
+
+    /// Returns a value as the serializer encodes it.
+    #[staticmethod]
+    fn encode<'py>(cache: &Cache, value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyBytes>> {
+        let encoded = cache.handle()?.format.encode(value)?;
+        Ok(PyBytes::new(value.py(), encoded.value()?.bytes()))
+    }
+}

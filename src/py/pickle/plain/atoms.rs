@@ -1,0 +1,116 @@
+//! The unusual atoms of plain data (ints of any length, and strings with lone surrogates), and the reasons why a read
+//! stops.
+
+use crate::errors::raise;
+use crate::pickle::objects::bytes_object;
+use crate::pickle::opcodes as op;
+use crate::runtime::unwinding::Run;
+use dcc_core::model::error::Need;
+use dcc_core::system::out_of_memory;
+use pyo3::exceptions::PyMemoryError;
+use pyo3::ffi;
+use pyo3::prelude::*;
+
+/// Why a value was not read.
+pub(super) enum ReadError {
+    /// It has shared references, so it must be read again with a memo.
+    NeedsMemo,
+    /// It is not plain, or is malformed. Pickle decides which.
+    NotPlain,
+    /// There is no memory for it.
+    OutOfMemory(PyErr),
+}
+
+/// The length of an atom after its opcode, including its `MEMOIZE`. `None` if it is not an atom, or is truncated.
+#[inline]
+pub(super) fn atom_bytes(opcode: u8, rest: &[u8]) -> Option<usize> {
+    let bytes = match opcode {
+        op::NONE | op::NEWTRUE | op::NEWFALSE => return Some(0),
+        op::BININT1 => 1,
+        op::BININT2 => 2,
+        op::BININT => 4,
+        op::BINFLOAT => 8,
+        op::SHORT_BINUNICODE | op::SHORT_BINBYTES => {
+            let length = usize::from(*rest.first()?);
+            return (*rest.get(1 + length)? == op::MEMOIZE).then_some(length + 2);
+        }
+        _ => return None,
+    };
+    (bytes <= rest.len()).then_some(bytes)
+}
+
+/// Whether only pairs of a short string and an atom follow, up to `SETITEMS`. Before any other opcode, they could be
+/// the items of a tuple.
+#[inline]
+pub(super) fn is_flat_dict(mut rest: &[u8]) -> bool {
+    while let [op::SHORT_BINUNICODE, length, after @ ..] = rest {
+        let Some((_, [op::MEMOIZE, opcode, after @ ..])) = after.split_at_checked(usize::from(*length)) else {
+            return false;
+        };
+        let Some(bytes) = atom_bytes(*opcode, after) else {
+            return false;
+        };
+        rest = &after[bytes..];
+    }
+
+    rest.first() == Some(&op::SETITEMS)
+}
+
+/// An integer of any length, from its two's complement. It is parsed as hexadecimal, which takes linear time.
+pub(super) fn long_object<'py>(py: Python<'py>, little_endian: &[u8]) -> PyResult<Bound<'py, PyAny>> {
+    let is_negative = little_endian.last().is_some_and(|&byte| byte >= 0x80);
+    let mut digits = shortage::vector(Need::Value, 2 * little_endian.len() + 3).map_err(raise)?;
+    digits.extend_from_slice(if is_negative { b"-0" } else { b"0" });
+    let start = digits.len();
+    let mut carry = is_negative;
+
+    for byte in little_endian {
+        // Negate a negative number to get its magnitude.
+        let (byte, overflowed) = if is_negative {
+            (!byte).overflowing_add(u8::from(carry))
+        } else {
+            (*byte, false)
+        };
+        carry = overflowed;
+        digits.extend([byte & 15, byte >> 4].map(|digit| b"0123456789abcdef"[usize::from(digit)]));
+    }
+
+    if carry {
+        digits.push(b'1');
+    }
+
+    digits[start..].reverse();
+    digits.push(0);
+
+    // Safety: the text ends with a null byte, and the answer is a new reference or null with an exception set.
+    #[expect(unsafe_code, reason = "`int.from_bytes` takes four times as long")]
+    unsafe {
+        let int = ffi::PyLong_FromString(digits.as_ptr().cast(), std::ptr::null_mut(), 16);
+        Bound::from_owned_ptr_or_err(py, int)
+    }
+}
+
+/// Text with lone surrogates, as pickle writes it.
+#[cold]
+pub(super) fn text_with_surrogates<'py>(py: Python<'py>, text: &[u8]) -> Result<Bound<'py, PyAny>, ReadError> {
+    let bytes = bytes_object(py, text).ok_or_else(no_memory)?;
+    bytes
+        .run_method("decode", ("utf-8", "surrogatepass"))
+        .map_err(classify_error)
+}
+
+/// An error while reading, such as an unhashable key, is left for pickle to raise. Only a lack of memory is reported at once.
+#[cold]
+pub(super) fn classify_error(error: PyErr) -> ReadError {
+    let is_memory = Python::attach(|py| error.is_instance_of::<PyMemoryError>(py));
+    if is_memory {
+        ReadError::OutOfMemory(error)
+    } else {
+        ReadError::NotPlain
+    }
+}
+
+#[cold]
+pub(super) fn no_memory() -> ReadError {
+    ReadError::OutOfMemory(PyMemoryError::new_err(()))
+}

@@ -1,0 +1,58 @@
+"""The package's utilities for its users' tests."""
+
+import asyncio
+import time
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from distributed_consistent_cache import AsyncCache, Cache, ManualClock, NoLiveNodeError
+from distributed_consistent_cache.testing import cache, clock, failing
+from support.helpers import wait_until
+
+__all__ = ["cache", "clock"]
+
+
+def test_fixture_gives_a_private_cache_with_a_manual_clock(cache: Cache[Any], clock: ManualClock) -> None:
+    assert list(cache) == []
+    cache.put("session", "Ada", ttl=60)
+    clock.advance(60)
+    assert cache.get("session") == (None, -1)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_failing_simulates_an_outage_without_losing_entries(nodes: int) -> None:
+    with Cache(nodes=nodes) as users:
+        users.put("user:1", "Ada", timestamp=1)
+        with failing(users):
+            assert users.get("user:1") == (None, -1)
+            with pytest.raises(NoLiveNodeError):
+                users.put("user:2", "Bob")
+            assert users.get_or_compute("user:2", lambda: "computed", ttl=60) == "computed"
+        assert users.get("user:1") == ("Ada", 1)
+        assert "user:2" not in users
+
+
+@pytest.mark.timing
+def test_a_namespace_computes_once_while_the_cache_is_down(run_threads: Any) -> None:
+    cache: Cache[Any] = Cache(nodes=1)
+    users, calls = cache.namespace("users"), []
+
+    def slow() -> int:
+        calls.append(1)
+        wait_until(lambda: len(calls) + cache.stats().compute_waits >= 12)
+        # No counter shows when the waiters have joined a second computation.
+        time.sleep(0.2)
+        return 1
+
+    with failing(cache):
+        run_threads(12, lambda _: users.get_or_compute("key", slow, ttl=60))
+    assert len(calls) <= 2
+
+
+def test_a_method_of_an_async_cache_can_be_patched(cache: Cache[Any]) -> None:
+    wrapper = AsyncCache(cache)
+    with mock.patch.object(wrapper, "delete", side_effect=NoLiveNodeError("down")), pytest.raises(NoLiveNodeError):
+        asyncio.run(wrapper.delete("a"))
+    assert asyncio.run(wrapper.delete("a")) is False
