@@ -12,7 +12,7 @@ use super::reports::events::ServerEvents;
 use super::reports::status::log_advice;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::block_on::block_on;
-use dcc_core::system::signals::begin;
+use dcc_core::system::signals::spawn;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::background";
 
@@ -42,7 +42,7 @@ impl Servers {
 
         let (wake, woken) = channel();
         let servers = Arc::downgrade(self);
-        match begin("cache-fleet", move || run(&servers, &initial, &woken)) {
+        match spawn("cache-fleet", move || run(&servers, &initial, &woken)) {
             Ok(_) => *background = Some(wake),
             Err(error) => {
                 log::warn!(target: LOG_TARGET, "cannot start the heartbeat thread, so calls send heartbeats themselves: {error}")

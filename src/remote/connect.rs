@@ -18,7 +18,7 @@ use crate::near;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::ManualClock;
-use dcc_core::model::escape::Shown;
+use dcc_core::model::escape::Escaped;
 use dcc_core::store::{ShouldContinue, throttled};
 use dcc_core::system::block_on::block_on;
 use dcc_resp::wire::{self, Accepts, Endpoint, Target, parse_urls};
@@ -293,7 +293,7 @@ impl Servers {
             servers.start();
             servers.wait_until_in_sync(should_continue)?;
         } else if !servers.backend().exists() && !servers.has_traces_of_cache() {
-            let why = format!("none has a cache with the prefix \"{}\"", Shown(&options.prefix));
+            let why = format!("none has a cache with the prefix \"{}\"", Escaped(&options.prefix));
             return Err(Error::Unreachable { why });
         }
         Ok(servers)

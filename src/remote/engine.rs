@@ -26,11 +26,11 @@ use crate::near::Near;
 use dcc_core::model::dictionary::Dictionary;
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
-use dcc_core::observe::gauge_cache::Recent;
+use dcc_core::observe::gauge_cache::GaugeCache;
 use dcc_core::observe::services::Services;
 use dcc_core::store::{ShouldContinue, WarnOnce, throttled};
 use dcc_core::system::block_on::{block_on, block_on_while};
-use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw, renew_turn};
+use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw, reset_dataless};
 use dcc_core::telemetry::events::Events;
 use dcc_core::telemetry::profile::Profile;
 use dcc_resp::wire::ConnectionError;
@@ -41,7 +41,7 @@ pub struct Servers {
     pub client: Client<SelectedBackend>,
     pub(super) events: Arc<Events>,
     pub(super) warned: WarnOnce,
-    pub(super) recent: Recent,
+    pub(super) recent: GaugeCache,
     pub(super) services: Services,
     pub(super) trackers: Trackers,
     pub(super) audits: ArcSwap<Vec<Audit>>,
@@ -68,7 +68,7 @@ impl Servers {
             },
             events: Arc::default(),
             warned: WarnOnce::default(),
-            recent: Recent::default(),
+            recent: GaugeCache::default(),
             services: Services::default(),
             trackers: Trackers::default(),
             audits: ArcSwap::default(),
@@ -285,7 +285,7 @@ impl Servers {
         self.services.in_child();
         self.recent.in_child(only_thread);
         self.events.in_child(only_thread);
-        renew_turn(&self.tick_turn, only_thread);
+        reset_dataless(&self.tick_turn, only_thread);
         *self.backend().shared().background.lock() = None;
     }
 }

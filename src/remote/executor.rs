@@ -74,7 +74,7 @@ impl LocalExecutor {
 
     /// Whether this process created the executor. False in a forked child.
     pub fn belongs_to_this_process(&self) -> bool {
-        self.0.connections.is_here()
+        self.0.connections.is_in_this_process()
     }
 
     /// Starts a task and polls it once. Returns its id if it is still pending; a turn is then due.
@@ -99,7 +99,7 @@ impl LocalExecutor {
 
     /// Runs code whose requests use this executor's connections.
     pub fn during<T>(&self, run: impl FnOnce() -> T) -> T {
-        self.0.connections.during(run)
+        self.0.connections.enter(run)
     }
 
     /// Runs code from within [`LocalExecutor::during`] whose requests do not belong to the executor.

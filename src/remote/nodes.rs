@@ -15,7 +15,7 @@ use dcc_core::model::known::{Known, Read};
 use dcc_core::model::value::Value;
 use dcc_core::store::{Found, ShouldContinue, Visit, throttled};
 use dcc_core::system::block_on::{block_on, block_on_while};
-use dcc_core::telemetry::events::What;
+use dcc_core::telemetry::events::EventKind;
 use dcc_core::telemetry::stats::SyncReport;
 use dcc_core::values::borrowed::BorrowedValue;
 
@@ -83,7 +83,7 @@ impl Servers {
             known: Known::Live(header.version),
             synced: true,
         };
-        visit(read, BorrowedValue::Now(value));
+        visit(read, BorrowedValue::Locked(value));
         Ok(Some(header.version.timestamp))
     }
 
@@ -123,7 +123,7 @@ impl Servers {
             .unwrap_or_default();
 
         let converged = is_converged(&repaired);
-        self.events.tell(|| What::SyncFinished {
+        self.events.emit(|| EventKind::SyncFinished {
             items: repaired.hints,
             converged,
         });

@@ -2,17 +2,16 @@
 //! thread.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::backend::{Backend, WriteOptions};
 use super::client::put::VALUE_BYTES_MAX;
 use super::engine::Servers;
 use dcc_core::model::config::Quorum;
-use dcc_core::model::dictionary::{Dictionary, DictionaryId, Library};
+use dcc_core::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::lifetime::{Lifetime, Ttl, RemainingTtl};
 use dcc_core::model::value::Value;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
@@ -24,7 +23,7 @@ use dcc_core::telemetry::stats::SyncReport;
 
 /// Values on servers use no compression dictionaries, because every process would need the same ones. Only a snapshot
 /// that is being restored has some.
-impl Library for Servers {
+impl DictionaryRegistry for Servers {
     fn find(&self, id: DictionaryId) -> Option<Dictionary> {
         self.snapshot_dictionaries
             .load()
@@ -80,7 +79,7 @@ impl Store for Servers {
         block_on(self.client.touch(key, ttl))
     }
 
-    fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
+    fn remaining_ttl(&self, key: Key<'_>) -> Result<RemainingTtl, Error> {
         block_on(self.client.ttl(key))
     }
 
@@ -186,7 +185,7 @@ impl Store for Servers {
         self.backend().shared().close();
         self.events.close();
         drop(self.backend().shared().background.lock().take());
-        self.services.end();
+        self.services.stop();
     }
 
     fn is_closed(&self) -> bool {

@@ -25,10 +25,10 @@ use crate::near::{Near, Scope};
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::key::Key;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
-use dcc_core::system::signals::begin;
+use dcc_core::system::signals::spawn;
 use dcc_core::system::warn_once::warn_once;
 use dcc_resp::codec::{Commands, List, Reply};
-use dcc_resp::wire::{ConnectionError, Server, ServerError, ServerInfo, Trouble};
+use dcc_resp::wire::{ConnectionError, Server, ServerError, ServerInfo, ErrorEffect};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::invalidation";
 
@@ -111,7 +111,7 @@ impl Trackers {
                 on_progress: Arc::clone(on_progress),
             };
 
-            match begin(format!("cache-near-{}", member_id.id), move || listener.run()) {
+            match spawn(format!("cache-near-{}", member_id.id), move || listener.run()) {
                 Ok(_) => _ = trackers.insert(*member_id, tracker),
                 Err(error) => {
                     log::warn!(target: LOG_TARGET, "cannot start the invalidation listener, so near-cache entries expire early: {error}")
@@ -163,7 +163,7 @@ impl Listener {
                 continue;
             };
             // The main connection reports a server that is loading, has become a replica or rejects the password.
-            if error.kind.trouble() == Trouble::Passing || error.kind.is_authentication() {
+            if error.kind.effect() == ErrorEffect::Transient || error.kind.is_authentication() {
                 std::thread::sleep(RETRY_PAUSE);
                 continue;
             }
@@ -244,7 +244,7 @@ impl Listener {
         self.server.receive(sent, deadline, &mut |_, reply| {
             if let Reply::Error(error) = reply {
                 // A server that cannot write answers PING with that error, but still sends invalidations.
-                refused = Some(ServerError::of(error)).filter(|error| error.kind.trouble() != Trouble::Writes);
+                refused = Some(ServerError::of(error)).filter(|error| error.kind.effect() != ErrorEffect::Writes);
             }
         })?;
         refused.map_or(Ok(connection), |error| Err(ConnectionError::Refused(Arc::new(error))))

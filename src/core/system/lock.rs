@@ -47,7 +47,7 @@ pub fn raw<T>(mutex: &Mutex<T>) -> &RawLock {
 }
 
 /// Resets a lock that guards no data.
-pub(crate) fn reset_dataless(mutex: &Mutex<()>, _: &OnlyThread) {
+pub fn reset_dataless(mutex: &Mutex<()>, _: &OnlyThread) {
     // Safety: there is no other thread, and no data that could be inconsistent.
     #[expect(unsafe_code, reason = "the holder is not in this process")]
     unsafe {

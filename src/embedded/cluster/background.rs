@@ -87,7 +87,7 @@ impl<R: Runtime> Cluster<R> {
     /// Runs one tick of the gossip thread on the calling thread. For tests.
     #[doc(hidden)]
     pub fn run_background_tick(&self) {
-        self.tell_time();
+        self.update_time();
         self.round();
     }
 

@@ -8,7 +8,6 @@
 //! because a background thread updates the time at least ten times a second.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use super::Cluster;
 use crate::protocol::{Peer, Request};

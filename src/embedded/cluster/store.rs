@@ -1,7 +1,6 @@
 //! The cluster's implementation of [`Store`]. Each method forwards to the inherent one, and waits for busy nodes.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::Cluster;
 use crate::cluster::get::ReadResult;

@@ -58,8 +58,8 @@ fn get(node: &mut Node, key: &[u8], promote: bool) -> Option<(Vec<u8>, u64)> {
     let mut bytes = Vec::new();
     let read = node.get(Key::new(key).expect("valid"), promote, &mut |_, lent| {
         bytes = match lent {
-            BorrowedValue::Now(value) => value.whole().into_owned(),
-            BorrowedValue::Shared(share) => share.value().whole().into_owned(),
+            BorrowedValue::Locked(value) => value.original_bytes().into_owned(),
+            BorrowedValue::Shared(share) => share.value().original_bytes().into_owned(),
         }
     });
 

@@ -14,7 +14,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
@@ -234,7 +234,7 @@ impl Saved {
 /// A node's version vectors and versions before a message.
 struct NodeSnapshot {
     vectors: Vec<(PartitionId, VersionVector)>,
-    versions: HashMap<(PartitionId, KeyPrint), Version>,
+    versions: HashMap<(PartitionId, KeyFingerprint), Version>,
 }
 
 impl NodeSnapshot {
@@ -272,7 +272,7 @@ struct Scenario<'a> {
     exchanges: VecDeque<AntiEntropy>,
     messages: VecDeque<(Peer, Saved)>,
     /// The write that each dot identifies.
-    writes_by_dot: HashMap<(PartitionId, Dot), (KeyPrint, Version)>,
+    writes_by_dot: HashMap<(PartitionId, Dot), (KeyFingerprint, Version)>,
 }
 
 impl<'a> Scenario<'a> {
@@ -422,7 +422,7 @@ impl<'a> Scenario<'a> {
                     dot.incarnation, to.incarnation,
                     "a coordinator gave a dot of another incarnation"
                 );
-                let identity = (KeyPrint::of(name.bytes()), write.version);
+                let identity = (KeyFingerprint::of(name.bytes()), write.version);
                 let same = self
                     .writes_by_dot
                     .insert((name.hash().partition(self.partitions), dot), identity);
@@ -640,7 +640,7 @@ impl<'a> Scenario<'a> {
         let mut digest = None;
         let read = self.nodes[index].get(key, promote, &mut |_, lent| {
             digest = Some(match lent {
-                BorrowedValue::Now(value) => value.digest(),
+                BorrowedValue::Locked(value) => value.digest(),
                 BorrowedValue::Shared(share) => share.value().digest(),
             });
         });

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::value::Value;
@@ -286,7 +286,7 @@ fn marker_does_not_confirm_a_live_entry() {
     let pull_start = begin_pull(&mut other);
     let delta = request_delta(&mut lossy, second, &pull_start, None);
     let loss = delta.lost.as_ref().expect("it dropped a marker");
-    assert!(loss.confirmed.iter().all(|&(name, _)| name != KeyPrint::of(b"key")));
+    assert!(loss.confirmed.iter().all(|&(name, _)| name != KeyFingerprint::of(b"key")));
     assert!(apply(&mut other, &delta));
     assert!(!is_live_at(&mut other, "key", 40));
 }

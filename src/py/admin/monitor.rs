@@ -14,7 +14,7 @@ use crate::errors::{closed, raise};
 use crate::runtime::interrupts::interruptible;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::process;
-use dcc_core::model::shown::Quoted;
+use dcc_core::model::escape::Quoted;
 use dcc_core::observe::Observe;
 use dcc_core::observe::services::Service;
 use dcc_core::values::ValueCodec;

@@ -12,7 +12,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PySlice, PyString, PyTuple, PyType};
 
 use crate::runtime::unwinding::Run;
-use dcc_core::model::shown::Shown;
+use dcc_core::model::escape::Shown;
 use dcc_core::model::tokens;
 
 /// An int with more bits is not printed: that takes quadratic time, and Python refuses it.

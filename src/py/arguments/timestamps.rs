@@ -12,7 +12,7 @@ use crate::errors::timestamp_warning;
 use crate::runners::green::wait_and_catch;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::lifetime::{Ttl, RemainingTtl};
 use dcc_core::model::escape::Quoted;
 use dcc_core::model::version::{Kind, Timestamp};
 use dcc_core::model::write::Condition;
@@ -85,8 +85,8 @@ pub(crate) fn seconds(name: &str, given: &Bound<'_, PyAny>) -> PyResult<f64> {
 }
 
 /// A remaining TTL for Python: seconds, `None` for no expiry, or -1.0 for a miss.
-pub(crate) fn seconds_left(left: Option<Option<Duration>>) -> Option<f64> {
-    left.map_or(Some(-1.0), |left| left.map(|left| left.as_secs_f64()))
+pub(crate) fn seconds_left(left: RemainingTtl) -> Option<f64> {
+    match left { RemainingTtl::Missing => Some(-1.0), RemainingTtl::NoExpiry => None, RemainingTtl::ExpiresIn(remaining) => Some(remaining.as_secs_f64()) }
 }
 
 /// Parses the `clock` argument.

@@ -22,7 +22,7 @@ use dcc_core::model::known::{Known, Read};
 use dcc_core::model::value::Value;
 use dcc_core::telemetry::counters::Call;
 use dcc_core::values::ValueCodec;
-use dcc_core::values::lent::BorrowedValue;
+use dcc_core::values::borrowed::BorrowedValue;
 use dcc_remote::client::edits::Verb;
 use dcc_remote::engine::Servers;
 use dcc_remote::protocol::record::Record;

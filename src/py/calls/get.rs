@@ -94,7 +94,7 @@ impl CacheOps {
         let key = convert::key(key)?;
         let (servers, key) = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
-                return on_nodes(cache.py(), || Store::time_left(&**cluster, key).map(seconds_left));
+                return on_nodes(cache.py(), || Store::remaining_ttl(&**cluster, key).map(seconds_left));
             }
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };

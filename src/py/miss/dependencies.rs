@@ -16,7 +16,7 @@ use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::once::Once;
 use crate::runtime::unwinding::call;
 use dcc_core::model::key::Key;
-use dcc_core::model::marker;
+use dcc_core::model::generation_key;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::store::Store;
 use dcc_core::values::layout::tags_of;
@@ -149,7 +149,7 @@ impl DependencyOps {
             Engine::Nodes(cluster) => {
                 let keys = hashed_keys(&keys).map_err(raise)?;
                 let stamps = keys.into_iter().zip(seen).map(|(key, seen)| {
-                    let timestamp = cluster.mark_key(key, seen)?;
+                    let timestamp = cluster.ensure_key_generation(key, seen)?;
                     Some(stamp(marker::of_key(key, 0), timestamp))
                 });
                 return Vec::from_iter(stamps).into_py_any(py);
@@ -188,7 +188,7 @@ impl DependencyOps {
         let (servers, key) = match cache.get().engine()? {
             Engine::Nodes(cluster) => {
                 return on_nodes(cache.py(), || {
-                    cluster.key_markers().remove(key.hash());
+                    cluster.generation_keys().remove(key.hash());
                     Ok(())
                 });
             }
@@ -207,7 +207,7 @@ impl DependencyOps {
     #[staticmethod]
     fn last_tag_clear(cache: &Cache) -> PyResult<Option<u64>> {
         Ok(match cache.engine()? {
-            Engine::Nodes(cluster) => Some(cluster.key_markers().tag_cleared_us()),
+            Engine::Nodes(cluster) => Some(cluster.generation_keys().tag_cleared_us()),
             Engine::Servers(_) => None,
         })
     }

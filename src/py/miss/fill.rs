@@ -24,13 +24,13 @@ use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::error::{Error, Need};
 use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Ttl;
-use dcc_core::model::marker;
+use dcc_core::model::lifetime::{Ttl, RemainingTtl};
+use dcc_core::model::generation_key;
 use dcc_core::model::version::Timestamp;
 use dcc_core::store::fill::{Computed, FillStart};
 use dcc_core::system::block_on::block_on;
 use dcc_core::system::lock::Mutex;
-use dcc_core::system::shortage;
+use dcc_core::system::out_of_memory;
 use dcc_core::values::tags;
 use dcc_embedded::cluster::fills::NodeFill;
 use dcc_embedded::runtime::embedded::Embedded;
@@ -61,7 +61,7 @@ pub(crate) struct Fill {
 
 impl Fill {
     fn new(open: OpenFill, start: FillStart) -> Self {
-        let remaining = seconds_left(start.time_left);
+        let remaining = seconds_left(start.remaining_ttl);
         let timestamp = start.timestamp.get();
         Self {
             is_granted: start.is_granted,
@@ -110,7 +110,7 @@ impl Fill {
     /// The key had no value, and no other process is computing it.
     #[getter]
     pub(crate) fn is_vacant(&self) -> bool {
-        self.is_granted && self.remaining == seconds_left(None)
+        self.is_granted && self.remaining == seconds_left(RemainingTtl::Missing)
     }
 
     /// Serializes the value to store. Each stamp is a generation key and its
@@ -266,7 +266,7 @@ impl FillOps {
         let key = convert::key(key)?;
 
         let lease = || match engine {
-            Engine::Nodes(cluster) => cluster.time_left(key).map(|_| true),
+            Engine::Nodes(cluster) => cluster.remaining_ttl(key).map(|_| true),
             Engine::Servers(servers) => {
                 let (is_granted, _) = block_on(servers.client.lease_fill(key, holder, ms))?;
                 Ok(is_granted)

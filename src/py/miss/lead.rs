@@ -175,10 +175,7 @@ impl MissLeader {
 
         let min_ttl = convert::ttl(Some(&min_ttl))?;
         let keys = unextended.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
-        let outlives_value = |&key| match (engine.store().time_left(key), min_ttl) {
-            (Ok(Some(Some(left))), Ttl::For(min_ttl)) => left >= min_ttl,
-            (left, _) => matches!(left, Ok(Some(None))),
-        };
+        let outlives_value = |&key| engine.store().remaining_ttl(key).is_ok_and(|ttl| ttl.is_at_least(min_ttl));
         Ok(py.without_gil(|| keys.iter().all(outlives_value)))
     }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use super::skew::{ClockOffset, ClockSpread, common_offset_us};
 use crate::protocol::request::AHEAD_MAX_MS;
 use dcc_core::model::atomic::UpdateIf;
-use dcc_core::model::hybrid_clock::{ManualClock, OF_CLOCK_FROM_US};
+use dcc_core::model::hybrid_clock::{ManualClock, CLOCK_TIMESTAMP_MIN_US};
 use dcc_core::model::version::Timestamp;
 
 /// The measured offset jitters by a few milliseconds with each heartbeat. The TTL clock ignores changes up to this
@@ -136,7 +136,7 @@ impl Clock {
     /// Whether `other` is a plausible clock reading. If so, all later timestamps are above it.
     pub(super) fn observe_timestamp(&self, other: Timestamp, now_us: u64) -> bool {
         let limit_us = self.time_us(now_us) + AHEAD_MAX_MS * 1000;
-        let is_plausible = (OF_CLOCK_FROM_US..=limit_us).contains(&other.get());
+        let is_plausible = (CLOCK_TIMESTAMP_MIN_US..=limit_us).contains(&other.get());
         if is_plausible {
             // The next stamp drops an earlier timestamp that is beyond the limit.
             let next = |last: u64| (last < other.get() || last > limit_us).then_some(other.get());

@@ -153,7 +153,7 @@ pub trait Backend {
         } else {
             0
         };
-        marker::of_key(key, slot)
+        generation_key::of_key(key, slot)
     }
 
     /// Replaces the header `held` with `renewed` without sending the value. True if every replica did so.

@@ -5,7 +5,7 @@ use crate::protocol::member::State;
 use crate::protocol::record::{ForeignData, Header, Record};
 use crate::protocol::request::Response;
 use dcc_core::model::config::Quorum;
-use dcc_core::model::error::{Error, short};
+use dcc_core::model::error::{Error, quote_key};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
@@ -219,6 +219,6 @@ pub struct RepairReport {
 pub(crate) fn foreign_key(server: NodeId, key: Key<'_>) -> Error {
     Error::Server {
         server,
-        why: format!("{ForeignData}, under {}: choose another prefix", short(key.bytes())),
+        why: format!("{ForeignData}, under {}: choose another prefix", quote_key(key.bytes())),
     }
 }

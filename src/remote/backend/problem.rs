@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use dcc_core::model::escape::Shown;
+use dcc_core::model::escape::Escaped;
 use dcc_resp::wire::ServerError;
 
 /// A problem with a server. `Display` says what is wrong and what to do.
@@ -45,7 +45,7 @@ impl Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unavailable(error) => write!(f, "it serves no requests at the moment ({})", Shown(&error.said)),
+            Self::Unavailable(error) => write!(f, "it serves no requests at the moment ({})", Escaped(&error.said)),
             Self::NoSlots => f.write_str("it is a cluster node without any slots: create the cluster, or set cluster-enabled no"),
             Self::NoPrimary(answers) => write!(f, "no Sentinel names a primary ({answers})"),
             Self::ForeignNode => f.write_str(
@@ -71,7 +71,7 @@ impl fmt::Display for Problem {
                  leaving it. That fleet was not contacted. To start a new cache here, use another prefix or delete \
                  the key <prefix>~ring on this server (dcc:~ring with the default prefix). To use that fleet, \
                  connect to one of its members",
-                Shown(&addresses.join(", "))
+                Escaped(&addresses.join(", "))
             ),
         }
     }

@@ -4,7 +4,7 @@ use super::WriteOptions;
 use crate::protocol::edit::{Change, Edit, IfMissing};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::request::Request;
-use dcc_core::model::error::{Error, short};
+use dcc_core::model::error::{Error, quote_key};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::generation_key;
@@ -91,7 +91,7 @@ pub(crate) fn follows_read(write: &Write<'_>, options: &WriteOptions) -> bool {
 #[inline]
 pub(crate) fn invalidates(write: &Write<'_>, options: &WriteOptions) -> bool {
     let is_new = options.guards.is_empty() && !options.as_copy && options.since_ms.is_none();
-    options.is_increment || is_new && marker::is_invalidation(write)
+    options.is_increment || is_new && generation_key::is_invalidation(write)
 }
 
 /// Raises a write's version above `stored` if they differ only in their TTL, so that the later TTL decision wins.
@@ -116,7 +116,7 @@ pub(crate) const fn unacknowledged() -> Error {
 
 /// The error for a server that is full and does not evict.
 pub(crate) fn no_room(server: NodeId, key: Key<'_>) -> Error {
-    let key = short(key.bytes());
+    let key = quote_key(key.bytes());
     let why = format!("it has no room for {key}: set maxmemory-policy to allkeys-lru, or raise maxmemory");
     Error::Server { server, why }
 }
@@ -133,7 +133,7 @@ pub(crate) fn rejected(server: NodeId, write: &Write<'_>, error: &ServerError) -
     // The server does not say what its limit is, only that this exceeds it.
     let bytes = (write.key.bytes().len() + write.value_bytes()) as u64;
     Error::ValueTooLarge {
-        key: Some(short(write.key.bytes())),
+        key: Some(quote_key(write.key.bytes())),
         bytes,
         bytes_max: bytes.saturating_sub(1),
     }

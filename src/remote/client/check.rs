@@ -11,7 +11,7 @@ use crate::backend::scan::Scan;
 use crate::backend::{Backend, Replica, ReplicaContent};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 
@@ -94,7 +94,7 @@ impl<B: Backend> Client<B> {
 
         counts.set_progress(0.0);
         while let Some((_, mut names)) = scan.next_page(&self.backend).await {
-            names.retain(|name| seen.insert(KeyPrint::of(name)));
+            names.retain(|name| seen.insert(KeyFingerprint::of(name)));
             let mut keys: Vec<_> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
 
             for is_final in [false, true] {

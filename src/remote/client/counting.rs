@@ -75,7 +75,7 @@ impl<B: Backend> Client<B> {
                     known: Known::Live(version),
                     synced: true,
                 };
-                visit(read, BorrowedValue::Now(value));
+                visit(read, BorrowedValue::Locked(value));
                 Ok(Some(version.timestamp))
             }
             Lookup::Miss(reason) => {
@@ -103,15 +103,15 @@ impl<B: Backend> Client<B> {
             }
         };
 
-        if !marker::is_hidden(write.key.bytes()) {
-            self.counters.wrote(first_owner, write.value.is_some(), outcome.newest);
+        if !generation_key::is_hidden(write.key.bytes()) {
+            self.counters.count_write(first_owner, write.value.is_some(), outcome.newest);
         }
         if outcome.newest {
             let backend = &self.backend;
             let lifetime = write.version.lifetime;
             let value = write
                 .value
-                .map(|value| (value.bytes().len(), lifetime.left(backend.now_ms())));
+                .map(|value| (value.bytes().len(), lifetime.remaining(backend.now_ms())));
             self.profile.write(write.key, value, || backend.time_us() / 1000);
         }
         Ok(outcome.into())
@@ -140,7 +140,7 @@ impl<B: Backend> Client<B> {
 fn usage(key: Key<'_>, promote: bool) -> Usage {
     match promote {
         false => Usage::Peek,
-        true if marker::is_hidden(key.bytes()) => Usage::Uncounted,
+        true if generation_key::is_hidden(key.bytes()) => Usage::Uncounted,
         true => Usage::Counted,
     }
 }

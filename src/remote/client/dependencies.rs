@@ -17,7 +17,7 @@ use super::edits::EditOp;
 use crate::backend::{Backend, Lookup, Replica, WriteOptions};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
-use dcc_core::model::hybrid_clock::is_of_clock;
+use dcc_core::model::hybrid_clock::is_clock_timestamp;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
 use dcc_core::model::generation_key::{self, Dependency};
@@ -174,7 +174,7 @@ impl<B: Backend> Client<B> {
         let spread_us = self.backend.shared().clock.uncertainty_us();
         let now_us = self.backend.time_us();
         let is_covered = |seen: Timestamp, generation: Timestamp| {
-            is_of_clock(seen) && generation.get().saturating_add(spread_us) < seen.get() && seen.get() <= now_us
+            is_clock_timestamp(seen) && generation.get().saturating_add(spread_us) < seen.get() && seen.get() <= now_us
         };
         let is_unconfirmed = |&index: &usize| {
             let (_, seen) = used[index];
@@ -259,7 +259,7 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         let stamp = self.backend.next_timestamp();
 
-        let are_generation_keys = keys.first().is_some_and(|key| marker::key_of(key.bytes()).is_some());
+        let are_generation_keys = keys.first().is_some_and(|key| generation_key::key_of(key.bytes()).is_some());
         if are_generation_keys && backend.decides_on_server() && stamp.get() > backend.time_us() {
             let jitter_us = backend.transport().ticket() % GENERATION_JITTER_US;
             return Timestamp::new(stamp.get() + jitter_us).unwrap_or(stamp);
@@ -307,6 +307,6 @@ mod tests {
     #[test]
     fn generation_key_is_in_the_given_slot() {
         let key = Key::new(b"{other}key").expect("short");
-        assert!((0..SLOTS).all(|slot| slot_of(&[b"dcc:", &marker::of_key(key, slot)]) == slot));
+        assert!((0..SLOTS).all(|slot| slot_of(&[b"dcc:", &generation_key::of_key(key, slot)]) == slot));
     }
 }

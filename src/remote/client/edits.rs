@@ -10,7 +10,7 @@ use super::{Client, single};
 use crate::backend::{Backend, Lookup, ReadOutcome, Reads, WriteOptions, WriteOutcome};
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::config::Quorum;
-use dcc_core::model::dictionary::{Dictionary, DictionaryId, Library};
+use dcc_core::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::{Lifetime, Ttl};
@@ -64,7 +64,7 @@ pub enum IncrementOutcome {
 /// Values on servers use no compression dictionaries, because every process would need the same ones.
 pub struct NoDictionaries;
 
-impl Library for NoDictionaries {
+impl DictionaryRegistry for NoDictionaries {
     fn find(&self, _: DictionaryId) -> Option<Dictionary> {
         None
     }

@@ -10,7 +10,6 @@
 //! tombstone has to survive.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::Client;
 use crate::backend::leases::{DueLease, Guard, LeaseOutcome, LeaseRequest, TtlExtension};
@@ -20,7 +19,7 @@ use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
-use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::lifetime::{Ttl, RemainingTtl};
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use dcc_core::store::fill::{Computed, FillStart};
@@ -197,7 +196,7 @@ impl<B: Backend> Client<B> {
 
         let start = FillStart {
             is_granted: !leased.is_taken,
-            time_left: self.time_left_of(key, &leased),
+            remaining_ttl: self.remaining_ttl_of(key, &leased),
             timestamp,
         };
         Fill {
@@ -239,7 +238,7 @@ impl<B: Backend> Client<B> {
         mut fills: Vec<(Fill, Option<Computed>)>,
     ) -> Result<Vec<Result<bool, Error>>, Error> {
         for computed in fills.iter_mut().filter_map(|(_, computed)| computed.as_mut()) {
-            computed.lifetime = computed.lifetime.of_result();
+            computed.lifetime = computed.lifetime.marked_as_result();
         }
 
         // A value that cannot be packed fails alone. The rest of the batch is still stored.
@@ -355,7 +354,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Takes a key's lease for `ms` milliseconds without a guard, and does not renew it; 0 releases it. Returns whether
-    /// `holder` may compute the value, and the current value's TTL in the form of [`FillStart::time_left`].
+    /// `holder` may compute the value, and the current value's TTL in the form of [`FillStart::remaining_ttl`].
     ///
     /// The lease saves work and is not a lock: after a partition or an eviction two holders compute.
     ///
@@ -366,7 +365,7 @@ impl<B: Backend> Client<B> {
         key: Key<'_>,
         holder: u64,
         ms: u64,
-    ) -> Result<(bool, Option<Option<Duration>>), Error> {
+    ) -> Result<(bool, RemainingTtl), Error> {
         self.backend.ready().await?;
 
         let request = LeaseRequest {
@@ -376,16 +375,16 @@ impl<B: Backend> Client<B> {
             guards: false,
         };
         let leased = self.backend.lease(&[request]).await.pop().unwrap_or_default();
-        Ok((!leased.is_taken, self.time_left_of(key, &leased)))
+        Ok((!leased.is_taken, self.remaining_ttl_of(key, &leased)))
     }
 
-    fn time_left_of(&self, key: Key<'_>, leased: &LeaseOutcome) -> Option<Option<Duration>> {
+    fn remaining_ttl_of(&self, key: Key<'_>, leased: &LeaseOutcome) -> RemainingTtl {
         let now_ms = self.backend.now_ms();
-        let held = leased.held.filter(|held| !held.is_miss_at(now_ms))?;
+        let Some(held) = leased.held.filter(|held| !held.is_miss_at(now_ms)) else { return RemainingTtl::Missing };
 
         // The previous holder has stored a value, and its invalidation may still be on the way. The caller reads again
         // now, and must not get a cached miss.
         self.invalidate(key);
-        Some(held.version.lifetime.left(now_ms))
+        RemainingTtl::of_value(held.version.lifetime, now_ms)
     }
 }

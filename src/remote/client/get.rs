@@ -1,10 +1,10 @@
 //! The reads that callers make: the near cache first, then the servers, then the check of the value's tags.
 
-use std::time::Duration;
 
 use super::{Client, single};
 use crate::backend::{Backend, Lookup};
 use crate::protocol::record::{Header, Record};
+use dcc_core::model::lifetime::RemainingTtl;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
@@ -152,11 +152,11 @@ impl<B: Backend> Client<B> {
         Ok(self.get::<OnlyTagged>(key, false, None).await?.is_some())
     }
 
-    /// The remaining TTL of a key's value: `Some(None)` if it never expires, `None` for a miss.
+    /// The remaining TTL of a key's value.
     ///
     /// # Errors
     /// Those of [`Client::get`].
-    pub async fn ttl(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
+    pub async fn ttl(&self, key: Key<'_>) -> Result<RemainingTtl, Error> {
         let mut known = Known::Nothing;
         let mut has_tags = false;
 
@@ -177,7 +177,7 @@ impl<B: Backend> Client<B> {
             Some(found) => found?.and_then(|_| known.version()),
             None => self.current_header(key).await?.map(|header| header.version),
         };
-        Ok(version.map(|version| version.lifetime.left(self.backend.now_ms())))
+        Ok(match version { Some(version) => RemainingTtl::of_value(version.lifetime, self.backend.now_ms()), None => RemainingTtl::Missing })
     }
 
     /// Counts a read, and returns its record unless a tag has invalidated it.

@@ -13,10 +13,10 @@ use dcc_core::model::version::{Kind, Timestamp, Version};
 use dcc_core::model::write::Write;
 use dcc_core::store::Outcome;
 use dcc_core::store::guarded_set::{
-    Deletion, Guarding, Versions, is_delete_record, is_recent, record_name, record_writes,
+    Deletion, GuardedStore, Versions, is_delete_record, is_recent, record_name, record_writes,
 };
 
-impl<B: Backend> Guarding for Client<B> {
+impl<B: Backend> GuardedStore for Client<B> {
     fn clock(&self) -> Timestamp {
         self.backend.next_timestamp()
     }

@@ -72,7 +72,7 @@ impl<B: Backend> Client<B> {
     /// The expiry of a write that is made now.
     pub fn lifetime_from_now(&self, ttl: Ttl) -> Lifetime {
         match ttl {
-            Ttl::OfCache => Lifetime::new(self.backend.now_ms(), self.default_ttl),
+            Ttl::CacheDefault => Lifetime::new(self.backend.now_ms(), self.default_ttl),
             Ttl::Forever => Lifetime::NONE,
             Ttl::For(ttl) => Lifetime::new(self.backend.now_ms(), Some(ttl)),
         }
@@ -240,7 +240,7 @@ impl<B: Backend> Client<B> {
 
         let shared = self.backend.shared();
         for write in writes {
-            if write.only.is_condition() && shared.journal.has_work() {
+            if write.only.is_conditional() && shared.journal.has_work() {
                 // The condition must not meet a record that this process has invalidated.
                 let pending = shared.journal.pending(Some(write.key.bytes()));
                 Box::pin(self.repeat(pending)).await;
@@ -252,7 +252,7 @@ impl<B: Backend> Client<B> {
         let mut outcomes = send().await;
 
         for (write, outcome) in writes.iter().zip(&mut outcomes) {
-            if write.only.is_condition()
+            if write.only.is_conditional()
                 && self.is_recovering()
                 && matches!(outcome, Ok(WriteOutcome { newest: false, .. }))
             {

@@ -10,7 +10,7 @@ use crate::near::Sample;
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
 use dcc_core::model::generation_key;
@@ -77,8 +77,8 @@ impl<B: Backend> Client<B> {
             return RejectReason::Tied;
         }
 
-        let tried_is_time = hybrid_clock::is_of_clock(tried) || by_clock;
-        let known_is_time = hybrid_clock::is_of_clock(known.timestamp);
+        let tried_is_time = hybrid_clock::is_clock_timestamp(tried) || by_clock;
+        let known_is_time = hybrid_clock::is_clock_timestamp(known.timestamp);
         match (tried_is_time, known_is_time) {
             (true, true) if by_clock && known.timestamp >= tried => {
                 let ahead = Duration::from_micros(known.timestamp.get().saturating_sub(backend.time_us()));
@@ -110,7 +110,7 @@ impl<B: Backend> Client<B> {
         let mut seen = HashSet::new();
 
         while let Some((_, names)) = scan.next_page(&self.backend).await {
-            let is_new = |name: &&Vec<u8>| !marker::is_hidden(name) && seen.insert(KeyPrint::of(name));
+            let is_new = |name: &&Vec<u8>| !generation_key::is_hidden(name) && seen.insert(KeyFingerprint::of(name));
             let keys: Vec<_> = names
                 .iter()
                 .filter(is_new)

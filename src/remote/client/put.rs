@@ -4,7 +4,7 @@
 use super::{Client, single};
 use crate::backend::{Backend, WriteOptions, WriteOutcome};
 use dcc_core::model::config::Quorum;
-use dcc_core::model::error::{Error, short};
+use dcc_core::model::error::{Error, quote_key};
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Version;
 use dcc_core::model::write::{Condition, Write};
@@ -163,7 +163,7 @@ impl<B: Backend> Client<B> {
 
         if bytes > bytes_max {
             return Err(Error::ValueTooLarge {
-                key: Some(short(key.bytes())),
+                key: Some(quote_key(key.bytes())),
                 bytes,
                 bytes_max,
             });
@@ -202,7 +202,7 @@ impl<B: Backend> Client<B> {
     /// Applies many writes: with one message per server, unless one has a condition or is too large.
     pub(crate) async fn write_all(&self, writes: &[Write<'_>], quorum: Option<Quorum>) -> Vec<Result<Outcome, Error>> {
         let is_simple =
-            |write: &Write<'_>| !write.only.is_condition() && self.check_size(write.key, write.value_bytes()).is_ok();
+            |write: &Write<'_>| !write.only.is_conditional() && self.check_size(write.key, write.value_bytes()).is_ok();
         if !writes.iter().all(is_simple) {
             let mut results = Vec::with_capacity(writes.len());
             for write in writes {

@@ -34,7 +34,7 @@ use crate::recovery::history::UnverifiedServer;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::{KEPT_BYTES_MAX, KeptRecord, PendingInvalidation};
 use dcc_core::model::error::Error;
-use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::generation_key;
@@ -112,12 +112,12 @@ impl<B: Backend> Client<B> {
             Err(Error::Quorum { reached, .. }) if *reached > 0 => true,
             // A conditional put may not have been meant to happen.
             Err(Error::NoLiveNode | Error::Quorum { .. } | Error::Server { .. })
-                if !is_fill && (write.value.is_none() || !write.only.is_condition()) =>
+                if !is_fill && (write.value.is_none() || !write.only.is_conditional()) =>
             {
                 let invalidation = match write.only.seen() {
                     Some(seen) => Invalidation::Remove(seen),
                     // A generation key must change even if the put cannot overwrite it.
-                    None if write.by_clock && marker::is_marker(write.key.bytes()) => {
+                    None if write.by_clock && generation_key::is_generation_key(write.key.bytes()) => {
                         self.invalidation_for(timestamp, true, None)
                     }
                     None => self.invalidation_for(timestamp, write.by_clock, digest),
@@ -148,7 +148,7 @@ impl<B: Backend> Client<B> {
         // would have.
         if journal.has_work()
             && !writes::invalidates(write, options)
-            && !write.key.bytes().starts_with(marker::TAG)
+            && !write.key.bytes().starts_with(generation_key::TAG)
             && !journal.pending_of(write.key.bytes()).is_empty()
         {
             let generation_key = self.backend.generation_key(write.key);
@@ -300,7 +300,7 @@ impl<B: Backend> Client<B> {
         let used: Vec<_> = keys
             .iter()
             .copied()
-            .filter(|key| !key.bytes().starts_with(marker::TAG))
+            .filter(|key| !key.bytes().starts_with(generation_key::TAG))
             .filter(is_reachable)
             .collect();
 
@@ -402,7 +402,7 @@ impl<B: Backend> Client<B> {
             .iter()
             .any(|replica| replica.content == ReplicaContent::Placeholder);
 
-        if is_rejected && has_fill && was_of_clock(wanted) {
+        if is_rejected && has_fill && is_past_clock_timestamp(wanted) {
             Timestamp::default()
         } else {
             wanted

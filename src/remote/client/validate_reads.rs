@@ -10,7 +10,7 @@ use crate::protocol::transport::Transport;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::PendingInvalidation;
 use dcc_core::model::error::Error;
-use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::key::Key;
 use dcc_core::model::generation_key;
 use dcc_core::store::tags::stale_value_removal;
@@ -38,7 +38,7 @@ fn header_of(outcome: &Result<ReadOutcome, Error>) -> Option<Header> {
 
 /// Whether a miss of this record only costs a computation.
 fn is_recomputable(key: Key<'_>, header: Header) -> bool {
-    header.version.lifetime.is_of_result() || header.has_tags || key.bytes().starts_with(marker::TAG)
+    header.version.lifetime.is_result() || header.has_tags || key.bytes().starts_with(generation_key::TAG)
 }
 
 impl<B: Backend> Client<B> {
@@ -83,7 +83,7 @@ impl<B: Backend> Client<B> {
     fn pending_for(&self, key: Key<'_>) -> Vec<PendingInvalidation> {
         let journal = &self.backend.shared().journal;
         let has_pending = |used: &[u8]| !journal.pending_of(used).is_empty();
-        if journal.needs_clear() || marker::key_of(key.bytes()).is_some_and(has_pending) {
+        if journal.needs_clear() || generation_key::key_of(key.bytes()).is_some_and(has_pending) {
             return vec![PendingInvalidation::retry(Invalidation::REMOVE_ANY, None)];
         }
         journal.pending_of(key.bytes())
@@ -194,7 +194,7 @@ impl<B: Backend> Client<B> {
         let epoch = &self.backend.shared().epoch;
         // A decision advances the epoch before it is settled, so look in this order. A result's timestamp is from
         // before its computation.
-        header.version.lifetime.is_of_result()
+        header.version.lifetime.is_result()
             && (epoch.is_undecided() || self.is_epoch_due() || header.version.timestamp.get() <= epoch.began_us())
     }
 
@@ -239,7 +239,7 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is
         // unknown.
-        let is_dated = was_of_clock(header.version.timestamp)
+        let is_dated = is_past_clock_timestamp(header.version.timestamp)
             || backend
                 .last_clear()
                 .is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);

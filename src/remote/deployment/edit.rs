@@ -12,7 +12,7 @@ use crate::protocol::record::{Header, Record};
 use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::write::Write;
@@ -49,7 +49,7 @@ impl<T: Transport> Deployment<T> {
     pub(super) fn claim<'a>(&self, lease: LeaseRequest<'a>, is_only_for_miss: bool) -> Request<'a> {
         let cleared = self.last_clear();
         let claim = Claim {
-            print: KeyPrint::of(lease.key.bytes()),
+            print: KeyFingerprint::of(lease.key.bytes()),
             slot: Some(self.partition_of(lease.key)),
             holder: lease.holder,
             ms: lease.ms,
@@ -80,7 +80,7 @@ impl<T: Transport> Deployment<T> {
         let mut requests = Vec::with_capacity(leases.len());
         for &lease in leases {
             if is_lock(&lease) {
-                let kind = LeaseKind::FillInSlot(KeyPrint::of(lease.key.bytes()), self.partition_of(lease.key));
+                let kind = LeaseKind::FillInSlot(KeyFingerprint::of(lease.key.bytes()), self.partition_of(lease.key));
                 // In this order: the previous holder stores its value before it releases the lease.
                 requests.push(Request::Lease {
                     kind,

@@ -258,7 +258,7 @@ impl<T: Transport> Deployment<T> {
             let header = writes::header_of(&pending.write, written_ms);
             pending.header = header;
             let tombstone_ms = writes::tombstone_ms(write.key, self.config.tombstone_ms);
-            let is_copy = !write.only.is_condition() && (options.as_copy || options.since_ms.is_some());
+            let is_copy = !write.only.is_conditional() && (options.as_copy || options.since_ms.is_some());
             let deletes_generation_key = puts_delete_generation_keys && writes::invalidates(&write, options);
 
             requests.push(Request::Put(PutRequest {

@@ -48,7 +48,7 @@ impl GenerationKeySearch {
             let Acceptance::Accepted { replaced } = acceptance(lookup.write_index) else {
                 continue;
             };
-            let was_result = replaced.is_some_and(|header| header.version.lifetime.is_of_result());
+            let was_result = replaced.is_some_and(|header| header.version.lifetime.is_result());
 
             // A silent owner may have the only replica. Assuming so for every put would double the hints of an outage.
             if lookup.is_found || lookup.unanswered > 0 && (lookup.is_remove || was_result) {

@@ -15,7 +15,7 @@ use crate::protocol::request::{LeaseKind, Request, Response};
 use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
@@ -165,7 +165,7 @@ impl<T: Transport> Fleet<T> {
             for (position, server) in up.enumerate().take(servers_max) {
                 // In this order: the previous holder stores its value before it releases the lease.
                 if position == 0 {
-                    let kind = LeaseKind::Fill(KeyPrint::of(key.bytes()));
+                    let kind = LeaseKind::Fill(KeyFingerprint::of(key.bytes()));
                     fan_out.add(server, index, Request::Lease { kind, holder, ms });
                 }
                 fan_out.add(server, index, self.header_request(key, guards, token));

@@ -82,7 +82,7 @@ impl<'a> PendingWrite<'a> {
             written_ms: now_ms,
             missed_clear: false,
             is_cancelled: false,
-            stage: if write.only.is_condition() || guard.is_some() {
+            stage: if write.only.is_conditional() || guard.is_some() {
                 Stage::Decide
             } else {
                 Stage::Replicate
@@ -210,7 +210,7 @@ impl<'a> PendingWrite<'a> {
             Some(Response::Put(PutResult::Before(before))) => {
                 let newer = before.filter(|before| before.version > version);
                 // One owner has evaluated the condition. A newer version on another owner was written after that.
-                let is_decided = self.write.only.is_condition() && self.stage != Stage::Decide;
+                let is_decided = self.write.only.is_conditional() && self.stage != Stage::Decide;
                 if let Some(newer) = newer.filter(|_| !is_decided) {
                     self.newer = newest(self.newer, newer);
                     return;
@@ -325,7 +325,7 @@ impl<'a> PendingWrite<'a> {
     /// did.
     fn outrank(&mut self, newer: Header, options: &WriteOptions) -> bool {
         // A write that one owner approved must not override the others: they may have approved a later one.
-        if self.write.only.is_condition() && self.stage != Stage::Decide {
+        if self.write.only.is_conditional() && self.stage != Stage::Decide {
             return false;
         }
         writes::outrank(&mut self.write, newer, options)

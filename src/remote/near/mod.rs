@@ -287,10 +287,10 @@ impl Near {
             return;
         }
 
-        node.tell_time(now_ms);
+        node.set_time(now_ms);
         node.lend(self.lent_bytes.load(Ordering::Relaxed));
         // A value that is too large is not cached.
-        let _ = node.answer(&Request::Write { write, force: true });
+        let _ = node.handle(&Request::Write { write, force: true });
     }
 
     /// Keeps this many bytes free for decoded values. Returns how many of them are free now: 0 if the cache is locked.
@@ -302,7 +302,7 @@ impl Near {
     /// Invalidates a key that has changed, or may have.
     pub fn invalidate(&self, key: Key<'_>) {
         self.change_counter(key.hash()).fetch_add(1, Ordering::SeqCst);
-        let was_cached = self.node.lock().let_go(key);
+        let was_cached = self.node.lock().discard(key);
 
         // Again, for a reader that has taken a fingerprint in between and still found the entry.
         self.change_counter(key.hash()).fetch_add(1, Ordering::SeqCst);
@@ -450,7 +450,7 @@ fn empty_node(bytes: u64) -> Node {
 
     for partition in 0..partitions {
         // This cannot fail, because the node has no peers.
-        let _ = node.answer(&Request::Hold {
+        let _ = node.handle(&Request::Hold {
             partition,
             peers: &[],
             maybe_stale: false,

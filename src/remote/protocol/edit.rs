@@ -3,7 +3,7 @@
 
 use super::record::{Header, Record};
 use super::slot::Slot;
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::lifetime::Lifetime;
 
 /// A touch leaves a value alone that is dated this much later: it may have timed out, and arrive after the key's next
@@ -62,7 +62,7 @@ pub enum IfMissing {
 #[derive(Clone, Copy, Debug)]
 pub struct Claim {
     /// Names the separate lease of a key that has a record.
-    pub print: KeyPrint,
+    pub print: KeyFingerprint,
     /// The slot of the key and of that lease. `None` does without the lease, because a slot is migrating.
     pub slot: Option<Slot>,
     /// Identifies the computation.

@@ -16,7 +16,7 @@ use super::member::MemberId;
 use super::monitoring::Period;
 use super::request::{LeaseKind, MetadataKey, Request};
 use super::slot::{Slot, plain_tag_for, slot_of, tag_for};
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 
 /// The first byte of our own keys, after the prefix.
 const INTERNAL: u8 = b'~';
@@ -99,7 +99,7 @@ impl Keyspace {
     /// The key that holds a lease.
     pub fn lease(&self, kind: LeaseKind) -> Vec<u8> {
         match kind {
-            LeaseKind::Fill(KeyPrint(print)) => self.internal_name(&format!("fills:{print:032x}")),
+            LeaseKind::Fill(KeyFingerprint(print)) => self.internal_name(&format!("fills:{print:032x}")),
             LeaseKind::FillInSlot(print, slot) => [&self.lease(LeaseKind::Fill(print))[..], &tag_for(slot)].concat(),
             LeaseKind::Repair => self.internal_name("repairs"),
             LeaseKind::Change => self.internal_name("changes"),

@@ -15,7 +15,7 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use dcc_core::model::hybrid_clock::OF_CLOCK_FROM_US;
+use dcc_core::model::hybrid_clock::CLOCK_TIMESTAMP_MIN_US;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::value::Form;
 use dcc_core::model::version::{DIGEST_BITS, Kind, Timestamp, Version, digest_of};
@@ -67,7 +67,7 @@ pub(super) const EXPIRED_GRACE_MIN_MS: u64 = 1_000;
 const WRITTEN_MAX: u64 = (1 << 48) - 1;
 
 /// The upper half of a stamp is at least this if a clock made it. Rounding up moves the limit by 26 minutes of 2001.
-pub(super) const CLOCK_HIGH: u64 = OF_CLOCK_FROM_US.div_ceil(1 << 31);
+pub(super) const CLOCK_HIGH: u64 = CLOCK_TIMESTAMP_MIN_US.div_ceil(1 << 31);
 
 /// A flag in the form byte.
 pub(super) const HAS_TAGS: u8 = 0x80;
@@ -171,7 +171,7 @@ impl Header {
             Version::put(timestamp, number(DIGEST)).with_expiry(lifetime)
         };
 
-        let form = Form::of(u16::from(bytes[FORM] & !HAS_TAGS));
+        let form = Form::from_bits(u16::from(bytes[FORM] & !HAS_TAGS));
         let has_tags = form == Form::Packed && bytes[FORM] & HAS_TAGS != 0;
         let header = Self {
             version,

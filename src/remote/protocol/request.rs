@@ -17,7 +17,7 @@ pub use super::reports::{
     ClearState, ClusterInfo, ClusterNode, Heartbeat, Hello, Memory, MissedWrites, NodeName, SlotReport, Sweep,
 };
 use super::slot::Slot;
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 use dcc_resp::wire::ServerError;
 
 /// A key or a value, borrowed from the caller or taken from a response.
@@ -175,9 +175,9 @@ pub enum Request<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaseKind {
     /// Computing the value of a key.
-    Fill(KeyPrint),
+    Fill(KeyFingerprint),
     /// Computing the value of a key in a deployment. The lease is stored in the key's slot.
-    FillInSlot(KeyPrint, Slot),
+    FillInSlot(KeyFingerprint, Slot),
     /// Repairing replicas, or sweeping after a clear.
     Repair,
     /// Changing the membership record.
@@ -281,7 +281,7 @@ impl Request<'_> {
     /// conditional put would report the wrong result.
     pub(crate) fn may_be_repeated(&self) -> bool {
         match self {
-            Self::Put(put) => !put.only.is_condition() && put.guard.is_none() && !put.record.header.is_remove(),
+            Self::Put(put) => !put.only.is_conditional() && put.guard.is_none() && !put.record.header.is_remove(),
             Self::Clear(..) | Self::Sweep(_) | Self::Purge(..) | Self::SetSweep(..) | Self::ProbeWrite(_) => true,
             Self::Guard(..) | Self::SetHistory(..) | Self::SetEpoch(..) | Self::Delete(_) | Self::SetUsage(..) => true,
             Self::Edit(_, edit) => !matches!(edit.change, Change::Increment { .. }),

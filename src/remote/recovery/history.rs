@@ -14,7 +14,7 @@ use super::epoch::LossVerdict;
 use super::observation::Observation;
 use crate::protocol::durability::{Persistence, Promotion};
 use crate::protocol::record::Header;
-use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 
@@ -442,7 +442,7 @@ fn written_us_of(header: Header) -> u64 {
     let timestamp = header.version.timestamp;
 
     // A clock timestamp is more exact than the write time, which a clear moves ahead.
-    if was_of_clock(timestamp) {
+    if is_past_clock_timestamp(timestamp) {
         timestamp.get().min(written_us)
     } else {
         written_us

@@ -2,7 +2,7 @@
 //! repeated later.
 
 use crate::protocol::record::Header;
-use dcc_core::model::hybrid_clock::was_of_clock;
+use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::version::{Timestamp, Version};
 
 /// Which records of a key a call has made stale.
@@ -56,7 +56,7 @@ impl Invalidation {
 
         let record = held.filter(|held| !held.is_placeholder());
         // One that is dated after a failed put may well have been written after it.
-        let is_stored_value = record.is_some_and(|held| !held.is_remove() && !held.version.lifetime.is_of_result());
+        let is_stored_value = record.is_some_and(|held| !held.is_remove() && !held.version.lifetime.is_result());
         let written_by = |ms: u64| {
             record
                 .filter(|held| held.written_ms <= ms.saturating_add(spread_us / 1000))
@@ -87,7 +87,7 @@ impl Invalidation {
             Self::RemoveCurrent { timestamp, written_ms } => match record.map(|held| held.version.timestamp) {
                 Some(stored) if is_ahead(stored, timestamp) => up_to(stored),
                 // The tombstone takes the record's own timestamp, so that the user's next version is not rejected.
-                Some(stored) if stored > timestamp || !was_of_clock(stored) => written_by(written_ms),
+                Some(stored) if stored > timestamp || !is_past_clock_timestamp(stored) => written_by(written_ms),
                 _ => up_to(timestamp),
             },
             // The lowest tombstone cancels a running fill, and rejects no write.
@@ -130,7 +130,7 @@ impl Invalidation {
             (
                 Self::Put(own, _) | Self::Remove(own),
                 Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. },
-            ) => own >= timestamp || !was_of_clock(own),
+            ) => own >= timestamp || !is_past_clock_timestamp(own),
             _ => false,
         }
     }
@@ -153,7 +153,7 @@ mod tests {
 
     fn result(timestamp: u64, written_ms: u64) -> Option<Header> {
         let mut header = value(timestamp, written_ms)?;
-        header.version.lifetime = header.version.lifetime.of_result();
+        header.version.lifetime = header.version.lifetime.marked_as_result();
         Some(header)
     }
 

@@ -7,7 +7,7 @@ use super::status::ServerStatus;
 use crate::backend::Roster;
 use crate::protocol::member::State;
 use dcc_core::model::ids::NodeId;
-use dcc_core::telemetry::events::{Became, Events, What};
+use dcc_core::telemetry::events::{ServerTransition, Events, EventKind};
 
 /// The states that were last reported.
 pub(crate) struct ServerEvents {
@@ -45,7 +45,7 @@ impl ServerEvents {
                     .map(|server| server.member.address.clone())
                     .collect()
             };
-            events.tell(|| What::RingChanged {
+            events.emit(|| EventKind::RingChanged {
                 servers: addresses(),
                 is_moving: roster.is_rebalancing(),
             });
@@ -70,10 +70,10 @@ impl ServerEvents {
                 let node = current.id;
                 let address = current.address.clone();
                 let trouble = current.trouble();
-                events.tell(|| What::Server {
+                events.emit(|| EventKind::Server {
                     node,
                     address,
-                    became: *transition,
+                    transition: *transition,
                     trouble,
                 });
             }
@@ -84,8 +84,8 @@ impl ServerEvents {
 }
 
 /// The events for a change from one state to another.
-const fn transitions(before: State, current: State) -> &'static [Became] {
-    use Became::{Behind, CaughtUp, Cold, Down, Filled, Up};
+const fn transitions(before: State, current: State) -> &'static [ServerTransition] {
+    use ServerTransition::{Behind, CaughtUp, Cold, Down, Filled, Up};
     match (before, current) {
         (State::Unheard, _) | (_, State::Unheard) => &[],
         (State::Down, State::Down) | (State::Cold, State::Cold) => &[],
@@ -116,10 +116,10 @@ mod tests {
             let implied = transitions(before, current)
                 .last()
                 .map_or(before, |transition| match transition {
-                    Became::Down => State::Down,
-                    Became::Cold => State::Cold,
-                    Became::Behind => State::Behind,
-                    Became::Up | Became::Filled | Became::CaughtUp => State::Live,
+                    ServerTransition::Down => State::Down,
+                    ServerTransition::Cold => State::Cold,
+                    ServerTransition::Behind => State::Behind,
+                    ServerTransition::Up | ServerTransition::Filled | ServerTransition::CaughtUp => State::Live,
                 });
             assert_eq!(implied, current, "{before:?}");
         }

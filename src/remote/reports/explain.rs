@@ -125,7 +125,7 @@ fn owner_report(replica: &Replica, now_ms: u64) -> OwnerReport {
     let is_miss = held.is_some_and(|held| held.is_miss_at(now_ms));
     let remaining = held
         .filter(|_| !is_miss)
-        .and_then(|held| held.version.lifetime.left(now_ms));
+        .and_then(|held| held.version.lifetime.remaining(now_ms));
 
     OwnerReport {
         node: replica.server,

@@ -10,9 +10,9 @@ use crate::protocol::member::RebalanceRole;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::observe::explained::Explanation;
-use dcc_core::observe::gauge_cache::Recent;
+use dcc_core::observe::gauge_cache::GaugeCache;
 use dcc_core::observe::services::Services;
-use dcc_core::observe::{Observe, OnRing, RingReport};
+use dcc_core::observe::{Observe, RingMember, RingReport};
 use dcc_core::store::{ShouldContinue, Store, throttled};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
@@ -115,7 +115,7 @@ impl Observe for Servers {
 
         for node in &nodes {
             report.total.add(&node.activity);
-            report.holds.hold(&node.holds);
+            report.holds.add_contents(&node.holds);
         }
 
         report.near = self.client.near().map(|near| near.report(self.backend().now_us()));
@@ -127,7 +127,7 @@ impl Observe for Servers {
 
     fn ring(&self) -> RingReport {
         let roster = self.backend().roster();
-        let on_ring = roster.servers.iter().map(|server| OnRing {
+        let on_ring = roster.servers.iter().map(|server| RingMember {
             id: server.id(),
             state: server.state.name(),
             leaving: server.member.role == RebalanceRole::Leaves,
@@ -159,13 +159,13 @@ impl Observe for Servers {
         self.count(usize::MAX, should_continue)
     }
 
-    fn recent(&self) -> &Recent {
+    fn recent(&self) -> &GaugeCache {
         &self.recent
     }
 
     fn recent_gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
         self.check_open()?;
-        self.recent.or_count(|| self.count(SAMPLE_SCAN_STEPS, should_continue))
+        self.recent.get_or_compute(|| self.count(SAMPLE_SCAN_STEPS, should_continue))
     }
 
     fn services(&self) -> &Services {

@@ -4,9 +4,9 @@ use crate::backend::Problem;
 use crate::protocol::member::State;
 use crate::protocol::request::{AHEAD_MAX_MS, Memory};
 use dcc_core::model::ids::NodeId;
-use dcc_core::model::escape::Shown;
+use dcc_core::model::escape::Escaped;
 use dcc_core::system::warn_once::log_once;
-use dcc_resp::wire::{ConnectionError, Health, ServerError, ServerErrorKind, Trouble};
+use dcc_resp::wire::{ConnectionError, Health, ServerError, ServerErrorKind, ErrorEffect};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::status";
 
@@ -78,7 +78,7 @@ impl ServerStatus {
     /// Whether it answers but cannot be used until an operator acts.
     pub(crate) fn is_misconfigured(&self) -> bool {
         self.problem.as_ref().is_some_and(Problem::is_permanent)
-            || self.errors().any(|error| error.kind.trouble() == Trouble::Setup)
+            || self.errors().any(|error| error.kind.effect() == ErrorEffect::Setup)
     }
 
     /// What is wrong with its configuration, and what to do about it.
@@ -127,7 +127,7 @@ impl ServerStatus {
 pub(crate) fn same_as(other: &str) -> String {
     format!(
         "it is the same server as {}, so its two replicas are not independent: name each server once",
-        Shown(other)
+        Escaped(other)
     )
 }
 
@@ -159,7 +159,7 @@ pub(crate) fn warn_if_unused(unused: &[String], found_replicas: u8, replicas: u8
         log::warn!(target: LOG_TARGET,
             "{}: not used, because the existing fleet with this prefix does not list it. Add it with add_server or \
              `dccache fleet add`",
-            Shown(address)
+            Escaped(address)
         );
     }
     if found_replicas < replicas {
@@ -182,7 +182,7 @@ pub(crate) fn log_advice(servers: &[ServerStatus]) {
             } else {
                 log::Level::Warn
             };
-            log_once(level, &format!("{}: {advice}", Shown(&server.address)));
+            log_once(level, &format!("{}: {advice}", Escaped(&server.address)));
         }
     }
 }

@@ -11,7 +11,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
-use dcc_core::snapshot::restore::{Fate, Restoring, Target, Writes};
+use dcc_core::snapshot::restore::{RestoreOutcome, Restorer, Target, Writes};
 use dcc_core::store::Store;
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::stats::RestoreReport;
@@ -42,8 +42,8 @@ impl Servers {
         &'s self,
         path: impl AsRef<Path>,
         codec: &'s ValueCodec,
-    ) -> Result<Restoring<RestoreTarget<'s>>, Error> {
-        Restoring::new(RestoreTarget { servers: self, codec }, path)
+    ) -> Result<Restorer<RestoreTarget<'s>>, Error> {
+        Restorer::new(RestoreTarget { servers: self, codec }, path)
     }
 }
 
@@ -60,7 +60,7 @@ impl RestoreTarget<'_> {
         Some((value.bytes().to_vec(), value.form()))
     }
 
-    fn write_all(&self, writes: &[Write<'_>], report: &mut dyn FnMut(Fate)) -> Result<(), Error> {
+    fn write_all(&self, writes: &[Write<'_>], report: &mut dyn FnMut(RestoreOutcome)) -> Result<(), Error> {
         let options = WriteOptions {
             as_copy: true,
             ..WriteOptions::default()
@@ -71,9 +71,9 @@ impl RestoreTarget<'_> {
             let is_expired = write.version.lifetime.is_expired(self.servers.backend().now_ms());
             let outcome = self.servers.client.count_write(write, result)?;
             report(match outcome.newest {
-                true if write.value.is_some() && is_expired => Fate::Expired,
-                true => Fate::Applied,
-                false => Fate::Superseded,
+                true if write.value.is_some() && is_expired => RestoreOutcome::Expired,
+                true => RestoreOutcome::Applied,
+                false => RestoreOutcome::Superseded,
             });
         }
         Ok(())
@@ -95,13 +95,13 @@ impl Target for RestoreTarget<'_> {
         None
     }
 
-    fn learn(&mut self, dictionary: &Dictionary) {
+    fn register_dictionary(&mut self, dictionary: &Dictionary) {
         self.servers
             .snapshot_dictionaries
             .rcu(|known| known.iter().chain([dictionary]).cloned().collect::<Vec<_>>());
     }
 
-    fn write(&mut self, writes: Writes<'_, '_>, report: &mut dyn FnMut(Fate)) -> Result<(), Error> {
+    fn write(&mut self, writes: Writes<'_, '_>, report: &mut dyn FnMut(RestoreOutcome)) -> Result<(), Error> {
         let writes = writes.collect::<Result<Vec<_>, _>>()?;
         let needs_dictionary = |write: &Write<'_>| write.value.and_then(layout::dictionary_of).is_some();
         let repacked: Vec<_> = writes
@@ -117,7 +117,7 @@ impl Target for RestoreTarget<'_> {
                     value: Some(Value::stored(bytes, *form)),
                     ..*write
                 }),
-                Some(None) => report(Fate::TooLarge),
+                Some(None) => report(RestoreOutcome::TooLarge),
             }
         }
         self.write_all(&ready, report)

@@ -14,7 +14,7 @@ use crate::engine::Servers;
 use crate::protocol::record::Record;
 use dcc_core::model::config::Config;
 use dcc_core::model::error::Error;
-use dcc_core::model::hash::KeyPrint;
+use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::key::Key;
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::Version;
@@ -40,7 +40,7 @@ pub struct Saving<'s> {
     /// `None` once it is finished.
     output: Option<Output>,
     scan: Scan,
-    seen: HashSet<KeyPrint>,
+    seen: HashSet<KeyFingerprint>,
     /// Keys that the scan found and that have not been read yet.
     found: Vec<Vec<u8>>,
     /// The average entry size in the last step.
@@ -127,7 +127,7 @@ impl Saving<'_> {
         if !self.found.is_empty() {
             self.write_batch()?;
         } else if let Some((_, mut keys)) = block_on(self.scan.next_page(self.servers.backend())) {
-            keys.retain(|key| std::str::from_utf8(key).is_ok() && self.seen.insert(KeyPrint::of(key)));
+            keys.retain(|key| std::str::from_utf8(key).is_ok() && self.seen.insert(KeyFingerprint::of(key)));
             self.found = keys;
         } else {
             self.check_complete()?;

@@ -20,7 +20,7 @@ use crate::protocol::request::{
 use crate::protocol::slot::SLOTS;
 use dcc_core::model::hash::digest;
 use dcc_resp::codec::Reply;
-use dcc_resp::wire::{Server, ServerError, ServerErrorKind, ServerInfo, Trouble};
+use dcc_resp::wire::{Server, ServerError, ServerErrorKind, ServerInfo, ErrorEffect};
 
 /// Reads the replies of one server.
 pub(super) struct Decoder<'a> {
@@ -122,7 +122,7 @@ impl Decoder<'_> {
             _ if is_optional(request) && error.kind != ServerErrorKind::NoScript => {
                 Ok(Response::Failed(Arc::new(error)))
             }
-            _ if error.kind.trouble() == Trouble::Writes || is_denied && is_deployment && is_about_entries => {
+            _ if error.kind.effect() == ErrorEffect::Writes || is_denied && is_deployment && is_about_entries => {
                 let error = Arc::new(error);
                 // Keeps it for the server's advice.
                 self.from.refuse(Arc::clone(&error));

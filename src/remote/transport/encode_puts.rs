@@ -160,7 +160,7 @@ impl Encoder<'_> {
         for put in puts {
             if let Some(slot) = put.generation_key_slot {
                 let prefix = self.keyspace.prefix();
-                marker::lend_of_key(&put.key, slot, |[a, b, c, d]| {
+                generation_key::with_parts_of_key(&put.key, slot, |[a, b, c, d]| {
                     _ = self.out.argument_of(&[prefix, a, b, c, d])
                 });
             }
@@ -177,7 +177,7 @@ impl Encoder<'_> {
             return;
         }
 
-        let condition = if self.is_repeat { put.only.again() } else { put.only };
+        let condition = if self.is_repeat { put.only.for_retry() } else { put.only };
         match condition {
             Condition::Always if put.removes_current => self.out.argument(b"current"),
             Condition::Always => self.out.argument(b""),

@@ -147,7 +147,7 @@ impl Exchange {
 
         let asks_cluster = |request: &Request<'_>| matches!(request, Request::ClusterInfo | Request::NodeName);
         let connect = || {
-            let may_wait = batch.requests.iter().any(asks_cluster) && EventLoop::present().is_none();
+            let may_wait = batch.requests.iter().any(asks_cluster) && EventLoop::current().is_none();
             may_wait.then(|| peer.main.ensure_connected().ok())?
         };
         let Some(info) = peer.main.facts().or_else(connect) else {
@@ -210,7 +210,7 @@ impl Exchange {
             Some(scripts) => (&scripts[..], deadline),
             None if peer.is_sentinel => (&[][..], deadline),
             // A task does not wait for the first connection. The background heartbeat makes it.
-            None if EventLoop::present().is_some() => return Err(TransportError::Down),
+            None if EventLoop::current().is_some() => return Err(TransportError::Down),
             None => {
                 let info = peer.main.ensure_connected().map_err(transport_error)?;
                 let scripts = transport.scripts.get_or_init(|| info.scripts.clone());

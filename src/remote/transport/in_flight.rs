@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dcc_resp::codec::{Commands, Reply};
-use dcc_resp::wire::{ConnectionError, EventLoop, Sent, SentByLoop, Server, ServerInfo};
+use dcc_resp::wire::{ConnectionError, EventLoop, Sent, QueuedRequest, Server, ServerInfo};
 
 /// Why the replies did not arrive, and whether any command may have reached the server.
 pub(super) struct ReceiveError {
@@ -16,7 +16,7 @@ pub(super) struct ReceiveError {
 /// Commands that were sent.
 pub(super) enum InFlight {
     ByThread(Sent),
-    ByLoop(SentByLoop),
+    ByLoop(QueuedRequest),
 }
 
 impl InFlight {
@@ -27,7 +27,7 @@ impl InFlight {
         deadline: Instant,
         timeout: Duration,
     ) -> Result<Self, ConnectionError> {
-        match EventLoop::present() {
+        match EventLoop::current() {
             Some(event_loop) => event_loop.send(server, commands, timeout).map(Self::ByLoop),
             None => server.send(commands, deadline).map(Self::ByThread),
         }
@@ -58,12 +58,12 @@ impl InFlight {
                     .map_err(|why| ReceiveError { why, was_sent: true })
             }
             Self::ByLoop(sent) => {
-                let arrived = sent.arrive().await;
+                let arrived = sent.wait_for_replies().await;
                 let info = arrived.map_err(|why| ReceiveError {
                     why,
-                    was_sent: sent.has_left(),
+                    was_sent: sent.may_have_been_sent(),
                 })?;
-                sent.lend(&mut |index, reply| visit(index, reply, &info));
+                sent.deliver_replies(&mut |index, reply| visit(index, reply, &info));
                 Ok(info)
             }
         }

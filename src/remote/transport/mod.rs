@@ -133,7 +133,7 @@ impl RespTransport {
 
     /// Starts to open the connections that several batches lack. An event loop does that for its own.
     fn start_connecting(&self, batches: &[ServerBatch<'_>]) {
-        if batches.len() < 2 || self.is_cut_off.load(Ordering::Relaxed) || EventLoop::present().is_some() {
+        if batches.len() < 2 || self.is_cut_off.load(Ordering::Relaxed) || EventLoop::current().is_some() {
             return;
         }
 
@@ -210,7 +210,7 @@ impl Transport for RespTransport {
             }
         }
 
-        if EventLoop::present().is_none() {
+        if EventLoop::current().is_none() {
             yield_now().await;
         }
         batches
@@ -224,7 +224,7 @@ impl Transport for RespTransport {
             let mut exchange = Exchange::start(self, batch, deadline);
             // The next reader of the connection discards the replies, unless a denial among them must be remembered.
             if batch.requests.iter().all(Denials::may_cover)
-                && EventLoop::present().is_none()
+                && EventLoop::current().is_none()
                 && self
                     .peers
                     .get(batch.server)
@@ -261,7 +261,7 @@ impl Transport for RespTransport {
 
     async fn sleep(&self, ms: u64) {
         let until = Instant::now() + Duration::from_millis(ms);
-        if let Some(timer) = EventLoop::present().map(|event_loop| event_loop.sleep(Duration::from_millis(ms))) {
+        if let Some(timer) = EventLoop::current().map(|event_loop| event_loop.sleep(Duration::from_millis(ms))) {
             return timer.await;
         }
 

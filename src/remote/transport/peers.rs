@@ -303,7 +303,7 @@ impl Peers {
         let named: Endpoint = address.parse().ok()?;
         let endpoint = match &self.deployment {
             Some(discovery) => discovery.template.at(named.host()?, named.port()?),
-            None => named.let_in_as(&given.first()?.1),
+            None => named.with_credentials_of(&given.first()?.1),
         };
         if self.only_local && !endpoint.is_local() {
             warn_once(&format!("{endpoint}: {NOT_LOCAL}"));

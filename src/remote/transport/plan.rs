@@ -22,7 +22,7 @@ use dcc_core::model::atomic::UpdateIf;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::write::Condition;
 use dcc_resp::codec::Reply;
-use dcc_resp::wire::{ConnectionError, ServerError, ServerInfo, Trouble};
+use dcc_resp::wire::{ConnectionError, ServerError, ServerInfo, ErrorEffect};
 
 /// From this size on, a value is staged. Lua copies and hashes each argument, which then costs more than the extra
 /// commands.
@@ -264,9 +264,9 @@ impl Plan {
         let held = match reply {
             Reply::Error(error) if error.starts_with(b"MOVED ") || error.starts_with(b"ASK ") => return false,
             Reply::Error(error) => {
-                let effect = ServerError::of(error).kind.trouble();
+                let effect = ServerError::of(error).kind.effect();
                 let codes = [&b"WRONGTYPE"[..], b"CLUSTERDOWN", b"TRYAGAIN"];
-                let is_transient = matches!(effect, Trouble::Writes | Trouble::Passing)
+                let is_transient = matches!(effect, ErrorEffect::Writes | ErrorEffect::Transient)
                     || codes.iter().any(|code| error.starts_with(code));
                 if !is_transient {
                     pause(&profile.native_paused_us);

@@ -6,7 +6,7 @@ use super::call::{Nested, Row, Span};
 use super::process::{CallObserver, Process, ReadResult};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::lifetime::{Ttl, RemainingTtl};
 use dcc_core::model::value::Form;
 use dcc_core::model::version::Timestamp;
 use dcc_core::store::fill::Computed;
@@ -68,7 +68,7 @@ impl<S: CallObserver> Process<S> {
         if level == 0 {
             // `get_or_compute` keeps a fresh value that was stored since its miss, unless a fault hides it.
             // Where the oracle allows refills, this one stands for a refresh.
-            if fill.start.time_left.is_some() && !S::allows_refills() && S::is_undisturbed(&self.network.borrow()) {
+            if fill.start.remaining_ttl != RemainingTtl::Missing && !S::allows_refills() && S::is_undisturbed(&self.network.borrow()) {
                 self.client.end_fills(&self.codec, vec![(fill, None)]).await?;
                 return Ok(None);
             }

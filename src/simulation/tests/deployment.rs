@@ -281,7 +281,7 @@ fn seeds_reach_every_redirect_and_error() {
         "near: true",
         "Quarantined",
         "Claim(",
-        "Unmet(",
+        "ConditionFailed(",
         "Lag(",
         "Save(",
         "Evict",

@@ -210,7 +210,7 @@ impl<'w> World<'w> {
         if node == 0 {
             let epoch_before = self.cluster.view().epoch();
             self.release_handed_over();
-            self.counts.outgrown += u64::from(self.cluster.mind_outgrown());
+            self.counts.outgrown += u64::from(self.cluster.handle_metadata_overflow());
             if self.cluster.view().epoch() != epoch_before {
                 self.observe_all();
             }

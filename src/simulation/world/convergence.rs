@@ -195,7 +195,7 @@ impl World<'_> {
 
         let epoch = self.cluster.view().epoch();
         self.release_handed_over();
-        self.counts.outgrown += u64::from(self.cluster.mind_outgrown());
+        self.counts.outgrown += u64::from(self.cluster.handle_metadata_overflow());
         if !self.is_large || self.cluster.view().epoch() != epoch {
             self.observe_all();
         }

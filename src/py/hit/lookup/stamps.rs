@@ -31,7 +31,7 @@ impl Reader<'_, '_> {
     fn are_many_current(&self, stamps: &Stamps) -> bool {
         let Stamps { tags, checked } = stamps;
         let state = match self.engine {
-            Engine::Nodes(cluster) => cluster.key_markers().changes() + 1,
+            Engine::Nodes(cluster) => cluster.generation_keys().changes() + 1,
             Engine::Servers(servers) => {
                 let Some(near) = servers.near() else { return false };
                 let fingerprint = near.fingerprint(tags.iter().map(|tag| tag.hash));
@@ -64,7 +64,7 @@ impl Reader<'_, '_> {
         if let Engine::Nodes(cluster) = self.engine
             && let Some(hash) = marker::key_hash_of(generation_key.bytes())
         {
-            return cluster.key_marker(hash, None);
+            return cluster.key_generation(hash, None);
         }
 
         match (self.read(generation_key, None, &mut |_, _| {}), self.engine) {

@@ -6,7 +6,7 @@ use crate::protocol::record::{
     STAMP, WRITTEN,
 };
 use crate::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, HINTS_MAX, PLACEHOLDER_MS};
-use dcc_core::model::hybrid_clock::OF_CLOCK_FROM_US;
+use dcc_core::model::hybrid_clock::CLOCK_TIMESTAMP_MIN_US;
 use dcc_core::model::lifetime::Lifetime;
 
 /// How much of a record the increment script reads. A signed counter fits.
@@ -45,7 +45,7 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
     let numbers = [
         ("MARK_NUMBER", u16::from_be_bytes(MAGIC).into()),
         ("HAS_TAGS", HAS_TAGS.into()),
-        ("CLOCK_FROM_US", OF_CLOCK_FROM_US),
+        ("CLOCK_FROM_US", CLOCK_TIMESTAMP_MIN_US),
         ("CLOCK_HIGH", CLOCK_HIGH),
         ("AHEAD_MAX_US", AHEAD_MAX_MS * 1000),
         ("NEVER_MS", never_ms),
