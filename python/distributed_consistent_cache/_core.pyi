@@ -344,8 +344,8 @@ class _NoHit:
         """The fill that began with that read. The caller must end it."""
     @property
     def generation_keys(self) -> tuple[tuple[Any, int], ...]:
-        """The results of `get` for the markers of its namespaces, outermost
-        first, as far as they were read.
+        """The results of `get` for the generation keys of its namespaces,
+        outermost first, as far as they were read.
         """
 
 @disjoint_base
@@ -424,9 +424,7 @@ class _MissLeader:
         and the key has no leader.
         """
     def enter(self, fill: _Fill, stamps: list[_TagStamp]) -> None:
-        """Begins the computation. The fill must be `is_vacant`. Each stamp is the
-        key of a tag's marker, whether a clear has written it, and its timestamp.
-        """
+        """Begins the computation. The fill must be `is_vacant`."""
     def exit(self) -> None:
         """Ends the computation without a value. Does nothing if it has ended."""
     def stage(self, value: Any) -> bool:
@@ -474,12 +472,12 @@ class _Fill:
     def set(
         self, cache: Cache[Any], value: Any, timestamp: int, ttl: float | None, stamps: list[tuple[str, int]]
     ) -> None:
-        """Serializes the value to store. Each stamp is the key and the timestamp
-        of a marker. Raises as `Cache.put` does.
+        """Serializes the value to store. Each stamp is a generation key and its
+        timestamp. Raises as `Cache.put` does.
         """
     def extend_generation_keys(self, generation_keys: Sequence[str], min_ttl: float, ttl: float) -> list[str]:
-        """When the value is stored, gives each marker the TTL `ttl` if it has less
-        than `least`. Returns the markers for which the caller must do that.
+        """When the value is stored, gives each generation key the TTL `ttl` if it
+        has less than `min_ttl`. Returns those for which the caller must do that.
         """
     def abandon(self) -> None:
         """Ends the fill without storing a value and without waiting for a server.
@@ -518,84 +516,116 @@ class _LoopExecutor:
         readable.
         """
     def turn(self) -> _Turn:
-        """Advances all calls that are ready. Returns the numbers of the
-        finished calls, and the most seconds until the next turn.
-        """
+        """Advances all calls that are ready."""
     def cancel(self, number: int) -> None:
         """Cancels a call. A write still runs to completion."""
 
 @final
 class _EditResult:
+    """What an add, a touch or a remove did to one key."""
     @property
-    def is_applied(self) -> bool: ...
+    def is_applied(self) -> bool:
+        """Whether it changed the key."""
     @property
-    def previous(self) -> Any: ...
+    def previous(self) -> Any:
+        """The value that the key had, or its SerializationError. None if there
+        was none, or without `decodes`.
+        """
     @property
-    def timestamp(self) -> int: ...
+    def timestamp(self) -> int:
+        """The timestamp of that value, or -1. After a successful add, the new one."""
 
 @final
 class _IncrementResult:
+    """The result of an increment."""
     @property
-    def total(self) -> int | None: ...
+    def total(self) -> int | None:
+        """The sum, or None for a missing key that was not to be created."""
 
 @final
 class _LeasedRead:
+    """A read that takes the key's lease if it misses."""
     @property
-    def found(self) -> tuple[Any, int]: ...
+    def found(self) -> tuple[Any, int]:
+        """The result of `get`."""
     @property
-    def fill(self) -> _Fill | None: ...
+    def fill(self) -> _Fill | None:
+        """The fill, if it missed and got the lease. The caller must end it."""
 
 @final
 class _LastWrite:
+    """The newest record of a key."""
     @property
-    def timestamp(self) -> int: ...
+    def timestamp(self) -> int:
+        """Its timestamp, or -1 if there is none."""
     @property
-    def is_remove(self) -> bool: ...
+    def is_remove(self) -> bool:
+        """Whether it is a tombstone."""
 
 @final
 class _WriteHistory:
+    """The last changes to some keys."""
     @property
-    def writes(self) -> list[_LastWrite]: ...
+    def writes(self) -> list[_LastWrite]:
+        """The last write of each key."""
     @property
-    def cleared(self) -> int: ...
+    def cleared(self) -> int:
+        """The timestamp of the last clear, or -1."""
 
 @final
 class _ValueInfo:
+    """What a computation needs to know of a stored value that it has used."""
     @property
-    def timestamp(self) -> int: ...
+    def timestamp(self) -> int:
+        """The value's timestamp."""
     @property
-    def remaining(self) -> float: ...
+    def remaining(self) -> float:
+        """Its remaining TTL in seconds, or math.inf."""
     @property
-    def stamps(self) -> list[tuple[str, int]]: ...
+    def stamps(self) -> list[tuple[str, int]]:
+        """Each generation key that it depends on, with its timestamp."""
 
 @final
 class _Turn:
+    """The result of one turn of an executor."""
     @property
-    def finished(self) -> list[int]: ...
+    def finished(self) -> list[int]:
+        """The numbers of the calls that have finished."""
     @property
-    def timeout(self) -> float | None: ...
+    def timeout(self) -> float | None:
+        """The most seconds until the next turn, or None for no limit."""
 
 @final
 class _StoredSummary:
+    """A summary as a process has published it."""
     @property
-    def period(self) -> int: ...
+    def period(self) -> int:
+        """The number of the period that it covers."""
     @property
-    def process(self) -> bytes: ...
+    def process(self) -> bytes:
+        """The id of the process."""
     @property
-    def data(self) -> bytes: ...
+    def data(self) -> bytes:
+        """Its unchecked bytes."""
 
 @final
 class _TagStamp:
+    """The state of a tag's generation key when a computation began."""
     @property
-    def key(self) -> str: ...
+    def key(self) -> str:
+        """The generation key."""
     @property
-    def is_cleared(self) -> bool: ...
+    def is_cleared(self) -> bool:
+        """Whether a clear has written it."""
     @property
-    def timestamp(self) -> int: ...
+    def timestamp(self) -> int:
+        """Its timestamp."""
     def __new__(cls, key: str, is_cleared: bool, timestamp: int) -> Self: ...
 
 @final
 class _Verdict:
+    """What became of a guarded set or add."""
+
     STORED: ClassVar[_Verdict]
     LOST: ClassVar[_Verdict]
     PRESENT: ClassVar[_Verdict]
@@ -603,6 +633,8 @@ class _Verdict:
 
 @final
 class _Counter:
+    """A counter of `Stats` that Python code increments."""
+
     COMPUTED: ClassVar[_Counter]
     COMPUTE_WAITS: ClassVar[_Counter]
     STALE_ANSWERS: ClassVar[_Counter]
@@ -615,10 +647,12 @@ class _Counter:
 # The private operations on a cache, by job. With an `executor`, each returns a `_PendingCall` of its result.
 @final
 class _CacheOps:
+    """The public operations of `Cache`, in forms that an event loop can run."""
     @staticmethod
     def get(
         cache: Cache[Any], key: str, default: Any, read_quorum: _Quorum | None, executor: _LoopExecutor | None = None
-    ) -> tuple[Any, int]: ...
+    ) -> tuple[Any, int]:
+        """Continues a `get` that `_get_here` could not answer."""
     @staticmethod
     def get_many(
         cache: Cache[Any],
@@ -626,13 +660,17 @@ class _CacheOps:
         on_error: str,
         read_quorum: _Quorum | None,
         executor: _LoopExecutor | None = None,
-    ) -> dict[str, tuple[Any, int]]: ...
+    ) -> dict[str, tuple[Any, int]]:
+        """See `Cache.get_many`."""
     @staticmethod
-    def contains(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> bool: ...
+    def contains(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> bool:
+        """See `Cache.__contains__`."""
     @staticmethod
-    def ttl(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> float | None: ...
+    def ttl(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> float | None:
+        """See `Cache.ttl`."""
     @staticmethod
-    def touch(cache: Cache[Any], key: str, ttl: _Seconds | None, executor: _LoopExecutor | None = None) -> bool: ...
+    def touch(cache: Cache[Any], key: str, ttl: _Seconds | None, executor: _LoopExecutor | None = None) -> bool:
+        """See `Cache.touch`."""
     @staticmethod
     def put(
         cache: Cache[Any],
@@ -642,7 +680,8 @@ class _CacheOps:
         ttl: _Seconds | None,
         write_quorum: _Quorum | None,
         executor: _LoopExecutor | None = None,
-    ) -> bool: ...
+    ) -> bool:
+        """See `Cache.put`."""
     @staticmethod
     def compare_and_put(
         cache: Cache[Any],
@@ -652,7 +691,8 @@ class _CacheOps:
         ttl: _Seconds | None,
         write_quorum: _Quorum | None,
         executor: _LoopExecutor | None = None,
-    ) -> bool: ...
+    ) -> bool:
+        """See `Cache.compare_and_put`."""
     @staticmethod
     def put_many(
         cache: Cache[Any],
@@ -661,7 +701,8 @@ class _CacheOps:
         ttl: _Seconds | None,
         write_quorum: _Quorum | None,
         executor: _LoopExecutor | None = None,
-    ) -> list[str]: ...
+    ) -> list[str]:
+        """See `Cache.put_many`."""
     @staticmethod
     def remove(
         cache: Cache[Any],
@@ -669,11 +710,13 @@ class _CacheOps:
         timestamp: _Int | None,
         write_quorum: _Quorum | None,
         executor: _LoopExecutor | None = None,
-    ) -> bool: ...
+    ) -> bool:
+        """See `Cache.remove`."""
     @staticmethod
     def compare_and_remove(
         cache: Cache[Any], key: str, expected: _Int, write_quorum: _Quorum | None, executor: _LoopExecutor | None = None
-    ) -> bool: ...
+    ) -> bool:
+        """See `Cache.compare_and_remove`."""
     @staticmethod
     def remove_many(
         cache: Cache[Any],
@@ -681,10 +724,14 @@ class _CacheOps:
         timestamp: _Int | None,
         write_quorum: _Quorum | None,
         executor: _LoopExecutor | None = None,
-    ) -> int: ...
+    ) -> int:
+        """See `Cache.remove_many`."""
 
 @final
 class _EditOps:
+    """The operations that a server decides in one round trip. Each returns None,
+    and does nothing, where that is not possible.
+    """
     @staticmethod
     def increment(
         cache: Cache[Any],
@@ -694,7 +741,8 @@ class _EditOps:
         creates: bool,
         write_quorum: _Quorum | None,
         executor: _LoopExecutor | None = None,
-    ) -> _IncrementResult | None: ...
+    ) -> _IncrementResult | None:
+        """Adds to a counter on its server. creates: a missing key counts as 0."""
     @staticmethod
     def add(
         cache: Cache[Any],
@@ -703,11 +751,13 @@ class _EditOps:
         ttl: _Seconds | None,
         decodes: bool,
         executor: _LoopExecutor | None = None,
-    ) -> list[_EditResult] | None: ...
+    ) -> list[_EditResult] | None:
+        """Stores a value under each key that has none."""
     @staticmethod
     def touch(
         cache: Cache[Any], keys: list[str], ttl: _Seconds | None, executor: _LoopExecutor | None = None
-    ) -> list[_EditResult] | None: ...
+    ) -> list[_EditResult] | None:
+        """Gives the value of each key a new TTL."""
     @staticmethod
     def remove(
         cache: Cache[Any],
@@ -715,14 +765,21 @@ class _EditOps:
         releases: list[bool] | None,
         decodes: bool,
         executor: _LoopExecutor | None = None,
-    ) -> list[_EditResult] | None: ...
+    ) -> list[_EditResult] | None:
+        """Removes keys. With `releases`, it also does what
+        `_GuardOps.record_deletes` does.
+        """
     @staticmethod
     def get_or_begin_fill(
         cache: Cache[Any], key: str, generation_keys: list[str], executor: _LoopExecutor | None = None
-    ) -> _LeasedRead | None: ...
+    ) -> _LeasedRead | None:
+        """Reads a key from its server, and takes its lease if it misses.
+        `generation_keys` are read into the near cache.
+        """
 
 @final
 class _GuardOps:
+    """The operations by which a write loses to a delete since an earlier read."""
     @staticmethod
     def put_after_misses(
         cache: Cache[Any],
@@ -730,97 +787,168 @@ class _GuardOps:
         ttl: _Seconds | None,
         is_add: bool,
         executor: _LoopExecutor | None = None,
-    ) -> list[_Verdict]: ...
+    ) -> list[_Verdict]:
+        """Sets or adds values. Each item is a key, a value and the timestamp of
+        the key's miss. Returns a verdict for each.
+        """
     @staticmethod
     def deleted_since(
         cache: Cache[Any], keys: list[str], misses: list[int], is_add: bool, executor: _LoopExecutor | None = None
-    ) -> list[bool]: ...
+    ) -> list[bool]:
+        """Returns for each key whether a set or an add would lose, after a miss
+        with the timestamp in `misses`.
+        """
     @staticmethod
     def record_deletes(
         cache: Cache[Any], keys: list[str], releases: list[bool], executor: _LoopExecutor | None = None
-    ) -> bool: ...
+    ) -> bool:
+        """Records that keys are about to be deleted, and for each whether that
+        releases a lock. Returns True.
+        """
     @staticmethod
-    def last_writes(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> _WriteHistory: ...
+    def last_writes(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> _WriteHistory:
+        """Returns the last write of each key, and the last clear. Expired values
+        count.
+        """
 
 @final
 class _FillOps:
+    """The operations that store computed values."""
     @staticmethod
-    def begin(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> list[_Fill]: ...
+    def begin(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> list[_Fill]:
+        """Begins to fill keys. On servers this takes their leases, which are
+        renewed until the fills end.
+        """
     @staticmethod
-    def end(cache: Cache[Any], fills: list[_Fill], executor: _LoopExecutor | None = None) -> list[bool | Exception]: ...
+    def end(cache: Cache[Any], fills: list[_Fill], executor: _LoopExecutor | None = None) -> list[bool | Exception]:
+        """Stores the values that were set, and ends the fills. Returns for each
+        whether a value was stored, or the exception that prevented it.
+        """
     @staticmethod
-    def cancel(cache: Cache[Any], prefix: str) -> None: ...
+    def cancel(cache: Cache[Any], prefix: str) -> None:
+        """Cancels the running fills of the keys that start with `prefix`. For
+        nodes in this process only.
+        """
     @staticmethod
-    def lease(cache: Cache[Any], key: str, holder: int, ms: int) -> bool: ...
+    def lease(cache: Cache[Any], key: str, holder: int, ms: int) -> bool:
+        """Takes the lease to compute a key's value for `ms` milliseconds; 0
+        releases it. Returns whether `holder` has the lease.
+        """
     @staticmethod
-    def serialize(cache: Cache[Any], value: _SerializedOnce) -> None: ...
+    def serialize(cache: Cache[Any], value: _SerializedOnce) -> None:
+        """Serializes a value now, for a later write. Raises as `put` does."""
     @staticmethod
-    def encode(cache: Cache[Any], value: Any) -> bytes: ...
+    def encode(cache: Cache[Any], value: Any) -> bytes:
+        """Returns a value as the serializer encodes it."""
 
 @final
 class _DependencyOps:
+    """The operations that track which results a computation has used."""
     @staticmethod
-    def count_recording(cache: Cache[Any], change: int, recording: Callable[[], object]) -> None: ...
+    def count_recording(cache: Cache[Any], change: int, recording: Callable[[], object]) -> None:
+        """Counts a computation that begins (1) or ends (-1). While one runs,
+        Python code makes the calls for which `recording()` is not None.
+        """
     @staticmethod
-    def describe(
-        cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None
-    ) -> list[_ValueInfo | None]: ...
+    def describe(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> list[_ValueInfo | None]:
+        """Describes each key's value, or gives None. It does not count as a read."""
     @staticmethod
     def stamp_keys(
         cache: Cache[Any], used: list[tuple[str, int | None]], ttl: float, executor: _LoopExecutor | None = None
-    ) -> list[tuple[str, int] | None]: ...
+    ) -> list[tuple[str, int] | None]:
+        """Returns the stamp of each key's generation key, which is created with
+        this TTL if needed. Each key has the timestamp of the value that was used,
+        or None. The result is None if that value may have been invalidated.
+        """
     @staticmethod
-    def invalidate_dependents(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> object: ...
+    def invalidate_dependents(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> object:
+        """Invalidates the results that have used a key, and leaves its value."""
     @staticmethod
-    def last_tag_clear(cache: Cache[Any]) -> int | None: ...
+    def last_tag_clear(cache: Cache[Any]) -> int | None:
+        """The timestamp of the last clear of any tag. None on servers, where
+        that is unknown.
+        """
 
 @final
 class _ComputeOps:
+    """The native fast paths of `get_or_compute`, for callers in Python."""
     @staticmethod
-    def find_fresh(cache: Cache[Any], key: str, ttl: Any, stale: Any, refresh_ahead: Any, copy: bool | None) -> Any: ...
+    def find_fresh(cache: Cache[Any], key: str, ttl: Any, stale: Any, refresh_ahead: Any, copy: bool | None) -> Any:
+        """Returns a fresh value if this process has it, or a `_NoHit`. The
+        arguments are those of `get_or_compute`.
+        """
     @staticmethod
-    def lead_miss(cache: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, recipe: Recipe) -> Any: ...
+    def lead_miss(cache: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, recipe: Recipe) -> Any:
+        """Continues a call from its `_NoHit` by a `Recipe`. Returns the value, or
+        a `_NoHit` for Python code if the factory has not run.
+        """
     @staticmethod
-    def disable_fast_paths(cache: Cache[Any]) -> None: ...
+    def disable_fast_paths(cache: Cache[Any]) -> None:
+        """Makes every memoized call of this cache go through Python from now on."""
 
 @final
 class _ServerOps:
+    """The operations that deal with unreachable servers."""
     @staticmethod
-    def cut_off(cache: Cache[Any], is_cut_off: bool) -> bool | None: ...
+    def cut_off(cache: Cache[Any], is_cut_off: bool) -> bool | None:
+        """Disconnects this cache from all its servers, or reconnects it.
+        Returns whether it was disconnected before, or None if it has no
+        servers.
+        """
     @staticmethod
-    def refresh(cache: Cache[Any]) -> None: ...
+    def refresh(cache: Cache[Any]) -> None:
+        """Updates the servers' states now, and flushes the near cache."""
     @staticmethod
-    def set_local_nodes(cache: Cache[Any], nodes: LocalNodes) -> None: ...
+    def set_local_nodes(cache: Cache[Any], nodes: LocalNodes) -> None:
+        """Sets the object that stops and starts the servers of a local cache."""
     @staticmethod
-    def remove_later_unless(cache: Cache[Any], key: str, known: int | None) -> None: ...
+    def remove_later_unless(cache: Cache[Any], key: str, known: int | None) -> None:
+        """Removes a key as soon as its server can be reached, unless it has the
+        timestamp `known` or is written after this call. Does nothing for nodes.
+        """
 
 @final
 class _CacheInfo:
+    """Facts about the engine of a cache."""
     @staticmethod
-    def is_on_servers(cache: Cache[Any]) -> bool: ...
+    def is_on_servers(cache: Cache[Any]) -> bool:
+        """Whether the cache stores its entries on servers."""
     @staticmethod
-    def is_fleet(cache: Cache[Any]) -> bool: ...
+    def is_fleet(cache: Cache[Any]) -> bool:
+        """Whether the cache is on a fleet of independent servers."""
     @staticmethod
-    def has_slots(cache: Cache[Any]) -> bool: ...
+    def has_slots(cache: Cache[Any]) -> bool:
+        """Whether the servers place keys by hash slot: a Cluster, or a proxy that enforces slots."""
     @staticmethod
-    def always_asks_servers(cache: Cache[Any]) -> bool: ...
+    def always_asks_servers(cache: Cache[Any]) -> bool:
+        """Whether `get` always asks servers, and `get_many` may stand in for it."""
     @staticmethod
-    def default_ttl(cache: Cache[Any]) -> float | None: ...
+    def default_ttl(cache: Cache[Any]) -> float | None:
+        """The default TTL in seconds, or None."""
     @staticmethod
-    def ttl_clock_ms(cache: Cache[Any]) -> int: ...
+    def ttl_clock_ms(cache: Cache[Any]) -> int:
+        """The time by which TTLs are measured, in milliseconds since 1970."""
 
 @final
 class _StatsOps:
+    """The operations that record statistics. Only a cache on servers publishes
+    a summary.
+    """
     @staticmethod
-    def count(cache: Cache[Any], key: str, counter: _Counter) -> None: ...
+    def count(cache: Cache[Any], key: str, counter: _Counter) -> None:
+        """Increments a counter, also in the summary if that has it."""
     @staticmethod
-    def add_compute_time(cache: Cache[Any], key: str, microseconds: int) -> None: ...
+    def add_compute_time(cache: Cache[Any], key: str, microseconds: int) -> None:
+        """Adds the duration of a computation to the summary."""
     @staticmethod
-    def add_repeated_hits(cache: Cache[Any], key: str, hits: int) -> None: ...
+    def add_repeated_hits(cache: Cache[Any], key: str, hits: int) -> None:
+        """Tells the summary of hits by a call that it has counted already."""
     @staticmethod
-    def declare_function(cache: Cache[Any], prefix: str) -> None: ...
+    def declare_function(cache: Cache[Any], prefix: str) -> None:
+        """Has the summary count the memoized function with this key prefix."""
     @staticmethod
-    def declare_namespace(cache: Cache[Any], name: str) -> None: ...
+    def declare_namespace(cache: Cache[Any], name: str) -> None:
+        """Has the summary count the namespace with this name."""
 
 def _set_callbacks(
     *,
@@ -828,7 +956,8 @@ def _set_callbacks(
     resume: Callable[[Cache[Any], str, Callable[[], Any], _NoHit, dict[str, Any]], Coroutine[Any, Any, Any]],
     run: Callable[[Coroutine[Any, Any, Any]], Any],
     before_clear: Callable[[Cache[Any]], None],
-) -> None: ...
+) -> None:
+    """Registers the functions that `Cache.get_or_compute` and `Cache.clear` call."""
 
 # The result of `survey_servers`.
 @type_check_only
@@ -2109,7 +2238,7 @@ class NodeStatus:
         """The capacity in bytes."""
     @property
     def markers(self) -> int:
-        """SeenGenerations: the versions kept for removed or evicted keys."""
+        """Markers: the versions kept for removed or evicted keys."""
     @property
     def marker_bytes(self) -> int:
         """Bytes of evicted entries."""
@@ -2149,7 +2278,7 @@ class Gauges:
         """Average replicas per key. It equals `replicas` when none is missing."""
     @property
     def unstable_markers(self) -> int:
-        """SeenGenerations that must be kept, because an owner may not have seen their
+        """Markers that must be kept, because an owner may not have seen their
         write.
         """
     @property
@@ -2351,7 +2480,7 @@ class NodeStats:
         """
     @property
     def markers(self) -> int:
-        """SeenGenerations: the versions kept for removed or evicted keys."""
+        """Markers: the versions kept for removed or evicted keys."""
     @property
     def bytes_used(self) -> int:
         """Bytes used now."""
@@ -2463,7 +2592,7 @@ class Stats:
         """
     @property
     def markers(self) -> int:
-        """SeenGenerations: the versions kept for removed or evicted keys."""
+        """Markers: the versions kept for removed or evicted keys."""
     @property
     def bytes_used(self) -> int:
         """Bytes used now."""
@@ -3020,8 +3149,7 @@ def survey_servers(cache: Cache[Any]) -> _Survey:
     """Reads the summaries that the processes of a cache have published.
 
     Returns a dict: `prefix`; `since_ms` and `time_ms`, the time that they
-    cover; `info`, each server's id and INFO text; and `summaries`, each with
-    its period, its process and its unchecked bytes.
+    cover; `info`, each server's INFO text by its id; and `summaries`.
 
     Raises CacheError for an in-process cache, and ClosedError.
     """
@@ -3034,8 +3162,8 @@ def check_servers(cache: Cache[Any], *, progress: Callable[[int], object] | None
 
     Returns a dict that counts the keys that `agree`, are `missing` on an
     owner, are `older` on one, or are `unknown` because an owner did not
-    respond. `named` lists up to ten keys that do not agree, each with its
-    category and servers.
+    respond. `named` lists up to ten keys that do not agree, each as a dict:
+    the `key`, the category that it `is` in, and the servers that it is `on`.
 
     Raises CacheError for an in-process cache, and ClosedError.
     """
@@ -3201,7 +3329,7 @@ class SimulationReport:
         """Expired entries whose memory was freed."""
     @property
     def markers_lost(self) -> int:
-        """SeenGenerations that had to be dropped before every owner had seen them."""
+        """Markers that had to be dropped before every owner had seen them."""
     @property
     def late_keys(self) -> int:
         """Keys with a late write that counted as new, because every reachable node
@@ -3268,7 +3396,7 @@ class ScenarioReport:
         """Expired entries whose memory was freed."""
     @property
     def markers_lost(self) -> int:
-        """SeenGenerations that had to be dropped before every owner had seen them."""
+        """Markers that had to be dropped before every owner had seen them."""
     @property
     def late_keys(self) -> int:
         """Keys with a late write that counted as new, because every reachable node

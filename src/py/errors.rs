@@ -385,6 +385,14 @@ pub(crate) fn not_for_servers() -> PyErr {
     })
 }
 
+/// The error for `add_node()` on servers.
+#[cold]
+pub(crate) fn node_needs_url() -> PyErr {
+    let why = "on servers, add_node needs the URL of a running server; nothing was done. Start one, and call \
+               add_node(\"redis://HOST:6379\")";
+    Python::attach(|py| CACHE_ERROR.error(py, why.to_owned()))
+}
+
 /// The error for failing or recovering a server that the cache has not started.
 #[cold]
 pub(crate) fn not_a_local_server() -> PyErr {

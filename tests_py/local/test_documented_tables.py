@@ -67,6 +67,11 @@ def test_table_says_which_methods_a_deployment_has(deployment, start_server):
 
     with open_url(url, unsigned=True) as cache:
         for name, cells in documented_methods().items():
+            if deployment == "local" and name in {"remove_server", "remove_node"}:
+                # It removes only a server that was added.
+                (added,) = arguments[name.replace("remove", "add")]
+                arguments[name] = [server.id for server in cache.servers() if server.address == added]
+
             cell = cells[DEPLOYMENTS.index(deployment)]
             if not cell.startswith("[see"):
                 assert cell == ("yes" if is_supported(cache, name, arguments.get(name, [])) else "no"), name

@@ -94,7 +94,7 @@ def connect(name: str, bytes_max: int | None, options: dict[str, Any]) -> Cache[
     name = local_name(name)
     options = parse_values(options)
     nodes = node_count(options.pop("nodes", None))
-    _check_options(options, nodes)
+    _check_options(name, nodes, options)
 
     replicas = options.pop("replicas", None)
     try:
@@ -118,19 +118,39 @@ def connect(name: str, bytes_max: int | None, options: dict[str, Any]) -> Cache[
     return cache
 
 
-def _check_options(options: dict[str, Any], nodes: int | None) -> None:
+def _check_options(name: str, nodes: int | None, options: dict[str, Any]) -> None:
     """Raise the errors of `Cache.connect` for invalid options, before anything is started."""
     if "node_capacity" in options:
         raise TypeError('node_capacity needs nodes; nothing was started. Pass nodes=3 too, or memory="256MiB" instead')
 
+    expected = _expected_layout(name, nodes)
+    if options.get("replicas") is None:
+        options = options | {"replicas": expected.replicas}
+
+    # Without `nodes`, a caller cannot get more replicas than the running servers have.
+    replicas_max = nodes or expected.replicas
     try:
-        Cache.connect(["unix://"] * (nodes or 1), **options)
+        Cache.connect(["unix://"] * replicas_max, **options)
     except ValueError as error:
         if nodes is None and str(error).startswith(("replicas", "write_quorum", "read_quorum")):
-            error.add_note("For several servers, pass nodes too, as in local://shop?nodes=5&replicas=3")
+            raise ValueError(
+                f"{error}. This local cache has {expected}. For other numbers, pass nodes too, as in "
+                "local://shop?nodes=5&replicas=3"
+            ) from None
         # Options are validated before the URL, which is invalid on purpose.
         if "unix://" not in str(error):
             raise
+
+
+def _expected_layout(name: str, nodes: int | None) -> Layout:
+    """Return the layout of the running servers that a caller would join, or else the default for new ones."""
+    # `_open` reports a folder that is unusable.
+    with contextlib.suppress(OSError):
+        running = layout.running(folder_of(name))
+        if running is not None and nodes in {None, running.nodes}:
+            return running
+
+    return Layout() if nodes is None else Layout(nodes, min(DEFAULT_REPLICAS, nodes))
 
 
 def _open(name: str, nodes: int | None, replicas: int | None, bytes_max: int | None) -> "User":
@@ -146,7 +166,7 @@ def _open(name: str, nodes: int | None, replicas: int | None, bytes_max: int | N
         # From here on, an idle supervisor cannot end.
         user.hold_users_lock()
         nodes = nodes or 1
-        user.layout = layout.current(folder) or Layout(nodes, replicas or min(DEFAULT_REPLICAS, nodes))
+        user.layout = layout.current(folder) or Layout(nodes, min(replicas or DEFAULT_REPLICAS, nodes))
 
         if user.layout.nodes != len(supervisor.nodes_of(folder)):
             # The last limit was meant for another number of servers.

@@ -3,18 +3,22 @@
 Only the supervisor signals the servers. A client writes the node's fault file, and waits until that has been applied.
 """
 
+import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from .._core import Cache, CacheError, _ServerOps
+from .._core import Cache, CacheError, ServerStatus, _ServerOps
 from .._green import sleep
 from . import supervisor
 from .layout import change_lock
 from .supervisor import CUT_OFF, KILLED, NodeFiles
 
 POLL_SECONDS: Final = 0.02
+# How long other clients need to use a recovered server fully. They reconnect within 0.25 s. With their next heartbeat,
+# at most 1 s later, they see that it is in sync, and send it the writes that it has missed.
+REJOIN_SECONDS: Final = 1.5
 
 
 class LocalNodes:
@@ -27,14 +31,51 @@ class LocalNodes:
 
     def fail(self, cache: Cache[Any], node: int, lose_memory: bool) -> None:
         """Implement `Cache.fail_node`."""
-        self._apply(self._files(cache, node), KILLED if lose_memory else CUT_OFF)
+        files = self._files(cache, node)
+        self._wait_for_other_clients(cache, files)
+
+        self._apply(files, KILLED if lose_memory else CUT_OFF)
         _ServerOps.refresh(cache)
 
     def recover(self, cache: Cache[Any], node: int) -> None:
         """Implement `Cache.recover_node`."""
         files = self._files(cache, node)
+        was_failed = files.fault() is not None
         self._apply(files, None)
+        self._resync(cache, node, files)
 
+        if was_failed:
+            # The node is back even if this fails.
+            with contextlib.suppress(OSError):
+                files.recovery_file.touch()
+
+    def check_removal(self, servers: list[ServerStatus], node: int) -> None:
+        """Refuse `Cache.remove_server` for a node of a local fleet.
+
+        Each prefix has its own member list, so the server could not be stopped. A single server may be replaced by
+        others, as in earlier releases.
+        """
+        urls = [files.url for files in supervisor.nodes_of(self._folder)]
+        is_supervised = any(server.id == node and server.address in urls for server in servers)
+        if is_supervised and len(urls) > 1:
+            raise CacheError(
+                f"a local cache keeps the {len(urls)} nodes that it has started; nothing was done. Stop this one with "
+                f"fail_node({node}), or close the cache in all processes and open it with fewer nodes"
+            )
+
+    def _wait_for_other_clients(self, cache: Cache[Any], failing: NodeFiles) -> None:
+        """Let other clients find the recently recovered nodes, or a rolling restart would leave them no replica."""
+        others = [files for files in supervisor.nodes_of(self._folder) if files.url != failing.url]
+        seconds = max(map(_seconds_to_rejoin, others), default=0.0)
+        if seconds == 0:
+            return
+
+        # The count must include this client, which may not have connected since a fork.
+        _ServerOps.refresh(cache)
+        if supervisor.count_clients(failing.socket) > 1:
+            sleep(seconds)
+
+    def _resync(self, cache: Cache[Any], node: int, files: NodeFiles) -> None:
         deadline = time.monotonic() + supervisor.START_TIMEOUT_SECONDS
         while (state := _current_state(cache, node)) in {"down", "unheard"}:
             if files.fault() is not None:
@@ -79,6 +120,18 @@ class LocalNodes:
             "the servers' supervisor does not answer, or is from an earlier release; nothing was done. Close the cache "
             "in all processes, and run `dccache local stop NAME`"
         )
+
+
+def _seconds_to_rejoin(files: NodeFiles) -> float:
+    """Return how much longer other clients may take a recovered node for down."""
+    try:
+        recovered_at = files.recovery_file.stat().st_mtime
+    except OSError:
+        return 0.0
+
+    # The clock may have been set back.
+    elapsed = max(0.0, time.time() - recovered_at)
+    return max(0.0, REJOIN_SECONDS - elapsed)
 
 
 def _current_state(cache: Cache[Any], node: int) -> str | None:

@@ -146,6 +146,8 @@ class NodeFiles:
         # Where the socket is while the node is cut off.
         self.hidden_socket = folder / f"off-{node:02}"
         self.fault_file = folder / f"fault-{node:02}"
+        # Its mtime is when `recover_node` last brought the node back.
+        self.recovery_file = folder / f"recovered-{node:02}"
 
     def fault(self) -> str | None:
         """Return KILLED or CUT_OFF from `fail_node` until `recover_node`, and otherwise None."""

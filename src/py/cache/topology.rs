@@ -6,7 +6,7 @@ use pyo3::types::{PyList, PyString};
 use crate::admin::node::NodeHandle;
 use crate::arguments::convert::{self, Given};
 use crate::engine::Engine;
-use crate::errors::{not_a_local_server, raise, with_note};
+use crate::errors::{node_needs_url, not_a_local_server, raise, with_note};
 use crate::handle::Cache;
 use crate::runners::green::wait_for;
 use crate::runtime::interrupts::{interruptible, with_signals};
@@ -103,9 +103,11 @@ impl Cache {
     /// On servers it takes a URL and calls `add_server`.
     #[pyo3(signature = (capacity=None))]
     fn add_node(&self, py: Python<'_>, capacity: Option<&Bound<'_, PyAny>>) -> PyResult<NodeId> {
-        if let Engine::Servers(_) = self.engine()?
-            && let Some(url) = capacity
-        {
+        if let Engine::Servers(_) = self.engine()? {
+            // A closed cache raises `ClosedError` first.
+            self.on_servers()?;
+
+            let url = capacity.ok_or_else(node_needs_url)?;
             let url = url
                 .cast::<PyString>()
                 .map_err(|_| convert::wrong_type("url", "str", url))?;
@@ -227,11 +229,16 @@ impl Cache {
     ///
     /// server: its id in `servers()`.
     ///
-    /// Raises ValueError if there is no such server or it is the last, and
+    /// Raises ValueError if there is no such server or it is the last,
+    /// CacheError for one of several nodes that `Cache.local` has started, and
     /// otherwise as `add_server` does.
     fn remove_server(&self, py: Python<'_>, server: &Bound<'_, PyAny>) -> PyResult<()> {
         let server = convert::int_in_range("server", server, 0..=255, "the id of a server")? as NodeId;
         let servers = self.on_servers()?;
+
+        if let Some(nodes) = self.local_nodes.get() {
+            nodes.bind(py).run_method("check_removal", (self.servers()?, server))?;
+        }
         py.without_gil(|| servers.remove(server)).map_err(raise)
     }
 

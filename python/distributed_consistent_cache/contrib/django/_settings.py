@@ -196,7 +196,12 @@ def _check_local(location: str, options: dict[str, Any]) -> None:
 
     merged_options = local_options(location, options)
     nodes = node_count(merged_options.pop("nodes", None))
-    _check_options(merged_options, servers=nodes or 1)
+    try:
+        _check_options(merged_options, servers=nodes or 1)
+    except ValueError as error:
+        if nodes is None and str(error).startswith(("replicas", "write_quorum", "read_quorum")):
+            raise ValueError(f"{error}. For several servers, add nodes to LOCATION: local://shop?nodes=3") from None
+        raise
 
 
 def _check_urls(urls: list[str]) -> None:
