@@ -3,7 +3,7 @@
 A call that can be answered in this process returns without suspending. A request to servers suspends the task until the
 reply arrives (`_aio/loop_driver.py`). A slow operation, such as `sync`, runs in a thread.
 
-This file has the methods for one key. The class inherits the others from `_aio/`.
+This file has the methods for one key. The others are in `_aio/`.
 """
 
 from __future__ import annotations
@@ -38,8 +38,13 @@ if TYPE_CHECKING:
     from .namespace import AsyncNamespace
 
     _Value = TypeVarWithDefault("_Value", default=Any)
+
+    class _Parts(_BulkMethods[_Value], _ComputeMethods[_Value], _AdminMethods[_Value]): ...
+
 else:
     _Value = TypeVar("_Value")
+    # See the end of this file.
+    _Parts = Generic
 
 _Default = TypeVar("_Default")
 _Params = ParamSpec("_Params")
@@ -54,7 +59,7 @@ def _connecting(connect: Callable[_Params, Cache[Any]]) -> Callable[_Params, Cor
     return connecting
 
 
-class AsyncCache(_BulkMethods[_Value], _ComputeMethods[_Value], _AdminMethods[_Value], Generic[_Value]):
+class AsyncCache(_Parts[_Value]):
     """A cache for asyncio: the methods of `Cache` as coroutines.
 
     AsyncCache(cache) wraps a `Cache`, which can still be used directly.
@@ -82,7 +87,11 @@ class AsyncCache(_BulkMethods[_Value], _ComputeMethods[_Value], _AdminMethods[_V
     ({'name': 'Ada'}, 1)
     """
 
-    __slots__ = ()
+    # `__dict__` lets a test patch a method of one instance.
+    __slots__ = ("__dict__", "__weakref__", "_drivers", "cache")
+
+    cache: Cache[_Value]
+    """The wrapped `Cache`."""
 
     connect = staticmethod(_connecting(Cache.connect))
     local = staticmethod(_connecting(Cache.local))
@@ -250,7 +259,8 @@ class AsyncCache(_BulkMethods[_Value], _ComputeMethods[_Value], _AdminMethods[_V
         return f"<AsyncCache of {self.cache!r}>"
 
 
-# Python's error for a wrong argument quotes this name, and should not show a private class.
-for _base in (_AsyncCacheBase, _BulkMethods, _ComputeMethods, _AdminMethods):
-    for _method in filter(inspect.isfunction, vars(_base).values()):
+# The methods are copied, not inherited, so that `help` and the errors for wrong arguments show no private class.
+for _part in (_AsyncCacheBase, _BulkMethods, _ComputeMethods, _AdminMethods):
+    for _method in filter(inspect.isfunction, vars(_part).values()):
         _method.__qualname__ = f"AsyncCache.{_method.__name__}"
+        setattr(AsyncCache, _method.__name__, _method)

@@ -22,8 +22,6 @@ _Value = TypeVar("_Value")
 
 
 class _AdminMethods(_AsyncCacheBase[_Value]):
-    __slots__ = ()
-
     async def owners(self, key: str) -> list[int]:
         """See `Cache.owners`."""
         return await in_thread(self.cache.owners, key)

@@ -31,11 +31,7 @@ async def in_thread(call: Callable[_Params, _Result], *args: _Params.args, **kwa
 
 
 class _AsyncCacheBase(Generic[_Value]):
-    # `__dict__` lets a test patch a method of one instance.
-    __slots__ = ("__dict__", "__weakref__", "_drivers", "cache")
-
     cache: Cache[_Value]
-    """The wrapped `Cache`."""
 
     def __init__(self, cache: Cache[_Value]) -> None:
         """cache: a `Cache`. Raises TypeError for anything else."""

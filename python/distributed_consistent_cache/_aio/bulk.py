@@ -26,8 +26,6 @@ _KEY_BATCH_SIZE = 1000
 
 
 class _BulkMethods(_AsyncCacheBase[_Value]):
-    __slots__ = ()
-
     @overload
     async def get_many(
         self, keys: Iterable[str], *, on_error: Literal["raise", "skip"] = "raise", read_quorum: _Quorum | None = None

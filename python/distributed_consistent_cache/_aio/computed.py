@@ -27,8 +27,6 @@ _Params = ParamSpec("_Params")
 
 
 class _ComputeMethods(_AsyncCacheBase[_Value]):
-    __slots__ = ()
-
     @overload
     async def get_or_compute(
         self,

@@ -93,7 +93,7 @@ class AsyncDriver(Driver):
 
     def __init__(self, async_cache: AsyncOperations) -> None:
         self.async_cache = async_cache
-        self.target = async_cache
+        self.target: Any = async_cache
         self.cache = async_cache.cache
 
     def forward(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
