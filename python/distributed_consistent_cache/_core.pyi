@@ -1821,7 +1821,8 @@ class Cache(Generic[_Value]):
 
         server: its id in `servers()`.
 
-        Raises ValueError if there is no such server or it is the last, and
+        Raises ValueError if there is no such server or it is the last,
+        CacheError for one of several nodes that `Cache.local` has started, and
         otherwise as `add_server` does.
         """
     def node(self, node: _Int) -> Node[_Value]:
