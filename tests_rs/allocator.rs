@@ -65,7 +65,7 @@ fn check(name: &str, bytes_max: u64, sizes: &[usize], expires_at_ms: impl Fn(u64
         PARTITIONS,
     );
     for partition in 0..PARTITIONS {
-        node.answer(&Request::Hold {
+        node.handle(&Request::Hold {
             partition,
             peers: &[],
             maybe_stale: false,
@@ -83,7 +83,7 @@ fn check(name: &str, bytes_max: u64, sizes: &[usize], expires_at_ms: impl Fn(u64
         let lifetime = Lifetime::new(0, expires_at_ms(number as u64).map(Duration::from_millis));
         let key = Key::new(key.as_bytes()).expect("valid");
         let write = Write::put_expiring(key, Timestamp::default(), value, lifetime);
-        node.answer(&Request::Write { write, force: false }).expect("room");
+        node.handle(&Request::Write { write, force: false }).expect("room");
         written += 64 + size as u64;
         number += 1;
         if number.is_multiple_of(997) {

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use distributed_consistent_cache::embedded::cluster::Turn;
+use distributed_consistent_cache::embedded::cluster::WriteAction;
 use distributed_consistent_cache::embedded::protocol::Request;
 use distributed_consistent_cache::embedded::runtime::{Runtime, Wait};
 use distributed_consistent_cache::model::hybrid_clock;
@@ -81,11 +81,11 @@ fn write_in_progress_sends_no_repair_after_a_clear() {
         let value = Value::new(b"value").expect("valid");
         Write::put(key, Timestamp::new(timestamp).expect("valid"), value)
     };
-    let carry = |to, request: &_| cache.runtime().carry(to, request, Wait::Blocking);
+    let carry = |to, request: &_| cache.runtime().send(to, request, Wait::Blocking);
     // One owner has a newer version, while the other accepts an older one.
     let mut writing = cache.begin(write(4), None, None).expect("it fits");
     let mut is_updated = false;
-    while let Turn::Send(to, request) = cache.turn(&mut writing).expect("all are live") {
+    while let WriteAction::Send(to, request) = cache.turn(&mut writing).expect("all are live") {
         if matches!(request, Request::Update { .. }) {
             carry(
                 to,

@@ -62,7 +62,7 @@ fn snapshot_saved_by_a_fast_clock_does_not_extend_ttls() {
 #[test]
 fn manual_clock_alone_decides_expiry() {
     let clock = ManualClock::default();
-    let cluster = Cluster::new(Config::new(3, None).expect("valid"), Embedded::in_time_of(&clock));
+    let cluster = Cluster::new(Config::new(3, None).expect("valid"), Embedded::with_clock(&clock));
     write_with_ttl(&cluster, ms(60_000));
     clock.advance(ms(59_999));
     assert_eq!(cluster.time_left(key("key")), Ok(Some(Some(ms(1)))));

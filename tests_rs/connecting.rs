@@ -286,8 +286,8 @@ fn is_too_large(server: &Arc<Server>, event_loop: Option<&Arc<EventLoop>>, bytes
             .send(&set, deadline)
             .and_then(|sent| server.receive(sent, deadline, &mut each)),
         Some(event_loop) => event_loop.send(server, &set, LONG).and_then(|sent| {
-            run(event_loop, sent.arrive())?;
-            sent.lend(&mut each);
+            run(event_loop, sent.wait_for_replies())?;
+            sent.deliver_replies(&mut each);
             Ok(())
         }),
     };

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use distributed_consistent_cache::model::dictionary::{DICTIONARY_BYTES_MAX, Library};
+use distributed_consistent_cache::model::dictionary::{DICTIONARY_BYTES_MAX, DictionaryRegistry};
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::{Timestamp, Version};
 use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::snapshot::block::DICTIONARY;
-use distributed_consistent_cache::snapshot::verify::{self, Verifying};
+use distributed_consistent_cache::snapshot::verify::{self, Verifier};
 use distributed_consistent_cache::telemetry::stats::DictionaryState;
 use distributed_consistent_cache::values::layout::dictionary_of;
 use distributed_consistent_cache::{Cache, Compression, Error};
@@ -87,7 +87,7 @@ fn block(bytes: &[u8], kind: u8) -> (usize, usize) {
 }
 
 fn verify(file: &File) -> Result<(), Error> {
-    let mut verifying = Verifying::begin(&file.0)?;
+    let mut verifying = Verifier::begin(&file.0)?;
     while verifying.step()?.is_none() {}
     Ok(())
 }

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use distributed_consistent_cache::embedded::runtime::simulated::Chance;
-use distributed_consistent_cache::model::hash::KeyPrint;
+use distributed_consistent_cache::embedded::runtime::simulated::Rng;
+use distributed_consistent_cache::model::generation_key;
+use distributed_consistent_cache::model::hash::KeyFingerprint;
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::lifetime::Lifetime;
-use distributed_consistent_cache::model::generation_key;
 use distributed_consistent_cache::model::value::Form;
 use distributed_consistent_cache::model::version::{Timestamp, Version};
 use distributed_consistent_cache::model::write::Condition;
@@ -29,7 +29,7 @@ const AHEAD_US: u64 = 1 << 60;
 
 /// Timestamps and write times drift upwards, so that a write is usually newer than the stored one, but not always.
 struct Steps {
-    chance: Chance,
+    chance: Rng,
     step: u64,
     cleared: Option<Header>,
 }
@@ -87,11 +87,11 @@ impl Steps {
         let marker = self.chance.permille(500).then_some(SLOT);
         match self.chance.below(4) {
             0 => Request::Put(PutRequest {
-                marker,
+                generation_key_slot: marker,
                 ..self.put(Condition::Always)
             }),
             1 => Request::Put(PutRequest {
-                marker,
+                generation_key_slot: marker,
                 ..self.remove()
             }),
             _ => Request::Delete(KEY.into()),
@@ -101,7 +101,7 @@ impl Steps {
     fn claim(&mut self, holder: u64, ms: u64) -> Request<'static> {
         let placeholder = (ms > 0).then(|| Header::placeholder(self.chance.bits(), self.step + 4));
         let claim = Claim {
-            print: KeyPrint::of(KEY),
+            print: KeyFingerprint::of(KEY),
             slot: Some(SLOT),
             holder,
             ms,
@@ -134,7 +134,7 @@ impl Bench {
             both,
             plain: server(&real.url()),
             steps: Steps {
-                chance: Chance::new(7),
+                chance: Rng::new(7),
                 step: 10,
                 cleared: None,
             },
@@ -172,7 +172,7 @@ impl Bench {
                 .parse()
                 .expect("a number");
             assert!(
-                if put.keep_ms.is_some() {
+                if put.server_ttl_ms.is_some() {
                     left_ms > 3_000_000
                 } else {
                     left_ms == -1
@@ -313,7 +313,7 @@ fn batches_match_the_model() {
 fn staged_puts_and_markers_match_the_model() {
     with_each_release(|real| {
         let mut bench = Bench::new(real);
-        let name = marker::of_key(Key::new(KEY).expect("valid"), SLOT);
+        let name = generation_key::of_key(Key::new(KEY).expect("valid"), SLOT);
         for _ in 0..300 {
             let steps = &mut bench.steps;
             steps.advance();
@@ -331,7 +331,7 @@ fn staged_puts_and_markers_match_the_model() {
             ];
             let only = only[steps.chance.below(4) as usize];
             let mut put = PutRequest {
-                marker: steps.chance.permille(500).then_some(SLOT),
+                generation_key_slot: steps.chance.permille(500).then_some(SLOT),
                 ..steps.put(only)
             };
             if steps.chance.permille(300) {

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use distributed_consistent_cache::resp::Reply;
-use distributed_consistent_cache::wire::{ConnectionError, EventLoop, SentByLoop, Server, Settings};
+use distributed_consistent_cache::wire::{ConnectionError, EventLoop, QueuedRequest, Server, Settings};
 
 use crate::servers::with_each;
 use crate::wire::{LONG, ask, ask_until_there, commands};
@@ -31,7 +31,7 @@ fn run_with<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>, turn:
     let began = Instant::now();
     loop {
         let look = || task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        if let Poll::Ready(ended) = event_loop.during(look) {
+        if let Poll::Ready(ended) = event_loop.enter(look) {
             return ended;
         }
         turn();
@@ -40,16 +40,16 @@ fn run_with<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>, turn:
     }
 }
 
-pub(crate) fn echo(event_loop: &Arc<EventLoop>, server: &Arc<Server>, word: &[u8]) -> SentByLoop {
+pub(crate) fn echo(event_loop: &Arc<EventLoop>, server: &Arc<Server>, word: &[u8]) -> QueuedRequest {
     event_loop
         .send(server, &commands(&[&[b"ECHO", word]]), TIMEOUT)
         .expect("it is up")
 }
 
-pub(crate) fn answer(event_loop: &Arc<EventLoop>, sent: &SentByLoop) -> Result<Vec<u8>, ConnectionError> {
-    run(event_loop, sent.arrive())?;
+pub(crate) fn answer(event_loop: &Arc<EventLoop>, sent: &QueuedRequest) -> Result<Vec<u8>, ConnectionError> {
+    run(event_loop, sent.wait_for_replies())?;
     let mut word = Vec::new();
-    sent.lend(&mut |_, reply| {
+    sent.deliver_replies(&mut |_, reply| {
         if let Reply::Bytes(bytes) = reply {
             word = bytes.to_vec();
         }
@@ -118,8 +118,8 @@ fn request_is_known_to_be_unsent_if_the_server_closed_the_connection_first() {
         .expect("done");
         let sent = echo(&event_loop, &other, b"late");
         // The loop sees the closed connection before it writes anything.
-        let ended = run_with(&event_loop, sent.arrive(), || event_loop.read());
+        let ended = run_with(&event_loop, sent.wait_for_replies(), || event_loop.read());
         assert!(matches!(ended, Err(ConnectionError::Lost(_))));
-        assert!(!sent.has_left());
+        assert!(!sent.may_have_been_sent());
     });
 }

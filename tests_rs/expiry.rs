@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distributed_consistent_cache::embedded::cluster::Cluster;
-use distributed_consistent_cache::embedded::cluster::get::Answer;
+use distributed_consistent_cache::embedded::cluster::get::ReadResult;
 use distributed_consistent_cache::embedded::node::{Node, entry_bytes};
 use distributed_consistent_cache::embedded::protocol::anti_entropy::Delta;
-use distributed_consistent_cache::embedded::protocol::item::{Held, Item};
+use distributed_consistent_cache::embedded::protocol::item::{Content, Item};
 use distributed_consistent_cache::embedded::protocol::version_vector::Incarnation;
-use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, Written};
+use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, WriteReply};
 use distributed_consistent_cache::embedded::runtime::Wait;
 use distributed_consistent_cache::embedded::runtime::embedded::Embedded;
 use distributed_consistent_cache::model::ids::NodeId;
@@ -37,7 +37,7 @@ pub(super) fn peer_of(node: u8) -> Peer {
 
 pub(super) fn node(number: u8, bytes: u64, peers: &[Peer]) -> Node {
     let mut node = Node::new(peer_of(number), bytes, 1);
-    node.answer(&Request::Hold {
+    node.handle(&Request::Hold {
         partition: 0,
         peers,
         maybe_stale: false,
@@ -45,7 +45,7 @@ pub(super) fn node(number: u8, bytes: u64, peers: &[Peer]) -> Node {
         is_fallback: false,
     })
     .expect("held");
-    node.tell_time(NOW);
+    node.set_time(NOW);
     node
 }
 
@@ -67,15 +67,15 @@ pub(super) fn put<'a>(name: &'a str, value: &'a [u8], timestamp: u64, ttl_ms: u6
     Write::put_expiring(key(name), at(timestamp), Value::new(value).expect("valid"), lifetime)
 }
 
-pub(super) fn write(node: &mut Node, write: Write<'_>) -> Written {
-    match node.answer(&Request::Write { write, force: false }).expect("room") {
+pub(super) fn write(node: &mut Node, write: Write<'_>) -> WriteReply {
+    match node.handle(&Request::Write { write, force: false }).expect("room") {
         Reply::Written(written) => written,
         other => panic!("{other:?}"),
     }
 }
 
-pub(super) fn update(node: &mut Node, from: &Node, write: Write<'_>, written: &Written) {
-    let Written::Accepted { dot, .. } = *written else {
+pub(super) fn update(node: &mut Node, from: &Node, write: Write<'_>, written: &WriteReply) {
+    let WriteReply::Accepted { dot, .. } = *written else {
         panic!("{written:?}")
     };
     let update = Request::Update {
@@ -85,7 +85,7 @@ pub(super) fn update(node: &mut Node, from: &Node, write: Write<'_>, written: &W
         last_use: None,
         epoch: 0,
     };
-    node.answer(&update).expect("answered");
+    node.handle(&update).expect("answered");
 }
 
 pub(super) fn known(node: &mut Node, name: &str) -> Known {
@@ -94,30 +94,30 @@ pub(super) fn known(node: &mut Node, name: &str) -> Known {
 
 /// The writes that `answerer` has and `asker` has not seen.
 pub(super) fn delta(answerer: &mut Node, asker: &mut Node) -> Box<Delta> {
-    let Reply::Begun(Some(begun)) = asker.answer(&Request::Begin { partition: 0 }).expect("answered") else {
+    let Reply::PullStart(Some(begun)) = asker.handle(&Request::BeginPull { partition: 0 }).expect("answered") else {
         panic!("the partition is not held")
     };
-    let ticket = begun.ticket;
+    let ticket = begun.pull_id;
     let vector = Cow::Owned(begun.vector);
     let epoch = begun.epoch;
     let from = asker.peer();
     let pull = Request::Pull {
         from,
         partition: 0,
-        ticket,
+        pull_id: ticket,
         vector,
         epoch,
         after: None,
         chunk_bytes: 1 << 20,
     };
-    match answerer.answer(&pull).expect("answered") {
+    match answerer.handle(&pull).expect("answered") {
         Reply::Delta(delta) => delta,
         other => panic!("{other:?}"),
     }
 }
 
 pub(super) fn apply(node: &mut Node, delta: Box<Delta>) {
-    node.answer(&Request::Apply {
+    node.handle(&Request::Apply {
         partition: 0,
         delta: Cow::Owned(delta),
     })
@@ -162,7 +162,7 @@ fn expired_entries_are_reclaimed_first_in_expiry_order() {
     for (name, ttl_ms) in [("third", 30), ("first", 10), ("second", 20), ("later", 1000)] {
         write(&mut node, put(name, &[7; 1000], 1, ttl_ms));
     }
-    node.tell_time(NOW + 30);
+    node.set_time(NOW + 30);
     let mut gone = Vec::new();
     for number in 0.. {
         write(&mut node, put(&format!("new {number}"), &[7; 1000], 1, 0));
@@ -194,12 +194,12 @@ fn reclaim_frees_a_bounded_number_of_entries_per_round() {
         write(&mut node, put(&format!("{number}"), b"value", 1, 10 + number % 2));
     }
     let empty = self::node(0, 1024 * KIB, &[]).stats().bytes_used;
-    node.answer(&Request::Reclaim).expect("answered");
+    node.handle(&Request::Reclaim).expect("answered");
     assert_eq!(node.stats().expired, 0, "nothing has expired yet");
-    node.tell_time(NOW + 11);
-    node.answer(&Request::Reclaim).expect("answered");
+    node.set_time(NOW + 11);
+    node.handle(&Request::Reclaim).expect("answered");
     assert_eq!((node.stats().expired, node.stats().entries), (1024, 1500 - 1024));
-    node.answer(&Request::Reclaim).expect("answered");
+    node.handle(&Request::Reclaim).expect("answered");
     node.check();
     let stats = node.stats();
     assert_eq!(
@@ -224,7 +224,7 @@ fn write_that_arrives_expired_evicts_nothing_and_replaces_the_older_value() {
     let before = second.stats();
     let newer = put("key", &[7; 5000], 2, 10);
     let written = write(&mut first, newer);
-    second.tell_time(NOW + 10);
+    second.set_time(NOW + 10);
     update(&mut second, &first, newer, &written);
     second.check();
     assert_eq!(known(&mut second, "key"), Known::Marker(newer.version));
@@ -233,7 +233,7 @@ fn write_that_arrives_expired_evicts_nothing_and_replaces_the_older_value() {
     // Likewise on a coordinator without peers, where every write is stable at once.
     let mut alone = node(0, 16 * KIB, &[]);
     write(&mut alone, put("key", b"older", 1, 0));
-    alone.tell_time(NOW + 10);
+    alone.set_time(NOW + 10);
     write(&mut alone, newer);
     assert!(!known(&mut alone, "key").is_live());
 }
@@ -247,12 +247,12 @@ fn repair_sends_no_expired_value_and_preserves_expiry_times() {
     write(&mut first, ends);
     write(&mut first, ended);
     write(&mut second, put("ended", b"older", 0, 0));
-    first.tell_time(NOW + 10);
+    first.set_time(NOW + 10);
     let answer = delta(&mut first, &mut second);
     let held = answer
         .items
         .iter()
-        .map(|item| (item.key.bytes().to_vec(), item.held == Held::Evicted))
+        .map(|item| (item.key.bytes().to_vec(), item.content == Content::Evicted))
         .collect();
     assert_eq!(
         BTreeMap::from([(b"ends".to_vec(), false), (b"ended".to_vec(), true)]),
@@ -267,8 +267,8 @@ fn repair_sends_no_expired_value_and_preserves_expiry_times() {
     assert!(!known(&mut second, "ended").is_live());
 
     // Repair does not restore a reclaimed entry.
-    second.tell_time(NOW + 100);
-    second.answer(&Request::Reclaim).expect("answered");
+    second.set_time(NOW + 100);
+    second.handle(&Request::Reclaim).expect("answered");
     assert_eq!(second.stats().expired, 1);
     let answer = delta(&mut first, &mut second);
     assert!(answer.items.is_empty());
@@ -280,13 +280,13 @@ fn repair_sends_no_expired_value_and_preserves_expiry_times() {
 #[test]
 fn same_value_takes_the_most_recently_set_ttl() {
     let mut node = node(0, 64 * KIB, &[peer_of(1)]);
-    let accepted = |written: &Written| matches!(written, Written::Accepted { .. });
+    let accepted = |written: &WriteReply| matches!(written, WriteReply::Accepted { .. });
     let short = put("key", b"value", 1, 10);
     assert!(accepted(&write(&mut node, short)));
-    assert!(matches!(write(&mut node, short), Written::Same { .. }));
+    assert!(matches!(write(&mut node, short), WriteReply::Same { .. }));
     let long = put("key", b"value", 1, 50);
     assert!(accepted(&write(&mut node, long)), "it expires later");
-    let Written::Contested(by) = write(&mut node, short) else {
+    let WriteReply::Contested(by) = write(&mut node, short) else {
         panic!("an unmarked shorter TTL must be contested")
     };
     assert_eq!(by, long.version);
@@ -299,10 +299,10 @@ fn same_value_takes_the_most_recently_set_ttl() {
     assert!(accepted(&write(&mut node, shorter)));
     assert_eq!(known(&mut node, "key"), Known::Live(shorter.version));
     // The marker keeps the expiry, so later writes are still compared with it.
-    node.tell_time(NOW + 10);
-    node.answer(&Request::Reclaim).expect("answered");
+    node.set_time(NOW + 10);
+    node.handle(&Request::Reclaim).expect("answered");
     assert_eq!(known(&mut node, "key"), Known::Marker(shorter.version));
-    assert!(matches!(write(&mut node, long), Written::Contested(_)));
+    assert!(matches!(write(&mut node, long), WriteReply::Contested(_)));
     node.check();
     // The expiry does not affect another value, or one with a later timestamp.
     assert!(accepted(&write(&mut node, put("key", b"value", 2, 0))));
@@ -348,7 +348,7 @@ let value = vec![key; size];
                     let value = Value::new(&value).expect("valid");
                     let of = Write::put_expiring(self::key(&name), at(number as u64), value, lifetime);
                     let written = write(&mut node, of);
-                    prop_assert!(matches!(written, Written::Accepted { .. }), "it is the newest");
+                    prop_assert!(matches!(written, WriteReply::Accepted { .. }), "it is the newest");
                     model.retain(|(known, _)| *known != name);
                     model.push((name, if ttl > 0 { now_ms + ttl } else { u64::MAX }));
                 }
@@ -364,10 +364,10 @@ let value = vec![key; size];
                 }
                 Step::Pass(ms) => {
                     now_ms += ms;
-                    node.tell_time(now_ms);
+                    node.set_time(now_ms);
                 }
                 Step::Reclaim => {
-                    node.answer(&Request::Reclaim).expect("answered");
+                    node.handle(&Request::Reclaim).expect("answered");
                 }
             }
             node.check();
@@ -412,13 +412,13 @@ pub(super) fn read(cluster: &Cluster<Embedded>) -> Option<Vec<u8>> {
     let mut bytes = None;
     let take = &mut |_, lent: BorrowedValue<'_>| {
         bytes = Some(match lent {
-            BorrowedValue::Now(value) => value.whole().into_owned(),
-            BorrowedValue::Shared(share) => share.value().whole().into_owned(),
+            BorrowedValue::Locked(value) => value.original_bytes().into_owned(),
+            BorrowedValue::Shared(share) => share.value().original_bytes().into_owned(),
         });
     };
     match cluster.read(key("key"), true, None, Wait::Blocking, take) {
-        Answer::Hit(_) => bytes,
-        Answer::Miss => None,
+        ReadResult::Hit(_) => bytes,
+        ReadResult::Miss => None,
         other => panic!("{other:?}"),
     }
 }
@@ -431,7 +431,7 @@ pub(super) fn pass(cluster: &Cluster<Embedded>, ms: u64) {
 /// Whether `read_many` finds "key".
 fn is_hit_in_read_many(cluster: &Cluster<Embedded>) -> bool {
     let answers = cluster.read_many(&[key("key")], None, Wait::Blocking, &mut |_, _, _| {});
-    matches!(answers[..], [Answer::Hit(_)])
+    matches!(answers[..], [ReadResult::Hit(_)])
 }
 
 #[test]
@@ -543,7 +543,7 @@ fn touch_removes_shortens_and_extends_the_ttl() {
         (Ttl::For(ms(5)), Some(ms(5))),
         (Ttl::Forever, None),
         (Ttl::For(TTL_MAX), Some(TTL_MAX)),
-        (Ttl::OfCache, None),
+        (Ttl::CacheDefault, None),
         (Ttl::For(ms(20)), Some(ms(20))),
         (Ttl::For(ms(20)), Some(ms(20))),
     ] {
@@ -567,7 +567,7 @@ fn putting_the_same_value_again_succeeds_and_sets_its_ttl() {
     for (ttl, left) in [
         (Ttl::For(ms(50)), Some(ms(50))),
         (Ttl::For(ms(5)), Some(ms(5))),
-        (Ttl::OfCache, None),
+        (Ttl::CacheDefault, None),
         (Ttl::For(ms(5)), Some(ms(5))),
         (Ttl::For(ms(5)), Some(ms(5))),
         (Ttl::For(ms(70)), Some(ms(70))),
@@ -676,7 +676,7 @@ fn entry_size_includes_its_ttl() {
         let value = vec![7; bytes];
         // Use a later timestamp: otherwise the same value would be the same write.
         let write = put("key", &value, 1 + u64::from(ttl_ms > 0), ttl_ms);
-        node.answer(&Request::Write { write, force: false }).is_ok()
+        node.handle(&Request::Write { write, force: false }).is_ok()
     };
     let most = (0..16 * KIB as usize)
         .rev()

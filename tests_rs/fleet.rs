@@ -5,6 +5,7 @@ use std::time::Duration;
 use distributed_consistent_cache::Error;
 use distributed_consistent_cache::model::config::Quorum;
 use distributed_consistent_cache::model::key::Key;
+use distributed_consistent_cache::model::lifetime::RemainingTtl;
 use distributed_consistent_cache::model::lifetime::Ttl;
 use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::version::{Timestamp, Version};
@@ -32,7 +33,7 @@ pub(crate) fn client_of<T: Transport>(transport: T, settings: Settings, list: To
 
 pub(crate) fn connect(servers: &Direct, copies: u8) -> Client<Fleet<Direct>> {
     let list = Topology::first(&servers.addresses(), copies, HOUR_MS).expect("valid");
-    let client = client_of(servers.another(), Settings::default(), list);
+    let client = client_of(servers.another_client(), Settings::default(), list);
     block_on(client.sync()).expect("open");
     client
 }
@@ -108,7 +109,7 @@ fn lagging_server_is_not_read_until_it_has_caught_up() {
         );
         servers.servers.borrow_mut()[down].is_up = true;
         let other = client_of(
-            servers.another(),
+            servers.another_client(),
             Settings::default(),
             (*client.backend.view().topology).clone(),
         );
@@ -120,7 +121,10 @@ fn lagging_server_is_not_read_until_it_has_caught_up() {
         second(&client);
         assert_eq!(client.backend.view().state(down as u8), State::Live);
         let copies = block_on(client.inspect(key("user:1"))).expect("open");
-        assert!(copies.iter().all(|copy| copy.held == copies[0].held), "{copies:?}");
+        assert!(
+            copies.iter().all(|copy| copy.content == copies[0].content),
+            "{copies:?}"
+        );
     }
 }
 
@@ -132,9 +136,9 @@ fn server_that_lost_its_hints_is_read_together_with_the_server_they_were_for() {
         servers.servers.borrow_mut()[down].is_up = false;
         put(&client, "user:1", "new", 2).expect("written");
         servers.servers.borrow_mut()[down].is_up = true;
-        servers.servers.borrow_mut()[1 - down].forget_others();
+        servers.servers.borrow_mut()[1 - down].evict_metadata_and_hints();
         let other = client_of(
-            servers.another(),
+            servers.another_client(),
             Settings::default(),
             (*client.backend.view().topology).clone(),
         );
@@ -255,7 +259,7 @@ fn clear_separates_writes_before_it_from_writes_after_it() {
     };
     let put = |timestamp, written_ms| put_after(None, timestamp, written_ms);
     let clear = |written_ms| Request::Clear(0, Header::clear(at(0), written_ms));
-    let forget = |timestamp, written_ms| Request::Forget(b"key".into(), header(timestamp, written_ms));
+    let forget = |timestamp, written_ms| Request::DeleteUpTo(b"key".into(), header(timestamp, written_ms));
     assert_eq!(
         left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 10)]),
         Some(header(1, 0).version)
@@ -282,7 +286,7 @@ fn all_clients_choose_the_same_server_to_decide_conditional_writes() {
         assert_eq!(client.backend.view().state(restarted as u8), State::Live);
         // Only one client knows that the server is in sync again.
         assert_eq!(other.backend.view().state(restarted as u8), State::Cold);
-        let deciders = [&client, &other].map(|client| client.backend.view().decider([0, 1].into_iter()));
+        let deciders = [&client, &other].map(|client| client.backend.view().coordinator([0, 1].into_iter()));
         assert_eq!(deciders, [Some(1 - restarted as u8); 2]);
     }
 }
@@ -299,7 +303,7 @@ fn server_is_resynced_again_if_emptied_again_or_down_during_its_resync() {
     }
     servers.restart(0, |server| server.memory = Memory::default());
     block_on(client.backend.heartbeat());
-    servers.leave_after(0, 3);
+    servers.fail_after(0, 3);
     block_on(client.backend.repair_tick());
     assert_ne!(
         client.backend.view().state(0),
@@ -319,7 +323,7 @@ fn lagging_server_catches_up_even_if_another_server_lost_its_hint_count() {
     put(&client, "user:1", "Ada", 1).expect("written");
     servers.servers.borrow_mut()[0].is_up = true;
     block_on(client.backend.heartbeat());
-    servers.servers.borrow_mut()[1].lose_count();
+    servers.servers.borrow_mut()[1].evict_metadata();
     block_on(client.backend.repair_tick());
     second(&client);
     second(&client);
@@ -334,7 +338,7 @@ fn older_replica_is_kept_while_the_server_with_the_newer_one_is_unreachable() {
         servers.servers.borrow_mut()[0].is_up = false;
         put(&client, "user:1", "new", 2).expect("written");
         servers.servers.borrow_mut()[0].is_up = true;
-        servers.leave_after(1, messages);
+        servers.fail_after(1, messages);
         second(&client);
         assert_eq!(
             servers.servers.borrow()[0].keys().count(),
@@ -383,7 +387,7 @@ fn only_one_of_two_adds_wins_and_touch_changes_the_expiry() {
     let add = |client: &Client<Fleet<Direct>>, value: &str| {
         let write = Write::put(
             key("lock"),
-            client.backend.stamp(),
+            client.backend.next_timestamp(),
             Value::new(value.as_bytes()).expect("valid"),
         );
         block_on(client.write(write.only(Condition::IfAbsent).by_clock(true), &WriteOptions::default()))
@@ -422,11 +426,11 @@ fn fill_lease_has_one_holder_and_the_others_see_its_value() {
     let lease = |of: &Client<Fleet<Direct>>, holder, ms| block_on(of.lease_fill(key("row"), holder, ms)).expect("open");
     assert_eq!(
         (lease(&client, 1, 500), lease(&other, 2, 500)),
-        ((true, None), (false, None))
+        ((true, RemainingTtl::Missing), (false, RemainingTtl::Missing))
     );
     assert!(put(&client, "row", "value", 1).expect("written").newest);
-    assert_eq!(lease(&client, 1, 0), (true, Some(None)));
-    assert_eq!(lease(&other, 2, 500), (true, Some(None)));
+    assert_eq!(lease(&client, 1, 0), (true, RemainingTtl::NoExpiry));
+    assert_eq!(lease(&other, 2, 500), (true, RemainingTtl::NoExpiry));
     assert!(!lease(&client, 1, 500).0);
     // The lease holder died.
     block_on(client.backend.transport().sleep(600));
@@ -503,7 +507,7 @@ fn clear_reaches_a_server_that_was_down_and_a_client_that_missed_it() {
 fn clock_timestamp_from_before_a_clear_is_rejected_but_a_write_without_one_succeeds() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
-    let before = client.backend.stamp();
+    let before = client.backend.next_timestamp();
     block_on(client.clear()).expect("written");
     for client in [&client, &other] {
         assert!(
@@ -515,7 +519,7 @@ fn clock_timestamp_from_before_a_clear_is_rejected_but_a_write_without_one_succe
             block_on(client.why_refused(key("now"), before, true)),
             RejectReason::ByClockAhead(_)
         ));
-        assert!(put(client, "now", "value", client.backend.stamp().get()).is_ok());
+        assert!(put(client, "now", "value", client.backend.next_timestamp().get()).is_ok());
         assert_eq!(get(client, "now").as_deref(), Ok("value"), "only its timestamp was old");
     }
     assert_eq!(get(&client, "report"), Err(Miss::NeverSeen));
@@ -560,7 +564,11 @@ fn timestamp_ahead_of_all_owners_is_rejected_but_one_slow_clock_rejects_nothing(
     let (servers, client) = pair();
     let set = |server: usize, ahead_us| servers.servers.borrow_mut()[server].ahead_us = ahead_us;
     let write = |client: &Client<Fleet<Direct>>, name: &str, only| {
-        let write = Write::put(key(name), client.backend.stamp(), Value::new(b"Ada").expect("valid"));
+        let write = Write::put(
+            key(name),
+            client.backend.next_timestamp(),
+            Value::new(b"Ada").expect("valid"),
+        );
         block_on(client.write(write.only(only).by_clock(true), &WriteOptions::default())).map(|outcome| outcome.reached)
     };
     (0..2).for_each(|server| set(server, 60_000_000));
@@ -582,7 +590,7 @@ fn timestamp_ahead_of_all_owners_is_rejected_but_one_slow_clock_rejects_nothing(
         Err(Error::Server { .. })
     ));
     assert_eq!(
-        put(&client, "user:3", "of the user", client.backend.stamp().get())
+        put(&client, "user:3", "of the user", client.backend.next_timestamp().get())
             .expect("written")
             .reached,
         2
@@ -599,7 +607,7 @@ fn timestamp_ahead_of_all_owners_is_rejected_but_one_slow_clock_rejects_nothing(
 #[test]
 fn write_stamped_before_the_clock_went_back_is_not_sent_and_must_be_retried() {
     let (servers, client) = pair();
-    let wrong = at(client.backend.stamp().get() + HOUR_MS * 1000);
+    let wrong = at(client.backend.next_timestamp().get() + HOUR_MS * 1000);
     let write = Write::put(key("user:1"), wrong, Value::new(b"Ada").expect("valid")).by_clock(true);
     assert!(
         !block_on(client.write(write, &WriteOptions::default()))

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use distributed_consistent_cache::model::lifetime::RemainingTtl;
 use distributed_consistent_cache::model::lifetime::{Lifetime, Ttl};
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::Write;
@@ -51,7 +52,7 @@ fn evict(servers: &Direct, server: usize) {
     tell(
         servers,
         server,
-        Request::Forget(b"key".into(), held(servers, server).expect("the key exists")),
+        Request::DeleteUpTo(b"key".into(), held(servers, server).expect("the key exists")),
     );
 }
 
@@ -218,9 +219,9 @@ fn hint_is_kept_until_its_server_has_the_write() {
         for (servers, client, down) in either() {
             while_down(&servers, down, || put(&client, "key", "new", 6)).expect("one is up");
             block_on(client.backend.heartbeat());
-            servers.leave_after(down, messages);
+            servers.fail_after(down, messages);
             block_on(client.backend.repair(false));
-            servers.leave_after(down, u64::MAX);
+            servers.fail_after(down, u64::MAX);
             block_on(client.backend.heartbeat());
             assert_eq!(
                 get(&client, "key").as_deref(),
@@ -262,7 +263,7 @@ fn new_ring_takes_effect_only_after_rebalancing_and_once_all_clients_know_it() {
     servers.servers.borrow_mut()[1].is_full = true;
     second(&client);
     assert!(
-        client.backend.view().topology.is_moving(),
+        client.backend.view().topology.is_rebalancing(),
         "the new server has stored nothing"
     );
     servers.servers.borrow_mut()[1].is_full = false;
@@ -294,7 +295,7 @@ fn near_cache_is_trusted_half_as_long_while_a_server_is_lagging() {
     });
     let topology = (*client.backend.view().topology).clone();
     let reader = client_of(
-        servers.another(),
+        servers.another_client(),
         Settings {
             near,
             ..Settings::default()
@@ -320,7 +321,7 @@ fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
     let near = Some(near::Settings::default());
     let topology = (*writer.backend.view().topology).clone();
     let reader = client_of(
-        servers.another(),
+        servers.another_client(),
         Settings {
             near,
             ..Settings::default()
@@ -332,9 +333,12 @@ fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
     assert!(get(&reader, "key").is_err());
     // Its invalidation has not reached the reader yet.
     put(&writer, "key", "value", 1).expect("both are up");
-    assert!(matches!(cached(), near::Here::Nothing(_)));
-    assert_eq!(block_on(reader.lease_fill(key("key"), 7, 1000)), Ok((true, Some(None))));
-    assert_eq!(cached(), near::Here::Unknown);
+    assert!(matches!(cached(), near::NearLookup::Miss(_)));
+    assert_eq!(
+        block_on(reader.lease_fill(key("key"), 7, 1000)),
+        Ok((true, RemainingTtl::NoExpiry))
+    );
+    assert_eq!(cached(), near::NearLookup::Unknown);
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use distributed_consistent_cache::embedded::runtime::simulated::Chance;
-use distributed_consistent_cache::model::hash::{KeyPrint, digest};
+use distributed_consistent_cache::embedded::runtime::simulated::Rng;
+use distributed_consistent_cache::model::hash::{KeyFingerprint, digest};
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::{Form, Value};
@@ -18,11 +18,11 @@ use distributed_consistent_cache::remote::connect::Options;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::durability::{EpochReport, StoredEpoch};
-use distributed_consistent_cache::remote::protocol::edit::{Change, Claim, Edit};
+use distributed_consistent_cache::remote::protocol::edit::{Change, Claim, Edit, IfMissing};
 use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{
-    LeaseKind, PutRequest, Request, Response, Subject, Sweep,
+    LeaseKind, PutRequest, Request, Response, ResyncTarget, Sweep,
 };
 use distributed_consistent_cache::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 use distributed_consistent_cache::remote::transport::RespTransport;
@@ -42,7 +42,7 @@ fn transport(urls: &[String]) -> RespTransport {
 }
 
 /// Versions that nearly tie, near the numbers at which Lua's arithmetic would lose precision.
-fn version(chance: &mut Chance) -> Version {
+fn version(chance: &mut Rng) -> Version {
     let near = [0_u64, (1 << 32) - 2, (1 << 53) - 2, (1 << 62) - 1, (1 << 63) - 4][chance.below(5) as usize];
     let timestamp = Timestamp::new(near + chance.below(4)).expect("in range");
     if chance.permille(150) {
@@ -62,19 +62,23 @@ fn version(chance: &mut Chance) -> Version {
     .with_expiry(lifetime)
 }
 
-fn ask(chance: &mut Chance) -> Request<'static> {
+fn ask(chance: &mut Rng) -> Request<'static> {
     let member_id = MemberId {
         id: 1 + chance.below(2) as u8,
         since: 1,
     };
     let names: [&[u8]; 5] = [b"a", b"b", b"", b"~c", b"\0\xFF"];
     let key = names[chance.below(5) as usize].to_vec();
-    let header = Header::new(version(chance), chance.below(1 << 48), Form::of(chance.below(3) as u16));
+    let header = Header::new(
+        version(chance),
+        chance.below(1 << 48),
+        Form::from_bits(chance.below(3) as u16),
+    );
     let number = chance.below(3) as u16;
     let clear = Header::clear(header.version.timestamp, header.written_ms >> 1);
     match chance.below(18) {
-        14 if chance.permille(500) => Request::ReadClear(number),
-        14 => Request::ReadMarker(number),
+        14 if chance.permille(500) => Request::ReadClearState(number),
+        14 => Request::ReadClearRecord(number),
         15 if chance.permille(500) => Request::Purge(key.into(), clear),
         15 if chance.permille(500) => Request::ProbeWrite(number),
         15 => Request::SetSweep(
@@ -95,27 +99,27 @@ fn ask(chance: &mut Chance) -> Request<'static> {
             },
             chance.bits(),
         ),
-        16 if chance.permille(300) => Request::Mark(number),
+        16 if chance.permille(300) => Request::AdvanceWatermark(number),
         16 if chance.permille(300) => Request::ReadEpoch(number),
         0 => Request::Read(key.into()),
         1 if number == 0 => Request::Touch(names.iter().map(|name| name.to_vec()).collect()),
         1 => Request::Head(key.into()),
-        2 => Request::Forget(key.into(), header),
+        2 => Request::DeleteUpTo(key.into(), header),
         3 => Request::Heartbeat(Arc::new([MemberId { id: 1, since: 1 }, MemberId { id: 2, since: 1 }])),
-        4 => Request::Brought(member_id, vec![(key, header)]),
-        5 => Request::Begin(
+        4 => Request::DeleteHints(member_id, vec![(key, header)]),
+        5 => Request::BeginResync(
             if chance.permille(500) {
-                Subject::Own(1, member_id)
+                ResyncTarget::Own(1, member_id)
             } else {
-                Subject::Other(member_id)
+                ResyncTarget::Other(member_id)
             },
             chance.below(2) + 1,
         ),
-        6 => Request::End(
+        6 => Request::EndResync(
             if chance.permille(500) {
-                Subject::Own(1, member_id)
+                ResyncTarget::Own(1, member_id)
             } else {
-                Subject::Other(member_id)
+                ResyncTarget::Other(member_id)
             },
             chance.below(2) + 1,
         ),
@@ -131,7 +135,7 @@ fn ask(chance: &mut Chance) -> Request<'static> {
             let kind = if chance.permille(500) {
                 LeaseKind::Repair
             } else {
-                LeaseKind::Fill(KeyPrint::of(&key))
+                LeaseKind::Fill(KeyFingerprint::of(&key))
             };
             Request::Lease {
                 kind,
@@ -149,8 +153,8 @@ fn ask(chance: &mut Chance) -> Request<'static> {
                 0 => Condition::IfAbsent,
                 2 => Condition::Copy,
                 1 => Condition::IfNothingSince(version(chance).timestamp),
-                3 => Condition::IfAbsent.again(),
-                4 => Condition::IfNothingSince(version(chance).timestamp).again(),
+                3 => Condition::IfAbsent.for_retry(),
+                4 => Condition::IfNothingSince(version(chance).timestamp).for_retry(),
                 _ => Condition::Always,
             };
             let uses_metadata = chance.permille(700);
@@ -169,7 +173,7 @@ fn ask(chance: &mut Chance) -> Request<'static> {
             Request::Put(PutRequest {
                 key: key.into(),
                 record,
-                keep_ms: None,
+                server_ttl_ms: None,
                 only,
                 guard: None,
                 removes_current: header.is_remove()
@@ -180,15 +184,15 @@ fn ask(chance: &mut Chance) -> Request<'static> {
                 cleared,
                 uses_metadata,
                 missed,
-                marker: None,
+                generation_key_slot: None,
             })
         }
     }
 }
 
-fn claim(key: Vec<u8>, placeholder: Header, cleared: Option<Header>, chance: &mut Chance) -> Request<'static> {
+fn claim(key: Vec<u8>, placeholder: Header, cleared: Option<Header>, chance: &mut Rng) -> Request<'static> {
     let claim = Claim {
-        print: KeyPrint::of(&key),
+        print: KeyFingerprint::of(&key),
         slot: chance.permille(900).then_some(7),
         holder: 1 + chance.below(2),
         ms: chance.below(2) * 100_000,
@@ -209,8 +213,8 @@ fn claim(key: Vec<u8>, placeholder: Header, cleared: Option<Header>, chance: &mu
 const NOW_MS: u64 = 1 << 41;
 
 /// A touch, an increment, or a put of what they may meet: a counter, another value, one with tags, or a tombstone.
-fn edit(chance: &mut Chance) -> Request<'static> {
-    let ends = |chance: &mut Chance| {
+fn edit(chance: &mut Rng) -> Request<'static> {
+    let ends = |chance: &mut Rng| {
         let ttl = [None, Some(1), Some(7_200), Some(7_201)][chance.below(4) as usize];
         Lifetime::new(NOW_MS - 3_600_000, ttl.map(Duration::from_secs))
     };
@@ -262,10 +266,11 @@ fn edit(chance: &mut Chance) -> Request<'static> {
             }
         }
         _ => {
-            let creates = [None, Some(None), Some(Some(7_200_000))][chance.below(3) as usize];
+            let create = |server_ttl_ms| IfMissing::Create { server_ttl_ms };
+            let if_missing = [IfMissing::Skip, create(None), create(Some(7_200_000))][chance.below(3) as usize];
             Change::Increment {
                 counter: record,
-                creates,
+                if_missing,
                 verified: None,
             }
         }
@@ -317,7 +322,7 @@ impl Compared {
 fn touch_and_increment_scripts_match_their_model() {
     with_each(&[], |server| {
         let both = Compared::new(server);
-        let mut chance = Chance::new(7);
+        let mut chance = Rng::new(7);
         let mut held = None;
         let mut done = 0;
         for _ in 0..3_000 {
@@ -345,7 +350,7 @@ fn shown(answer: &Response) -> String {
         Response::Heartbeat(heartbeat) => {
             format!(
                 "{:?} {:?} {:?} {:?}",
-                heartbeat.filled, heartbeat.missed, heartbeat.topology, heartbeat.cleared
+                heartbeat.synced_as, heartbeat.missed, heartbeat.topology, heartbeat.cleared
             )
         }
         Response::Epoch(report) => format!(
@@ -366,7 +371,7 @@ fn shown(answer: &Response) -> String {
 fn scripts_match_their_model_even_with_large_numbers() {
     with_each(&[], |server| {
         let both = Compared::new(server);
-        let mut chance = Chance::new(7);
+        let mut chance = Rng::new(7);
         for _ in 0..3_000 {
             let mut requests: Vec<_> = (0..1 + chance.below(5)).map(|_| ask(&mut chance)).collect();
             if let Some(Request::Put(put)) = requests.last() {
@@ -388,7 +393,7 @@ fn scripts_match_their_model_even_with_large_numbers() {
                         key,
                         held,
                         header: Header { written_ms: 1, ..held },
-                        keep_ms: None,
+                        server_ttl_ms: None,
                     },
                 });
             }
@@ -436,7 +441,11 @@ fn put(
     value: &str,
 ) -> Result<u8, distributed_consistent_cache::Error> {
     let value = Value::new(value.as_bytes()).expect("valid");
-    let write = Write::put(Key::new(name.as_bytes()).expect("valid"), client.backend.stamp(), value);
+    let write = Write::put(
+        Key::new(name.as_bytes()).expect("valid"),
+        client.backend.next_timestamp(),
+        value,
+    );
     block_on(client.write(write.by_clock(true), &WriteOptions::default())).map(|outcome| outcome.reached)
 }
 

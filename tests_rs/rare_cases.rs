@@ -2,15 +2,15 @@
 
 use std::borrow::Cow;
 
-use distributed_consistent_cache::embedded::cluster::Turn;
+use distributed_consistent_cache::embedded::cluster::WriteAction;
 use distributed_consistent_cache::embedded::cluster::put::{Put, Step};
 use distributed_consistent_cache::embedded::cluster::routes::Routes;
 use distributed_consistent_cache::embedded::cluster::view::{Member, State, View};
 use distributed_consistent_cache::embedded::node::Node;
-use distributed_consistent_cache::embedded::protocol::item::{Held, Item};
+use distributed_consistent_cache::embedded::protocol::item::{Content, Item};
 use distributed_consistent_cache::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
-use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, Written};
-use distributed_consistent_cache::embedded::runtime::{Runtime, Unreached, Wait};
+use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, WriteReply};
+use distributed_consistent_cache::embedded::runtime::{Runtime, SendError, Wait};
 use distributed_consistent_cache::model::ids::NodeId;
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::known::Known;
@@ -41,7 +41,7 @@ fn known(node: &mut Node, name: &str) -> Known {
 fn repeating_a_write_restores_its_evicted_value() {
     let mut node = Node::new(peer_of(1, 0), 16 * 1024, 1);
     // The peer has seen nothing, so an eviction leaves a marker.
-    node.answer(&Request::Hold {
+    node.handle(&Request::Hold {
         partition: 0,
         peers: &[peer_of(2, 1)],
         maybe_stale: false,
@@ -49,7 +49,7 @@ fn repeating_a_write_restores_its_evicted_value() {
         is_fallback: false,
     })
     .expect("held");
-    let write = |node: &mut Node, write: Write<'_>| match node.answer(&Request::Write { write, force: false }) {
+    let write = |node: &mut Node, write: Write<'_>| match node.handle(&Request::Write { write, force: false }) {
         Ok(Reply::Written(written)) => written,
         other => panic!("{other:?}"),
     };
@@ -60,7 +60,7 @@ fn repeating_a_write_restores_its_evicted_value() {
     assert!(matches!(known(&mut node, "key"), Known::Marker(_)), "it was evicted");
     assert!(matches!(
         write(&mut node, put("key", &[1; 3_000], 5)),
-        Written::Accepted { .. }
+        WriteReply::Accepted { .. }
     ));
     assert!(
         matches!(known(&mut node, "key"), Known::Live(_)),
@@ -89,12 +89,12 @@ fn dot_above_a_gap_is_not_counted_as_seen_by_another_vector() {
         incarnation: other,
         counter: 1,
     });
-    assert!(!vector.is_of(mine, &stable));
+    assert!(!vector.is_covered_except(mine, &stable));
     stable.see(Dot {
         incarnation: other,
         counter: 3,
     });
-    assert!(vector.is_of(mine, &stable));
+    assert!(vector.is_covered_except(mine, &stable));
 }
 
 /// Three nodes own everything.
@@ -122,7 +122,7 @@ fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
         incarnation: Incarnation::new(1, 0),
         counter: 1,
     };
-    let accepted = Written::Accepted {
+    let accepted = WriteReply::Accepted {
         dot,
         stable_upto: 0,
         before: Known::Nothing,
@@ -148,7 +148,7 @@ fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
     let (again, _) = next(&mut put, &routes).expect("a write");
     put.reply(
         again,
-        Ok(Reply::Written(Written::Same {
+        Ok(Reply::Written(WriteReply::Same {
             dot,
             stable_upto: 0,
             epoch: 0,
@@ -156,7 +156,7 @@ fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
     )
     .expect("no error");
     let (told, _) = next(&mut put, &routes).expect("an update");
-    put.reply(told, Err(Unreached::Timeout)).expect("no error");
+    put.reply(told, Err(SendError::Timeout)).expect("no error");
     let (told, _) = next(&mut put, &routes).expect("an update");
     put.reply(told, seen()).expect("no error");
     let (_, seen_by) = next(&mut put, &routes).expect("a commit notice");
@@ -179,9 +179,9 @@ fn restarted_write_that_may_have_been_accepted_is_not_reported_as_unwritten() {
     let mut put = Put::new(put("key", b"value", 1), Quorum::All, &routes);
     // The first owner may have accepted it, and the second has a newer incarnation than the view.
     let (first, _) = next(&mut put, &routes).expect("a write");
-    put.reply(first, Err(Unreached::Timeout)).expect("no error");
+    put.reply(first, Err(SendError::Timeout)).expect("no error");
     let (second, _) = next(&mut put, &routes).expect("a write");
-    put.reply(second, Err(Unreached::Down)).expect("no error");
+    put.reply(second, Err(SendError::Down)).expect("no error");
     assert!(put.is_outdated(&routes));
     // No node is left when the write restarts.
     let all_failed = Routes::new(&view.with_members(|members| {
@@ -251,7 +251,7 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
         (Some(new), None, Some(old))
     );
     let mut nodes = [old, new].map(|peer| Node::new(peer, 16 * 1024, 1));
-    let ask = |node: &mut Node, request: &Request<'_>| node.answer(request).expect("answered");
+    let ask = |node: &mut Node, request: &Request<'_>| node.handle(request).expect("answered");
     ask(
         &mut nodes[0],
         &Request::Hold {
@@ -271,12 +271,12 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
                 force: false
             }
         ),
-        Reply::Written(Written::Accepted { .. })
+        Reply::Written(WriteReply::Accepted { .. })
     ));
     for (at, peer, maybe_stale) in [(0, new, false), (1, old, true)] {
         ask(
             &mut nodes[at],
-            &Request::Meet {
+            &Request::SetMembership {
                 incarnations: view.incarnations(),
                 epoch: view.epoch(),
             },
@@ -296,7 +296,7 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
     let mut put = Put::new(put("key", b"late", 5), Quorum::One, &routes);
     while let Step::Send(to, request) = put.next(&routes) {
         let reply = match request {
-            Request::Update { .. } if to == old => Err(Unreached::Timeout),
+            Request::Update { .. } if to == old => Err(SendError::Timeout),
             request => Ok(ask(&mut nodes[usize::from(to.node)], &request)),
         };
         put.reply(to, reply).expect("no error");
@@ -317,7 +317,7 @@ fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
     let mine = peer_of(1, 0);
     let peer = peer_of(2, 1);
     let mut node = Node::new(mine, 16 * 1024, 1);
-    node.answer(&Request::Hold {
+    node.handle(&Request::Hold {
         partition: 0,
         peers: &[peer],
         maybe_stale: false,
@@ -329,7 +329,7 @@ fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
     for number in 0..400 {
         let name = format!("key {number}");
         let write = put(&name, &[0; 100], 1000);
-        node.answer(&Request::Write { write, force: false }).expect("written");
+        node.handle(&Request::Write { write, force: false }).expect("written");
     }
     assert_eq!(
         node.lost_watermark(0).map(Timestamp::get),
@@ -348,7 +348,7 @@ fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
                 incarnation: peer.incarnation,
                 counter,
             },
-            held: Held::Removed,
+            content: Content::Removed,
         };
         let update = Request::Update {
             from: peer,
@@ -357,19 +357,19 @@ fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
             last_use: None,
             epoch: 0,
         };
-        node.answer(&update).expect("answered");
+        node.handle(&update).expect("answered");
     }
     let vector = Cow::Owned(VersionVector::new());
     let pull = Request::Pull {
         from: peer,
         partition: 0,
-        ticket: 1,
+        pull_id: 1,
         vector,
         epoch: 0,
         after: None,
         chunk_bytes: 1 << 20,
     };
-    let Ok(Reply::Delta(delta)) = node.answer(&pull) else {
+    let Ok(Reply::Delta(delta)) = node.handle(&pull) else {
         panic!("an answer")
     };
     let lost = delta.lost.expect("the pull reply reports the lost markers").lost;
@@ -382,11 +382,11 @@ fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
         counter: 899,
     };
     assert!(
-        lost.dots.has(first) && lost.dots.has(theirs) && lost.lost_watermark.get() >= 1000,
+        lost.dots.contains(first) && lost.dots.contains(theirs) && lost.lost_watermark.get() >= 1000,
         "{lost:?}"
     );
     assert!(
-        !node.is_outgrown() && node.lost_watermark(0).is_some(),
+        !node.has_overflowed() && node.lost_watermark(0).is_some(),
         "the peer has seen nothing, so the loss stays recorded"
     );
 }
@@ -423,17 +423,17 @@ fn conditional_write_succeeds_even_if_overwritten_before_it_is_replicated() {
         .expect("it fits");
     let outcome = loop {
         match cache.turn(&mut writing).expect("all are live") {
-            Turn::Send(to, request) => {
+            WriteAction::Send(to, request) => {
                 if matches!(request, Request::Update { .. }) {
                     // Another caller has read the 1, and successfully writes the 2.
                     assert!(cache.put("count", b"2", 2).expect("written"));
                 }
                 writing
-                    .reply(to, cache.runtime().carry(to, &request, Wait::Blocking))
+                    .reply(to, cache.runtime().send(to, &request, Wait::Blocking))
                     .expect("answered");
             }
-            Turn::Pause(_) => {}
-            Turn::Done(outcome) => break outcome,
+            WriteAction::Pause(_) => {}
+            WriteAction::Done(outcome) => break outcome,
         }
     };
     assert!(outcome.newest, "otherwise an increment would be applied twice");

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use distributed_consistent_cache::embedded::cluster::Cluster;
-use distributed_consistent_cache::embedded::cluster::get::Answer;
+use distributed_consistent_cache::embedded::cluster::get::ReadResult;
 use distributed_consistent_cache::embedded::runtime::Wait;
 use distributed_consistent_cache::embedded::runtime::embedded::Embedded;
 use distributed_consistent_cache::model::hybrid_clock;
@@ -52,9 +52,9 @@ fn check_filled(cache: &Cache, when: &str) {
         .map(|name| Key::new(name.as_bytes()).expect("valid"))
         .collect();
     let in_one_visit = cache.read_many(&keys, None, Wait::Blocking, &mut |_, _, _| {});
-    let hit = Answer::Hit(Timestamp::new(10).expect("valid"));
+    let hit = ReadResult::Hit(Timestamp::new(10).expect("valid"));
     for (number, answer) in in_one_visit.into_iter().enumerate() {
-        let expected = if number % 2 == 0 { hit } else { Answer::Miss };
+        let expected = if number % 2 == 0 { hit } else { ReadResult::Miss };
         assert_eq!(answer, expected, "{} in read_many {when}", names[number]);
     }
     for (number, (key, of_many)) in names.iter().zip(many).enumerate() {

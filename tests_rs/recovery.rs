@@ -67,7 +67,7 @@ impl Connections {
                     replicas: vec![],
                 }))
             }
-            Request::ReadClear(_) if self.is_cluster_down.get() => {
+            Request::ReadClearState(_) if self.is_cluster_down.get() => {
                 Response::Retry(ServerError::of(b"CLUSTERDOWN").into())
             }
             _ => server.answer(request.clone().into_owned(), now_us),
@@ -140,7 +140,7 @@ fn tick(client: &TestClient) {
 }
 
 async fn put(client: &TestClient, name: &str) -> Result<WriteOutcome, Error> {
-    let write = Write::put(key(name), client.backend.stamp(), Value::new(b"value")?).by_clock(true);
+    let write = Write::put(key(name), client.backend.next_timestamp(), Value::new(b"value")?).by_clock(true);
     client.write(write, &WriteOptions::default()).await
 }
 
@@ -296,7 +296,7 @@ fn set_after_a_failed_delete_and_a_refill(is_refilled_by_deleter: bool) -> Verdi
     let servers = Direct::new(1);
     let deleter = connect(&servers);
     let reader = connect(&servers);
-    let missed = reader.backend.stamp();
+    let missed = reader.backend.next_timestamp();
     block_on(servers.sleep(10));
     fail(&deleter, async {
         deleter.record_deletes(&[key("key")], &[Deletion::Invalidation]).await?;

@@ -13,7 +13,7 @@ use distributed_consistent_cache::model::known::Known;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::Write;
-use distributed_consistent_cache::simulation::swarm::KEYS_OF_ONE_HASH;
+use distributed_consistent_cache::simulation::swarm::COLLIDING_KEYS;
 use distributed_consistent_cache::store::Cleared;
 use distributed_consistent_cache::{Cache, Config};
 use proptest::prelude::*;
@@ -36,7 +36,7 @@ fn text(key: &[u8]) -> &str {
 
 /// Both keys of each colliding pair.
 fn twins() -> impl Iterator<Item = &'static str> {
-    KEYS_OF_ONE_HASH.iter().flatten().map(|key| text(*key))
+    COLLIDING_KEYS.iter().flatten().map(|key| text(*key))
 }
 
 /// Removes every entry that is not newer than `timestamp`, and returns their number.
@@ -73,7 +73,7 @@ impl Drop for File {
 
 #[test]
 fn colliding_key_pairs_have_the_same_hash() {
-    for [one, other] in KEYS_OF_ONE_HASH {
+    for [one, other] in COLLIDING_KEYS {
         let [one, other] = [one, other].map(|key| Key::new(key).expect("valid"));
         assert!(one.hash() == other.hash() && one.bytes() != other.bytes());
     }
@@ -103,7 +103,7 @@ fn colliding_keys_are_distinct_in_every_scan() {
 
 #[test]
 fn snapshot_has_the_newest_version_of_each_colliding_key() {
-    let [one, other] = KEYS_OF_ONE_HASH[0].map(|key| text(key));
+    let [one, other] = COLLIDING_KEYS[0].map(|key| text(key));
     let cache = cache(4, 3);
     let file = File::new("newest");
     // An isolated owner keeps old values of both keys, while one is overwritten and the other removed.
@@ -128,7 +128,7 @@ fn chunked_pull_returns_both_colliding_keys_and_terminates() {
         incarnation: Incarnation::new(1 + u64::from(node), node),
     });
     let mut node = Node::new(answerer, 1 << 20, 1);
-    node.answer(&Request::Hold {
+    node.handle(&Request::Hold {
         partition: 0,
         peers: &[asker],
         maybe_stale: false,
@@ -142,7 +142,7 @@ fn chunked_pull_returns_both_colliding_keys_and_terminates() {
             at(1),
             Value::new(b"value").expect("valid"),
         );
-        node.answer(&Request::Write { write, force: false }).expect("room");
+        node.handle(&Request::Write { write, force: false }).expect("room");
     }
     let vector = VersionVector::new();
     let mut after = None;
@@ -152,17 +152,17 @@ fn chunked_pull_returns_both_colliding_keys_and_terminates() {
         let pull = Request::Pull {
             from: asker,
             partition: 0,
-            ticket: 1,
+            pull_id: 1,
             vector,
             epoch: 0,
             after,
             chunk_bytes: 0,
         };
-        let Ok(Reply::Delta(delta)) = node.answer(&pull) else {
+        let Ok(Reply::Delta(delta)) = node.handle(&pull) else {
             panic!("no answer to a pull")
         };
         heard.extend(delta.items.iter().map(|item| item.key.bytes().to_vec()));
-        assert!(heard.len() <= 2 * KEYS_OF_ONE_HASH.len(), "an item is sent repeatedly");
+        assert!(heard.len() <= 2 * COLLIDING_KEYS.len(), "an item is sent repeatedly");
         after = delta.next;
         if after.is_none() {
             break;
@@ -380,7 +380,7 @@ enum Action {
 }
 
 fn action() -> impl Strategy<Value = Action> {
-    let key = 0..2 * KEYS_OF_ONE_HASH.len();
+    let key = 0..2 * COLLIDING_KEYS.len();
     let time = 0..40_u64;
     let node = 0..3_usize;
     prop_oneof![

@@ -58,7 +58,7 @@ fn whole(bytes: &[u8], form: Form) -> Vec<u8> {
     } else {
         Value::new(bytes)
     };
-    value.expect("valid").whole().into_owned()
+    value.expect("valid").original_bytes().into_owned()
 }
 
 /// Unpacks a stored value as a reader with these signing keys would.
@@ -76,7 +76,7 @@ fn read(made: &Made, letters: &[u8], name: &str, version: Version, stored: Value
 }
 
 fn packed(bytes: &[u8]) -> Value<'_> {
-    Value::packed_before(bytes, 0).expect("valid")
+    Value::already_packed(bytes, 0).expect("valid")
 }
 
 #[test]

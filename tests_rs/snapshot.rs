@@ -12,7 +12,7 @@ use distributed_consistent_cache::embedded::node::{Node, Visit};
 use distributed_consistent_cache::embedded::protocol::version_vector::Incarnation;
 use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request};
 use distributed_consistent_cache::embedded::runtime::embedded::Embedded;
-use distributed_consistent_cache::embedded::runtime::{Runtime, Unreached, Unread, Wait};
+use distributed_consistent_cache::embedded::runtime::{ReadError, Runtime, SendError, Wait};
 use distributed_consistent_cache::model::config::Compression;
 use distributed_consistent_cache::model::key::{KEY_BYTES_MAX, Key};
 use distributed_consistent_cache::model::known::Read;
@@ -21,9 +21,9 @@ use distributed_consistent_cache::model::version::{Timestamp, Version};
 use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::snapshot::block::Builder;
 use distributed_consistent_cache::snapshot::reader::{Next, Reader};
-use distributed_consistent_cache::snapshot::verify::{self, Verifying};
+use distributed_consistent_cache::snapshot::verify::{self, Verifier};
 use distributed_consistent_cache::snapshot::writer::Writer;
-use distributed_consistent_cache::snapshot::{Fault, Header, MAGIC, PREFIX_BYTES};
+use distributed_consistent_cache::snapshot::{Header, MAGIC, PREFIX_BYTES, SnapshotError};
 use distributed_consistent_cache::values::ValueCodec;
 use distributed_consistent_cache::{Cache, Config, Error, Quorum};
 use proptest::prelude::*;
@@ -90,11 +90,11 @@ impl Drop for Over<'_> {
 type Contents = BTreeMap<Vec<u8>, (Version, Option<Vec<u8>>)>;
 
 /// Parses and fully verifies a snapshot.
-fn read(bytes: &[u8]) -> Result<(Header, Contents), Fault> {
+fn read(bytes: &[u8]) -> Result<(Header, Contents), SnapshotError> {
     let mut reader = Reader::new(bytes, bytes.len() as u64)?;
     let mut contents = Contents::new();
     loop {
-        match reader.go_on()? {
+        match reader.read_next()? {
             Next::Block(packed) => {
                 let block = packed.unpack()?;
                 block.check()?;
@@ -114,7 +114,7 @@ fn unpack(key: Key<'_>, version: Version, value: Value<'_>) -> Vec<u8> {
     let packing = ValueCodec::new(&config(1, 1, 1 << 20));
     let (bytes, form) = packing.unpack(key, version, value, &Shelf(None)).expect("not corrupt");
     match form {
-        Form::Unframed => Value::unframed(&bytes).expect("valid").whole().into_owned(),
+        Form::Unframed => Value::unframed(&bytes).expect("valid").original_bytes().into_owned(),
         Form::Raw | Form::Packed => bytes.into_owned(),
     }
 }
@@ -169,7 +169,7 @@ proptest! {
     fn truncated_snapshot_is_rejected(contents in arbitrary_contents(), cut: prop::sample::Index) {
         let bytes = written(&contents, 4);
         let cut = cut.index(bytes.len());
-        let refused = matches!(read(&bytes[..cut]), Err(Fault::Format { at, .. }) if at <= cut as u64);
+        let refused = matches!(read(&bytes[..cut]), Err(SnapshotError::Format { at, .. }) if at <= cut as u64);
         prop_assert!(refused);
     }
 
@@ -180,7 +180,7 @@ proptest! {
         let mut bytes = written(&contents, 4);
         let place = place.index(bytes.len());
         bytes[place] ^= flip;
-        let refused = matches!(read(&bytes), Err(Fault::Format { .. }));
+        let refused = matches!(read(&bytes), Err(SnapshotError::Format { .. }));
         prop_assert!(refused, "byte {} of {}", place, bytes.len());
     }
 
@@ -196,7 +196,7 @@ proptest! {
     ) {
         // A record in a random body matches its value's digest only by chance.
         let bytes = forged(&body, lz4, if lz4 { unpacked } else { body.len() as u32 }, records);
-        let refused = matches!(read(&bytes), Err(Fault::Format { .. }));
+        let refused = matches!(read(&bytes), Err(SnapshotError::Format { .. }));
         prop_assert!(refused || body.is_empty());
     }
 }
@@ -284,7 +284,7 @@ fn missing_duplicated_or_reordered_blocks_are_detected() {
         &[],
     ] {
         let changed = [head, &parts.concat(), footer].concat();
-        let Err(Fault::Format { why, .. }) = read(&changed) else {
+        let Err(SnapshotError::Format { why, .. }) = read(&changed) else {
             panic!("not detected")
         };
         assert_eq!(why, "blocks are missing, duplicated or out of order");
@@ -303,18 +303,18 @@ fn length_beyond_the_end_of_the_file_is_not_allocated() {
     let mut changed = bytes.clone();
     changed[header + 4..header + 12].fill(0xff); // 4 GiB stored, 4 GiB unpacked
     changed[header + 1] = 0;
-    assert!(matches!(read(&changed), Err(Fault::Format { at, why })
+    assert!(matches!(read(&changed), Err(SnapshotError::Format { at, why })
         if at == bytes.len() as u64 && why == "the file is truncated"));
     // A few bytes that claim to decompress to 4 GiB.
     let bomb = forged(&[0; 10], true, u32::MAX, 1);
-    assert!(matches!(read(&bomb), Err(Fault::Format { why, .. }) if why == "the header of a block is damaged"));
+    assert!(matches!(read(&bomb), Err(SnapshotError::Format { why, .. }) if why == "the header of a block is damaged"));
 }
 
 #[test]
 fn unknown_format_error_names_both_format_versions() {
     let mut bytes = written(&some_contents(), 50);
     bytes[8] = 7;
-    assert!(matches!(read(&bytes), Err(Fault::Format { at: 8, why })
+    assert!(matches!(read(&bytes), Err(SnapshotError::Format { at: 8, why })
         if why == "it is in format 7, and this release reads format 1 only"));
 }
 
@@ -936,7 +936,7 @@ fn verify_finds_corruption_that_info_does_not_read() {
     }
     cache.save(folder.file()).expect("saved");
     let verify = || {
-        let mut verifying = Verifying::begin(folder.file())?;
+        let mut verifying = Verifier::begin(folder.file())?;
         loop {
             if let Some(info) = verifying.step()? {
                 assert_eq!(verifying.blocks_done(), info.totals.blocks);
@@ -1073,8 +1073,10 @@ fn restore_advances_the_clock_past_the_save_time() {
 #[test]
 fn value_with_a_wrong_digest_is_rejected() {
     let forged = Contents::from([(b"key".to_vec(), (Version::put(at(1), 7), Some(b"value".to_vec())))]);
-    assert!(matches!(read(&written(&forged, 1)), Err(Fault::Format { why, .. })
-        if why == "the digest of a value in this block is wrong"));
+    assert!(
+        matches!(read(&written(&forged, 1)), Err(SnapshotError::Format { why, .. })
+        if why == "the digest of a value in this block is wrong")
+    );
 }
 
 /// In-process nodes that change the cluster's membership once, just before a chosen call of `visit`.
@@ -1089,15 +1091,15 @@ struct Meddling {
 }
 
 impl Runtime for Meddling {
-    fn carry(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, Unreached> {
-        self.nodes.carry(to, request, wait)
+    fn send(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, SendError> {
+        self.nodes.send(to, request, wait)
     }
 
-    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, take: Visit<'_>) -> Result<Read, Unread> {
+    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, take: Visit<'_>) -> Result<Read, ReadError> {
         self.nodes.read(to, key, promote, wait, take)
     }
 
-    fn visit(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread> {
+    fn visit(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), ReadError> {
         if self.meddles_in.fetch_sub(1, Ordering::Relaxed) == 0 {
             let cluster = self.cluster.get().and_then(Weak::upgrade).expect("it is saved");
             // This moves all entries of one node, or a share of every node's, to other nodes.
@@ -1114,8 +1116,8 @@ impl Runtime for Meddling {
         self.nodes.now_ms()
     }
 
-    fn tell_time(&self, now_ms: u64) {
-        self.nodes.tell_time(now_ms);
+    fn set_time(&self, now_ms: u64) {
+        self.nodes.set_time(now_ms);
     }
 
     fn start(&self, node: NodeId, bytes_max: u64, partitions: u16) -> Incarnation {

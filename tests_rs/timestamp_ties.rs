@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use distributed_consistent_cache::embedded::node::Node;
-use distributed_consistent_cache::embedded::protocol::anti_entropy::{KeyName, Listing};
+use distributed_consistent_cache::embedded::protocol::anti_entropy::{KeyHashes, Listing};
 use distributed_consistent_cache::embedded::protocol::item::{Item, Items};
 use distributed_consistent_cache::embedded::protocol::version_vector::VersionVector;
-use distributed_consistent_cache::embedded::protocol::{Reply, Request, Written};
+use distributed_consistent_cache::embedded::protocol::{Reply, Request, WriteReply};
 use distributed_consistent_cache::model::hash::digest;
 use distributed_consistent_cache::model::known::Known;
 use distributed_consistent_cache::model::lifetime::{Lifetime, Ttl};
@@ -46,9 +46,9 @@ fn holding(number: u8, write: Write<'_>) -> Node {
     let mut node = node(number, 64 * KIB, &peers);
     assert!(matches!(
         super::expiry::write(&mut node, write),
-        Written::Accepted { .. }
+        WriteReply::Accepted { .. }
     ));
-    node.tell_time(NOW + 20);
+    node.set_time(NOW + 20);
     node
 }
 
@@ -68,20 +68,20 @@ fn expired_value_rejects_no_write_with_its_timestamp() {
         let mut holder = holding(0, expired);
         assert!(matches!(
             super::expiry::write(&mut holder, live),
-            Written::Accepted { .. }
+            WriteReply::Accepted { .. }
         ));
         assert_eq!(known(&mut holder, "key"), Known::Live(live.version));
         assert!(
-            matches!(super::expiry::write(&mut holder, expired), Written::Superseded),
+            matches!(super::expiry::write(&mut holder, expired), WriteReply::Superseded),
             "and does not return"
         );
         // Once reclaimed it is a marker, which rejects nothing either.
         let mut holder = holding(0, expired);
-        holder.answer(&Request::Reclaim).expect("answered");
+        holder.handle(&Request::Reclaim).expect("answered");
         assert_eq!(known(&mut holder, "key"), Known::Marker(expired.version));
         assert!(matches!(
             super::expiry::write(&mut holder, live),
-            Written::Accepted { .. }
+            WriteReply::Accepted { .. }
         ));
         holder.check();
     });
@@ -113,7 +113,7 @@ fn expired_value_loses_in_updates_pulls_and_repairs_in_either_order() {
             let other = holding(1, comes);
             let items = items(&other, comes, 1);
             holder
-                .answer(&Request::Repair {
+                .handle(&Request::Repair {
                     items: Cow::Borrowed(&items),
                 })
                 .expect("answered");
@@ -126,11 +126,14 @@ fn expired_value_loses_in_updates_pulls_and_repairs_in_either_order() {
 fn audit_treats_the_expired_value_as_older() {
     both(|expired, live| {
         let listing = |version: Version| {
-            let name = KeyName(key("key").hash(), digest(b"key"));
+            let name = KeyHashes {
+                hash: key("key").hash(),
+                digest: digest(b"key"),
+            };
             Listing {
                 partition: 0,
                 vector: VersionVector::new(),
-                held: vec![(name, version)],
+                versions: vec![(name, version)],
                 is_last: true,
             }
         };
@@ -138,8 +141,8 @@ fn audit_treats_the_expired_value_as_older() {
             let audit = Request::Audit {
                 listing: Cow::Owned(listing(listed.version)),
             };
-            match holding(0, held).answer(&audit).expect("answered") {
-                Reply::Older(older) => (older.keys.len(), older.again),
+            match holding(0, held).handle(&audit).expect("answered") {
+                Reply::OutdatedKeys(older) => (older.keys.len(), older.must_repeat),
                 other => panic!("{other:?}"),
             }
         };

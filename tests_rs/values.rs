@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use distributed_consistent_cache::embedded::cluster::view::State;
 use distributed_consistent_cache::embedded::runtime::{Runtime, Wait};
-use distributed_consistent_cache::model::dictionary::{Dictionary, DictionaryId, Library};
+use distributed_consistent_cache::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::version::{Timestamp, Version};
@@ -25,7 +25,7 @@ const ALL: [Compression; 4] = [
 /// A library that returns this dictionary for every id.
 pub(crate) struct Shelf(pub(crate) Option<Dictionary>);
 
-impl Library for Shelf {
+impl DictionaryRegistry for Shelf {
     fn find(&self, _: DictionaryId) -> Option<Dictionary> {
         self.0.clone()
     }
@@ -118,14 +118,14 @@ fn stored(bytes: &[u8], form: Form) -> Value<'_> {
     match form {
         Form::Raw => Value::new(bytes).expect("valid"),
         Form::Unframed => Value::unframed(bytes).expect("valid"),
-        Form::Packed => Value::packed_before(bytes, 0).expect("valid"),
+        Form::Packed => Value::already_packed(bytes, 0).expect("valid"),
     }
 }
 
 fn unpack(packing: &ValueCodec, name: &str, version: Version, value: Value<'_>) -> Result<Vec<u8>, Error> {
     let (bytes, form) = packing.unpack(key(name), version, value, &Shelf(None))?;
     Ok(match form {
-        Form::Unframed => Value::unframed(&bytes).expect("valid").whole().into_owned(),
+        Form::Unframed => Value::unframed(&bytes).expect("valid").original_bytes().into_owned(),
         _ => bytes.into_owned(),
     })
 }

@@ -30,7 +30,7 @@ use crate::arguments::repr::text_of;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::error::{Error, IS_REPLACED};
-use dcc_core::model::escape::{Shown, ShownWhole};
+use dcc_core::model::escape::{Escaped, EscapedInFull};
 
 /// The module that users see.
 const MODULE: &str = "distributed_consistent_cache";
@@ -285,7 +285,7 @@ fn file_error(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> P
                     .unwrap_or_else(|_| why.to_owned());
                 // A longer path cannot name a file, so it need not be returned whole.
                 if path.len() > PATH_BYTES_MAX {
-                    PyOSError::new_err((number, description, Shown(&path.to_string_lossy()).to_string()))
+                    PyOSError::new_err((number, description, Escaped(&path.to_string_lossy()).to_string()))
                 } else {
                     PyOSError::new_err((number, description, path.to_owned()))
                 }
@@ -361,7 +361,7 @@ fn is_about_the_value(py: Python<'_>, error: &PyErr) -> bool {
 
 /// Escapes untrusted text for a message, without shortening it.
 pub(crate) fn printable(text: &str) -> String {
-    ShownWhole(text).to_string()
+    EscapedInFull(text).to_string()
 }
 
 /// The error of a cache that a fork brought into another process.

@@ -28,7 +28,7 @@ use dcc_core::system::lock::{Mutex, RawLock, raw};
 use dcc_core::system::signals::spawn;
 use dcc_core::system::warn_once::warn_once;
 use dcc_resp::codec::{Commands, List, Reply};
-use dcc_resp::wire::{ConnectionError, Server, ServerError, ServerInfo, ErrorEffect};
+use dcc_resp::wire::{ConnectionError, ErrorEffect, Server, ServerError, ServerInfo};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::invalidation";
 

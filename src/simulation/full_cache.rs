@@ -15,7 +15,7 @@ use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 use dcc_embedded::runtime::{Runtime, Wait};
 
 const NODE_BYTES: u64 = 128 << 10;
@@ -63,7 +63,7 @@ pub fn run(seed: u64) -> Result<Loss, Violation> {
 
 struct Run {
     cluster: Cluster<Embedded>,
-    rng: Chance,
+    rng: Rng,
     /// About how many keys fit.
     capacity: u64,
     /// The key of every request so far.
@@ -72,7 +72,7 @@ struct Run {
 
 impl Run {
     fn new(seed: u64) -> Result<Self, Error> {
-        let mut rng = Chance::new(seed);
+        let mut rng = Rng::new(seed);
         let nodes = 3 + rng.below(4);
         let replicas = 2 + rng.below(2);
         let config = Config::new(nodes as usize, Some(replicas as usize))?.node_bytes(NODE_BYTES)?;

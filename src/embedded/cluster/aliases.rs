@@ -11,8 +11,10 @@ use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
 
 impl<R: Runtime> Cluster<R> {
-#[doc(hidden)]
-pub fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> { self.remaining_ttl(key).map(Into::into) }
+    #[doc(hidden)]
+    pub fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
+        self.remaining_ttl(key).map(Into::into)
+    }
 
     #[doc(hidden)]
     pub fn mind_outgrown(&self) -> bool {

@@ -15,7 +15,7 @@ use super::Cluster;
 use crate::runtime::Runtime;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::out_of_memory;
-use dcc_core::system::signals::{spawn, join};
+use dcc_core::system::signals::{join, spawn};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::embedded::cluster::background";
 

@@ -15,7 +15,7 @@ use crate::runtime::{Runtime, Wait};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
-use dcc_core::model::lifetime::{Lifetime, Ttl, RemainingTtl};
+use dcc_core::model::lifetime::{Lifetime, RemainingTtl, Ttl};
 use dcc_core::model::version::Version;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::values::borrowed::BorrowedValue;

@@ -22,8 +22,8 @@ use dcc_core::observe::explained::{Explanation, INVALIDATED, OwnerReport};
 use dcc_core::store::tags::why_invalid;
 use dcc_core::store::{Found, Store};
 use dcc_core::telemetry::counters::Miss;
-use dcc_core::values::layout::tags_of;
 use dcc_core::values::borrowed::BorrowedValue;
+use dcc_core::values::layout::tags_of;
 use dcc_core::values::tags;
 
 /// Nodes receive the time at least this often, in milliseconds, which limits the precision of last-use times.

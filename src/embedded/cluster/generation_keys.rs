@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 use super::Cluster;
 use crate::runtime::Runtime;
+use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
-use dcc_core::model::generation_key;
 use dcc_core::model::version::{Kind, Timestamp};
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::system::lock::{Mutex, RawLock, raw};

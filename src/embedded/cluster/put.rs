@@ -336,7 +336,8 @@ impl<'a> Put<'a> {
             self.before = before;
         }
         self.outcome.was_live = self.before.is_live();
-        self.outcome.was_numbered = matches!(self.before, Known::Live(version) if !is_past_clock_timestamp(version.timestamp));
+        self.outcome.was_numbered =
+            matches!(self.before, Known::Live(version) if !is_past_clock_timestamp(version.timestamp));
     }
 
     /// Handles a newer version that an owner returned, and that the other owners need.

@@ -33,7 +33,7 @@ use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::version::Kind;
 use dcc_core::snapshot::block::{BLOCK_BYTES, Builder, SealedBlock, seal_dictionary};
 use dcc_core::snapshot::output::Output;
-use dcc_core::snapshot::{SnapshotError, Header, record};
+use dcc_core::snapshot::{Header, SnapshotError, record};
 use dcc_core::system::out_of_memory;
 use dcc_core::system::workers;
 use dcc_core::telemetry::stats::SaveReport;
@@ -166,7 +166,8 @@ impl<R: Runtime> PendingSave<'_, R> {
         // Enough partitions at a time to keep the cores busy.
         let to = from.saturating_add(8).min(partitions);
         let survey_partition = |id| self.cluster.survey(id, &self.walks);
-        let found: Vec<Row> = workers::run_parallel(|| (from..to).into_par_iter().flat_map_iter(survey_partition).collect());
+        let found: Vec<Row> =
+            workers::run_parallel(|| (from..to).into_par_iter().flat_map_iter(survey_partition).collect());
 
         out_of_memory::check(Need::Keys)?;
         out_of_memory::reserve(Need::Keys, &mut self.rows, found.len())?;

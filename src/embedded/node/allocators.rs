@@ -97,7 +97,9 @@ impl Allocators {
 
     /// Bytes taken from the operating system.
     pub(super) fn bytes_held(&self) -> usize {
-        self.heap.bytes_held() + self.slots.bytes_held() + self.large_heap.as_ref().map_or(0, LargeValueHeap::bytes_held)
+        self.heap.bytes_held()
+            + self.slots.bytes_held()
+            + self.large_heap.as_ref().map_or(0, LargeValueHeap::bytes_held)
     }
 
     /// The page that was reserved.

@@ -161,10 +161,10 @@ impl Memory {
                 let slot = &mut self.pages[slot_id as usize / PAGE_SLOTS][slot_id as usize % PAGE_SLOTS];
                 // Safety: the heap has moved this slot's block to `bytes`.
                 unsafe { slot.payload_mut().moved_to(bytes) };
-}
-};
-// Safety: no payload is borrowed beside `&mut self`, and each block's one owner gets its new address.
-unsafe { heap.compact_pool(pool, follow_move) };
+            }
+        };
+        // Safety: no payload is borrowed beside `&mut self`, and each block's one owner gets its new address.
+        unsafe { heap.compact_pool(pool, follow_move) };
     }
 
     /// Records in a small payload's block that its slot has moved to `slot_id`.

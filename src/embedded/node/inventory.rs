@@ -12,7 +12,7 @@ use super::slot::{SlotId, State};
 use super::{Node, Tally};
 use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::Dot;
-use dcc_core::model::hash::{KeyHash, KeyFingerprint};
+use dcc_core::model::hash::{KeyFingerprint, KeyHash};
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;

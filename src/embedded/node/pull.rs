@@ -19,7 +19,7 @@ use crate::protocol::anti_entropy::{Delta, LossReport, PullStart};
 use crate::protocol::item::{Item, Items};
 use crate::protocol::version_vector::{Dot, VersionVector};
 use dcc_core::model::error::Error;
-use dcc_core::model::hash::{KeyHash, KeyFingerprint};
+use dcc_core::model::hash::{KeyFingerprint, KeyHash};
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::key::Key;
 
@@ -87,7 +87,12 @@ impl Node {
                 .table
                 .iter()
                 .filter(|&&slot_id| self.memory.state(slot_id) == State::Live);
-            let confirm = |&slot_id: &SlotId| (KeyFingerprint::of(self.memory.key(slot_id)), self.memory.version(slot_id));
+            let confirm = |&slot_id: &SlotId| {
+                (
+                    KeyFingerprint::of(self.memory.key(slot_id)),
+                    self.memory.version(slot_id),
+                )
+            };
             delta.lost = Some(LossReport {
                 lost,
                 confirmed: live.map(confirm).collect(),

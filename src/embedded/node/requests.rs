@@ -77,7 +77,18 @@ impl Node {
             },
             Request::Release { partition, vector } => Reply::Released(self.release(*partition, vector)),
 
-            Request::Digest { .. } | Request::Compare { .. } | Request::InSync { .. } | Request::BeginPull { .. } | Request::Pull { .. } | Request::Apply { .. } | Request::Summarize { .. } | Request::CompareSummaries { .. } | Request::List { .. } | Request::Audit { .. } | Request::Redot { .. } | Request::Audited { .. } => self.handle_anti_entropy(request)?,
+            Request::Digest { .. }
+            | Request::Compare { .. }
+            | Request::InSync { .. }
+            | Request::BeginPull { .. }
+            | Request::Pull { .. }
+            | Request::Apply { .. }
+            | Request::Summarize { .. }
+            | Request::CompareSummaries { .. }
+            | Request::List { .. }
+            | Request::Audit { .. }
+            | Request::Redot { .. }
+            | Request::Audited { .. } => self.handle_anti_entropy(request)?,
         })
     }
 

@@ -7,7 +7,7 @@
 use super::Peer;
 use super::item::Items;
 use crate::protocol::version_vector::VersionVector;
-use dcc_core::model::hash::{KeyHash, KeyFingerprint};
+use dcc_core::model::hash::{KeyFingerprint, KeyHash};
 use dcc_core::model::ids::PartitionId;
 use dcc_core::model::lifetime::LIFETIME_BYTES;
 use dcc_core::model::version::{Timestamp, Version};

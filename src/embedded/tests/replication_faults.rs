@@ -286,7 +286,11 @@ fn marker_does_not_confirm_a_live_entry() {
     let pull_start = begin_pull(&mut other);
     let delta = request_delta(&mut lossy, second, &pull_start, None);
     let loss = delta.lost.as_ref().expect("it dropped a marker");
-    assert!(loss.confirmed.iter().all(|&(name, _)| name != KeyFingerprint::of(b"key")));
+    assert!(
+        loss.confirmed
+            .iter()
+            .all(|&(name, _)| name != KeyFingerprint::of(b"key"))
+    );
     assert!(apply(&mut other, &delta));
     assert!(!is_live_at(&mut other, "key", 40));
 }

@@ -20,8 +20,8 @@ use crate::runtime::unwinding::Run;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::tokens;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
-use dcc_core::system::signals::held_back;
-use dcc_core::telemetry::events::{self, Became, Events, What};
+use dcc_core::system::signals::block_signals;
+use dcc_core::telemetry::events::{self, EventKind, Events, ServerTransition};
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::runtime::embedded::Embedded;
 
@@ -70,48 +70,48 @@ impl Event {
 impl Event {
     fn new(py: Python<'_>, event: &events::Event) -> PyResult<Self> {
         let details = PyDict::new(py);
-        let (kind, node) = match &event.what {
-            What::NodeFailed { node, memory_lost } => {
+        let (kind, node) = match &event.kind {
+            EventKind::NodeFailed { node, memory_lost } => {
                 details.set_item("memory_lost", memory_lost)?;
                 ("node_failed", Some(*node))
             }
-            What::NodeRecovered { node, items } => {
+            EventKind::NodeRecovered { node, items } => {
                 details.set_item("items", items)?;
                 ("node_recovered", Some(*node))
             }
-            What::NodeJoined { node, items } => {
+            EventKind::NodeJoined { node, items } => {
                 details.set_item("items", items)?;
                 ("node_joined", Some(*node))
             }
-            What::NodeLeft { node } => ("node_left", Some(*node)),
-            What::SyncFinished { items, converged } => {
+            EventKind::NodeLeft { node } => ("node_left", Some(*node)),
+            EventKind::SyncFinished { items, converged } => {
                 details.set_item("items", items)?;
                 details.set_item("converged", converged)?;
                 ("sync_finished", None)
             }
-            What::Evicted { node, entries, bytes } => {
+            EventKind::Evicted { node, entries, bytes } => {
                 details.set_item("entries", entries)?;
                 details.set_item("bytes", bytes)?;
                 ("evicted", Some(*node))
             }
-            What::Server {
+            EventKind::Server {
                 node,
                 address,
-                became,
+                transition: became,
                 trouble,
             } => {
                 details.set_item("address", address)?;
-                if *became == Became::Down {
+                if *became == ServerTransition::Down {
                     details.set_item("trouble", trouble)?;
                 }
                 (became.name(), Some(*node))
             }
-            What::RingChanged { servers, is_moving } => {
+            EventKind::RingChanged { servers, is_moving } => {
                 details.set_item("servers", servers)?;
                 details.set_item("moving", is_moving)?;
                 ("ring_changed", None)
             }
-            What::ValueTooLarge { key, bytes, bytes_max } => {
+            EventKind::ValueTooLarge { key, bytes, bytes_max } => {
                 details.set_item("key", tokens::mask(key))?;
                 details.set_item("bytes", bytes)?;
                 details.set_item("bytes_max", bytes_max)?;
@@ -287,7 +287,7 @@ impl Feed {
         self.listeners.is_calling.store(false, Ordering::Release);
         let events = py.without_gil(|| {
             // Signals are blocked only during this wait, so that what a callback starts can receive them.
-            let _signals = held_back();
+            let _signals = block_signals();
             loop {
                 let events = self.events.next(EVICTION_REPORT_INTERVAL)?;
                 if let Some(cluster) = self.cluster.upgrade() {
@@ -325,12 +325,12 @@ fn report_evictions(cluster: &Cluster<Embedded>, before: &mut Vec<(NodeId, u64, 
             .find(|(other, ..)| *other == node)
             .map_or((0, 0), |&(_, entries, bytes)| (entries, bytes));
         if entries > entries_before {
-            let event = What::Evicted {
+            let event = EventKind::Evicted {
                 node,
                 entries: entries - entries_before,
                 bytes: bytes.saturating_sub(bytes_before),
             };
-            cluster.events().tell(|| event);
+            cluster.events().emit(|| event);
         }
     }
     *before = now;

@@ -231,7 +231,7 @@ impl ServerHandle {
     /// True once the server or its cache is closed, and in a forked child.
     #[getter]
     fn closed(&self) -> bool {
-        self.server().map_or(true, |server| server.has_ended())
+        self.server().map_or(true, |server| server.has_stopped())
     }
 
     /// Stops the server and frees its port. Running requests get up to a second
@@ -239,7 +239,7 @@ impl ServerHandle {
     fn close(&self, py: Python<'_>) {
         // A forked child has nothing to end: the thread is in the other process.
         if let Ok(server) = self.server() {
-            py.without_gil(|| server.end());
+            py.without_gil(|| server.stop());
         }
     }
 
@@ -264,7 +264,7 @@ impl ServerHandle {
         let Ok(server) = self.server() else {
             return "<Server of another process>".to_owned();
         };
-        let closed = if server.has_ended() { ", closed" } else { "" };
+        let closed = if server.has_stopped() { ", closed" } else { "" };
         format!("<Server at {}{closed}>", self.url_of(server))
     }
 

@@ -18,8 +18,8 @@ use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
-use dcc_core::snapshot::restore::{Restoring, Target};
-use dcc_core::snapshot::verify::{self, Verifying};
+use dcc_core::snapshot::restore::{Restorer, Target};
+use dcc_core::snapshot::verify::{self, Verifier};
 use dcc_core::snapshot::{FORMAT, Info};
 use dcc_core::telemetry::stats;
 use dcc_core::values::ValueCodec;
@@ -80,7 +80,7 @@ pub(crate) fn restore(
 
 fn run_restore<T: Target + Send>(
     py: Python<'_>,
-    restoring: &mut Restoring<T>,
+    restoring: &mut Restorer<T>,
 ) -> PyResult<(RestoreReport, PyResult<()>)> {
     loop {
         if let Some(report) = py.without_gil(|| restoring.step()).map_err(raise)? {
@@ -206,7 +206,7 @@ pub(crate) fn verify_snapshot(
     }
 
     let path = convert::path(path)?;
-    let mut verifying = py.without_gil(|| Verifying::begin(path).map(Box::new)).map_err(raise)?;
+    let mut verifying = py.without_gil(|| Verifier::begin(path).map(Box::new)).map_err(raise)?;
     loop {
         let before = verifying.blocks_done();
         let info = py.without_gil(|| verifying.step()).map_err(raise)?;

@@ -373,7 +373,7 @@ const TTL_EXPECTED: &str = "above 0 and at most 3153600000 seconds (100 years), 
 /// A TTL in seconds: a number or a `timedelta`, infinity for no expiry, or `None` for the cache's default.
 #[inline]
 pub(crate) fn ttl(value: Option<&Bound<'_, PyAny>>) -> PyResult<Ttl> {
-    value.map_or(Ok(Ttl::OfCache), |value| explicit_ttl("ttl", value))
+    value.map_or(Ok(Ttl::CacheDefault), |value| explicit_ttl("ttl", value))
 }
 
 /// A TTL that is not `None`.

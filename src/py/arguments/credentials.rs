@@ -14,7 +14,7 @@ use pyo3::prelude::*;
 use crate::arguments::convert;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
-use dcc_core::system::signals::held_back;
+use dcc_core::system::signals::block_signals;
 use dcc_remote::targets::{CredentialProvider, Credentials};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::py::credentials";
@@ -168,7 +168,7 @@ impl CredentialSlot {
         let latest = &*self.0;
         let [least, most] = [least, most].map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default());
         py.without_gil(|| {
-            let _signals = held_back();
+            let _signals = block_signals();
             let started_at = Instant::now();
             latest.thread.store(Some(Arc::new(std::thread::current())));
             latest.fetches.fetch_add(1, Ordering::AcqRel);

@@ -12,7 +12,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PySlice, PyString, PyTuple, PyType};
 
 use crate::runtime::unwinding::Run;
-use dcc_core::model::escape::Shown;
+use dcc_core::model::escape::Escaped;
 use dcc_core::model::tokens;
 
 /// An int with more bits is not printed: that takes quadratic time, and Python refuses it.
@@ -54,15 +54,16 @@ fn describe_type(value: &Bound<'_, PyAny>) -> String {
 pub(crate) fn type_name(value: &Bound<'_, PyAny>) -> String {
     value.get_type().name().map_or_else(
         |_| "unknown".to_owned(),
-        |name| Shown(&name.to_string_lossy()).to_string(),
+        |name| Escaped(&name.to_string_lossy()).to_string(),
     )
 }
 
 /// The message of a foreign exception, or its class name if the message cannot be read.
 pub(crate) fn text_of(error: &Bound<'_, PyAny>) -> String {
-    error
-        .text()
-        .map_or_else(|_| type_name(error), |text| Shown(&text.to_string_lossy()).to_string())
+    error.text().map_or_else(
+        |_| type_name(error),
+        |text| Escaped(&text.to_string_lossy()).to_string(),
+    )
 }
 
 /// The `repr` of a value of a built-in type or a subclass, using only the built-in type's methods.

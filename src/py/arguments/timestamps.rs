@@ -10,10 +10,10 @@ use pyo3::prelude::*;
 use crate::arguments::convert;
 use crate::errors::timestamp_warning;
 use crate::runners::green::wait_and_catch;
+use dcc_core::model::escape::Quoted;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::{Ttl, RemainingTtl};
-use dcc_core::model::escape::Quoted;
+use dcc_core::model::lifetime::{RemainingTtl, Ttl};
 use dcc_core::model::version::{Kind, Timestamp};
 use dcc_core::model::write::Condition;
 use dcc_core::snapshot::restore::Ahead;
@@ -80,13 +80,17 @@ pub(crate) fn seconds(name: &str, given: &Bound<'_, PyAny>) -> PyResult<f64> {
         .unwrap_or("seconds");
     match convert::explicit_ttl(name, given)? {
         Ttl::For(time) => Ok(time.as_secs_f64()),
-        Ttl::Forever | Ttl::OfCache => Ok(f64::INFINITY),
+        Ttl::Forever | Ttl::CacheDefault => Ok(f64::INFINITY),
     }
 }
 
 /// A remaining TTL for Python: seconds, `None` for no expiry, or -1.0 for a miss.
 pub(crate) fn seconds_left(left: RemainingTtl) -> Option<f64> {
-    match left { RemainingTtl::Missing => Some(-1.0), RemainingTtl::NoExpiry => None, RemainingTtl::ExpiresIn(remaining) => Some(remaining.as_secs_f64()) }
+    match left {
+        RemainingTtl::Missing => Some(-1.0),
+        RemainingTtl::NoExpiry => None,
+        RemainingTtl::ExpiresIn(remaining) => Some(remaining.as_secs_f64()),
+    }
 }
 
 /// Parses the `clock` argument.
@@ -164,7 +168,7 @@ pub(crate) fn warn_if_units_mixed(py: Python<'_>, store: &dyn Store, key: Key<'_
         ..
     } = put.outcome;
 
-    let is_mixed = was_numbered && was_live && newest && hybrid_clock::was_of_clock(put.timestamp);
+    let is_mixed = was_numbered && was_live && newest && hybrid_clock::is_past_clock_timestamp(put.timestamp);
     if is_mixed {
         warn_replaced(py, store, key, put.timestamp)
     } else {

@@ -180,7 +180,7 @@ pub(crate) fn run_in_parallel<T: Sync>(
         return (0..entries.len()).map(|index| try_entry(index, &mut buffer)).collect();
     }
 
-    let shards = workers::divide(|| {
+    let shards = workers::run_parallel(|| {
         let count = rayon::current_num_threads() as u64;
         let run_shard = |shard: u64| {
             let mut buffer = Vec::new();

@@ -22,7 +22,7 @@ use dcc_core::store::{Found, Store};
 use dcc_core::system::block_on::block_on;
 use dcc_core::values::borrowed::{BorrowedValue, Entry};
 use dcc_embedded::cluster::Cluster;
-use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::Wait;
 use dcc_embedded::runtime::embedded::Embedded;
 
@@ -196,11 +196,11 @@ fn read_nodes(
         fetched[index] = cache.format.take(py, cache.codec, read, borrowed)
     };
     let mut answers = cluster.read_many(keys, quorum, Wait::Never, &mut take);
-    if answers.contains(&Answer::Busy) {
+    if answers.contains(&ReadResult::Busy) {
         py.without_gil(|| read_busy(cluster, keys, quorum, &mut answers, &mut fetched));
     }
 
-    let mut answers: Vec<Found> = answers.into_iter().map(Answer::found).collect();
+    let mut answers: Vec<Found> = answers.into_iter().map(ReadResult::found).collect();
     for (key, (answer, fetched)) in keys.iter().zip(answers.iter_mut().zip(&fetched)) {
         if let Ok(Some(seen)) = &*answer
             && let Some(value) = fetched.tagged()
@@ -233,11 +233,11 @@ fn read_busy(
     cluster: &Cluster<Embedded>,
     keys: &[Key<'_>],
     quorum: Option<Quorum>,
-    answers: &mut [Answer],
+    answers: &mut [ReadResult],
     fetched: &mut [FetchedValue],
 ) {
     let busy: Vec<_> = (0..keys.len())
-        .filter(|&index| answers[index] == Answer::Busy)
+        .filter(|&index| answers[index] == ReadResult::Busy)
         .collect();
     let busy_keys: Vec<_> = busy.iter().map(|&index| keys[index]).collect();
     let mut keep =

@@ -114,11 +114,11 @@ impl Cache {
         let copies = copy.map_or(Ok(true), |copy| convert::boolean("copy", copy))?;
         let guards_sets = guard_sets.map_or(Ok(false), |guards| convert::boolean("guard_sets", guards))?;
 
-        shortage::check(Need::Node).map_err(raise)?;
+        out_of_memory::check(Need::Node).map_err(raise)?;
         let codec = Arc::new(ValueCodec::new(&config));
         let clock = timestamps::parse_clock(clock)?;
         let cluster = stack::with_room(|| {
-            let nodes = clock.as_ref().map_or_else(Embedded::default, Embedded::in_time_of);
+            let nodes = clock.as_ref().map_or_else(Embedded::default, Embedded::with_clock);
             Arc::new(Cluster::new(config, nodes))
         });
         Self::of(py, Engine::Nodes(cluster), format, codec, copies, guards_sets)

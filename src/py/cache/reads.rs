@@ -11,7 +11,7 @@ use crate::handle::Cache;
 use crate::hit::lookup::{Lookup, Options, Reader};
 use dcc_core::model::known::Read;
 use dcc_core::values::borrowed::BorrowedValue;
-use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::Wait;
 
 #[pymethods]
@@ -101,7 +101,7 @@ impl Cache {
         let visit = &mut |_: Read, borrowed: BorrowedValue<'_>| tagged = borrowed.tagged();
         let known = match engine {
             Engine::Nodes(cluster) => match cluster.read(key, false, None, Wait::Never, visit) {
-                Answer::Busy => None,
+                ReadResult::Busy => None,
                 answer => Some(answer.found()),
             },
             Engine::Servers(servers) => servers.client.get_near(key, false, false, visit),

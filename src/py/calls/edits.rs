@@ -23,7 +23,7 @@ use dcc_core::model::value::Value;
 use dcc_core::telemetry::counters::Call;
 use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
-use dcc_remote::client::edits::Verb;
+use dcc_remote::client::edits::{EditOp, IncrementOutcome as ServerOutcome};
 use dcc_remote::engine::Servers;
 use dcc_remote::protocol::record::Record;
 
@@ -79,7 +79,7 @@ fn value_of<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> 
     };
     let fetched = FetchedValue::keep(
         read,
-        BorrowedValue::Now(Value::stored(&record.value, record.header.form)),
+        BorrowedValue::Locked(Value::stored(&record.value, record.header.form)),
     );
     let handle = cache.get().handle()?;
     handle
@@ -101,7 +101,7 @@ fn apply(
     servers: Arc<Servers>,
     codec: &Arc<ValueCodec>,
     keys: Vec<Vec<u8>>,
-    operation: Verb,
+    operation: EditOp,
     decodes: bool,
 ) -> Reply {
     let codec = Arc::clone(codec);
@@ -177,7 +177,11 @@ impl EditOps {
         caller.run_plain(move || async move {
             let key = Key::new(&key)?;
             let result = servers.client.increment(&codec, key, by, new_key_ttl, quorum).await?;
-            Ok(result.map(|total| IncrementOutcome { total }))
+            Ok(match result {
+                ServerOutcome::Undecided => None,
+                ServerOutcome::Missing => Some(IncrementOutcome { total: None }),
+                ServerOutcome::Sum(sum) => Some(IncrementOutcome { total: Some(sum) }),
+            })
         })
     }
 
@@ -206,7 +210,7 @@ impl EditOps {
             if executor.is_some() && value.bytes().len() >= LARGE_BYTES {
                 return not_applicable(caller);
             }
-            Verb::Add(value.bytes().to_vec(), value.form(), ttl)
+            EditOp::Add(value.bytes().to_vec(), value.form(), ttl)
         };
         apply(caller, servers, &cache.get().codec, keys, operation, decodes)
     }
@@ -226,7 +230,7 @@ impl EditOps {
         };
 
         let keys = owned_keys(&keys)?;
-        let operation = Verb::Touch(convert::ttl(ttl)?);
+        let operation = EditOp::Touch(convert::ttl(ttl)?);
         apply(caller, servers, &cache.get().codec, keys, operation, true)
     }
 
@@ -247,7 +251,7 @@ impl EditOps {
         };
 
         let keys = owned_keys(&keys)?;
-        let operation = releases.map_or(Verb::Remove, |releases| Verb::Delete {
+        let operation = releases.map_or(EditOp::Remove, |releases| EditOp::Delete {
             deletions: deletions_of(&releases),
             reads: decodes,
         });

@@ -15,7 +15,7 @@ use crate::runners::asyncio::pending::LatencyTimer;
 use dcc_core::model::error::Error;
 use dcc_core::model::version::{Kind, Timestamp, Version};
 use dcc_core::model::write::Condition;
-use dcc_core::store::guarded_set::{Deletion, Guarding, Verdict, histories, is_recent, put_after_misses};
+use dcc_core::store::guarded_set::{Deletion, GuardedStore, Verdict, histories, is_recent, put_after_misses};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
 use dcc_core::values::ValueCodec;
@@ -96,14 +96,14 @@ pub(super) fn deletions_of(releases: &[bool]) -> Vec<Deletion> {
         .collect()
 }
 
-async fn put(engine: &impl Guarding, codec: &ValueCodec, puts: &[OwnedPut]) -> Result<Vec<SetVerdict>, Error> {
+async fn put(engine: &impl GuardedStore, codec: &ValueCodec, puts: &[OwnedPut]) -> Result<Vec<SetVerdict>, Error> {
     let puts = puts.iter().map(OwnedPut::write).collect::<Result<Vec<_>, _>>()?;
     let verdicts = put_after_misses(engine, codec, &puts).await?;
     Ok(verdicts.into_iter().map(SetVerdict::from).collect())
 }
 
 async fn would_lose(
-    engine: &impl Guarding,
+    engine: &impl GuardedStore,
     keys: &[Vec<u8>],
     misses: &[u64],
     is_add: bool,

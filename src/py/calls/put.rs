@@ -210,7 +210,7 @@ impl CacheOps {
         let only = convert::expected(expected)?;
         let ttl = convert::ttl(ttl)?;
 
-        let (by_clock, timestamp) = compare::of_put(only, || store.now());
+        let (by_clock, timestamp) = compare::put_timestamp(only, || store.now());
         Put {
             key,
             value,

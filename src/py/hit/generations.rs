@@ -15,7 +15,7 @@ use dcc_core::model::key::{KEY_BYTES_MAX, Key};
 use dcc_core::model::known::Read;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::values::borrowed::BorrowedValue;
-use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::cluster::get::ReadResult;
 
 /// The 16 bytes of a generation, as two little-endian words, which stay in registers.
 type Generation = (u64, u64);
@@ -192,7 +192,7 @@ impl Level {
         };
 
         match reader.read(generation_key, None, visit) {
-            Answer::Hit(timestamp) => {
+            ReadResult::Hit(timestamp) => {
                 if known.is_none()
                     && let Some(changed) = changed
                 {
@@ -204,7 +204,7 @@ impl Level {
                 }
                 Ok(known)
             }
-            Answer::Miss => {
+            ReadResult::Miss => {
                 seen.is_next_missing = true;
                 Ok(None)
             }

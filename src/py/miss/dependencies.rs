@@ -15,14 +15,14 @@ use crate::handle::Cache;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::once::Once;
 use crate::runtime::unwinding::call;
-use dcc_core::model::key::Key;
 use dcc_core::model::generation_key;
+use dcc_core::model::key::Key;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::store::Store;
 use dcc_core::values::layout::tags_of;
 use dcc_core::values::tags;
 use dcc_remote::backend::Backend;
-use dcc_remote::client::dependencies::NewMarker;
+use dcc_remote::client::dependencies::NewGenerationKey;
 
 /// Returns the dependencies that the caller's context records, or `None`.
 static RECORDING: Once<Py<PyAny>> = Once::new();
@@ -48,7 +48,7 @@ pub(crate) struct ValueInfo {
 impl ValueInfo {
     /// `None` if the stored stamps are malformed.
     fn new(version: Version, stored_stamps: &[u8], now_ms: u64) -> Option<Self> {
-        let remaining = version.lifetime.left(now_ms);
+        let remaining = version.lifetime.remaining(now_ms);
         let stamps = tags::read(stored_stamps)?.into_iter();
         Some(Self {
             timestamp: version.timestamp.get(),
@@ -150,7 +150,7 @@ impl DependencyOps {
                 let keys = hashed_keys(&keys).map_err(raise)?;
                 let stamps = keys.into_iter().zip(seen).map(|(key, seen)| {
                     let timestamp = cluster.ensure_key_generation(key, seen)?;
-                    Some(stamp(marker::of_key(key, 0), timestamp))
+                    Some(stamp(generation_key::of_key(key, 0), timestamp))
                 });
                 return Vec::from_iter(stamps).into_py_any(py);
             }
@@ -161,14 +161,14 @@ impl DependencyOps {
         let encoded = cache.get().format.encode(&empty)?;
         let value = encoded.value()?;
         let codec = Arc::clone(&cache.get().codec);
-        let new = NewMarker {
+        let new = NewGenerationKey {
             value: (value.bytes().to_vec(), value.form()),
             ttl: convert::ttl(Some(ttl))?,
         };
 
         Caller::writing(cache, executor).run_plain(move || async move {
             let used: Vec<_> = hashed_keys(&keys)?.into_iter().zip(seen).collect();
-            let results = servers.client.mark_keys(&codec, &used, &new).await?;
+            let results = servers.client.ensure_generation_keys(&codec, &used, &new).await?;
             let stamps = results
                 .into_iter()
                 .map(|result| result.map(|(key, timestamp)| stamp(key, timestamp)));

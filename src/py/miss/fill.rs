@@ -23,9 +23,9 @@ use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::error::{Error, Need};
-use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::{Ttl, RemainingTtl};
 use dcc_core::model::generation_key;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::{RemainingTtl, Ttl};
 use dcc_core::model::version::Timestamp;
 use dcc_core::store::fill::{Computed, FillStart};
 use dcc_core::system::block_on::block_on;
@@ -95,7 +95,7 @@ pub(crate) fn serialized(
     let handle = cache.handle()?;
     let encoded = handle.format.encode(value)?;
     let value = encoded.value()?;
-    let bytes = shortage::joined(Need::Value, &[value.bytes()]).map_err(raise)?;
+    let bytes = out_of_memory::concat(Need::Value, &[value.bytes()]).map_err(raise)?;
 
     Ok(Computed {
         value: (bytes, value.form()),
@@ -149,10 +149,13 @@ impl Fill {
         let are_done: Vec<bool> = match &mut *self.state.lock() {
             Some((OpenFill::Server(servers, fill), _)) => keys
                 .iter()
-                .map(|&key| servers.client.extend_marker(fill, key, min_ttl, ttl))
+                .map(|&key| servers.client.extend_generation_key(fill, key, min_ttl, ttl))
                 .collect(),
             // In the process, the generation key of a key has no TTL.
-            _ => keys.iter().map(|key| marker::key_of(key.bytes()).is_some()).collect(),
+            _ => keys
+                .iter()
+                .map(|key| generation_key::key_of(key.bytes()).is_some())
+                .collect(),
         };
 
         let mut are_done = are_done.into_iter();

@@ -175,7 +175,12 @@ impl MissLeader {
 
         let min_ttl = convert::ttl(Some(&min_ttl))?;
         let keys = unextended.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
-        let outlives_value = |&key| engine.store().remaining_ttl(key).is_ok_and(|ttl| ttl.is_at_least(min_ttl));
+        let outlives_value = |&key| {
+            engine
+                .store()
+                .remaining_ttl(key)
+                .is_ok_and(|ttl| ttl.is_at_least(min_ttl))
+        };
         Ok(py.without_gil(|| keys.iter().all(outlives_value)))
     }
 

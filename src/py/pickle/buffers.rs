@@ -205,7 +205,7 @@ fn joined(written: &Bound<'_, PyList>) -> PyResult<Vec<u8>> {
 
     let pieces: Vec<_> = written.iter().collect();
     let pieces = pieces.iter().map(bytes_of).collect::<PyResult<Vec<&[u8]>>>()?;
-    shortage::joined(Need::Value, &pieces).map_err(raise)
+    out_of_memory::concat(Need::Value, &pieces).map_err(raise)
 }
 
 /// The `write` method of the pickler's file, bound to a list. Pickle passes long data by reference, so a `bytearray` or other

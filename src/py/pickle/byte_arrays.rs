@@ -53,7 +53,7 @@ impl ByteArrayCopies {
         }
 
         drop(copies);
-        let mut kept = shortage::vector(Need::Value, pickle.len()).map_err(raise)?;
+        let mut kept = out_of_memory::vec_with_capacity(Need::Value, pickle.len()).map_err(raise)?;
         let mut rest = pickle;
         while let Some(len) = opcode_len(rest) {
             let (opcode, others) = rest.split_at(len);

@@ -24,7 +24,7 @@ use crate::errors::raise;
 use crate::runtime::native::{WithoutGil, serializing};
 use crate::runtime::once::Once;
 use crate::runtime::unwinding::call;
-use dcc_core::model::dictionary::Library;
+use dcc_core::model::dictionary::DictionaryRegistry;
 use dcc_core::model::error::{Error, Need};
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
@@ -32,8 +32,8 @@ use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::system::out_of_memory;
 use dcc_core::system::workers;
-use dcc_core::values::layout::{Parts, tags_of};
 use dcc_core::values::borrowed::{BorrowedValue, Kept, OwnedValue};
+use dcc_core::values::layout::{Parts, tags_of};
 use dcc_core::values::{Opened, ValueCodec};
 
 /// A value read from a node or a server. It is small, because every read moves it.
@@ -54,7 +54,7 @@ pub(crate) enum FetchedValue {
 pub(crate) struct Unpacker<'a> {
     pub(crate) codec: &'a ValueCodec,
     /// Where the dictionaries are.
-    pub(crate) library: &'a dyn Library,
+    pub(crate) library: &'a dyn DictionaryRegistry,
 }
 
 impl Kept for FetchedValue {
@@ -73,7 +73,7 @@ impl FetchedValue {
     #[inline]
     pub(crate) fn take(py: Python<'_>, codec: &ValueCodec, read: Read, borrowed: BorrowedValue<'_>) -> Self {
         let value = match borrowed {
-            BorrowedValue::Now(value) if codec.is_raw(value.form()) => value,
+            BorrowedValue::Locked(value) if codec.is_raw(value.form()) => value,
             borrowed => return Self::keep(read, borrowed),
         };
         if let Some(object) = decode_atom(py, value.bytes()) {
@@ -84,7 +84,7 @@ impl FetchedValue {
         // next attempt, with no node locked, reports that.
         match to_pickle_bytes(py, value, Copying::Attached) {
             Ok(bytes) => Self::Bytes(bytes.unbind()),
-            Err(_) => Self::keep(read, BorrowedValue::Now(value)),
+            Err(_) => Self::keep(read, BorrowedValue::Locked(value)),
         }
     }
 
@@ -162,7 +162,7 @@ impl FetchedValue {
         // Verifying signatures is worth the workers. Only reading a length is not.
         let open = |&(index, (value, version)): &(usize, _)| (index, codec.open(keys[index], version, value, library));
         let opened: Vec<_> = if codec.signs() {
-            py.without_gil(|| workers::divide(|| packed.par_iter().with_min_len(4).map(open).collect()))
+            py.without_gil(|| workers::run_parallel(|| packed.par_iter().with_min_len(4).map(open).collect()))
         } else {
             packed.iter().map(open).collect()
         };
@@ -178,7 +178,7 @@ impl FetchedValue {
         }
 
         py.without_gil(|| {
-            workers::divide(|| {
+            workers::run_parallel(|| {
                 buffers
                     .par_iter_mut()
                     .with_min_len(4)
@@ -362,7 +362,7 @@ fn unpack(
     let open = || codec.open(key, version, value, library);
     let opened = if is_slow { py.without_gil(open) } else { open() }.map_err(raise)?;
     if is_read_in_place(opened.form(), opened.bytes()) {
-        let mut bytes = shortage::vector(Need::Value, opened.bytes()).map_err(raise)?;
+        let mut bytes = out_of_memory::vec_with_capacity(Need::Value, opened.bytes()).map_err(raise)?;
         py.without_gil(|| {
             bytes.resize(opened.bytes(), 0);
             codec.unpack_into(&opened, &mut bytes)

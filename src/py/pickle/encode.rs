@@ -60,7 +60,8 @@ impl Encoded<'_> {
     pub(crate) fn tagged(tag: u8, written: &[u8]) -> Result<Self, Error> {
         let len = 1 + written.len();
         if len > SHORT_BYTES {
-            return shortage::joined(Need::Value, &[&[tag], written]).map(|bytes| Self::Long { bytes, framed: false });
+            return out_of_memory::concat(Need::Value, &[&[tag], written])
+                .map(|bytes| Self::Long { bytes, framed: false });
         }
 
         let mut bytes = [0; SHORT_BYTES];
@@ -113,7 +114,7 @@ impl Encoded<'_> {
         let bytes = match self {
             Self::Pickle(bytes) => return Ok(SharedBytes::Pickle(bytes.unbind())),
             Self::Long { bytes, .. } if bytes.len() == len => bytes,
-            other => shortage::joined(Need::Value, &[other.value()?.bytes()]).map_err(raise)?,
+            other => out_of_memory::concat(Need::Value, &[other.value()?.bytes()]).map_err(raise)?,
         };
         Ok(SharedBytes::Native(Arc::new(bytes), form))
     }
@@ -182,10 +183,10 @@ fn encode_object<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
 fn encode_byte_array<'py>(array: &Bound<'py, PyByteArray>) -> PyResult<Encoded<'py>> {
     // The header is written once the length of the copy is known.
     const HEADER_BYTES: usize = op::PROTO_5.len() + 1 + 8;
-    let mut bytes = shortage::vector(Need::Value, HEADER_BYTES + array.len() + 2).map_err(raise)?;
+    let mut bytes = out_of_memory::vec_with_capacity(Need::Value, HEADER_BYTES + array.len() + 2).map_err(raise)?;
     bytes.resize(HEADER_BYTES, 0);
     buffers::append(&mut bytes, array)?;
-    shortage::reserve(Need::Value, &mut bytes, 2).map_err(raise)?;
+    out_of_memory::reserve(Need::Value, &mut bytes, 2).map_err(raise)?;
     let len = bytes.len() - HEADER_BYTES;
     let framed = len < FRAME_BYTES_MAX;
     bytes[..2].copy_from_slice(&op::PROTO_5);
@@ -257,7 +258,7 @@ impl<'a> DeferredText<'a> {
     pub(crate) fn value<'b>(&self, buffer: &'b mut Vec<u8>) -> Result<Value<'b>, Error> {
         let framed = self.text.len() < FRAME_BYTES_MAX;
         buffer.clear();
-        shortage::reserve(Need::Value, buffer, self.len())?;
+        out_of_memory::reserve(Need::Value, buffer, self.len())?;
         buffer.extend_from_slice(if framed { &[][..] } else { &op::PROTO_5 });
         buffer.extend_from_slice(self.header.bytes());
         buffer.extend_from_slice(self.text);
@@ -280,7 +281,7 @@ impl<'a> DeferredText<'a> {
 fn long_text(header: &[u8], text: &[u8]) -> Result<(Vec<u8>, bool), Error> {
     let framed = text.len() < FRAME_BYTES_MAX;
     let proto = if framed { &[][..] } else { &op::PROTO_5 };
-    let bytes = shortage::joined(Need::Value, &[proto, header, text, &[op::MEMOIZE, op::STOP]])?;
+    let bytes = out_of_memory::concat(Need::Value, &[proto, header, text, &[op::MEMOIZE, op::STOP]])?;
     Ok((bytes, framed))
 }
 

@@ -24,9 +24,9 @@ use crate::arguments::repr::type_name;
 use crate::errors::{raise, serialization};
 use crate::runtime::native::serializing;
 use crate::runtime::unwinding::call;
+use dcc_core::model::escape::Quoted;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
-use dcc_core::model::escape::Quoted;
 use dcc_core::model::value::{Form, Value};
 use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
@@ -273,10 +273,10 @@ impl Serializer {
 #[inline(never)]
 fn take_dumped(py: Python<'_>, codec: &ValueCodec, read: Read, borrowed: BorrowedValue<'_>) -> FetchedValue {
     match borrowed {
-        BorrowedValue::Now(value) if value.form() == Form::Raw && codec.is_raw(Form::Raw) => {
+        BorrowedValue::Locked(value) if value.form() == Form::Raw && codec.is_raw(Form::Raw) => {
             match restore_dumped(py, value.bytes()) {
                 Ok(dumped) => FetchedValue::Object(dumped.unbind()),
-                Err(_) => FetchedValue::keep(read, BorrowedValue::Now(value)),
+                Err(_) => FetchedValue::keep(read, BorrowedValue::Locked(value)),
             }
         }
         borrowed => FetchedValue::keep(read, borrowed),

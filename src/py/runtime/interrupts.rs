@@ -67,7 +67,7 @@ pub(crate) fn connect_interruptibly<T: Send + 'static>(
     let (sender, receiver) = mpsc::channel();
     let generation = fork::generation();
     let waiter = Arc::downgrade(&waiting);
-    signals::begin("cache-connect", move || {
+    signals::spawn("cache-connect", move || {
         drop(sender.send(run(&mut || waiter.strong_count() > 0)))
     })?;
 

@@ -20,7 +20,7 @@ use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::value::Value;
 use dcc_simulation::servers::Call;
-use dcc_simulation::servers::fleet::{self, Comeback, Fault};
+use dcc_simulation::servers::fleet::{self, Fault, RestartData};
 
 /// The most servers, with those that join, and the most clients.
 const SERVERS_MAX: u64 = 16;
@@ -307,16 +307,16 @@ fn parse_index(argument: &str, given: &Bound<'_, PyAny>, count: u64) -> PyResult
     Ok(convert::int_in_range(argument, given, 0..=last, &format!("from 0 to {last}"))? as usize)
 }
 
-fn parse_restart_data(memory: &Bound<'_, PyAny>) -> PyResult<Comeback> {
+fn parse_restart_data(memory: &Bound<'_, PyAny>) -> PyResult<RestartData> {
     let expected = "\"kept\", \"saved\" or \"lost\"";
     let Ok(text) = memory.cast::<PyString>() else {
         return Err(convert::wrong_type("memory", "str", memory));
     };
 
     Ok(match &*text.to_string_lossy() {
-        "kept" => Comeback::Whole,
-        "saved" => Comeback::Old,
-        "lost" => Comeback::Empty,
+        "kept" => RestartData::Whole,
+        "saved" => RestartData::Old,
+        "lost" => RestartData::Empty,
         _ => return Err(convert::out_of_range("memory", memory, expected)),
     })
 }

@@ -22,7 +22,7 @@ use dcc_core::model::lifetime::Ttl;
 use dcc_core::model::value::Value;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::runtime::Wait;
-use dcc_embedded::runtime::simulated::Weather;
+use dcc_embedded::runtime::simulated::NetworkFaults;
 use dcc_simulation::{Fault, Operation, World};
 
 /// The latest time of a step: one day.
@@ -81,7 +81,7 @@ impl Step {
 struct Scenario {
     seed: u64,
     config: Config,
-    network_faults: Weather,
+    network_faults: NetworkFaults,
     gossip_us: u64,
     steps: Vec<(u64, Step)>,
     until_us: u64,
@@ -141,7 +141,7 @@ pub(crate) fn run_scenario(
         convert::float_in_range("delay", given, 0.0..=60.0, "from 0 to 60 seconds")
     })?;
 
-    let network_faults = Weather {
+    let network_faults = NetworkFaults {
         delay_us_max: microseconds(delay),
         lost_permille: permille("loss", loss)?,
         twice_permille: permille("duplication", duplication)?,
@@ -238,8 +238,8 @@ impl Scenario {
 
             let mut take = |_, borrowed: BorrowedValue<'_>| {
                 bytes = match borrowed {
-                    BorrowedValue::Now(value) => value.whole().into_owned(),
-                    BorrowedValue::Shared(share) => share.value().whole().into_owned(),
+                    BorrowedValue::Locked(value) => value.original_bytes().into_owned(),
+                    BorrowedValue::Shared(share) => share.value().original_bytes().into_owned(),
                 };
             };
 
@@ -432,7 +432,7 @@ impl StepParser {
 pub(super) fn parse_ttl(ttl: &Bound<'_, PyAny>) -> PyResult<Option<Duration>> {
     Ok(match convert::ttl(Some(ttl).filter(|ttl| !ttl.is_none()))? {
         Ttl::For(ttl) => Some(ttl),
-        Ttl::OfCache | Ttl::Forever => None,
+        Ttl::CacheDefault | Ttl::Forever => None,
     })
 }
 

@@ -55,7 +55,7 @@ pub(crate) fn simulate(
     let seeds = parse_seed_range(first_seed, seeds)?;
     let options = parse_options(nodes, replicas)?;
     run_seeds(py, seeds, progress, |seed, is_cancelled| {
-        dcc_simulation::run_until_over(seed, options, is_cancelled)
+        dcc_simulation::run_cancellable(seed, options, is_cancelled)
     })
 }
 

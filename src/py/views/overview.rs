@@ -9,7 +9,7 @@
 
 use super::table::{duration, number, size, table};
 use dcc_core::telemetry::counters::{Call, Miss};
-use dcc_core::telemetry::stats::{Activity, Gauges, KINDS, Latency, Statistics};
+use dcc_core::telemetry::stats::{Activity, Gauges, Latency, MEMORY_KINDS, Statistics};
 
 /// All tables.
 pub(crate) fn overview(report: &Statistics, gauges: &Gauges) -> String {
@@ -50,14 +50,14 @@ fn call_rows(report: &Statistics) -> Vec<Vec<String>> {
     let activity = &report.total;
     let mut rows = vec![
         row("calls", String::new()),
-        row("gets", number(activity.hits + activity.misses_in_all())),
+        row("gets", number(activity.hits + activity.total_misses())),
         row("  hits", number(activity.hits)),
     ];
     if let Some(near) = &report.near {
         rows.push(row("    from the near cache", number(near.hits)));
     }
 
-    rows.push(row("  misses", number(activity.misses_in_all())));
+    rows.push(row("  misses", number(activity.total_misses())));
     let reasons = Miss::ALL.iter().zip(activity.misses).filter(|(_, count)| *count > 0);
     rows.extend(reasons.map(|(reason, count)| row(&format!("    {}", spaced(reason.name())), number(count))));
 
@@ -70,7 +70,7 @@ fn call_rows(report: &Statistics) -> Vec<Vec<String>> {
     let others = Activity::COUNTERS
         .iter()
         .filter(|counter| !FIXED_ROWS.contains(&counter.name) && !counter.name.ends_with("_bytes"));
-    let others = others.filter(|counter| counter.of_calls || report.fleet.is_none());
+    let others = others.filter(|counter| counter.is_counted_by_calls || report.fleet.is_none());
     rows.extend(others.map(|counter| row(&spaced(counter.name), number((counter.read)(activity)))));
 
     rows.extend(match &report.fleet {
@@ -120,7 +120,7 @@ fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
         // The size of each entry there is unknown.
         rows.retain(|row| !["markers", "unsynced partitions"].contains(&&*row[0]));
     } else {
-        let kinds = KINDS.iter().zip(contents.bytes_by_kind());
+        let kinds = MEMORY_KINDS.iter().zip(contents.bytes_by_kind());
         rows.extend(kinds.map(|(kind, bytes)| row(&format!("    {kind}"), size(bytes))));
     }
 
@@ -141,7 +141,7 @@ fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
 
     rows.push(row(
         "hit rate",
-        percent(activity.hits, activity.hits + activity.misses_in_all()),
+        percent(activity.hits, activity.hits + activity.total_misses()),
     ));
     rows
 }
@@ -184,7 +184,7 @@ fn node_rows(report: &Statistics) -> Vec<Vec<String>> {
         row.extend(
             [
                 activity.hits,
-                activity.misses_in_all(),
+                activity.total_misses(),
                 contents.entries,
                 activity.evictions,
             ]
@@ -220,7 +220,7 @@ fn server_rows(report: &Statistics) -> Vec<Vec<String>> {
         row.extend(
             [
                 activity.hits,
-                activity.misses_in_all(),
+                activity.total_misses(),
                 contents.entries,
                 activity.evictions,
             ]

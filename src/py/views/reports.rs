@@ -4,7 +4,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
 use super::as_dict::to_dict;
-use dcc_core::model::escape::Shown;
+use dcc_core::model::escape::Escaped;
 use dcc_core::telemetry::stats::{self, NodeStats};
 use dcc_embedded::cluster::view::Member;
 use dcc_remote::engine;
@@ -156,7 +156,7 @@ impl ServerStatus {
         format!(
             "ServerStatus(id={}, address='{}', state='{}')",
             self.id,
-            Shown(&self.address),
+            Escaped(&self.address),
             self.state
         )
     }

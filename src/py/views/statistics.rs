@@ -12,7 +12,7 @@ use super::reports::ValueStats;
 use dcc_core::telemetry::counters::declared::each_counter;
 use dcc_core::telemetry::counters::{Call, Miss};
 use dcc_core::telemetry::servers::{FleetReport, JournalReport};
-use dcc_core::telemetry::stats::{self, Activity, Gauges, KINDS, NodeReport, Statistics, figures};
+use dcc_core::telemetry::stats::{self, Activity, Gauges, MEMORY_KINDS, NodeReport, Statistics, figures};
 
 /// The latency of one kind of call, sampled from about one call in 64 at the
 /// Python boundary.
@@ -102,7 +102,7 @@ macro_rules! methods {
             /// Reads that found no value.
             #[getter]
             fn misses(&self) -> u64 {
-                self.activity().misses_in_all()
+                self.activity().total_misses()
             }
 
             /// The fraction of reads that were hits, 0 to 1; 0 without reads.
@@ -154,7 +154,7 @@ macro_rules! methods {
             /// markers and clocks: they add up to bytes_used.
             #[getter]
             fn bytes_by_kind<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-                counts_dict(py, KINDS.into_iter().zip(self.contents().bytes_by_kind()))
+                counts_dict(py, MEMORY_KINDS.into_iter().zip(self.contents().bytes_by_kind()))
             }
 
             /// Partitions in which a node has not yet pulled the writes that it missed.
@@ -232,7 +232,7 @@ each_counter! { methods! { NodeStats {
              bytes_max={bytes_max}, evictions={})",
             if *is_live { "True" } else { "False" },
             activity.hits,
-            activity.misses_in_all(),
+            activity.total_misses(),
             activity.evictions,
         )
     }
@@ -430,7 +430,7 @@ each_counter! { methods! { Stats {
         format!(
             "Stats(hits={hits}, misses={}, puts={puts}, removes={removes}, evictions={evictions}, keys={}, \
              entries={entries}, bytes_used={bytes_used}, bytes_max={bytes_max})",
-            self.activity().misses_in_all(),
+            self.activity().total_misses(),
             self.gauges.keys,
         )
     }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use super::skew::{ClockOffset, ClockSpread, common_offset_us};
 use crate::protocol::request::AHEAD_MAX_MS;
 use dcc_core::model::atomic::UpdateIf;
-use dcc_core::model::hybrid_clock::{ManualClock, CLOCK_TIMESTAMP_MIN_US};
+use dcc_core::model::hybrid_clock::{CLOCK_TIMESTAMP_MIN_US, ManualClock};
 use dcc_core::model::version::Timestamp;
 
 /// The measured offset jitters by a few milliseconds with each heartbeat. The TTL clock ignores changes up to this

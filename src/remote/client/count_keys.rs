@@ -14,10 +14,10 @@ use crate::protocol::request::{Request, Response};
 use crate::protocol::slot::{SLOTS, Slot};
 use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
-use dcc_core::model::generation_key;
 use dcc_core::telemetry::gauges::{ReplicaSample, in_use_len};
 
 /// Each server is asked for the idle times of about this many keys. Fewer than half of them end up in the sample.

@@ -4,9 +4,9 @@ use super::Client;
 use crate::backend::{Backend, Lookup, WriteOutcome};
 use crate::near::{NearLookup, Usage};
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
-use dcc_core::model::generation_key;
 use dcc_core::model::value::Value;
 use dcc_core::model::write::Write;
 use dcc_core::store::{Found, Outcome, Visit};
@@ -104,7 +104,8 @@ impl<B: Backend> Client<B> {
         };
 
         if !generation_key::is_hidden(write.key.bytes()) {
-            self.counters.count_write(first_owner, write.value.is_some(), outcome.newest);
+            self.counters
+                .count_write(first_owner, write.value.is_some(), outcome.newest);
         }
         if outcome.newest {
             let backend = &self.backend;

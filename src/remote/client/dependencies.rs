@@ -17,10 +17,10 @@ use super::edits::EditOp;
 use crate::backend::{Backend, Lookup, Replica, WriteOptions};
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key::{self, Dependency};
 use dcc_core::model::hybrid_clock::is_clock_timestamp;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Ttl;
-use dcc_core::model::generation_key::{self, Dependency};
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
@@ -259,7 +259,9 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         let stamp = self.backend.next_timestamp();
 
-        let are_generation_keys = keys.first().is_some_and(|key| generation_key::key_of(key.bytes()).is_some());
+        let are_generation_keys = keys
+            .first()
+            .is_some_and(|key| generation_key::key_of(key.bytes()).is_some());
         if are_generation_keys && backend.decides_on_server() && stamp.get() > backend.time_us() {
             let jitter_us = backend.transport().ticket() % GENERATION_JITTER_US;
             return Timestamp::new(stamp.get() + jitter_us).unwrap_or(stamp);
@@ -301,8 +303,8 @@ impl<B: Backend> Client<B> {
 #[cfg(test)]
 mod tests {
     use crate::protocol::slot::{SLOTS, slot_of};
-    use dcc_core::model::key::Key;
     use dcc_core::model::generation_key;
+    use dcc_core::model::key::Key;
 
     #[test]
     fn generation_key_is_in_the_given_slot() {

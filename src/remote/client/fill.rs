@@ -19,7 +19,7 @@ use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
-use dcc_core::model::lifetime::{Ttl, RemainingTtl};
+use dcc_core::model::lifetime::{RemainingTtl, Ttl};
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use dcc_core::store::fill::{Computed, FillStart};
@@ -360,12 +360,7 @@ impl<B: Backend> Client<B> {
     ///
     /// # Errors
     /// [`Error::Closed`].
-    pub async fn lease_fill(
-        &self,
-        key: Key<'_>,
-        holder: u64,
-        ms: u64,
-    ) -> Result<(bool, RemainingTtl), Error> {
+    pub async fn lease_fill(&self, key: Key<'_>, holder: u64, ms: u64) -> Result<(bool, RemainingTtl), Error> {
         self.backend.ready().await?;
 
         let request = LeaseRequest {
@@ -380,7 +375,9 @@ impl<B: Backend> Client<B> {
 
     fn remaining_ttl_of(&self, key: Key<'_>, leased: &LeaseOutcome) -> RemainingTtl {
         let now_ms = self.backend.now_ms();
-        let Some(held) = leased.held.filter(|held| !held.is_miss_at(now_ms)) else { return RemainingTtl::Missing };
+        let Some(held) = leased.held.filter(|held| !held.is_miss_at(now_ms)) else {
+            return RemainingTtl::Missing;
+        };
 
         // The previous holder has stored a value, and its invalidation may still be on the way. The caller reads again
         // now, and must not get a cached miss.

@@ -1,14 +1,13 @@
 //! The reads that callers make: the near cache first, then the servers, then the check of the value's tags.
 
-
 use super::{Client, single};
 use crate::backend::{Backend, Lookup};
 use crate::protocol::record::{Header, Record};
-use dcc_core::model::lifetime::RemainingTtl;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
+use dcc_core::model::lifetime::RemainingTtl;
 use dcc_core::model::value::Value;
 use dcc_core::store::Found;
 use dcc_core::telemetry::counters::Miss;
@@ -177,7 +176,10 @@ impl<B: Backend> Client<B> {
             Some(found) => found?.and_then(|_| known.version()),
             None => self.current_header(key).await?.map(|header| header.version),
         };
-        Ok(match version { Some(version) => RemainingTtl::of_value(version.lifetime, self.backend.now_ms()), None => RemainingTtl::Missing })
+        Ok(match version {
+            Some(version) => RemainingTtl::of_value(version.lifetime, self.backend.now_ms()),
+            None => RemainingTtl::Missing,
+        })
     }
 
     /// Counts a read, and returns its record unless a tag has invalidated it.

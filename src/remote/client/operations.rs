@@ -10,10 +10,10 @@ use crate::near::Sample;
 use crate::protocol::member::State;
 use crate::protocol::record::Header;
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyFingerprint;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
-use dcc_core::model::generation_key;
 use dcc_core::model::version::{Kind, Timestamp, Version};
 use dcc_core::store::RejectReason;
 

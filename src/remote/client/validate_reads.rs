@@ -10,9 +10,9 @@ use crate::protocol::transport::Transport;
 use crate::recovery::invalidation::Invalidation;
 use crate::recovery::journal::PendingInvalidation;
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key;
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::key::Key;
-use dcc_core::model::generation_key;
 use dcc_core::store::tags::stale_value_removal;
 use dcc_core::telemetry::counters::Miss;
 

@@ -7,7 +7,7 @@ use super::status::ServerStatus;
 use crate::backend::Roster;
 use crate::protocol::member::State;
 use dcc_core::model::ids::NodeId;
-use dcc_core::telemetry::events::{ServerTransition, Events, EventKind};
+use dcc_core::telemetry::events::{EventKind, Events, ServerTransition};
 
 /// The states that were last reported.
 pub(crate) struct ServerEvents {

@@ -165,7 +165,8 @@ impl Observe for Servers {
 
     fn recent_gauges(&self, should_continue: ShouldContinue<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
         self.check_open()?;
-        self.recent.get_or_compute(|| self.count(SAMPLE_SCAN_STEPS, should_continue))
+        self.recent
+            .get_or_compute(|| self.count(SAMPLE_SCAN_STEPS, should_continue))
     }
 
     fn services(&self) -> &Services {

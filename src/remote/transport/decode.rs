@@ -20,7 +20,7 @@ use crate::protocol::request::{
 use crate::protocol::slot::SLOTS;
 use dcc_core::model::hash::digest;
 use dcc_resp::codec::Reply;
-use dcc_resp::wire::{Server, ServerError, ServerErrorKind, ServerInfo, ErrorEffect};
+use dcc_resp::wire::{ErrorEffect, Server, ServerError, ServerErrorKind, ServerInfo};
 
 /// Reads the replies of one server.
 pub(super) struct Decoder<'a> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dcc_resp::codec::{Commands, Reply};
-use dcc_resp::wire::{ConnectionError, EventLoop, Sent, QueuedRequest, Server, ServerInfo};
+use dcc_resp::wire::{ConnectionError, EventLoop, QueuedRequest, Sent, Server, ServerInfo};
 
 /// Why the replies did not arrive, and whether any command may have reached the server.
 pub(super) struct ReceiveError {

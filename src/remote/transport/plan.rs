@@ -22,7 +22,7 @@ use dcc_core::model::atomic::UpdateIf;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::write::Condition;
 use dcc_resp::codec::Reply;
-use dcc_resp::wire::{ConnectionError, ServerError, ServerInfo, ErrorEffect};
+use dcc_resp::wire::{ConnectionError, ErrorEffect, ServerError, ServerInfo};
 
 /// From this size on, a value is staged. Lua copies and hashes each argument, which then costs more than the extra
 /// commands.

@@ -361,12 +361,12 @@ impl Oracle {
     /// of a newer one, which it must have evicted, or if it is not synced and so cannot know.
     pub(crate) fn record_accepted(&mut self, key: KeyIndex, version: Version, dot: Dot, coordinator: &Node) {
         let is_newer = |&&(known, _): &&(Version, Option<Dot>)| known > version;
-        let partition = self.hashes[key].partition(coordinator.partitions_in_all());
+        let partition = self.hashes[key].partition(coordinator.partition_count());
         let (vector, synced) = coordinator
             .vector(partition)
             .map_or((None, false), |(vector, synced)| (Some(vector), synced));
         let is_evicted = |&(_, known): &(Version, Option<Dot>)| {
-            known.is_some_and(|known| !synced || vector.is_some_and(|vector| vector.has(known)))
+            known.is_some_and(|known| !synced || vector.is_some_and(|vector| vector.contains(known)))
         };
 
         let history = self.history(coordinator.peer().incarnation);
@@ -413,10 +413,10 @@ impl Oracle {
     /// Whether a node has had this version or a newer one, or has seen its dot.
     pub(crate) fn has_seen(&self, key: KeyIndex, version: Version, node: &Node) -> bool {
         let vector = node
-            .vector(self.partition(key, node.partitions_in_all()))
+            .vector(self.partition(key, node.partition_count()))
             .map(|(vector, _)| vector);
         let seen = |&(issued, dot): &(Version, Option<Dot>)| {
-            issued >= version && dot.is_some_and(|dot| vector.is_some_and(|vector| vector.has(dot)))
+            issued >= version && dot.is_some_and(|dot| vector.is_some_and(|vector| vector.contains(dot)))
         };
 
         let known = self.history(node.peer().incarnation).newest_known(key);

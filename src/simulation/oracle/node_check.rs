@@ -76,7 +76,7 @@ impl Oracle {
         }
         history
             .lost_watermarks
-            .resize(usize::from(node.partitions_in_all()), None);
+            .resize(usize::from(node.partition_count()), None);
 
         let may_be_expired = match scope {
             Scope::Partitions(partitions) if !has_lost && partitions.iter().all(|&id| node.vector(id).is_some()) => {
@@ -123,7 +123,7 @@ impl Oracle {
     /// Inspects all partitions. Returns how many of the vanished entries may have expired.
     fn inspect_all_partitions(&mut self, history: &mut IncarnationHistory, node: &Node) -> u64 {
         let mut may_be_expired = 0;
-        for partition in 0..node.partitions_in_all() {
+        for partition in 0..node.partition_count() {
             if self.is_cancelled() {
                 break;
             }
@@ -264,7 +264,7 @@ impl Oracle {
         version: Version,
     ) -> Option<(Version, Option<Dot>)> {
         let vector = node.vector(partition).map(|(vector, _)| vector);
-        let has_seen = |dot: Dot| vector.is_some_and(|vector| vector.has(dot));
+        let has_seen = |dot: Dot| vector.is_some_and(|vector| vector.contains(dot));
 
         // A write known only to ended incarnations is lost, although a version vector may still count it as seen.
         let is_known = |newer: Version| {

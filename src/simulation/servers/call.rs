@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use dcc_core::model::version::Version;
 use dcc_core::store::guarded_set::Deletion;
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 
 /// The generation key of the tag that all tagged values have. A put of it invalidates the tag.
 pub(super) const GENERATION_KEY: &[u8] = b"dcc:tag:tag";
@@ -103,7 +103,7 @@ impl Workload {
         keys: &[Vec<u8>],
         during_us: Range<u64>,
     ) -> Vec<(u64, usize, Call)> {
-        let rng = &mut Chance::new(seed ^ 0xCA115);
+        let rng = &mut Rng::new(seed ^ 0xCA115);
         let kinds = if self == Self::Full { rng.bits() } else { 0 };
         let is_enabled = |kind: u64| kinds >> kind & 1 == 1;
 
@@ -150,7 +150,7 @@ impl Workload {
 }
 
 /// Computations at three levels above two rows, and puts and removes of those rows. One row has a TTL.
-fn nested_calls(rng: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
+fn nested_calls(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
     let pause_us = pick(rng, &[40_000, 200_000]);
     let writes_permille = pick(rng, &[30, 150]);
     let mut at_us = during_us.start;
@@ -185,7 +185,7 @@ fn nested_calls(rng: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<
 }
 
 /// Readers and deleters of two keys. Quick readers overtake slow ones, and some of those take more than a second.
-fn guarded_sets(rng: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
+fn guarded_sets(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
     let mut calls = Vec::new();
     let mut at_us = during_us.start;
 
@@ -254,10 +254,10 @@ pub(super) struct PendingChange {
     pub(super) client_ms: u64,
 }
 
-pub(super) fn random_index(rng: &mut Chance, len: usize) -> usize {
+pub(super) fn random_index(rng: &mut Rng, len: usize) -> usize {
     rng.below(len as u64) as usize
 }
 
-pub(super) fn pick<T: Copy>(rng: &mut Chance, choices: &[T]) -> T {
+pub(super) fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
     choices[random_index(rng, choices.len())]
 }

@@ -17,7 +17,7 @@ use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::guarded_set::{Deletion, Verdict, put_after_misses};
 use dcc_core::values::borrowed::OwnedValue;
 use dcc_remote::backend::Backend;
-use dcc_remote::client::edits::Verb;
+use dcc_remote::client::edits::EditOp;
 
 impl<S: CallObserver> Process<S> {
     pub(super) async fn get_then_set(&self, key: Key<'_>, compute_us: u64, is_add: bool) -> Result<(), Error> {
@@ -25,7 +25,7 @@ impl<S: CallObserver> Process<S> {
             return Ok(());
         }
 
-        let missed_at = self.backend().stamp();
+        let missed_at = self.backend().next_timestamp();
         self.compute_for(compute_us).await;
 
         let began_us = self.now_us();
@@ -69,7 +69,7 @@ impl<S: CallObserver> Process<S> {
 
     pub(super) async fn delete(&self, key: Key<'_>, deletion: Deletion) -> Result<(), Error> {
         let began_us = self.now_us();
-        let began = self.backend().stamp();
+        let began = self.backend().next_timestamp();
         let number = {
             let deletes = &mut self.network.borrow_mut().common_oracle.deletes;
             deletes.push(Delete {
@@ -81,7 +81,7 @@ impl<S: CallObserver> Process<S> {
             deletes.len() - 1
         };
 
-        let operation = Verb::Delete {
+        let operation = EditOp::Delete {
             deletions: vec![deletion],
             reads: true,
         };
@@ -96,7 +96,7 @@ impl<S: CallObserver> Process<S> {
         }
 
         let span = self.span_since(began_us);
-        let ended = self.backend().stamp();
+        let ended = self.backend().next_timestamp();
         let mut network = self.network.borrow_mut();
         network.log(|| {
             format!(

@@ -6,14 +6,14 @@ use super::call::{Nested, Row, Span};
 use super::process::{CallObserver, Process, ReadResult};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::{Ttl, RemainingTtl};
+use dcc_core::model::lifetime::{RemainingTtl, Ttl};
 use dcc_core::model::value::Form;
 use dcc_core::model::version::Timestamp;
 use dcc_core::store::fill::Computed;
-use dcc_core::values::layout::tags_of;
 use dcc_core::values::borrowed::OwnedValue;
+use dcc_core::values::layout::tags_of;
 use dcc_core::values::tags;
-use dcc_remote::client::dependencies::NewMarker;
+use dcc_remote::client::dependencies::NewGenerationKey;
 
 /// A result that may be used: its row, and the stamps for its user.
 type NestedResult = (Row, Vec<(Vec<u8>, Timestamp)>);
@@ -68,7 +68,10 @@ impl<S: CallObserver> Process<S> {
         if level == 0 {
             // `get_or_compute` keeps a fresh value that was stored since its miss, unless a fault hides it.
             // Where the oracle allows refills, this one stands for a refresh.
-            if fill.start.remaining_ttl != RemainingTtl::Missing && !S::allows_refills() && S::is_undisturbed(&self.network.borrow()) {
+            if fill.start.remaining_ttl != RemainingTtl::Missing
+                && !S::allows_refills()
+                && S::is_undisturbed(&self.network.borrow())
+            {
                 self.client.end_fills(&self.codec, vec![(fill, None)]).await?;
                 return Ok(None);
             }
@@ -102,11 +105,14 @@ impl<S: CallObserver> Process<S> {
         key: Key<'_>,
         seen: Option<Timestamp>,
     ) -> Result<Option<(Vec<u8>, Timestamp)>, Error> {
-        let new = NewMarker {
+        let new = NewGenerationKey {
             value: (b"marker".to_vec(), Form::Raw),
             ttl: Ttl::Forever,
         };
-        let mut stamps = self.client.mark_keys(&self.codec, &[(key, seen)], &new).await?;
+        let mut stamps = self
+            .client
+            .ensure_generation_keys(&self.codec, &[(key, seen)], &new)
+            .await?;
         Ok(stamps.pop().flatten())
     }
 

@@ -16,7 +16,7 @@ use super::model::Server;
 use super::tracking::{Listeners, Push};
 use crate::{Counts, Violation};
 use dcc_core::model::ids::NodeId;
-use dcc_embedded::runtime::simulated::{Simulated, Weather};
+use dcc_embedded::runtime::simulated::{NetworkFaults, SimulatedNetwork};
 use dcc_remote::protocol::member::Member;
 use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
@@ -131,7 +131,7 @@ impl RoundTrip {
 
 /// Everything outside the clients.
 pub(super) struct Network<S: ServerSet> {
-    pub(super) events: Simulated<Event<S::Fault>>,
+    pub(super) events: SimulatedNetwork<Event<S::Fault>>,
     pub(super) nodes: S,
     pub(super) oracle: S::Oracle,
     pub(super) common_oracle: CommonOracle,
@@ -155,7 +155,7 @@ pub(super) struct Network<S: ServerSet> {
 impl<S: ServerSet> Network<S> {
     pub(super) fn new(seed: u64, nodes: S, oracle: S::Oracle) -> Self {
         Self {
-            events: Simulated::new(seed, Weather::FINE),
+            events: SimulatedNetwork::new(seed, NetworkFaults::NONE),
             nodes,
             oracle,
             common_oracle: CommonOracle::default(),
@@ -218,7 +218,7 @@ impl<S: ServerSet> Network<S> {
         let slow_us = self.slow_us(node);
         let loss = self.loss;
         let now_us = self.events.now_us();
-        let rng = &mut self.events.chance;
+        let rng = &mut self.events.rng;
 
         if is_partitioned && !loss.crosses_partitions {
             return None;
@@ -500,6 +500,6 @@ impl<S: ServerSet> Transport for SimulatedTransport<S> {
     }
 
     fn ticket(&self) -> u64 {
-        self.network.borrow_mut().events.chance.bits() | 1
+        self.network.borrow_mut().events.rng.bits() | 1
     }
 }

@@ -227,7 +227,7 @@ impl<S: CallObserver> Process<S> {
         match self.codec.unpack(key, version, stored, &NoDictionaries) {
             Ok((bytes, form)) => ReadResult::Hit {
                 version,
-                value: Value::stored(&bytes, form).whole().into_owned(),
+                value: Value::stored(&bytes, form).original_bytes().into_owned(),
             },
             // The oracles reject it as a value that was never put.
             Err(error) => ReadResult::Hit {

@@ -18,7 +18,7 @@ use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::borrowed::OwnedValue;
 use dcc_core::values::tags;
 use dcc_remote::backend::Backend;
-use dcc_remote::client::edits::Verb;
+use dcc_remote::client::edits::{EditOp, IncrementOutcome};
 use dcc_remote::client::fill::Fill;
 
 /// The pickle of the integer 0.
@@ -160,7 +160,7 @@ impl<S: CallObserver> Process<S> {
         started: &PendingChange,
         timestamp: Option<Timestamp>,
     ) -> Result<ChangeResult, Error> {
-        let stamp = timestamp.unwrap_or_else(|| self.backend().stamp());
+        let stamp = timestamp.unwrap_or_else(|| self.backend().next_timestamp());
         let lifetime = self.client.lifetime_from_now(ttl(started.ttl_ms));
         let condition = if started.change == Change::Add {
             Condition::IfAbsent
@@ -190,7 +190,7 @@ impl<S: CallObserver> Process<S> {
     }
 
     async fn remove(&self, key: Key<'_>, timestamp: Option<Timestamp>) -> ChangeResult {
-        let tried = Version::remove(timestamp.unwrap_or_else(|| self.backend().stamp()));
+        let tried = Version::remove(timestamp.unwrap_or_else(|| self.backend().next_timestamp()));
         let written = match timestamp {
             Some(_) => self
                 .client
@@ -225,9 +225,12 @@ impl<S: CallObserver> Process<S> {
             .client
             .increment(&self.codec, key, increment.amount, Some(Ttl::Forever), None)
             .await;
-        self.report_end(&started, sum.clone().map(|sum| sum.is_some()).into());
+        self.report_end(
+            &started,
+            sum.clone().map(|sum| sum != IncrementOutcome::Undecided).into(),
+        );
 
-        if let Some(sum) = sum?.flatten() {
+        if let IncrementOutcome::Sum(sum) = sum? {
             let span = self.span_since(started.began_us);
             let network = &mut *self.network.borrow_mut();
             let is_undisturbed = S::is_undisturbed(network);
@@ -237,7 +240,7 @@ impl<S: CallObserver> Process<S> {
                 .check_sum(span, key.bytes(), increment, sum, is_undisturbed);
         } else {
             // A fleet's scripts create no counter. The next increment turns this integer into one.
-            let zero = Write::put(key, self.backend().stamp(), Value::new(PICKLED_ZERO)?);
+            let zero = Write::put(key, self.backend().next_timestamp(), Value::new(PICKLED_ZERO)?);
             self.client
                 .put(&self.codec, zero.only(Condition::IfAbsent).by_clock(true), &[], None)
                 .await?;
@@ -287,7 +290,7 @@ impl<S: CallObserver> Process<S> {
         }
 
         let started = self.report_start(self.next_change(Change::Add, Some(GENERATION_KEY), Some(GENERATION_TTL_MS)));
-        let add = Verb::Add(started.value.clone(), Form::Raw, ttl(started.ttl_ms));
+        let add = EditOp::Add(started.value.clone(), Form::Raw, ttl(started.ttl_ms));
         let ended = match self.client.read_and_apply(&self.codec, &[key], &add).await.transpose() {
             Some(results) => results.map(|results| results.iter().all(|edit| edit.is_done)).into(),
             None => self.put(key, &started, None).await?,
@@ -320,7 +323,7 @@ impl<S: CallObserver> Process<S> {
             ..started
         };
         if started.generation.is_some() {
-            self.client.extend_marker(
+            self.client.extend_generation_key(
                 &mut fill,
                 Key::new(GENERATION_KEY)?,
                 ttl(Some(2 * GENERATION_TTL_MS)),
@@ -331,7 +334,7 @@ impl<S: CallObserver> Process<S> {
         let computed = Computed {
             value: (started.value.clone(), Form::Raw),
             timestamp: fill.start.timestamp,
-            lifetime: self.client.lifetime_from_now(ttl(ttl_ms)).of_result(),
+            lifetime: self.client.lifetime_from_now(ttl(ttl_ms)).marked_as_result(),
             tags: tags::write(
                 started
                     .generation

@@ -11,11 +11,11 @@ use super::network::{Event, Network, SimulatedTransport};
 use super::process::{CallObserver, Process};
 use super::tasks::Tasks;
 use crate::{Counts, Violation};
-use dcc_remote::recovery::invalidation::Invalidation;
-use dcc_remote::recovery::journal::JOURNAL_BYTES_MAX;
 use dcc_remote::backend::{Backend, Settings, Shared};
 use dcc_remote::near;
 use dcc_remote::protocol::record::{Header, Record};
+use dcc_remote::recovery::invalidation::Invalidation;
+use dcc_remote::recovery::journal::JOURNAL_BYTES_MAX;
 
 /// The settings of one client.
 #[derive(Clone, Copy, Debug)]
@@ -225,9 +225,9 @@ impl<S: Simulator> World<S> {
         };
 
         for kept in [Some(Arc::new(large)), None] {
-            journal.acknowledged(
+            journal.note_acknowledged(
                 b"other",
-                Invalidation::Put(backend.stamp(), 0),
+                Invalidation::Put(backend.next_timestamp(), 0),
                 kept,
                 journal.losses(),
                 backend.now_us(),

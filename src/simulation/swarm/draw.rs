@@ -13,7 +13,7 @@ use super::trial::{Options, TimestampPattern, Trial, TtlSettings};
 use crate::world::Fault;
 use dcc_core::model::config::{Config, Quorum};
 use dcc_core::model::error::Error;
-use dcc_embedded::runtime::simulated::{Chance, Weather};
+use dcc_embedded::runtime::simulated::{NetworkFaults, Rng};
 use std::sync::Arc;
 
 /// The trial of a seed, within the caller's options.
@@ -31,7 +31,7 @@ pub fn trial(seed: u64, options: Options) -> Result<Trial, Error> {
 
 /// The sizes, network behaviour and faults of an ordinary seed.
 fn base_trial(seed: u64, options: Options) -> Result<Trial, Error> {
-    let mut rng = Chance::new(seed ^ 0x5EED);
+    let mut rng = Rng::new(seed ^ 0x5EED);
     let nodes = options
         .nodes
         .unwrap_or_else(|| 2 + rng.below(5) as u8)
@@ -61,8 +61,8 @@ fn base_trial(seed: u64, options: Options) -> Result<Trial, Error> {
         TimestampPattern::Skewed,
     ][rng.below(4) as usize];
     let keys = 2 + rng.below(if has_spare_memory { 14 } else { 24 });
-    let mut chunk_rng = Chance::new(seed ^ 0xC5A4);
-    let mut ttl_rng = Chance::new(seed ^ 0xE4D5);
+    let mut chunk_rng = Rng::new(seed ^ 0xC5A4);
+    let mut ttl_rng = Rng::new(seed ^ 0xE4D5);
     let mut trial = Trial {
         seed,
         config,
@@ -102,7 +102,7 @@ fn base_trial(seed: u64, options: Options) -> Result<Trial, Error> {
     Ok(trial)
 }
 
-fn draw_write_quorum(rng: &mut Chance) -> Quorum {
+fn draw_write_quorum(rng: &mut Rng) -> Quorum {
     match rng.below(6) {
         0 => Quorum::One,
         1 => Quorum::Majority,
@@ -110,9 +110,9 @@ fn draw_write_quorum(rng: &mut Chance) -> Quorum {
     }
 }
 
-fn draw_network_faults(rng: &mut Chance) -> Weather {
+fn draw_network_faults(rng: &mut Rng) -> NetworkFaults {
     let is_reliable = rng.permille(150);
-    Weather {
+    NetworkFaults {
         delay_us_max: 100 + rng.below(300_000),
         lost_permille: if is_reliable { 0 } else { rng.below(250) },
         twice_permille: if is_reliable { 0 } else { rng.below(150) },
@@ -124,31 +124,31 @@ fn draw_network_faults(rng: &mut Chance) -> Weather {
 fn add_rare_features(trial: &mut Trial, options: Options) -> Result<(), Error> {
     // Without membership changes, gossip alone must repair network faults. (The constant is chosen so that every seed
     // that once found a bug keeps its run.)
-    if Chance::new(trial.seed ^ 0x256F).permille(125) {
+    if Rng::new(trial.seed ^ 0x256F).permille(125) {
         trial.faults.retain(|(_, fault)| fault.is_network_fault());
         trial.broken = 0;
     }
 
     // (This constant is chosen in the same way.)
-    let mut clock_rng = Chance::new(trial.seed ^ 0x259A);
+    let mut clock_rng = Rng::new(trial.seed ^ 0x259A);
     if clock_rng.permille(125) {
         trial.jumps = draw_clock_jumps(&mut clock_rng, trial.config.nodes(), trial.ends_us);
     }
 
     // Likewise a separate stream, with a constant that preserves those seeds.
-    let mut plan_rng = Chance::new(trial.seed ^ PLANNED_STREAM);
+    let mut plan_rng = Rng::new(trial.seed ^ PLANNED_STREAM);
     if plan_rng.permille(125) {
         make_planned(trial, &mut plan_rng, options)?;
     }
 
-    let mut snapshot_rng = Chance::new(trial.seed ^ SNAPSHOT_STREAM);
+    let mut snapshot_rng = Rng::new(trial.seed ^ SNAPSHOT_STREAM);
     if snapshot_rng.permille(60) {
         add_snapshots(trial, &mut snapshot_rng);
     }
-    trial.keys_share_hashes = Chance::new(trial.seed ^ COLLISION_STREAM).permille(60);
+    trial.keys_share_hashes = Rng::new(trial.seed ^ COLLISION_STREAM).permille(60);
 
     // A restore may rightly bring back cleared entries, so a seed has either restores or clears.
-    let mut clear_rng = Chance::new(trial.seed ^ CLEAR_STREAM);
+    let mut clear_rng = Rng::new(trial.seed ^ CLEAR_STREAM);
     let has_restores = trial
         .faults
         .iter()
@@ -160,7 +160,7 @@ fn add_rare_features(trial: &mut Trial, options: Options) -> Result<(), Error> {
     }
 
     // In these seeds, the metadata outgrows a node, or nearly does.
-    let mut overflow_rng = Chance::new(trial.seed ^ OVERFLOW_STREAM);
+    let mut overflow_rng = Rng::new(trial.seed ^ OVERFLOW_STREAM);
     if trial.seed % LARGE_EVERY == LARGE_EVERY - 1 {
         make_large(trial, options)?;
     } else if overflow_rng.permille(3) && options == Options::default() {

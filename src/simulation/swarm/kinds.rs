@@ -8,7 +8,7 @@ use crate::world::Fault;
 use dcc_core::model::config::{Config, Quorum};
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
-use dcc_embedded::runtime::simulated::{Chance, Weather};
+use dcc_embedded::runtime::simulated::{NetworkFaults, Rng};
 
 /// The streams that pick seeds with snapshots and with colliding keys. They too preserve the seeds that found bugs.
 pub(super) const SNAPSHOT_STREAM: u64 = 0x1091;
@@ -25,7 +25,7 @@ pub(super) const LARGE_EVERY: u64 = 20_000;
 pub(super) const LARGE_KEYS: u64 = 100_000;
 
 /// Plans some saves, each followed by a restore.
-pub(super) fn add_snapshots(trial: &mut Trial, rng: &mut Chance) {
+pub(super) fn add_snapshots(trial: &mut Trial, rng: &mut Rng) {
     for _ in 0..1 + rng.below(3) {
         let at_us = rng.below(trial.ends_us);
         let events = rng.below(30) as u32;
@@ -37,7 +37,7 @@ pub(super) fn add_snapshots(trial: &mut Trial, rng: &mut Chance) {
 
 /// A short run with few nodes, very many keys, and room for all of them.
 pub(super) fn make_large(trial: &mut Trial, options: Options) -> Result<(), Error> {
-    let mut rng = Chance::new(trial.seed ^ 0x1A46E);
+    let mut rng = Rng::new(trial.seed ^ 0x1A46E);
     let nodes = options
         .nodes
         .unwrap_or_else(|| 2 + rng.below(2) as u8)
@@ -64,7 +64,7 @@ pub(super) fn make_large(trial: &mut Trial, options: Options) -> Result<(), Erro
 pub(super) const OVERFLOW_STREAM: u64 = 0x4A68;
 
 /// Up to 100 small nodes with up to as many replicas, and few timestamps. Nodes crash and are partitioned.
-pub(super) fn make_crowded(trial: &mut Trial, rng: &mut Chance) -> Result<(), Error> {
+pub(super) fn make_crowded(trial: &mut Trial, rng: &mut Rng) -> Result<(), Error> {
     let nodes = 10 + rng.below(91);
     let replicas = 1 + if rng.permille(300) { nodes - 1 } else { rng.below(nodes) };
     make_small(trial, rng, nodes, replicas)?;
@@ -102,7 +102,7 @@ pub(super) fn make_crowded(trial: &mut Trial, rng: &mut Chance) -> Result<(), Er
 }
 
 /// A few small nodes: one is unreachable for a long time, detected or not, and another crashes and recovers repeatedly.
-pub(super) fn add_flapping_node(trial: &mut Trial, rng: &mut Chance) -> Result<(), Error> {
+pub(super) fn add_flapping_node(trial: &mut Trial, rng: &mut Rng) -> Result<(), Error> {
     let nodes = 3 + rng.below(2);
     let replicas = if rng.permille(850) {
         nodes
@@ -161,15 +161,15 @@ pub(super) fn add_flapping_node(trial: &mut Trial, rng: &mut Chance) -> Result<(
 }
 
 /// Nodes of 16 KiB, small values and few timestamps, on a network with little loss. The caller plans the faults.
-pub(super) fn make_small(trial: &mut Trial, rng: &mut Chance, nodes: u64, replicas: u64) -> Result<(), Error> {
+pub(super) fn make_small(trial: &mut Trial, rng: &mut Rng, nodes: u64, replicas: u64) -> Result<(), Error> {
     let config = Config::new(nodes as usize, Some(replicas as usize))?.node_bytes(16 * 1024)?;
     trial.config = config.write_quorum(if rng.permille(500) { Quorum::One } else { Quorum::All })?;
 
     let lost_permille = if rng.permille(500) { 0 } else { rng.below(50) };
-    trial.network_faults = Weather {
+    trial.network_faults = NetworkFaults {
         delay_us_max: 100 + rng.below(20_000),
         lost_permille,
-        ..Weather::FINE
+        ..NetworkFaults::NONE
     };
 
     trial.keys = 20 + rng.below(44);
@@ -192,7 +192,7 @@ pub(super) fn make_small(trial: &mut Trial, rng: &mut Chance, nodes: u64, replic
 }
 
 /// Clock jumps, about one a second, in time order.
-pub(super) fn draw_clock_jumps(rng: &mut Chance, nodes: u8, ends_us: u64) -> Vec<ClockJump> {
+pub(super) fn draw_clock_jumps(rng: &mut Rng, nodes: u8, ends_us: u64) -> Vec<ClockJump> {
     let mut at_us = 0;
     let next = || {
         at_us += 1 + rng.below(2_000_000);
@@ -211,7 +211,7 @@ pub(super) fn draw_clock_jumps(rng: &mut Chance, nodes: u8, ends_us: u64) -> Vec
 pub(super) const PLANNED_STREAM: u64 = 0x329C;
 
 /// A run without failures: nodes join and leave, several at a time, with room for everything and mostly one replica.
-pub(super) fn make_planned(trial: &mut Trial, rng: &mut Chance, options: Options) -> Result<(), Error> {
+pub(super) fn make_planned(trial: &mut Trial, rng: &mut Rng, options: Options) -> Result<(), Error> {
     let nodes = trial.config.nodes();
     let replicas = match options.replicas {
         None if rng.permille(600) => 1,
@@ -220,9 +220,9 @@ pub(super) fn make_planned(trial: &mut Trial, rng: &mut Chance, options: Options
     let node_bytes = 64 * 1024;
     trial.config = Config::new(usize::from(nodes), Some(usize::from(replicas)))?.node_bytes(node_bytes)?;
 
-    trial.network_faults = Weather {
+    trial.network_faults = NetworkFaults {
         delay_us_max: 100 + rng.below(60_000),
-        ..Weather::FINE
+        ..NetworkFaults::NONE
     };
     trial.keys = 2 + rng.below(14);
     trial.key_bytes = 1;
@@ -252,13 +252,7 @@ pub(super) fn make_planned(trial: &mut Trial, rng: &mut Chance, options: Options
     }
 }
 
-pub(super) fn draw_faults(
-    rng: &mut Chance,
-    nodes: u8,
-    replicas: u8,
-    node_bytes: u64,
-    ends_us: u64,
-) -> Vec<(u64, Fault)> {
+pub(super) fn draw_faults(rng: &mut Rng, nodes: u8, replicas: u8, node_bytes: u64, ends_us: u64) -> Vec<(u64, Fault)> {
     let kinds = rng.bits() | rng.bits();
     let pause_us = 100_000 + rng.below(2_000_000);
     let mut at_us = 0;

@@ -16,7 +16,7 @@ use super::full_cache;
 use super::oracle::Violation;
 use super::world::{Counts, Operation, World};
 use dcc_core::model::ids::NodeId;
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 
 pub use draw::trial;
 pub use test_data::COLLIDING_KEYS;
@@ -122,8 +122,8 @@ fn build_world<'w>(trial: &Trial, keys: &'w Keys) -> Result<World<'w>, Violation
 /// Schedules the clients' calls.
 fn schedule_calls<'w>(world: &mut World<'w>, trial: &Trial, keys: &'w Keys) {
     let mut jumps = trial.jumps.iter().peekable();
-    let mut ttl_rng = Chance::new(trial.seed ^ 0x7713);
-    let mut rng = Chance::new(trial.seed ^ 0xCA11);
+    let mut ttl_rng = Rng::new(trial.seed ^ 0x7713);
+    let mut rng = Rng::new(trial.seed ^ 0xCA11);
     let nodes = u64::from(trial.config.nodes());
     let mut skew: Vec<u64> = (0..nodes).map(|_| rng.below(SKEW_MAX)).collect();
 

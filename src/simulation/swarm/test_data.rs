@@ -1,6 +1,6 @@
 //! The keys and values of simulations, generated once per process.
 
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 use std::sync::OnceLock;
 
 /// One of 64 key names, in a short or long form.
@@ -46,7 +46,7 @@ pub(super) fn value_of(number: u64, bytes: usize) -> &'static [u8] {
     static TEXT: OnceLock<Vec<u8>> = OnceLock::new();
     let text = TEXT.get_or_init(|| {
         (0..(1_u64 << 14))
-            .flat_map(|word| Chance::new(word).bits().to_le_bytes())
+            .flat_map(|word| Rng::new(word).bits().to_le_bytes())
             .collect()
     });
     let from = (number as usize * 8) % (text.len() - bytes);

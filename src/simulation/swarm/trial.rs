@@ -6,7 +6,7 @@
 use crate::world::Fault;
 use dcc_core::model::config::Config;
 use dcc_core::model::ids::{NODES_MAX, NodeId};
-use dcc_embedded::runtime::simulated::{Chance, Weather};
+use dcc_embedded::runtime::simulated::{NetworkFaults, Rng};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -28,7 +28,7 @@ pub struct Trial {
     /// The cluster.
     pub config: Config,
     /// The network.
-    pub network_faults: Weather,
+    pub network_faults: NetworkFaults,
     /// A node's gossip interval, in microseconds.
     pub gossip_us: u64,
     /// The longest pause between two client calls, in microseconds.
@@ -92,7 +92,7 @@ pub struct TtlSettings {
 }
 
 impl TtlSettings {
-    pub(super) fn new(rng: &mut Chance) -> Self {
+    pub(super) fn new(rng: &mut Rng) -> Self {
         let puts_permille = 100 + rng.below(900);
         let touches_permille = rng.below(600);
         let ms_max = [20, 300, 3_000][rng.below(3) as usize];
@@ -107,7 +107,7 @@ impl TtlSettings {
         }
     }
 
-    pub(super) fn ttl(&self, rng: &mut Chance) -> Option<Duration> {
+    pub(super) fn ttl(&self, rng: &mut Rng) -> Option<Duration> {
         let ms = 1 + rng.below(self.ms_max);
         match rng.below(10) {
             0 => None,

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use dcc_core::model::config::Config;
-use dcc_embedded::runtime::simulated::Weather;
+use dcc_embedded::runtime::simulated::NetworkFaults;
 use dcc_simulation::{Fault, Operation, Options, World, full_cache, run, run_with, trial};
 
 /// Seeds that once found a bug in the nodes, the cluster or the simulator itself.
@@ -86,7 +86,7 @@ fn same_seed_gives_the_same_run() {
 #[test]
 fn run_without_faults_answers_every_call_and_loses_nothing() {
     let config = Config::new(3, Some(2)).expect("valid");
-    let mut world = World::new(7, config, Weather::FINE, 100_000);
+    let mut world = World::new(7, config, NetworkFaults::NONE, 100_000);
     for number in 0..100_u64 {
         world.call(number * 1_000, 0, put(b"key", b"value", number));
         world.call(number * 1_000 + 500, 1, Operation::Get { key: b"key" });
@@ -101,7 +101,7 @@ fn run_without_faults_answers_every_call_and_loses_nothing() {
 #[test]
 fn acknowledged_write_survives_the_crash_of_all_owners_but_one() {
     let config = Config::new(3, Some(3)).expect("valid");
-    let mut world = World::new(7, config, Weather::FINE, 100_000);
+    let mut world = World::new(7, config, NetworkFaults::NONE, 100_000);
     world.call(1_000, 0, put(b"key", b"value", 1));
     world.plan(50_000, crash(0));
     world.plan(60_000, crash(1));
@@ -115,7 +115,7 @@ fn acknowledged_write_survives_the_crash_of_all_owners_but_one() {
 #[test]
 fn expired_entry_is_a_miss_and_touch_works_only_before_expiry() {
     let config = Config::new(3, Some(3)).expect("valid");
-    let mut world = World::new(7, config, Weather::FINE, 100_000);
+    let mut world = World::new(7, config, NetworkFaults::NONE, 100_000);
     world.set_clock_skews(vec![0, 3, 5]);
     let ttl = |ms| Some(Duration::from_millis(ms));
     let put = |key| Operation::Put {
@@ -151,7 +151,7 @@ fn save_and_restore_during_membership_changes_lose_nothing_and_overwrite_nothing
         .expect("valid");
 
     for events in [0, 1, 7, 40] {
-        let mut world = World::new(7, config.clone(), Weather::FINE, 20_000);
+        let mut world = World::new(7, config.clone(), NetworkFaults::NONE, 20_000);
         world.expect_no_failure();
         for number in 0..400_u64 {
             let key = &names[number as usize * 7 % names.len()];
@@ -183,7 +183,7 @@ fn invariants_hold_with_many_keys_while_one_node_crashes_and_one_joins() {
         .expect("valid")
         .node_bytes(1 << 20)
         .expect("valid");
-    let mut world = World::new(7, config, Weather::FINE, 50_000);
+    let mut world = World::new(7, config, NetworkFaults::NONE, 50_000);
     world
         .preload(names.iter().map(|name| (&name[..], &b"value"[..], 1)))
         .expect("no violation");

@@ -18,8 +18,8 @@ use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::Write;
 use dcc_core::store::Outcome;
 use dcc_embedded::cluster::anti_entropy::AntiEntropy;
-use dcc_embedded::cluster::get::{Answer, Get};
-use dcc_embedded::cluster::{Turn, Writing};
+use dcc_embedded::cluster::get::{Get, ReadResult};
+use dcc_embedded::cluster::{PendingWrite, WriteAction};
 use dcc_embedded::node::Node;
 use dcc_embedded::protocol::{Peer, Request};
 use dcc_embedded::runtime::{Runtime, Wait};
@@ -44,7 +44,7 @@ pub(super) enum CallState<'w> {
 }
 
 pub(super) struct WriteCall<'w> {
-    pub(super) writing: Writing<'w>,
+    pub(super) writing: PendingWrite<'w>,
     pub(super) key: Key<'w>,
     pub(super) version: Version,
     /// The key's newest acknowledged version when the call began.
@@ -203,7 +203,7 @@ impl<'w> World<'w> {
             return;
         }
 
-        let pause_us = self.gossip_us * 3 / 4 + self.network.chance.below(self.gossip_us / 2);
+        let pause_us = self.gossip_us * 3 / 4 + self.network.rng.below(self.gossip_us / 2);
         self.network.after(pause_us, Event::Gossip { node });
         self.gossip(node);
 
@@ -230,7 +230,7 @@ impl<'w> World<'w> {
 
             for exchange in exchanges {
                 let exchange = match self.chunk_bytes {
-                    Some(bytes) => exchange.in_chunks_of(bytes),
+                    Some(bytes) => exchange.with_chunk_bytes(bytes),
                     None => exchange,
                 };
                 self.begin(node, CallState::AntiEntropy(exchange));
@@ -278,7 +278,7 @@ impl<'w> World<'w> {
 
     fn advance_write(&mut self, home: NodeId, call: &mut WriteCall<'w>) -> NextStep<'w> {
         match self.cluster.turn(&mut call.writing) {
-            Ok(Turn::Send(to, request)) => {
+            Ok(WriteAction::Send(to, request)) => {
                 let from = match &request {
                     Request::Update { from, .. } => from.node,
                     _ => home,
@@ -286,8 +286,8 @@ impl<'w> World<'w> {
                 let request = Message::Request(request);
                 NextStep::Send { from, to, request }
             }
-            Ok(Turn::Pause(_)) => NextStep::Pause,
-            Ok(Turn::Done(outcome)) => {
+            Ok(WriteAction::Pause(_)) => NextStep::Pause,
+            Ok(WriteAction::Done(outcome)) => {
                 if outcome.newest {
                     let key = self.oracle.key_index(call.key.bytes());
                     self.oracle
@@ -318,13 +318,13 @@ impl<'w> World<'w> {
             return NextStep::Pause;
         };
 
-        let found = call.best.take().filter(|_| matches!(answer, Answer::Hit(_)));
+        let found = call.best.take().filter(|_| matches!(answer, ReadResult::Hit(_)));
         self.finish_read(home, call, found);
         NextStep::Done
     }
 
     fn advance_exchange(&mut self, exchange: &mut AntiEntropy) -> NextStep<'w> {
-        let asker = exchange.asker();
+        let asker = exchange.initiator();
         while let Some((to, request)) = exchange.next() {
             if to != asker {
                 return NextStep::Send {
@@ -336,12 +336,12 @@ impl<'w> World<'w> {
 
             // A node's request to itself bypasses the network.
             let scope = self.scope_of(&request);
-            let reply = self.cluster.runtime().carry(to, &request, Wait::Blocking);
+            let reply = self.cluster.runtime().send(to, &request, Wait::Blocking);
             exchange.reply(reply);
             observe(&mut self.oracle, &self.cluster, asker.node, Cause::Repair, &scope);
         }
 
-        let moved = exchange.moved();
+        let moved = exchange.transferred();
         self.transferred.items += moved.items;
         self.transferred.bytes += moved.bytes;
         NextStep::Done

@@ -19,7 +19,7 @@ use dcc_embedded::protocol::Peer;
 use dcc_embedded::runtime::Runtime;
 use dcc_embedded::runtime::Wait;
 use dcc_embedded::runtime::embedded::Embedded;
-use dcc_embedded::runtime::simulated::Weather;
+use dcc_embedded::runtime::simulated::NetworkFaults;
 
 /// The limit on gossip rounds after the faults end: a base, and an amount per node. Within it, all nodes must converge
 /// and then stay idle until each pair has met twice.
@@ -42,7 +42,7 @@ impl World<'_> {
     /// The first invariant violated, now or earlier.
     pub fn settle(&mut self, broken: impl Fn(NodeId) -> bool) -> Result<Counts, Violation> {
         self.is_settling = true;
-        self.network.weather = Weather::FINE;
+        self.network.faults = NetworkFaults::NONE;
         self.network.unblock();
         self.drain()?;
         let healed = self.cluster.heal().is_ok();
@@ -221,7 +221,7 @@ impl World<'_> {
                 .cluster
                 .runtime()
                 .visit(view.peer(node), Wait::Blocking, &mut |node| {
-                    node.note_held(partition);
+                    node.record_stored_dots(partition);
                     seen = node.vector(partition).map(|(vector, _)| vector.clone());
                 });
             seen.unwrap_or_default()

@@ -8,8 +8,8 @@ use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::values::borrowed::BorrowedValue;
-use dcc_embedded::protocol::{Peer, Reply, Request, Written};
-use dcc_embedded::runtime::{Runtime, Unreached, Wait};
+use dcc_embedded::protocol::{Peer, Reply, Request, WriteReply};
+use dcc_embedded::runtime::{Runtime, SendError, Wait};
 
 impl<'w> World<'w> {
     /// Delivers a message to a node, which may have stopped. Returns the event's word in the trace.
@@ -47,14 +47,14 @@ impl<'w> World<'w> {
         let read = runtime.read(to, key, true, Wait::Blocking, &mut |read, borrowed| {
             let Known::Live(version) = read.known else { return };
             is_valid = match borrowed {
-                BorrowedValue::Now(value) => value.digest() == version.digest,
+                BorrowedValue::Locked(value) => value.digest() == version.digest,
                 BorrowedValue::Shared(share) => share.value().digest() == version.digest,
             };
         });
 
         match read {
             Ok(read) => Response::Read(read, is_valid),
-            Err(_) => Response::Reply(Err(Unreached::Down)),
+            Err(_) => Response::Reply(Err(SendError::Down)),
         }
     }
 
@@ -66,22 +66,22 @@ impl<'w> World<'w> {
         }
 
         let runtime = self.cluster.runtime();
-        let reply = runtime.carry(to, request, Wait::Blocking);
+        let reply = runtime.send(to, request, Wait::Blocking);
 
         let oracle = &mut self.oracle;
         match (request, &reply) {
-            (Request::Write { write, force, .. }, Ok(Reply::Written(Written::Accepted { dot, .. }))) => {
+            (Request::Write { write, force, .. }, Ok(Reply::Written(WriteReply::Accepted { dot, .. }))) => {
                 let key = oracle.key_index(write.key.bytes());
                 // The node has just replied, so it is running.
                 let _ = runtime.visit(to, Wait::Blocking, &mut |node| {
                     oracle.record_accepted(key, write.version, *dot, node);
-                    let partition = oracle.partition(key, node.partitions_in_all());
+                    let partition = oracle.partition(key, node.partition_count());
                     if !force && node.vector(partition).is_none_or(|(_, synced)| !synced) {
                         oracle.fail("I5", || format!("{to:?} is not synced, and accepted a write unforced"));
                     }
                 });
             }
-            (Request::Write { write, .. }, Ok(Reply::Written(Written::Superseded))) => {
+            (Request::Write { write, .. }, Ok(Reply::Written(WriteReply::Superseded))) => {
                 let key = oracle.key_index(write.key.bytes());
                 let read = runtime.read(to, write.key, false, Wait::Blocking, &mut |_, _| {});
                 let winner = read.ok().and_then(|read| read.known.version());
@@ -116,13 +116,13 @@ impl<'w> World<'w> {
                 }
                 has_failed
             }
-            (CallState::Write(call), _) => call.writing.reply(from, Err(Unreached::Timeout)).is_err(),
+            (CallState::Write(call), _) => call.writing.reply(from, Err(SendError::Timeout)).is_err(),
             (CallState::AntiEntropy(exchange), Response::Reply(reply)) => {
                 exchange.reply(reply);
                 false
             }
             (CallState::AntiEntropy(exchange), _) => {
-                exchange.reply(Err(Unreached::Timeout));
+                exchange.reply(Err(SendError::Timeout));
                 false
             }
             (CallState::Read(call), Response::Read(read, is_valid)) => {
@@ -138,7 +138,7 @@ impl<'w> World<'w> {
                         received_us: now_us,
                     });
                 }
-                call.get.hear(from.node, read);
+                call.get.record_reply(from.node, read);
                 false
             }
             (CallState::Read(_), _) => false,

@@ -8,7 +8,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
 use dcc_embedded::cluster::Cluster;
 use dcc_embedded::protocol::{Reply, Request};
-use dcc_embedded::runtime::Unreached;
+use dcc_embedded::runtime::SendError;
 use dcc_embedded::runtime::embedded::Embedded;
 use std::borrow::Cow;
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub(super) enum Message<'w> {
 /// A node's reply.
 #[derive(Clone)]
 pub(super) enum Response {
-    Reply(Result<Reply, Unreached>),
+    Reply(Result<Reply, SendError>),
     /// The owner's version, and whether the value matches its digest.
     Read(Read, bool),
     Timeout,
@@ -82,7 +82,7 @@ pub(super) fn changed_by(request: &Request<'_>, cluster: &Cluster<Embedded>) -> 
         Request::Redot { partition, .. } => Scope::Partitions(vec![*partition]),
         Request::Audit { listing } => Scope::Partitions(vec![listing.partition]),
         // Ownership changes.
-        Request::Meet { .. } | Request::Hold { .. } | Request::Release { .. } => Scope::All,
+        Request::SetMembership { .. } | Request::Hold { .. } | Request::Release { .. } => Scope::All,
         // These change only version vectors and LRU order.
         _ => Scope::Partitions(Vec::new()),
     }
@@ -105,7 +105,7 @@ pub(super) fn into_owned_request<'w>(request: Request<'_>) -> Request<'w> {
         Request::Pull {
             from,
             partition,
-            ticket,
+            pull_id: ticket,
             vector,
             epoch,
             after,
@@ -115,7 +115,7 @@ pub(super) fn into_owned_request<'w>(request: Request<'_>) -> Request<'w> {
             Request::Pull {
                 from,
                 partition,
-                ticket,
+                pull_id: ticket,
                 vector,
                 epoch,
                 after,
@@ -125,7 +125,7 @@ pub(super) fn into_owned_request<'w>(request: Request<'_>) -> Request<'w> {
         Request::Repair { items } => Request::Repair {
             items: Cow::Owned(items.into_owned()),
         },
-        Request::Begin { partition } => Request::Begin { partition },
+        Request::BeginPull { partition } => Request::BeginPull { partition },
         Request::Apply { partition, delta } => Request::Apply {
             partition,
             delta: Cow::Owned(delta.into_owned()),
@@ -133,9 +133,12 @@ pub(super) fn into_owned_request<'w>(request: Request<'_>) -> Request<'w> {
         Request::Audit { listing } => Request::Audit {
             listing: Cow::Owned(listing.into_owned()),
         },
-        Request::CompareBriefs { from, briefs } => Request::CompareBriefs {
+        Request::CompareSummaries {
             from,
-            briefs: Cow::Owned(briefs.into_owned()),
+            summaries: briefs,
+        } => Request::CompareSummaries {
+            from,
+            summaries: Cow::Owned(briefs.into_owned()),
         },
         other => unreachable!("{other:?} is not what one node sends another in an exchange"),
     }

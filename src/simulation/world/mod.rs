@@ -31,7 +31,7 @@ use dcc_embedded::cluster::Cluster;
 use dcc_embedded::protocol::Peer;
 use dcc_embedded::protocol::version_vector::Incarnation;
 use dcc_embedded::runtime::embedded::Embedded;
-use dcc_embedded::runtime::simulated::{Simulated, Weather};
+use dcc_embedded::runtime::simulated::{NetworkFaults, SimulatedNetwork};
 use dcc_embedded::runtime::{Runtime, Wait};
 use messages::{Message, Response};
 use snapshots::SavedSnapshot;
@@ -131,7 +131,7 @@ struct Transferred {
 /// One simulated cluster.
 pub struct World<'w> {
     cluster: Arc<Cluster<Embedded>>,
-    network: Simulated<Event<'w>>,
+    network: SimulatedNetwork<Event<'w>>,
     calls: Vec<Option<Box<Call<'w>>>>,
     oracle: Oracle,
     /// Nodes hold so many keys that the oracle inspects only the partitions that may have changed.
@@ -162,13 +162,13 @@ pub struct World<'w> {
 
 impl<'w> World<'w> {
     /// A cluster on a network with these faults. Each node starts a gossip round every `gossip_us`.
-    pub fn new(seed: u64, config: Config, network_faults: Weather, gossip_us: u64) -> Self {
+    pub fn new(seed: u64, config: Config, network_faults: NetworkFaults, gossip_us: u64) -> Self {
         let nodes = config.nodes();
         let cluster = Cluster::new(config, Embedded::in_virtual_time(EPOCH_MS));
         let oracle = Oracle::new(cluster.view().partitions());
         let mut world = Self {
             cluster: Arc::new(cluster),
-            network: Simulated::new(seed, network_faults),
+            network: SimulatedNetwork::new(seed, network_faults),
             calls: Vec::new(),
             oracle,
             is_large: false,
@@ -188,7 +188,7 @@ impl<'w> World<'w> {
         };
 
         for node in 0..nodes {
-            let first_round_us = world.network.chance.below(gossip_us);
+            let first_round_us = world.network.rng.below(gossip_us);
             world.network.after(first_round_us, Event::Gossip { node });
         }
         world
@@ -241,8 +241,8 @@ impl<'w> World<'w> {
     }
 
     /// The run's random number generator.
-    pub const fn rng(&mut self) -> &mut dcc_embedded::runtime::simulated::Chance {
-        &mut self.network.chance
+    pub const fn rng(&mut self) -> &mut dcc_embedded::runtime::simulated::Rng {
+        &mut self.network.rng
     }
 
     /// The virtual time.
@@ -407,7 +407,7 @@ impl<'w> World<'w> {
 }
 
 fn observe(oracle: &mut Oracle, cluster: &Cluster<Embedded>, node: NodeId, cause: Cause, scope: &Scope) {
-    if cluster.runtime().has_outgrown(node) {
+    if cluster.runtime().has_overflowed(node) {
         // The cluster has not detected this yet.
         oracle.end_incarnation(cluster.view().peer(node).incarnation);
     }

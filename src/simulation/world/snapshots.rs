@@ -18,7 +18,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
 use dcc_core::model::version::{Kind, Version};
-use dcc_core::snapshot::Fault;
+use dcc_core::snapshot::SnapshotError;
 use dcc_core::snapshot::reader::{Next, Reader};
 use dcc_core::telemetry::stats::NodeStats;
 use dcc_embedded::cluster::Cluster;
@@ -101,7 +101,7 @@ impl World<'_> {
 
     fn save_interleaved(&mut self, events: u32) -> Result<(), Error> {
         let cluster = Arc::clone(&self.cluster);
-        let directory = TempDir::new().map_err(|error| Fault::from(error).of(&std::env::temp_dir()))?;
+        let directory = TempDir::new().map_err(|error| SnapshotError::from(error).at_path(&std::env::temp_dir()))?;
         self.use_slowest_clock();
 
         let before = self.newest_versions();
@@ -149,13 +149,13 @@ impl World<'_> {
     fn read_records(&mut self, directory: &TempDir, began_us: u64) -> Result<Vec<(KeyIndex, Version)>, Error> {
         let path = directory.file();
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), BufReader::new(file))));
-        let (length, file) = opened.map_err(|error| Fault::from(error).of(&path))?;
-        let with_path = |fault: Fault| fault.of(&path);
+        let (length, file) = opened.map_err(|error| SnapshotError::from(error).at_path(&path))?;
+        let with_path = |fault: SnapshotError| fault.at_path(&path);
         let mut reader = Reader::new(file, length).map_err(with_path)?;
 
         let mut records = Vec::new();
         let mut is_known = Vec::new();
-        while let Next::Block(block) = reader.go_on().map_err(with_path)? {
+        while let Next::Block(block) = reader.read_next().map_err(with_path)? {
             let block = block.unpack().map_err(with_path)?;
             block.check().map_err(with_path)?;
             for write in block.writes() {

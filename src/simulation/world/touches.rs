@@ -18,7 +18,7 @@ impl World<'_> {
         let taken = self
             .cluster
             .runtime()
-            .carry(reader, &Request::TakeTouches, Wait::Blocking);
+            .send(reader, &Request::TakeTouches, Wait::Blocking);
         let Ok(Reply::Touches { batch, .. }) = taken else {
             return;
         };
@@ -27,7 +27,7 @@ impl World<'_> {
             let reply = self
                 .cluster
                 .runtime()
-                .carry(reader, &Request::Reissue { touch }, Wait::Blocking);
+                .send(reader, &Request::Reissue { touch }, Wait::Blocking);
             let partition = touch.hash.partition(view.partitions());
             self.observe(node, Cause::Repair, &Scope::Partitions(vec![partition]));
             if let Ok(Reply::Reissued(Some(reissued))) = reply {
@@ -60,7 +60,7 @@ impl World<'_> {
         self.calls.push(None);
 
         let view = self.cluster.view();
-        let replicas = view.asked(key.hash().partition(view.partitions()));
+        let replicas = view.read_targets(key.hash().partition(view.partitions()));
         for replica in replicas.filter(|&replica| replica != from.node && !view.is_cut(from.node, replica)) {
             let to = view.peer(replica);
             let arrival = || Event::Request {

@@ -189,7 +189,7 @@ impl HotValues {
         }
 
         match self.is_split.load(Ordering::Relaxed) {
-            true => stripes::move_on(),
+            true => stripes::switch_stripe(),
             false => self.is_split.store(true, Ordering::Relaxed),
         }
         None

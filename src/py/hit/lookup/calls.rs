@@ -12,7 +12,7 @@ use dcc_core::model::known::Read;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::Timestamp;
 use dcc_core::values::borrowed::BorrowedValue;
-use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::cluster::get::ReadResult;
 
 /// Writes the cache key of a call to an empty text. Returns false if it cannot.
 type WriteKey<'a> = &'a dyn Fn(&mut KeyText) -> PyResult<bool>;
@@ -57,10 +57,10 @@ impl<'py> Reader<'_, 'py> {
         };
         let answer = self.read(entry.key(), None, compare);
 
-        let Answer::Hit(timestamp) = answer else {
+        let ReadResult::Hit(timestamp) = answer else {
             drop(entry);
             return then(match answer {
-                Answer::Busy => self.get_by_key(call, write_key, options),
+                ReadResult::Busy => self.get_by_key(call, write_key, options),
                 answer => answer.found().map(|_| Lookup::Miss).map_err(raise),
             });
         };

@@ -19,21 +19,21 @@ use crate::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
 use dcc_core::model::config::Quorum;
+use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
 use dcc_core::model::lifetime::Lifetime;
-use dcc_core::model::generation_key;
 use dcc_core::model::version::Timestamp;
 use dcc_core::store::Store;
 use dcc_core::store::Visit;
-use dcc_core::store::tags::{all_markers_match, stale_value_removal};
+use dcc_core::store::tags::{all_stamps_match, stale_value_removal};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::{self, Counters};
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::borrowed::entry;
-use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::runtime::{Runtime, Wait};
-use dcc_remote::near::Here;
+use dcc_remote::near::NearLookup;
 
 /// A shorter string or number that is stored as it is is decoded each time: in a large working set, a copy costs less
 /// than the processor cache misses of the hot values.
@@ -155,14 +155,14 @@ impl<'c, 'py> Reader<'c, 'py> {
 
     /// Reads a key without waiting, which counts as a use. [`Answer::Busy`] also means that the servers must be asked.
     #[inline(always)]
-    pub(crate) fn read(&self, key: Key<'_>, quorum: Option<Quorum>, visit: Visit<'_>) -> Answer {
+    pub(crate) fn read(&self, key: Key<'_>, quorum: Option<Quorum>, visit: Visit<'_>) -> ReadResult {
         match self.engine {
             Engine::Nodes(cluster) => cluster.read_as_of(key, true, quorum, Wait::Never, || self.now(), visit),
-            Engine::Servers(_) if quorum.is_some() => Answer::Busy,
+            Engine::Servers(_) if quorum.is_some() => ReadResult::Busy,
             Engine::Servers(servers) => match servers.client.get_near_at(key, true, false, self.now(), visit) {
-                Here::Value(timestamp) => Answer::Hit(timestamp),
-                Here::Nothing(_) => Answer::Miss,
-                Here::Unknown | Here::Busy => Answer::Busy,
+                NearLookup::Hit(timestamp) => ReadResult::Hit(timestamp),
+                NearLookup::Miss(_) => ReadResult::Miss,
+                NearLookup::Unknown | NearLookup::Busy => ReadResult::Busy,
             },
         }
     }
@@ -190,21 +190,21 @@ impl<'c, 'py> Reader<'c, 'py> {
         } = taken;
 
         let found = match (answer, source, fetched, hot) {
-            (Answer::Hit(timestamp), Source::Atom, FetchedValue::Object(object), _)
-            | (Answer::Hit(timestamp), Source::Hot, _, Some((FetchedValue::Object(object), None)))
+            (ReadResult::Hit(timestamp), Source::Atom, FetchedValue::Object(object), _)
+            | (ReadResult::Hit(timestamp), Source::Hot, _, Some((FetchedValue::Object(object), None)))
                 if !options.needs_function_tag =>
             {
                 return then(Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime)));
             }
-            (Answer::Miss, ..) => return then(Ok(Lookup::Miss)),
-            (Answer::Hit(timestamp), Source::Hot, _, Some((hot, stamps))) => {
+            (ReadResult::Miss, ..) => return then(Ok(Lookup::Miss)),
+            (ReadResult::Hit(timestamp), Source::Hot, _, Some((hot, stamps))) => {
                 self.finish_hot(key, timestamp, lifetime, hot, stamps, options)
             }
-            (Answer::Hit(timestamp), _, fetched, _) => {
+            (ReadResult::Hit(timestamp), _, fetched, _) => {
                 self.finish_stored(target, timestamp, lifetime, fetched, source == Source::Warm, options)
             }
-            (Answer::Busy, ..) if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
-            (Answer::Busy, ..) => self.lookup_waiting(key, options.quorum),
+            (ReadResult::Busy, ..) if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
+            (ReadResult::Busy, ..) => self.lookup_waiting(key, options.quorum),
             (answer, ..) => answer.found().map(|_| Lookup::Miss).map_err(raise),
         };
         then(self.or_from_servers(key, options, found))
@@ -227,7 +227,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         taken.lifetime = version.lifetime;
         let call_heat = call.map(|call| hot.record_call(call, version, borrowed.value(), shares));
 
-        if let BorrowedValue::Now(value) = &borrowed
+        if let BorrowedValue::Locked(value) = &borrowed
             && matches!(call_heat, None | Some(HotLookup::Cold))
             && value.bytes().len() < HOT_FROM_BYTES
             && let Some(object) = format.take_atom(self.py, codec, *value)
@@ -276,7 +276,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
 
         let mut tags = stamps.iter().flat_map(|stamps| &stamps.tags);
-        if options.needs_function_tag && !tags.any(|tag| marker::is_function(tag.key().bytes())) {
+        if options.needs_function_tag && !tags.any(|tag| generation_key::is_function(tag.key().bytes())) {
             return Ok(Lookup::Unknown);
         }
 
@@ -300,12 +300,12 @@ impl<'c, 'py> Reader<'c, 'py> {
         let Target { key, call } = target;
         let mut has_function_tag = false;
         let timestamp_of = |generation_key: &[u8]| {
-            has_function_tag |= marker::is_function(generation_key);
+            has_function_tag |= generation_key::is_function(generation_key);
             self.timestamp_of(Key::new(generation_key).ok()?)
         };
 
         if let Some(value) = fetched.tagged()
-            && !all_markers_match(value, timestamp_of)
+            && !all_stamps_match(value, timestamp_of)
         {
             return Ok(self.discard(key, timestamp));
         }
@@ -429,6 +429,7 @@ struct Timer<'c> {
 impl Drop for Timer<'_> {
     #[cold]
     fn drop(&mut self) {
-        self.counters.took(counters::Call::Get, self.started_at.elapsed());
+        self.counters
+            .record_latency(counters::Call::Get, self.started_at.elapsed());
     }
 }

@@ -6,10 +6,10 @@ use super::Reader;
 use crate::engine::Engine;
 use crate::hit::hot::{Stamps, TagStamp};
 use crate::runtime::native::WithoutGil;
-use dcc_core::model::key::Key;
 use dcc_core::model::generation_key;
+use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
-use dcc_embedded::cluster::get::Answer;
+use dcc_embedded::cluster::get::ReadResult;
 
 /// With fewer generation keys, reading them costs about as much as their fingerprint.
 const FINGERPRINT_FROM_TAGS: usize = 3;
@@ -42,7 +42,7 @@ impl Reader<'_, '_> {
 
         if checked.load(Ordering::Relaxed) == state {
             // For nodes, the state covers only the generation keys of single entries.
-            let is_valid = |tag: &TagStamp| marker::key_of(tag.key().bytes()).is_some() || self.is_current(tag);
+            let is_valid = |tag: &TagStamp| generation_key::key_of(tag.key().bytes()).is_some() || self.is_current(tag);
             return matches!(self.engine, Engine::Servers(_)) || tags.iter().all(is_valid);
         }
 
@@ -62,14 +62,14 @@ impl Reader<'_, '_> {
     #[inline(never)]
     pub(super) fn timestamp_of(&self, generation_key: Key<'_>) -> Option<Timestamp> {
         if let Engine::Nodes(cluster) = self.engine
-            && let Some(hash) = marker::key_hash_of(generation_key.bytes())
+            && let Some(hash) = generation_key::key_hash_of(generation_key.bytes())
         {
             return cluster.key_generation(hash, None);
         }
 
         match (self.read(generation_key, None, &mut |_, _| {}), self.engine) {
-            (Answer::Hit(timestamp), _) => Some(timestamp),
-            (Answer::Busy, Engine::Nodes(_)) => {
+            (ReadResult::Hit(timestamp), _) => Some(timestamp),
+            (ReadResult::Busy, Engine::Nodes(_)) => {
                 let store = self.engine.store();
                 self.now.set(0);
                 self.py

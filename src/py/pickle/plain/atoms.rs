@@ -59,7 +59,7 @@ pub(super) fn is_flat_dict(mut rest: &[u8]) -> bool {
 /// An integer of any length, from its two's complement. It is parsed as hexadecimal, which takes linear time.
 pub(super) fn long_object<'py>(py: Python<'py>, little_endian: &[u8]) -> PyResult<Bound<'py, PyAny>> {
     let is_negative = little_endian.last().is_some_and(|&byte| byte >= 0x80);
-    let mut digits = shortage::vector(Need::Value, 2 * little_endian.len() + 3).map_err(raise)?;
+    let mut digits = out_of_memory::vec_with_capacity(Need::Value, 2 * little_endian.len() + 3).map_err(raise)?;
     digits.extend_from_slice(if is_negative { b"-0" } else { b"0" });
     let start = digits.len();
     let mut carry = is_negative;

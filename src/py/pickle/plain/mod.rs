@@ -1,5 +1,5 @@
 //! Reads pickles of plain data: `dict`, `list`, `push_tuple`, `set` and `frozenset` of `None`, `bool`, `int`, `float`, `str`,
-//! `push_bytes`, `bytearray` and the classes in `classes`, including shared and cyclic references. It creates no unpickler,
+//! `bytes`, `bytearray` and the classes in `classes`, including shared and cyclic references. It creates no unpickler,
 //! which takes longer than reading a small value.
 //!
 //! ```text

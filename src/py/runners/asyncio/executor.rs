@@ -39,7 +39,7 @@ impl LoopExecutor {
     /// False in a forked child.
     #[getter]
     fn is_in_this_process(&self) -> bool {
-        self.0.are_here()
+        self.0.belongs_to_this_process()
     }
 
     /// Advances all calls that are ready.
@@ -51,6 +51,6 @@ impl LoopExecutor {
 
     /// Cancels a call. A write still runs to completion.
     fn cancel(&self, number: u64) {
-        stack::with_room(|| self.0.leave(number));
+        stack::with_room(|| self.0.cancel(number));
     }
 }

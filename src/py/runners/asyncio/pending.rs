@@ -65,7 +65,7 @@ impl LatencyTimer {
 
 impl Drop for LatencyTimer {
     fn drop(&mut self) {
-        self.servers.counters().took(self.call, self.began.elapsed());
+        self.servers.counters().record_latency(self.call, self.began.elapsed());
     }
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn begin<T: Send + 'static>(
         *task_slot.lock() = Some(outcome);
     };
 
-    let number = executor.begin(Box::pin(future), is_write);
+    let number = executor.spawn(Box::pin(future), is_write);
     let finish = move |py: Python<'_>| {
         let outcome = slot.lock().take();
         finish(py, outcome.unwrap_or(Err(Error::Closed)))

@@ -74,7 +74,7 @@ impl ServerSet for Nodes {
             oracle.reach_superseded_primary(message.client, epoch, events.now_us());
         }
 
-        let answer = |request| nodes.answer(node, request, message.is_asking, now, &mut events.chance);
+        let answer = |request| nodes.answer(node, request, message.is_asking, now, &mut events.rng);
         message.requests.into_iter().map(answer).collect()
     }
 

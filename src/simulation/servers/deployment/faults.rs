@@ -81,9 +81,9 @@ impl Network<Nodes> {
 
     /// Schedules steps after separate delays, which are sometimes longer than any `staleness`.
     fn schedule_with_lag(&mut self, steps: impl IntoIterator<Item = Fault>) {
-        let longest_us = pick(&mut self.events.chance, &[5_000, 500_000, 8_000_000]);
+        let longest_us = pick(&mut self.events.rng, &[5_000, 500_000, 8_000_000]);
         for step in steps {
-            let lag_us = self.events.chance.below(longest_us);
+            let lag_us = self.events.rng.below(longest_us);
             // After a failover there and back, only the clients that are still connected reach a single primary.
             let is_back = matches!(step, Fault::MoveEndpoint) && self.nodes.true_view.epoch > 1;
             if longest_us > 500_000 && (self.nodes.kind != Kind::Single || is_back) {
@@ -124,8 +124,8 @@ impl Network<Nodes> {
         for &node in &self.nodes.true_view.primaries {
             let server = &mut self.nodes.all[node].server;
             let had_clear_record = server.clear_record().is_some();
-            for _ in 0..self.events.chance.below(4) {
-                server.evict(&mut self.events.chance);
+            for _ in 0..self.events.rng.below(4) {
+                server.evict(&mut self.events.rng);
             }
 
             if had_clear_record && server.clear_record().is_none() {
@@ -139,7 +139,7 @@ impl Network<Nodes> {
     }
 
     fn restart(&mut self, node: usize) {
-        let run = self.events.chance.bits() | 1;
+        let run = self.events.rng.bits() | 1;
         let Node {
             server,
             snapshot,
@@ -158,7 +158,7 @@ impl Network<Nodes> {
         server.start(run);
 
         // From Redis 7 on, the snapshot of a primary with replicas names its replication id and offset.
-        if self.events.chance.permille(500) {
+        if self.events.rng.permille(500) {
             server.replication = continued.map(|replication| Replication {
                 is_reloaded: true,
                 ..replication
@@ -191,7 +191,7 @@ impl Network<Nodes> {
             Some((backup, since_us)) => (backup, Some(since_us)),
             None => (from.server.backup(), None),
         };
-        to.server.promote(backup, self.events.chance.bits());
+        to.server.promote(backup, self.events.rng.bits());
         from.snapshot = None;
 
         nodes.true_view.primaries[shard] = new;
@@ -204,7 +204,7 @@ impl Network<Nodes> {
             Kind::Cluster => {}
             // The Sentinel that led the failover knows at once. The old primary is reconfigured only later.
             Kind::Sentinel => {
-                let rng = &mut self.events.chance;
+                let rng = &mut self.events.rng;
                 let sentinel = rng.below(SENTINELS as u64) as usize;
                 let after_us = rng.below(1_500_000);
                 nodes.update_view(2 + sentinel);
@@ -251,7 +251,7 @@ impl Network<Nodes> {
         self.oracle.begin_migration(range, target);
 
         for _ in 0..4 {
-            let after_us = self.events.chance.below(for_us);
+            let after_us = self.events.rng.below(for_us);
             self.schedule(after_us, Fault::MoveKey { range });
         }
         self.schedule(for_us, Fault::EndMigration { range });
@@ -285,7 +285,7 @@ impl Network<Nodes> {
         self.nodes.update_view(importer);
         self.oracle.end_migration(range, self.events.now_us());
 
-        let after_us = self.events.chance.below(20_000);
+        let after_us = self.events.rng.below(20_000);
         self.schedule(after_us, Fault::Gossip(source));
         self.spread_configuration();
     }

@@ -10,7 +10,7 @@ use super::plan::{Plan, START_US};
 use crate::servers::call::{pick, random_index};
 use crate::servers::model::Server;
 use crate::servers::network::{Event, Network};
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 use dcc_remote::protocol::request::{ClusterInfo, ClusterNode, Hello, Request, Response, SlotReport};
 use dcc_remote::protocol::slot::SLOTS;
 use dcc_remote::protocol::transport::BatchReply;
@@ -47,7 +47,7 @@ impl Nodes {
 impl Plan {
     /// Adds these faults to some plans. They have a random stream of their own, so the rest of a plan does not depend on them.
     pub(super) fn add_identity_faults(&mut self, seed: u64) {
-        let rng = &mut Chance::new(seed ^ 0x1DE7717);
+        let rng = &mut Rng::new(seed ^ 0x1DE7717);
         if self.nodes.kind == Kind::Single || !rng.permille(SEEDS_PERMILLE) {
             return;
         }

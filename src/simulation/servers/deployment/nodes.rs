@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::identities::Identities;
 use crate::servers::model::Server;
 use crate::servers::model::recovery::Backup;
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 use dcc_remote::protocol::durability::Replication;
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::request::{ClusterInfo, ClusterNode, Hello, Request, Response, SlotReport};
@@ -200,7 +200,7 @@ impl Nodes {
         request: Request<'static>,
         is_asking: bool,
         now: Moment,
-        rng: &mut Chance,
+        rng: &mut Rng,
     ) -> Result<Response, TransportError> {
         let is_cluster = self.kind == Kind::Cluster;
         let Node { view, server, .. } = &self.all[node];
@@ -210,7 +210,7 @@ impl Nodes {
             if is_down {
                 return Ok(Response::Retry(error("CLUSTERDOWN The cluster is down")));
             }
-            let is_call = !matches!(request, Request::ReadClear(_) | Request::ReadMarker(_));
+            let is_call = !matches!(request, Request::ReadClearState(_) | Request::ReadClearRecord(_));
             if is_call && self.importers[self.range_of(slot)].is_some() && rng.permille(TRY_AGAIN_PERMILLE) {
                 return Ok(Response::Retry(error(
                     "TRYAGAIN Multiple keys request during rehashing of slot",

@@ -9,7 +9,7 @@ use crate::servers::call::{Call, Workload, pick, random_index};
 use crate::servers::network::Event;
 use crate::servers::process::RECOVERY_US;
 use crate::servers::world::{ClientPlan, near_pace};
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 use dcc_remote::near;
 use dcc_remote::protocol::keyspace::Keyspace;
 use dcc_remote::protocol::slot::{SLOTS, Slot};
@@ -31,7 +31,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(seed: u64, workload: Workload) -> Self {
-        let rng = &mut Chance::new(seed ^ 0xDE9107);
+        let rng = &mut Rng::new(seed ^ 0xDE9107);
         let kind = pick(rng, &[Kind::Single, Kind::Sentinel, Kind::Cluster, Kind::Cluster]);
 
         // A near cache that adapts may keep one family of keys and drop the other.
@@ -83,7 +83,7 @@ impl Plan {
                 plan.lost_permille = if rng.permille(150) { 1 + rng.below(60) } else { 0 };
             }
         }
-        plan.add_client_lifecycle(&mut Chance::new(seed ^ 0x11FE));
+        plan.add_client_lifecycle(&mut Rng::new(seed ^ 0x11FE));
 
         let during_us = START_US..faults_end_us + RECOVERY_US;
         for (at_us, client, call) in workload.calls(seed, plan.clients.len(), &plan.keys, during_us) {
@@ -93,7 +93,7 @@ impl Plan {
     }
 
     /// All servers may be wrong by an hour, and differ from each other by less than the 5 seconds that clients tolerate.
-    fn set_clocks(&mut self, rng: &mut Chance) {
+    fn set_clocks(&mut self, rng: &mut Rng) {
         let common_us = pick(rng, &[0, 0, 3_600_000_000, -3_600_000_000]);
         let spread_us = pick(rng, &[1, 1, 100_000, 4_000_000]);
         for node in &mut self.nodes.all {
@@ -101,7 +101,7 @@ impl Plan {
         }
     }
 
-    fn add_calls(&mut self, rng: &mut Chance) {
+    fn add_calls(&mut self, rng: &mut Rng) {
         let clients = self.clients.len();
         let keys = self.keys.len();
         let pause_us = 30_000 + rng.below(150_000);
@@ -149,7 +149,7 @@ impl Plan {
     }
 
     /// In half of the runs, clients end normally or fill their journals.
-    fn add_client_lifecycle(&mut self, rng: &mut Chance) {
+    fn add_client_lifecycle(&mut self, rng: &mut Rng) {
         for _ in 0..pick(rng, &[0, 0, 2, 6]) {
             let at_us = START_US + rng.below(self.faults_end_us - START_US);
             let client = random_index(rng, self.clients.len());
@@ -159,7 +159,7 @@ impl Plan {
     }
 
     /// Adds at least one and at most `count_max` faults of one kind.
-    fn add_faults(&mut self, rng: &mut Chance, kind: u64, count_max: u64) {
+    fn add_faults(&mut self, rng: &mut Rng, kind: u64, count_max: u64) {
         for _ in 0..=rng.below(count_max) {
             let nodes = &self.nodes;
             let at_us = START_US + rng.below(self.faults_end_us - START_US);
@@ -228,7 +228,7 @@ impl Plan {
     }
 
     /// Adds a fault up to 4 seconds before `at_us`.
-    fn add_fault_before(&mut self, rng: &mut Chance, at_us: u64, fault: Fault) {
+    fn add_fault_before(&mut self, rng: &mut Rng, at_us: u64, fault: Fault) {
         let longest_us = pick(rng, &[500_000, 4_000_000]);
         let earlier_us = at_us.saturating_sub(rng.below(longest_us)).max(START_US);
         self.events.push((earlier_us, Event::Fault(fault)));
@@ -236,7 +236,7 @@ impl Plan {
 }
 
 /// The servers. In a cluster, the last shard starts without slots.
-fn draw_nodes(rng: &mut Chance, kind: Kind, key: &[u8]) -> Nodes {
+fn draw_nodes(rng: &mut Rng, kind: Kind, key: &[u8]) -> Nodes {
     let keyspace = Keyspace::new("sim:");
     if kind != Kind::Cluster {
         return Nodes::new(kind, keyspace, 1, &[(0, 0)]);

@@ -12,7 +12,7 @@ use super::oracle::Oracle;
 use crate::servers::network::MessageLoss;
 use crate::servers::process::Process;
 use crate::servers::world::World;
-use dcc_remote::protocol::member::{Part, State};
+use dcc_remote::protocol::member::{RebalanceRole, State};
 
 /// All servers are in sync this long after the last fault, without a manual repair. The repairing client may have died,
 /// so that the next waits for its lease; a rebalance may be in progress; and each message takes time.
@@ -73,7 +73,12 @@ impl World<Nodes> {
         }
         self.check_in_sync(&process, "in the end");
         let view = process.backend().view();
-        if view.topology.members.iter().any(|member| member.part != Part::Stays) {
+        if view
+            .topology
+            .members
+            .iter()
+            .any(|member| member.role != RebalanceRole::Stays)
+        {
             self.fail("keys are still to be rebalanced".to_owned());
         }
 
@@ -99,7 +104,7 @@ impl World<Nodes> {
             server.is_full = false;
             server.is_evicting = false;
             if !server.is_up {
-                server.start(network.events.chance.bits() | 1);
+                server.start(network.events.rng.bits() | 1);
             }
         }
     }

@@ -80,12 +80,12 @@ impl Network<Nodes> {
                     };
                     oracle.record_data_loss(node, now_us);
                 }
-                server.start(self.events.chance.bits() | 1);
+                server.start(self.events.rng.bits() | 1);
             }
             Fault::Save(_) => server.saved = server.memory.clone(),
             Fault::Evict(_, times) => {
                 for _ in 0..times {
-                    server.evict(&mut self.events.chance);
+                    server.evict(&mut self.events.rng);
                 }
                 self.counts.evictions += u64::from(times);
             }
@@ -130,7 +130,7 @@ impl World<Nodes> {
                 ahead_us,
                 ..Server::default()
             };
-            network.nodes.start(server, &mut network.events.chance)
+            network.nodes.start(server, &mut network.events.rng)
         };
 
         self.spawn(client, async move {
@@ -173,7 +173,7 @@ impl World<Nodes> {
             .members
             .iter()
             .all(|listed| !addresses.contains(&listed.address))
-            && let Ok(new) = Topology::first(&addresses, 1, seed_list.remember_ms)
+            && let Ok(new) = Topology::first(&addresses, 1, seed_list.tombstone_ms)
         {
             *seed_list = Topology {
                 partitions: seed_list.partitions,

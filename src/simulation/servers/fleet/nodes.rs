@@ -2,7 +2,7 @@
 
 use crate::servers::model::Server;
 use dcc_core::model::ids::NodeId;
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 use dcc_remote::fleet::topology::Topology;
 
 pub(super) struct Nodes {
@@ -14,7 +14,7 @@ pub(super) struct Nodes {
 
 impl Nodes {
     /// Starts a server, and returns its address.
-    pub(super) fn start(&mut self, mut server: Server, rng: &mut Chance) -> String {
+    pub(super) fn start(&mut self, mut server: Server, rng: &mut Rng) -> String {
         server.start(rng.bits() | 1);
         self.all.push(server);
         address(self.all.len() - 1)

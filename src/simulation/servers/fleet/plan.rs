@@ -8,7 +8,7 @@ use super::fault::{Fault, RestartData};
 use super::scenario::Scenario;
 use crate::servers::call::{Call, Workload};
 use crate::{Counts, Violation};
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 
 /// The number of fault kinds. A seed enables some of them, one bit each.
 const FAULT_KINDS: u64 = 12;
@@ -47,7 +47,7 @@ struct Plan {
 impl Plan {
     /// Draws the sizes and all events.
     fn new(seed: u64, workload: Workload) -> Result<Self, Violation> {
-        let mut rng = Chance::new(seed ^ 0xF1EE7);
+        let mut rng = Rng::new(seed ^ 0xF1EE7);
         let servers = 2 + rng.below(4) as usize;
         let replicas = 1 + rng.below(3) as u8;
         let clients = 2 + rng.below(3) as usize;
@@ -84,9 +84,9 @@ impl Plan {
         };
         plan.add_calls(&mut rng, slowdown);
         // These have their own random streams, so that they do not change the rest of a seed's run.
-        plan.add_clears(&mut Chance::new(seed ^ 0xC1EA5));
-        plan.add_fills(&mut Chance::new(seed ^ 0xF111));
-        plan.set_clocks(&mut Chance::new(seed ^ 0xC10C));
+        plan.add_clears(&mut Rng::new(seed ^ 0xC1EA5));
+        plan.add_fills(&mut Rng::new(seed ^ 0xF111));
+        plan.set_clocks(&mut Rng::new(seed ^ 0xC10C));
 
         for kind in (0..FAULT_KINDS).filter(|&kind| is_enabled(kind)) {
             for _ in 0..1 + rng.below(4) {
@@ -107,7 +107,7 @@ impl Plan {
     }
 
     /// Gets, puts, touches and removes. `slowdown` multiplies the pauses between them.
-    fn add_calls(&self, rng: &mut Chance, slowdown: u64) {
+    fn add_calls(&self, rng: &mut Rng, slowdown: u64) {
         let by_clock_permille = rng.below(3) * 500;
         let has_ttls = rng.permille(300);
         let pause_us = (5_000 + rng.below(100_000)) * slowdown;
@@ -139,7 +139,7 @@ impl Plan {
         }
     }
 
-    fn add_clears(&self, rng: &mut Chance) {
+    fn add_clears(&self, rng: &mut Rng) {
         let count = if rng.permille(200) { 1 + rng.below(4) } else { 0 };
         for _ in 0..count {
             let client = rng.below(self.clients as u64) as usize;
@@ -148,7 +148,7 @@ impl Plan {
     }
 
     /// Guarded fills. Many race with a remove, and some with the eviction of its tombstone too.
-    fn add_fills(&self, rng: &mut Chance) {
+    fn add_fills(&self, rng: &mut Rng) {
         let evicting = if rng.permille(500) {
             self.scenario.0.network.borrow().nodes.all.len()
         } else {
@@ -179,7 +179,7 @@ impl Plan {
     }
 
     /// All servers may be wrong by an hour, and differ from each other by less than the 5 seconds that clients tolerate.
-    fn set_clocks(&self, rng: &mut Chance) {
+    fn set_clocks(&self, rng: &mut Rng) {
         let common_us = [0, 0, 3_600_000_000, -3_600_000_000][rng.below(4) as usize];
         let spread_us = [1, 1, 100_000, 4_000_000][rng.below(4) as usize];
         for server in &mut self.scenario.0.network.borrow_mut().nodes.all {
@@ -188,7 +188,7 @@ impl Plan {
     }
 
     /// Plans a fault of this kind, and its end.
-    fn add_fault(&self, rng: &mut Chance, kind: u64) {
+    fn add_fault(&self, rng: &mut Rng, kind: u64) {
         let from_us = rng.below(self.ends_us);
         let server = rng.below(self.servers as u64) as usize;
         let client = rng.below(self.clients as u64) as usize;
@@ -246,7 +246,7 @@ fn key_of(number: u64) -> Vec<u8> {
     format!("key {number}").into_bytes()
 }
 
-fn draw_skew_us(rng: &mut Chance) -> i64 {
+fn draw_skew_us(rng: &mut Rng) -> i64 {
     let second = 1_000_000;
     let skew_max = [second / 10, 3 * second, 3_600 * second][rng.below(3) as usize];
     rng.below(2 * skew_max as u64).cast_signed() - skew_max

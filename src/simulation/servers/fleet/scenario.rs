@@ -50,7 +50,7 @@ impl Scenario {
                 hints_max,
                 ..Server::default()
             };
-            network.nodes.start(server, &mut network.events.chance);
+            network.nodes.start(server, &mut network.events.rng);
         }
 
         // Every second client has a near cache.

@@ -4,7 +4,7 @@ use super::Server;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::values::counter::number_of;
-use dcc_remote::protocol::edit::{Change, Claim, Edit, Edited, TOUCH_SLACK_MS};
+use dcc_remote::protocol::edit::{Change, Claim, Edit, Edited, IfMissing, TOUCH_SLACK_MS};
 use dcc_remote::protocol::record::{HEADER_BYTES, Header, Record};
 use dcc_remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, LeaseKind, PLACEHOLDER_MS, Request, Response};
 use dcc_resp::wire::ServerError;
@@ -20,7 +20,7 @@ impl Server {
         let is_cleared = |record: &&Record<'_>| edit.cleared.is_some_and(|cleared| cleared.clears(&record.header));
         let held = self.held(key, now_us).filter(|record| !is_cleared(record)).cloned();
         let header = held.as_ref().map(|held| held.header);
-        let live = header.filter(|header| !header.is_over(edit.now_ms));
+        let live = header.filter(|header| !header.is_miss_at(edit.now_ms));
 
         let (is_done, record) = match edit.change {
             Change::Claim(claim) if claim.is_only_for_miss && live.is_some() => {
@@ -40,21 +40,28 @@ impl Server {
                 let touched = earlier.and_then(|live| touched(live, lifetime, before_ms));
                 if let Some((header, held)) = touched.zip(held) {
                     let until_us = header
-                        .keep_ms(edit.now_ms, tombstone_ms)
+                        .server_ttl_ms(edit.now_ms, tombstone_ms)
                         .map(|ms| now_us + ms.max(1) * 1000);
                     self.store(key, Record { header, ..held }, until_us);
                 }
                 (touched.is_some(), live.map(Record::without_value))
             }
-            Change::Increment { creates: None, .. } if live.is_none() => (false, None),
+            Change::Increment {
+                if_missing: IfMissing::Skip,
+                ..
+            } if live.is_none() => (false, None),
             Change::Increment {
                 ref counter,
-                creates,
+                if_missing,
                 verified,
             } => match incremented(held, counter, verified, edit.now_ms) {
                 Ok(_) if self.is_full => return Response::Failed(ServerError::of(b"OOM command not allowed").into()),
                 Ok(sum) => {
-                    let created_until_us = creates.flatten().map(|ms| now_us + ms.clamp(1, 1 << 40) * 1000);
+                    let created_ttl_ms = match if_missing {
+                        IfMissing::Create { server_ttl_ms } => server_ttl_ms,
+                        IfMissing::Skip => None,
+                    };
+                    let created_until_us = created_ttl_ms.map(|ms| now_us + ms.clamp(1, 1 << 40) * 1000);
                     let until_us = if live.is_some() {
                         self.memory.records[key].1
                     } else {
@@ -136,7 +143,7 @@ fn incremented(
 
     if let Some(held) = held {
         let old = held.header;
-        let has_value = !held.header.is_over(now_ms);
+        let has_value = !held.header.is_miss_at(now_ms);
         let old_us = old.version.timestamp.get();
         let conflict = || Record::without_value(old);
 
@@ -162,7 +169,7 @@ fn incremented(
             };
 
             number = number.checked_add(base).ok_or_else(conflict)?;
-            header.version.lifetime = old.version.lifetime.of_stored_value();
+            header.version.lifetime = old.version.lifetime.without_result_mark();
             header.written_ms = old.written_ms.max(header.written_ms);
         }
     }

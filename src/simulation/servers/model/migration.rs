@@ -19,12 +19,12 @@ impl Server {
             Request::Put(put) => memory.records.contains_key(&*put.key),
             Request::Lease { kind, .. } => memory.leases.contains_key(kind),
             Request::Clear(number, _)
-            | Request::ReadClear(number)
-            | Request::ReadMarker(number)
+            | Request::ReadClearState(number)
+            | Request::ReadClearRecord(number)
             | Request::SetSweep(number, _)
             | Request::ReadEpoch(number)
             | Request::SetEpoch(number, ..)
-            | Request::Mark(number)
+            | Request::AdvanceWatermark(number)
             | Request::ReadHistory(number)
             | Request::SetHistory(number, _)
             | Request::ProbeWrite(number) => memory.metadata(*number).is_some(),

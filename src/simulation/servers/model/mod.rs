@@ -16,13 +16,13 @@ use std::sync::Arc;
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::version::Version;
-use dcc_embedded::runtime::simulated::Chance;
+use dcc_embedded::runtime::simulated::Rng;
 use dcc_remote::fleet::topology::Topology;
-use dcc_remote::protocol::durability::{EpochReport, Persistence, Replication};
+use dcc_remote::protocol::durability::{EpochReport, Persistence, Promotion, Replication};
 use dcc_remote::protocol::member::{MemberId, Rank};
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::protocol::request::{
-    ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, Request, Response, Subject, Sweep,
+    ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, MissedWrites, Request, Response, ResyncTarget, Sweep,
 };
 
 /// The limit on keys or hints in one response. It is small, so that many events fall between two responses.
@@ -42,7 +42,7 @@ struct Metadata {
     history: Option<u64>,
     epoch: EpochReport,
     /// The promotion that the last heartbeat found.
-    promoted_from: Option<(u64, u64)>,
+    promoted_from: Option<Promotion>,
     caught_up: BTreeMap<MemberId, u64>,
     /// For each member: the expected number of hints and, if it needs a full resync, the resync's ticket or `LOST`.
     missed: BTreeMap<MemberId, (u64, Option<u64>)>,
@@ -164,7 +164,7 @@ impl Server {
     }
 
     /// Evicts a random key: a record, the metadata, hints, the membership record or the leases.
-    pub fn evict(&mut self, rng: &mut Chance) {
+    pub fn evict(&mut self, rng: &mut Rng) {
         self.evictions += 1;
         let memory = &mut self.memory;
         match rng.below(12) {
@@ -206,7 +206,7 @@ impl Server {
                 key,
                 held,
                 header,
-                keep_ms,
+                server_ttl_ms: keep_ms,
             } => {
                 let is_unchanged = self.held(&key, now_us).is_some_and(|record| record.header == held);
                 if is_unchanged && let Some((record, until_us)) = self.memory.records.get_mut(&*key) {
@@ -216,7 +216,7 @@ impl Server {
                 }
                 Response::Renewed(is_unchanged)
             }
-            Request::Forget(key, upto) => self.delete_up_to(&key, upto, now_us),
+            Request::DeleteUpTo(key, upto) => self.delete_up_to(&key, upto, now_us),
             Request::Clear(number, clear) => Response::Cleared(self.clear(number, clear)),
             Request::Sweep(keys) => {
                 if let Some(cleared) = self.clear_record() {
@@ -234,11 +234,11 @@ impl Server {
                 let page = hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header));
                 Response::Hints(page.collect())
             }
-            Request::Brought(member_id, hints) => {
+            Request::DeleteHints(member_id, hints) => {
                 self.remove_delivered_hints(member_id, hints, self.clock_us(now_us) / 1000)
             }
-            Request::Begin(subject, ticket) => self.begin_resync(subject, ticket),
-            Request::End(subject, ticket) => self.end_resync(subject, ticket, self.clock_us(now_us) / 1000),
+            Request::BeginResync(subject, ticket) => self.begin_resync(subject, ticket),
+            Request::EndResync(subject, ticket) => self.end_resync(subject, ticket, self.clock_us(now_us) / 1000),
             Request::Touch(keys) => self.count_existing(&keys, now_us),
             Request::Usage(_, key) => self.usage(&key, now_us),
             Request::SetUsage(_, usages) => self.set_usage(usages, now_us),
@@ -265,14 +265,14 @@ impl Server {
     /// The requests that are not about records or hints. Those about roles and slots are for the deployment simulator to answer.
     fn answer_deployment(&mut self, request: Request<'static>, now_us: u64) -> Response {
         match request {
-            Request::ReadClear(number) => {
+            Request::ReadClearState(number) => {
                 let state = |metadata: &Metadata| ClearState {
                     cleared: metadata.cleared,
                     sweep: metadata.sweep,
                 };
                 return Response::ClearState(self.memory.metadata(number).map(state).unwrap_or_default());
             }
-            Request::ReadMarker(number) => {
+            Request::ReadClearRecord(number) => {
                 let cleared = self.memory.metadata(number).and_then(|metadata| metadata.cleared);
                 return Response::ClearState(ClearState { cleared, sweep: None });
             }
@@ -296,7 +296,7 @@ impl Server {
                 fields.stored = Some(epoch);
                 fields.quarantined_us = quarantined_us;
             }
-            Request::Mark(number) => self.memory.metadata_mut(number).epoch.watermark += 1,
+            Request::AdvanceWatermark(number) => self.memory.metadata_mut(number).epoch.watermark += 1,
             Request::Evictions => return Response::Number(Some(self.evictions)),
             Request::KeyCount => return Response::Number(Some(self.memory.records.len() as u64)),
             Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),
@@ -377,7 +377,7 @@ impl Server {
         let missed = |&member_id: &MemberId| {
             let (count, resync) = metadata.missed.get(&member_id).copied().unwrap_or_default();
             let hints = self.memory.hints.get(&member_id).map_or(0, BTreeMap::len) as u64;
-            Missed {
+            MissedWrites {
                 member_id,
                 keys: Some(count).filter(|_| resync.is_none() && count == hints),
             }
@@ -386,8 +386,8 @@ impl Server {
         Heartbeat {
             time_us: self.clock_us(now_us),
             run: self.run,
-            filled: metadata.filled,
-            whole_since_s: metadata.in_sync_since_s,
+            synced_as: metadata.filled,
+            synced_since_s: metadata.in_sync_since_s,
             cleared: metadata.cleared,
             missed: member_ids
                 .iter()
@@ -437,11 +437,11 @@ impl Server {
         Response::Done
     }
 
-    fn begin_resync(&mut self, subject: Subject, ticket: u64) -> Response {
+    fn begin_resync(&mut self, subject: ResyncTarget, ticket: u64) -> Response {
         let metadata = self.memory.metadata.get_or_insert_default();
         match subject {
-            Subject::Own(..) => metadata.resync_ticket = Some(ticket),
-            Subject::Other(member_id) => {
+            ResyncTarget::Own(..) => metadata.resync_ticket = Some(ticket),
+            ResyncTarget::Other(member_id) => {
                 metadata.missed.insert(member_id, (0, Some(ticket)));
                 self.memory.hints.remove(&member_id);
             }
@@ -449,17 +449,17 @@ impl Server {
         Response::Done
     }
 
-    fn end_resync(&mut self, subject: Subject, ticket: u64, now_ms: u64) -> Response {
+    fn end_resync(&mut self, subject: ResyncTarget, ticket: u64, now_ms: u64) -> Response {
         let Some(metadata) = &mut self.memory.metadata else {
             return Response::Done;
         };
 
         match subject {
-            Subject::Own(run, member_id) if metadata.resync_ticket == Some(ticket) => {
+            ResyncTarget::Own(run, member_id) if metadata.resync_ticket == Some(ticket) => {
                 metadata.filled = Some((run, member_id));
                 metadata.in_sync_since_s = now_ms / 1000;
             }
-            Subject::Other(member_id) => {
+            ResyncTarget::Other(member_id) => {
                 if let Some((_, resync)) = metadata.missed.get_mut(&member_id)
                     && *resync == Some(ticket)
                 {
@@ -467,7 +467,7 @@ impl Server {
                     metadata.caught_up.insert(member_id, now_ms);
                 }
             }
-            Subject::Own(..) => {}
+            ResyncTarget::Own(..) => {}
         }
         Response::Done
     }

@@ -1,7 +1,7 @@
 //! What a modelled server loses and reports when it restarts or is promoted.
 
 use super::{Memory, Server};
-use dcc_remote::protocol::durability::Replication;
+use dcc_remote::protocol::durability::{Promotion, Replication};
 
 /// A server's data at one moment: a snapshot on its disk, or the state of a replica.
 #[derive(Clone, Debug)]
@@ -35,7 +35,10 @@ impl Server {
         self.changed.keys.extend(differing.cloned());
 
         self.memory = memory;
-        let promoted_from = Some((replication.id, replication.offset + 1));
+        let promoted_from = Some(Promotion {
+            primary_id: replication.id,
+            first_missing_offset: replication.offset + 1,
+        });
         self.replication = Some(Replication {
             id,
             offset: replication.offset,

@@ -1,10 +1,10 @@
 //! The model of `put.lua` and `guard.lua`.
 
 use super::{LOST, Server, record_newest};
+use dcc_core::model::generation_key;
 use dcc_core::model::hybrid_clock;
 use dcc_core::model::key::Key;
 use dcc_core::model::known::Known;
-use dcc_core::model::generation_key;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::Condition;
 use dcc_remote::protocol::member::MemberId;
@@ -28,7 +28,9 @@ impl Server {
     }
 
     pub(super) fn put_and_invalidate(&mut self, put: PutRequest<'static>, now_us: u64) -> PutResult {
-        let generation_key = put.marker.map(|slot| marker::of_key(Key::stored(&put.key), slot));
+        let generation_key = put
+            .generation_key_slot
+            .map(|slot| generation_key::of_key(Key::stored(&put.key), slot));
         let result = self.put(put, now_us);
         if let Some(generation_key) = generation_key {
             self.purge(&generation_key, Header::clear(Timestamp::MAX, u64::MAX), now_us);
@@ -57,7 +59,7 @@ impl Server {
         if let Some(cleared) = cleared {
             let is_late = put.only != Condition::Copy
                 && version <= cleared.version
-                && hybrid_clock::was_of_clock(version.timestamp);
+                && hybrid_clock::is_past_clock_timestamp(version.timestamp);
             if is_late && !is_ahead(cleared.version) || cleared.clears(&new) {
                 return PutResult::Cleared(cleared);
             }
@@ -77,7 +79,7 @@ impl Server {
         if put.guard.is_some_and(|guard| held != Some(guard))
             || !put.only.holds(version, known.at(self.clock_us(now_us) / 1000))
         {
-            return PutResult::Unmet(held);
+            return PutResult::ConditionFailed(held);
         }
 
         let mut is_newer = held.is_none_or(|held| (held.version, held.written_ms) < (version, new.written_ms));
@@ -119,7 +121,7 @@ impl Server {
             record_newest(&mut self.filled, &put.key, put.record.header.version);
         }
 
-        let until_us = put.keep_ms.map(|ms| now_us + ms.min(1 << 40) * 1000);
+        let until_us = put.server_ttl_ms.map(|ms| now_us + ms.min(1 << 40) * 1000);
         self.changed.keys.push(put.key.to_vec());
         self.memory.records.insert(put.key.into_owned(), (put.record, until_us));
     }
