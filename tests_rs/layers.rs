@@ -85,7 +85,7 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
         .expect("a folder of sources")
         .map(|entry| entry.expect("an entry").path());
     entries
-        .filter(|path| !path.ends_with("tests"))
+        .filter(|path| path.file_stem().is_none_or(|name| name != "tests"))
         .flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] })
         .filter(|path| path.extension().is_some_and(|end| end == "rs"))
         .collect()

@@ -166,6 +166,17 @@ pub enum Error {
     Closed,
 }
 
+/// Writes why a restore broke off, without the error's own statement that nothing was changed.
+fn fmt_cause(cause: &Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match cause {
+        Error::Closed => write!(f, "the cache was closed"),
+        Error::NoLiveNode => write!(f, "every node is down"),
+        Error::Snapshot { path, at, why } => write!(f, "{}: at byte {at}: {why}", display_path(path)),
+        Error::File { path, why, .. } => write!(f, "{}: {why}", display_path(path)),
+        other => write!(f, "{other}"),
+    }
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -222,13 +233,7 @@ impl fmt::Display for Error {
             Self::File { path, why, .. } => write!(f, "{}: {why}; nothing was changed", display_path(path)),
             Self::FileReplaced { path, why, .. } => write!(f, "{}: {why}; {IS_REPLACED}", display_path(path)),
             Self::BrokenOff { done, of, cause } => {
-                match &**cause {
-                    Self::Closed => write!(f, "the cache was closed")?,
-                    Self::NoLiveNode => write!(f, "every node is down")?,
-                    Self::Snapshot { path, at, why } => write!(f, "{}: at byte {at}: {why}", display_path(path))?,
-                    Self::File { path, why, .. } => write!(f, "{}: {why}", display_path(path))?,
-                    other => write!(f, "{other}")?,
-                }
+                fmt_cause(cause, f)?;
                 write!(
                     f,
                     "; {done} of {of} records were restored before that, and are in the cache"

@@ -88,10 +88,8 @@ impl Node {
                 .iter()
                 .filter(|&&slot_id| self.memory.state(slot_id) == State::Live);
             let confirm = |&slot_id: &SlotId| {
-                (
-                    KeyFingerprint::of(self.memory.key(slot_id)),
-                    self.memory.version(slot_id),
-                )
+                let key = KeyFingerprint::of(self.memory.key(slot_id));
+                (key, self.memory.version(slot_id))
             };
             delta.lost = Some(LossReport {
                 lost,

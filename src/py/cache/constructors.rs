@@ -80,19 +80,16 @@ impl Cache {
         let replicas = config.replicas();
 
         if let Some(capacity) = node_capacity {
-            config = config
-                .node_bytes(convert::size("node_capacity", capacity)?)
-                .map_err(raise)?;
+            let bytes = convert::size("node_capacity", capacity)?;
+            config = config.node_bytes(bytes).map_err(raise)?;
         }
         if let Some(quorum) = write_quorum {
-            config = config
-                .write_quorum(convert::quorum("write_quorum", quorum, replicas)?)
-                .map_err(raise)?;
+            let quorum = convert::quorum("write_quorum", quorum, replicas)?;
+            config = config.write_quorum(quorum).map_err(raise)?;
         }
         if let Some(quorum) = read_quorum {
-            config = config
-                .read_quorum(convert::quorum("read_quorum", quorum, replicas)?)
-                .map_err(raise)?;
+            let quorum = convert::quorum("read_quorum", quorum, replicas)?;
+            config = config.read_quorum(quorum).map_err(raise)?;
         }
         if let Given(Some(interval)) = gossip_interval {
             config = config.gossip_interval(convert::interval(&interval)?).map_err(raise)?;
