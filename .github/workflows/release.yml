@@ -25,7 +25,7 @@ jobs:
       - uses: actions/checkout@v7
       - name: The tag is the version
         if: github.ref_type == 'tag'
-        run: test "${GITHUB_REF_NAME#v}" = "$(cargo pkgid | sed 's/.*@//')"
+        run: test "${GITHUB_REF_NAME#v}" = "$(cargo pkgid dcc-py | sed 's/.*@//')"
       - uses: actions/setup-python@v7
         with:
           python-version: ${{ env.PYTHONS }}
@@ -61,13 +61,13 @@ jobs:
         with:
           target: ${{ matrix.target }}
           manylinux: ${{ matrix.manylinux }}
-          args: --release --locked --compatibility pypi --out dist
+          args: --profile published --locked --compatibility pypi --out dist
       # The stable ABI does not cover free-threaded Python.
       - uses: PyO3/maturin-action@v1
         with:
           target: ${{ matrix.target }}
           manylinux: ${{ matrix.manylinux }}
-          args: --release --locked --compatibility pypi --out dist --interpreter python3.14t
+          args: --profile published --locked --compatibility pypi --out dist --interpreter python3.14t
       - name: Try it on each Python
         if: ${{ !contains(matrix.target, 'musl') }}
         run: |
@@ -103,11 +103,11 @@ jobs:
       - uses: PyO3/maturin-action@v1
         with:
           target: x86_64-pc-windows-msvc
-          args: --release --locked --compatibility pypi --out dist
+          args: --profile published --locked --compatibility pypi --out dist
       - uses: PyO3/maturin-action@v1
         with:
           target: x86_64-pc-windows-msvc
-          args: --release --locked --compatibility pypi --out dist --interpreter ${{ steps.free-threaded.outputs.python-path }}
+          args: --profile published --locked --compatibility pypi --out dist --interpreter ${{ steps.free-threaded.outputs.python-path }}
       - name: Try it on the oldest Python, the newest and the free-threaded one
         shell: bash
         env:

@@ -15,7 +15,7 @@ from .builds import NEW, OLD, TESTS, Worker
 
 
 def test_the_command_and_the_changelog_have_the_version_of_the_crate(capsys):
-    version = tomllib.loads((TESTS.parent / "Cargo.toml").read_text())["package"]["version"]
+    version = tomllib.loads((TESTS.parent / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     with pytest.raises(SystemExit):
         main(["--version"])
     assert capsys.readouterr().out == f"dccache {version}\n"
