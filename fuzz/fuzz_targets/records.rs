@@ -16,9 +16,9 @@ fn record(bytes: &[u8]) {
     assert_eq!([&record.header.to_bytes()[..], &record.value].concat(), bytes);
     // Derived times must not overflow, whatever the clock says.
     for now_ms in [0, 1_800_000_000_000, u64::MAX] {
-        let kept_ms = record.header.keep_ms(now_ms, 3_600_000);
+        let kept_ms = record.header.server_ttl_ms(now_ms, 3_600_000);
         assert!(!record.header.is_remove() || kept_ms.is_some_and(|kept_ms| kept_ms <= 3_600_000));
-        record.header.is_over(now_ms);
+        record.header.is_miss_at(now_ms);
     }
 }
 
@@ -27,7 +27,7 @@ fn topology(number: u32, rest: &str) {
     let Some(topology) = Topology::parse(&text) else { return };
     assert_eq!(*topology.to_text(), text);
     let (present, next) = topology.rings();
-    assert_eq!(next.is_some(), topology.is_moving());
+    assert_eq!(next.is_some(), topology.is_rebalancing());
     assert!(!present.members().is_empty());
     let joined = topology.with("valkey://fuzz", 1);
     let left = topology.without(topology.members[0].member_id.id);
