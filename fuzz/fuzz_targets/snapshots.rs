@@ -15,18 +15,18 @@ use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::snapshot::block::Builder;
 use distributed_consistent_cache::snapshot::reader::{Next, Reader};
 use distributed_consistent_cache::snapshot::writer::Writer;
-use distributed_consistent_cache::snapshot::{Fault, Header};
+use distributed_consistent_cache::snapshot::{Header, SnapshotError};
 use libfuzzer_sys::fuzz_target;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 /// A key, its version, and its value in stored form, if it has one.
 type Record = (Vec<u8>, Version, Option<(Form, Vec<u8>)>);
 
-fn read(bytes: &[u8]) -> Result<(Header, Vec<Record>), Fault> {
+fn read(bytes: &[u8]) -> Result<(Header, Vec<Record>), SnapshotError> {
     let mut reader = Reader::new(bytes, bytes.len() as u64)?;
     let mut records = Vec::new();
     loop {
-        match reader.go_on()? {
+        match reader.read_next()? {
             Next::Block(packed) => {
                 assert!(
                     packed.unpacked_bytes() <= 255 * bytes.len() as u64,
@@ -102,7 +102,7 @@ fuzz_target!(|input: &[u8]| {
         let value = value.as_ref().map(|(form, bytes)| match form {
             Form::Raw => Value::new(bytes),
             Form::Unframed => Value::unframed(bytes),
-            Form::Packed => Value::packed_before(bytes, version.digest),
+            Form::Packed => Value::already_packed(bytes, version.digest),
         });
         builder.push(key, *version, value.map(|value| value.expect("a valid value")));
     }

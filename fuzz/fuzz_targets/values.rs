@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::OnceLock;
 
-use distributed_consistent_cache::embedded::protocol::item::{Held, Item, Items};
+use distributed_consistent_cache::embedded::protocol::item::{Content, Item, Items};
 use distributed_consistent_cache::embedded::protocol::version_vector::{Dot, Incarnation};
 use distributed_consistent_cache::model::config::parse_bytes;
 use distributed_consistent_cache::model::key::Key;
@@ -32,7 +32,7 @@ fuzz_target!(|bytes: &[u8]| {
 
 fn value(bytes: &[u8]) {
     let value = Value::new(bytes).expect("short");
-    assert_eq!(&*value.whole(), bytes);
+    assert_eq!(&*value.original_bytes(), bytes);
     assert_eq!(value.is_unframed(), value.bytes().len() + ENVELOPE_BYTES == bytes.len());
     // Without its envelope, it is still the same value.
     if value.is_unframed() {
@@ -52,9 +52,9 @@ fn items(bytes: &[u8]) {
         let timestamp = Timestamp::new(u64::from(head)).expect("small");
         let value = Value::new(body).expect("short");
         let (held, version) = match head % 3 {
-            0 => (Held::Evicted, Version::put(timestamp, u64::from(head))),
-            1 => (Held::Removed, Version::remove(timestamp)),
-            _ => (Held::Live(value), Version::put(timestamp, value.digest())),
+            0 => (Content::Evicted, Version::put(timestamp, u64::from(head))),
+            1 => (Content::Removed, Version::remove(timestamp)),
+            _ => (Content::Live(value), Version::put(timestamp, value.digest())),
         };
         let dot = Dot {
             incarnation: Incarnation::new(1, head),
@@ -64,7 +64,7 @@ fn items(bytes: &[u8]) {
             key: Key::new(key).expect("short"),
             version,
             dot,
-            held,
+            content: held,
         };
         items.push(item);
         pushed.push(item);

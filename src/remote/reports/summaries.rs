@@ -25,6 +25,7 @@ const REPUBLISH_US: u64 = 15_000_000;
 
 /// The stored format. `_report/summary.py` reads it.
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
+#[cfg_attr(not(feature = "monitor"), expect(dead_code, reason = "it is only serialized"))]
 struct Summary {
     format: u8,
     version: &'static str,
