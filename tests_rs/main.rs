@@ -27,6 +27,8 @@ mod gauges;
 mod layers;
 #[cfg(feature = "monitor")]
 mod monitor_http;
+// It stays as it was released.
+#[rustfmt::skip]
 mod public_api;
 mod rare_cases;
 mod rebalancing;

@@ -35,12 +35,7 @@ const _: () = {
     is_error::<Error>();
     let _: NodeId = 0_u8;
     let _ = [Quorum::One, Quorum::Majority, Quorum::All, Quorum::Count(2_u8)];
-    let _ = [
-        Compression::None,
-        Compression::Lz4,
-        Compression::Zstd,
-        Compression::ZstdDict,
-    ];
+    let _ = [Compression::None, Compression::Lz4, Compression::Zstd, Compression::ZstdDict];
 };
 
 // Configuration.
@@ -68,11 +63,7 @@ const _: () = {
 
 // Errors: each variant with its fields.
 const _: fn(Error) = |error| match error {
-    Error::Invalid {
-        argument,
-        value,
-        expected,
-    } => drop::<(&str, String, String)>((argument, value, expected)),
+    Error::Invalid { argument, value, expected } => drop::<(&str, String, String)>((argument, value, expected)),
     Error::KeyTooLarge { bytes, bytes_max } => _ = [bytes, bytes_max, 0_usize],
     Error::ValueTooLarge { key, bytes, bytes_max } => drop::<(Option<String>, u64, u64)>((key, bytes, bytes_max)),
     Error::UnpacksTooLarge { key, bytes, bytes_max } => drop::<(String, u64, u64)>((key, bytes, bytes_max)),
@@ -147,18 +138,14 @@ const _: fn() = || {
 // The simulator, as in examples/simulate.rs.
 const _: fn() = || {
     let run = |seed: u64, _: &_| simulation::run(seed, simulation::Options::default());
-    workers::each_alone(
-        0..1,
-        run,
-        |result: Option<Result<simulation::Counts, simulation::Violation>>| {
-            match result {
-                Some(Ok(counts)) => _ = (counts.events, counts.outgrown, counts.rounds),
-                Some(Err(violation)) => drop(violation.to_string()),
-                None => {}
-            }
-            true
-        },
-    );
+    workers::each_alone(0..1, run, |result: Option<Result<simulation::Counts, simulation::Violation>>| {
+        match result {
+            Some(Ok(counts)) => _ = (counts.events, counts.outgrown, counts.rounds),
+            Some(Err(violation)) => drop(violation.to_string()),
+            None => {}
+        }
+        true
+    });
 };
 
 #[cfg(feature = "fleet")]
@@ -251,10 +238,7 @@ mod on_servers {
     const _: fn(Endpoint, Sent, Instant) = |endpoint, sent, deadline| {
         let _: Result<Endpoint, WrongUrl> = endpoint.to_string().parse();
         let mut commands = Commands::default();
-        commands
-            .command(b"SET", 2_usize)
-            .argument(b"key")
-            .argument_of(&[b"val", b"ue"]);
+        commands.command(b"SET", 2_usize).argument(b"key").argument_of(&[b"val", b"ue"]);
         let server = Server::new(endpoint, Settings::default());
         let _: Result<Sent, Unreached> = server.send(&commands, deadline);
         let _: Result<(), Unreached> = server.receive(sent, deadline, &mut |_, _: Reply<'_>| {});
@@ -270,10 +254,7 @@ mod on_servers {
         let options = Options::default();
         assert_eq!((options.prefix.as_str(), options.replicas), ("dcc:", None));
         assert_eq!((options.write_quorum, options.read_quorum), (Quorum::One, Quorum::One));
-        assert_eq!(
-            (options.remember_removes, options.default_ttl),
-            (Duration::from_secs(3600), None)
-        );
+        assert_eq!((options.remember_removes, options.default_ttl), (Duration::from_secs(3600), None));
         assert_eq!(options.near.map(|near| near.staleness), Some(Duration::from_secs(2)));
     }
 }
