@@ -15,7 +15,7 @@ WITH_SERVER := $(BIN)/python tools/with_server.py
 RUN_TESTS := $(WITH_SERVER) tools/run-tests
 # Each step lists here what it left out, for the end of the run.
 export LEFT_OUT := $(CURDIR)/target/stages/left-out
-SOURCES := Cargo.toml $(wildcard Cargo.lock) pyproject.toml $(wildcard README.md LICENSE THIRD-PARTY.txt) \
+SOURCES := Cargo.toml .cargo/config.toml $(wildcard Cargo.lock) pyproject.toml $(wildcard README.md LICENSE THIRD-PARTY.txt) \
   $(shell find src python -type f -not -path '*/__pycache__/*' -not -name '*.so')
 
 # cargo asks this interpreter what to link against.

@@ -111,13 +111,13 @@ def cargo_deny() -> Path:
 
 def licences() -> str:
     """Each crate may be shipped by its licence, and comes from crates.io: deny.toml."""
-    return passes(cargo_deny(), "--locked", "check", "licenses", "sources")
+    return passes(cargo_deny(), "--workspace", "--locked", "check", "licenses", "sources")
 
 
 def known_faults() -> str:
     """No crate has a fault that the database of RustSec knows."""
     fetch(cargo_deny(), "fetch", "db")
-    return passes(cargo_deny(), "--locked", "check", "--disable-fetch", "advisories")
+    return passes(cargo_deny(), "--workspace", "--locked", "check", "--disable-fetch", "advisories")
 
 
 # ---- what is built
@@ -204,7 +204,7 @@ def without_gil(built: Path | None = None) -> str:
     found = (python for version, python in pythons(without_gil=True).items() if version.startswith("3.14."))
     python = next(found, None) or conda("python-freethreading=3.14") / "python"
     if built is None:
-        run(*MATURIN, "--profile", "quick", "--out", WITHOUT_GIL, "--interpreter", python)
+        run(*MATURIN, "--profile", "unoptimised", "--out", WITHOUT_GIL, "--interpreter", python)
         (built,) = WITHOUT_GIL.glob("*.whl")
     return f"{built.name}: {installed(built, 'without-gil', python)}"
 

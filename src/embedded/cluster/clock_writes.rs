@@ -1,5 +1,5 @@
 //! Clock-stamped writes (those without a caller's timestamp) that conflict with timestamps from another source. Only
-//! [`hybrid_clock::is_of_clock`] decides whether a timestamp is a clock's.
+//! [`hybrid_clock::is_clock_timestamp`] decides whether a timestamp is a clock's.
 //! ```text
 //!   a clock-stamped put loses   ->  to a clock that is ahead?                 advance past it and retry
 //!                               ->  to a timestamp in another unit?           warn once

@@ -37,7 +37,7 @@ impl<R: Runtime> Cluster<R> {
         self.begin_restore(path)?.finish()
     }
 
-    /// Begins a restore, to be driven by [`Restoring::step`].
+    /// Begins a restore, to be driven by [`Restorer::step`].
     ///
     /// # Errors
     /// Those of [`Cluster::restore`].

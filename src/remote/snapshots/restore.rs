@@ -34,7 +34,7 @@ impl Servers {
         self.begin_restore(path, codec)?.finish()
     }
 
-    /// Starts a restore. Drive it with [`Restoring::step`].
+    /// Starts a restore. Drive it with [`Restorer::step`].
     ///
     /// # Errors
     /// Those of [`Servers::restore`].

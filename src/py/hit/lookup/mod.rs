@@ -153,7 +153,7 @@ impl<'c, 'py> Reader<'c, 'py> {
             }
     }
 
-    /// Reads a key without waiting, which counts as a use. [`Answer::Busy`] also means that the servers must be asked.
+    /// Reads a key without waiting, which counts as a use. [`ReadResult::Busy`] also means that the servers must be asked.
     #[inline(always)]
     pub(crate) fn read(&self, key: Key<'_>, quorum: Option<Quorum>, visit: Visit<'_>) -> ReadResult {
         match self.engine {
