@@ -8,6 +8,7 @@ from __future__ import annotations
 import pickle  # noqa: F401 - the native module needs it for its first put
 from typing import TYPE_CHECKING, Any, Never
 
+# Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
 from . import _recent
 from ._compute import cas, dependencies, generation_keys
 from ._compute.get_or_compute import resolve_many, resume
@@ -15,8 +16,6 @@ from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._compute.usual_miss import Recipe, recipe_of
-
-# Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
 from ._core import Cache, _check_room_for_miss, _set_callbacks
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
