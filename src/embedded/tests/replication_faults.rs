@@ -12,6 +12,7 @@ use dcc_core::model::write::Write;
 use dcc_embedded::node::Node;
 use dcc_embedded::protocol::anti_entropy::{Delta, PullStart};
 use dcc_embedded::protocol::item::{Content, Item, Items};
+use dcc_embedded::protocol::recency::UseTime;
 use dcc_embedded::protocol::version_vector::{Dot, Incarnation};
 use dcc_embedded::protocol::{Peer, Reply, Request, WriteReply};
 use dcc_embedded::runtime::embedded::Embedded;
@@ -803,4 +804,35 @@ fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
 
     update(&mut far, second, Item::of_write(&older, older_dot));
     assert!(!is_live_at(&mut far, "key", 1), "{:?}", known(&mut far, "key"));
+}
+
+#[test]
+fn repair_evicts_only_entries_that_were_used_before_it() {
+    let sender = peer_of(2, 1);
+    let mut full = node(peer_of(1, 0), SMALL, &[sender]);
+    for number in 0..40 {
+        write(&mut full, put(&format!("key {number}"), &[7; 2000], number));
+    }
+    assert!(full.stats().evictions > 0);
+
+    for (counter, name, last_use, is_kept) in [(1, "idle", UseTime(1), false), (2, "recent", full.use_clock(), true)] {
+        let evictions = full.stats().evictions;
+        let dot = Dot {
+            incarnation: sender.incarnation,
+            counter,
+        };
+        let item = Item::of_write(&put(name, &[7; 4000], 100 + counter), dot);
+
+        let request = Request::Update {
+            from: sender,
+            item,
+            stable_upto: counter,
+            last_use: Some(last_use),
+            epoch: 0,
+        };
+        full.handle(&request).expect("answered");
+
+        assert_eq!(known(&mut full, name).is_live(), is_kept, "{name}");
+        assert_eq!(full.stats().evictions > evictions, is_kept, "{name}");
+    }
 }
