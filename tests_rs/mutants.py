@@ -8,7 +8,7 @@ it names or else by the simulator. If one survives, its rule is unnecessary or u
     python tests_rs/mutants.py --only lagging-is-trusted --seconds 300
     python tests_rs/mutants.py --only 'script-*'    a mutant of a Lua script needs no build of its own
 
-With CARGO_TARGET_DIR=target, it reuses the dependencies that `cargo test` has built.
+It builds in target/mutants, or in CARGO_TARGET_DIR.
 """
 
 import argparse

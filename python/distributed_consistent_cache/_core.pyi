@@ -959,6 +959,18 @@ def _set_callbacks(
 ) -> None:
     """Registers the functions that `Cache.get_or_compute` and `Cache.clear` call."""
 
+# A key whose replicas differ. `is` is a keyword, so this cannot be a class.
+_DifferingKey = TypedDict("_DifferingKey", {"key": str, "is": str, "on": list[int]})
+
+# The result of `check_servers`.
+@type_check_only
+class _ReplicaCheck(TypedDict):
+    agree: int
+    missing: int
+    older: int
+    unknown: int
+    named: list[_DifferingKey]
+
 # The result of `survey_servers`.
 @type_check_only
 class _Survey(TypedDict):
@@ -3155,7 +3167,7 @@ def survey_servers(cache: Cache[Any]) -> _Survey:
     Raises CacheError for an in-process cache, and ClosedError.
     """
 
-def check_servers(cache: Cache[Any], *, progress: Callable[[int], object] | None = None) -> dict[str, Any]:
+def check_servers(cache: Cache[Any], *, progress: Callable[[int], object] | None = None) -> _ReplicaCheck:
     """Compares the replicas of all keys without changing them.
 
     progress: called periodically with the percentage points completed since

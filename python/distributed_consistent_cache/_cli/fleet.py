@@ -214,9 +214,8 @@ def _pluralize(count: int, noun: str) -> str:
 
 def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     found = _with_progress(arguments, lambda progress: _core.check_servers(cache, progress=progress))
-    counts = {kind: found[kind] for kind in ("agree", "missing", "older", "unknown")}
-    keys = sum(counts.values())
-    result = {"well": keys == counts["agree"], "keys": keys, **counts, "named": found["named"]}
+    keys = found["agree"] + found["missing"] + found["older"] + found["unknown"]
+    result = {"well": keys == found["agree"], "keys": keys, **found}
 
     if cache.replicas > 1 or not result["well"]:
         return result, check_text
