@@ -2,6 +2,7 @@
 # module, for editors: `python tests_py/support/stub_docstrings.py` writes them.
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from datetime import timedelta
 from os import PathLike
 from types import GenericAlias, TracebackType
@@ -26,6 +27,7 @@ from typing_extensions import TypeVar, disjoint_base
 
 from ._compute.singleflight import Waiter
 from ._compute.usual_miss import MissScope, Recipe
+from ._fresh import FreshBlock
 from ._keys.calls import KeyPlan
 from ._local.nodes import LocalNodes
 from ._memoize import MemoCallbacks, Memoized, MemoizedCoroutine
@@ -887,8 +889,19 @@ class _ComputeOps:
         """Makes every memoized call of this cache go through Python from now on."""
 
 @final
+class _Requests:
+    """The fresh requests of a thread, task or greenlet: one for each cache."""
+
+@final
 class _ServerOps:
     """The operations that deal with unreachable servers."""
+    @staticmethod
+    def with_new_request(
+        cache: Cache[Any], variable: ContextVar[_Requests | None], at_first_read: bool
+    ) -> _Requests | None:
+        """Returns the requests in the context variable, with a new one for this
+        cache, or None if it has no servers.
+        """
     @staticmethod
     def cut_off(cache: Cache[Any], is_cut_off: bool) -> bool | None:
         """Disconnects this cache from all its servers, or reconnects it.
@@ -920,8 +933,10 @@ class _CacheInfo:
     def has_slots(cache: Cache[Any]) -> bool:
         """Whether the servers place keys by hash slot: a Cluster, or a proxy that enforces slots."""
     @staticmethod
-    def always_asks_servers(cache: Cache[Any]) -> bool:
-        """Whether `get` always asks servers, and `get_many` may stand in for it."""
+    def asks_servers_for(cache: Cache[Any], key: str) -> bool:
+        """Whether the near cache does not keep this key, or may not yet serve it
+        to the caller's request. False unless `get_many` may stand in for `get`.
+        """
     @staticmethod
     def default_ttl(cache: Cache[Any]) -> float | None:
         """The default TTL in seconds, or None."""
@@ -1366,6 +1381,21 @@ class Cache(Generic[_Value]):
         >>> users["user:7"] = {"name": "Grace"}
         >>> users["user:7"], "user:8" in users, users.get("user:8")
         ({'name': 'Grace'}, False, None)
+        """
+    def fresh(self) -> FreshBlock:
+        """Return a block whose reads see every earlier write of any process.
+
+        On healthy servers, that is every write, delete and clear that returned
+        before the block began. The first read takes one round trip, and later
+        hits come from the near cache. A block without a read sends nothing.
+
+        Use it with `with` or `async with`, around a request or a job. It covers
+        this cache's namespaces and memoized functions, and the tasks that the
+        block starts. It does nothing for an in-process cache.
+
+        >>> with cache.fresh():
+        ...     cache.get_value("never set", "default")
+        'default'
         """
     def namespace(self, name: str) -> Namespace[_Value]:
         """Return a namespace: a part of the cache with its own keys.

@@ -17,6 +17,7 @@ from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._compute.usual_miss import Recipe, recipe_of
 from ._core import Cache, _check_room_for_miss, _set_callbacks
+from ._fresh import FreshBlock
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 from ._keys.key_function import check_keys
@@ -340,6 +341,24 @@ def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[An
     return CacheMapping(self, ttl)
 
 
+def fresh(self: Cache[Any]) -> FreshBlock:
+    """Return a block whose reads see every earlier write of any process.
+
+    On healthy servers, that is every write, delete and clear that returned
+    before the block began. The first read takes one round trip, and later
+    hits come from the near cache. A block without a read sends nothing.
+
+    Use it with `with` or `async with`, around a request or a job. It covers
+    this cache's namespaces and memoized functions, and the tasks that the
+    block starts. It does nothing for an in-process cache.
+
+    >>> with cache.fresh():
+    ...     cache.get_value("never set", "default")
+    'default'
+    """
+    return FreshBlock(self)
+
+
 def _set_attribute(self: Cache[Any], name: str, value: object) -> None:
     """Let a test replace a method. Refuse other names, such as options."""
     cache_class = type(self)
@@ -365,6 +384,7 @@ _METHODS: tuple[Callable[..., Any], ...] = (
     pop,
     get_and_touch,
     clear_tags,
+    fresh,
     _set_attribute,
 )
 for _method in _METHODS:

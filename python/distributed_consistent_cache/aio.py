@@ -35,6 +35,7 @@ if TYPE_CHECKING:
         _Quorum,
         _Seconds,
     )
+    from ._fresh import FreshBlock
     from .namespace import AsyncNamespace
 
     _Value = TypeVarWithDefault("_Value", default=Any)
@@ -116,6 +117,10 @@ class AsyncCache(_Parts[_Value]):
         if self.cache._guards_sets:
             _recent.note_read(self.cache, (), key, is_found=timestamp >= 0)
         return value
+
+    def fresh(self) -> FreshBlock:
+        """See `Cache.fresh`. Use it with `with` or `async with`, without `await`."""
+        return self.cache.fresh()
 
     async def delete(self, key: str) -> bool:
         """See `Cache.delete`."""

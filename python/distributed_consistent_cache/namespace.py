@@ -137,6 +137,11 @@ class _NamespaceBase(_Scope):
             kwargs[parameter] = add_prefix(path.prefix, kwargs[parameter])
         return path.prefix
 
+    def _guess_for_many(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Guess | None:
+        """Return the guess for a usual call of `get_many`, whose keys can be read twice."""
+        is_usual = len(args) == 1 and type(args[0]) in {list, tuple} and kwargs in ({}, {"on_error": "skip"})
+        return Guess.of(self._driver.cache, self._names, args[0]) if is_usual else None
+
     async def _own_prefix(self) -> str:
         path = await self._path(Purpose.FILL)
         generation = path.prefix.rsplit(":", 2)[1]
@@ -150,6 +155,10 @@ class _NamespaceBase(_Scope):
         require_ttl("get_or_compute_many", options)
         policy = Policy.of_batch(**options)._replace(path=await self._path(Purpose.FILL))
         return await resolve_many(self._driver, keys, factory, policy)
+
+    def fresh(self) -> Any:
+        """See `Cache.fresh`: the block covers the whole cache."""
+        return self._root.fresh()
 
     def clear_tag(self, tag: str) -> Any:
         """See `Cache.clear_tag`: a tag is the same in all namespaces."""
@@ -197,9 +206,9 @@ class _SyncNamespace(_NamespaceBase):
 
     def _get(self, key: str, default: Any, read_quorum: Any, copy: Any, seen: SeenGenerations) -> Any:
         """Continue a `get` whose prefix the native method could not find."""
-        guess = Guess.of(self._driver.cache, self._names, key) if read_quorum is None else None
-        if guess and (found := guess.result(self._root.get_many(guess.keys(), on_error="return"), default)):
-            return found
+        guess = Guess.of(self._driver.cache, self._names, [key]) if read_quorum is None else None
+        if guess and (hits := guess.hits(self._root.get_many(guess.keys(), on_error="return"))) is not None:
+            return hits.get(key, (default, -1))
 
         prefix = run_sync(find_path(self._driver, self._names, Purpose.READ, seen)).prefix
         return self._root.get(_prefixed(prefix, key), default, **_without_none(read_quorum=read_quorum, copy=copy))
@@ -286,9 +295,9 @@ class _AsyncNamespace(_NamespaceBase):
         if type(found) is not _NoHit:
             return found
 
-        guess = Guess.of(self._driver.cache, self._names, key) if read_quorum is None else None
-        if guess and (entry := guess.result(await self._root.get_many(guess.keys(), on_error="return"), default)):
-            return entry
+        guess = Guess.of(self._driver.cache, self._names, [key]) if read_quorum is None else None
+        if guess and (hits := guess.hits(await self._root.get_many(guess.keys(), on_error="return"))) is not None:
+            return hits.get(key, (default, -1))
 
         prefix = (await find_path(self._driver, self._names, Purpose.READ, found.generation_keys)).prefix
         return await self._root.get(
@@ -359,6 +368,10 @@ def _sync_method(name: str) -> Any:
         if name in _GUARDED and self._driver.cache._guards_sets:
             return run_sync(getattr(GuardedCalls(self._driver, self._names), name)(*args, **kwargs))
 
+        guess = self._guess_for_many(args, kwargs) if name == "get_many" else None
+        if guess and (hits := guess.hits(self._root.get_many(guess.keys(), on_error="return"))) is not None:
+            return hits
+
         prefixed_args = list(args)
         prefix = run_sync(self._prefix_call(name, prefixed_args, kwargs))
         result = getattr(self._root, name)(*prefixed_args, **kwargs)
@@ -371,6 +384,10 @@ def _async_method(name: str) -> Any:
     async def call(self: _AsyncNamespace, /, *args: Any, **kwargs: Any) -> Any:
         if name in _GUARDED and self._driver.cache._guards_sets:
             return await getattr(GuardedCalls(self._driver, self._names), name)(*args, **kwargs)
+
+        guess = self._guess_for_many(args, kwargs) if name == "get_many" else None
+        if guess and (hits := guess.hits(await self._root.get_many(guess.keys(), on_error="return"))) is not None:
+            return hits
 
         prefixed_args = list(args)
         prefix = await self._prefix_call(name, prefixed_args, kwargs)

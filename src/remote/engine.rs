@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
+use super::backend::fresh::Freshness;
 use super::backend::{Backend, ServerState};
 use super::client::Client;
 use super::client::check::Checked;
@@ -97,6 +98,12 @@ impl Servers {
     #[inline]
     pub fn near(&self) -> Option<&Near> {
         self.client.near().map(|near| &**near)
+    }
+
+    /// The state of fresh requests.
+    #[inline]
+    pub fn freshness(&self) -> &Arc<Freshness> {
+        &self.backend().shared().freshness
     }
 
     /// This process's monotonic time in microseconds.

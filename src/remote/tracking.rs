@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use super::backend::{Backend, ServerState};
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{Member, MemberId};
+use super::transport::barriers::{Barriers, Registration};
 use super::transport::{RespTransport, run_of};
 use crate::near::{Near, Scope};
 use dcc_core::model::hybrid_clock::steady_now_us;
@@ -108,6 +109,8 @@ impl Trackers {
                 tracker: Arc::clone(&tracker),
                 keyspace: transport.keyspace().clone(),
                 server,
+                member_id: *member_id,
+                barriers: Arc::clone(&transport.barriers),
                 on_progress: Arc::clone(on_progress),
             };
 
@@ -145,6 +148,8 @@ struct Listener {
     tracker: Arc<Tracker>,
     keyspace: Keyspace,
     server: Server,
+    member_id: MemberId,
+    barriers: Arc<Barriers>,
     on_progress: OnProgress,
 }
 
@@ -215,6 +220,7 @@ impl Listener {
 
     /// Receives invalidations until the connection is replaced, the server leaves or the cache is closed.
     fn listen(&self, connection: &Arc<ServerInfo>) -> Result<(), ConnectionError> {
+        let _registration = self.offer_barrier(connection);
         let mut ping = Commands::default();
         ping.command(b"PING", 0);
         let pause = self.near.settings().staleness / 4;
@@ -232,6 +238,15 @@ impl Listener {
             }
             self.server.listen(Instant::now() + pause)?;
         }
+    }
+
+    /// Lets fresh requests send their own `PING` on this connection, while it tracks the near cache's scope.
+    fn offer_barrier(&self, connection: &Arc<ServerInfo>) -> Option<Registration<'_>> {
+        let tracker = Arc::clone(&self.tracker);
+        let near = Arc::clone(&self.near);
+        let is_current = move || !tracker.is_stopped.load(Ordering::Relaxed) && tracker.scope == near.scope();
+        self.barriers
+            .register(self.member_id, &self.server, connection, is_current)
     }
 
     /// Sends a command, waits for its reply, and returns the handshake of the connection that carried it.

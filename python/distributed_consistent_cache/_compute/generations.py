@@ -34,6 +34,8 @@ from . import generation_keys
 from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from .._core import Cache
     from .driver import Driver
 
@@ -146,19 +148,22 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
 
 
 class Guess(NamedTuple):
-    """A read of a key under the generations that this process saw last, together with their generation keys.
+    """A read of keys under the generations that this process saw last, together with their generation keys.
 
-    Without a near cache, this saves a round trip for each level. The order of the reads does not matter: a generation
-    that was current before the call and at some time during it was current when the call began.
+    Where the near cache cannot serve those, this saves a round trip for each level. The order of the reads does not
+    matter: a generation that was current before the call and at some time during it was current when the call began.
     """
 
-    key: str
+    prefix: str
+    wanted: Sequence[str]
     generation_keys: dict[str, tuple[str, int]]
 
     @classmethod
-    def of(cls, cache: Cache[Any], names: tuple[str, ...], key: object) -> Guess | None:
+    def of(cls, cache: Cache[Any], names: tuple[str, ...], keys: Sequence[Any]) -> Guess | None:
         """Return a guess, or None if a generation is unknown or the generation keys are cheap to read."""
-        if not (_CacheInfo.always_asks_servers(cache) and isinstance(key, str)) or len(names) > _GUESSED_LEVELS_MAX:
+        if len(names) > _GUESSED_LEVELS_MAX or not _CacheInfo.asks_servers_for(cache, namespace_key("", names[0])):
+            return None
+        if not all(isinstance(key, str) for key in keys):
             return None
 
         prefix = ""
@@ -170,17 +175,18 @@ class Guess(NamedTuple):
                 return None
             expected[generation_key] = known
             prefix += f"{name}:{known[0]}:"
-        return cls(prefix + key, expected)
+        return cls(prefix, keys, expected)
 
     def keys(self) -> list[str]:
         """Return the keys to read."""
-        return [*self.generation_keys, self.key]
+        return [*self.generation_keys, *(self.prefix + key for key in self.wanted)]
 
-    def result(self, found: dict[str, tuple[Any, int]], default: Any) -> tuple[Any, int] | None:
-        """Return the result of `get` from that of `get_many(on_error="return")`, or None if it must be read again."""
-        entry = found.get(self.key, (default, -1))
+    def hits(self, found: dict[str, tuple[Any, int]]) -> dict[str, tuple[Any, int]] | None:
+        """Return the wanted entries in the result of `get_many(on_error="return")`, or None to read them again."""
         is_current = all(found.get(generation_key) == known for generation_key, known in self.generation_keys.items())
-        return entry if is_current and not isinstance(entry[0], SerializationError) else None
+        if not is_current or any(isinstance(value, SerializationError) for value, _ in found.values()):
+            return None
+        return {key: entry for key in self.wanted if (entry := found.get(self.prefix + key))}
 
 
 async def _clear_again(key: str, prefix: str, driver: Driver, unless: str | None = None) -> str | None:

@@ -48,9 +48,14 @@ def as_ttl(timeout: float | timedelta | None) -> float:
 
 def check_guard_sets(value: object) -> bool:
     """Return a backend's option `guard_sets`. Raises TypeError unless it is a bool, or spells one."""
-    value = _core._parse_setting("guard_sets", value, default=True)
+    return check_flag("guard_sets", value)
+
+
+def check_flag(name: str, value: object) -> bool:
+    """Return an option that is on by default. Raises TypeError unless it is a bool, or spells one."""
+    value = _core._parse_setting(name, value, default=True)
     if not isinstance(value, bool):
-        raise TypeError(f"guard_sets must be True or False, not {type(value).__name__}")
+        raise TypeError(f"{name} must be True or False, not {type(value).__name__}")
     return value
 
 
@@ -93,6 +98,9 @@ class Shared:
         """Return the instance for these arguments, creating it on first use."""
         location = location if isinstance(location, str) else list(location)
         options = dict(options)
+        # Backends share their cache unless this option makes a difference.
+        if not check_flag("fresh_requests", options.pop("fresh_requests", True)) and kind_of(location) != "process":
+            options["fresh_requests"] = False
 
         with cls._lock:
             for shared in cls._all:
@@ -106,6 +114,7 @@ class Shared:
     def __init__(self, location: str | list[str], options: dict[str, Any]) -> None:
         self._location = location
         self._options = options
+        self.has_fresh_requests: bool = self.is_multiprocess and options.get("fresh_requests", True)
         self._creation_lock = threading.Lock()
         # None until `cache` and `open_async_cache` have created them.
         self.open_cache: Cache[Any] | None = None
@@ -153,6 +162,7 @@ class Shared:
     def _create(self) -> Cache[Any]:
         location = self._location
         options = dict(self._options)
+        options.pop("fresh_requests", None)
         if isinstance(options.get("default_ttl"), int | float | timedelta):
             options["default_ttl"] = as_ttl(options["default_ttl"])
 

@@ -1,6 +1,6 @@
 """A cachelib backend, for Flask-Session and other users of cachelib.
 
-app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=Cache("local:shop", near=None))
+app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=Cache("local:shop"))
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from .._compute.sync_driver import SyncDriver, run_sync
 from .._core import CacheError, _parse_setting
 from .._options import parse_options
 from .._text import quoted
+from ._requests import FLASK_REQUESTS
 from ._shared import Shared, as_ttl, check_guard_sets
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ class Cache(BaseCache):
     nothing if another request has deleted the key since that miss. options: arguments of `Cache.connect`, `Cache.local`
     or `Cache`; use a signing_key for servers on a network.
 
+    In a Flask app, each request sees every earlier write: see `Cache.fresh`. `fresh_requests=False` turns that off.
+
     While the cache is unavailable, reads miss and writes are dropped. `failures` counts such calls by error type.
     """
 
@@ -57,6 +60,7 @@ class Cache(BaseCache):
         options = parse_options(options)
         self._guards_sets = check_guard_sets(options.pop("guard_sets", guard_sets))
         self._shared = Shared.of(location, options)
+        FLASK_REQUESTS.add(self._shared)
         self._namespace = key_prefix or None
         self._names = (key_prefix,) if key_prefix else ()
         self.failures = self._shared.failures

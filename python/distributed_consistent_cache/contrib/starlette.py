@@ -24,7 +24,7 @@ from .._core import Cache, CacheError, _parse_setting
 from ..aio import AsyncCache
 from ._http import Page, Request, by_name, not_modified_headers
 from ._http_credentials import parse_header_names
-from ._shared import Shared
+from ._shared import Shared, check_flag
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, MutableMapping
@@ -58,6 +58,8 @@ class CacheMiddleware:
 
     A request with credentials, such as a token, an API key or a cookie, shares no page with other clients unless the
     response has `Cache-Control: public`. credential_headers: the names of more headers that identify a client.
+
+    fresh_requests: with True, each HTTP request runs in `cache.fresh()`, so it sees every earlier write.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class CacheMiddleware:
         body_max: int = _BODY_BYTES_MAX,
         inherit: bool = True,
         credential_headers: str | Iterable[str] = (),
+        fresh_requests: bool = True,
     ) -> None:
         self.app = app
         self.cache = cache if isinstance(cache, AsyncCache) else AsyncCache(cache)
@@ -75,6 +78,7 @@ class CacheMiddleware:
         self._body_max = _parse_setting("body_max", body_max, default=_BODY_BYTES_MAX)
         self._inherit = _parse_setting("inherit", inherit, default=True)
         self._credential_headers = parse_header_names(credential_headers)
+        self._has_fresh_requests = check_flag("fresh_requests", fresh_requests)
         # Used only to count and log failures; it creates no cache.
         self._shared = Shared("", {})
         self.failures = self._shared.failures
@@ -85,8 +89,13 @@ class CacheMiddleware:
         """Handle a request."""
         if scope["type"] != "http":
             await self.app(scope, receive, send)
-            return
+        elif self._has_fresh_requests:
+            with self.cache.fresh():
+                await self._handle(scope, receive, send)
+        else:
+            await self._handle(scope, receive, send)
 
+    async def _handle(self, scope: Message, receive: Receive, send: Send) -> None:
         request = Request(scope, self._credential_headers)
         if not request.is_cacheable:
             send_response = partial(self._send_and_invalidate, request.path, send) if request.is_unsafe else send

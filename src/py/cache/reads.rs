@@ -9,6 +9,7 @@ use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
 use crate::hit::lookup::{Lookup, Options, Reader};
+use crate::runtime::requests;
 use dcc_core::model::known::Read;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::get::ReadResult;
@@ -104,6 +105,9 @@ impl Cache {
                 ReadResult::Busy => None,
                 answer => Some(answer.found()),
             },
+            Engine::Servers(servers) if servers.freshness().has_unsynced() => {
+                requests::current(slf.py()).enter(|| servers.client.get_near(key, false, false, visit))
+            }
             Engine::Servers(servers) => servers.client.get_near(key, false, false, visit),
         };
 

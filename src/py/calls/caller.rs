@@ -18,6 +18,7 @@ use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runners::asyncio::pending::{LatencyTimer, begin};
 use crate::runners::green::wait_for;
 use crate::runtime::native::WithoutGil;
+use crate::runtime::requests;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
@@ -97,7 +98,8 @@ impl<'a, 'py> Caller<'a, 'py> {
 
         let cache = cache.clone().unbind();
         let finish = move |py: Python<'_>, result: Result<T, Error>| convert(cache.bind(py), result.map_err(raise)?);
-        let begin = || begin(&executor.0, timer, operation(), is_write, finish);
+        let requests = requests::current(py);
+        let begin = || begin(&executor.0, timer, requests, operation(), is_write, finish);
         let pending = if is_long {
             py.without_gil(begin)
         } else {

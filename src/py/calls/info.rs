@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 
+use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::handle::Cache;
+use crate::runtime::requests;
 use dcc_core::model::lifetime::Ttl;
+use dcc_remote::near::NearLookup;
 
 /// Facts about the engine of a cache.
 #[pyclass(frozen, name = "_CacheInfo", module = "distributed_consistent_cache")]
@@ -33,14 +36,24 @@ impl CacheInfo {
         matches!(&cache.engine, Some(Engine::Servers(servers)) if servers.has_slots())
     }
 
-    /// Whether `get` always asks servers, and `get_many` may stand in for it.
+    /// Whether the near cache does not keep this key, or may not yet serve it
+    /// to the caller's request. False unless `get_many` may stand in for `get`.
     #[staticmethod]
-    fn always_asks_servers(cache: &Bound<'_, Cache>) -> bool {
-        let Some(Engine::Servers(servers)) = &cache.get().engine else {
-            return false;
+    fn asks_servers_for(cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>) -> PyResult<bool> {
+        let Engine::Servers(servers) = cache.get().engine()? else {
+            return Ok(false);
         };
-        let caches_nothing = servers.near().is_none_or(|near| near.scope().is_empty());
-        caches_nothing && Cache::reads_natively(cache)
+        let key = convert::key(key)?;
+
+        let is_kept = servers.near().is_some_and(|near| near.keeps(key));
+        let requests = requests::current(cache.py());
+        let is_withheld = requests.unsynced(servers.freshness()).is_some_and(|request| {
+            servers
+                .client
+                .get_near_unsynced(request, key, false, false, &mut |_, _| {})
+                == NearLookup::Unknown
+        });
+        Ok((!is_kept || is_withheld) && Cache::reads_natively(cache))
     }
 
     /// The default TTL in seconds, or None.

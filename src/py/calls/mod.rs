@@ -18,6 +18,8 @@ pub(crate) mod stats;
 
 use pyo3::prelude::*;
 
+use crate::runtime::requests::ContextRequests;
+
 /// Adds this folder's private classes to the native module.
 pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<caller::CacheOps>()?;
@@ -30,6 +32,7 @@ pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<guarded_set::SetVerdict>()?;
     module.add_class::<guarded_set::WriteHistory>()?;
     module.add_class::<info::CacheInfo>()?;
+    module.add_class::<ContextRequests>()?;
     module.add_class::<servers::ServerOps>()?;
     module.add_class::<stats::Counter>()?;
     module.add_class::<stats::StatsOps>()?;

@@ -1,4 +1,4 @@
-//! The class `_ServerOps`, which local caches, namespaces and `testing.py` use.
+//! The class `_ServerOps`, which local caches, namespaces, fresh requests and `testing.py` use.
 
 use pyo3::prelude::*;
 
@@ -6,6 +6,7 @@ use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::handle::Cache;
 use crate::runtime::native::WithoutGil;
+use crate::runtime::requests::{self, ContextRequests};
 use dcc_core::model::version::Timestamp;
 
 /// The operations that deal with unreachable servers.
@@ -23,6 +24,25 @@ impl ServerOps {
             return Ok(None);
         };
         Ok(Some(py.without_gil(|| servers.cut_off(is_cut_off))))
+    }
+
+    /// Returns the requests in the context variable, with a new one for this
+    /// cache, or None if it has no servers.
+    #[staticmethod]
+    fn with_new_request(
+        cache: &Cache,
+        variable: &Bound<'_, PyAny>,
+        at_first_read: bool,
+    ) -> PyResult<Option<ContextRequests>> {
+        // A request that makes no call must not fail, nor restart the threads of a forked child.
+        let Some(Engine::Servers(servers)) = &cache.engine else {
+            return Ok(None);
+        };
+        requests::watch(variable)?;
+
+        let began_us = (!at_first_read).then(|| servers.now_us());
+        let outer = requests::current(variable.py());
+        Ok(Some(ContextRequests(outer.with_new(servers.freshness(), began_us))))
     }
 
     /// Updates the servers' states now, and flushes the near cache.

@@ -13,9 +13,11 @@ use pyo3::prelude::*;
 use crate::runners::asyncio::executor::LoopExecutor;
 use crate::runtime::native::{WithoutGil, imported_modules};
 use crate::runtime::once::intern;
+use crate::runtime::requests;
 use crate::runtime::unwinding::Run;
 use dcc_core::system::block_on::{Scheduler, with_scheduler};
 use dcc_core::system::stack;
+use dcc_remote::backend::fresh::Requests;
 use dcc_remote::executor::LocalExecutor;
 
 /// One call of a greenlet.
@@ -41,6 +43,7 @@ impl Scheduler for GreenCall {
 
 /// Runs Python code from within [`wait_for`].
 pub(crate) fn outside<T>(run: impl FnOnce() -> T) -> T {
+    let run = || Requests::default().enter(run);
     with_scheduler(None, || LocalExecutor::outside(run))
 }
 
@@ -90,6 +93,9 @@ pub(crate) fn wait_for<T: Send>(py: Python<'_>, run: impl FnOnce() -> T + Send) 
 /// [`wait_for`], which also returns the result after an exception.
 #[inline]
 pub(crate) fn wait_and_catch<T: Send>(py: Python<'_>, run: impl FnOnce() -> T + Send) -> (T, Option<PyErr>) {
+    let requests = requests::current(py);
+    let run = || requests.enter(run);
+
     let (driver, executor) = match driver(py) {
         Ok(Some(found)) => found,
         other => return (py.without_gil(run), other.err()),

@@ -7,4 +7,5 @@ pub(crate) mod native;
 pub(crate) mod once;
 pub(crate) mod process;
 pub(crate) mod refcounts;
+pub(crate) mod requests;
 pub(crate) mod unwinding;

@@ -7,6 +7,7 @@
 
 mod clock;
 mod counts;
+pub mod fresh;
 pub mod leases;
 mod outcome;
 mod own_writes;
@@ -315,7 +316,25 @@ pub trait Backend {
     fn after_clear(&self, before: Option<Header>) {
         if let Some(cleared) = self.last_clear().filter(|cleared| Some(*cleared) != before) {
             self.observe_timestamp(cleared.version.timestamp);
-            self.shared().flush_near();
+            self.shared().flush_near_for_clear(cleared.written_ms);
         }
+    }
+
+    /// Tells the caller's fresh request that this call has read and recorded a server's clear record.
+    #[inline]
+    fn confirm_last_clear(&self) {
+        let shared = self.shared();
+        let Some(request) = shared.freshness.unsynced_request() else {
+            return;
+        };
+
+        // Another thread may have recorded the clear, but not yet flushed the near cache.
+        if self
+            .last_clear()
+            .is_some_and(|cleared| !shared.has_flushed_for_clear(cleared.written_ms))
+        {
+            self.after_clear(None);
+        }
+        request.note_last_clear();
     }
 }

@@ -6,6 +6,7 @@ use std::sync::mpsc::Sender;
 
 use super::clock::Clock;
 use super::counts::Counts;
+use super::fresh::Freshness;
 use super::leases::Leases;
 use super::own_writes::OwnWriteCounter;
 use crate::near::{self, Near, Recency};
@@ -69,6 +70,8 @@ pub struct Shared {
     pub counts: Counts,
     /// The near cache, if it is enabled.
     pub near: Option<Arc<Near>>,
+    /// The state of fresh requests.
+    pub freshness: Arc<Freshness>,
     /// The keys to touch on their servers.
     pub(crate) recency: Arc<Recency>,
     /// This client's recent and pending invalidations.
@@ -99,6 +102,7 @@ impl Shared {
             counts: Counts::default(),
             recency: near.as_ref().map(|near| Arc::clone(near.recency())).unwrap_or_default(),
             near,
+            freshness: Arc::default(),
             clock: Clock::new(settings.clock.clone()),
             journal: Journal::default(),
             history: History::default(),
@@ -182,6 +186,17 @@ impl Shared {
         if let Some(near) = &self.near {
             near.invalidate_all();
         }
+    }
+
+    /// Invalidates the whole near cache, because of the clear with this write time.
+    pub(super) fn flush_near_for_clear(&self, written_ms: u64) {
+        self.flush_near();
+        self.freshness.flushed_clear_ms.store(written_ms, Ordering::Release);
+    }
+
+    /// Whether [`Shared::flush_near_for_clear`] has ended for this write time.
+    pub(super) fn has_flushed_for_clear(&self, written_ms: u64) -> bool {
+        self.freshness.flushed_clear_ms.load(Ordering::Acquire) == written_ms
     }
 
     /// Asks the background thread for an early heartbeat, after a redirect or a failure. Does not wait for it.

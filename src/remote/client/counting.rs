@@ -18,14 +18,18 @@ impl<B: Backend> Client<B> {
     /// `promote` counts the read as a use. Without `waits`, a locked near cache gives `None`.
     #[inline]
     pub fn get_near(&self, key: Key<'_>, promote: bool, waits: bool, visit: Visit<'_>) -> Option<Found> {
-        match self.get_near_at(key, promote, waits, self.backend.now_us(), visit) {
+        let lookup = match self.backend.shared().freshness.unsynced_request() {
+            Some(request) => self.get_near_unsynced(&request, key, promote, waits, visit),
+            None => self.get_near_at(key, promote, waits, self.backend.now_us(), visit),
+        };
+        match lookup {
             NearLookup::Hit(timestamp) => Some(Ok(Some(timestamp))),
             NearLookup::Miss(_) => Some(Ok(None)),
             NearLookup::Unknown | NearLookup::Busy => None,
         }
     }
 
-    /// [`Client::get_near`] at a time from [`Backend::now_us`].
+    /// [`Client::get_near`] at a time from [`Backend::now_us`], for a caller whose fresh request, if any, is in sync.
     #[inline]
     pub fn get_near_at(&self, key: Key<'_>, promote: bool, waits: bool, now_us: u64, visit: Visit<'_>) -> NearLookup {
         let usage = usage(key, promote);
@@ -56,6 +60,10 @@ impl<B: Backend> Client<B> {
         read: Result<Lookup, Error>,
         visit: Visit<'_>,
     ) -> Found {
+        if let Some(timestamp) = self.get_near_if_unanswered(key, promote, &read, visit) {
+            return Ok(Some(timestamp));
+        }
+
         let first_owner = self.backend.first_owner(key);
         let is_counted = usage(key, promote) == Usage::Counted;
         if read.is_err() {

@@ -65,6 +65,12 @@ impl<B: Backend> Client<B> {
     /// keys that the near cache lacks are read with one message per server.
     pub(crate) async fn keep_if_current(&self, values: &[TaggedValue<'_>]) -> Vec<bool> {
         let stamps_by_value: Vec<_> = values.iter().map(|&(.., stored)| tags::read(tags_of(stored))).collect();
+        if self.backend.shared().freshness.has_unsynced() {
+            let stamps = stamps_by_value.iter().flatten().flatten();
+            let generation_keys = keys_of(stamps.map(|(generation_key, _)| generation_key));
+            self.catch_up(&generation_keys).await;
+        }
+
         let mut first_changed = vec![None; values.len()];
         let mut unchecked = Vec::new();
 

@@ -83,7 +83,8 @@ impl<B: Backend> Client<B> {
         key: Key<'_>,
         generation_keys: &[Key<'_>],
     ) -> Result<Option<ValueOrFill>, Error> {
-        if !self.trusts_scripts(&[key]).await? {
+        // A likely hit is not worth a script call.
+        if self.is_hit_behind_barrier(key) || !self.trusts_scripts(&[key]).await? {
             return Ok(None);
         }
 

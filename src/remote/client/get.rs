@@ -102,10 +102,11 @@ impl<B: Backend> Client<B> {
         quorum: Option<Quorum>,
         mut visit: impl FnMut(Read, BorrowedValue<'_>),
     ) -> Found {
-        if quorum.is_none()
-            && let Some(found) = self.get_near(key, promote, true, &mut visit)
-        {
-            return found;
+        if quorum.is_none() {
+            self.catch_up(&[key]).await;
+            if let Some(found) = self.get_near(key, promote, true, &mut visit) {
+                return found;
+            }
         }
 
         let read = single(self.read_many(&[key], quorum).await?);
@@ -120,6 +121,10 @@ impl<B: Backend> Client<B> {
         mut visit: impl FnMut(usize, Read, BorrowedValue<'_>),
         mut on_miss: impl FnMut(usize, Miss),
     ) -> Vec<Found> {
+        if quorum.is_none() {
+            self.catch_up(keys).await;
+        }
+
         let read_near = |index: usize| match quorum {
             None => self.get_near(keys[index], true, true, &mut |read, lent| visit(index, read, lent)),
             Some(_) => None,
@@ -166,6 +171,7 @@ impl<B: Backend> Client<B> {
             has_tags = lent.tagged().is_some();
         };
         let found = if has_true_ttl {
+            self.catch_up(&[key]).await;
             self.get_near(key, false, true, &mut visit)
         } else {
             None

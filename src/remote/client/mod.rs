@@ -14,6 +14,7 @@ pub mod edits;
 mod epoch;
 mod exit;
 pub mod fill;
+mod fresh;
 mod get;
 mod guarded_set;
 mod operations;
@@ -146,7 +147,11 @@ impl<B: Backend> Client<B> {
             .collect();
 
         self.send_due_touches();
+        let barriers = self.send_barriers(keys);
         let outcomes = self.read_validated(keys, read).await;
+        if let Some(round) = barriers {
+            Box::pin(self.finish_barriers(&round, keys, &outcomes)).await;
+        }
         self.note_server_hits(keys, &outcomes);
 
         if let Some(near) = near {

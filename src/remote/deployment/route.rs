@@ -293,11 +293,12 @@ impl<T: Transport> Deployment<T> {
             indexes[position].push(pending.index);
         }
 
+        let reads_clear = mode == RouteMode::ReadsClear || self.shared.freshness.needs_clear_record();
         for batch in batches.iter_mut().filter(|batch| !batch.is_asking) {
             // A heartbeat that got `CLUSTERDOWN` has not read the clear record.
             let primary = layout
                 .primary(batch.server)
-                .filter(|primary| mode == RouteMode::ReadsClear || primary.clear_state.is_none());
+                .filter(|primary| reads_clear || primary.clear_state.is_none());
             if let Some(metadata) = primary.and_then(|primary| primary.metadata) {
                 batch.requests.push(Request::ReadClearRecord(metadata));
             }
@@ -416,10 +417,11 @@ impl<T: Transport> Deployment<T> {
             }
         }
 
-        match responses.get(count) {
-            Some(Response::ClearState(state)) => state.cleared.map_or(ClearRead::NeverCleared, ClearRead::Cleared),
-            _ => ClearRead::NotRead,
-        }
+        let Some(Response::ClearState(state)) = responses.get(count) else {
+            return ClearRead::NotRead;
+        };
+        self.confirm_last_clear();
+        state.cleared.map_or(ClearRead::NeverCleared, ClearRead::Cleared)
     }
 
     /// Adds the target of a redirect to the layout, applies `patch`, and returns the target's number.

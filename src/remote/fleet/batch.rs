@@ -8,6 +8,7 @@
 //! ```
 
 use super::Fleet;
+use crate::backend::Backend;
 use crate::protocol::member::State;
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport, TransportError};
@@ -69,7 +70,11 @@ impl<T: Transport> Fleet<T> {
     /// Sends all batches and returns one reply per request. Marks servers that did not respond as down.
     pub(super) async fn execute<'a>(&'a self, fan_out: FanOut<'a>) -> Vec<ReplicaReply> {
         let FanOut { batches, indexes, .. } = fan_out;
-        let batches = self.transport.execute(batches).await;
+        let batches = if self.shared.freshness.needs_clear_record() {
+            Box::pin(self.execute_and_read_clear(batches)).await
+        } else {
+            self.transport.execute(batches).await
+        };
 
         let mut replies = Vec::with_capacity(batches.len());
         for (batch, indexes) in batches.into_iter().zip(indexes) {
@@ -97,6 +102,30 @@ impl<T: Transport> Fleet<T> {
             }));
         }
         replies
+    }
+
+    /// Executes batches of a fresh request, and reads each server's clear record after them.
+    async fn execute_and_read_clear<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> Vec<ServerBatch<'a>> {
+        for batch in &mut batches {
+            batch.requests.push(Request::ReadClearRecord(0));
+        }
+        let batches = self.transport.execute(batches).await;
+
+        let mut has_read = false;
+        for reply in batches.iter().filter_map(|batch| batch.reply.as_ref().ok()) {
+            let Some(Response::ClearState(state)) = reply.responses.last() else {
+                continue;
+            };
+            if let Some(cleared) = state.cleared.filter(|cleared| !self.view().is_cleared(cleared)) {
+                self.note_clear(cleared);
+            }
+            has_read = true;
+        }
+
+        if has_read {
+            self.confirm_last_clear();
+        }
+        batches
     }
 
     /// Sends all batches without waiting for responses.

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::member::Member;
+use super::member::{Member, MemberId};
 use super::request::{Request, Response};
 use dcc_core::model::ids::NodeId;
 use dcc_resp::wire::ServerError;
@@ -109,6 +109,22 @@ pub trait Transport {
     /// From now on, writes to this server go only to the process with this run. Others get
     /// [`ServerError::other_process`]. 0 allows any process.
     fn restrict_writes(&self, _server: NodeId, _run: u64) {}
+
+    /// Sends a `PING` on the connection of a server's listener, unless one was sent since `since_us`. Returns false if no
+    /// listener receives all of that server's invalidations.
+    fn send_barrier(&self, _server: MemberId, _since_us: u64) -> bool {
+        false
+    }
+
+    /// Waits for the reply to [`Transport::send_barrier`], if one is due, for at most one timeout.
+    fn wait_for_barrier(&self, _server: MemberId, _since_us: u64) -> impl Future<Output = ()> {
+        async {}
+    }
+
+    /// Whether the near cache has applied every invalidation that this server sent before `since_us`.
+    fn has_barrier_passed(&self, _server: MemberId, _since_us: u64) -> bool {
+        false
+    }
 
     /// Waits for `ms` milliseconds.
     fn sleep(&self, ms: u64) -> impl Future<Output = ()>;

@@ -9,6 +9,7 @@
 //! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. A call that
 //! makes no progress ends within two timeouts, plus the time to connect once.
 
+pub(crate) mod barriers;
 mod decode;
 mod denials;
 mod encode;
@@ -24,18 +25,19 @@ mod plan;
 mod slot_check;
 
 use std::future::poll_fn;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
 
 use super::protocol::keyspace::Keyspace;
-use super::protocol::member::Member;
+use super::protocol::member::{Member, MemberId};
 use super::protocol::request::Request;
 use super::protocol::script::texts;
 use super::protocol::transport::{ServerBatch, Transport};
+use barriers::Barriers;
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::point;
 use dcc_core::model::hybrid_clock;
@@ -68,6 +70,7 @@ pub struct RespTransport {
     keyspace: Keyspace,
     timeout: Duration,
     peers: Peers,
+    pub(super) barriers: Arc<Barriers>,
     /// A simulated outage, for users' tests.
     is_cut_off: AtomicBool,
     /// The scripts' digests, which are the same on every server. Known after the first handshake.
@@ -91,6 +94,7 @@ impl RespTransport {
             keyspace: Keyspace::new(prefix),
             timeout,
             peers: Peers::new(given, Settings { scripts, ..settings }),
+            barriers: Barriers::new(timeout),
             is_cut_off: AtomicBool::new(false),
             scripts: OnceLock::new(),
             is_single_key: AtomicBool::new(false),
@@ -257,6 +261,22 @@ impl Transport for RespTransport {
         if let Some(peer) = self.peers.get(server) {
             peer.write_run.store(run, Ordering::Release);
         }
+    }
+
+    fn send_barrier(&self, server: MemberId, since_us: u64) -> bool {
+        let listener = self.barriers.find(server);
+        listener.is_some_and(|listener| listener.barrier.send(since_us))
+    }
+
+    async fn wait_for_barrier(&self, server: MemberId, since_us: u64) {
+        if let Some(listener) = self.barriers.find(server) {
+            listener.barrier.wait(since_us).await;
+        }
+    }
+
+    fn has_barrier_passed(&self, server: MemberId, since_us: u64) -> bool {
+        let listener = self.barriers.find(server);
+        listener.is_some_and(|listener| listener.barrier.has_passed(since_us))
     }
 
     async fn sleep(&self, ms: u64) {

@@ -13,6 +13,7 @@ use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{self, Wake};
 use std::time::{Duration, Instant};
 
 use mio::event::Event;
@@ -34,7 +35,7 @@ use dcc_core::system::fork::generation;
 use dcc_core::system::lock::Mutex;
 use dcc_core::system::signals::spawn;
 
-/// A connecting thread has finished.
+/// Another thread has finished connecting, or has woken a task.
 const OPENED: Token = Token(0);
 
 /// The most events per poll. The rest follow in the next one.
@@ -66,6 +67,20 @@ struct Registration {
     connection: Arc<LoopConnection>,
     /// Its socket is registered with the poller.
     is_registered: bool,
+}
+
+/// Wakes a task, and then its loop, which may be asleep.
+struct CrossThreadWaker {
+    task: task::Waker,
+    event_loop: Arc<Waker>,
+}
+
+impl Wake for CrossThreadWaker {
+    fn wake(self: Arc<Self>) {
+        self.task.wake_by_ref();
+        // If the wake-up fails, the loop notices in its next turn.
+        let _ = self.event_loop.wake();
+    }
 }
 
 /// A readiness event.
@@ -229,6 +244,13 @@ impl EventLoop {
     /// A timer for a future that runs on this loop. [`EventLoop::write`] fires it, and includes it in the time that it returns.
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + use<> {
         self.inner.timers.sleep_until(Instant::now() + duration)
+    }
+
+    /// A waker with which any thread can wake a task of this loop.
+    pub(super) fn waker_for_threads(&self, task: &task::Waker) -> task::Waker {
+        let task = task.clone();
+        let event_loop = Arc::clone(&self.inner.waker);
+        Arc::new(CrossThreadWaker { task, event_loop }).into()
     }
 
     /// Starts to connect in a thread. Requests are queued until it has finished.

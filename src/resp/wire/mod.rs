@@ -16,6 +16,7 @@
 //! asked for it, also after a timeout and in a forked child. An uncontended call costs one write and one read on its own thread.
 
 mod addresses;
+mod barrier;
 mod certificates;
 mod common_name;
 mod connect;
@@ -46,6 +47,7 @@ mod tls;
 mod url;
 mod url_query;
 
+pub use barrier::PushBarrier;
 pub use connection_error::ConnectionError;
 pub use credentials::{CredentialProvider, Credentials};
 pub use endpoint::{Endpoint, Target};

@@ -27,6 +27,7 @@ struct Buffered {
     bytes: Vec<u8>,
     is_complete: bool,
     waiter: Option<Waker>,
+    on_complete: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl PendingRequest {
@@ -48,10 +49,25 @@ impl PendingRequest {
         buffered.bytes.extend_from_slice(reply);
         buffered.is_complete = is_last;
         let waiter = if is_last { buffered.waiter.take() } else { None };
+        let on_complete = buffered.on_complete.take_if(|_| is_last);
         drop(buffered);
 
         if let Some(waiter) = waiter {
             waiter.wake();
+        }
+        if let Some(on_complete) = on_complete {
+            on_complete();
+        }
+    }
+
+    /// Calls `on_complete` once all replies have arrived, for a sender that does not wait for them.
+    pub(super) fn when_complete(&self, on_complete: Box<dyn FnOnce() + Send>) {
+        let mut buffered = self.buffered.lock();
+        if buffered.is_complete {
+            drop(buffered);
+            on_complete();
+        } else {
+            buffered.on_complete = Some(on_complete);
         }
     }
 

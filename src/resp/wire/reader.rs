@@ -77,9 +77,10 @@ impl Reader {
             let index = self.received;
             let is_last = index + 1 == request.replies;
             let is_own = Arc::ptr_eq(request, own.request);
-            // Without another reference, the sender has stopped waiting, so the reply is discarded.
-            if !is_own && Arc::strong_count(request) > 1 {
-                request.buffer_reply(bytes, is_last);
+            if !is_own {
+                // Without another reference, the sender has stopped waiting, so the reply is discarded.
+                let kept = if Arc::strong_count(request) > 1 { bytes } else { &[] };
+                request.buffer_reply(kept, is_last);
             }
 
             replies += 1;

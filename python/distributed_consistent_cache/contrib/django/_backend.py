@@ -26,6 +26,7 @@ from ._get_or_set import _GetOrSet
 from ._operations import Call
 from ._outages import get_after_miss, is_strict, is_strict_entry
 from ._redis_extensions import _RedisExtensions
+from ._requests import DJANGO_REQUESTS, expect_next_request
 from ._sessions import wrap_session_engine
 from ._settings import TrackedShared, guards_sets, shared_cache, with_parsed_timeout
 from ._transactions import watch_connections
@@ -42,6 +43,8 @@ class Cache(_GetOrSet, _RedisExtensions):
     the usual options of django-redis and of Django's Redis backend. TIMEOUT, KEY_PREFIX, VERSION and KEY_FUNCTION work
     as in Django. Values on a network are signed with a key derived from SECRET_KEY, unless OPTIONS say otherwise.
     The option `track_transactions` is True, or the `lag` in seconds: see `track_transactions`.
+
+    Each request sees every earlier write: see `Cache.fresh`. The option `fresh_requests=False` turns that off.
 
     A `set` or `add` after a miss stores nothing if another request has deleted the key since that miss. The option
     `guard_sets=False` turns that off.
@@ -67,6 +70,7 @@ class Cache(_GetOrSet, _RedisExtensions):
         self._guards_sets = guards_sets(params.get("OPTIONS", {}))
         self._blocking: operations.Blocking | None = None
 
+        DJANGO_REQUESTS.add(self._shared)
         if isinstance(self._shared, TrackedShared):
             watch_connections()
 
@@ -199,6 +203,7 @@ class Cache(_GetOrSet, _RedisExtensions):
     def close(self, **kwargs: Any) -> None:
         """Django calls this at the end of a request. The next one starts without its misses. Connections stay open."""
         _recent.reset()
+        expect_next_request(self._shared)
 
     def incr(self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
         """Add to a number atomically, keeping its TTL. Raises ValueError if it is absent, unless `ignore_key_check`."""

@@ -141,6 +141,7 @@ def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: st
     raw_options = parse_options(raw_options)
     # It is an option of the backend, so entries that differ only in it share their cache.
     check_guard_sets(raw_options.pop("guard_sets", True))
+    fresh_requests = raw_options.pop("fresh_requests", True)
     lag_us = _tracking_lag_us(raw_options.pop("track_transactions", False))
     translation = Translation(urls, raw_options)
     _refuse_unknown(translation.options)
@@ -161,7 +162,7 @@ def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: st
         _check_local(str(location), options)
 
     shared_class = Shared if lag_us is None else TrackedShared
-    shared = shared_class.of(location, options)
+    shared = shared_class.of(location, options | {"fresh_requests": fresh_requests})
     if isinstance(shared, TrackedShared) and lag_us:
         shared.lag_us = max(shared.lag_us, lag_us)
     if kind == "process":
@@ -182,7 +183,9 @@ def _tracking_lag_us(option: object) -> int | None:
 def _refuse_unknown(options: Iterable[str]) -> None:
     problems = []
     for option in sorted(set(options) - _ALL_OPTIONS):
-        similar = difflib.get_close_matches(option, {*_ALL_OPTIONS, "track_transactions"}, 1, cutoff=0.75)
+        similar = difflib.get_close_matches(
+            option, {*_ALL_OPTIONS, "fresh_requests", "track_transactions"}, 1, cutoff=0.75
+        )
         advice = f"write {similar[0]!r}" if similar else "remove it"
         problems.append(f"the option {option!r} is unknown: {advice}")
 

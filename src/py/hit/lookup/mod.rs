@@ -2,6 +2,7 @@
 //! `get_or_compute`, namespaces and memoized functions. It does no I/O, and keeps the GIL unless a node is busy.
 
 mod calls;
+mod fresh;
 mod stamps;
 
 use std::cell::Cell;
@@ -159,7 +160,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         match self.engine {
             Engine::Nodes(cluster) => cluster.read_as_of(key, true, quorum, Wait::Never, || self.now(), visit),
             Engine::Servers(_) if quorum.is_some() => ReadResult::Busy,
-            Engine::Servers(servers) => match servers.client.get_near_at(key, true, false, self.now(), visit) {
+            Engine::Servers(servers) => match self.read_near(servers, key, visit) {
                 NearLookup::Hit(timestamp) => ReadResult::Hit(timestamp),
                 NearLookup::Miss(_) => ReadResult::Miss,
                 NearLookup::Unknown | NearLookup::Busy => ReadResult::Busy,

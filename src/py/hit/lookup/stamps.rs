@@ -32,6 +32,9 @@ impl Reader<'_, '_> {
         let Stamps { tags, checked } = stamps;
         let state = match self.engine {
             Engine::Nodes(cluster) => cluster.generation_keys().changes() + 1,
+            Engine::Servers(servers) if self.is_unsynced(servers) => {
+                return tags.iter().all(|tag| self.is_current(tag));
+            }
             Engine::Servers(servers) => {
                 let Some(near) = servers.near() else { return false };
                 let fingerprint = near.fingerprint(tags.iter().map(|tag| tag.hash));

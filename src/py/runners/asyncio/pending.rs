@@ -1,6 +1,7 @@
 //! The handle of an awaited call. A call either finishes at once or gets a number, which a later turn of the executor
 //! reports. `take` then returns its result or raises its error.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,6 +12,7 @@ use dcc_core::model::error::Error;
 use dcc_core::store::Store;
 use dcc_core::system::lock::Mutex;
 use dcc_core::telemetry::counters::Call;
+use dcc_remote::backend::fresh::Requests;
 use dcc_remote::engine::Servers;
 use dcc_remote::executor::LocalExecutor;
 
@@ -73,6 +75,7 @@ impl Drop for LatencyTimer {
 pub(crate) fn begin<T: Send + 'static>(
     executor: &LocalExecutor,
     timer: Option<LatencyTimer>,
+    requests: Requests,
     future: impl Future<Output = Result<T, Error>> + Send + 'static,
     is_write: bool,
     finish: impl FnOnce(Python<'_>, Result<T, Error>) -> PyResult<Py<PyAny>> + Send + 'static,
@@ -80,7 +83,7 @@ pub(crate) fn begin<T: Send + 'static>(
     let slot = Arc::new(Mutex::new(None));
     let task_slot = Arc::clone(&slot);
     let future = async move {
-        let outcome = future.await;
+        let outcome = requests.run(pin!(future)).await;
         drop(timer);
         *task_slot.lock() = Some(outcome);
     };

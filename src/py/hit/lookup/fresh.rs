@@ -1,0 +1,36 @@
+//! The hit path while some fresh request is not in sync. Only then does a hit look for the caller's request.
+
+use super::Reader;
+use crate::runtime::requests;
+use dcc_core::model::key::Key;
+use dcc_core::store::Visit;
+use dcc_remote::engine::Servers;
+use dcc_remote::near::NearLookup;
+
+impl Reader<'_, '_> {
+    /// Reads a key from the near cache, as far as the caller's request may.
+    #[inline(always)]
+    pub(super) fn read_near(&self, servers: &Servers, key: Key<'_>, visit: Visit<'_>) -> NearLookup {
+        if servers.freshness().has_unsynced()
+            && let Some(lookup) = self.read_if_unsynced(servers, key, visit)
+        {
+            return lookup;
+        }
+        servers.client.get_near_at(key, true, false, self.now(), visit)
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn read_if_unsynced(&self, servers: &Servers, key: Key<'_>, visit: Visit<'_>) -> Option<NearLookup> {
+        let requests = requests::in_context(self.py)?;
+        let request = requests.get().0.unsynced(servers.freshness())?;
+        Some(servers.client.get_near_unsynced(request, key, true, false, visit))
+    }
+
+    /// Whether the caller is in a request that may not yet use every entry of the near cache.
+    #[inline]
+    pub(super) fn is_unsynced(&self, servers: &Servers) -> bool {
+        let freshness = servers.freshness();
+        freshness.has_unsynced() && requests::current(self.py).unsynced(freshness).is_some()
+    }
+}

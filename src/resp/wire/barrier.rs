@@ -1,0 +1,187 @@
+//! A barrier for push messages: any thread or task sends a `PING` on a listener's connection, and waits until the
+//! listener's thread has read the reply. Used by fresh requests.
+//!
+//! Invariant: once a time has passed the barrier, every push that the server queued before that time has been applied.
+//! A caller never reads the connection, so a wait that times out leaves it open.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use super::connection::Connection;
+use super::event_loop::EventLoop;
+use super::server::Server;
+use super::settings::ServerInfo;
+use crate::codec::Commands;
+use dcc_core::model::hybrid_clock::steady_now_us;
+use dcc_core::system::fork::generation;
+use dcc_core::system::lock::Mutex;
+use dcc_core::system::parker::Parker;
+
+/// This many `PING`s fit into the send buffer of any socket, so sending does not block an event loop.
+const UNANSWERED_MAX: u32 = 128;
+
+/// The barrier of one connection. Its times are from [`steady_now_us`].
+pub struct PushBarrier {
+    connection: Arc<Connection>,
+    ping: Commands,
+    /// How long the server may be silent before callers stop waiting.
+    timeout: Duration,
+    /// A forked child uses neither the connection nor the lock.
+    generation: u32,
+    progress: Arc<Mutex<Progress>>,
+}
+
+struct Progress {
+    /// When the latest `PING` was sent.
+    sent_us: u64,
+    /// When the latest answered `PING` was sent.
+    passed_us: u64,
+    unanswered: u32,
+    /// Since when a reply has been due.
+    silent_since: Instant,
+    is_closed: bool,
+    /// Each caller that waits, and the time that it waits for.
+    waiters: Vec<(u64, Waker)>,
+}
+
+impl PushBarrier {
+    /// The barrier of the connection with this handshake. `None` if that connection has been replaced.
+    pub fn new(server: &Server, handshake: &Arc<ServerInfo>, timeout: Duration) -> Option<Self> {
+        let (connection, _) = server.link().connection().ok()?;
+        let mut ping = Commands::default();
+        ping.command(b"PING", 0);
+
+        let progress = Progress {
+            sent_us: 0,
+            passed_us: 0,
+            unanswered: 0,
+            silent_since: Instant::now(),
+            is_closed: false,
+            waiters: Vec::new(),
+        };
+        Arc::ptr_eq(connection.info(), handshake).then(|| Self {
+            connection,
+            ping,
+            timeout,
+            generation: generation(),
+            progress: Arc::new(Mutex::new(progress)),
+        })
+    }
+
+    /// Whether it belongs to this process. A forked child must call no other method.
+    pub fn is_in_this_process(&self) -> bool {
+        self.generation == generation()
+    }
+
+    /// Sends a `PING`, unless one was sent since `since_us`. Returns whether there is one now.
+    pub fn send(&self, since_us: u64) -> bool {
+        let mut progress = self.progress.lock();
+        if progress.sent_us >= since_us {
+            return true;
+        }
+        if progress.unanswered >= UNANSWERED_MAX {
+            return false;
+        }
+
+        let now = Instant::now();
+        let sent_us = steady_now_us();
+        if progress.unanswered == 0 {
+            progress.silent_since = now;
+        }
+        progress.sent_us = sent_us;
+        progress.unanswered += 1;
+        drop(progress);
+
+        let Ok(request) = self.connection.send(&self.ping, now + self.timeout) else {
+            self.close();
+            return false;
+        };
+
+        // An error reply follows the earlier pushes too.
+        let progress = Arc::clone(&self.progress);
+        request.when_complete(Box::new(move || note_reply(&progress, sent_us)));
+        true
+    }
+
+    /// Whether every push from before `since_us` has been applied.
+    pub fn has_passed(&self, since_us: u64) -> bool {
+        self.progress.lock().passed_us >= since_us
+    }
+
+    /// Waits until `since_us` has passed, the server has been silent for the timeout, or the barrier is closed.
+    pub async fn wait(&self, since_us: u64) {
+        let Some(event_loop) = EventLoop::current() else {
+            let parker = Arc::new(Parker::default());
+            if let Some(limit) = self.add_waiter(since_us, Arc::clone(&parker).into()) {
+                parker.park_timeout(limit);
+            }
+            return;
+        };
+
+        let waker = poll_fn(|context| Poll::Ready(event_loop.waker_for_threads(context.waker()))).await;
+        let Some(limit) = self.add_waiter(since_us, waker) else {
+            return;
+        };
+
+        let mut timer = pin!(event_loop.sleep(limit));
+        poll_fn(|context| {
+            let is_pending = self.progress.lock().is_pending(since_us);
+            if is_pending {
+                timer.as_mut().poll(context)
+            } else {
+                Poll::Ready(())
+            }
+        })
+        .await;
+    }
+
+    /// Returns how long the caller may wait, or `None` if it must not.
+    fn add_waiter(&self, since_us: u64, waker: Waker) -> Option<Duration> {
+        let mut progress = self.progress.lock();
+        if !progress.is_pending(since_us) {
+            return None;
+        }
+
+        let limit = self.timeout.checked_sub(progress.silent_since.elapsed())?;
+        progress.waiters.push((since_us, waker));
+        Some(limit)
+    }
+
+    /// Ends all waits. The listener calls it when it stops reading the connection.
+    pub fn close(&self) {
+        let mut progress = self.progress.lock();
+        progress.is_closed = true;
+        let waiters = std::mem::take(&mut progress.waiters);
+        drop(progress);
+
+        for (_, waker) in waiters {
+            waker.wake();
+        }
+    }
+}
+
+impl Progress {
+    /// Whether a reply is on its way that lets this time pass.
+    const fn is_pending(&self, since_us: u64) -> bool {
+        !self.is_closed && self.passed_us < since_us && since_us <= self.sent_us
+    }
+}
+
+fn note_reply(progress: &Mutex<Progress>, sent_us: u64) {
+    let mut progress = progress.lock();
+    progress.passed_us = progress.passed_us.max(sent_us);
+    progress.unanswered -= 1;
+    progress.silent_since = Instant::now();
+    let passed: Vec<_> = progress
+        .waiters
+        .extract_if(.., |(since_us, _)| *since_us <= sent_us)
+        .collect();
+    drop(progress);
+
+    for (_, waker) in passed {
+        waker.wake();
+    }
+}
