@@ -17,7 +17,7 @@ use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::connect::Options;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
-use distributed_consistent_cache::remote::protocol::durability::{EpochReport, StoredEpoch};
+use distributed_consistent_cache::remote::protocol::durability::{Checkpoint, EpochReport, StoredEpoch};
 use distributed_consistent_cache::remote::protocol::edit::{Change, Claim, Edit, IfMissing};
 use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
@@ -100,6 +100,13 @@ fn ask(chance: &mut Rng) -> Request<'static> {
             chance.bits(),
         ),
         16 if chance.permille(300) => Request::AdvanceWatermark(number),
+        16 if chance.permille(300) => {
+            let checkpoint = Checkpoint {
+                number: chance.bits(),
+                field: chance.below(4) as usize,
+            };
+            Request::SetCheckpoint(number, checkpoint)
+        }
         16 if chance.permille(300) => Request::ReadEpoch(number),
         0 => Request::Read(key.into()),
         1 if number == 0 => Request::Touch(names.iter().map(|name| name.to_vec()).collect()),

@@ -2709,6 +2709,13 @@ class Stats:
         and "clears" because dropped entries were needed.
         """
     @property
+    def epochs(self) -> dict[str, int] | None:
+        """How often a new epoch has made all computed results misses, by cause,
+        or None for nodes: "restart", "rollback", "failover", "swap",
+        "eviction", "journal_overflow", and "other_client" for an epoch that
+        another client began.
+        """
+    @property
     def fleet(self) -> dict[str, float] | None:
         """This process's retries and repairs on servers, or None for nodes:
         "retries" of reads and writes, keys "compared" for repair, replicas

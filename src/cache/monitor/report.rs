@@ -18,7 +18,7 @@ use dcc_core::observe::Observe;
 use dcc_core::observe::explained::{Explanation, OwnerReport};
 use dcc_core::telemetry::counters::Call;
 use dcc_core::telemetry::near::{NearReport, ScopeReport, Staleness};
-use dcc_core::telemetry::servers::{FleetReport, JournalReport, ServerReport};
+use dcc_core::telemetry::servers::{EpochCounts, FleetReport, JournalReport, ServerReport};
 use dcc_core::telemetry::stats::{Figure, Gauges, Latency, NodeReport, ValueStats, figures};
 
 /// Named figures, such as a node's counters and contents.
@@ -101,6 +101,7 @@ struct StatsJson {
     process: Process,
     /// Background work of a cache on servers.
     journal: Option<JournalReport>,
+    epochs: Option<EpochCounts>,
     fleet: Option<FleetReport>,
     /// The near cache, and its measured staleness.
     near: Option<NearReport>,
@@ -157,6 +158,7 @@ pub(super) fn stats(
         replicas: engine.replicas(),
         process: Process::current(),
         journal: report.fleet.as_ref().map(|fleet| fleet.journal),
+        epochs: report.fleet.as_ref().map(|fleet| fleet.epochs),
         fleet: report.fleet,
         near: report.near,
         near_scope: report.near_scope.clone(),

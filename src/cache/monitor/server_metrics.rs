@@ -10,7 +10,7 @@ use prometheus_client::registry::Unit;
 
 use super::encode::{counter, gauge};
 use dcc_core::telemetry::near::{NearReport, STALE_BOUNDS_MS, Staleness};
-use dcc_core::telemetry::servers::{FleetReport, JournalReport, ServerReport};
+use dcc_core::telemetry::servers::{EpochCounts, FleetReport, JournalReport, ServerReport};
 use dcc_core::telemetry::stats::Statistics;
 
 /// The states of a server.
@@ -25,6 +25,7 @@ pub(super) fn encode(report: &Statistics, encoder: &mut DescriptorEncoder<'_>) -
     encode_servers(report, encoder)?;
     encode_repair(fleet, encoder)?;
     encode_journal(&fleet.journal, encoder)?;
+    encode_epochs(fleet.epochs, encoder)?;
     if let Some(near) = &report.near {
         encode_near(near, encoder)?;
         encode_staleness(&near.staleness, encoder)?;
@@ -133,6 +134,17 @@ fn encode_journal(journal: &JournalReport, encoder: &mut DescriptorEncoder<'_>) 
 
     let help = "Clears because dropped entries were needed, or a clear had failed";
     counter(encoder, "dcc_journal_clears", help, None, journal.clears)
+}
+
+fn encode_epochs(epochs: EpochCounts, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+    let help = "New epochs, each of which has made all computed results misses";
+    let mut family = encoder.encode_descriptor("dcc_epochs", help, None, MetricType::Counter)?;
+    for (cause, count) in epochs.by_cause() {
+        family
+            .encode_family(&[("cause", cause)])?
+            .encode_counter::<NoLabelSet, u64, u64>(&count, None)?;
+    }
+    Ok(())
 }
 
 fn encode_near(near: &NearReport, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {

@@ -34,6 +34,85 @@ pub struct FleetReport {
     pub progress: f64,
     /// The invalidation journal.
     pub journal: JournalReport,
+    /// The epochs that have begun.
+    pub epochs: EpochCounts,
+}
+
+/// How many epochs have begun, for each of [`EpochCause::ALL`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EpochCounts(pub [u64; EpochCause::ALL.len()]);
+
+impl EpochCounts {
+    /// Each cause's name and count.
+    pub fn by_cause(self) -> impl Iterator<Item = (&'static str, u64)> {
+        EpochCause::ALL.map(EpochCause::name).into_iter().zip(self.0)
+    }
+}
+
+#[cfg(feature = "monitor")]
+impl serde::Serialize for EpochCounts {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.by_cause())
+    }
+}
+
+/// Why a new epoch has made all computed results misses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EpochCause {
+    /// A server has restarted without an append-only file.
+    Restart,
+    /// A server has gone back to older data, such as a restored append-only file.
+    Rollback,
+    /// A replica has taken over that was not known to be in sync.
+    Failover,
+    /// A database was replaced, as by `SWAPDB`.
+    Swap,
+    /// A server may have evicted the metadata key.
+    Eviction,
+    /// The journal has dropped an invalidation that the servers may lack.
+    JournalOverflow,
+    /// Another client has begun the epoch, and has logged why.
+    OtherClient,
+}
+
+impl EpochCause {
+    /// Every cause, in the order of declaration.
+    pub const ALL: [Self; 7] = [
+        Self::Restart,
+        Self::Rollback,
+        Self::Failover,
+        Self::Swap,
+        Self::Eviction,
+        Self::JournalOverflow,
+        Self::OtherClient,
+    ];
+
+    /// Its name in statistics, metrics and the log.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Restart => "restart",
+            Self::Rollback => "rollback",
+            Self::Failover => "failover",
+            Self::Swap => "swap",
+            Self::Eviction => "eviction",
+            Self::JournalOverflow => "journal_overflow",
+            Self::OtherClient => "other_client",
+        }
+    }
+
+    /// What has happened, for the log.
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::Restart => "a server has restarted without an append-only file",
+            Self::Rollback => "a server has gone back to older data",
+            Self::Failover => "a replica has taken over that was not known to be in sync",
+            Self::Swap => "the database was replaced",
+            Self::Eviction => "a server that evicts keys lacks the cache's metadata key",
+            Self::JournalOverflow => "the invalidation journal was full",
+            Self::OtherClient => "another client has noticed a loss",
+        }
+    }
 }
 
 /// The size and the counters of this process's invalidation journal.

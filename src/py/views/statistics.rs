@@ -254,7 +254,7 @@ pub(crate) struct Stats {
 }
 
 /// The fields that `Stats` has in addition to those of `NodeStats`.
-const CACHE_FIELDS: [&str; 16] = [
+const CACHE_FIELDS: [&str; 17] = [
     "values",
     "nodes",
     "bytes_to_free",
@@ -269,6 +269,7 @@ const CACHE_FIELDS: [&str; 16] = [
     "latency",
     "near",
     "journal",
+    "epochs",
     "staleness",
     "fleet",
 ];
@@ -416,6 +417,16 @@ each_counter! { methods! { Stats {
         let JournalReport { retries, replays, overflows, clears, .. } = *journal;
         let counters = [("retries", retries), ("replays", replays), ("overflows", overflows), ("clears", clears)];
         size.into_iter().chain(counters).into_py_dict(py).map(Some)
+    }
+
+    /// How often a new epoch has made all computed results misses, by cause,
+    /// or None for nodes: "restart", "rollback", "failover", "swap",
+    /// "eviction", "journal_overflow", and "other_client" for an epoch that
+    /// another client began.
+    #[getter]
+    fn epochs<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
+        let Some(fleet) = &self.report.fleet else { return Ok(None) };
+        fleet.epochs.by_cause().into_py_dict(py).map(Some)
     }
 
     /// Returns all fields as nested dicts of plain types, ready for JSON.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dcc_core::telemetry::servers::{FleetReport, JournalReport};
+use dcc_core::telemetry::servers::{EpochCause, EpochCounts, FleetReport, JournalReport};
 
 /// Counters since the client connected.
 #[derive(Debug, Default)]
@@ -10,6 +10,7 @@ pub struct Counts {
     retries: AtomicU64,
     compared: AtomicU64,
     repaired: AtomicU64,
+    epochs: [AtomicU64; EpochCause::ALL.len()],
     /// The part of the running repair or check that is still to do, in thousandths.
     remaining_permille: AtomicU64,
 }
@@ -30,6 +31,10 @@ impl Counts {
         self.repaired.fetch_add(replicas as u64, Ordering::Relaxed);
     }
 
+    pub(crate) fn add_epoch(&self, cause: EpochCause) {
+        self.epochs[cause as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
     pub(crate) fn set_progress(&self, progress: f64) {
         let remaining = 1000_u64.saturating_sub((progress * 1000.0) as u64);
         self.remaining_permille.store(remaining, Ordering::Relaxed);
@@ -48,6 +53,7 @@ impl Counts {
             mended: self.repaired.load(Ordering::Relaxed),
             progress: self.progress(),
             journal,
+            epochs: EpochCounts(self.epochs.each_ref().map(|count| count.load(Ordering::Relaxed))),
         }
     }
 }

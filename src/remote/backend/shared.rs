@@ -11,13 +11,17 @@ use super::leases::Leases;
 use super::own_writes::OwnWriteCounter;
 use crate::near::{self, Near, Recency};
 use crate::recovery::epoch::{Epoch, LossVerdict};
-use crate::recovery::history::{ClockReading, History};
+use crate::recovery::history::History;
 use crate::recovery::journal::Journal;
 use crate::recovery::observation::Observation;
+use crate::recovery::quarantine::ClockReading;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::hybrid_clock::ManualClock;
 use dcc_core::system::lock::Mutex;
+use dcc_core::telemetry::servers::EpochCause;
+
+const EPOCH_LOG_TARGET: &str = "distributed_consistent_cache::remote::client::epoch";
 
 /// What a client does when a server may have lost writes, by a failover or a restart from a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -127,7 +131,8 @@ impl Shared {
 
         let stored = observation.stored_epoch();
         let verdict = self.history.verdict(observation);
-        self.advance_epoch(stored.map_or(0, |stored| stored.began_us));
+        let is_new_epoch = self.advance_epoch(stored.map_or(0, |stored| stored.began_us));
+        let is_adopted = is_new_epoch && self.history.has_read_epoch();
         if verdict == LossVerdict::Swapped {
             // The server sends no invalidations for a swap.
             self.flush_near();
@@ -135,18 +140,24 @@ impl Shared {
 
         // A server that did not show its epoch would be written to with every heartbeat.
         if observation.epoch.is_some() || verdict == LossVerdict::Replaced {
+            let mut outdated = observation.as_outdated();
+            outdated.may_be_evicted &= !self.history.has_new_metadata_key(observation);
             self.epoch
-                .observe(observation.server, observation.as_outdated(), stored, verdict, now_us);
+                .observe(observation.server, outdated, stored, verdict, now_us);
         }
 
         let loss = self.history.observe(observation, time, verifies);
         if let Some(loss) = loss {
-            self.journal.replay(loss.replay_from_us);
+            self.journal.replay(loss.replay_from_us, loss.reason);
             let has_dropped = loss
                 .intact_until_us
                 .is_some_and(|until_us| self.journal.has_dropped_since(until_us));
-            if has_dropped || verdict == LossVerdict::Lost {
-                self.journal.request_epoch();
+            if verdict == LossVerdict::Lost && observation.is_promoted() {
+                self.journal.request_epoch(EpochCause::Failover);
+            } else if verdict == LossVerdict::Lost {
+                self.journal.request_epoch(EpochCause::Rollback);
+            } else if has_dropped {
+                self.journal.request_epoch(EpochCause::JournalOverflow);
             }
             self.flush_near();
         }
@@ -157,14 +168,34 @@ impl Shared {
         {
             self.request_heartbeat();
         }
+        if is_adopted {
+            self.report_epoch(EpochCause::OtherClient);
+        }
         loss.is_some()
     }
 
-    /// Makes the computed results up to this time misses.
-    pub(crate) fn advance_epoch(&self, began_us: u64) {
-        if self.epoch.advance(began_us) {
+    /// Makes the computed results up to this time misses. Returns whether the epoch was older.
+    pub(crate) fn advance_epoch(&self, began_us: u64) -> bool {
+        let is_new = self.epoch.advance(began_us);
+        if is_new {
             self.flush_near();
         }
+        is_new
+    }
+
+    /// Counts and logs a new epoch.
+    pub(crate) fn report_epoch(&self, cause: EpochCause) {
+        self.counts.add_epoch(cause);
+
+        // Only the client that stores the epoch warns.
+        let is_own = cause != EpochCause::OtherClient && !self.settings.read_only;
+        let level = if is_own { log::Level::Warn } else { log::Level::Info };
+        log::log!(target: EPOCH_LOG_TARGET, level,
+            "new epoch ({}): {}; invalidations may have been lost, so all computed results are now misses; stored \
+             values stay",
+            cause.name(),
+            cause.description()
+        );
     }
 
     /// Records that this client has stored a value without a TTL.
@@ -257,8 +288,11 @@ mod tests {
                 ..Replication::default()
             }),
             persistence: None,
+            metadata: Some(0),
             epoch: None,
             may_be_successor: false,
+            is_new_shard: false,
+            is_fleet_member: false,
             is_covered: false,
         }
     }
@@ -280,7 +314,11 @@ mod tests {
                 first_missing_offset: 11,
             };
             assert!(shared.observe(&primary(2_000, 2, Some(promotion)), 2_000));
-            assert_eq!(shared.journal.needs_epoch(), needs_epoch, "removed at {removed_us}");
+            assert_eq!(
+                shared.journal.epoch_cause().is_some(),
+                needs_epoch,
+                "removed at {removed_us}"
+            );
         }
     }
 }

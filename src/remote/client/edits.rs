@@ -298,7 +298,12 @@ impl<B: Backend> Client<B> {
                 continue;
             }
             if written?.newest {
-                return Ok(counter::number_of(&value).map_or(IncrementOutcome::Undecided, IncrementOutcome::Sum));
+                let sum = counter::number_of(&value);
+                backend
+                    .shared()
+                    .journal
+                    .note_sum(key.bytes(), Record { header, value }, backend.now_us());
+                return Ok(sum.map_or(IncrementOutcome::Undecided, IncrementOutcome::Sum));
             }
 
             verified = integer_of(codec, key, header, &value).map(|number| (header, number));

@@ -1,18 +1,14 @@
-//! Begins epochs, and stores them on the servers. See `recovery/epoch.rs`.
+//! Begins epochs, and stores them and the checkpoints on the servers. See `recovery/epoch.rs`.
 
 use super::Client;
-use crate::backend::Backend;
+use crate::backend::{Backend, ServerState};
 use crate::protocol::durability::{Persistence, StoredEpoch};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
 use crate::recovery::epoch::OutdatedServer;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
-
-const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::epoch";
-
-const LOSS_WARNING: &str =
-    "invalidations may have been lost, so all computed results are now misses; stored values stay";
+use dcc_core::telemetry::servers::EpochCause;
 
 impl<B: Backend> Client<B> {
     /// Makes the decisions that are due by `due_us`, and brings the stored epochs up to date, for the chosen servers.
@@ -22,17 +18,17 @@ impl<B: Backend> Client<B> {
         let mut due = shared.epoch.outdated();
         due.retain(|&server, outdated| is_chosen(server) && outdated.decide_at_us.is_none_or(|at_us| at_us <= due_us));
 
-        let mut is_lost = self.is_epoch_due();
-        if is_lost {
-            log::warn!(target: LOG_TARGET, "{LOSS_WARNING}");
-        }
+        let mut cause = shared.journal.epoch_cause().filter(|_| self.is_epoch_due());
         for (&server, outdated) in &due {
-            is_lost = is_lost || self.has_lost(server, outdated).await;
+            if cause.is_none() {
+                cause = self.cause_of_loss(server, outdated).await;
+            }
         }
 
-        if is_lost {
+        if let Some(cause) = cause {
             shared.advance_epoch(backend.time_us() + shared.clock.spread_us());
             shared.journal.note_new_epoch();
+            shared.report_epoch(cause);
             // The other servers are outdated from the next heartbeat on.
             shared.request_heartbeat();
         }
@@ -82,39 +78,65 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// Whether an outdated server may lack invalidations.
-    async fn has_lost(&self, server: NodeId, outdated: &OutdatedServer) -> bool {
+    /// Why an outdated server may lack invalidations. `None` if it has them all.
+    async fn cause_of_loss(&self, server: NodeId, outdated: &OutdatedServer) -> Option<EpochCause> {
         if outdated.decide_at_us.is_none() {
             let evictions = if outdated.may_be_evicted {
                 self.request(server, Request::Evictions).await
             } else {
                 None
             };
-            return matches!(evictions, Some(Response::Number(Some(1..))));
+            return matches!(evictions, Some(Response::Number(Some(1..)))).then_some(EpochCause::Eviction);
         }
 
-        let persistence = if outdated.may_have_log {
-            self.request(server, Request::Persistence).await
-        } else {
-            None
-        };
-        let has_log = matches!(persistence, Some(Response::Persistence(Some(Persistence::AppendOnly))));
-        if !has_log {
-            log::warn!(target: LOG_TARGET, "{LOSS_WARNING}");
+        if matches!(outdated.cause, EpochCause::Restart | EpochCause::Rollback) {
+            let persistence = self.request(server, Request::Persistence).await;
+            let has_log = matches!(persistence, Some(Response::Persistence(Some(Persistence::AppendOnly))));
+            if !has_log {
+                return Some(EpochCause::Restart);
+            }
         }
-        !has_log
+        (outdated.cause != EpochCause::Restart).then_some(outdated.cause)
     }
 
     /// A requested epoch waits until every key has a reachable server. During an outage, each overflow of the journal
     /// would otherwise begin another on the shards that are up.
     pub(super) fn is_epoch_due(&self) -> bool {
-        if !self.backend.shared().journal.needs_epoch() {
+        if self.backend.shared().journal.epoch_cause().is_none() {
             return false;
         }
 
         let roster = self.backend.roster();
         let unconfirmed = roster.servers.len() - roster.confirmed().count();
         unconfirmed < usize::from(roster.replicas)
+    }
+
+    /// Stores a checkpoint after this client's latest writes, so that a restart which keeps them causes no replay.
+    pub(super) fn store_checkpoints(&self) {
+        let shared = self.backend.shared();
+        let transport = self.backend.transport();
+        let Some(written_us) = shared.journal.last_acknowledged_us() else {
+            return;
+        };
+
+        // During a quarantine, other clients have yet to read the checkpoints that the server has kept.
+        if shared.settings.read_only || shared.history.has_suspects(self.backend.now_us()) {
+            return;
+        }
+
+        let batch_for = |server: &ServerState| {
+            let (metadata, checkpoint) = shared
+                .history
+                .take_due_checkpoint(server.id(), written_us, || transport.ticket())?;
+            Some(ServerBatch::new(
+                server.id(),
+                vec![Request::SetCheckpoint(metadata, checkpoint)],
+            ))
+        };
+        let batches: Vec<_> = self.backend.roster().confirmed().filter_map(batch_for).collect();
+        if !batches.is_empty() {
+            transport.send_no_reply(batches);
+        }
     }
 
     /// Keeps the watermark moving on servers that report nothing else about their history.

@@ -5,11 +5,11 @@
 //!
 //! 1. Every put and remove enters the journal (`recovery/journal.rs`). One that failed is retried until it arrives,
 //!    also at exit (`exit.rs`).
-//! 2. Heartbeats show when a server has restarted or failed over (`recovery/history.rs`). Each client then replays its
-//!    journal.
+//! 2. Heartbeats show when a server has restarted or failed over (`recovery/history.rs`). Each client then replays what
+//!    the server may lack: its journal from the replica's offset, the last checkpoint, or the start of an empty server.
 //! 3. A retry or replay writes its value over an older value, or removes an older one if it has no value. It leaves a
 //!    newer record alone and creates no key, so the order among clients does not matter. An increment is never
-//!    repeated.
+//!    repeated, but a replayed put includes this client's later increments.
 //! 4. Until all clients have had time for that, the server is quarantined: older results are misses, and reads of older
 //!    stored values wait (`validate_reads.rs`).
 //! 5. If a writer may have ended, or a journal has overflowed, replay is not enough. A new epoch then makes all results
@@ -32,7 +32,7 @@ use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::send_request;
 use crate::recovery::history::UnverifiedServer;
 use crate::recovery::invalidation::Invalidation;
-use crate::recovery::journal::{KEPT_BYTES_MAX, KeptRecord, PendingInvalidation};
+use crate::recovery::journal::{KEPT_BYTES_MAX, KeptRecord, PendingInvalidation, RepeatReason};
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key;
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
@@ -40,7 +40,7 @@ use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
-use dcc_core::model::version::Timestamp;
+use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::recovery";
@@ -223,6 +223,7 @@ impl<B: Backend> Client<B> {
         let shared = self.backend.shared();
         self.update_epoch(self.backend.now_us(), |_| true).await;
         self.advance_watermarks();
+        self.store_checkpoints();
         if !self.is_recovering() || shared.settings.read_only {
             return;
         }
@@ -271,9 +272,19 @@ impl<B: Backend> Client<B> {
 
         let mut removes = Vec::new();
         let mut puts = Vec::new();
+        let mut unneeded = Vec::new();
+        let mut used = Vec::new();
         let mut since_ms = u64::MAX;
         let mut progress = BatchProgress::default();
         for ((&key, &pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(keys).await) {
+            if pending.reason == RepeatReason::Emptied && !may_hold_older(pending.invalidation, &replicas) {
+                unneeded.push((key, pending, None));
+                // A fleet journals the removal of a generation key as a write of its own.
+                used.extend(backend.decides_on_server().then_some(key));
+                continue;
+            }
+
+            used.push(key);
             let newest = Replica::newest(&replicas);
             let requirement = requirement_of(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
             let overwrite = newest.and_then(|held| pending.overwrite_of(held, backend.last_clear()));
@@ -296,13 +307,9 @@ impl<B: Backend> Client<B> {
 
         // A server that has lost a write has also lost the deletion of its key's generation key, even if the key itself
         // needs nothing.
-        let is_reachable = |key: &Key<'_>| !failing.contains(backend.first_owner(*key));
-        let used: Vec<_> = keys
-            .iter()
-            .copied()
-            .filter(|key| !key.bytes().starts_with(generation_key::TAG))
-            .filter(is_reachable)
-            .collect();
+        used.retain(|&key| {
+            !key.bytes().starts_with(generation_key::TAG) && !failing.contains(backend.first_owner(key))
+        });
 
         // A refilled key needs no tombstone, but a set that missed before the delete must still lose to it.
         let refilled = progress
@@ -319,7 +326,7 @@ impl<B: Backend> Client<B> {
         }
 
         // Only now, because a pending invalidation also hides its key's generation key.
-        for (key, pending, tombstone) in progress.done {
+        for (key, pending, tombstone) in progress.done.into_iter().chain(unneeded) {
             journal.note_repeated(key.bytes(), pending, tombstone, losses, backend.now_us());
         }
         if !progress.rejected.is_empty() {
@@ -453,6 +460,21 @@ impl<B: Backend> Client<B> {
     pub(super) async fn request(&self, server: NodeId, request: Request<'static>) -> Option<Response> {
         send_request(self.backend.transport(), server, request).await
     }
+}
+
+/// Whether any replica may hold a record from before an invalidation, or the guard of a fill.
+fn may_hold_older(invalidation: Invalidation, replicas: &[Replica]) -> bool {
+    let is_current = |held: Header| match invalidation {
+        Invalidation::Remove(timestamp) => held.version >= Version::remove(timestamp),
+        Invalidation::Put(..) => invalidation.tombstone(Some(held), 0).is_none(),
+        _ => false,
+    };
+    let is_clean = |replica: &Replica| match replica.content {
+        ReplicaContent::Missing => true,
+        ReplicaContent::Record(_) => replica.header().is_some_and(is_current),
+        _ => false,
+    };
+    replicas.is_empty() || !replicas.iter().all(is_clean)
 }
 
 /// Finds the tombstone that applies an invalidation to these replicas, if one is needed.

@@ -211,6 +211,10 @@ impl<T: Transport> Deployment<T> {
             slots.ranges() == 0 || slots.owners().any(|&id| id == primary.id()) || now_us < primary.wanted_until_us
         });
 
+        if layout.cluster.awaits_successor && layout.has_all_primaries() {
+            layout.cluster.awaits_successor = false;
+        }
+
         for report in reports {
             let seen = report
                 .info
@@ -303,7 +307,9 @@ impl<T: Transport> Deployment<T> {
         }
 
         for primary in &mut layout.primaries {
-            primary.wants_map |= disputed.contains(&primary.address);
+            // A new primary's own map shows whether it has replaced another.
+            let may_be_added = !is_first && !layout.cluster.awaits_successor && primary.state == State::Unheard;
+            primary.wants_map |= may_be_added || disputed.contains(&primary.address);
         }
         self.assign_metadata_keys(layout);
         self.note_members(layout, views);

@@ -290,8 +290,11 @@ impl<T: Transport> Deployment<T> {
                     server_us: report.time_us,
                     replication: report.replication,
                     persistence: report.persistence,
+                    metadata: primary.metadata,
                     epoch: report.epoch,
                     may_be_successor: is_cluster,
+                    is_new_shard: layout.is_new_shard(report, sent_us),
+                    is_fleet_member: false,
                     is_covered: false,
                 };
                 self.shared.observe(&observation, self.now_us());

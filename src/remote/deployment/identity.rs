@@ -12,7 +12,12 @@ use std::collections::BTreeSet;
 use super::Seeds;
 use super::layout::{Layout, Primary};
 use super::report::HeartbeatReport;
+use crate::protocol::member::State;
 use crate::protocol::request::NodeName;
+use crate::protocol::slot::SLOTS;
+
+/// A primary that was confirmed within this time has missed no heartbeat.
+const RECENT_US: u64 = 2_000_000;
 
 /// How long no known node must have answered before the client follows its URL to other servers. Longer than the time
 /// that connections need to come back after a short outage.
@@ -58,6 +63,40 @@ impl Layout {
     /// Whether a report is from a cluster that has run beside the client's own.
     pub(super) fn is_from_other_cluster(&self, report: &HeartbeatReport) -> bool {
         !self.recognizes(report) && names(report).any(|name| self.cluster.foreign_nodes.contains(&name))
+    }
+
+    /// Whether every slot has a primary that has answered.
+    pub(super) fn has_all_primaries(&self) -> bool {
+        let ranges = self
+            .primaries
+            .iter()
+            .flat_map(|primary| self.slots.slots_of(&primary.id()));
+        self.primaries.iter().all(|primary| primary.state == State::Live)
+            && ranges.map(|range| range.len()).sum::<usize>() == usize::from(SLOTS)
+    }
+
+    /// Whether a report is from the primary of a new shard: its slot map still has all the others, which have just
+    /// answered.
+    pub(super) fn is_new_shard(&self, report: &HeartbeatReport, sent_us: u64) -> bool {
+        let Some(slots) = &report.slots else { return false };
+        let is_kept = |primary: &Primary| {
+            let is_recent = primary.state == State::Live && sent_us < primary.confirmed_us + RECENT_US;
+            is_recent
+                && slots
+                    .ranges
+                    .iter()
+                    .any(|(_, _, node)| Some(node.name) == primary.name && Some(node.name) != report.name)
+        };
+
+        let was_replica = report
+            .replication
+            .is_none_or(|replication| replication.promoted_from.is_some());
+        let mut others = self
+            .primaries
+            .iter()
+            .filter(|primary| primary.address != report.address)
+            .peekable();
+        !was_replica && !self.cluster.awaits_successor && others.peek().is_some() && others.all(is_kept)
     }
 
     /// Drops the answers of servers that are not nodes of the cluster.

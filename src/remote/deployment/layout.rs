@@ -73,6 +73,8 @@ pub(super) struct ClusterState {
     pub(super) lost_us: Option<u64>,
     /// The nodes refuse `CLUSTER INFO` or `CLUSTER MYID`, so each heartbeat asks for the slot map.
     pub(super) is_restricted: bool,
+    /// A primary has left the layout, and its successor may not have answered yet.
+    pub(super) awaits_successor: bool,
 }
 
 impl Primary {
@@ -245,6 +247,7 @@ impl Layout {
         let before = self.primaries.len();
         self.primaries.retain(keep);
         self.epoch += u32::from(self.primaries.len() < before);
+        self.cluster.awaits_successor |= self.primaries.len() < before;
     }
 
     pub(super) const fn next_generation(&mut self) -> u32 {

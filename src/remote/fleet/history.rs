@@ -56,8 +56,11 @@ impl<T: Transport> Fleet<T> {
                 server_us: Some(heartbeat.time_us),
                 replication: None,
                 persistence: None,
+                metadata: Some(0),
                 epoch: None,
                 may_be_successor: false,
+                is_new_shard: false,
+                is_fleet_member: true,
                 is_covered: out_of_sync + usize::from(in_sync[index]) < usize::from(view.topology.replicas),
             };
             for response in &reply.responses {

@@ -19,10 +19,14 @@ pub struct Replication {
     pub offset: u64,
     /// How many replicas are online.
     pub replicas: u64,
+    /// The offset that all of them have reported, as they do once a second.
+    pub replicated_offset: Option<u64>,
     /// Where it took over from another primary, if it has.
     pub promoted_from: Option<Promotion>,
     /// The server process loaded no data when it started.
     pub started_empty: bool,
+    /// The server process started after this time of this process. 0 if that is unknown.
+    pub started_us: u64,
     /// `promoted_from` is from its own snapshot: it has restarted, and was no replica.
     pub is_reloaded: bool,
 }
@@ -57,6 +61,45 @@ pub struct EpochReport {
     pub quarantined_us: u64,
     /// The server's id of the connection, or 0. Ids only grow until the server restarts.
     pub connection_id: u64,
+    /// The [`CHECKPOINT_FIELDS`].
+    pub checkpoints: [u64; CHECKPOINT_FIELDS.len()],
+}
+
+/// The fields of a metadata key that hold the latest checkpoints, as decimal numbers. See `recovery/checkpoints.rs`.
+pub const CHECKPOINT_FIELDS: [&str; 4] = ["checkpoint0", "checkpoint1", "checkpoint2", "checkpoint3"];
+
+/// A mark in the sequence of a server's writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Checkpoint {
+    /// Unique, and higher than those that its client had read.
+    pub number: u64,
+    /// An index into [`CHECKPOINT_FIELDS`].
+    pub field: usize,
+}
+
+impl EpochReport {
+    /// Oldest first.
+    pub(crate) fn sorted_checkpoints(&self) -> [Checkpoint; CHECKPOINT_FIELDS.len()] {
+        let mut sorted = std::array::from_fn(|field| Checkpoint {
+            number: self.checkpoints[field],
+            field,
+        });
+        sorted.sort_unstable();
+        sorted
+    }
+
+    pub(crate) fn latest_checkpoint(&self) -> Checkpoint {
+        let [.., latest] = self.sorted_checkpoints();
+        latest
+    }
+
+    /// Whether the key lacks a write that it had in the report `before`.
+    pub(crate) fn is_behind(&self, before: &Self) -> bool {
+        // A concurrent client may have replaced the latest checkpoint with a lower one, but not with one this low.
+        let [.., previous, latest] = before.sorted_checkpoints();
+        let lacks_checkpoint = latest.number > previous.number && self.checkpoints[latest.field] <= previous.number;
+        lacks_checkpoint || self.watermark < before.watermark
+    }
 }
 
 impl StoredEpoch {

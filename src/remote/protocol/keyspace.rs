@@ -152,6 +152,7 @@ impl Keyspace {
             | Request::ReadClearRecord(number)
             | Request::SetSweep(number, _)
             | Request::AdvanceWatermark(number)
+            | Request::SetCheckpoint(number, _)
             | Request::ReadEpoch(number)
             | Request::SetEpoch(number, ..)
             | Request::ReadHistory(number)

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::durability::{EpochReport, Persistence, Replication, StoredEpoch};
+use super::durability::{Checkpoint, EpochReport, Persistence, Replication, StoredEpoch};
 use super::edit::{Change, Edit, Edited};
 use super::eviction::{KeyUsage, UsageMetric};
 use super::member::MemberId;
@@ -95,6 +95,8 @@ pub enum Request<'a> {
     SetEpoch(MetadataKey, StoredEpoch, u64),
     /// Advances the watermark: [`Response::Done`].
     AdvanceWatermark(MetadataKey),
+    /// Stores a checkpoint: [`Response::Done`].
+    SetCheckpoint(MetadataKey, Checkpoint),
     /// `WAIT`: [`Response::Number`] with the replicas that have every write up to that one.
     Wait {
         /// How many replicas to wait for.
@@ -377,6 +379,7 @@ impl Request<'_> {
             Self::ReadEpoch(metadata) => Request::ReadEpoch(metadata),
             Self::SetEpoch(metadata, epoch, at_us) => Request::SetEpoch(metadata, epoch, at_us),
             Self::AdvanceWatermark(metadata) => Request::AdvanceWatermark(metadata),
+            Self::SetCheckpoint(metadata, checkpoint) => Request::SetCheckpoint(metadata, checkpoint),
             Self::Wait { replicas, ms } => Request::Wait { replicas, ms },
             Self::ClientLimit => Request::ClientLimit,
             Self::KeysWithoutTtl => Request::KeysWithoutTtl,

@@ -5,7 +5,8 @@
 //! failover. Heartbeats read both. A client that saw the old history decides whether the change needs a new epoch, and
 //! stores the new id. A client that has just started cannot decide, so it drops the results that it reads until another
 //! has, or begins an epoch after a short wait. A server that has evicted keys and has no epoch may have evicted it, and
-//! a clear record with it. That begins an epoch too.
+//! a clear record with it. That begins an epoch too, unless this client saw a migration give the server another metadata
+//! key.
 //!
 //! Invariant: the epoch only grows, and a client knows a server's epoch before it reads from that server.
 
@@ -15,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::protocol::durability::StoredEpoch;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
+use dcc_core::telemetry::servers::EpochCause;
 
 /// How long a new client leaves the decision to the others. They notice a change with their next heartbeat.
 const DECISION_US: u64 = 1_200_000;
@@ -29,6 +31,8 @@ pub enum LossVerdict {
     Lost,
     /// It has restarted, or has replaced a server that this client did not see.
     Replaced,
+    /// It has restarted with older data than this client has seen, so even an append-only file has not kept them.
+    Restored,
     /// The server's keys were replaced, as by `SWAPDB`, or deleted.
     Swapped,
     /// This client did not know the server before.
@@ -36,15 +40,15 @@ pub enum LossVerdict {
 }
 
 /// A server whose stored epoch is not the one that it should have.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OutdatedServer {
     /// The id of its current history.
     pub history_id: u64,
     /// It may have lost invalidations. Unless another client decides first, an epoch begins at this time of this
     /// process.
     pub decide_at_us: Option<u64>,
-    /// It has restarted, and was not promoted. An append-only file would have kept its invalidations.
-    pub may_have_log: bool,
+    /// The cause of that epoch.
+    pub cause: EpochCause,
     /// It stores no epoch, and no other replica has its keys.
     pub may_be_evicted: bool,
 }
@@ -100,21 +104,33 @@ impl Epoch {
         let is_decided = stored.is_some_and(|stored| stored.history_id == current.history_id);
 
         self.change(|outdated| {
+            let open = outdated.get(&server).filter(|entry| entry.decide_at_us.is_some());
+            let cause = match verdict {
+                LossVerdict::Restored => EpochCause::Rollback,
+                LossVerdict::Swapped => EpochCause::Swap,
+                // Only a restart can still turn out to be lossless.
+                _ => open
+                    .map(|entry| entry.cause)
+                    .filter(|&cause| cause != EpochCause::Restart)
+                    .unwrap_or(current.cause),
+            };
             let decide_at_us = match verdict {
+                // A client that did not see the lost writes may have trusted the append-only file.
+                _ if cause == EpochCause::Rollback => Some(now_us),
                 _ if is_decided => None,
                 LossVerdict::Replaced => Some(now_us),
                 LossVerdict::Swapped if stored.is_some() => Some(now_us),
                 LossVerdict::Unknown if stored.is_some() => Some(now_us + DECISION_US),
-                _ => outdated.get(&server).and_then(|entry| entry.decide_at_us),
+                _ => open.and_then(|entry| entry.decide_at_us),
             };
 
-            if is_decided && stored.is_some_and(|stored| stored.began_us >= self.began_us()) {
+            let is_current = is_decided && stored.is_some_and(|stored| stored.began_us >= self.began_us());
+            if is_current && decide_at_us.is_none() {
                 outdated.remove(&server);
             } else {
-                let may_have_log = current.may_have_log && verdict != LossVerdict::Swapped;
                 let entry = OutdatedServer {
                     decide_at_us,
-                    may_have_log,
+                    cause,
                     ..current
                 };
                 outdated.insert(server, entry);
@@ -145,7 +161,7 @@ mod tests {
     const CURRENT: OutdatedServer = OutdatedServer {
         history_id: 2,
         decide_at_us: None,
-        may_have_log: false,
+        cause: EpochCause::Restart,
         may_be_evicted: false,
     };
 

@@ -6,27 +6,24 @@
 //! of stored values wait.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::checkpoints::CheckpointLog;
 use super::epoch::LossVerdict;
+use super::journal::RepeatReason;
 use super::observation::Observation;
-use crate::protocol::durability::{Persistence, Promotion};
+use super::quarantine::{
+    AFTER_OUTAGE_US, ClockReading, Quarantine, QuarantinePeriod, WITHOUT_OUTAGE_US, first_quarantine, written_us_of,
+};
+use crate::protocol::durability::{Checkpoint, Persistence, Promotion};
 use crate::protocol::record::Header;
-use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
+use crate::protocol::request::MetadataKey;
 use dcc_core::model::ids::{NodeId, PartitionId};
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 
 /// An invalidation that is delayed by less than this still arrives within the staleness bound of two seconds.
 const TOLERATED_US: u64 = 1_500_000;
-
-/// The quarantine after an outage. Clients that saw it reconnect within 250 ms, send a heartbeat within 200 ms, and
-/// repeat.
-const AFTER_OUTAGE_US: u64 = 1_000_000;
-
-/// The quarantine without an outage, when an idle client notices the change only with its next heartbeat.
-const WITHOUT_OUTAGE_US: u64 = 1_500_000;
 
 /// A quarantine is kept this long after its end, for the reads that began in it and are still running.
 const QUARANTINE_RETENTION_US: u64 = 600_000_000;
@@ -34,27 +31,11 @@ const QUARANTINE_RETENTION_US: u64 = 600_000_000;
 /// An append-only file may lack the writes of this last period.
 const APPEND_DELAY_US: u64 = 3_000_000;
 
+/// The time for storing the epoch under a server's new metadata key, from the last heartbeat that did not miss it.
+const METADATA_MOVE_US: u64 = 4_000_000;
+
 /// Replication offsets are kept for this many heartbeats. A replica that lags more is treated as lacking everything.
 const POSITIONS_MAX: usize = 256;
-
-/// One moment, by two clocks.
-#[derive(Clone, Copy, Debug)]
-pub struct ClockReading {
-    /// By this process's clock.
-    pub monotonic_us: u64,
-    /// By the fastest server clock.
-    pub server_us: u64,
-}
-
-impl ClockReading {
-    /// A quarantine of all records so far, which lasts this long.
-    const fn quarantine_for(self, duration_us: u64) -> QuarantinePeriod {
-        QuarantinePeriod {
-            before_us: self.server_us,
-            until_us: self.monotonic_us + duration_us,
-        }
-    }
-}
 
 /// A server may have lost writes. Times are by this process's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +44,8 @@ pub struct DataLoss {
     pub replay_from_us: u64,
     /// Stale records can only stem from writes after this time. `None` if no stale record can be served.
     pub intact_until_us: Option<u64>,
+    /// Which kind of replay it needs.
+    pub reason: RepeatReason,
 }
 
 /// A server whose stored history id must be checked, for `on_data_loss="clear"`.
@@ -100,29 +83,11 @@ struct ServerHistory {
     is_watermark_idle: bool,
     /// A heartbeat has read its stored epoch. The first ones to a cluster node may not know where that is.
     has_shown_epoch: bool,
-}
-
-/// Records that count as misses for a while.
-struct Quarantine {
-    /// The number and name of the server that has them, until another server gets that number.
-    server: Option<(NodeId, Arc<str>)>,
-    /// Its slots. Their records stay suspect when a failover or a migration moves them to another server.
-    slots: Vec<RangeInclusive<PartitionId>>,
-    period: QuarantinePeriod,
-}
-
-struct QuarantinePeriod {
-    /// Only records from before this server time are suspect.
-    before_us: u64,
-    /// When it ends, by this process's clock.
-    until_us: u64,
-}
-
-impl Quarantine {
-    fn covers(&self, server: NodeId, slot: Option<PartitionId>) -> bool {
-        let has_server = self.server.as_ref().is_some_and(|&(id, _)| id == server);
-        has_server || slot.is_some_and(|slot| self.slots.iter().any(|slots| slots.contains(&slot)))
-    }
+    /// The metadata key that last held its epoch in this history, and the last heartbeat that did not miss the epoch.
+    epoch_location: Option<(MetadataKey, u64)>,
+    checkpoints: CheckpointLog,
+    /// This client saw it join its cluster, in its current history.
+    is_new_shard: bool,
 }
 
 #[derive(Default)]
@@ -210,7 +175,7 @@ impl HistoryState {
                 .is_some_and(|first_us| current.sent_us > first_us + TOLERATED_US);
             let follows_known = |promotion: Promotion| self.positions(promotion.primary_id).next().is_some();
             // One that has restarted since its promotion no longer reports it.
-            let has_old_data = !current.is_empty();
+            let has_old_data = current.may_have_inherited();
             return current.may_be_successor
                 && (is_late && has_old_data || current.promoted_from().is_some_and(follows_known));
         };
@@ -220,6 +185,56 @@ impl HistoryState {
             .promoted_from()
             .is_some_and(|from| Some(from) != last.promoted_from());
         current.run_id() != last.run_id() || current.is_rolled_back_since(last) || is_newly_promoted
+    }
+
+    /// Whether a new shard has got its metadata key from another primary, with the id of that one's history.
+    fn has_imported_epoch(&self, current: &Observation) -> bool {
+        let is_new_shard = self
+            .known
+            .get(&current.name)
+            .map_or(current.is_new_shard, |known| known.is_new_shard);
+        let stored_id = current.stored_epoch().map(|stored| stored.history_id);
+        let is_source =
+            |known: &ServerHistory| known.last.name != current.name && Some(known.last.history_id()) == stored_id;
+        is_new_shard && !self.has_changed(current) && self.known.values().any(is_source)
+    }
+
+    /// What this client must replay after a heartbeat. `is_harmless`: the server can serve no stale record.
+    fn loss(&self, current: &Observation, has_changed: bool, is_harmless: bool) -> Option<DataLoss> {
+        let known = self.known.get(&current.name);
+        // Without INFO, every new connection may lead to another server.
+        let is_unidentified =
+            current.lacks_history_info() && known.is_some_and(|known| known.last.link != current.link);
+        let may_have_succeeded = known.is_none() && current.may_have_inherited();
+        if !(has_changed || is_unidentified || may_have_succeeded) {
+            return None;
+        }
+
+        let promotion = current.promoted_from().filter(|_| has_changed);
+        let restarted = known.filter(|_| !current.is_promoted());
+        let kept_us = restarted.and_then(|known| known.checkpoints.kept_until_us(current));
+        let replicated_us = promotion.and_then(|from| self.before_promotion_us(from));
+        // Other clients may have filled an empty server while this one still used its predecessor.
+        let empty_until_us = current
+            .replication
+            .filter(|_| current.is_empty() && !current.is_fleet_member)
+            .map(|replication| replication.started_us);
+
+        let saved_us = known.filter(|_| promotion.is_none()).map(|known| known.saved_us);
+        let inherited = promotion.and_then(|from| self.inherited_until_us(from));
+        let intact_until_us = inherited.map(|(until_us, _)| until_us).max(saved_us).max(kept_us);
+
+        // A server with Redis 6 or an append-only file does not say that it started empty.
+        let seems_empty = restarted.is_some_and(|known| kept_us.is_none() && current.seems_emptied_since(&known.last));
+        Some(DataLoss {
+            replay_from_us: kept_us.max(replicated_us).max(empty_until_us).unwrap_or(0),
+            intact_until_us: (has_changed && !is_harmless).then_some(intact_until_us.unwrap_or(0)),
+            reason: if current.is_empty() || seems_empty {
+                RepeatReason::Emptied
+            } else {
+                RepeatReason::Lost
+            },
+        })
     }
 
     /// Keeps reads from a server until its stored history id has been checked.
@@ -279,7 +294,7 @@ impl History {
         match known {
             Some(known) if known.last.sent_us > current.sent_us => LossVerdict::Intact,
             Some(known) if current.is_swapped_since(&known.last) => LossVerdict::Swapped,
-            _ if current.is_covered || current.is_empty() => LossVerdict::Intact,
+            _ if current.is_covered || current.is_empty() || servers.has_imported_epoch(current) => LossVerdict::Intact,
             _ if is_unknown && is_in_sync.is_none() && !(current.lacks_history_info() && has_changed) => {
                 LossVerdict::Unknown
             }
@@ -288,6 +303,7 @@ impl History {
             {
                 LossVerdict::Lost
             }
+            Some(known) if has_changed && current.is_restored_since(&known.last) => LossVerdict::Restored,
             _ if has_changed && !(current.is_promoted() && is_in_sync.is_some()) => LossVerdict::Replaced,
             _ => LossVerdict::Intact,
         }
@@ -322,29 +338,7 @@ impl History {
                 _ => has_changed.then_some(WITHOUT_OUTAGE_US),
             };
 
-            let saved_us = known
-                .filter(|_| current.promoted_from().is_none())
-                .map_or(0, |known| known.saved_us);
-            let loss = if has_changed {
-                let replay_from_us = current
-                    .promoted_from()
-                    .and_then(|from| servers.before_promotion_us(from))
-                    .unwrap_or(0);
-                let intact_until_us = inherited.map_or(0, |(until_us, _)| until_us).max(saved_us);
-                Some(DataLoss {
-                    replay_from_us,
-                    intact_until_us: (!is_harmless).then_some(intact_until_us),
-                })
-            } else {
-                // Without INFO, every new connection may lead to another server.
-                let is_new_link = known.is_some_and(|known| known.last.link != current.link);
-                let may_have_succeeded = is_new && current.may_be_successor && !is_empty;
-                (current.lacks_history_info() && is_new_link || may_have_succeeded).then_some(DataLoss {
-                    replay_from_us: 0,
-                    intact_until_us: None,
-                })
-            };
-
+            let loss = servers.loss(current, has_changed, is_harmless);
             let quarantine = match quarantine_us {
                 _ if is_harmless => None,
                 Some(quarantine_us) => Some(time.quarantine_for(quarantine_us)),
@@ -355,6 +349,7 @@ impl History {
                     until_us: now_us + WITHOUT_OUTAGE_US,
                 }),
                 None if known.is_some_and(|known| known.has_shown_epoch) => None,
+                None if servers.has_imported_epoch(current) => None,
                 None => first_quarantine(current, time),
             };
 
@@ -415,6 +410,34 @@ impl History {
         without_info.any(|known| std::mem::take(&mut known.is_watermark_idle))
     }
 
+    /// The checkpoint to send to a server now, if this client's write at `written_us` needs one.
+    pub(crate) fn take_due_checkpoint(
+        &self,
+        server: NodeId,
+        written_us: u64,
+        random: impl FnOnce() -> u64,
+    ) -> Option<(MetadataKey, Checkpoint)> {
+        let mut servers = self.servers.lock();
+        let name = Arc::clone(&servers.last_of(server)?.last.name);
+        let known = servers.known.get_mut(&name)?;
+        let checkpoint = known.checkpoints.take_due(&known.last, written_us, random)?;
+        Some((known.last.metadata?, checkpoint))
+    }
+
+    /// Whether a migration has just given a server another metadata key, which has no epoch yet. Call it before
+    /// [`History::observe`].
+    pub(crate) fn has_new_metadata_key(&self, current: &Observation) -> bool {
+        let servers = self.servers.lock();
+        let location = servers.known.get(&current.name).and_then(|known| known.epoch_location);
+        let has_moved = |(key, seen_us)| Some(key) != current.metadata && current.sent_us < seen_us + METADATA_MOVE_US;
+        location.is_some_and(has_moved) && !servers.has_changed(current)
+    }
+
+    /// Whether a heartbeat has read any server's epoch.
+    pub(crate) fn has_read_epoch(&self) -> bool {
+        self.servers.lock().known.values().any(|known| known.has_shown_epoch)
+    }
+
     /// The servers that wait for [`History::verified`].
     pub(crate) fn unverified(&self) -> Vec<UnverifiedServer> {
         self.servers.lock().unverified.values().copied().collect()
@@ -436,37 +459,6 @@ impl History {
     }
 }
 
-/// The latest time at which a record can have been written.
-fn written_us_of(header: Header) -> u64 {
-    let written_us = header.written_ms.saturating_add(1).saturating_mul(1000);
-    let timestamp = header.version.timestamp;
-
-    // A clock timestamp is more exact than the write time, which a clear moves ahead.
-    if is_past_clock_timestamp(timestamp) {
-        timestamp.get().min(written_us)
-    } else {
-        written_us
-    }
-}
-
-/// The quarantine that a client begins with. It joins that of the others. If it is the first to reach a restarted
-/// server, they have yet to replay their writes.
-fn first_quarantine(current: &Observation, time: ClockReading) -> Option<QuarantinePeriod> {
-    let is_reloaded = !current.is_promoted() && !current.is_empty();
-    if is_reloaded && current.is_decided() == Some(false) && current.stored_epoch().is_some() {
-        return Some(time.quarantine_for(WITHOUT_OUTAGE_US));
-    }
-
-    let began_us = current.epoch?.quarantined_us;
-    let left_us = began_us
-        .saturating_add(WITHOUT_OUTAGE_US)
-        .checked_sub(current.server_us?)?;
-    Some(QuarantinePeriod {
-        before_us: began_us,
-        until_us: time.monotonic_us + left_us.min(WITHOUT_OUTAGE_US),
-    })
-}
-
 /// Stores an observation. `ahead_us` is server time less this process's time, modulo 2^64.
 fn store_observation(servers: &mut HistoryState, current: &Observation, ahead_us: u64, has_changed: bool) {
     servers.first_us.get_or_insert(current.sent_us);
@@ -478,6 +470,9 @@ fn store_observation(servers: &mut HistoryState, current: &Observation, ahead_us
         has_failed: false,
         is_watermark_idle: false,
         has_shown_epoch: false,
+        epoch_location: None,
+        checkpoints: CheckpointLog::default(),
+        is_new_shard: current.is_new_shard,
     };
     let known = servers.known.entry(Arc::clone(&current.name)).or_insert_with(new);
 
@@ -487,6 +482,20 @@ fn store_observation(servers: &mut HistoryState, current: &Observation, ahead_us
     known.alone_since_us = is_alone.then(|| known.alone_since_us.unwrap_or(current.sent_us));
     known.is_watermark_idle = known.last.watermark() == current.watermark();
     known.has_shown_epoch |= current.epoch.is_some();
+
+    if has_changed {
+        known.epoch_location = None;
+        known.is_new_shard = false;
+    } else {
+        known.checkpoints.observe(&known.last, current);
+    }
+    known.epoch_location = match current.epoch {
+        Some(report) if report.stored.is_some() => current.metadata.map(|key| (key, current.sent_us)),
+        Some(_) => known.epoch_location,
+        // The key is migrating.
+        None => known.epoch_location.map(|(key, _)| (key, current.sent_us)),
+    };
+
     known.last = current.clone();
     known.has_failed = false;
     known.saved_us = match current.persistence {
@@ -551,8 +560,11 @@ mod tests {
                 ..Replication::default()
             }),
             persistence: None,
+            metadata: Some(0),
             epoch: None,
             may_be_successor: false,
+            is_new_shard: false,
+            is_fleet_member: false,
             is_covered: false,
         }
     }
@@ -577,6 +589,7 @@ mod tests {
         Some(DataLoss {
             replay_from_us: replay_from * SECOND,
             intact_until_us: Some(intact_until * SECOND),
+            reason: RepeatReason::Lost,
         })
     }
 

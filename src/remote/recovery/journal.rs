@@ -21,7 +21,7 @@ use super::invalidation::Invalidation;
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::version::Timestamp;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
-use dcc_core::telemetry::servers::JournalReport;
+use dcc_core::telemetry::servers::{EpochCause, JournalReport};
 
 /// The journal's memory limit: about 60,000 keys of 20 bytes.
 pub const JOURNAL_BYTES_MAX: usize = 8 << 20;
@@ -35,22 +35,36 @@ pub type KeptRecord = Option<Arc<Record<'static>>>;
 /// What an entry takes besides its key, including the spare capacity of the queue or the tree.
 const ENTRY_BYTES: usize = 120;
 
+/// Sums are collected up to about this size, because applying them takes a pass over the whole journal.
+const SUMS_BYTES_MAX: usize = JOURNAL_BYTES_MAX / 8;
+
+/// Why an invalidation is repeated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RepeatReason {
+    /// Its call failed, and it is retried.
+    Failed,
+    /// It was acknowledged, and a server may have lost it.
+    Lost,
+    /// It was acknowledged, and a server has lost all its keys. A key that is absent needs no tombstone.
+    Emptied,
+}
+
 /// An invalidation that the servers may lack.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingInvalidation {
     /// What it invalidates.
     pub invalidation: Invalidation,
-    /// It was acknowledged once, and is replayed. Otherwise its call failed, and it is retried.
-    pub is_replay: bool,
-    /// The record to write again.
+    /// Why it is repeated.
+    pub reason: RepeatReason,
+    /// The record to write again, with the increments that this client has made since.
     pub kept: KeptRecord,
 }
 
 impl PendingInvalidation {
-    const fn replay(invalidation: Invalidation, kept: KeptRecord) -> Self {
+    const fn replay(invalidation: Invalidation, kept: KeptRecord, reason: RepeatReason) -> Self {
         Self {
             invalidation,
-            is_replay: true,
+            reason,
             kept,
         }
     }
@@ -59,7 +73,7 @@ impl PendingInvalidation {
     pub(crate) const fn retry(invalidation: Invalidation, kept: KeptRecord) -> Self {
         Self {
             invalidation,
-            is_replay: false,
+            reason: RepeatReason::Failed,
             kept,
         }
     }
@@ -91,12 +105,20 @@ struct AcknowledgedWrite {
     at_us: u64,
 }
 
+/// The result of this client's last increment of a counter.
+struct Sum {
+    kept: KeptRecord,
+    at_us: u64,
+}
+
 #[derive(Default)]
 struct Entries {
     /// Oldest first.
     recent: VecDeque<AcknowledgedWrite>,
     /// Per key, at most one of each kind.
     pending: BTreeMap<Box<[u8]>, Vec<PendingInvalidation>>,
+    /// Increments get no entries of their own, which would soon push out the removes.
+    sums: BTreeMap<Box<[u8]>, Sum>,
     bytes: usize,
     /// When the newest entry was acknowledged that was dropped for room.
     dropped_until_us: u64,
@@ -104,8 +126,8 @@ struct Entries {
     is_unconfirmed: bool,
     /// When a clear failed.
     clear_since_us: Option<u64>,
-    /// The servers lack an invalidation that no journal has.
-    needs_epoch: bool,
+    /// Why the servers lack an invalidation that no journal has.
+    epoch_cause: Option<EpochCause>,
     /// Delivery at exit has given up on everything that is pending.
     is_given_up: bool,
     counts: JournalReport,
@@ -119,11 +141,35 @@ impl Entries {
         self.is_unconfirmed = true;
     }
 
+    /// Gives each put the sum that this client has since made of its value, so that a replay does not undo increments.
+    fn apply_sums(&mut self) {
+        let sums = std::mem::take(&mut self.sums);
+        for (key, sum) in &sums {
+            self.bytes -= entry_bytes(key, &sum.kept);
+        }
+
+        for write in &mut self.recent {
+            if let Some(put) = &write.kept
+                && let Some(sum) = sums.get(&write.key)
+                && sum.at_us >= write.at_us
+                && sum
+                    .kept
+                    .as_ref()
+                    .is_some_and(|sum| sum.header.version > put.header.version)
+            {
+                self.bytes -= entry_bytes(&write.key, &write.kept);
+                write.kept.clone_from(&sum.kept);
+                self.bytes += entry_bytes(&write.key, &write.kept);
+            }
+        }
+    }
+
     fn push_pending(&mut self, key: &[u8], new: PendingInvalidation) {
         let is_same_kind =
             |known: &PendingInvalidation| discriminant(&known.invalidation) == discriminant(&new.invalidation);
         self.remove_pending(key, |known| {
-            is_same_kind(known) && known.invalidation < new.invalidation
+            let is_weaker = known.invalidation == new.invalidation && known.reason == RepeatReason::Emptied;
+            is_same_kind(known) && known.invalidation < new.invalidation || is_weaker
         });
         self.is_given_up = false;
 
@@ -201,7 +247,7 @@ impl Journal {
         let mut entries = self.entries.lock();
         let result = change(&mut entries);
 
-        let has_work = !entries.pending.is_empty() || entries.clear_since_us.is_some() || entries.needs_epoch;
+        let has_work = !entries.pending.is_empty() || entries.clear_since_us.is_some() || entries.epoch_cause.is_some();
         self.has_work.store(has_work, Ordering::Release);
         result
     }
@@ -244,10 +290,39 @@ impl Journal {
                     at_us,
                 });
             } else {
-                entries.push_pending(key, PendingInvalidation::replay(invalidation, kept));
+                entries.push_pending(key, PendingInvalidation::replay(invalidation, kept, RepeatReason::Lost));
                 entries.evict_to_limit();
             }
         });
+    }
+
+    /// Records the result of an acknowledged increment.
+    pub(crate) fn note_sum(&self, key: &[u8], sum: Record<'static>, at_us: u64) {
+        let kept = Some(Arc::new(sum));
+        let version_of = |kept: &KeptRecord| kept.as_ref().map(|sum| sum.header.version);
+        let entries = &mut *self.entries.lock();
+
+        let bytes = entry_bytes(key, &kept);
+        match entries.sums.get_mut(key) {
+            // Another thread's later increment has overtaken this one.
+            Some(known) if version_of(&known.kept) > version_of(&kept) => return,
+            Some(known) => {
+                entries.bytes -= entry_bytes(key, &known.kept);
+                *known = Sum { kept, at_us };
+            }
+            None => _ = entries.sums.insert(key.into(), Sum { kept, at_us }),
+        }
+        entries.bytes += bytes;
+
+        if entries.sums.len() * bytes > SUMS_BYTES_MAX {
+            entries.apply_sums();
+        }
+        entries.evict_to_limit();
+    }
+
+    /// When the newest entry was acknowledged.
+    pub(crate) fn last_acknowledged_us(&self) -> Option<u64> {
+        self.entries.lock().recent.back().map(|newest| newest.at_us)
     }
 
     /// Records an invalidation that no server has acknowledged. Returns true if that overflowed the journal for the
@@ -261,21 +336,33 @@ impl Journal {
             }
 
             entries.shed_pending();
-            !std::mem::replace(&mut entries.needs_epoch, true)
+            entries.epoch_cause.replace(EpochCause::JournalOverflow).is_none()
         })
     }
 
     /// Makes every entry pending that was acknowledged from `since_us` on.
-    pub fn replay(&self, since_us: u64) {
+    pub fn replay(&self, since_us: u64, reason: RepeatReason) {
         self.change(|entries| {
             self.losses.fetch_add(1, Ordering::AcqRel);
+            entries.apply_sums();
+
+            // Those that are still pending from an earlier loss must make up for this one too.
+            for pending in entries.pending.values_mut().flatten() {
+                if pending.reason == RepeatReason::Emptied {
+                    pending.reason = reason;
+                }
+            }
 
             while entries.recent.back().is_some_and(|newest| newest.at_us >= since_us)
                 && let Some(write) = entries.recent.pop_back()
             {
                 entries.bytes -= entry_bytes(&write.key, &write.kept);
-                entries.push_pending(&write.key, PendingInvalidation::replay(write.invalidation, write.kept));
+                entries.push_pending(
+                    &write.key,
+                    PendingInvalidation::replay(write.invalidation, write.kept, reason),
+                );
             }
+            entries.evict_to_limit();
         });
     }
 
@@ -325,10 +412,10 @@ impl Journal {
                 return;
             }
 
-            if pending.is_replay {
-                entries.counts.replays += 1;
-            } else {
+            if pending.reason == RepeatReason::Failed {
                 entries.counts.retries += 1;
+            } else {
+                entries.counts.replays += 1;
             }
 
             // The next failover may lose it again.
@@ -353,18 +440,18 @@ impl Journal {
     }
 
     /// Records that the servers may have lost an invalidation that no journal has.
-    pub(crate) fn request_epoch(&self) {
-        self.change(|entries| entries.needs_epoch = true);
+    pub(crate) fn request_epoch(&self, cause: EpochCause) {
+        self.change(|entries| entries.epoch_cause = Some(cause));
     }
 
-    /// Whether a new epoch is pending.
-    pub(crate) fn needs_epoch(&self) -> bool {
-        self.has_work() && self.entries.lock().needs_epoch
+    /// The cause of the new epoch that is pending, if one is.
+    pub(crate) fn epoch_cause(&self) -> Option<EpochCause> {
+        self.has_work().then(|| self.entries.lock().epoch_cause)?
     }
 
     /// Records a new epoch, which covers the dropped entries. Call it after the epoch has advanced.
     pub(crate) fn note_new_epoch(&self) {
-        self.change(|entries| entries.needs_epoch = false);
+        self.change(|entries| entries.epoch_cause = None);
     }
 
     /// Makes a clear of the whole cache pending.
@@ -449,7 +536,7 @@ mod tests {
         assert!(report.bytes <= JOURNAL_BYTES_MAX as u64 && report.entries + report.overflows == 100_000);
         assert!(journal.has_dropped_since(report.overflows - 1) && !journal.has_dropped_since(report.overflows));
 
-        journal.replay(99_991);
+        journal.replay(99_991, RepeatReason::Lost);
         assert_eq!((journal.report().pending, journal.report().bytes), (10, report.bytes));
     }
 
@@ -460,7 +547,7 @@ mod tests {
         let overflows =
             (0..200_000_u64).filter(|n| journal.note_failed(&n.to_be_bytes(), Invalidation::Put(at(1), 1), None));
         assert_eq!(overflows.count(), 1);
-        assert!(journal.needs_epoch() && !journal.needs_clear());
+        assert!(journal.epoch_cause().is_some() && !journal.needs_clear());
         assert!(journal.pending_of(b"session").len() == 1 && journal.report().bytes <= JOURNAL_BYTES_MAX as u64);
     }
 
@@ -468,7 +555,7 @@ mod tests {
     fn write_that_overlaps_a_failover_is_replayed() {
         let journal = Journal::default();
         let losses = journal.losses();
-        journal.replay(0);
+        journal.replay(0, RepeatReason::Lost);
         journal.note_acknowledged(b"key", Invalidation::Remove(at(1)), None, losses, 1);
         assert_eq!(journal.report().pending, 1);
     }

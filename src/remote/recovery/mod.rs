@@ -2,8 +2,10 @@
 //!
 //! Backends feed this state from their heartbeats. `client/recovery.rs` acts on it, and has the rules.
 
+mod checkpoints;
 pub(crate) mod epoch;
 pub(crate) mod history;
 pub mod invalidation;
 pub mod journal;
 pub(crate) mod observation;
+pub(crate) mod quarantine;

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use super::epoch::OutdatedServer;
 use crate::protocol::durability::{EpochReport, Persistence, Promotion, Replication, StoredEpoch};
+use crate::protocol::request::MetadataKey;
 use dcc_core::model::hash::point;
 use dcc_core::model::ids::{NodeId, PartitionId};
+use dcc_core::telemetry::servers::EpochCause;
 
 /// A primary's answers to one heartbeat.
 #[derive(Clone, Debug)]
@@ -29,10 +31,16 @@ pub struct Observation {
     pub replication: Option<Replication>,
     /// `None` if it was not asked, or does not report that.
     pub persistence: Option<Persistence>,
+    /// The metadata key that was asked for `epoch`.
+    pub metadata: Option<MetadataKey>,
     /// `None` if that was not read.
     pub epoch: Option<EpochReport>,
     /// A new name may replace a known primary, as in a cluster.
     pub may_be_successor: bool,
+    /// If its name is new, it has joined a cluster beside all known primaries.
+    pub is_new_shard: bool,
+    /// Its loss of a write can leave an older record on another server.
+    pub is_fleet_member: bool,
     /// Each of its keys has another replica that is in sync.
     pub is_covered: bool,
 }
@@ -85,9 +93,13 @@ impl Observation {
             .map(|stored| stored.history_id);
         OutdatedServer {
             history_id: stored_id.unwrap_or_else(|| self.history_id()),
-            may_have_log: !self.is_promoted(),
+            cause: if self.is_promoted() {
+                EpochCause::Failover
+            } else {
+                EpochCause::Restart
+            },
             may_be_evicted: self.epoch.is_some_and(|epoch| epoch.stored.is_none()) && !self.is_covered,
-            ..OutdatedServer::default()
+            decide_at_us: None,
         }
     }
 
@@ -112,6 +124,39 @@ impl Observation {
 
         let has_restarted = self.link != last.link && (1..=before.connection_id).contains(&now.connection_id);
         now.watermark < before.watermark || has_restarted
+    }
+
+    /// What the same metadata key held at the heartbeat `last`, and what it holds now.
+    pub(crate) fn epoch_reports_since(&self, last: &Self) -> Option<(EpochReport, EpochReport)> {
+        last.epoch.zip(self.epoch).filter(|_| self.metadata == last.metadata)
+    }
+
+    /// Whether a restarted server lacks writes that it had at the heartbeat `last`, and no epoch has begun for that.
+    pub(crate) fn is_restored_since(&self, last: &Self) -> bool {
+        let Some((before, now)) = self.epoch_reports_since(last) else {
+            return false;
+        };
+
+        let began_us = |report: EpochReport| report.stored.map(|stored| stored.began_us);
+        let has_new_epoch = self.is_decided() == Some(true) && began_us(now) > began_us(before).max(last.server_us);
+        !self.is_promoted() && now.is_behind(&before) && !has_new_epoch
+    }
+
+    /// Whether the metadata key shows nothing from before a restart: it is missing, or a client has rewritten it.
+    pub(crate) fn seems_emptied_since(&self, last: &Self) -> bool {
+        let Some((before, now)) = self.epoch_reports_since(last) else {
+            return false;
+        };
+
+        let latest = before.latest_checkpoint().number;
+        let has_earlier_checkpoint = now.checkpoints.iter().any(|number| (1..=latest).contains(number));
+        let is_rewritten = self.is_decided() == Some(true) && latest > 0 && !has_earlier_checkpoint;
+        self.promoted_from().is_none() && (before.stored.is_some() && now.stored.is_none() || is_rewritten)
+    }
+
+    /// Whether a server with a new name may have the data of a known primary.
+    pub(crate) fn may_have_inherited(&self) -> bool {
+        self.may_be_successor && !self.is_new_shard && !self.is_empty()
     }
 
     /// Whether the server cannot hold a record from an earlier history.

@@ -157,7 +157,7 @@ impl Decoder<'_> {
                 _,
             )
             | (Request::Purge(..) | Request::SetSweep(..) | Request::ProbeWrite(_) | Request::SetHistory(..), _)
-            | (Request::SetEpoch(..) | Request::AdvanceWatermark(_), _) => Response::Done,
+            | (Request::SetEpoch(..) | Request::AdvanceWatermark(_) | Request::SetCheckpoint(..), _) => Response::Done,
             (Request::Heartbeat(member_ids), Reply::List(fields)) => {
                 Response::Heartbeat(Box::new(heartbeat(member_ids, fields, self.info)?))
             }
@@ -171,7 +171,7 @@ impl Decoder<'_> {
             (Request::Time, Reply::List(mut time)) => Response::Time(time_us(&mut time)?),
             (Request::Memory, reply) => Response::Memory(text(&reply).and_then(info::memory)),
             (Request::Replication, reply) => {
-                Response::Replication(text(&reply).and_then(|text| info::replication(text, self.info.started_empty)))
+                Response::Replication(text(&reply).and_then(|text| info::replication(text, self.info)))
             }
             (Request::Persistence, reply) => Response::Persistence(text(&reply).and_then(info::persistence)),
             (Request::Monitor(_), reply) => Response::Strings(words(reply, 2)),
@@ -203,6 +203,7 @@ impl Decoder<'_> {
             watermark: number(&fields.next()?).unwrap_or(0),
             quarantined_us: number(&fields.next()?).unwrap_or(0),
             connection_id: u64::try_from(self.info.connection_id).unwrap_or(0),
+            checkpoints: std::array::from_fn(|_| fields.next().and_then(|field| number(&field)).unwrap_or(0)),
         })
     }
 

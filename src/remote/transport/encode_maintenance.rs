@@ -1,6 +1,7 @@
 //! Turns the requests of recovery, discovery and repair into commands.
 
 use super::encode::Encoder;
+use crate::protocol::durability::CHECKPOINT_FIELDS;
 use crate::protocol::eviction::{KeyUsage, UsageMetric};
 use crate::protocol::member::MemberId;
 use crate::protocol::request::{Request, ResyncTarget};
@@ -25,11 +26,18 @@ impl Encoder<'_> {
                 command.argument(b"history").argument(id.to_string().as_bytes());
             }
             Request::ReadEpoch(number) => {
-                let command = self.out.command(b"HMGET", 4).argument(&keyspace.metadata(*number));
+                let fields = ["epoch", "watermark", "quarantine"];
+                let command = self.out.command(b"HMGET", 1 + fields.len() + CHECKPOINT_FIELDS.len());
+                command.argument(&keyspace.metadata(*number));
+                for field in fields.into_iter().chain(CHECKPOINT_FIELDS) {
+                    command.argument(field.as_bytes());
+                }
+            }
+            Request::SetCheckpoint(number, checkpoint) => {
+                let command = self.out.command(b"HSET", 3).argument(&keyspace.metadata(*number));
                 command
-                    .argument(b"epoch")
-                    .argument(b"watermark")
-                    .argument(b"quarantine");
+                    .argument(CHECKPOINT_FIELDS[checkpoint.field].as_bytes())
+                    .argument(checkpoint.number.to_string().as_bytes());
             }
             Request::SetEpoch(number, epoch, quarantined_us) => {
                 let command = self.out.command(b"HSET", 5).argument(&keyspace.metadata(*number));

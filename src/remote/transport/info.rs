@@ -5,6 +5,7 @@ use std::str::FromStr;
 use crate::protocol::durability::{Persistence, Promotion, Replication};
 use crate::protocol::request::{ClusterInfo, Memory};
 use dcc_core::model::hash::digest;
+use dcc_resp::wire::ServerInfo;
 
 fn text<'i>(info: &'i str, name: &str) -> Option<&'i str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
@@ -23,7 +24,7 @@ pub(super) fn memory(info: &str) -> Option<Memory> {
     })
 }
 
-pub(super) fn replication(info: &str, started_empty: bool) -> Option<Replication> {
+pub(super) fn replication(info: &str, handshake: &ServerInfo) -> Option<Replication> {
     let id = |name| text(info, name).map(|id| digest(id.as_bytes()));
     // `second_repl_offset` is -1 on a server that was never promoted.
     let promoted_from = id("master_replid2").zip(number(info, "second_repl_offset"));
@@ -32,7 +33,7 @@ pub(super) fn replication(info: &str, started_empty: bool) -> Option<Replication
         first_missing_offset,
     });
     let offset = number(info, "master_repl_offset").unwrap_or(0);
-    let replicas = info.matches("state=online").count() as u64;
+    let online = || info.lines().filter(|line| line.contains("state=online"));
 
     // A promoted replica still has the backlog of its old primary. One that loads a snapshot begins a new one.
     let backlog_start = number(info, "repl_backlog_first_byte_offset");
@@ -41,9 +42,11 @@ pub(super) fn replication(info: &str, started_empty: bool) -> Option<Replication
     Some(Replication {
         id: id("master_replid")?,
         offset,
-        replicas,
+        replicas: online().count() as u64,
+        replicated_offset: online().map(|line| count(line, "offset=")).min().flatten(),
         promoted_from,
-        started_empty,
+        started_empty: handshake.started_empty,
+        started_us: handshake.started_us,
         is_reloaded,
     })
 }

@@ -16,6 +16,7 @@ use super::server_error::{ErrorEffect, ServerError, ServerErrorKind};
 use super::settings::{Accepts, Mode, ServerInfo, Settings};
 use super::stream::Stream;
 use crate::codec::{Commands, Reply};
+use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::text::{file_artifact, trim};
 
 /// A fleet's hinted handoff uses `HRANDFIELD`. Everything else needs only RESP3, which came with Redis 6.0.
@@ -87,6 +88,7 @@ impl Handshake<'_> {
         inbox: &mut Inbox,
         deadline: Instant,
     ) -> Result<ServerInfo, ConnectionError> {
+        let began_us = steady_now_us();
         let mut info = ServerInfo::default();
         let mut exchange = |Pipeline { commands, steps }, deadline| {
             stream
@@ -95,7 +97,7 @@ impl Handshake<'_> {
             for step in steps {
                 let reply = next_reply(stream, inbox, self.login, deadline)?;
                 self.record_permission(step, reply);
-                apply_reply(step, reply, self.settings.accepts, &mut info)
+                apply_reply(step, reply, self.settings.accepts, began_us, &mut info)
                     .map_err(|error| self.explain_for_login(error))?;
             }
             Ok::<(), ConnectionError>(())
@@ -254,7 +256,14 @@ fn rejects_hello(error: &ServerError) -> bool {
     WORDS.iter().any(|word| message.contains(word))
 }
 
-fn apply_reply(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
+/// `began_us` is a time before the command was sent.
+fn apply_reply(
+    step: Step,
+    reply: Reply<'_>,
+    accepts: Accepts,
+    began_us: u64,
+    info: &mut ServerInfo,
+) -> Result<(), ServerError> {
     if let Reply::Error(error) = reply {
         let error = ServerError::of(error);
         let kind = match (step, error.kind) {
@@ -275,7 +284,11 @@ fn apply_reply(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut Server
 
     match step {
         Step::Hello => apply_hello(reply, accepts, info)?,
-        Step::Info => info.run_id = reply.bytes().and_then(parse_run_id),
+        Step::Info => {
+            let text = text(reply);
+            info.run_id = info_field(&text, "run_id:").map(str::to_owned);
+            info.started_us = longest_uptime_us(&text).map_or(0, |uptime_us| began_us.saturating_sub(uptime_us));
+        }
         Step::SizeLimit => info.value_bytes_max = info.value_bytes_max.into_iter().chain(parse_size_limit(reply)).min(),
         Step::NoTouch => info.has_no_touch = true,
         Step::Persistence => {
@@ -381,11 +394,14 @@ fn text(reply: Reply<'_>) -> String {
     String::from_utf8_lossy(reply.bytes().unwrap_or_default()).into_owned()
 }
 
-fn parse_run_id(info: &[u8]) -> Option<String> {
-    let info = std::str::from_utf8(info).ok()?;
-    info.lines()
-        .find_map(|line| line.strip_prefix("run_id:"))
-        .map(str::to_owned)
+fn info_field<'a>(info: &'a str, prefix: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(prefix))
+}
+
+/// The server reports the difference of two times in whole seconds.
+fn longest_uptime_us(info: &str) -> Option<u64> {
+    let uptime_s: u32 = info_field(info, "uptime_in_seconds:")?.parse().ok()?;
+    Some((u64::from(uptime_s) + 1) * 1_000_000)
 }
 
 fn parse_size_limit(reply: Reply<'_>) -> Option<u64> {

@@ -114,6 +114,8 @@ pub struct ServerInfo {
     pub has_no_touch: bool,
     /// It is known to have loaded no data when it started.
     pub started_empty: bool,
+    /// It started after this time of this process's steady clock. 0 if that is unknown.
+    pub started_us: u64,
     /// The user is known to lack the permission for `CLUSTER INFO` or `CLUSTER MYID`, as with the rule of earlier releases.
     pub denies_cluster_info: bool,
 }

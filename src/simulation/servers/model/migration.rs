@@ -25,6 +25,7 @@ impl Server {
             | Request::ReadEpoch(number)
             | Request::SetEpoch(number, ..)
             | Request::AdvanceWatermark(number)
+            | Request::SetCheckpoint(number, _)
             | Request::ReadHistory(number)
             | Request::SetHistory(number, _)
             | Request::ProbeWrite(number) => memory.metadata(*number).is_some(),

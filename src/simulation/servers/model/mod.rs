@@ -297,6 +297,9 @@ impl Server {
                 fields.quarantined_us = quarantined_us;
             }
             Request::AdvanceWatermark(number) => self.memory.metadata_mut(number).epoch.watermark += 1,
+            Request::SetCheckpoint(number, checkpoint) => {
+                self.memory.metadata_mut(number).epoch.checkpoints[checkpoint.field] = checkpoint.number;
+            }
             Request::Evictions => return Response::Number(Some(self.evictions)),
             Request::KeyCount => return Response::Number(Some(self.memory.records.len() as u64)),
             Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),

@@ -1,0 +1,90 @@
+//! Quarantines: the records that are suspect while other clients may still be replaying their journals. `history.rs`
+//! begins and keeps them.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use super::observation::Observation;
+use crate::protocol::record::Header;
+use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
+use dcc_core::model::ids::{NodeId, PartitionId};
+
+/// The quarantine after an outage. Clients that saw it reconnect within 250 ms, send a heartbeat within 200 ms, and
+/// repeat.
+pub(super) const AFTER_OUTAGE_US: u64 = 1_000_000;
+
+/// The quarantine without an outage, when an idle client notices the change only with its next heartbeat.
+pub(super) const WITHOUT_OUTAGE_US: u64 = 1_500_000;
+
+/// One moment, by two clocks.
+#[derive(Clone, Copy, Debug)]
+pub struct ClockReading {
+    /// By this process's clock.
+    pub monotonic_us: u64,
+    /// By the fastest server clock.
+    pub server_us: u64,
+}
+
+impl ClockReading {
+    /// A quarantine of all records so far, which lasts this long.
+    pub(super) const fn quarantine_for(self, duration_us: u64) -> QuarantinePeriod {
+        QuarantinePeriod {
+            before_us: self.server_us,
+            until_us: self.monotonic_us + duration_us,
+        }
+    }
+}
+
+/// Records that count as misses for a while.
+pub(super) struct Quarantine {
+    /// The number and name of the server that has them, until another server gets that number.
+    pub(super) server: Option<(NodeId, Arc<str>)>,
+    /// Its slots. Their records stay suspect when a failover or a migration moves them to another server.
+    pub(super) slots: Vec<RangeInclusive<PartitionId>>,
+    pub(super) period: QuarantinePeriod,
+}
+
+pub(super) struct QuarantinePeriod {
+    /// Only records from before this server time are suspect.
+    pub(super) before_us: u64,
+    /// When it ends, by this process's clock.
+    pub(super) until_us: u64,
+}
+
+impl Quarantine {
+    pub(super) fn covers(&self, server: NodeId, slot: Option<PartitionId>) -> bool {
+        let has_server = self.server.as_ref().is_some_and(|&(id, _)| id == server);
+        has_server || slot.is_some_and(|slot| self.slots.iter().any(|slots| slots.contains(&slot)))
+    }
+}
+
+/// The latest time at which a record can have been written.
+pub(super) fn written_us_of(header: Header) -> u64 {
+    let written_us = header.written_ms.saturating_add(1).saturating_mul(1000);
+    let timestamp = header.version.timestamp;
+
+    // A clock timestamp is more exact than the write time, which a clear moves ahead.
+    if is_past_clock_timestamp(timestamp) {
+        timestamp.get().min(written_us)
+    } else {
+        written_us
+    }
+}
+
+/// The quarantine that a client begins with. It joins that of the others. If it is the first to reach a restarted
+/// server, they have yet to replay their writes.
+pub(super) fn first_quarantine(current: &Observation, time: ClockReading) -> Option<QuarantinePeriod> {
+    let is_reloaded = !current.is_promoted() && !current.is_empty();
+    if is_reloaded && current.is_decided() == Some(false) && current.stored_epoch().is_some() {
+        return Some(time.quarantine_for(WITHOUT_OUTAGE_US));
+    }
+
+    let began_us = current.epoch?.quarantined_us;
+    let left_us = began_us
+        .saturating_add(WITHOUT_OUTAGE_US)
+        .checked_sub(current.server_us?)?;
+    Some(QuarantinePeriod {
+        before_us: began_us,
+        until_us: time.monotonic_us + left_us.min(WITHOUT_OUTAGE_US),
+    })
+}
