@@ -844,6 +844,11 @@ class _FillOps:
         """Returns a value as the serializer encodes it."""
 
 @final
+class _GenerationKeyHold:
+    """Keeps generation keys on servers from expiring while it is alive."""
+    def __new__(cls, cache: Cache[Any], keys: list[str]) -> Self: ...
+
+@final
 class _DependencyOps:
     """The operations that track which results a computation has used."""
     @staticmethod
@@ -861,6 +866,20 @@ class _DependencyOps:
         """Returns the stamp of each key's generation key, which is created with
         this TTL if needed. Each key has the timestamp of the value that was used,
         or None. The result is None if that value may have been invalidated.
+        """
+    @staticmethod
+    def current_generations(
+        cache: Cache[Any], keys: list[str], ttl: float, executor: _LoopExecutor | None = None
+    ) -> list[int | None]:
+        """Returns the timestamps that generation keys have on the servers now.
+        One that is missing gives None, and is created with this TTL.
+        """
+    @staticmethod
+    def extend(
+        cache: Cache[Any], keys: list[str], min_ttl: float, ttl: float, executor: _LoopExecutor | None = None
+    ) -> object:
+        """Gives each generation key on the servers the TTL `ttl` if it has less
+        than `min_ttl`.
         """
     @staticmethod
     def invalidate_dependents(cache: Cache[Any], key: str, executor: _LoopExecutor | None = None) -> object:
@@ -1420,8 +1439,8 @@ class Cache(Generic[_Value]):
         so to the results that use it. Outside a computation it does nothing.
 
         Use it for tags that are known only after the source was read. The value
-        is not stored if one of them was cleared during the computation. On
-        servers, neither is the first value of a new tag. Raises TypeError
+        is not stored if one of them was cleared during the computation, or
+        if the cache cannot rule that out. Raises TypeError
         unless each tag is a str.
 
         >>> @cache.memoize(ttl=60)

@@ -285,7 +285,7 @@ def clear_tag(self: Cache[Any], tag: str) -> None:
     >>> cache.clear_tag("shop"), cache.get("price:7")
     (None, (None, -1))
     """
-    run_sync(generation_keys.invalidate(SyncDriver(self), generation_keys.tag_key(tag)))
+    run_sync(generation_keys.invalidate_tags(SyncDriver(self), [tag]))
 
 
 def add_tags(self: Cache[Any], *tags: str) -> None:
@@ -293,8 +293,8 @@ def add_tags(self: Cache[Any], *tags: str) -> None:
     so to the results that use it. Outside a computation it does nothing.
 
     Use it for tags that are known only after the source was read. The value
-    is not stored if one of them was cleared during the computation. On
-    servers, neither is the first value of a new tag. Raises TypeError
+    is not stored if one of them was cleared during the computation, or
+    if the cache cannot rule that out. Raises TypeError
     unless each tag is a str.
 
     >>> @cache.memoize(ttl=60)

@@ -7,6 +7,7 @@ the old generation.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
@@ -22,7 +23,7 @@ from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy, require_ttl
 from ._compute.runner import run_async
 from ._compute.sync_driver import SyncDriver, run_sync
-from ._core import Cache, _check_room_for_miss, _NoHit, _Scope, _seconds
+from ._core import Cache, CacheError, _check_room_for_miss, _NoHit, _Scope, _seconds
 from ._memoize import memoizer
 from ._options import parse_values
 from .aio import AsyncCache
@@ -144,6 +145,10 @@ class _NamespaceBase(_Scope):
 
     async def _own_prefix(self) -> str:
         path = await self._path(Purpose.FILL)
+        # The caller may write under the prefix without this namespace.
+        with contextlib.suppress(CacheError):
+            await generation_keys.outlast(self._driver, path.generation_keys, generation_keys.UNKNOWN_TTL_SECONDS)
+
         generation = path.prefix.rsplit(":", 2)[1]
         return f"{self.name}:{generation}:"
 

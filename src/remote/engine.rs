@@ -268,6 +268,7 @@ impl Servers {
         each(shared.history.lock());
         each(shared.epoch.lock());
         each(shared.leases.lock());
+        each(shared.holds.lock());
     }
 
     /// Drops what refers to the parent's threads, in a forked child.
@@ -275,6 +276,7 @@ impl Servers {
         self.backend().in_child();
         self.trackers.in_child();
         self.backend().shared().leases.in_child();
+        self.backend().shared().holds.in_child();
 
         // The parent waits for its own invalidations when it ends.
         self.backend().shared().journal.give_up();

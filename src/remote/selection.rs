@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::backend::leases::{LeaseOutcome, LeaseRequest};
+use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
     Backend, Fetch, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, Roster, ServerState, Shared,
     WriteOptions, WriteOutcome,
@@ -304,8 +304,8 @@ impl Backend for SelectedBackend {
         chosen!(self, backend => backend.write_and_find_dependents(writes, options, dependents).await)
     }
 
-    async fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> bool {
-        chosen!(self, backend => backend.touch(key, held, renewed).await)
+    async fn renew(&self, renewals: &[Renewal<'_>]) -> Vec<bool> {
+        chosen!(self, backend => backend.renew(renewals).await)
     }
 
     async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::backend::{Backend, WriteOptions};
 use super::client::put::VALUE_BYTES_MAX;
 use super::engine::Servers;
+use crate::client::dependencies::TaggedValue;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
 use dcc_core::model::error::Error;
@@ -47,7 +48,13 @@ impl Store for Servers {
     }
 
     fn keep_current(&self, key: Key<'_>, seen: Timestamp, stored: Value<'_>) -> bool {
-        block_on(self.client.keep_if_current(&[(key, seen, stored)])) == [true]
+        let tagged = TaggedValue {
+            key,
+            seen,
+            lifetime: None,
+            stored,
+        };
+        block_on(self.client.keep_if_current(&[tagged])) == [true]
     }
 
     fn write(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {

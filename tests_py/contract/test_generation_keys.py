@@ -4,6 +4,8 @@ import math
 
 import pytest
 
+from distributed_consistent_cache._core import _CacheInfo
+
 DAY = 86_400
 
 
@@ -36,10 +38,11 @@ def test_generation_keys_of_nested_namespaces_outlive_every_kind_of_write(cache,
     assert style.run(inner.get("b"))[0] == 1
 
 
-def test_generation_keys_do_not_expire_while_a_value_has_no_ttl(cache):
+def test_result_without_a_ttl_keeps_its_namespace_for_ever_and_its_tag_for_weeks(cache):
     cache.namespace("shop").get_or_compute("row", int, ttl=60, tags=["rows"])
     cache.namespace("shop").get_or_compute("constant", int, ttl=math.inf, tags=["rows"])
-    assert (cache.ttl("dcc:tag:rows"), cache.ttl("dcc:namespace:shop")) == (None, None)
+    assert cache.ttl("dcc:namespace:shop") is None
+    assert cache.ttl("dcc:tag:rows") == (pytest.approx(30 * DAY, abs=600) if _CacheInfo.is_on_servers(cache) else None)
 
 
 def test_generation_keys_outlive_the_default_ttl(make_cache):

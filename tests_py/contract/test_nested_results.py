@@ -253,6 +253,8 @@ def test_added_tag_invalidates_the_result_and_its_users(cache):
 
 @pytest.mark.parametrize("is_evicted", [False, True])
 def test_result_is_not_stored_if_a_tag_was_cleared_before_it_was_added(cache, is_evicted):
+    cache.get_or_compute("creates the group keys", lambda: cache.add_tags("other"), ttl=60)
+
     def price():
         cache.clear_tag("brand:acme")
         if is_evicted:
@@ -262,6 +264,24 @@ def test_result_is_not_stored_if_a_tag_was_cleared_before_it_was_added(cache, is
 
     assert cache.get_or_compute("page", lambda: cache.get_or_compute("price", price, ttl=60), ttl=60) == 3
     assert not cache.get_many(["page", "price"])
+
+
+def test_outer_result_is_stored_although_its_inner_results_add_new_tags(cache):
+    products = iter(range(100))
+
+    def card(product):
+        return cache.get_or_compute(f"card:{product}", lambda: cache.add_tags(f"product:{product}") or product, ttl=60)
+
+    def box():
+        return cache.get_or_compute("box", lambda: [card(next(products)) for _ in range(5)], ttl=60)
+
+    # On servers, the first computation creates the group keys.
+    box()
+    shown = box()
+    assert box() == shown
+
+    cache.clear_tag(f"product:{shown[2]}")
+    assert box() != shown
 
 
 def test_only_calls_in_the_context_of_a_running_computation_are_followed(cache, make_cache):

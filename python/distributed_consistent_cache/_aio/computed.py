@@ -141,7 +141,7 @@ class _ComputeMethods(_AsyncCacheBase[_Value]):
 
     async def clear_tag(self, tag: str) -> None:
         """See `Cache.clear_tag`."""
-        await generation_keys.invalidate(self._driver(), generation_keys.tag_key(tag))
+        await generation_keys.invalidate_tags(self._driver(), [tag])
 
     async def clear_tags(self, tags: Iterable[str]) -> None:
         """See `Cache.clear_tags`."""

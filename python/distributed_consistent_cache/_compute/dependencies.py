@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from .._context import context_variable
-from .._core import CacheError, _CacheInfo, _DependencyOps, _MissPlaceholder
+from .._core import CacheError, _CacheInfo, _DependencyOps, _GenerationKeyHold, _MissPlaceholder
 from .._text import quoted
 from . import generation_keys, single_trip
 from .singleflight import singleflight_of
@@ -96,10 +97,12 @@ class Dependencies:
     """What one run of a factory has used. The factory runs in its `with` block."""
 
     __slots__ = (
+        "_began",
         "_cache",
         "_depth",
         "_function",
         "_hits",
+        "_holds",
         "_limit",
         "_outer",
         "_seen",
@@ -116,12 +119,14 @@ class Dependencies:
         """function: the key prefix of the memoized function that is computed."""
         self.inherits = inherits
         self._function = function
+        self._began = time.monotonic()
         self.stamps: Stamps = {}
         # The stored names of the tags from `add_tags`.
         self.tags: dict[str, None] = {}
         self.is_spoiled = self.is_over_limit = False
         # The hits that are yet to be confirmed.
         self._hits: list[_Hit] = []
+        self._holds: list[_GenerationKeyHold] = []
         self._seen: set[tuple[str, int]] = set()
         # Set while the factory runs. A task that outlives it finds None, and does not keep the cache alive.
         self._cache: Cache[Any] | None = None
@@ -160,6 +165,7 @@ class Dependencies:
     def close(self) -> None:
         """Ignore all later calls."""
         self._cache = None
+        self._holds = []
         if self._uncounted:
             _DependencyOps.count_recording(self._uncounted.pop(), -1, _current.get)
 
@@ -168,6 +174,9 @@ class Dependencies:
         if stamps is None:
             self.is_spoiled = True
         elif self.inherits:
+            stamps = list(stamps)
+            self._hold(stamps)
+
             known = self.stamps.setdefault
             for generation_key, timestamp in stamps:
                 if known(generation_key, timestamp) != timestamp:
@@ -175,11 +184,20 @@ class Dependencies:
             if len(self.stamps) + len(self._hits) > self._limit:
                 self._give_up()
 
+    def _hold(self, stamps: list[tuple[str, int]]) -> None:
+        """Keep the generation keys of stamps from expiring while the factory runs."""
+        cache = self._cache
+        if cache is None or not _CacheInfo.is_on_servers(cache):
+            return
+        if new := [key for key, _ in stamps if key not in self.stamps]:
+            self._holds.append(_GenerationKeyHold(cache, new))
+
     def _give_up(self) -> None:
         self.inherits = False
         self.is_over_limit = True
         self.stamps = {}
         self._hits = []
+        self._holds = []
 
     async def _add_source(self, driver: Driver, path: Path, function: str | None) -> None:
         """Depend on the namespaces and the function of an inner result."""
@@ -196,16 +214,20 @@ class Dependencies:
         # On servers, each result has a stamp for its function.
         if function is not None and not _CacheInfo.is_on_servers(driver.cache):
             (stamp,) = _DependencyOps.stamp_keys(
-                driver.cache, [(path.prefix + function, None)], generation_keys.NEW_SECONDS
+                driver.cache, [(path.prefix + function, None)], generation_keys.new_seconds(driver.cache)
             )
             self.add(None if stamp is None else [stamp])
 
     async def _stamp_keys(self, driver: Driver, used: list[tuple[str, int | None]]) -> list[tuple[str, int]] | None:
         """Return the stamp of each key's generation key, or None if one is not to be had."""
+        # A hit may have expired during a long computation. Its generation key lets the next one accept such a hit.
+        is_late = self._cache is None and time.monotonic() - self._began >= _DEFERRED_TTL_SECONDS_MIN
+        ttl = generation_keys.UNKNOWN_TTL_SECONDS if is_late else generation_keys.new_seconds(driver.cache)
+
         results = []
         try:
             for part in single_trip.in_parts(used):
-                results += await driver.native(_DependencyOps.stamp_keys, part, generation_keys.NEW_SECONDS)
+                results += await driver.native(_DependencyOps.stamp_keys, part, ttl)
         except CacheError:
             return None
 
@@ -248,6 +270,7 @@ class Dependencies:
             is_urgent = is_local or may_change or info.remaining < _DEFERRED_TTL_SECONDS_MIN
             batch = urgent if is_urgent else self._hits
             batch.append(_Hit(key, timestamp, info.stamps))
+            self._hold(info.stamps)
 
         await self._confirm(driver, urgent)
         self._seen.update(new)

@@ -16,11 +16,11 @@ import math
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
-from .._core import CacheError, _DependencyOps, _FillOps, _GuardOps, _SerializedOnce, _TagStamp
+from .._core import CacheError, _FillOps, _GenerationKeyHold, _GuardOps, _SerializedOnce, _TagStamp
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import Reads, suspended
-from . import generation_keys, single_trip
+from . import generation_keys, single_trip, tag_clears
 from .dependencies import Dependencies
 from .singleflight import singleflight_of
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from .policy import Policy
 
 _MISS: Final = -1
-# An older snapshot fills nothing: by default, tombstones and unused generation keys expire after this long.
+# An older snapshot fills nothing: by default, tombstones expire after this long.
 _SNAPSHOT_AGE_MAX_US: Final = 3600 * 1_000_000
 
 
@@ -64,6 +64,9 @@ class Fills:
         self._stamps: dict[str, Stamps] = {}
         # The generation keys whose timestamps may be those of a clear.
         self._cleared: set[str] = set()
+        # Those that were read before the computation, and their hold.
+        self._declared: set[str] = set()
+        self._hold: _GenerationKeyHold | None = None
         self._is_settled = False
         # The keys whose values were rejected with an error.
         self._unstorable: set[str] = set()
@@ -88,6 +91,7 @@ class Fills:
             if self._open and kind is not GeneratorExit:
                 await self.end()
         finally:
+            self._hold = None
             for fill in self._open.values():
                 fill.abandon()
 
@@ -105,6 +109,13 @@ class Fills:
         """Stand in for `read_generation_keys`, with the stamps of a `_MissLeader`."""
         self._stamps[key] = {stamp.key: stamp.timestamp for stamp in stamps}
         self._cleared.update(stamp.key for stamp in stamps if stamp.is_cleared)
+        self._declare(stamps)
+
+    def _declare(self, stamps: Iterable[_TagStamp]) -> None:
+        """Keep the generation keys of these tags and of the namespaces from expiring during the computation."""
+        self._declared = {*self._policy.path.generation_keys, *(stamp.key for stamp in stamps)}
+        if self._declared:
+            self._hold = _GenerationKeyHold(self._driver.cache, list(self._declared))
 
     def adopt_serialized(self, key: str, outcome: _SerializedOnce | Exception | None) -> None:
         """Take the outcome of a `_MissLeader`'s serialization, so that `stage` does not repeat it."""
@@ -162,6 +173,11 @@ class Fills:
         if as_of == began:
             return False
 
+        declared = (stamp for generation_key, stamp in self._stamps[key].items() if generation_key in self._declared)
+        newest = max((*policy.path.timestamps, *declared), default=0)
+        if generation_keys.may_follow_expired_clear(self._driver.cache, newest, as_of):
+            return True
+
         cleared = [
             policy.path.cleared,
             *(stamp for generation_key, stamp in self._stamps[key].items() if generation_key in self._cleared),
@@ -179,6 +195,7 @@ class Fills:
         """Read the generation keys of all tags. Call this before the factory reads its source."""
         if not self._policy.tags and self._policy.tags_by_key is None:
             self._stamps = {key: {} for key in self._open}
+            self._declare(())
             return
 
         tags_by_key = {
@@ -188,6 +205,7 @@ class Fills:
         known = await generation_keys.tag_stamps(self._driver, all_tags) if all_tags else {}
 
         self._cleared.update(stamp.key for stamp in known.values() if stamp.is_cleared)
+        self._declare(known.values())
         for key, tags in tags_by_key.items():
             if all(tag in known for tag in tags):
                 self._stamps[key] = {known[tag].key: known[tag].timestamp for tag in tags}
@@ -229,16 +247,30 @@ class Fills:
         known = await generation_keys.tag_stamps(self._driver, tags)
         as_of = self._as_of(min(fill.timestamp for fill in self._open.values()))
 
-        # A generation key that is newer than the computation may stand where a clear was evicted. In the process that
-        # is known.
-        last_clear = _DependencyOps.last_tag_clear(cache)
-        may_hide_clear = last_clear is None or last_clear >= as_of
-        strict = [stamp for tag, stamp in known.items() if stamp.is_cleared or (tag in added and may_hide_clear)]
-        if len(known) < len(tags) or any(stamp.timestamp >= as_of for stamp in strict):
+        newer = {tag: stamp for tag, stamp in known.items() if stamp.timestamp >= as_of}
+        if len(known) < len(tags) or any(stamp.is_cleared for stamp in newer.values()):
             return None
 
-        self._cleared.update(stamp.key for stamp in strict)
+        # A generation key that is newer than the computation may stand where a clear was evicted or has expired.
+        doubtful = [
+            stamp.key
+            for tag, stamp in newer.items()
+            if tag in added or generation_keys.may_follow_expired_clear(cache, stamp.timestamp, as_of)
+        ]
+        if doubtful and await tag_clears.may_have_been_cleared(self._driver, doubtful, as_of):
+            # The next computation is stored if it still finds these keys when it ends.
+            with contextlib.suppress(CacheError):
+                elapsed = max(0, cache.now() - as_of) / 1e6
+                await generation_keys.outlast(self._driver, doubtful, 2 * elapsed + self._capped_ttl())
+            return None
+
+        self._cleared.update(stamp.key for stamp in known.values() if stamp.is_cleared)
         return {known[tag].key: known[tag].timestamp for tag in tags}
+
+    def _capped_ttl(self) -> float:
+        """Return the longest TTL of the values, up to an hour."""
+        seconds = (generation_keys.seconds_of(self._driver.cache, ttl) for ttl in self._ttls.values())
+        return min(max(seconds, default=0.0), generation_keys.UNKNOWN_TTL_SECONDS)
 
     async def stamps_to_pass_on(self, key: str) -> Stamps | None:
         """Return what a user of the key's outcome depends on, or None if it may be invalid. Call before `store`."""
@@ -355,6 +387,11 @@ class Fills:
                 done.update(new)
                 with contextlib.suppress(CacheError):
                     await generation_keys.outlast(self._driver, new, ttl, self._open[key])
+
+        # With a long lag, a value is stored only once its generation keys are nearly that old.
+        if generation_keys.may_follow_expired_clear(self._driver.cache, self.reads.lag_us, 0):
+            with contextlib.suppress(CacheError):
+                await generation_keys.outlast(self._driver, list(self._declared), 2 * self.reads.lag_us / 1e6)
 
     def _log(self, key: str, error: Exception) -> None:
         self._unstorable.add(key)

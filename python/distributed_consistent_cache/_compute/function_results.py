@@ -102,9 +102,7 @@ class FunctionResults:
         )
         try:
             generation_key = generation_keys.tag_key(self._tag(path))
-            await generation_keys.invalidate(
-                driver, generation_key, generation_keys.ttl_outlasting(ttl + self._policy.stale)
-            )
+            await generation_keys.invalidate(driver, generation_key, ttl + self._policy.stale)
         finally:
             self._cleared = "", -1, 0.0
 

@@ -1,11 +1,12 @@
-"""SeenGenerations: the entries through which tags, namespaces and memoized functions are invalidated with one write.
+"""Generation keys: the entries through which tags, namespaces and memoized functions are invalidated with one write.
 
 The generation key of the tag "products" is the entry "dcc:tag:products". A value stores the timestamp of each of its
 generation keys, and is valid only while they have those timestamps. Clearing the tag overwrites its generation key.
 
 Invariant: a generation key that is missing invalidates its values, and a new one never equals an old one. So a
 generation key may be evicted or expire at any time. Each write of a value extends the TTL of its generation keys, so
-they expire only after their last value.
+they expire soon after their last value. `src/remote/client/generation_ttls.rs` covers long computations, and results
+without a TTL.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ import hashlib
 import math
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import CacheError, SerializationError, _CacheInfo, _EditOps, _TagStamp
+from .._core import CacheError, SerializationError, _CacheInfo, _DependencyOps, _EditOps, _TagStamp
 from .._transactions.state import open_for, repeat_at_end, suspended
-from . import single_trip
+from . import single_trip, tag_clears
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -29,12 +30,19 @@ if TYPE_CHECKING:
 # The value that `clear_tag` writes to a generation key. It is a str, which almost every serializer accepts.
 CLEARED: Final = "cleared"
 
-# The TTL of a generation key that has no values yet. It must outlast a computation.
-NEW_SECONDS: Final = 3600.0
+# On servers, the TTL of a generation key that has no values yet. A running computation holds it for longer.
+_NEW_SECONDS: Final = 30.0
+# The TTL of a clear on one primary. It outlasts the minute for which a miss guards a set.
+_CLEARED_SECONDS: Final = 70.0
+# In the process nothing holds a generation key, and on a fleet a clear must outlast the outage of a replica.
+_LONG_SECONDS: Final = 3600.0
+
+# A generation key lives this long for values whose TTL is unknown.
+UNKNOWN_TTL_SECONDS: Final = 3600.0
 
 # A generation key outlives its values by at least this long, which covers the time between extending it and storing a
 # value.
-_MARGIN_SECONDS: Final = 60.0
+_MARGIN_SECONDS: Final = 10.0
 _TTL_SECONDS_MAX: Final = 100 * 365 * 86_400.0
 
 # The stored form of a tag has at most this many bytes.
@@ -58,9 +66,24 @@ def tag_key(tag: str) -> str:
     return f"dcc:tag:{stored_tag(tag)}"
 
 
-def ttl_outlasting(seconds: float) -> float:
-    """Return a TTL for a generation key whose values have this TTL. It is generous, so few writes extend it."""
-    ttl = 2 * seconds + NEW_SECONDS
+def new_seconds(cache: Cache[Any]) -> float:
+    """Return the TTL of a generation key that has no values yet."""
+    return _NEW_SECONDS if _CacheInfo.is_on_servers(cache) else _LONG_SECONDS
+
+
+def cleared_seconds(cache: Cache[Any]) -> float:
+    """Return the TTL of a generation key that a clear has written."""
+    return _CLEARED_SECONDS if _CacheInfo.is_on_servers(cache) and not _CacheInfo.is_fleet(cache) else _LONG_SECONDS
+
+
+def may_follow_expired_clear(cache: Cache[Any], created: int, since: int) -> bool:
+    """Return whether a clear after the timestamp `since` may have expired before a generation key was created."""
+    return created - since >= (cleared_seconds(cache) - _MARGIN_SECONDS) * 1e6
+
+
+def ttl_outlasting(cache: Cache[Any], seconds: float) -> float:
+    """Return a TTL for a generation key whose values have this TTL. It has some slack, so few writes extend it."""
+    ttl = (1.1 if _CacheInfo.is_on_servers(cache) else 2) * seconds + new_seconds(cache)
     return ttl if ttl <= _TTL_SECONDS_MAX else math.inf
 
 
@@ -74,9 +97,9 @@ def seconds_of(cache: Cache[Any], ttl: float | None) -> float:
     return (_CacheInfo.default_ttl(cache) or math.inf) if ttl is None else ttl
 
 
-def extension(seconds: float) -> tuple[float, float]:
+def extension(cache: Cache[Any], seconds: float) -> tuple[float, float]:
     """Return the least TTL of a generation key whose value lives this long, and the TTL for one that has less."""
-    extended = ttl_outlasting(seconds)
+    extended = ttl_outlasting(cache, seconds)
     return extended if extended == math.inf else seconds + _MARGIN_SECONDS, extended
 
 
@@ -87,26 +110,34 @@ async def outlast(
 
     fill: the value's. It may take the generation keys' new TTL along, which saves round trips.
     """
-    seconds = seconds_of(driver.cache, ttl)
-    min_ttl, extended = extension(seconds)
+    min_ttl, extended = extension(driver.cache, seconds_of(driver.cache, ttl))
     if fill is not None:
         keys = fill.extend_generation_keys(keys, min_ttl, extended)
+
     for key in keys:
         remaining = await driver.ttl(key)
-        if remaining is not None and 0 <= remaining < seconds + _MARGIN_SECONDS:
-            await driver.touch(key, extended)
+        if remaining is None or remaining >= min_ttl:
+            continue
+        if _CacheInfo.is_on_servers(driver.cache):
+            # A touch could shorten the TTL that another process has just set.
+            await driver.native(_DependencyOps.extend, list(keys), min_ttl, extended)
+            return
+        await driver.touch(key, extended)
 
 
-async def overwrite(driver: Driver, key: str, value: str, ttl: float = NEW_SECONDS) -> None:
+async def overwrite(driver: Driver, key: str, value: str, min_ttl: float = 0.0) -> None:
     """Replace a generation key, which invalidates its values. Raises the errors of `put`."""
+    ttl = max(min_ttl, cleared_seconds(driver.cache))
+
     # The put is rejected only if the generation key was written by a clock that was far ahead.
     with suspended():
         if not await driver.put(key, value, None, ttl):
             await driver.compare_and_put(key, value, (await driver.get(key, "one"))[1], ttl, None)
 
 
-async def invalidate(driver: Driver, key: str, ttl: float = NEW_SECONDS) -> None:
-    """Clear the generation key of a tag or function now, and again when the caller's transaction ends."""
+async def invalidate(driver: Driver, key: str, seconds: float) -> None:
+    """Clear a function's generation key now, and when the caller's transaction ends. seconds: its results' TTL."""
+    ttl = ttl_outlasting(driver.cache, seconds)
     repeat_at_end(driver.cache, key, lambda driver: overwrite(driver, key, CLEARED, ttl))
     await overwrite(driver, key, CLEARED, ttl)
 
@@ -118,12 +149,28 @@ async def invalidate_tags(driver: Driver, tags: Iterable[str]) -> None:
 
     keys = list(dict.fromkeys(map(tag_key, tags)))
     for key in keys if open_for(driver.cache) else ():
-        repeat_at_end(driver.cache, key, functools.partial(overwrite, key=key, value=CLEARED))
+        repeat_at_end(driver.cache, key, functools.partial(_clear_tags, keys=[key]))
+    await _clear_tags(driver, keys)
+
+
+async def _clear_tags(driver: Driver, keys: list[str]) -> None:
+    """Overwrite the generation keys of tags, and their group keys in the same round trip."""
+    cache = driver.cache
+    ttl = cleared_seconds(cache)
+    groups = tag_clears.group_keys(cache, keys)
 
     with suspended():
-        rejected = await driver.put_many(dict.fromkeys(keys, CLEARED), NEW_SECONDS)
+        try:
+            rejected = await driver.put_many(dict.fromkeys([*groups, *keys], CLEARED), ttl)
+        except CacheError:
+            if not groups:
+                raise
+            # The failure may be that of a group key on another shard. The journal repeats that write.
+            rejected = await driver.put_many(dict.fromkeys(keys, CLEARED), ttl)
+
     for key in rejected:
-        await overwrite(driver, key, CLEARED)
+        if key not in groups:
+            await overwrite(driver, key, CLEARED)
 
 
 async def _read_stamp(driver: Driver, tag: str) -> _TagStamp | None:
@@ -137,7 +184,7 @@ async def _read_stamp(driver: Driver, tag: str) -> _TagStamp | None:
         value, timestamp = await driver.get(key)
 
     if timestamp < 0:
-        await driver.compare_and_put(key, "", -1, NEW_SECONDS, None)
+        await driver.compare_and_put(key, "", -1, new_seconds(driver.cache), None)
         value, timestamp = await driver.get(key)
     return _TagStamp(key, bool(value), timestamp) if timestamp >= 0 else None
 
@@ -159,7 +206,7 @@ async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, _TagStamp
     with contextlib.suppress(CacheError):
         for part in single_trip.in_parts(unknown):
             keys = list(map(tag_key, part))
-            results = await driver.on_server(_EditOps.add, keys, "", NEW_SECONDS, decodes=True)
+            results = await driver.on_server(_EditOps.add, keys, "", new_seconds(driver.cache), decodes=True)
             for tag, key, result in zip(part, keys, results or (), strict=False):
                 if result.timestamp >= 0 and not isinstance(result.previous, SerializationError):
                     stamps[tag] = _TagStamp(key, bool(result.previous), result.timestamp)

@@ -194,7 +194,7 @@ async def _clear_again(key: str, prefix: str, driver: Driver, unless: str | None
 
     unless: the generation that the transaction's invalidations went to. If it is still current, nothing is done.
     """
-    ttl: float | None = generation_keys.NEW_SECONDS
+    ttl: float | None = generation_keys.UNKNOWN_TTL_SECONDS
     with contextlib.suppress(CacheError):
         if unless is not None and (await driver.get(key, "one"))[0] == unless:
             return None
@@ -202,9 +202,7 @@ async def _clear_again(key: str, prefix: str, driver: Driver, unless: str | None
         ttl = await driver.ttl(key)
 
     generation = new_generation()
-    await generation_keys.overwrite(
-        driver, key, generation, math.inf if ttl is None else max(ttl, generation_keys.NEW_SECONDS)
-    )
+    await generation_keys.overwrite(driver, key, generation, math.inf if ttl is None else ttl)
     return f"{prefix.rsplit(':', 2)[0]}:{generation}:"
 
 
@@ -224,7 +222,8 @@ async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, in
         found = None, -1
 
     if found[1] < 0 and purpose is not Purpose.READ:
-        await driver.compare_and_put(key, _FIRST + new_generation()[1:], -1, generation_keys.NEW_SECONDS, None)
+        ttl = generation_keys.new_seconds(driver.cache)
+        await driver.compare_and_put(key, _FIRST + new_generation()[1:], -1, ttl, None)
         found = await driver.get(key)
         if found[1] < 0:
             raise NoLiveNodeError("the marker of a namespace cannot be read; nothing was written. Try again")

@@ -103,7 +103,7 @@ class Recipe:
         self.extension: Extension | None = None
         if keys := (*policy.path.generation_keys, *self.tag_keys):
             seconds = max(generation_keys.seconds_of(cache, longest), policy.negative_ttl or 0.0)
-            self.extension = Extension(keys, *generation_keys.extension(seconds))
+            self.extension = Extension(keys, *generation_keys.extension(cache, seconds))
 
     def new_scope(self, cache: Cache[Any], key: str) -> MissScope:
         """Make the scope of a miss, when another call first needs it."""

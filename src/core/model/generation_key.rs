@@ -43,6 +43,16 @@ pub fn is_hidden(key: &[u8]) -> bool {
     key.starts_with(b"dcc:tag:dcc:") && (is_function(key) || key.starts_with(KEY_PREFIX))
 }
 
+/// Whether a generation key is that of a namespace that contains `key`.
+pub fn is_namespace_of(generation_key: &[u8], key: &[u8]) -> bool {
+    let contains_key = |(start, _)| {
+        let outer_prefix = &generation_key[..start];
+        let name = &generation_key[start + NAMESPACE.len()..];
+        key.starts_with(&[outer_prefix, name, b":"].concat())
+    };
+    std::str::from_utf8(generation_key).is_ok_and(|text| text.match_indices(NAMESPACE).any(contains_key))
+}
+
 /// Whether a write invalidates the results that have used its key, unless it is a fill. An `add` replaces nothing.
 #[inline]
 pub fn is_invalidation(write: &Write<'_>) -> bool {

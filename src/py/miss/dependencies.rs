@@ -23,6 +23,7 @@ use dcc_core::values::layout::tags_of;
 use dcc_core::values::tags;
 use dcc_remote::backend::Backend;
 use dcc_remote::client::dependencies::NewGenerationKey;
+use dcc_remote::client::generation_ttls::Hold;
 
 /// Returns the dependencies that the caller's context records, or `None`.
 static RECORDING: Once<Py<PyAny>> = Once::new();
@@ -77,6 +78,35 @@ fn is_recording(py: Python<'_>) -> bool {
     RECORDING
         .get()
         .is_some_and(|get| !call(get.bind(py), None).is_ok_and(|found| found.is_none()))
+}
+
+/// Keeps generation keys on servers from expiring while it is alive.
+#[pyclass(frozen, name = "_GenerationKeyHold", module = "distributed_consistent_cache")]
+pub(crate) struct GenerationKeyHold {
+    _hold: Option<Hold>,
+}
+
+#[pymethods]
+impl GenerationKeyHold {
+    #[new]
+    pub(super) fn new(cache: &Cache, keys: Vec<Bound<'_, PyAny>>) -> PyResult<Self> {
+        let hold = match cache.engine().ok().and_then(Engine::servers) {
+            Some(servers) => Some(servers.client.hold_generation_keys(owned_keys(&keys)?)),
+            None => None,
+        };
+        Ok(Self { _hold: hold })
+    }
+}
+
+fn new_generation_key(cache: &Bound<'_, Cache>, ttl: &Bound<'_, PyAny>) -> PyResult<NewGenerationKey> {
+    let empty = "".into_bound_py_any(cache.py())?;
+    let encoded = cache.get().format.encode(&empty)?;
+    let value = encoded.value()?;
+
+    Ok(NewGenerationKey {
+        value: (value.bytes().to_vec(), value.form()),
+        ttl: convert::ttl(Some(ttl))?,
+    })
 }
 
 /// The operations that track which results a computation has used.
@@ -157,15 +187,8 @@ impl DependencyOps {
             Engine::Servers(servers) => Arc::clone(servers),
         };
 
-        let empty = "".into_bound_py_any(py)?;
-        let encoded = cache.get().format.encode(&empty)?;
-        let value = encoded.value()?;
         let codec = Arc::clone(&cache.get().codec);
-        let new = NewGenerationKey {
-            value: (value.bytes().to_vec(), value.form()),
-            ttl: convert::ttl(Some(ttl))?,
-        };
-
+        let new = new_generation_key(cache, ttl)?;
         Caller::writing(cache, executor).run_plain(move || async move {
             let used: Vec<_> = hashed_keys(&keys)?.into_iter().zip(seen).collect();
             let results = servers.client.ensure_generation_keys(&codec, &used, &new).await?;
@@ -173,6 +196,55 @@ impl DependencyOps {
                 .into_iter()
                 .map(|result| result.map(|(key, timestamp)| stamp(key, timestamp)));
             Ok(Vec::from_iter(stamps))
+        })
+    }
+
+    /// Returns the timestamps that generation keys have on the servers now.
+    /// One that is missing gives None, and is created with this TTL.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, ttl, executor=None))]
+    fn current_generations(
+        cache: &Bound<'_, Cache>,
+        keys: Vec<Bound<'_, PyAny>>,
+        ttl: &Bound<'_, PyAny>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let servers = Arc::clone(cache.get().on_servers()?);
+        let keys = owned_keys(&keys)?;
+        let codec = Arc::clone(&cache.get().codec);
+        let new = new_generation_key(cache, ttl)?;
+
+        Caller::writing(cache, executor).run_plain(move || async move {
+            let generations = servers
+                .client
+                .current_generations(&codec, &hashed_keys(&keys)?, &new)
+                .await?;
+            let timestamps = generations.into_iter().map(|generation| generation.map(Timestamp::get));
+            Ok(Vec::from_iter(timestamps))
+        })
+    }
+
+    /// Gives each generation key on the servers the TTL `ttl` if it has less
+    /// than `min_ttl`.
+    #[staticmethod]
+    #[pyo3(signature = (cache, keys, min_ttl, ttl, executor=None))]
+    fn extend(
+        cache: &Bound<'_, Cache>,
+        keys: Vec<Bound<'_, PyAny>>,
+        min_ttl: &Bound<'_, PyAny>,
+        ttl: &Bound<'_, PyAny>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let servers = Arc::clone(cache.get().on_servers()?);
+        let keys = owned_keys(&keys)?;
+        let min_ttl = convert::ttl(Some(min_ttl))?;
+        let ttl = convert::ttl(Some(ttl))?;
+
+        Caller::writing(cache, executor).run_plain(move || async move {
+            let extension = |key| servers.client.extension(key, min_ttl, ttl);
+            let extensions = hashed_keys(&keys)?.into_iter().filter_map(extension).collect();
+            servers.client.extend_ttls(extensions).await;
+            Ok(())
         })
     }
 

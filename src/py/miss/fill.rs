@@ -146,20 +146,20 @@ impl Fill {
         let ttl = convert::ttl(Some(ttl))?;
         let keys = generation_keys.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
 
-        let are_done: Vec<bool> = match &mut *self.state.lock() {
-            Some((OpenFill::Server(servers, fill), _)) => keys
-                .iter()
-                .map(|&key| servers.client.extend_generation_key(fill, key, min_ttl, ttl))
-                .collect(),
-            // In the process, the generation key of a key has no TTL.
-            _ => keys
-                .iter()
-                .map(|key| generation_key::key_of(key.bytes()).is_some())
-                .collect(),
-        };
+        if let Some((OpenFill::Server(servers, fill), _)) = &mut *self.state.lock() {
+            for key in keys {
+                servers.client.extend_generation_key(fill, key, min_ttl, ttl);
+            }
+            return Ok(Vec::new());
+        }
 
-        let mut are_done = are_done.into_iter();
-        generation_keys.retain(|_| are_done.next() == Some(false));
+        // In the process, the generation key of a key has no TTL.
+        let have_ttls: Vec<_> = keys
+            .iter()
+            .map(|key| generation_key::key_of(key.bytes()).is_none())
+            .collect();
+        let mut have_ttls = have_ttls.into_iter();
+        generation_keys.retain(|_| have_ttls.next() == Some(true));
         Ok(generation_keys)
     }
 

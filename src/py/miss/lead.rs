@@ -12,7 +12,7 @@ use super::placeholder::{Placeholder, ScopeSource};
 use crate::arguments::convert;
 use crate::calls::stats::Counter;
 use crate::handle::Cache;
-use crate::miss::dependencies::note_recording_getter;
+use crate::miss::dependencies::{GenerationKeyHold, note_recording_getter};
 use crate::miss::fill::{Fill, serialized};
 use crate::pickle::serialized_once::SerializedOnce;
 use crate::runtime::native::WithoutGil;
@@ -59,6 +59,7 @@ struct Running {
     /// Each context variable, and the token that resets it.
     tokens: Vec<(Py<PyAny>, Py<PyAny>)>,
     is_recording: bool,
+    _hold: Option<GenerationKeyHold>,
 }
 
 /// The leader of a usual miss. Its steps are `claim`, `enter`, `stage` and
@@ -169,8 +170,8 @@ impl MissLeader {
         let ttl = extension.getattr(intern!(py, "new_ttl"))?;
         let unextended = fill.extend_generation_keys(generation_keys, &min_ttl, &ttl)?;
         let engine = self.cache.get().engine()?;
-        if unextended.is_empty() || engine.servers().is_some() {
-            return Ok(unextended.is_empty());
+        if unextended.is_empty() {
+            return Ok(true);
         }
 
         let min_ttl = convert::ttl(Some(&min_ttl))?;
@@ -251,6 +252,16 @@ impl MissLeader {
         let variables = variables(recipe)?;
         Counter::Computed.increment(engine, key);
 
+        let extension = recipe.getattr(intern!(py, "extension"))?;
+        let hold = if extension.is_none() || engine.servers().is_none() {
+            None
+        } else {
+            Some(GenerationKeyHold::new(
+                cache,
+                extension.getattr(intern!(py, "keys"))?.extract()?,
+            )?)
+        };
+
         let is_recording = recipe.getattr(intern!(py, "inherit"))?.is_truthy()?;
         if is_recording {
             note_recording_getter(|| dependencies_variable(recipe)?.getattr("get").map(Bound::unbind))?;
@@ -261,6 +272,7 @@ impl MissLeader {
             began: Instant::now(),
             tokens: Vec::new(),
             is_recording,
+            _hold: hold,
         });
         for variable in variables {
             let token = call(&variable.getattr(intern!(py, "set"))?, Some(self.miss.bind(py)))?;
@@ -275,6 +287,7 @@ impl MissLeader {
             began,
             tokens,
             is_recording,
+            ..
         }) = self.running.take()
         else {
             return Ok(());

@@ -28,6 +28,7 @@ use pyo3::prelude::*;
 /// Adds this folder's private classes to the native module.
 pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<dependencies::DependencyOps>()?;
+    module.add_class::<dependencies::GenerationKeyHold>()?;
     module.add_class::<dependencies::ValueInfo>()?;
     module.add_class::<fill::Fill>()?;
     module.add_class::<fill::FillOps>()?;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use crate::protocol::record::Header;
-use crate::protocol::request::FILL_LEASE_MS;
+use crate::protocol::request::{FILL_LEASE_MS, Request};
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
@@ -26,7 +26,7 @@ const RENEWALS_MAX: usize = 10_000;
 /// put, a remove and an eviction all change them.
 pub type Guard = SmallVec<[(NodeId, Header); 2]>;
 
-/// A longer TTL for the generation key of a tag or namespace, sent along with a fill's value.
+/// A longer TTL for a generation key.
 #[derive(Clone, Debug)]
 pub struct TtlExtension {
     /// The generation key.
@@ -35,6 +35,30 @@ pub struct TtlExtension {
     pub before_ms: u64,
     /// Its new expiry time.
     pub lifetime: Lifetime,
+}
+
+/// A new expiry time for a value, if it still has the header that was read.
+#[derive(Clone, Copy, Debug)]
+pub struct Renewal<'a> {
+    /// The key.
+    pub key: Key<'a>,
+    /// The header that was read.
+    pub held: Header,
+    /// The header to replace it with.
+    pub renewed: Header,
+}
+
+impl<'a> Renewal<'a> {
+    /// `None` if a server would have to delete the record at once.
+    pub(crate) fn request(&self, now_ms: u64, tombstone_ms: u64) -> Option<Request<'a>> {
+        let server_ttl_ms = self.renewed.server_ttl_ms(now_ms, tombstone_ms);
+        (server_ttl_ms != Some(0)).then(|| Request::Renew {
+            key: self.key.bytes().into(),
+            held: self.held,
+            header: self.renewed,
+            server_ttl_ms,
+        })
+    }
 }
 
 /// Takes, renews or releases the stampede-protection lease of a key.

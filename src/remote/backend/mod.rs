@@ -7,7 +7,11 @@
 
 mod clock;
 mod counts;
+<<<<<<< HEAD
 pub mod fresh;
+=======
+mod holds;
+>>>>>>> d57f964f (Expire generation keys soon after what they protect)
 pub mod leases;
 mod outcome;
 mod own_writes;
@@ -33,7 +37,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
-use leases::{LeaseOutcome, LeaseRequest};
+use leases::{LeaseOutcome, LeaseRequest, Renewal};
 pub(crate) use outcome::foreign_key;
 pub use outcome::{
     Fetch, Lookup, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, ReplicaContent, WriteOptions,
@@ -157,8 +161,8 @@ pub trait Backend {
         generation_key::of_key(key, slot)
     }
 
-    /// Replaces the header `held` with `renewed` without sending the value. True if every replica did so.
-    fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool>;
+    /// Replaces headers without sending the values. Returns for each whether every replica did so.
+    fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>>;
 
     /// Reads keys, and takes a lease and a guard if its key has no value. `None` if no server ran that script.
     fn read_and_claim(

@@ -6,7 +6,11 @@ use std::sync::mpsc::Sender;
 
 use super::clock::Clock;
 use super::counts::Counts;
+<<<<<<< HEAD
 use super::fresh::Freshness;
+=======
+use super::holds::Holds;
+>>>>>>> d57f964f (Expire generation keys soon after what they protect)
 use super::leases::Leases;
 use super::own_writes::OwnWriteCounter;
 use crate::near::{self, Near, Recency};
@@ -86,6 +90,8 @@ pub struct Shared {
     pub(crate) epoch: Epoch,
     /// The leases of running computations.
     pub(crate) leases: Leases,
+    /// The generation keys of running computations.
+    pub(crate) holds: Holds,
     pub(crate) own_writes: Arc<OwnWriteCounter>,
     has_written_without_ttl: AtomicBool,
     pub(crate) clock: Clock,
@@ -112,6 +118,7 @@ impl Shared {
             history: History::default(),
             epoch: Epoch::default(),
             leases: Leases::default(),
+            holds: Holds::default(),
             own_writes: Arc::default(),
             has_written_without_ttl: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),

@@ -16,11 +16,12 @@ use super::Client;
 use super::edits::EditOp;
 use crate::backend::{Backend, Lookup, Replica, WriteOptions};
 use crate::protocol::transport::Transport;
+use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::generation_key::{self, Dependency};
 use dcc_core::model::hybrid_clock::is_clock_timestamp;
 use dcc_core::model::key::Key;
-use dcc_core::model::lifetime::Ttl;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::{Condition, Write};
@@ -31,8 +32,25 @@ use dcc_core::values::{Packed, ValueCodec, tags};
 /// The range of the random part of a generation key's timestamp. A prime, so that all bits of a ticket count.
 const GENERATION_JITTER_US: u64 = 65_521;
 
-/// A value that was read: its key, its timestamp, and its stored bytes.
-pub(crate) type TaggedValue<'a> = (Key<'a>, Timestamp, Value<'a>);
+/// A value with stamps that was read.
+pub(crate) struct TaggedValue<'a> {
+    pub key: Key<'a>,
+    pub seen: Timestamp,
+    /// If it is known, the read makes the generation keys last as long.
+    pub lifetime: Option<Lifetime>,
+    pub stored: Value<'a>,
+}
+
+impl<'a> TaggedValue<'a> {
+    pub(crate) const fn new(key: Key<'a>, version: Version, stored: Value<'a>) -> Self {
+        Self {
+            key,
+            seen: version.timestamp,
+            lifetime: Some(version.lifetime),
+            stored,
+        }
+    }
+}
 
 /// What a new generation key holds. Only its timestamp is ever read.
 pub struct NewGenerationKey {
@@ -41,6 +59,9 @@ pub struct NewGenerationKey {
     /// Its TTL. Each result that depends on it extends that.
     pub ttl: Ttl,
 }
+
+/// The generation keys of a value, and the timestamps that they must have.
+type Stamps = Vec<(Vec<u8>, Timestamp)>;
 
 /// A stamp that the near cache could not check.
 struct UncheckedStamp<'a> {
@@ -64,6 +85,7 @@ impl<B: Backend> Client<B> {
     /// Checks the stamps of values, and removes those that are invalid. Returns whether each is valid. The generation
     /// keys that the near cache lacks are read with one message per server.
     pub(crate) async fn keep_if_current(&self, values: &[TaggedValue<'_>]) -> Vec<bool> {
+<<<<<<< HEAD
         let stamps_by_value: Vec<_> = values.iter().map(|&(.., stored)| tags::read(tags_of(stored))).collect();
         if self.backend.shared().freshness.has_unsynced() {
             let stamps = stamps_by_value.iter().flatten().flatten();
@@ -72,13 +94,70 @@ impl<B: Backend> Client<B> {
         }
 
         let mut first_changed = vec![None; values.len()];
+=======
+        let stamps_by_value: Vec<_> = values.iter().map(|value| tags::read(tags_of(value.stored))).collect();
+        let mut extensions = Vec::new();
+        let on_match = |index: usize, key: Key<'_>, held: Lifetime| {
+            let extension = values[index]
+                .lifetime
+                .and_then(|needed| self.extension_after_read(key, held, needed));
+            extensions.extend(extension.map(|extension| (index, extension)));
+        };
+        let first_changed = self.first_changed_stamps(&stamps_by_value, on_match).await;
+
+        let mut removes = Vec::new();
+        let mut are_current = Vec::with_capacity(values.len());
+        for ((&TaggedValue { key, seen, .. }, stamps), first_changed) in
+            values.iter().zip(&stamps_by_value).zip(first_changed)
+        {
+            let is_current = stamps.is_some() && first_changed.is_none();
+            if !is_current {
+                let generation_keys = stamps
+                    .iter()
+                    .flatten()
+                    .take(first_changed.map_or(0, |stamp_index| stamp_index + 1));
+                let generation_keys: Vec<_> = generation_keys.map(|(generation_key, _)| &generation_key[..]).collect();
+                self.profile
+                    .invalidated(key, Dependency::of_last(generation_keys.into_iter()));
+                removes.push(stale_value_removal(key, seen));
+            }
+            are_current.push(is_current);
+        }
+
+        if !removes.is_empty() {
+            self.write_all(&removes, None).await;
+        }
+        if !extensions.is_empty() {
+            let needed = extensions.into_iter().filter(|&(index, _)| are_current[index]);
+            self.extend_ttls(needed.map(|(_, extension)| extension).collect()).await;
+        }
+        are_current
+    }
+
+    /// The index of each value's first stamp that has changed. For each other stamp, `on_match` gets the value's index,
+    /// the generation key and its lifetime, if that is known.
+    async fn first_changed_stamps(
+        &self,
+        stamps_by_value: &[Option<Stamps>],
+        mut on_match: impl FnMut(usize, Key<'_>, Lifetime),
+    ) -> Vec<Option<usize>> {
+        // With `near_ttl`, the near cache holds a shorter TTL than the servers.
+        let has_true_ttls = self.near().is_some_and(|near| near.settings().ttl.is_none());
+        let mut first_changed = vec![None; stamps_by_value.len()];
+>>>>>>> d57f964f (Expire generation keys soon after what they protect)
         let mut unchecked = Vec::new();
 
         for (value_index, stamps) in stamps_by_value.iter().enumerate() {
             let unchecked_before = unchecked.len();
             for (stamp_index, (generation_key, expected)) in stamps.iter().flatten().enumerate() {
-                match self.get_near(Key::stored(generation_key), true, true, &mut |_, _| {}) {
-                    Some(Ok(Some(timestamp))) if timestamp == *expected => {}
+                let key = Key::stored(generation_key);
+                let mut held = None;
+                match self.get_near(key, true, true, &mut |read, _| held = read.known.version()) {
+                    Some(Ok(Some(timestamp))) if timestamp == *expected => {
+                        if let Some(held) = held.filter(|_| has_true_ttls) {
+                            on_match(value_index, key, held.lifetime);
+                        }
+                    }
                     Some(Ok(Some(timestamp))) if timestamp > *expected => {
                         first_changed[value_index] = Some(stamp_index);
                         unchecked.truncate(unchecked_before);
@@ -99,37 +178,20 @@ impl<B: Backend> Client<B> {
         if !generations.is_empty() {
             let keys = keys_of(generations.keys().copied());
             let lookups = self.read_many(&keys, None).await.unwrap_or_default();
-            for ((timestamp, key), lookup) in generations.values_mut().zip(keys).zip(lookups) {
-                *timestamp = self.count_read(key, true, lookup, &mut |_, _| {}).ok().flatten();
+            for ((held, key), lookup) in generations.values_mut().zip(keys).zip(lookups) {
+                let header = lookup.as_ref().ok().and_then(Lookup::header);
+                let timestamp = self.count_read(key, true, lookup, &mut |_, _| {}).ok().flatten();
+                *held = timestamp.and(header).map(|header| header.version);
             }
         }
         for stamp in unchecked {
-            if generations[stamp.generation_key] != Some(stamp.expected) {
+            if let Some(held) = generations[stamp.generation_key].filter(|held| held.timestamp == stamp.expected) {
+                on_match(stamp.value_index, Key::stored(stamp.generation_key), held.lifetime);
+            } else {
                 first_changed[stamp.value_index].get_or_insert(stamp.stamp_index);
             }
         }
-
-        let mut removes = Vec::new();
-        let mut are_current = Vec::with_capacity(values.len());
-        for ((&(key, seen, _), stamps), first_changed) in values.iter().zip(&stamps_by_value).zip(first_changed) {
-            let is_current = stamps.is_some() && first_changed.is_none();
-            if !is_current {
-                let generation_keys = stamps
-                    .iter()
-                    .flatten()
-                    .take(first_changed.map_or(0, |stamp_index| stamp_index + 1));
-                let generation_keys: Vec<_> = generation_keys.map(|(generation_key, _)| &generation_key[..]).collect();
-                self.profile
-                    .invalidated(key, Dependency::of_last(generation_keys.into_iter()));
-                removes.push(stale_value_removal(key, seen));
-            }
-            are_current.push(is_current);
-        }
-
-        if !removes.is_empty() {
-            self.write_all(&removes, None).await;
-        }
-        are_current
+        first_changed
     }
 
     /// The version and the encoded stamps of each key's value, which the caller has just read. This counts as no read.
@@ -209,6 +271,26 @@ impl<B: Backend> Client<B> {
                 && !held.is_remove()
                 && !(self.is_recovering_since(read_us) && self.is_hidden(key, held, read_us))
         })
+    }
+
+    /// The timestamps that generation keys have on the servers now. One that is missing is `None`, and is created.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn current_generations(
+        &self,
+        codec: &ValueCodec,
+        generation_keys: &[Key<'_>],
+        new: &NewGenerationKey,
+    ) -> Result<Vec<Option<Timestamp>>, Error> {
+        let lookups = self.read_many(generation_keys, Some(Quorum::All)).await?;
+        let timestamp_of = |lookup: Result<Lookup, Error>| Some(lookup.ok()?.header()?.version.timestamp);
+        let generations: Vec<_> = lookups.into_iter().map(timestamp_of).collect();
+
+        // A failure, as on a shard that is down, leaves the other timestamps valid.
+        let (_, missing) = unresolved(generation_keys, &generations);
+        let _ = self.read_or_create(codec, &missing, new).await;
+        Ok(generations)
     }
 
     /// The timestamps of generation keys, after creating those that are missing.

@@ -7,6 +7,7 @@
 
 use super::put::VALUE_BYTES_MAX;
 use super::{Client, single};
+use crate::backend::leases::Renewal;
 use crate::backend::{Backend, Lookup, ReadOutcome, Reads, WriteOptions, WriteOutcome};
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::config::Quorum;
@@ -96,10 +97,15 @@ impl<B: Backend> Client<B> {
             }
         }
 
-        match self.current_header(key).await? {
-            Some(header) => self.touch_held(key, header, self.lifetime_from_now(ttl)).await,
-            None => Ok(false),
+        let Some(header) = self.current_header(key).await? else {
+            return Ok(false);
+        };
+        let is_touched = self.touch_held(key, header, self.lifetime_from_now(ttl)).await?;
+        if is_touched && header.has_tags {
+            // A read extends the value's generation keys to its new TTL.
+            let _ = self.contains(key).await;
         }
+        Ok(is_touched)
     }
 
     /// Sets a new TTL for a value that was just found with the header `held`.
@@ -109,7 +115,7 @@ impl<B: Backend> Client<B> {
                 version: held.version.with_expiry(lifetime),
                 ..held
             };
-            let is_done = self.backend.touch(key, held, renewed).await;
+            let is_done = self.backend.renew(&[Renewal { key, held, renewed }]).await == [true];
             self.invalidate(key);
             if is_done {
                 return Ok(true);

@@ -17,8 +17,8 @@ use crate::backend::{Backend, Shared, WriteOptions, WriteOutcome};
 use crate::protocol::record::Record;
 use crate::protocol::transport::Transport;
 use dcc_core::model::error::Error;
+use dcc_core::model::generation_key;
 use dcc_core::model::key::Key;
-use dcc_core::model::known::Known;
 use dcc_core::model::lifetime::{RemainingTtl, Ttl};
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
@@ -209,24 +209,15 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// When the fill's value is stored, gives a generation key the TTL `ttl` if it has less than `min_ttl`. Returns
-    /// false if the caller must do that.
-    pub fn extend_generation_key(&self, fill: &mut Fill, key: Key<'_>, min_ttl: Ttl, ttl: Ttl) -> bool {
-        let before_ms = self.lifetime_from_now(min_ttl).expires_at_ms();
-        let mut known = Known::Nothing;
-        self.get_near(key, false, false, &mut |read, _| known = read.known);
-        let expires_at_ms = known.version().map(|version| version.lifetime.expires_at_ms());
-        if expires_at_ms >= Some(before_ms) {
-            return true;
-        }
-
-        let lifetime = self.lifetime_from_now(ttl);
-        fill.extensions.push(TtlExtension {
-            key: key.bytes().to_vec(),
-            before_ms,
-            lifetime,
-        });
-        self.backend.decides_on_server()
+    /// When the fill's value is stored, gives a generation key the TTL `ttl` if it has less than `min_ttl`.
+    pub fn extend_generation_key(&self, fill: &mut Fill, key: Key<'_>, min_ttl: Ttl, ttl: Ttl) {
+        // Without its namespace, a value that never expires could be neither read nor deleted.
+        let extension = if ttl == Ttl::Forever && !generation_key::is_namespace_of(key.bytes(), &fill.key) {
+            self.idle_extension(key)
+        } else {
+            self.extension(key, min_ttl, ttl)
+        };
+        fill.extensions.extend(extension);
     }
 
     /// Stores the values of those fills that have one, and releases all leases. Returns whether each value was stored.
@@ -312,6 +303,7 @@ impl<B: Backend> Client<B> {
             return self.write_many(writes, &options).await;
         }
 
+        self.extend_ttls(options.extensions).await;
         let only_guards = WriteOptions {
             guards: options.guards,
             ..WriteOptions::default()

@@ -1,5 +1,6 @@
 //! The reads that callers make: the near cache first, then the servers, then the check of the value's tags.
 
+use super::dependencies::TaggedValue;
 use super::{Client, single};
 use crate::backend::{Backend, Lookup};
 use crate::protocol::record::{Header, Record};
@@ -68,7 +69,7 @@ impl<B: Backend> Client<B> {
 
         let tagged_at = |index: usize| {
             let (version, kept) = results[index].as_ref().ok()?.as_ref()?;
-            Some((index, (keys[index], version.timestamp, kept.tagged()?)))
+            Some((index, TaggedValue::new(keys[index], *version, kept.tagged()?)))
         };
         let indexed = (0..keys.len()).filter_map(tagged_at);
         let (indexes, tagged): (Vec<_>, Vec<_>) = indexed.unzip();
@@ -87,7 +88,7 @@ impl<B: Backend> Client<B> {
         let (version, kept) = entry?;
         // Boxed, so that the future of every read does not have the size of a write's.
         if let Some(value) = kept.tagged()
-            && Box::pin(self.keep_if_current(&[(key, version.timestamp, value)])).await != [true]
+            && Box::pin(self.keep_if_current(&[TaggedValue::new(key, version, value)])).await != [true]
         {
             return None;
         }
@@ -205,9 +206,9 @@ impl<B: Backend> Client<B> {
 
     /// A record, unless one of its tags was invalidated. It is removed then.
     pub(super) async fn unless_invalidated(&self, key: Key<'_>, record: Record<'static>) -> Option<Record<'static>> {
-        let seen = record.header.version.timestamp;
         let value = Value::stored(&record.value, record.header.form);
-        let is_current = !record.header.has_tags || self.keep_if_current(&[(key, seen, value)]).await == [true];
+        let tagged = TaggedValue::new(key, record.header.version, value);
+        let is_current = !record.header.has_tags || self.keep_if_current(&[tagged]).await == [true];
         is_current.then_some(record)
     }
 

@@ -15,6 +15,7 @@ mod epoch;
 mod exit;
 pub mod fill;
 mod fresh;
+pub mod generation_ttls;
 mod get;
 mod guarded_set;
 mod operations;

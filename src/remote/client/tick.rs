@@ -22,6 +22,7 @@ impl<B: Backend> Client<B> {
         self.review_near();
         listen();
         self.renew_fills().await;
+        self.renew_holds().await;
         self.send_touches().await;
 
         let is_fleet = !backend.decides_on_server();

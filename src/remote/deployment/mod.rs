@@ -35,7 +35,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 
-use super::backend::leases::{LeaseOutcome, LeaseRequest};
+use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
     Backend, Fetch, ReadOutcome, Reads, RepairReport, Replica, Roster, Shared, WriteOptions, WriteOutcome,
 };
@@ -259,8 +259,8 @@ impl<T: Transport> Backend for Deployment<T> {
         outcomes
     }
 
-    fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool> {
-        self.touch_key(key, held, renewed)
+    fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>> {
+        self.renew_keys(renewals)
     }
 
     async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, LeaseOutcome)> {

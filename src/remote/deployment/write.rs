@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 use super::Deployment;
 use super::layout::Layout;
 use super::route::{ClearRead, RouteMode, RoutedReply};
-use crate::backend::leases::{Guard, LeaseRequest, TtlExtension};
+use crate::backend::leases::{Guard, LeaseRequest, Renewal, TtlExtension};
 use crate::backend::writes::{self, RETRIES_MAX};
 use crate::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, foreign_key, skew};
 use crate::protocol::record::{Header, Record};
@@ -281,19 +281,16 @@ impl<T: Transport> Deployment<T> {
         puts_delete_generation_keys
     }
 
-    pub(super) async fn touch_key(&self, key: Key<'_>, held: Header, header: Header) -> bool {
-        let server_ttl_ms = header.server_ttl_ms(self.now_ms(), self.config.tombstone_ms);
-        if server_ttl_ms == Some(0) {
-            return false;
-        }
+    pub(super) async fn renew_keys(&self, renewals: &[Renewal<'_>]) -> Vec<bool> {
+        let request = |index: usize| Some((index, renewals[index].request(self.now_ms(), self.config.tombstone_ms)?));
+        let (indexes, requests): (Vec<_>, Vec<_>) = (0..renewals.len()).filter_map(request).unzip();
 
-        let renew = Request::Renew {
-            key: Cow::Borrowed(key.bytes()),
-            held,
-            header,
-            server_ttl_ms,
-        };
-        let replies = self.route(vec![renew], RouteMode::Plain).await;
-        matches!(replies[0].response, Ok(Response::Renewed(true)))
+        let mut are_renewed = vec![false; renewals.len()];
+        if !requests.is_empty() {
+            for (index, reply) in indexes.into_iter().zip(self.route(requests, RouteMode::Plain).await) {
+                are_renewed[index] = matches!(reply.response, Ok(Response::Renewed(true)));
+            }
+        }
+        are_renewed
     }
 }

@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 
-use super::backend::leases::{LeaseOutcome, LeaseRequest};
+use super::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use super::backend::{
     Backend, Fetch, PendingDependents, Problem, ReadOutcome, RepairReport, Replica, Roster, Shared, WriteOptions,
     WriteOutcome,
@@ -195,8 +195,8 @@ impl<T: Transport> Backend for Fleet<T> {
         self.write_replicas(writes, options, Some(dependents))
     }
 
-    fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool> {
-        self.touch_replicas(key, held, renewed)
+    fn renew(&self, renewals: &[Renewal<'_>]) -> impl Future<Output = Vec<bool>> {
+        self.renew_replicas(renewals)
     }
 
     async fn increment(

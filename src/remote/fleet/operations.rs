@@ -6,7 +6,7 @@ use super::Fleet;
 use super::batch::FanOut;
 use super::reconcile::newest;
 use super::view::View;
-use crate::backend::leases::{LeaseOutcome, LeaseRequest};
+use crate::backend::leases::{LeaseOutcome, LeaseRequest, Renewal};
 use crate::backend::{Backend, Replica, WriteOptions, writes};
 use crate::protocol::edit::Edited;
 use crate::protocol::member::State;
@@ -52,28 +52,29 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Replaces a header on all owners, if all of them are in sync.
-    pub(super) async fn touch_replicas(&self, key: Key<'_>, held: Header, header: Header) -> bool {
+    pub(super) async fn renew_replicas(&self, renewals: &[Renewal<'_>]) -> Vec<bool> {
         let view = self.view();
         let mut fan_out = FanOut::default();
-        let server_ttl_ms = header.server_ttl_ms(self.now_ms(), view.topology.tombstone_ms);
-        if view.owners(key.hash()).any(|server| view.state(server) != State::Live) || server_ttl_ms == Some(0) {
-            return false;
+        let mut are_renewed = vec![false; renewals.len()];
+
+        for (index, renewal) in renewals.iter().enumerate() {
+            let owners = || view.owners(renewal.key.hash());
+            if owners().all(|server| view.state(server) == State::Live)
+                && let Some(request) = renewal.request(self.now_ms(), view.topology.tombstone_ms)
+            {
+                are_renewed[index] = true;
+                for server in owners() {
+                    fan_out.add(server, index, request.clone());
+                }
+            }
         }
 
-        for server in view.owners(key.hash()) {
-            let renew = Request::Renew {
-                key: Cow::Borrowed(key.bytes()),
-                held,
-                header,
-                server_ttl_ms,
-            };
-            fan_out.add(server, 0, renew);
+        if are_renewed.contains(&true) {
+            for reply in self.execute(fan_out).await {
+                are_renewed[reply.index] &= matches!(reply.response, Some(Response::Renewed(true)));
+            }
         }
-
-        let replies = self.execute(fan_out).await;
-        replies
-            .iter()
-            .all(|reply| matches!(reply.response, Some(Response::Renewed(true))))
+        are_renewed
     }
 
     /// Adds the number in `counter` to the key's counter on the replica that decides, and copies the sum to the others.
