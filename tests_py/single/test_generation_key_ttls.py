@@ -80,6 +80,7 @@ def test_result_is_stored_after_a_computation_that_outlasts_new_generation_keys(
     site = Site(connect, count)
 
     def take_long():
+        site.clock.advance(30)
         wait_until(lambda: min(site.ttls()) > 50)
         site.clock.advance(45)
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
+import weakref
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from .._context import context_variable
@@ -53,6 +54,8 @@ _current: Final[contextvars.ContextVar[Dependencies | _MissPlaceholder | None]] 
     "dcc_dependencies", default=None
 )
 
+_WITHOUT_INHERITANCE: Final[weakref.WeakSet[Cache[Any]]] = weakref.WeakSet()
+
 
 class _Hit(NamedTuple):
     """An inner result that was found."""
@@ -71,6 +74,11 @@ def _innermost() -> Dependencies | None:
     if isinstance(found, _MissPlaceholder):
         return None if (scope := found.scope()) is None else scope.dependencies
     return found
+
+
+def disable_inheritance(cache: Cache[Any]) -> None:
+    """Make every computation on this cache behave as with `inherit=False`."""
+    _WITHOUT_INHERITANCE.add(cache)
 
 
 def running(cache: Cache[Any]) -> Dependencies | None:
@@ -138,6 +146,7 @@ class Dependencies:
     def recording(self, cache: Cache[Any], results: int = 1) -> Dependencies:
         """Return the context manager in which to run the factory of this many results."""
         self._cache = cache
+        self.inherits = self.inherits and cache not in _WITHOUT_INHERITANCE
         self._outer = _innermost()
         if self._outer is not None and self._outer._cache is not None:
             self._depth = self._outer._depth + 1

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 CLEARED: Final = "cleared"
 
 # On servers, the TTL of a generation key that has no values yet. A running computation holds it for longer.
-_NEW_SECONDS: Final = 30.0
+_NEW_SECONDS: Final = 60.0
 # The TTL of a clear on one primary. It outlasts the minute for which a miss guards a set.
 _CLEARED_SECONDS: Final = 70.0
 # In the process nothing holds a generation key, and on a fleet a clear must outlast the outage of a replica.
@@ -83,7 +83,7 @@ def may_follow_expired_clear(cache: Cache[Any], created: int, since: int) -> boo
 
 def ttl_outlasting(cache: Cache[Any], seconds: float) -> float:
     """Return a TTL for a generation key whose values have this TTL. It has some slack, so few writes extend it."""
-    ttl = (1.1 if _CacheInfo.is_on_servers(cache) else 2) * seconds + new_seconds(cache)
+    ttl = 1.1 * seconds + _NEW_SECONDS / 2 if _CacheInfo.is_on_servers(cache) else 2 * seconds + _LONG_SECONDS
     return ttl if ttl <= _TTL_SECONDS_MAX else math.inf
 
 
@@ -163,7 +163,7 @@ async def _clear_tags(driver: Driver, keys: list[str]) -> None:
         try:
             rejected = await driver.put_many(dict.fromkeys([*groups, *keys], CLEARED), ttl)
         except CacheError:
-            if not groups:
+            if not (_CacheInfo.is_fleet(cache) or _CacheInfo.has_slots(cache)):
                 raise
             # The failure may be that of a group key on another shard. The journal repeats that write.
             rejected = await driver.put_many(dict.fromkeys(keys, CLEARED), ttl)

@@ -16,6 +16,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from .. import AsyncCache, Cache, _core
+from .._compute.dependencies import disable_inheritance
 from .._compute.singleflight import counting
 from .._core import CacheError, SerializationError, ValueTooLargeError, _CacheInfo
 from .._green import holding
@@ -101,6 +102,8 @@ class Shared:
         # Backends share their cache unless this option makes a difference.
         if not check_flag("fresh_requests", options.pop("fresh_requests", True)) and kind_of(location) != "process":
             options["fresh_requests"] = False
+        if not check_flag("inherit", options.pop("inherit", True)):
+            options["inherit"] = False
 
         with cls._lock:
             for shared in cls._all:
@@ -152,17 +155,22 @@ class Shared:
                     raise self._error
 
                 try:
-                    self.open_cache = self._create()
+                    cache = self._create()
                 except CacheError as error:
                     self._error = error
                     self._retry_at = time.monotonic() + _INTERVAL_SECONDS
                     raise
+
+                if not self._options.get("inherit", True):
+                    disable_inheritance(cache)
+                self.open_cache = cache
             return self.open_cache
 
     def _create(self) -> Cache[Any]:
         location = self._location
         options = dict(self._options)
         options.pop("fresh_requests", None)
+        options.pop("inherit", None)
         if isinstance(options.get("default_ttl"), int | float | timedelta):
             options["default_ttl"] = as_ttl(options["default_ttl"])
 

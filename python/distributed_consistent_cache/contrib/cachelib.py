@@ -39,6 +39,7 @@ class Cache(BaseCache):
     or `Cache`; use a signing_key for servers on a network.
 
     In a Flask app, each request sees every earlier write: see `Cache.fresh`. `fresh_requests=False` turns that off.
+    With `inherit=False`, no computed result on `cache` is invalidated with the results that it has used.
 
     While the cache is unavailable, reads miss and writes are dropped. `failures` counts such calls by error type.
     """

@@ -46,6 +46,9 @@ class Cache(_GetOrSet, _RedisExtensions):
 
     Each request sees every earlier write: see `Cache.fresh`. The option `fresh_requests=False` turns that off.
 
+    A computed result is invalidated with the results that it has used. The option `inherit=False` turns that off, for
+    `get_or_set` and for all computations on `cache`.
+
     A `set` or `add` after a miss stores nothing if another request has deleted the key since that miss. The option
     `guard_sets=False` turns that off.
 

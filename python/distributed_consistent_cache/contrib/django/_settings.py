@@ -142,6 +142,7 @@ def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: st
     # It is an option of the backend, so entries that differ only in it share their cache.
     check_guard_sets(raw_options.pop("guard_sets", True))
     fresh_requests = raw_options.pop("fresh_requests", True)
+    inherit = raw_options.pop("inherit", True)
     lag_us = _tracking_lag_us(raw_options.pop("track_transactions", False))
     translation = Translation(urls, raw_options)
     _refuse_unknown(translation.options)
@@ -162,7 +163,7 @@ def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: st
         _check_local(str(location), options)
 
     shared_class = Shared if lag_us is None else TrackedShared
-    shared = shared_class.of(location, options | {"fresh_requests": fresh_requests})
+    shared = shared_class.of(location, options | {"fresh_requests": fresh_requests, "inherit": inherit})
     if isinstance(shared, TrackedShared) and lag_us:
         shared.lag_us = max(shared.lag_us, lag_us)
     if kind == "process":
@@ -184,7 +185,7 @@ def _refuse_unknown(options: Iterable[str]) -> None:
     problems = []
     for option in sorted(set(options) - _ALL_OPTIONS):
         similar = difflib.get_close_matches(
-            option, {*_ALL_OPTIONS, "fresh_requests", "track_transactions"}, 1, cutoff=0.75
+            option, {*_ALL_OPTIONS, "fresh_requests", "inherit", "track_transactions"}, 1, cutoff=0.75
         )
         advice = f"write {similar[0]!r}" if similar else "remove it"
         problems.append(f"the option {option!r} is unknown: {advice}")
