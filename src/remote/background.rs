@@ -11,7 +11,7 @@ use super::protocol::member::State;
 use super::reports::events::ServerEvents;
 use super::reports::status::log_advice;
 use dcc_core::model::ids::NodeId;
-use dcc_core::system::block_on::block_on;
+use dcc_core::system::block_on::{block_on, block_on_while};
 use dcc_core::system::signals::spawn;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::background";
@@ -80,7 +80,12 @@ impl Servers {
             }
         };
 
-        block_on(self.client.tick(last_repair_us, listen, report));
+        // A repair can take minutes. After `close`, another client takes it over when the lease has expired.
+        let is_open = || !backend.shared().is_closed();
+        if block_on_while(self.client.tick(last_repair_us, listen, report), is_open).is_none() {
+            return;
+        }
+
         if last_audit.elapsed() >= AUDIT_EVERY {
             block_on(self.audit());
             *last_audit = Instant::now();

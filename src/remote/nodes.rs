@@ -117,10 +117,13 @@ impl Servers {
         is_converged: impl FnOnce(&RepairReport) -> bool,
     ) -> Result<SyncReport, Error> {
         let began = Instant::now();
+        let shared = self.backend().shared();
+        let mut is_wanted = throttled(should_continue);
         // The caller ignores the result of a cancelled sync.
-        let repaired = block_on_while(self.client.sync(), throttled(should_continue))
+        let repaired = block_on_while(self.client.sync(), || !shared.is_closed() && is_wanted())
             .transpose()?
             .unwrap_or_default();
+        shared.check_open()?;
 
         let converged = is_converged(&repaired);
         self.events.emit(|| EventKind::SyncFinished {

@@ -74,7 +74,7 @@ class Load(contextlib.AbstractContextManager):
         self.ask("start")
 
     def stop(self, *names: str) -> None:
-        """Closes the clients' caches and ends their processes. A repair that is under way would outlast `close`."""
+        """Closes the clients' caches and ends their processes."""
         self.ask("close", *names)
         for name in names:
             self.processes[name].kill()

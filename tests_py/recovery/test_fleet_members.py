@@ -97,3 +97,21 @@ def test_member_that_becomes_a_replica_is_down_for_a_client_that_only_reads(star
     assert len(cache.get_many(keys)) == len(keys)
     demoted.ask("REPLICAOF", "NO", "ONE")
     wait_until_live(cache)
+
+
+@pytest.mark.timing
+def test_close_stops_a_repair_and_another_client_completes_it(start):
+    site = start(2)
+    emptied, count = site.servers[1], 20_000
+    cache = site.connect(near=None)
+    cache.put_many((f"row:{number}", number) for number in range(count))
+    emptied.kill()
+    emptied.start()
+    wait_until(lambda: emptied.ask("DBSIZE") > 100)
+
+    cache.close()
+    wait_until(lambda: b"name=dcc" not in b"".join(site.ask("CLIENT", "LIST")))
+    assert emptied.ask("DBSIZE") < count
+
+    site.connect(near=None)
+    assert emptied.ask("DBSIZE") >= count

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from support.helpers import run_background_ticks, wait_until
-from support.topologies import Cluster, slot_of
+from support.topologies import Cluster
 
 METADATA = "dcc:~ledger"
 APPEND_ONLY = ("--appendonly", "yes", "--appendfsync", "no")
@@ -74,7 +74,7 @@ def test_lossless_restart_replays_no_old_write_and_keeps_nested_results(start, s
     assert cache.stats().journal["replays"] <= size
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_restart_from_a_snapshot_replays_only_later_writes_and_reports_its_epoch(start, caplog):
     site = start(1)
     cache = site.connect(near=None)
@@ -96,7 +96,9 @@ def test_restart_from_a_snapshot_replays_only_later_writes_and_reports_its_epoch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_ended", [True, False], ids=["ended writer", "running writer"])
+@pytest.mark.parametrize(
+    "has_ended", [True, pytest.param(False, marks=pytest.mark.timing)], ids=["ended writer", "running writer"]
+)
 def test_restored_append_only_file_begins_an_epoch(start, tmp_path, caplog, has_ended):
     site = start(1, *APPEND_ONLY)
     folder = Path(site.servers[0].folder.name)
@@ -188,7 +190,7 @@ def test_epochs_are_logged_and_counted_with_their_cause(start, caplog):
 @pytest.mark.parametrize("is_new_shard", [False, True], ids=["known shard", "new shard"])
 def test_moving_the_slot_of_a_metadata_key_drops_no_result(connect, is_new_shard):
     with Cluster("appendonly yes", "appendfsync no") as cluster:
-        source = cluster.owner(slot_of("{b}filler"))
+        source = cluster.owner(cluster.nodes[0].ask("CLUSTER", "KEYSLOT", "{b}filler"))
         cache = connect(cluster.url, near=None, unsigned=True)
         wait_until(lambda: source.ask("KEYS", "dcc:*"))
         (metadata,) = source.ask("KEYS", "dcc:*")

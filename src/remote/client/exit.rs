@@ -1,9 +1,12 @@
 //! What a client does before it is closed or its process ends, when it can no longer repeat its invalidations.
 
+use std::collections::BTreeMap;
+
 use super::Client;
 use crate::backend::{Backend, Roster, ServerState};
 use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
+use dcc_core::model::ids::NodeId;
 
 const LOG_TARGET: &str = "distributed_consistent_cache::remote::client::exit";
 
@@ -15,6 +18,9 @@ const CONFIRMATION_US: u64 = 2_000_000;
 
 /// One step of either wait. `WAIT` must return within the timeout of a call.
 const STEP_MS: u64 = 50;
+
+/// For each replication id, the offset that follows this client's last write.
+type WrittenOffsets = BTreeMap<u64, u64>;
 
 impl<B: Backend> Client<B> {
     /// Delivers the pending invalidations, and lets replicas confirm the others. If time runs out, it logs an error and
@@ -88,9 +94,14 @@ impl<B: Backend> Client<B> {
         };
 
         let primaries = backend.roster().confirmed().count();
+        let mut written = WrittenOffsets::new();
         loop {
+            if shared.journal.take_unconfirmed() {
+                written.clear();
+            }
+
             let roster = backend.roster();
-            let is_confirmed = self.wait_for_replicas(&roster).await
+            let is_confirmed = self.wait_for_replicas(&roster, &mut written).await
                 && roster.confirmed().count() >= primaries
                 && !shared.journal.has_work();
             let is_timed_out = backend.now_us() >= until_us;
@@ -111,7 +122,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Advances each primary's watermark, and returns whether its replicas have that write, and so all earlier ones.
-    async fn wait_for_replicas(&self, roster: &Roster) -> bool {
+    async fn wait_for_replicas(&self, roster: &Roster, written: &mut WrittenOffsets) -> bool {
         let history = &self.backend.shared().history;
         let primaries: Vec<_> = roster
             .confirmed()
@@ -126,13 +137,26 @@ impl<B: Backend> Client<B> {
         });
 
         let replies = self.backend.transport().execute(batches.collect()).await;
-        primaries.iter().zip(replies).all(|(&(.., replicas), batch)| {
-            match batch.reply.map(|mut reply| reply.responses.pop()) {
+        let mut are_all_confirmed = true;
+        for (&(server, _, replicas), batch) in primaries.iter().zip(replies) {
+            are_all_confirmed &= match batch.reply.map(|mut reply| reply.responses.pop()) {
+                _ if replicas == 0 => true,
                 Ok(Some(Response::Number(Some(confirmed)))) => confirmed >= replicas,
-                // Some providers refuse `WAIT`.
-                Ok(_) => true,
-                Err(_) => replicas == 0,
-            }
-        })
+                Ok(_) => self.has_replicated(server, replicas, written).await,
+                Err(_) => false,
+            };
+        }
+        are_all_confirmed
+    }
+
+    /// Stands in for a `WAIT` that is missing or denied, by the offsets that the replicas report once a second.
+    async fn has_replicated(&self, server: NodeId, replicas: u64, written: &mut WrittenOffsets) -> bool {
+        let Some(Response::Replication(Some(replication))) = self.request(server, Request::Replication).await else {
+            return false;
+        };
+
+        let needed = *written.entry(replication.id).or_insert(replication.offset);
+        // A server that lists its replicas without offsets cannot show a lag.
+        replication.replicas >= replicas && replication.replicated_offset.is_none_or(|offset| offset >= needed)
     }
 }

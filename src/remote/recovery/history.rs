@@ -673,6 +673,56 @@ mod tests {
     }
 
     #[test]
+    fn restart_replays_from_the_last_checkpoint_that_was_seen_before_it() {
+        let with = |second, run, checkpoints| Observation {
+            epoch: Some(EpochReport {
+                checkpoints,
+                ..EpochReport::default()
+            }),
+            ..observation(second, run, run, 0, None)
+        };
+        let after_restart = |checkpoints| {
+            let history = History::default();
+            for (second, checkpoints) in [(1, [10, 0, 0, 0]), (2, [10, 20, 0, 0]), (3, [10, 20, 30, 0])] {
+                history.observe(&with(second, 1, checkpoints), at(second * SECOND), false);
+            }
+
+            let restarted = with(4, 2, checkpoints);
+            let verdict = history.verdict(&restarted);
+            let loss = history.observe(&restarted, at(4 * SECOND), false).expect("a restart");
+            (loss.replay_from_us / SECOND, verdict)
+        };
+
+        assert_eq!(after_restart([10, 20, 30, 40]), (2, LossVerdict::Replaced));
+        assert_eq!(after_restart([10, 20, 0, 0]), (1, LossVerdict::Restored));
+        assert_eq!(
+            after_restart([10, 99, 0, 0]),
+            (0, LossVerdict::Restored),
+            "99 is from after the restart"
+        );
+    }
+
+    #[test]
+    fn empty_server_lacks_only_the_writes_since_its_start_unless_it_is_in_a_fleet() {
+        for (is_fleet_member, replay_from_us) in [(false, 3 * SECOND), (true, 0)] {
+            let replication = Some(Replication {
+                started_empty: true,
+                started_us: 3 * SECOND,
+                ..Replication::default()
+            });
+            let (loss, _) = after(&Observation {
+                replication,
+                is_fleet_member,
+                ..observation(4, 2, 8, 0, None)
+            });
+            assert_eq!(
+                loss.map(|loss| (loss.replay_from_us, loss.reason)),
+                Some((replay_from_us, RepeatReason::Emptied))
+            );
+        }
+    }
+
+    #[test]
     fn quarantine_follows_the_slots_and_not_a_reused_server_number() {
         let history = History::default();
         let observe = |current: Observation| history.observe(&current, at(current.sent_us), false);

@@ -500,6 +500,8 @@ impl Journal {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use dcc_core::model::value::Form;
+    use dcc_core::model::version::Version;
 
     const CLOCK: u64 = 1_800_000_000_000_000;
 
@@ -549,6 +551,22 @@ mod tests {
         assert_eq!(overflows.count(), 1);
         assert!(journal.epoch_cause().is_some() && !journal.needs_clear());
         assert!(journal.pending_of(b"session").len() == 1 && journal.report().bytes <= JOURNAL_BYTES_MAX as u64);
+    }
+
+    #[test]
+    fn increments_of_many_counters_push_out_neither_a_put_nor_its_sum() {
+        let record = |timestamp| Record::without_value(Header::new(Version::put(at(timestamp), 1), 0, Form::Raw));
+        let journal = Journal::default();
+        journal.note_acknowledged(b"key", Invalidation::Put(at(1), 1), Some(Arc::new(record(1))), 0, 1);
+        journal.note_sum(b"key", record(2), 2);
+        for number in 0..60_000_u64 {
+            journal.note_sum(&number.to_be_bytes(), record(3), 3);
+        }
+
+        journal.replay(0, RepeatReason::Lost);
+        let kept = &journal.pending_of(b"key")[0].kept;
+        assert_eq!(kept.as_deref(), Some(&record(2)));
+        assert_eq!(journal.report().bytes, entry_bytes(b"key", kept) as u64);
     }
 
     #[test]

@@ -61,17 +61,17 @@ impl ServerStatus {
             .map(|error| &**error)
     }
 
-    /// Its address and why a call to it fails, if that is known. It may refuse logins while older connections still
-    /// work.
+    /// Its address and why a call to it fails, if that is known. It may refuse logins or fail scripts while
+    /// heartbeats still work.
     pub(crate) fn cause(&self) -> Option<String> {
-        let refused_login = || {
+        let refusal = || {
             self.errors()
-                .find(|error| error.kind.is_authentication())
+                .find(|error| matches!(error.kind.effect(), ErrorEffect::Setup | ErrorEffect::Command))
                 .map(ServerError::to_string)
         };
         let why = Some(self.trouble())
             .filter(|trouble| !trouble.is_empty())
-            .or_else(refused_login)?;
+            .or_else(refusal)?;
         Some(format!("{}: {why}", self.address))
     }
 

@@ -297,7 +297,7 @@ pub(super) const fn is_optional(request: &Request<'_>) -> bool {
         Memory | Replication | Persistence | ClientLimit | Evictions | KeysWithoutTtl | PrimaryEpoch(_) | Monitor(_)
     ) || matches!(
         request,
-        Request::KeyCount | Request::Touch(_) | Request::Usage(..) | Request::SetUsage(..)
+        Request::KeyCount | Request::Wait { .. } | Request::Touch(_) | Request::Usage(..) | Request::SetUsage(..)
     )
 }
 

@@ -395,6 +395,7 @@ impl Exchange {
             self.plan.note_failure(&error.why, &peer.profile);
         }
         let info = received.map_err(|error| Failure::new(error, until))?;
+        peer.follow_address(&info);
 
         summary.is_replanned = !self.plan.is_usual()
             && self.plan.advance(

@@ -12,6 +12,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use super::denials::Denials;
 use super::plan::PeerProfile;
 use crate::protocol::member::Member;
+use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::ids::NodeId;
 use dcc_core::system::warn_once::warn_once;
 use dcc_resp::wire::{Accepts, ConnectionError, Endpoint, OnPush, Server, ServerInfo, Settings};
@@ -19,6 +20,9 @@ use dcc_resp::wire::{Accepts, ConnectionError, Endpoint, OnPush, Server, ServerI
 /// Why a server on a network is refused while pickles are unsigned.
 pub(super) const NOT_LOCAL: &str = "it is reached over a network, and this cache reads unsigned pickles: pass signing_key=, \
                          decode=\"plain\" or a serializer=, or accept the risk with unsigned=True";
+
+/// An address may lead to several servers in turn. The connections are then replaced at most once in this time.
+const FOLLOW_PAUSE_US: u64 = 1_000_000;
 
 /// How a deployment reaches the servers that it discovers.
 pub(super) struct Discovery {
@@ -51,9 +55,27 @@ pub(super) struct Peer {
     writes: ArcSwapOption<WriteConnection>,
     /// The only server process that may get writes, or 0.
     pub(super) write_run: AtomicU64,
+    /// [`Peer::follow_address`] does nothing before this time.
+    follows_from_us: AtomicU64,
 }
 
 impl Peer {
+    /// Replaces all connections if a reply has come from another server process than the heartbeats reach. The address
+    /// then leads to a new server, and the old one has kept the connections that were never idle.
+    #[inline]
+    pub(super) fn follow_address(&self, reached: &ServerInfo) {
+        let is_other = |main: Arc<ServerInfo>| main.run_id.is_some() && main.run_id != reached.run_id;
+        if self.is_sentinel || reached.run_id.is_none() || !self.main.facts().is_some_and(is_other) {
+            return;
+        }
+
+        let now_us = steady_now_us();
+        if self.main.is_connected() && now_us >= self.follows_from_us.load(Ordering::Relaxed) {
+            self.follows_from_us.store(now_us + FOLLOW_PAUSE_US, Ordering::Relaxed);
+            self.main.reconnect();
+        }
+    }
+
     /// The connection for a batch.
     pub(super) fn connection(&self, is_write: bool) -> Arc<Server> {
         let settings = self
@@ -285,6 +307,7 @@ impl Peers {
             write_settings,
             writes: ArcSwapOption::empty(),
             write_run: AtomicU64::new(0),
+            follows_from_us: AtomicU64::new(0),
         }
     }
 

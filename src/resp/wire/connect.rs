@@ -118,7 +118,7 @@ fn open_at(
         };
         let info = handshake.run(&stream, &mut inbox, deadline)?;
 
-        permissions.set_wants_trimmed_login(trims);
+        permissions.note_login(trims);
         Ok(NewConnection {
             stream,
             inbox,

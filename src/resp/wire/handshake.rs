@@ -286,6 +286,11 @@ fn apply_reply(
         Step::Hello => apply_hello(reply, accepts, info)?,
         Step::Info => {
             let text = text(reply);
+            if let Some(version) = info_field(&text, "kvrocks_version:") {
+                let detail = format!("Kvrocks {version} loads them, but gives them other replies than Redis does");
+                return Err(ServerError::new(ServerErrorKind::NoScripting, detail));
+            }
+
             info.run_id = info_field(&text, "run_id:").map(str::to_owned);
             info.started_us = longest_uptime_us(&text).map_or(0, |uptime_us| began_us.saturating_sub(uptime_us));
         }

@@ -32,6 +32,10 @@ const LOG_TARGET: &str = "distributed_consistent_cache::wire::link";
 /// time, because each waits only briefly for the others to replay their invalidations.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
+/// A server counts as misconfigured if it has never accepted this client, and has been down for this long. Until then it
+/// may be a promoted replica whose users are still being created.
+const SETUP_TIME: Duration = Duration::from_secs(60);
+
 /// The longest pause between probes of a misconfigured server, where each one may add a line to its log.
 const PAUSE_MAX_MISCONFIGURED: Duration = Duration::from_secs(10);
 
@@ -316,7 +320,13 @@ impl Link {
         };
 
         let has_provider = self.config.endpoint.provider.is_some();
+        let is_new = self
+            .status()
+            .down
+            .is_some_and(|(since, _)| since.elapsed() < SETUP_TIME);
         let pause_max = match &error {
+            // This client may have invalidations to replay.
+            _ if is_new || self.config.permissions.has_logged_in() => PAUSE_MAX,
             ConnectionError::Refused(reason) if reason.kind.is_authentication() && has_provider => PAUSE_MAX_REJECTED,
             ConnectionError::Refused(reason) if reason.kind.effect() != ErrorEffect::Transient => {
                 PAUSE_MAX_MISCONFIGURED

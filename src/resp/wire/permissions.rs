@@ -29,6 +29,7 @@ pub(super) struct Permissions {
     denies_cluster_info: AtomicBool,
     info_denied_us: AtomicU64,
     wants_trimmed_login: AtomicBool,
+    has_logged_in: AtomicBool,
 }
 
 impl Permissions {
@@ -54,8 +55,14 @@ impl Permissions {
         self.wants_trimmed_login.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_wants_trimmed_login(&self, is_wanted: bool) {
-        self.wants_trimmed_login.store(is_wanted, Ordering::Relaxed);
+    /// Whether any handshake has succeeded.
+    pub(super) fn has_logged_in(&self) -> bool {
+        self.has_logged_in.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_login(&self, is_trimmed: bool) {
+        self.wants_trimmed_login.store(is_trimmed, Ordering::Relaxed);
+        self.has_logged_in.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn was_info_denied(&self) -> bool {

@@ -7,7 +7,7 @@ use dcc_core::model::tokens;
 
 /// The ACL rule that allows every command a cache needs. Order matters: `-@dangerous` removes `FLUSHALL`, `KEYS`, `CLIENT KILL`
 /// and the like from the categories before it. Redis 6 has the commands after it in other categories than later versions.
-pub const ACL_RULE: &str = "+@read +@write +@scripting +@connection -@dangerous +info +time +select +asking \
+pub const ACL_RULE: &str = "+@read +@write +@scripting +@connection -@dangerous +info +time +select +asking +wait \
                             +client|setname +client|tracking +cluster|slots +cluster|info +cluster|myid";
 
 /// The ACL rule for a Sentinel's user.
@@ -63,7 +63,7 @@ pub enum ServerErrorKind {
     Database,
     /// It is a data node, where a Sentinel was expected.
     NotSentinel,
-    /// It cannot load Lua scripts.
+    /// It cannot load or run the Lua scripts.
     NoScripting,
     /// It is a Sentinel whose own username or password is missing or wrong.
     SentinelLogin,
@@ -133,7 +133,9 @@ impl ServerErrorKind {
                 "it refuses writes because too few replicas are connected: restore them, or lower min-replicas-to-write"
             }
             Self::NoScript => "its script cache was flushed",
-            Self::NoScripting => "it cannot load Lua scripts, which the cache needs: enable SCRIPT LOAD and EVALSHA",
+            Self::NoScripting => {
+                "it cannot run the Lua scripts that the cache needs: use Valkey or Redis, and enable SCRIPT LOAD and EVALSHA"
+            }
             Self::NoPassword => {
                 "it requires a password: put it in the URL, as in valkey://user:password@host, \
                  or check that `credentials` does not return an empty one"
