@@ -7,11 +7,8 @@
 
 mod clock;
 mod counts;
-<<<<<<< HEAD
 pub mod fresh;
-=======
 mod holds;
->>>>>>> d57f964f (Expire generation keys soon after what they protect)
 pub mod leases;
 mod outcome;
 mod own_writes;
