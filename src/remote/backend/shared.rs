@@ -6,11 +6,8 @@ use std::sync::mpsc::Sender;
 
 use super::clock::Clock;
 use super::counts::Counts;
-<<<<<<< HEAD
 use super::fresh::Freshness;
-=======
 use super::holds::Holds;
->>>>>>> d57f964f (Expire generation keys soon after what they protect)
 use super::leases::Leases;
 use super::own_writes::OwnWriteCounter;
 use crate::near::{self, Near, Recency};

@@ -85,17 +85,13 @@ impl<B: Backend> Client<B> {
     /// Checks the stamps of values, and removes those that are invalid. Returns whether each is valid. The generation
     /// keys that the near cache lacks are read with one message per server.
     pub(crate) async fn keep_if_current(&self, values: &[TaggedValue<'_>]) -> Vec<bool> {
-<<<<<<< HEAD
-        let stamps_by_value: Vec<_> = values.iter().map(|&(.., stored)| tags::read(tags_of(stored))).collect();
+        let stamps_by_value: Vec<_> = values.iter().map(|value| tags::read(tags_of(value.stored))).collect();
         if self.backend.shared().freshness.has_unsynced() {
             let stamps = stamps_by_value.iter().flatten().flatten();
             let generation_keys = keys_of(stamps.map(|(generation_key, _)| generation_key));
             self.catch_up(&generation_keys).await;
         }
 
-        let mut first_changed = vec![None; values.len()];
-=======
-        let stamps_by_value: Vec<_> = values.iter().map(|value| tags::read(tags_of(value.stored))).collect();
         let mut extensions = Vec::new();
         let on_match = |index: usize, key: Key<'_>, held: Lifetime| {
             let extension = values[index]
@@ -144,7 +140,6 @@ impl<B: Backend> Client<B> {
         // With `near_ttl`, the near cache holds a shorter TTL than the servers.
         let has_true_ttls = self.near().is_some_and(|near| near.settings().ttl.is_none());
         let mut first_changed = vec![None; stamps_by_value.len()];
->>>>>>> d57f964f (Expire generation keys soon after what they protect)
         let mut unchecked = Vec::new();
 
         for (value_index, stamps) in stamps_by_value.iter().enumerate() {
