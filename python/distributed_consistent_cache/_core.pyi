@@ -97,6 +97,8 @@ __all__ = [
     "_Scope",
     "_SerializedOnce",
     "_ServerOps",
+    "_Sigterm",
+    "_StallOps",
     "_StatsOps",
     "_StoredSummary",
     "_TagStamp",
@@ -111,6 +113,7 @@ __all__ = [
     "_deliver_pending",
     "_format_quantities",
     "_format_table",
+    "_has_pending",
     "_is_stack_low",
     "_parse_setting",
     "_run_background_tick",
@@ -270,6 +273,9 @@ def _seconds(name: str, given: _Seconds) -> float:
     """Parses the duration argument `name` as `put` parses its ttl. Returns
     seconds, or math.inf for no expiry.
     """
+
+def _has_pending() -> bool:
+    """Whether any cache has pending invalidations."""
 
 def _deliver_pending() -> None:
     """Retries the pending invalidations of all caches, for a few seconds at most."""
@@ -938,6 +944,37 @@ class _ServerOps:
         """Removes a key as soon as its server can be reached, unless it has the
         timestamp `known` or is written after this call. Does nothing for nodes.
         """
+
+@final
+class _StallOps:
+    """What the client knows about silent servers. A cache without servers has no stalls."""
+    @staticmethod
+    def wait_for_first_replies(cache: Cache[Any]) -> None:
+        """Makes writes that cannot be repeated wait for their reply through a stall."""
+    @staticmethod
+    def failed_reads(cache: Cache[Any]) -> int:
+        """The number of reads so far that have missed because no trusted server answered."""
+    @staticmethod
+    def is_stalled(cache: Cache[Any], key: object) -> bool:
+        """Whether all servers of a key are stalled. For anything but a str: all servers."""
+    @staticmethod
+    def is_worth_waiting(cache: Cache[Any], has_waited: bool) -> bool:
+        """Whether a failed call should try again. One that `has_waited` also
+        waits for a server that has taken over from the stalled one.
+        """
+
+@final
+class _Sigterm:
+    """Postpones the default action of SIGTERM. It does nothing on Windows."""
+    @staticmethod
+    def postpone() -> bool:
+        """Returns False if the program handles the signal, or if it is postponed already."""
+    @staticmethod
+    def has_arrived() -> bool:
+        """Whether the signal has arrived since `postpone`."""
+    @staticmethod
+    def resume() -> None:
+        """Restores the default action, which ends the process if the signal has arrived."""
 
 @final
 class _CacheInfo:
@@ -2217,6 +2254,20 @@ class Cache(Generic[_Value]):
         """Closes the cache: background work stops, connections are closed and
         in-process entries are freed. Servers keep their entries. Later calls
         raise ClosedError. Closing it again does nothing.
+        """
+    def wait_for_invalidations(self, timeout: float | timedelta | None = None) -> bool:
+        """Waits until the servers have every write, remove and clear of this
+        process that failed and is being retried. The cache stays open. Call it
+        before a process is frozen, or ends without running exit functions.
+
+        timeout: the longest wait in seconds, or a timedelta; None for 5 seconds.
+
+        Returns False if some are still pending then; their retries go on.
+        Returns True at once if none is, and for an in-process cache.
+        Raises ClosedError.
+
+        >>> Cache().wait_for_invalidations(timeout=2)
+        True
         """
     @property
     def closed(self) -> bool:

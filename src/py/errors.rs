@@ -27,6 +27,7 @@ use pyo3::types::{PyDict, PyTuple, PyType};
 use std::path::Path;
 
 use crate::arguments::repr::text_of;
+use crate::runtime::exit_hooks;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::unwinding::Run;
 use dcc_core::model::error::{Error, IS_REPLACED};
@@ -241,6 +242,13 @@ pub(crate) fn raise(error: Error) -> PyErr {
     let mut cause = &error;
     if let Error::BrokenOff { cause: inner, .. } = &error {
         cause = inner;
+    }
+
+    if matches!(
+        cause,
+        Error::NoLiveNode | Error::Unreachable { .. } | Error::Quorum { .. } | Error::Server { .. }
+    ) {
+        exit_hooks::note_failed_call();
     }
 
     let kind = match cause {

@@ -83,6 +83,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<views::statistics::NodeStats>()?;
     module.add_class::<views::statistics::Stats>()?;
     module.add_class::<arguments::timestamps::ManualClock>()?;
+    module.add_class::<runtime::exit_hooks::Sigterm>()?;
     add_functions(module)?;
 
     // Look it up now: its first use may be during shutdown, when imports fail.
@@ -113,6 +114,7 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(arguments::urls::urls_timeout, module)?)?;
     module.add_function(wrap_pyfunction!(arguments::repr::mask_tokens, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::process::deliver_pending, module)?)?;
+    module.add_function(wrap_pyfunction!(runtime::process::has_pending, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::native::check_room_for_miss, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::native::is_stack_low, module)?)?;
     module.add_function(wrap_pyfunction!(key_hash, module)?)?;

@@ -4,6 +4,7 @@
 //!   engine.rs, store.rs, nodes.rs   `Servers`, which runs the operations; connect.rs creates it
 //!     background.rs, tracking.rs    its threads: the heartbeat, and the invalidation listeners
 //!     reports/, snapshots/          status, statistics and events; save and restore
+//!     stalls.rs                     whether a framework backend should wait for a silent server
 //!   client/                         every operation, the same on every backend
 //!   backend/                        the `Backend` trait: where a key lives and how it is replicated
 //!     deployment/                   a single server, Sentinel or a Cluster; the servers replicate
@@ -36,6 +37,7 @@ pub mod recovery;
 pub mod reports;
 mod selection;
 pub mod snapshots;
+mod stalls;
 mod store;
 mod tracking;
 pub mod transport;

@@ -181,6 +181,11 @@ impl SelectedBackend {
         self.deployment.transport().cut_off(is_cut_off) | self.fleet.transport().cut_off(is_cut_off)
     }
 
+    /// The transports of both backends, for a setting that must outlast a switch.
+    pub(super) fn transports(&self) -> [&RespTransport; 2] {
+        [self.deployment.transport(), self.fleet.transport()]
+    }
+
     /// The lock that `fork` must hold.
     pub(super) fn lock(&self) -> &RawLock {
         self.deployment.lock()

@@ -127,8 +127,13 @@ def test_other_entries_raise_only_for_sessions(server, style, wait, alias):
     server.kill()
     assert call(style, cache, "get", "key", 5) == 5
     assert call(style, cache, "set", "django.contrib.sessions.cached_dbkey", 1) is False
+    # The caller decides, not the name of the key.
+    assert call(style, cache, "get", f"{SessionStore.cache_key_prefix}key") is None
+    session = SessionStore("a-session-key")
+    session._cache = cache
+    session.cache_key_prefix = "own:"
     with pytest.raises(NoLiveNodeError):
-        call(style, cache, "get", f"{SessionStore.cache_key_prefix}key")
+        call(style, session, "load")
 
 
 def test_creating_a_session_in_an_outage_fails_at_the_first_call(server, style, wait):
@@ -142,11 +147,12 @@ def test_creating_a_session_in_an_outage_fails_at_the_first_call(server, style, 
 
 def test_creating_a_session_on_a_full_server_fails_at_the_first_call(server, wait):
     wait(FOREVER)
-    cache = Cache(server.url, {"OPTIONS": {"timeout": TIMEOUT_SECONDS}})
+    session = SessionStore()
+    session._cache = Cache(server.url, {"OPTIONS": {"timeout": TIMEOUT_SECONDS}})
     server.ask("CONFIG", "SET", "maxmemory-policy", "noeviction")
     server.ask("CONFIG", "SET", "maxmemory", 1)
     with pytest.raises(CacheError, match="no room"):
-        cache.add(f"{SessionStore.cache_key_prefix}key", {})
+        session.create()
 
 
 @pytest.mark.parametrize("alias", ["sessions", "raising"])

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, TypeVar
 from .base import _AsyncCacheBase, in_thread
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from .._core import (
         Explanation,
         Gauges,
@@ -37,6 +39,10 @@ class _AdminMethods(_AsyncCacheBase[_Value]):
     async def sync(self) -> SyncReport:
         """See `Cache.sync`."""
         return await in_thread(self.cache.sync)
+
+    async def wait_for_invalidations(self, timeout: float | timedelta | None = None) -> bool:
+        """See `Cache.wait_for_invalidations`."""
+        return await in_thread(self.cache.wait_for_invalidations, timeout)
 
     async def gauges(self) -> Gauges:
         """See `Cache.gauges`."""

@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 from .. import AsyncCache, Cache, _core
 from .._compute.dependencies import disable_inheritance
 from .._compute.singleflight import counting
-from .._core import CacheError, SerializationError, ValueTooLargeError, _CacheInfo
+from .._core import CacheError, SerializationError, ValueTooLargeError, _CacheInfo, _StallOps
 from .._green import holding
 from .._options import check_encoding, is_local_url, local_name, trim
+from ._stalls import Stalls
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -79,6 +80,12 @@ def wants_key(location: str | Iterable[str], options: Mapping[str, Any]) -> bool
     return _core.urls_use_network(urls) and not has_decided
 
 
+def _has_timeout(location: str | list[str], options: Mapping[str, Any]) -> bool:
+    """Return whether the user has said how long a call may take."""
+    urls = location if isinstance(location, str) else " ".join(location)
+    return options.get("timeout") is not None or re.search(r"[?&](socket_)?timeout=[^&\s]", urls) is not None
+
+
 def signing_keys(secrets: Iterable[str | bytes]) -> list[bytes]:
     """Derive signing keys from a site's secrets, newest first. The first signs; the second is also accepted."""
     newest = [secret.encode() if isinstance(secret, str) else secret for secret in secrets][:2]
@@ -95,10 +102,14 @@ class Shared:
     _lock: ClassVar = threading.Lock()
 
     @classmethod
-    def of(cls, location: str | Iterable[str], options: Mapping[str, Any]) -> Shared:
-        """Return the instance for these arguments, creating it on first use."""
+    def of(cls, location: str | Iterable[str], options: Mapping[str, Any], *, waits: bool = False) -> Shared:
+        """Return the instance for these arguments, creating it on first use.
+
+        waits: calls on stored values wait out a stall, unless the user has set a timeout.
+        """
         location = location if isinstance(location, str) else list(location)
         options = dict(options)
+        waits = waits and kind_of(location) != "process" and not _has_timeout(location, options)
         # Backends share their cache unless this option makes a difference.
         if not check_flag("fresh_requests", options.pop("fresh_requests", True)) and kind_of(location) != "process":
             options["fresh_requests"] = False
@@ -107,14 +118,15 @@ class Shared:
 
         with cls._lock:
             for shared in cls._all:
-                if shared._location == location and shared._options == options:
+                if shared._location == location and shared._options == options and shared.stalls.waits == waits:
                     return shared
 
-            shared = cls(location, options)
+            shared = cls(location, options, waits=waits)
             cls._all.append(shared)
             return shared
 
-    def __init__(self, location: str | list[str], options: dict[str, Any]) -> None:
+    def __init__(self, location: str | list[str], options: dict[str, Any], *, waits: bool = False) -> None:
+        self.stalls = Stalls(waits=waits)
         self._location = location
         self._options = options
         self.has_fresh_requests: bool = self.is_multiprocess and options.get("fresh_requests", True)
@@ -163,6 +175,8 @@ class Shared:
 
                 if not self._options.get("inherit", True):
                     disable_inheritance(cache)
+                if self.stalls.waits:
+                    _StallOps.wait_for_first_replies(cache)
                 self.open_cache = cache
             return self.open_cache
 

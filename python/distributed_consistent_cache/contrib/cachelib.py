@@ -9,23 +9,21 @@ from typing import TYPE_CHECKING, Any, Final
 
 from cachelib import BaseCache
 
-from .. import _recent
-from .._compute.guarded_sets import GuardedCalls
-from .._compute.sync_driver import SyncDriver, run_sync
-from .._core import CacheError, _parse_setting
+from .._core import _parse_setting
 from .._options import parse_options
 from .._text import quoted
 from ._requests import FLASK_REQUESTS
 from ._shared import Shared, as_ttl, check_guard_sets
+from ._stored_values import StoredValues
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Iterable
     from datetime import timedelta
 
     from .. import _core
 
-_MISS: Final = (None, -1)
-_GUARDED: Final = {"put": "set", "put_many": "set_many", "add": "add", "remove": "delete", "remove_many": "delete_many"}
+# Flask-Caching's keys for views and template fragments.
+_PAGE_PREFIXES: Final = ("view//", "_template_fragment_cache_")
 
 
 class Cache(BaseCache):
@@ -41,7 +39,9 @@ class Cache(BaseCache):
     In a Flask app, each request sees every earlier write: see `Cache.fresh`. `fresh_requests=False` turns that off.
     With `inherit=False`, no computed result on `cache` is invalidated with the results that it has used.
 
-    While the cache is unavailable, reads miss and writes are dropped. `failures` counts such calls by error type.
+    A call waits while its server has been silent for less than 5 seconds, unless the options have a `timeout` or
+    `ignore_exceptions=True`. After that, or if connections are refused, reads miss and writes return False. With
+    `ignore_exceptions=False` they raise CacheError instead. `failures` counts failed calls by error type.
     """
 
     def __init__(
@@ -56,14 +56,22 @@ class Cache(BaseCache):
     ) -> None:
         default_timeout = _parse_setting("default_timeout", default_timeout, default=300)
         ignores_errors = _parse_setting("ignore_delete_many_errors", ignore_delete_many_errors, default=True)
-        super().__init__(default_timeout, ignores_errors)
+        # Older releases of cachelib take only the timeout.
+        super().__init__(default_timeout)
+        self.ignore_delete_many_errors = ignores_errors
 
         options = parse_options(options)
-        self._guards_sets = check_guard_sets(options.pop("guard_sets", guard_sets))
-        self._shared = Shared.of(location, options)
+        guards_sets = check_guard_sets(options.pop("guard_sets", guard_sets))
+        ignores_exceptions = options.pop("ignore_exceptions", None)
+        self._shared = Shared.of(location, options, waits=not ignores_exceptions)
         FLASK_REQUESTS.add(self._shared)
-        self._namespace = key_prefix or None
-        self._names = (key_prefix,) if key_prefix else ()
+        self._values = StoredValues(
+            self._shared,
+            key_prefix or None,
+            guards_sets=guards_sets,
+            raises=ignores_exceptions is not None and not ignores_exceptions,
+            page_prefixes=_PAGE_PREFIXES,
+        )
         self.failures = self._shared.failures
 
     @property
@@ -71,76 +79,47 @@ class Cache(BaseCache):
         """The underlying `Cache`, for `stats()`, `metrics()` or `serve()`."""
         return self._shared.cache()
 
-    def _call(self, operation: str, *args: Any, fallback: Any = None, **kwargs: Any) -> Any:
-        return self._shared.call(operation, *args, namespace=self._namespace, fallback=fallback, **kwargs)
-
-    def _write(self, operation: str, *args: Any, fallback: Any = None, **kwargs: Any) -> Any:
-        """Make a call that guarded sets change. operation: the name of the plain one."""
-        if not self._guards_sets:
-            return self._call(operation, *args, fallback=fallback, **kwargs)
-
-        try:
-            calls = GuardedCalls(SyncDriver(self._shared.cache()), self._names)
-            return run_sync(getattr(calls, _GUARDED[operation])(*args, **kwargs))
-        except CacheError as error:
-            remove = self._shared.handle_error(operation, error)
-
-        if remove is not None:
-            self._write(remove, args[0])
-        return fallback
-
-    def _note_reads(self, keys: Collection[str], found: Collection[str]) -> None:
-        if self._guards_sets and (cache := self._shared.open_cache) is not None:
-            _recent.note_reads(cache, self._names, keys, found)
-
     def _ttl(self, timeout: int | timedelta | None) -> float:
         """Convert a timeout to a TTL in seconds. In cachelib, 0 means no expiry and a negative one expires at once."""
         seconds = self._normalize_timeout(timeout)
         return max(as_ttl(seconds or None), 0.001)
 
     def get(self, key: str) -> Any:
-        value, timestamp = self._call("get", key, fallback=_MISS)
-        if timestamp < 0 or _recent.has_misses():
-            self._note_reads([key], [key] if timestamp >= 0 else [])
-        return value
+        return self._values.get(key)
 
     def get_many(self, *keys: str) -> list[Any]:
-        found = self._call("get_many", keys, on_error="skip", fallback={})
-        self._note_reads(keys, found)
-        return [found.get(key, _MISS)[0] for key in keys]
+        return self._values.get_many(keys)
 
     def has(self, key: str) -> bool:
-        is_present = bool(self._call("__contains__", key))
-        self._note_reads([key], [key] if is_present else [])
-        return is_present
+        return self._values.has(key)
 
     def set(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        return bool(self._write("put", key, value, ttl=self._ttl(timeout)))
+        return bool(self._values.write("put", key, value, ttl=self._ttl(timeout)))
 
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        return bool(self._write("add", key, value, ttl=self._ttl(timeout)))
+        return bool(self._values.write("add", key, value, ttl=self._ttl(timeout)))
 
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[str]:
-        rejected = self._write("put_many", mapping, ttl=self._ttl(timeout), fallback=mapping)
+        rejected = self._values.write("put_many", mapping, ttl=self._ttl(timeout), fallback=mapping)
         return [key for key in mapping if key not in rejected]
 
     def delete(self, key: str) -> bool:
-        return bool(self._write("remove", key))
+        return bool(self._values.write("remove", key))
 
     def delete_many(self, *keys: str) -> list[str]:
-        if self._write("remove_many", keys) is not None:
+        if self._values.write("remove_many", keys) is not None:
             return list(keys)
         if not self.ignore_delete_many_errors:
             raise RuntimeError(f"Failed to delete keys: {quoted(list(keys))}")
         return []
 
     def clear(self) -> bool:
-        return self._call("clear", fallback=False) is not False
+        return self._values.write("clear", fallback=False) is not False
 
     def inc(self, key: str, delta: int = 1) -> int | None:
-        total: int | None = self._call("incr", key, delta, ttl=self._ttl(None))
+        total: int | None = self._values.write("incr", key, delta, ttl=self._ttl(None))
         if total is not None:
-            self._note_reads([key], [key])
+            self._values.note_reads([key], [key])
         return total
 
     def dec(self, key: str, delta: int = 1) -> int | None:

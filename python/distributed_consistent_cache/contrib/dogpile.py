@@ -18,13 +18,13 @@ from .._compute.policy import system_random
 from .._core import CacheError, _FillOps
 from .._options import parse_options
 from ._shared import TTL_MAX_SECONDS, Shared, as_ttl
+from ._stored_values import StoredValues
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from .. import _core
 
-_MISS: Final = (None, -1)
 # A caller that waits for the lease polls, with exponential backoff between these bounds.
 _POLL_SECONDS: Final = 0.002
 _POLL_SECONDS_MAX: Final = 0.05
@@ -47,13 +47,15 @@ class Backend(CacheBackend):
     process may take to create a value before another may try; 10 by default. The others are arguments of
     `Cache.connect`, `Cache.local` or `Cache`.
 
-    While the cache is unavailable, reads miss and writes are dropped. `failures` counts such calls by error type.
+    A call waits while its server has been silent for less than 5 seconds, unless `timeout` is given. After that, or if
+    connections are refused, reads miss and writes are dropped. `failures` counts failed calls by error type.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         options = parse_options(arguments)
         self._lock_timeout = options.pop("lock_timeout", 10)
-        self._shared = Shared.of(options.pop("location", ""), options)
+        self._shared = Shared.of(options.pop("location", ""), options, waits=True)
+        self._values = StoredValues(self._shared)
         self.failures = self._shared.failures
 
     @property
@@ -68,43 +70,35 @@ class Backend(CacheBackend):
         # Within one process, dogpile's own thread lock is enough.
         return _Mutex(self._shared, key, self._lock_timeout) if self._shared.is_multiprocess else None
 
-    def _get(self, key: str) -> Any:
-        return self._shared.call("get", key, fallback=_MISS)[0]
-
-    def _get_many(self, keys: Iterable[str]) -> list[Any]:
-        keys = list(keys)
-        found = self._shared.call("get_many", keys, on_error="skip", fallback={})
-        return [found.get(key, _MISS)[0] for key in keys]
-
     def get(self, key: str) -> Any:
-        return _value(self._get(key))
+        return _value(self._values.get(key))
 
     def get_serialized(self, key: str) -> Any:
-        return _serialized(self._get(key))
+        return _serialized(self._values.get(key))
 
     def get_multi(self, keys: Iterable[str]) -> list[Any]:
-        return [_value(stored) for stored in self._get_many(keys)]
+        return [_value(stored) for stored in self._values.get_many(list(keys))]
 
     def get_serialized_multi(self, keys: Iterable[str]) -> list[Any]:
-        return [_serialized(stored) for stored in self._get_many(keys)]
+        return [_serialized(stored) for stored in self._values.get_many(list(keys))]
 
     def set(self, key: str, value: Any) -> None:
         self.set_serialized(key, tuple(value))
 
     def set_serialized(self, key: str, value: Any) -> None:
-        self._shared.call("put", key, value)
+        self._values.write("put", key, value)
 
     def set_multi(self, mapping: Mapping[str, Any]) -> None:
         self.set_serialized_multi({key: tuple(value) for key, value in mapping.items()})
 
     def set_serialized_multi(self, mapping: Mapping[str, Any]) -> None:
-        self._shared.call("put_many", mapping)
+        self._values.write("put_many", mapping)
 
     def delete(self, key: str) -> None:
-        self._shared.call("remove", key)
+        self._values.write("remove", key)
 
     def delete_multi(self, keys: Iterable[str]) -> None:
-        self._shared.call("remove_many", keys)
+        self._values.write("remove_many", list(keys))
 
 
 class _Mutex(CacheMutex):

@@ -5,6 +5,7 @@
 //!   threads    lock: fork-safe locks    workers: the pool for bulk work    block_on: futures without a runtime
 //!              signals: blocked in the cache's threads    stack: a spare stack for small threads    parker: one wait
 //!              stripes: per-thread state    read_mostly: parallel reads of an LRU cache
+//!   exit       termination: postpones SIGTERM
 //!   fork       fork: the handlers    close_on_fork: sockets that a child must not keep
 //! ```
 
@@ -21,5 +22,7 @@ pub mod shared;
 pub mod signals;
 pub mod stack;
 pub mod stripes;
+#[cfg(unix)]
+pub mod termination;
 pub mod warn_once;
 pub mod workers;

@@ -1,16 +1,23 @@
 //! Closing a `Cache`, and the special methods that Python expects of an object.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::{PyTraverseError, PyVisit};
 
+use crate::arguments::convert;
 use crate::engine::Engine;
 use crate::errors::raise;
 use crate::handle::Cache;
+use crate::runtime::interrupts::interruptible;
 use crate::runtime::native::WithoutGil;
 use crate::runtime::process;
+use dcc_core::system::block_on::block_on_while;
+
+/// The default of `wait_for_invalidations`: as long as a stall.
+const INVALIDATIONS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[pymethods]
 impl Cache {
@@ -31,6 +38,35 @@ impl Cache {
                 refresher.stop();
             }
         }
+    }
+
+    /// Waits until the servers have every write, remove and clear of this
+    /// process that failed and is being retried. The cache stays open. Call it
+    /// before a process is frozen, or ends without running exit functions.
+    ///
+    /// timeout: the longest wait in seconds, or a timedelta; None for 5 seconds.
+    ///
+    /// Returns False if some are still pending then; their retries go on.
+    /// Returns True at once if none is, and for an in-process cache.
+    /// Raises ClosedError.
+    ///
+    /// >>> Cache().wait_for_invalidations(timeout=2)
+    /// True
+    #[pyo3(signature = (timeout=None))]
+    fn wait_for_invalidations(&self, py: Python<'_>, timeout: Option<&Bound<'_, PyAny>>) -> PyResult<bool> {
+        let timeout = timeout.map_or(Ok(INVALIDATIONS_TIMEOUT), |timeout| {
+            convert::duration("timeout", timeout)
+        })?;
+        let engine = self.engine()?;
+        engine.store().check_open().map_err(raise)?;
+        let Some(servers) = engine.servers() else {
+            return Ok(true);
+        };
+
+        let is_delivered = interruptible(py, |should_continue| {
+            block_on_while(servers.client.wait_for_invalidations(timeout), should_continue)
+        })?;
+        Ok(is_delivered == Some(true))
     }
 
     /// True once the cache is closed. In a forked child it is also True

@@ -14,6 +14,7 @@ pub(crate) mod nodes;
 mod put;
 mod remove;
 mod servers;
+mod stalls;
 pub(crate) mod stats;
 
 use pyo3::prelude::*;
@@ -34,6 +35,7 @@ pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<info::CacheInfo>()?;
     module.add_class::<ContextRequests>()?;
     module.add_class::<servers::ServerOps>()?;
+    module.add_class::<stalls::StallOps>()?;
     module.add_class::<stats::Counter>()?;
     module.add_class::<stats::StatsOps>()?;
     Ok(())

@@ -127,6 +127,16 @@ fn live_caches() -> Vec<Arc<Background>> {
     LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect()
 }
 
+/// Whether any cache has pending invalidations.
+#[pyfunction(name = "_has_pending")]
+pub(crate) fn has_pending() -> bool {
+    let caches = live_caches();
+    let usable = caches.iter().filter(|cache| !cache.is_lost());
+    usable
+        .filter_map(|cache| cache.engine.servers())
+        .any(|servers| servers.client.has_pending())
+}
+
 /// Retries the pending invalidations of all caches, for a few seconds at most.
 #[pyfunction(name = "_deliver_pending")]
 pub(crate) fn deliver_pending(py: Python<'_>) {
@@ -139,6 +149,7 @@ pub(crate) fn deliver_pending(py: Python<'_>) {
             }
         }
     });
+    logging::flush_queue();
 }
 
 /// Waits until callbacks have received pending events and other threads

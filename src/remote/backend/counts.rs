@@ -8,6 +8,7 @@ use dcc_core::telemetry::servers::{EpochCause, EpochCounts, FleetReport, Journal
 #[derive(Debug, Default)]
 pub struct Counts {
     retries: AtomicU64,
+    failed_reads: AtomicU64,
     compared: AtomicU64,
     repaired: AtomicU64,
     epochs: [AtomicU64; EpochCause::ALL.len()],
@@ -23,6 +24,17 @@ impl Counts {
         if calls > 0 {
             self.retries.fetch_add(calls, Ordering::Relaxed);
         }
+    }
+
+    /// Counts a read that has reported a miss because no trusted server answered.
+    pub(crate) fn add_failed_read(&self) {
+        self.failed_reads.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The number of those reads. If it has not changed during a read, its misses are true ones.
+    #[inline]
+    pub(crate) fn failed_reads(&self) -> u64 {
+        self.failed_reads.load(Ordering::Relaxed)
     }
 
     /// Counts keys whose replicas were compared, and the replicas that changed as a result.

@@ -1,6 +1,7 @@
 //! What a client does before it is closed or its process ends, when it can no longer repeat its invalidations.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::Client;
 use crate::backend::{Backend, Roster, ServerState};
@@ -23,6 +24,26 @@ const STEP_MS: u64 = 50;
 type WrittenOffsets = BTreeMap<u64, u64>;
 
 impl<B: Backend> Client<B> {
+    /// Whether an invalidation is still being retried.
+    pub fn has_pending(&self) -> bool {
+        let shared = self.backend.shared();
+        shared.journal.has_work() && !shared.is_closed()
+    }
+
+    /// Waits until the background work has delivered the pending invalidations. Returns false after `timeout`.
+    ///
+    /// It sends nothing itself, so a silent server cannot hold it for longer.
+    pub async fn wait_for_invalidations(&self, timeout: Duration) -> bool {
+        let backend = &self.backend;
+        let began_us = backend.now_us();
+
+        while self.has_pending() && Duration::from_micros(backend.now_us().saturating_sub(began_us)) < timeout {
+            backend.shared().request_heartbeat();
+            backend.transport().sleep(STEP_MS).await;
+        }
+        !backend.shared().journal.has_work()
+    }
+
     /// Delivers the pending invalidations, and lets replicas confirm the others. If time runs out, it logs an error and
     /// returns false.
     ///

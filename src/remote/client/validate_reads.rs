@@ -36,6 +36,16 @@ fn header_of(outcome: &Result<ReadOutcome, Error>) -> Option<Header> {
     outcome.as_ref().ok()?.lookup.header()
 }
 
+/// Whether a key may have a value that its read could not get.
+#[inline]
+fn has_failed(outcome: &Result<ReadOutcome, Error>) -> bool {
+    let Ok(outcome) = outcome else { return true };
+    matches!(
+        outcome.lookup,
+        Lookup::Miss(Miss::ServerDown | Miss::Superseded | Miss::Behind | Miss::Cold)
+    )
+}
+
 /// Whether a miss of this record only costs a computation.
 fn is_recomputable(key: Key<'_>, header: Header) -> bool {
     header.version.lifetime.is_result() || header.has_tags || key.bytes().starts_with(generation_key::TAG)
@@ -63,6 +73,10 @@ impl<B: Backend> Client<B> {
             .any(|header| self.is_before_epoch(header));
         if has_outdated_result {
             Box::pin(self.remove_before_epoch(keys, &mut outcomes)).await;
+        }
+
+        if outcomes.iter().any(has_failed) {
+            self.backend.shared().counts.add_failed_read();
         }
         outcomes
     }

@@ -20,7 +20,7 @@ use super::denials::Denials;
 use super::encode::{CommandRanges, Encoder};
 use super::failure::{Failure, transport_error};
 use super::in_flight::InFlight;
-use super::peers::Peer;
+use super::peers::{BatchKind, Peer};
 use super::plan::{Encoding, Plan, PutReply};
 use super::{RespTransport, run_of};
 use crate::protocol::record::HEADER_BYTES;
@@ -55,7 +55,8 @@ struct Pipeline {
 
 /// The progress of one batch.
 pub(super) struct Exchange {
-    began: Instant,
+    pub(super) began: Instant,
+    pub(super) kind: BatchKind,
     responses: Vec<Option<Response>>,
     /// The indexes of the requests in the current pipeline.
     sent: SmallVec<[usize; 2]>,
@@ -102,6 +103,7 @@ impl Exchange {
     pub(super) fn start(transport: &RespTransport, batch: &ServerBatch<'_>, deadline: Instant) -> Self {
         let mut exchange = Self {
             began: Instant::now(),
+            kind: transport.kind_of(batch),
             responses: vec![None; batch.requests.len()],
             sent: SmallVec::new(),
             pipeline: Err(TransportError::Down),
@@ -218,7 +220,7 @@ impl Exchange {
             }
         };
 
-        let server = peer.connection(batch.requests.iter().any(Request::is_write));
+        let server = peer.connection(self.kind);
         let mut bytes = COMMANDS.try_with(Cell::take).unwrap_or_default();
         let mut commands = CommandRanges::with_capacity(self.sent.len());
         let checks_slots = transport.check_slots(&batch.requests, &peer, &mut bytes);
@@ -250,7 +252,7 @@ impl Exchange {
         } else {
             deadline
         };
-        let in_flight = InFlight::send(&server, &bytes, deadline, transport.timeout);
+        let in_flight = InFlight::send(&server, &bytes, deadline, transport.timeout_of(self.kind));
         bytes.clear();
         let _ = COMMANDS.try_with(|buffer| buffer.set(bytes));
 
@@ -278,7 +280,7 @@ impl Exchange {
 
             match self.receive(transport, batch, deadline).await {
                 Ok((info, summary)) => {
-                    link = link_of(transport, batch, info);
+                    link = link_of(transport, batch, self.kind, info);
                     loads_scripts = summary.lacks_script;
                     is_replanned = summary.is_replanned;
                     if self.missing() > 0 {
@@ -356,6 +358,7 @@ impl Exchange {
         let pipeline = pipeline.map_err(Failure::Final)?;
         let peer = &*pipeline.peer;
         let commands = &pipeline.commands;
+        let deadline = deadline + transport.timeout_of(self.kind).saturating_sub(transport.timeout);
         let until = pipeline.in_flight.until(deadline);
 
         let mut summary = ReplySummary::default();
@@ -396,6 +399,7 @@ impl Exchange {
         }
         let info = received.map_err(|error| Failure::new(error, until))?;
         peer.follow_address(&info);
+        peer.silence.note_reply(self.kind != BatchKind::Read);
 
         summary.is_replanned = !self.plan.is_usual()
             && self.plan.advance(
@@ -519,14 +523,17 @@ impl RespTransport {
 
 /// The [`BatchReply::link`] of a batch whose replies came by the connection with this handshake.
 #[inline]
-fn link_of(transport: &RespTransport, batch: &ServerBatch<'_>, info: Arc<ServerInfo>) -> u64 {
+fn link_of(transport: &RespTransport, batch: &ServerBatch<'_>, kind: BatchKind, info: Arc<ServerInfo>) -> u64 {
     // A server process has one identity, whichever connection carried the requests.
     let main = || {
         let main_info = transport.peers.get(batch.server)?.main.facts()?;
         (main_info.run_id == info.run_id).then_some(main_info)
     };
-    let is_mixed = batch.requests.iter().any(Request::is_write) && batch.requests.iter().any(Request::reads_value);
-    let info = is_mixed.then(main).flatten().unwrap_or(info);
+    let is_mixed = kind == BatchKind::Write && batch.requests.iter().any(Request::reads_value);
+    let info = (is_mixed || kind == BatchKind::WaitingWrite)
+        .then(main)
+        .flatten()
+        .unwrap_or(info);
 
     (run_of(&info) ^ (info.connection_id.cast_unsigned() << 1)) | 1
 }

@@ -4,10 +4,12 @@
 //!   peers.rs      which connection a batch uses        encode.rs, decode.rs   commands and replies
 //!   exchange.rs   one batch: send, receive, resend     in_flight.rs           a thread blocks; a task sleeps
 //!   denials.rs    requests that the ACL has denied     plan.rs                native commands for puts
+//!   silence.rs    how long a server has been silent    stalls.rs              what that means for a batch
 //! ```
 //!
 //! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. A call that
-//! makes no progress ends within two timeouts, plus the time to connect once.
+//! makes no progress ends within two timeouts, plus the time to connect once. Only a write that waits for its first
+//! reply takes longer: see `stalls.rs`.
 
 pub(crate) mod barriers;
 mod decode;
@@ -22,7 +24,9 @@ mod in_flight;
 mod info;
 mod peers;
 mod plan;
+mod silence;
 mod slot_check;
+mod stalls;
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -34,7 +38,6 @@ use smallvec::SmallVec;
 
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{Member, MemberId};
-use super::protocol::request::Request;
 use super::protocol::script::texts;
 use super::protocol::transport::{ServerBatch, Transport};
 use barriers::Barriers;
@@ -47,6 +50,7 @@ use dcc_resp::wire::{ConnectionError, Endpoint, EventLoop, Health, OnPush, Serve
 use denials::Denials;
 use exchange::Exchange;
 use peers::Peers;
+pub use silence::Availability;
 
 /// After waiting in vain for one server, a call gives each other server this fraction of the timeout. Their replies
 /// have usually arrived by then.
@@ -73,6 +77,8 @@ pub struct RespTransport {
     pub(super) barriers: Arc<Barriers>,
     /// A simulated outage, for users' tests.
     is_cut_off: AtomicBool,
+    /// See [`RespTransport::wait_for_first_replies`].
+    waits_for_first_replies: AtomicBool,
     /// The scripts' digests, which are the same on every server. Known after the first handshake.
     scripts: OnceLock<Vec<String>>,
     /// The servers enforce hash slots, so each put is a script call of its own.
@@ -96,6 +102,7 @@ impl RespTransport {
             peers: Peers::new(given, Settings { scripts, ..settings }),
             barriers: Barriers::new(timeout),
             is_cut_off: AtomicBool::new(false),
+            waits_for_first_replies: AtomicBool::new(false),
             scripts: OnceLock::new(),
             is_single_key: AtomicBool::new(false),
             is_proxy: AtomicBool::new(false),
@@ -145,8 +152,7 @@ impl RespTransport {
             let Some(peer) = self.peers.get(batch.server) else {
                 continue;
             };
-            let is_write = batch.requests.iter().any(Request::is_write);
-            peer.connection(is_write).start_connecting();
+            peer.connection(self.kind_of(batch)).start_connecting();
         }
     }
 
@@ -208,6 +214,9 @@ impl Transport for RespTransport {
 
         for (batch, exchange) in batches.iter_mut().zip(&mut exchanges) {
             batch.reply = exchange.finish(self, batch, with_grace(deadline)).await;
+            if batch.reply.is_err() {
+                self.note_failure(batch, exchange.kind, exchange.began.elapsed());
+            }
             // Nor is the time that a long reply took.
             if matches!(&batch.reply, Ok(reply) if u128::from(reply.took_us) > self.timeout.as_micros()) {
                 deadline = Instant::now() + self.timeout;

@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 
 use super::denials::Denials;
 use super::plan::PeerProfile;
+use super::silence::{Availability, STALL_MAX, Silence};
 use crate::protocol::member::Member;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::ids::NodeId;
@@ -49,14 +50,25 @@ pub(super) struct Peer {
     pub(super) profile: PeerProfile,
     /// The epoch of `main` in which it was last asked whether it enforces hash slots.
     pub(super) slots_checked: AtomicU64,
-    /// The settings of a separate connection for writes. With one, reads do not queue behind a paused or very long
-    /// write.
-    write_settings: Option<Settings>,
+    pub(super) silence: Silence,
+    /// Whether writes have a separate connection. With one, reads do not queue behind a paused or very long write.
+    separates_writes: bool,
+    write_settings: Settings,
     writes: ArcSwapOption<WriteConnection>,
+    waiting_writes: ArcSwapOption<WriteConnection>,
     /// The only server process that may get writes, or 0.
     pub(super) write_run: AtomicU64,
     /// [`Peer::follow_address`] does nothing before this time.
     follows_from_us: AtomicU64,
+}
+
+/// What a batch does, which decides its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BatchKind {
+    Read,
+    Write,
+    /// A write that waits for its reply through a stall. On a shared connection, another call's timeout would end it.
+    WaitingWrite,
 }
 
 impl Peer {
@@ -76,19 +88,25 @@ impl Peer {
         }
     }
 
+    /// Whether it is worth waiting for this server.
+    pub(super) fn availability(&self, now_us: u64) -> Availability {
+        match self.main.health().down {
+            Some((since, why)) if !why.is_timeout() || since.elapsed() >= STALL_MAX => Availability::Outage,
+            _ => self.silence.availability(now_us),
+        }
+    }
+
     /// The connection for a batch.
-    pub(super) fn connection(&self, is_write: bool) -> Arc<Server> {
-        let settings = self
-            .write_settings
-            .as_ref()
-            .filter(|_| is_write && !self.main.is_down());
-        let Some(settings) = settings else {
-            return Arc::clone(&self.main);
+    pub(super) fn connection(&self, kind: BatchKind) -> Arc<Server> {
+        let separate = match kind {
+            BatchKind::Write if self.separates_writes && !self.main.is_down() => &self.writes,
+            BatchKind::WaitingWrite if !self.main.is_down() => &self.waiting_writes,
+            _ => return Arc::clone(&self.main),
         };
 
         let epoch = self.main.epoch();
         let run = self.write_run.load(Ordering::Acquire);
-        let known = self.writes.load();
+        let known = separate.load();
         if let Some(writes) = known.as_deref()
             && writes.epoch == epoch
             && writes.run == run
@@ -97,10 +115,14 @@ impl Peer {
         }
 
         // The main connection was replaced, perhaps after a failover, and writes must follow it.
-        let settings = Settings {
+        let mut settings = Settings {
             run,
-            ..settings.clone()
+            ..self.write_settings.clone()
         };
+        if kind == BatchKind::WaitingWrite {
+            // An event loop that gives up connecting would end the connection on which threads are waiting.
+            settings.connect_timeout = settings.connect_timeout.max(STALL_MAX);
+        }
         let server = Arc::new(Server::new(self.main.endpoint().clone(), settings));
         let writes = WriteConnection {
             server: Arc::clone(&server),
@@ -108,9 +130,9 @@ impl Peer {
             run,
         };
 
-        let before = self.writes.compare_and_swap(&known, Some(Arc::new(writes)));
+        let before = separate.compare_and_swap(&known, Some(Arc::new(writes)));
         if before.as_ref().map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr) {
-            return self.connection(is_write);
+            return self.connection(kind);
         }
         if let Some(replaced) = before.as_deref() {
             replaced.server.retire();
@@ -122,7 +144,7 @@ impl Peer {
 impl Drop for Peer {
     fn drop(&mut self) {
         self.main.retire();
-        if let Some(writes) = self.writes.load().as_deref() {
+        for writes in self.writes.load().iter().chain(self.waiting_writes.load().iter()) {
             writes.server.retire();
         }
     }
@@ -157,6 +179,10 @@ impl Peers {
 
     pub(super) fn get(&self, id: NodeId) -> Option<Arc<Peer>> {
         self.peers.load().get(&id).cloned()
+    }
+
+    pub(super) fn all(&self) -> Guard<Arc<BTreeMap<NodeId, Arc<Peer>>>> {
+        self.peers.load()
     }
 
     /// Counts the servers as down that `other` has failed to reach, so that no call waits for them a second time.
@@ -293,10 +319,10 @@ impl Peers {
         }
 
         // The main connection logs what happens to the server.
-        let write_settings = self.deployment.is_some().then(|| Settings {
+        let write_settings = Settings {
             is_quiet: true,
             ..settings.clone()
-        });
+        };
 
         Peer {
             main: Arc::new(Server::new(endpoint, settings)),
@@ -304,8 +330,11 @@ impl Peers {
             denials: Denials::default(),
             profile: PeerProfile::new(),
             slots_checked: AtomicU64::new(u64::MAX),
+            silence: Silence::default(),
+            separates_writes: self.deployment.is_some(),
             write_settings,
             writes: ArcSwapOption::empty(),
+            waiting_writes: ArcSwapOption::empty(),
             write_run: AtomicU64::new(0),
             follows_from_us: AtomicU64::new(0),
         }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use socket2::SockAddr;
 
-use super::connection_error::ConnectionError;
+use super::connection_error::{CONNECT_SILENT, ConnectionError};
 use super::endpoint::Address;
 use dcc_core::system::signals::spawn;
 
@@ -87,7 +87,7 @@ pub(super) fn first_usable<T: Send + 'static>(
 /// The error for a name that was not resolved, or a socket that did not connect.
 pub(super) fn connect_error(error: &io::Error) -> ConnectionError {
     ConnectionError::Down(match error.kind() {
-        ErrorKind::TimedOut => "connecting timed out".into(),
+        ErrorKind::TimedOut => CONNECT_SILENT.into(),
         ErrorKind::ConnectionRefused => "connection refused, nothing listens there".into(),
         _ => error.to_string().into(),
     })

@@ -8,7 +8,7 @@ use socket2::SockAddr;
 
 use super::addresses::{connect_error, first_usable, resolve};
 use super::certificates::{configure, explain_tls_error};
-use super::connection_error::ConnectionError;
+use super::connection_error::{ConnectionError, TLS_SILENT};
 use super::endpoint::Endpoint;
 use super::handshake::Handshake;
 use super::inbox::Inbox;
@@ -23,7 +23,6 @@ use super::tls::Session;
 /// Load balancers close connections during a handshake while they switch backends. The pauses before the retries.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(25)];
 
-const TLS_SILENT: &str = "the TLS handshake timed out: the server hangs, or this port does not use TLS";
 const TLS_CLOSED: &str =
     "it closed the connection during the TLS handshake: it is restarting, or this port does not use TLS";
 

@@ -8,6 +8,12 @@ use std::time::Instant;
 use super::server_error::ServerError;
 use super::suspension;
 
+// The reasons of `Down` that stand for a timeout.
+const SERVER_SILENT: &str = "it did not answer in time";
+pub(super) const CONNECT_SILENT: &str = "connecting timed out";
+pub(super) const NO_REPLY: &str = "it accepted the connection but does not reply: it hangs, or is another service";
+pub(super) const TLS_SILENT: &str = "the TLS handshake timed out: the server hangs, or this port does not use TLS";
+
 /// Why a request got no reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConnectionError {
@@ -26,6 +32,15 @@ impl ConnectionError {
     /// Whether it is certain that the request did not run.
     pub const fn nothing_was_done(&self) -> bool {
         matches!(self, Self::Down(_) | Self::Refused(_))
+    }
+
+    /// Whether the server was silent. Otherwise it has refused or closed the connection.
+    pub fn is_timeout(&self) -> bool {
+        match self {
+            Self::Timeout => true,
+            Self::Down(reason) => [SERVER_SILENT, CONNECT_SILENT, NO_REPLY, TLS_SILENT].contains(&&**reason),
+            Self::Refused(_) | Self::Lost(_) => false,
+        }
     }
 
     /// A description for the log, which is about the server and not about one call.
@@ -58,7 +73,7 @@ impl ConnectionError {
     /// This error as seen by a call whose commands were not yet sent when the connection ended.
     pub fn before_sending(&self) -> Self {
         match self {
-            Self::Timeout => Self::Down("it did not answer in time".into()),
+            Self::Timeout => Self::Down(SERVER_SILENT.into()),
             Self::Lost(reason) => Self::Down(Arc::clone(reason)),
             other => other.clone(),
         }

@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::time::Instant;
 
 use super::certificates::explain_tls_error;
-use super::connection_error::ConnectionError;
+use super::connection_error::{ConnectionError, NO_REPLY};
 use super::credentials::Credentials;
 use super::inbox::Inbox;
 use super::permissions::{CONFIG_CHECK, ConfigAccess, Permissions};
@@ -24,8 +24,6 @@ const FLEET_VERSION_MIN: (u32, u32) = (6, 2);
 
 /// The settings that limit the size of a value. Redis 6 takes one name per `CONFIG GET`.
 const SIZE_LIMITS: [&[u8]; 2] = [b"proto-max-bulk-len", b"client-query-buffer-limit"];
-
-const NO_REPLY: &str = "it accepted the connection but does not reply: it hangs, or is another service";
 
 /// A proxy also does this while its server is away.
 const CLOSED: &str = "it accepted the connection and closed it: it is restarting, or speaks TLS (valkeys://), or is a proxy \

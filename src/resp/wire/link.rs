@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::connect::open;
 use super::connection::Connection;
-use super::connection_error::ConnectionError;
+use super::connection_error::{CONNECT_SILENT, ConnectionError};
 use super::endpoint::Endpoint;
 use super::permissions::Permissions;
 use super::probe::Probe;
@@ -134,7 +134,7 @@ impl Link {
                     let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
                     let remaining = limit.saturating_sub(waited);
                     if remaining.is_zero() {
-                        return Err(ConnectionError::Down("connecting timed out".into()));
+                        return Err(ConnectionError::Down(CONNECT_SILENT.into()));
                     }
                     self.changed.wait_for(&mut state, remaining);
                 }

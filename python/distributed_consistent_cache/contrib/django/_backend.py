@@ -24,7 +24,7 @@ from . import _operations as operations
 from ._call_runner import MISSED, async_method, sync_method
 from ._get_or_set import _GetOrSet
 from ._operations import Call
-from ._outages import get_after_miss, is_strict, is_strict_entry
+from ._outages import get_after_miss, is_strict_entry
 from ._redis_extensions import _RedisExtensions
 from ._requests import DJANGO_REQUESTS, expect_next_request
 from ._sessions import wrap_session_engine
@@ -52,7 +52,10 @@ class Cache(_GetOrSet, _RedisExtensions):
     A `set` or `add` after a miss stores nothing if another request has deleted the key since that miss. The option
     `guard_sets=False` turns that off.
 
-    While the cache is unavailable, reads miss and writes are skipped. Calls for sessions wait up to 8 seconds instead,
+    A call waits while its server has been silent for less than 5 seconds, unless OPTIONS have a timeout or
+    IGNORE_EXCEPTIONS=True. Pages and computed results do not wait. A longer silence, or a refusal, is an outage.
+
+    In an outage, reads miss and writes are skipped. Calls for sessions wait up to 8 seconds instead,
     and then raise CacheError. So do all calls but those for pages and computed results, in the entry that holds the
     sessions or with IGNORE_EXCEPTIONS=False. `failures` counts failed calls by error type.
     `clear()` clears the whole LOCATION.
@@ -63,6 +66,7 @@ class Cache(_GetOrSet, _RedisExtensions):
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(with_parsed_timeout(params))
         self._shared = shared_cache(location, params.get("OPTIONS", {}))
+        self._stalls = self._shared.stalls
         self._is_strict = is_strict_entry(location, params)
         wrap_session_engine()
 
@@ -98,24 +102,28 @@ class Cache(_GetOrSet, _RedisExtensions):
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         full_key = self.make_and_validate_key(key, version=version)
+        failed_reads = self._stalls.failed_reads
         if (value := self._read(full_key)) is not MISSED:
             return self._note_read(full_key, value, default) if _recent.has_misses() else value
 
-        if is_strict(key, by_default=self._is_strict):
-            value = self._run(Call(get_after_miss, (full_key, MISSED)), key)
+        if self._is_miss_in_doubt(key, failed_reads):
+            value = self._run(Call(get_after_miss, (full_key, MISSED), MISSED), key)
         return self._note_read(full_key, value, default)
 
     async def aget(self, key: str, default: Any = None, version: int | None = None) -> Any:
         full_key = self.make_and_validate_key(key, version=version)
+        failed_reads = self._stalls.failed_reads
         if (value := await self._read_async(full_key)) is not MISSED:
             return self._note_read(full_key, value, default) if _recent.has_misses() else value
 
-        if is_strict(key, by_default=self._is_strict):
-            value = await self._run_async(Call(get_after_miss, (full_key, MISSED)), key)
+        if self._is_miss_in_doubt(key, failed_reads):
+            value = await self._run_async(Call(get_after_miss, (full_key, MISSED), MISSED), key)
         return self._note_read(full_key, value, default)
 
     def _note_read(self, full_key: str, value: Any, default: Any) -> Any:
         """Record a hit or a miss for guarded sets, and return the result of `get`."""
+        if self._stalls.has_false_misses and value is not MISSED:
+            self._stalls.note_reads(self._shared.open_cache, (), (full_key,))
         if self._guards_sets and (cache := self._shared.open_cache) is not None:
             _recent.note_read(cache, (), full_key, is_found=value is not MISSED)
         return default if value is MISSED else value

@@ -15,11 +15,12 @@ from ... import _core
 from ..._compute.sync_driver import run_sync
 from ..._core import CacheError, SerializationError, ValueTooLargeError
 from .._shared import TTL_MAX_SECONDS, as_ttl
+from .._stalls import Failure, Stalls
 from . import _direct as direct
 from . import _guarded as guarded
 from . import _operations as operations
 from ._operations import Call
-from ._outages import Failure, is_strict, run_strictly
+from ._outages import is_strict, run_waiting
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -54,6 +55,7 @@ def async_method(blocking_method: Callable[..., Any]) -> Callable[..., Coroutine
 class _CallRunner(BaseCache):
     # `Cache.__init__` sets these.
     _shared: Shared
+    _stalls: Stalls
     _is_strict: bool
     _guards_sets: bool
     _blocking: operations.Blocking | None
@@ -70,33 +72,29 @@ class _CallRunner(BaseCache):
     def _run(self, call: Call, key: object = None, first_failure: Failure | None = None) -> Any:
         """Run a call. key: the caller's key, if the call has only one. It decides what an outage does."""
         raises = is_strict(key, by_default=self._is_strict)
-        if first_failure is not None and not raises:
-            return self._fall_back(call, first_failure.error, raises=False)
-
         try:
             if (cache := self._blocking) is None:
                 cache = self._blocking = operations.Blocking(self._shared.cache())
-            return run_sync(
-                run_strictly(cache, call, key, first_failure) if raises else call.operation(cache, *call.args)
-            )
+            return run_sync(run_waiting(cache, self._stalls, call, key, first_failure, raises=raises))
         except CacheError as error:
             return self._fall_back(call, error, raises=raises)
 
     async def _run_async(self, call: Call, key: object = None, first_failure: Failure | None = None) -> Any:
         raises = is_strict(key, by_default=self._is_strict)
-        if first_failure is not None and not raises:
-            return self._fall_back(call, first_failure.error, raises=False)
-
         try:
             cache = self._shared.async_cache or await self._open_async_cache()
-            return await (
-                run_strictly(cache, call, key, first_failure) if raises else call.operation(cache, *call.args)
-            )
+            return await run_waiting(cache, self._stalls, call, key, first_failure, raises=raises)
         except SynchronousOnlyOperation:
             # Pickling a queryset queries the database.
             return await sync_to_async(self._run, thread_sensitive=True)(call, key)
         except CacheError as error:
             return self._fall_back(call, error, raises=raises)
+
+    def _is_miss_in_doubt(self, key: object, failed_reads_before: int) -> bool:
+        if (cache := self._shared.open_cache) is None:
+            # The check raises the reason.
+            return is_strict(key, by_default=self._is_strict)
+        return self._stalls.is_miss_in_doubt(cache, failed_reads_before)
 
     def _read(self, full_key: str) -> Any:
         """Return a key's value, or `MISSED` after a miss or a failure."""
@@ -123,7 +121,7 @@ class _CallRunner(BaseCache):
         first_failure = None
 
         # Tracking changes the class of a cache.
-        if type(cache := self._shared.open_cache) is _core.Cache:
+        if type(cache := self._shared.open_cache) is _core.Cache and not self._stalls.holds_write(cache, args[0]):
             started_at = time.monotonic()
             try:
                 result = write.blocking(cache, self._guards_sets, *args)
@@ -142,7 +140,12 @@ class _CallRunner(BaseCache):
         first_failure = None
 
         async_cache = self._shared.async_cache
-        if async_cache is not None and async_cache._drivers is not None and type(async_cache.cache) is _core.Cache:
+        if (
+            async_cache is not None
+            and async_cache._drivers is not None
+            and type(async_cache.cache) is _core.Cache
+            and not self._stalls.holds_write(async_cache.cache, args[0])
+        ):
             started_at = time.monotonic()
             try:
                 request = async_cache._drivers.current().call

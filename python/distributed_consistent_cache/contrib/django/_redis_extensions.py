@@ -111,6 +111,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         return Lock(
             self._cache_for_locks,
             self.make_and_validate_key(key, version=version),
+            stalls=self._stalls,
             timeout=timeout,
             sleep=sleep,
             blocking=blocking,

@@ -163,7 +163,8 @@ def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: st
         _check_local(str(location), options)
 
     shared_class = Shared if lag_us is None else TrackedShared
-    shared = shared_class.of(location, options | {"fresh_requests": fresh_requests, "inherit": inherit})
+    waits = not raw_options.get("ignore_exceptions")
+    shared = shared_class.of(location, options | {"fresh_requests": fresh_requests, "inherit": inherit}, waits=waits)
     if isinstance(shared, TrackedShared) and lag_us:
         shared.lag_us = max(shared.lag_us, lag_us)
     if kind == "process":

@@ -2,12 +2,13 @@
 
 A lock is an entry whose value is its holder's token. It is taken, extended and released by compare-and-swap.
 
-Invariant: no method reports success unless the server confirmed it. If the server is unreachable, `CacheError` is
-raised, although the backend's other methods would return a miss.
+Invariant: no method reports success unless the server confirmed it. A stall is waited out. In an outage,
+`CacheError` is raised, although the backend's other methods would return a miss.
 """
 
 from __future__ import annotations
 
+import functools
 import math
 import threading
 import time
@@ -17,10 +18,12 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from ... import _green
 from ..._compute.sync_driver import run_sync
-from ..._core import NoLiveNodeError
 from ..._text import quoted
+from .._misses import UNREACHABLE
 from .._shared import as_ttl
+from .._stalls import Failure, Stalls, Wait
 from ._operations import MISS, Blocking, Entry, read
+from ._outages import WaitingCache
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,6 +58,7 @@ class Lock:
         open_cache: Callable[[], Cache[Any]],
         name: str,
         *,
+        stalls: Stalls | None = None,
         timeout: float | None,
         sleep: float,
         blocking: bool,
@@ -62,6 +66,7 @@ class Lock:
         thread_local: bool,
     ) -> None:
         self._open_cache = open_cache
+        self._stalls = stalls or Stalls(waits=False)
         self.name = name
         self.timeout = timeout
         self.sleep = sleep
@@ -96,7 +101,7 @@ class Lock:
         token = uuid.uuid4().hex if token is None else token
 
         # An unreadable entry blocks the lock: its holder may be a worker that already has the next SECRET_KEY.
-        while not self._open_cache().add(self.name, _as_text(token), as_ttl(self.timeout or None)):
+        while not self._write("add", _as_text(token), as_ttl(self.timeout or None)):
             if not blocking or time.monotonic() + sleep > deadline:
                 return False
             _green.sleep(sleep)
@@ -120,7 +125,7 @@ class Lock:
         """
         token = self._token("release")
         timestamp = self._timestamp_if_held(token)
-        is_released = timestamp is not None and self._open_cache().compare_and_remove(self.name, timestamp)
+        is_released = timestamp is not None and self._remove(timestamp)
 
         # Without thread_local, another thread may have acquired the lock by now.
         if self.local.token == token:
@@ -134,15 +139,14 @@ class Lock:
         if not self.timeout:
             raise LockError(f"cannot extend the lock {quoted(self.name)}: it has no timeout")
 
-        cache = self._open_cache()
         timestamp = self._timestamp_if_held(token)
-        remaining = cache.ttl(self.name)
+        remaining = run_sync(self._waiting_cache().ttl(self.name))
         if timestamp is None or remaining == MISS:
             raise self._not_owned("extend")
 
         ttl = as_ttl(additional_time if replace_ttl else as_ttl(remaining) + additional_time)
         # `touch` has no condition, so it could extend the next holder's lock.
-        if ttl > 0 and not cache.compare_and_put(self.name, _as_text(token), timestamp, ttl=ttl):
+        if ttl > 0 and not self._write("compare_and_put", _as_text(token), timestamp, ttl=ttl):
             raise self._not_owned("extend")
         return True
 
@@ -163,15 +167,29 @@ class Lock:
         entry = self._read()
         return entry.timestamp if entry.is_present and entry.value == _as_text(token) else None
 
+    def _waiting_cache(self) -> WaitingCache:
+        cache = Blocking(self._open_cache())
+        return WaitingCache(cache, Wait(cache.driver, self._stalls, outage_seconds=0))
+
     def _read(self) -> Entry:
-        cache = self._open_cache()
-        entry = run_sync(read(Blocking(cache), self.name))
-        # A read also misses when the server is down.
-        if entry.timestamp == MISS and cache.explain(self.name).reason == "server_down":
-            raise NoLiveNodeError(
-                f"the server of the lock {quoted(self.name)} is down; nothing was changed, so try again"
-            )
-        return entry
+        # It has the methods of the cache that it wraps.
+        cache: Any = self._waiting_cache()
+        return run_sync(read(cache, self.name))
+
+    def _write(self, method: str, *args: Any, **kwargs: Any) -> bool:
+        cache = self._waiting_cache()
+        attempt = functools.partial(getattr(cache, method), self.name, *args, **kwargs)
+        return run_sync(cache.wait.run(attempt, is_repeatable=False))
+
+    def _remove(self, timestamp: int) -> bool:
+        cache = self._waiting_cache()
+        attempt = functools.partial(cache.compare_and_remove, self.name, timestamp)
+        try:
+            return run_sync(attempt())
+        except UNREACHABLE as error:
+            # Either try may be the one that removes it.
+            run_sync(cache.wait.run(attempt, first_failure=Failure(time.monotonic(), error)))
+            return True
 
 
 def _as_text(token: str | bytes) -> str:

@@ -1,0 +1,201 @@
+"""A stall is not an outage: how the framework backends treat a silent server.
+
+1. A call on a stored value waits while its server has been silent for less than five seconds. The native module keeps
+   that time for each server (`src/remote/transport/silence.rs`). Refused connections are an outage at once.
+2. A miss is checked again only if some read of this process has failed meanwhile, so it usually costs nothing more.
+3. A `set` after a failed read of its key may rest on that false miss. It is not sent to an unreachable server, because
+   the journal would retry it over the true value.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import time
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+
+from .. import _recent
+from .._core import CacheError, NoLiveNodeError, _StallOps
+from ._misses import UNREACHABLE
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Iterable
+
+    from .._compute.driver import Driver
+    from .._core import Cache
+
+_Result = TypeVar("_Result")
+# Returns the entries of those keys that have one. Raises if their server cannot tell.
+Confirm: TypeAlias = "Callable[[list[str]], Awaitable[dict[str, Any]]]"
+
+# The limit of one call, for servers that stall one after another.
+_CALL_SECONDS_MAX: Final = 8.0
+# A call to a server that is marked down sends nothing, so frequent tries cost the server nothing.
+_PAUSE_SECONDS: Final = 0.05
+# An outage can end between a request's read and its set. A set that comes this soon replaces no value.
+_REACTION_US: Final = 2_000_000
+# `_recent` keeps failed reads as the misses of this namespace, so that they end with their request.
+_FAILED: Final = ("\0failed",)
+
+
+class Failure(NamedTuple):
+    """The first try of a call, which the backend has made by itself."""
+
+    started_at: float
+    error: CacheError
+
+
+class Stalls:
+    """What all calls of one cache share. waits: whether calls on stored values wait out a stall."""
+
+    def __init__(self, *, waits: bool) -> None:
+        self.waits = waits
+        # At most the cache's count of failed reads. A hit pays less for this copy than for a native call.
+        self.failed_reads = 0
+        # Whether any caller has been given a false miss.
+        self.has_false_misses = False
+
+    def is_miss_in_doubt(self, cache: Cache[Any], failed_reads_before: int) -> bool:
+        """Return whether a read may have failed. failed_reads_before: `failed_reads` from before it."""
+        self.failed_reads = failed_reads = _StallOps.failed_reads(cache)
+        return failed_reads != failed_reads_before
+
+    def holds_write(self, cache: Cache[Any], key: str) -> bool:
+        """Return whether a write must go through a `Wait` from its start."""
+        if self.has_false_misses and _recent.misses_among(cache, _FAILED, (key,)):
+            return True
+        return self.waits and _StallOps.is_stalled(cache, key)
+
+    def note_reads(self, cache: Cache[Any] | None, names: _recent.Names, keys: Iterable[str]) -> None:
+        """Record that the caller has found these keys, so its earlier false misses no longer count."""
+        if self.has_false_misses and cache is not None:
+            _recent.forget_misses(cache, _FAILED + names, keys)
+
+
+class Wait:
+    """The tries of one call.
+
+    is_page: it does not wait in a stall. outage_seconds: it tries for so long in an outage too, and a read that fails
+    then raises; None for a call that falls back. names: the namespace of its keys.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        stalls: Stalls,
+        *,
+        is_page: bool = False,
+        outage_seconds: float | None = None,
+        names: _recent.Names = (),
+    ) -> None:
+        self.driver = driver
+        self.stalls = stalls
+        self._waits_in_stall = stalls.waits and not is_page
+        self._outage_seconds = outage_seconds
+        self._names = names
+        self._started_at = time.monotonic()
+        self._slept_seconds = 0.0
+
+    async def run(
+        self,
+        attempt: Callable[[], Awaitable[_Result]],
+        *,
+        is_repeatable: bool = True,
+        first_failure: Failure | None = None,
+    ) -> _Result:
+        """Try until the server answers. Raises the last error when the time is up."""
+        # After a QuorumError, the server may have applied the write.
+        retry_on = UNREACHABLE if is_repeatable else NoLiveNodeError
+        while True:
+            try:
+                if first_failure is not None:
+                    self._started_at = first_failure.started_at
+                    raise first_failure.error
+                return await attempt()
+            except retry_on:
+                if not await self.pause():
+                    raise
+            first_failure = None
+
+    async def write(
+        self, attempt: Callable[[], Awaitable[_Result]], key: object, first_failure: Failure | None = None
+    ) -> _Result:
+        """`run` for a set, a delete or a clear. key: its full key, if it has one and that is known.
+
+        It is not tried in a known stall. The journal would race the next try, and remove a value that it cannot keep.
+        """
+        try:
+            while self._is_held(key):
+                await self._sleep()
+        except GeneratorExit:
+            raise
+        except BaseException:
+            # A cancelled invalidation must still reach the journal.
+            with contextlib.suppress(CacheError):
+                await attempt()
+            raise
+
+        return await self.run(attempt, first_failure=first_failure)
+
+    async def recheck(self, keys: list[str], confirm: Confirm) -> dict[str, Any]:
+        """Return the entries that these keys have, although a read has missed them."""
+        try:
+            found = await self.run(functools.partial(confirm, keys))
+        except UNREACHABLE:
+            if self._outage_seconds is not None:
+                raise
+            self.note_false_misses(keys)
+            return {}
+
+        self.stalls.note_reads(self.driver.cache, self._names, keys)
+        return found
+
+    def note_false_misses(self, keys: Iterable[str]) -> None:
+        """Record that the caller takes these keys for absent, although no server has said so."""
+        self.stalls.has_false_misses = True
+        _recent.note_misses(self.driver.cache, _FAILED + self._names, keys)
+
+    async def sets_to_skip(self, keys: Collection[str], confirm: Confirm) -> set[str]:
+        """Return the keys whose set may rest on a false miss. Raises instead if that is all of them, in an outage."""
+        cache = self.driver.cache
+        failed_at = _recent.misses_among(cache, _FAILED + self._names, keys) if self.stalls.has_false_misses else {}
+        if not failed_at:
+            return set()
+
+        recent_since = cache.now() - _REACTION_US
+        try:
+            found = await self.run(functools.partial(confirm, list(failed_at)))
+        except UNREACHABLE:
+            if len(failed_at) == len(keys):
+                raise
+            return set(failed_at)
+
+        skipped = {key for key in found if self._waits_in_stall and failed_at[key] >= recent_since}
+        self.stalls.note_reads(cache, self._names, failed_at.keys() - skipped)
+        return skipped
+
+    async def pause(self) -> bool:
+        """Sleep after a failed try. Returns False instead if the call must give up."""
+        is_stall = self._has_time() and _StallOps.is_worth_waiting(self.driver.cache, self._slept_seconds > 0)
+        if not is_stall and self._elapsed_seconds() >= (self._outage_seconds or 0):
+            return False
+
+        await self._sleep()
+        # A try may serialize many values, so make none that is sure to fail.
+        while self._is_held(None):
+            await self._sleep()
+        return True
+
+    def _is_held(self, key: object) -> bool:
+        return _StallOps.is_stalled(self.driver.cache, key) and self._has_time()
+
+    def _has_time(self) -> bool:
+        return self._waits_in_stall and self._elapsed_seconds() < _CALL_SECONDS_MAX
+
+    def _elapsed_seconds(self) -> float:
+        # A test may have frozen the clock.
+        return max(time.monotonic() - self._started_at, self._slept_seconds)
+
+    async def _sleep(self) -> None:
+        await self.driver.pause(_PAUSE_SECONDS)
+        self._slept_seconds += _PAUSE_SECONDS

@@ -1,0 +1,52 @@
+//! The class `_StallOps`, with which `contrib/_stalls.py` tells a stall from an outage. Nothing here waits.
+
+use pyo3::prelude::*;
+use pyo3::types::PyString;
+
+use crate::handle::Cache;
+use dcc_remote::transport::Availability;
+
+/// What the client knows about silent servers. A cache without servers has no stalls.
+#[pyclass(frozen, name = "_StallOps", module = "distributed_consistent_cache")]
+pub(crate) struct StallOps;
+
+#[pymethods]
+impl StallOps {
+    /// Makes writes that cannot be repeated wait for their reply through a stall.
+    #[staticmethod]
+    fn wait_for_first_replies(cache: &Cache) -> PyResult<()> {
+        if let Some(servers) = cache.engine()?.servers() {
+            servers.wait_for_first_replies();
+        }
+        Ok(())
+    }
+
+    /// The number of reads so far that have missed because no trusted server answered.
+    #[staticmethod]
+    fn failed_reads(cache: &Cache) -> u64 {
+        let servers = cache.engine.as_ref().and_then(|engine| engine.servers());
+        servers.map_or(0, |servers| servers.failed_reads())
+    }
+
+    /// Whether all servers of a key are stalled. For anything but a str: all servers.
+    #[staticmethod]
+    fn is_stalled(cache: &Cache, key: &Bound<'_, PyAny>) -> bool {
+        let Some(servers) = cache.engine().ok().and_then(|engine| engine.servers()) else {
+            return false;
+        };
+
+        let key = key.cast::<PyString>().ok().and_then(|key| key.to_str().ok());
+        servers.is_stalled(key.map(str::as_bytes))
+    }
+
+    /// Whether a failed call should try again. One that `has_waited` also
+    /// waits for a server that has taken over from the stalled one.
+    #[staticmethod]
+    fn is_worth_waiting(cache: &Cache, has_waited: bool) -> PyResult<bool> {
+        Ok(match cache.engine()?.servers().map(|servers| servers.availability()) {
+            Some(Availability::Stalled | Availability::Resuming) => true,
+            Some(Availability::Answering) => has_waited,
+            Some(Availability::Outage) | None => false,
+        })
+    }
+}

@@ -1,0 +1,42 @@
+//! What a framework backend needs to wait out a stall. `contrib/_stalls.py` has the rules.
+
+use super::backend::Backend;
+use super::engine::Servers;
+use super::transport::Availability;
+use dcc_core::model::key::Key;
+
+impl Servers {
+    /// From now on, a write that cannot be repeated waits for its reply through a stall, on a connection of its own.
+    pub fn wait_for_first_replies(&self) {
+        for transport in self.backend().transports() {
+            transport.wait_for_first_replies();
+        }
+    }
+
+    /// The number of reads so far that have reported a miss because no trusted server answered.
+    #[inline]
+    pub fn failed_reads(&self) -> u64 {
+        self.backend().shared().counts.failed_reads()
+    }
+
+    /// Whether it is worth waiting for any of the servers.
+    pub fn availability(&self) -> Availability {
+        self.backend().transport().availability(|_| true)
+    }
+
+    /// Whether all servers of a key are stalled. Without a key: all servers of the cache.
+    pub fn is_stalled(&self, key: Option<&[u8]>) -> bool {
+        let backend = self.backend();
+        let transport = backend.transport();
+        if !transport.has_silent_server() {
+            return false;
+        }
+
+        let servers = match key.and_then(|key| Key::new(key).ok()) {
+            Some(key) => backend.owners_of(backend.partition_of(key)),
+            None => backend.roster().servers.iter().map(|server| server.id()).collect(),
+        };
+        let is_stalled = |&server: &_| transport.availability(|id| id == server) == Availability::Stalled;
+        !servers.is_empty() && servers.iter().all(is_stalled)
+    }
+}

@@ -1,0 +1,87 @@
+//! The transport's part in a stall: it times each server's silence, and lets some writes wait for their reply.
+//!
+//! A framework backend repeats a call that has timed out. It cannot repeat an `add` or an increment, which the server
+//! applies when it resumes. So those wait for the reply, as on plain Redis.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::RespTransport;
+use super::peers::BatchKind;
+use super::silence::{Availability, STALL_MAX, needs_first_reply};
+use crate::protocol::request::Request;
+use crate::protocol::transport::{ServerBatch, Transport, TransportError};
+use dcc_core::model::ids::NodeId;
+
+impl RespTransport {
+    /// From now on, a write that cannot be repeated waits for its reply through a stall.
+    pub(crate) fn wait_for_first_replies(&self) {
+        self.waits_for_first_replies.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the last read or heartbeat of any server has timed out. Takes no lock.
+    pub(crate) fn has_silent_server(&self) -> bool {
+        self.peers.all().values().any(|peer| peer.silence.has_begun())
+    }
+
+    /// Whether it is worth waiting for any of the chosen servers.
+    pub(crate) fn availability(&self, is_chosen: impl Fn(NodeId) -> bool) -> Availability {
+        if self.is_cut_off.load(Ordering::Relaxed) {
+            return Availability::Outage;
+        }
+
+        let now_us = self.now_us();
+        let peers = self.peers.all();
+        let chosen = peers.iter().filter(|&(&id, _)| is_chosen(id));
+        chosen
+            .map(|(_, peer)| peer.availability(now_us))
+            .max()
+            .unwrap_or(Availability::Outage)
+    }
+
+    #[inline]
+    pub(super) fn kind_of(&self, batch: &ServerBatch<'_>) -> BatchKind {
+        if !batch.requests.iter().any(Request::is_write) {
+            return BatchKind::Read;
+        }
+
+        let has_outage = || {
+            let peer = self.peers.get(batch.server);
+            peer.is_none_or(|peer| peer.silence.availability(self.now_us()) == Availability::Outage)
+        };
+        let may_wait = self.waits_for_first_replies.load(Ordering::Relaxed);
+        if may_wait && batch.requests.iter().any(needs_first_reply) && !has_outage() {
+            BatchKind::WaitingWrite
+        } else {
+            BatchKind::Write
+        }
+    }
+
+    /// How long a server may leave such a batch unanswered.
+    #[inline]
+    pub(super) fn timeout_of(&self, kind: BatchKind) -> Duration {
+        match kind {
+            BatchKind::WaitingWrite => self.timeout.max(STALL_MAX),
+            BatchKind::Read | BatchKind::Write => self.timeout,
+        }
+    }
+
+    /// Records a batch that has failed after this time, if the server's silence is the cause.
+    #[cold]
+    pub(super) fn note_failure(&self, batch: &ServerBatch<'_>, kind: BatchKind, waited: Duration) {
+        let Some(peer) = self.peers.get(batch.server) else {
+            return;
+        };
+        if matches!(batch.reply, Err(TransportError::Refused(_))) {
+            return;
+        }
+
+        // The breaker is closed if the server has resumed just now.
+        let breaker = peer.connection(kind).health().down;
+        if breaker.map_or(waited >= self.timeout, |(_, why)| why.is_timeout()) {
+            let now_us = self.now_us();
+            let sent_us = now_us.saturating_sub(u64::try_from(waited.as_micros()).unwrap_or(u64::MAX));
+            peer.silence.note_timeout(kind != BatchKind::Read, sent_us, now_us);
+        }
+    }
+}

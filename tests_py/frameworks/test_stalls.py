@@ -1,0 +1,287 @@
+"""A stall is not an outage: with default options, a backend's calls on stored values give plain Redis's results."""
+
+import asyncio
+import contextlib
+import random
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import django
+import pytest
+from django.conf import settings
+from django.core.cache.utils import make_template_fragment_key
+
+from distributed_consistent_cache import NoLiveNodeError
+from distributed_consistent_cache._core import _StallOps
+from distributed_consistent_cache.contrib import _stalls, cachelib, dogpile
+from distributed_consistent_cache.contrib.django import Cache
+from distributed_consistent_cache.testing import failing
+from support.connecting import TIMEOUT_SECONDS
+from support.helpers import wait_until
+from support.topologies import Cluster, Sentinels
+
+# More than the journal keeps for a retry.
+LARGE = random.Random(1).randbytes(40_000)
+
+
+@pytest.fixture(autouse=True)
+def _django():
+    if not settings.configured:
+        settings.configure(SECRET_KEY="of tests")
+        django.setup()
+
+
+def django_backend(url, **options):
+    return Cache(url, {"OPTIONS": {"unsigned": True, **options}})
+
+
+BACKENDS = {
+    "django": django_backend,
+    "django-unguarded": partial(django_backend, guard_sets=False),
+    "cachelib": partial(cachelib.Cache, unsigned=True),
+    "cachelib-prefix": partial(cachelib.Cache, unsigned=True, key_prefix="site"),
+    "cachelib-unguarded": partial(cachelib.Cache, unsigned=True, key_prefix="plain", guard_sets=False),
+}
+each_backend = pytest.mark.parametrize("backend", BACKENDS.values(), ids=BACKENDS)
+
+
+@contextlib.contextmanager
+def stalled(servers):
+    for server in servers:
+        server.stop()
+    try:
+        yield
+    finally:
+        for server in servers:
+            server.resume()
+
+
+@contextlib.contextmanager
+def writes_paused(servers):
+    for server in servers:
+        server.ask("CLIENT", "PAUSE", 60_000, "WRITE")
+    try:
+        yield
+    finally:
+        for server in servers:
+            server.ask("CLIENT", "UNPAUSE")
+
+
+@pytest.fixture
+def topology(request, start_server):
+    """A URL, and the servers that have its data."""
+    if request.param in {"single", "fleet"}:
+        servers = [start_server() for _ in range(1 if request.param == "single" else 3)]
+        yield " ".join(server.url for server in servers), servers
+    else:
+        with Cluster() if request.param == "cluster" else Sentinels() as group:
+            yield group.url, group.primaries
+
+
+def cases(url):
+    """Yields a name, a backend, a call on a key that holds 7, its result, and the key's value afterwards."""
+    cache = django_backend(url, near=None)
+
+    def awaited(method, *args):
+        return asyncio.run(getattr(cache, f"a{method}")(*args))
+
+    for style, call in (("sync", lambda method, *args: getattr(cache, method)(*args)), ("async", awaited)):
+        yield f"{style}-get", cache, partial(call, "get"), 7, 7
+        yield f"{style}-has", cache, partial(call, "has_key"), True, 7
+        yield f"{style}-touch", cache, partial(call, "touch"), True, 7
+        yield f"{style}-incr", cache, partial(call, "incr"), 8, 8
+        yield f"{style}-delete", cache, partial(call, "delete"), True, None
+        yield f"{style}-many", cache, lambda key, call=call: call("get_many", [key]).get(key), 7, 7
+        yield f"{style}-set", cache, lambda key, call=call: call("set", key, LARGE), True, LARGE
+        yield f"{style}-add", cache, lambda key, call=call: call("add", f"new-{key}", 1), True, 7
+        yield f"{style}-default", cache, lambda key, call=call: call("get_or_set", key, 1), 7, 7
+    yield "ttl", cache, lambda key: cache.ttl(key) > 0, True, 7
+    yield "pattern", cache, cache.delete_pattern, 1, None
+    if " " not in url:
+        yield "lock", cache, lambda key: cache.lock(f"lock-{key}").acquire(blocking=False), True, 7
+
+    for name in ("cachelib", "cachelib-prefix", "cachelib-unguarded"):
+        store = BACKENDS[name](url, near=None)
+        yield f"{name}-get", store, store.get, 7, 7
+        yield f"{name}-many", store, store.get_many, [7], 7
+        yield f"{name}-has", store, store.has, True, 7
+        yield f"{name}-inc", store, store.inc, 8, 8
+        yield f"{name}-set", store, partial(store.set, value=9), True, 9
+        yield f"{name}-add", store, lambda key, store=store: store.add(f"new-{key}", 1), True, 7
+        yield f"{name}-delete", store, store.delete, True, None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("topology", "fault", "seconds"),
+    [
+        ("single", stalled, 1),
+        *(
+            pytest.param(name, fault, 3, marks=pytest.mark.timing)
+            for name in ("single", "sentinel", "cluster", "fleet")
+            for fault in (stalled, writes_paused)
+            # A fleet's delete does not wait for one replica's reply, so its second try finds the key gone.
+            if (name, fault) != ("fleet", writes_paused)
+        ),
+    ],
+    indirect=["topology"],
+)
+def test_calls_in_a_stall_have_their_usual_results(topology, fault, seconds):
+    url, servers = topology
+    calls = list(cases(url))
+    # The early calls are sent to the silent server. The late ones find it marked down.
+    phases = ("early", "late")
+    expected = {}
+    for name, cache, _, result, value in calls:
+        for phase in phases:
+            assert cache.add(f"{phase}-{name}", 7)
+            expected[f"{phase}-{name}"] = (result, value)
+
+    running = {}
+    with ThreadPoolExecutor(len(expected)) as pool, fault(servers):
+        for phase in phases:
+            for name, cache, call, _, _ in calls:
+                running[f"{phase}-{name}"] = (cache, pool.submit(call, f"{phase}-{name}"))
+            time.sleep(seconds / 2)
+
+    found = {key: (call.exception() or call.result(), cache.get(key)) for key, (cache, call) in running.items()}
+    assert {key: outcome for key, outcome in found.items() if outcome != expected[key]} == {}
+
+
+@pytest.mark.slow
+def test_dogpile_reads_its_value_in_a_stall(start_server):
+    server = start_server()
+    backend = dogpile.Backend({"location": server.url, "near": None})
+    backend.set_serialized("key", b"value")
+
+    server.stop()
+    threading.Timer(0.7, server.resume).start()
+    assert backend.get_serialized("key") == b"value"
+
+
+@pytest.mark.timing
+@each_backend
+def test_process_that_starts_in_a_stall_writes_and_loses_nothing(start_server, backend):
+    server = start_server()
+    assert backend(server.url, near=None).set("session", "ada")
+
+    server.stop()
+    threading.Timer(2.5, server.resume).start()
+    # Other options make another client.
+    cache = backend(server.url)
+    assert cache.set("other", 1)
+    assert cache.cache.wait_for_invalidations()
+    assert (cache.get("session"), cache.get("other")) == ("ada", 1)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("fault", [stalled, writes_paused])
+def test_five_seconds_belong_to_the_server_and_not_to_each_call(start_server, fault):
+    server = start_server()
+    cache = django_backend(server.url, near=None)
+    assert cache.add("key", 1)
+
+    with fault([server]):
+        began = time.monotonic()
+        assert [cache.set("key", 2), cache.add("new", 1), cache.delete("key"), cache.get("key")] == [False] * 3 + [None]
+        assert 4.5 < time.monotonic() - began < 7.5
+
+
+@pytest.mark.timing
+def test_pages_results_and_explicit_options_do_not_wait(start_server):
+    server = start_server()
+    cache = django_backend(server.url)
+    store = BACKENDS["cachelib-prefix"](server.url)
+    impatient = [
+        django_backend(server.url, IGNORE_EXCEPTIONS=True),
+        django_backend(server.url, SOCKET_TIMEOUT=0.1),
+        cachelib.Cache(server.url, timeout=0.1),
+    ]
+    for backend in (cache, store, *impatient):
+        wait_until(partial(backend.set, "up", 1))
+
+    with stalled([server]):
+        began = time.monotonic()
+        assert cache.get_or_set("result", lambda: 8) == 8
+        pages = [(cache, make_template_fragment_key("menu")), (store, "view//home")]
+        for backend, key in pages + [(backend, "key") for backend in impatient]:
+            assert (backend.get(key), backend.set(key, 1)) == (None, False)
+        assert time.monotonic() - began < 3.5
+
+
+@pytest.mark.timing
+@each_backend
+def test_refused_connections_are_an_outage_at_once(start_server, backend):
+    server = start_server()
+    cache = backend(server.url, near=None)
+    assert cache.set("key", 1)
+
+    server.kill()
+    began = time.monotonic()
+    assert (cache.set("key", 2), cache.get("key"), cache.add("new", 1)) == (False, None, False)
+    assert time.monotonic() - began < 1
+
+
+@each_backend
+def test_set_after_a_failed_read_is_not_retried_but_any_other_is(start_server, backend):
+    cache = backend(start_server().url, timeout=TIMEOUT_SECONDS)
+    keys = ("single", "bulk", "unread")
+    cache.set_many(dict.fromkeys(keys, 7))
+
+    with failing(cache.cache):
+        assert (cache.get("single"), cache.get("bulk")) == (None, None)
+        assert not cache.set("single", 1)
+        cache.set_many({"bulk": 1, "unread": 1})
+
+    assert cache.cache.wait_for_invalidations(60)
+    assert [cache.get(key) for key in keys] == [7, 7, 1]
+
+
+def test_set_after_a_failed_incr_is_not_retried(start_server):
+    cache = django_backend(start_server().url, timeout=TIMEOUT_SECONDS)
+    cache.set("version", 7)
+
+    with failing(cache.cache):
+        with pytest.raises(ValueError, match="not found"):
+            cache.incr("version")
+        cache.set("version", 1)
+    assert cache.get("version") == 7
+
+
+@each_backend
+def test_outage_that_ends_between_a_read_and_its_set_resets_nothing(start_server, backend, monkeypatch):
+    monkeypatch.setattr(_stalls, "_REACTION_US", 60_000_000)
+    cache = backend(start_server().url)
+    cache.set("version", 7)
+    with failing(cache.cache):
+        assert (cache.get("version"), cache.get("absent")) == (None, None)
+
+    assert (cache.set("version", 1), cache.set("absent", 1)) == (False, True)
+    assert cache.get("version") == 7
+    assert cache.set("version", 8)
+
+
+@pytest.mark.timing
+def test_delete_that_is_cancelled_in_a_stall_still_arrives(start_server):
+    server = start_server()
+    cache = django_backend(server.url, near=None)
+    assert asyncio.run(cache.aset("key", 1))
+
+    with stalled([server]):
+        wait_until(lambda: _StallOps.is_stalled(cache.cache, None))
+        with pytest.raises(TimeoutError):
+            asyncio.run(asyncio.wait_for(cache.adelete("key"), 0.1))
+    assert cache.get("key") is None
+
+
+def test_cachelib_raises_in_an_outage_if_asked_to(start_server):
+    cache = cachelib.Cache(start_server().url, ignore_exceptions=False, timeout=TIMEOUT_SECONDS)
+    assert cache.get("key") is None
+
+    with failing(cache.cache):
+        for call in (cache.get, cache.get_many, cache.has, cache.inc, cache.delete):
+            with pytest.raises(NoLiveNodeError):
+                call("key")
+        assert cache.get("view//home") is None
