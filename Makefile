@@ -58,7 +58,7 @@ test-full: | tools ## the slow deterministic tests, on the release wheel: browse
 	@$(MAKE) $(IN_PARALLEL) dist/.built lint-rust cross-check target/free-threaded/installed $(VENV)/uwsgi \
 	  target/released/1fe3eda/installed
 	@$(MAKE) --no-print-directory $(VENV)/installed
-	@$(RUN_TESTS) slow newest-python free-threaded
+	@$(RUN_TESTS) slow lowest-versions newest-python free-threaded
 	@$(STAGE) --report
 	@echo "== make test-full passed"
 

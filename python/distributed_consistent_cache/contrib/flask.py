@@ -38,5 +38,9 @@ def cache(app: Flask, config: dict[str, Any], args: list[Any] | str, options: di
         options["signing_key"] = signing_keys((app.secret_key, *older))
 
     # A thread serves one request after another.
-    request_tearing_down.connect(_recent.reset, weak=False)
+    try:
+        request_tearing_down.connect(_recent.reset, weak=False)
+    except RuntimeError:
+        # Before Flask 2.3, signals need an optional package.
+        app.teardown_request(_recent.reset)
     return Cache(*args, **options)
