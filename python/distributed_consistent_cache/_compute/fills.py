@@ -388,11 +388,6 @@ class Fills:
                 with contextlib.suppress(CacheError):
                     await generation_keys.outlast(self._driver, new, ttl, self._open[key])
 
-        # With a long lag, a value is stored only once its generation keys are nearly that old.
-        if generation_keys.may_follow_expired_clear(self._driver.cache, self.reads.lag_us, 0):
-            with contextlib.suppress(CacheError):
-                await generation_keys.outlast(self._driver, list(self._declared), 2 * self.reads.lag_us / 1e6)
-
     def _log(self, key: str, error: Exception) -> None:
         self._unstorable.add(key)
         log_unstorable(self._driver.cache, key, error)

@@ -18,7 +18,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import CacheError, SerializationError, _CacheInfo, _DependencyOps, _EditOps, _TagStamp
-from .._transactions.state import open_for, repeat_at_end, suspended
+from .._transactions.state import open_for, repeat_at_end, suspended, tracked
 from . import single_trip, tag_clears
 
 if TYPE_CHECKING:
@@ -73,7 +73,11 @@ def new_seconds(cache: Cache[Any]) -> float:
 
 def cleared_seconds(cache: Cache[Any]) -> float:
     """Return the TTL of a generation key that a clear has written."""
-    return _CLEARED_SECONDS if _CacheInfo.is_on_servers(cache) and not _CacheInfo.is_fleet(cache) else _LONG_SECONDS
+    if not _CacheInfo.is_on_servers(cache) or _CacheInfo.is_fleet(cache):
+        return _LONG_SECONDS
+
+    lag_us = tracked.get(cache, 0)
+    return _CLEARED_SECONDS + lag_us / 1e6
 
 
 def may_follow_expired_clear(cache: Cache[Any], created: int, since: int) -> bool:
