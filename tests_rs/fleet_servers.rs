@@ -349,6 +349,41 @@ fn touch_and_increment_scripts_match_their_model() {
     });
 }
 
+#[test]
+fn tombstone_without_a_ttl_only_replaces_a_record_as_in_the_model() {
+    let put = |key: &'static [u8], version, server_ttl_ms| {
+        let record = Record::without_value(Header {
+            version,
+            ..Header::placeholder(0, 1)
+        });
+        Request::Put(PutRequest {
+            uses_metadata: false,
+            ..PutRequest::copy(key.into(), record, server_ttl_ms, None)
+        })
+    };
+    let timestamp = Timestamp::new(7).expect("small");
+    let keys: [&[u8]; 4] = [b"missing", b"older", b"newer", b"also missing"];
+
+    with_each(&[], |server| {
+        let mut requests = vec![
+            put(b"older", Version::put(timestamp, 1), None),
+            put(b"newer", Version::put(Timestamp::MAX, 1), None),
+        ];
+        requests.extend(keys.map(|key| put(key, Version::remove(timestamp), Some(0))));
+        requests.extend(keys.map(|key| Request::Head(key.into())));
+
+        let responses = Compared::new(server).send(&requests);
+        let are_tombstones = responses.iter().filter_map(|response| match response {
+            Response::Head(header) => Some(header.map(|header| header.is_remove())),
+            _ => None,
+        });
+        assert_eq!(
+            are_tombstones.collect::<Vec<_>>(),
+            [None, Some(true), Some(false), None]
+        );
+    });
+}
+
 /// A response as text, without the parts that differ between a real server and its model.
 fn shown(answer: &Response) -> String {
     match answer {

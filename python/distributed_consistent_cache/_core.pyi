@@ -775,7 +775,7 @@ class _EditOps:
         executor: _LoopExecutor | None = None,
     ) -> list[_EditResult] | None:
         """Removes keys. With `releases`, it also does what
-        `_GuardOps.record_deletes` does.
+        `_GuardOps.record_deletes` does. Without, its tombstones are short-lived.
         """
     @staticmethod
     def get_or_begin_fill(
@@ -813,6 +813,15 @@ class _GuardOps:
         """Records that keys are about to be deleted, and for each whether that
         releases a lock. Returns True.
         """
+    @staticmethod
+    def shorten_tombstones(cache: Cache[Any]) -> None:
+        """Makes the tombstones of all deletes without a timestamp short-lived."""
+    @staticmethod
+    def keep_tombstones_for_snapshots(cache: Cache[Any], lag_us: int) -> None:
+        """Keeps tombstones for transactions that read with this lag."""
+    @staticmethod
+    def has_short_tombstones(cache: Cache[Any]) -> bool:
+        """Returns whether some tombstones expire before `remember_removes`."""
     @staticmethod
     def last_writes(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> _WriteHistory:
         """Returns the last write of each key, and the last clear. Expired values

@@ -22,6 +22,7 @@ from ._compute.generations import ROOT, Path, Purpose, find_path
 from ._compute.get_or_compute import read, recompute, resolve
 from ._compute.policy import NEVER_FRESH, Policy, parse_tags
 from ._compute.runner import Call, run_async, run_sync
+from ._compute.single_trip import remove_results
 from ._compute.sync_driver import SyncDriver
 from ._compute.usual_miss import Recipe
 from ._core import Cache, CacheError, _BoundMemo, _Memo, _NoHit, _StatsOps
@@ -235,7 +236,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     async def _invalidate(self, driver: Driver, text: str) -> bool:
         path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
         keys = [path.prefix + form for form in self._key_builder.forms(text)]
-        was_cached = await driver.remove(keys[0], None) if len(keys) == 1 else await driver.remove_many(keys) > 0
+        was_cached = await remove_results(driver, keys)
         self._results.add_to_count(-was_cached)
         return was_cached
 
@@ -251,7 +252,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         if others := [other for other in self._key_builder.forms(text) if other != stored]:
             # A failed remove is repeated when the servers return.
             with contextlib.suppress(CacheError):
-                await driver.remove_many([path.prefix + other for other in others])
+                await remove_results(driver, [path.prefix + other for other in others])
         return await recompute(driver, path.prefix + stored, factory, self._policy_of(path, factory))
 
     async def _invalidate_all(self, driver: Driver) -> int:

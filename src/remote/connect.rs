@@ -181,6 +181,10 @@ fn backends(
         on_data_loss: options.on_data_loss,
     });
 
+    if options.remember_removes != Options::default().remember_removes {
+        shared.tombstones.keep_all();
+    }
+
     let timeout_ms = u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX / 2000);
     let config = Config {
         seeds,

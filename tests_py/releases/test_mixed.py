@@ -114,6 +114,51 @@ def test_a_tombstone_rejects_the_other_releases_late_put(workers):
     assert other("cache.put(key, 'late', 8), cache.put(key, 'next', 10)", key=key) == (False, True)
 
 
+@pytest.mark.parametrize("is_refilled", [False, True])
+def test_a_set_after_a_miss_loses_to_the_other_releases_delete(workers, is_refilled):
+    (slow, other), key = workers, new_key()
+    assert slow("backend.get(key)", key=key) is None
+    other("backend.delete(key)", key=key)
+    if is_refilled:
+        assert other("backend.set(key, 'new', TTL)", key=key)
+
+    assert slow("backend.set(key, 'old', TTL)", key=key) is False
+    assert other("backend.get(key)", key=key) == ("new" if is_refilled else None)
+
+
+def test_an_add_after_a_miss_does_not_lose_to_the_other_releases_unlock(workers):
+    (waiter, holder), key = workers, new_key()
+    assert waiter("backend.get(key)", key=key) is None
+    assert holder("backend.add(key, 'held', TTL), backend.delete(key)", key=key) == (True, True)
+    assert waiter("backend.add(key, 'taken', TTL)", key=key)
+
+
+def test_the_old_releases_slow_set_loses_to_a_delete_whose_tombstone_has_expired():
+    with own_site("single") as ((server,), start), start(OLD) as old, start(NEW) as new:
+        assert old("backend.get('key')") is None
+        new("backend.delete('key')")
+        assert server.ask("PEXPIRE", "site::1:key", 1100)
+        wait_until(lambda: not server.ask("EXISTS", "site::1:key"))
+        assert old("backend.set('key', 'old', TTL)") is False
+
+
+def test_deletes_beyond_the_memory_budget_reach_the_old_releases_values_and_pages():
+    page = "backend.get_or_set('page', lambda: backend.get_or_set('item', lambda: rows['item'], TTL), TTL)"
+    with own_site("single") as ((server,), start):
+        server.ask("CONFIG", "SET", "maxmemory", "8mb")
+        with start(OLD) as old, start(NEW) as new:
+            change("item", "cached", old)
+            assert old(f"backend.set('row', 1, TTL), backend.get('row'), {page}") == (True, 1, "cached")
+            change("item", "changed", old)
+            assert old(page) == "cached"
+            # The page outlives its item.
+            assert server.ask("DEL", "site::1:item")
+
+            new("backend.delete_many(['row', 'item', *(f'{number:01500}' for number in range(900))])")
+            assert not server.ask("EXISTS", "site::1:item")
+            old.sees(f"backend.get('row'), {page}", (None, "changed"))
+
+
 @pytest.mark.parametrize("name", COUNTERS)
 def test_both_releases_add_to_one_counter(workers, run_threads, name):
     key = new_key()

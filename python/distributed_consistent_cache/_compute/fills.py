@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from .._core import CacheError, _FillOps, _GenerationKeyHold, _GuardOps, _SerializedOnce, _TagStamp
 from .._text import quoted
 from .._threads import log_raised
+from .._transactions.history import horizon_us
 from .._transactions.state import Reads, suspended
 from . import generation_keys, single_trip, tag_clears
 from .dependencies import Dependencies
@@ -33,8 +34,6 @@ if TYPE_CHECKING:
     from .policy import Policy
 
 _MISS: Final = -1
-# An older snapshot fills nothing: by default, tombstones expire after this long.
-_SNAPSHOT_AGE_MAX_US: Final = 3600 * 1_000_000
 
 
 def log_unstorable(cache: Cache[Any], key: str, error: Exception) -> None:
@@ -184,7 +183,7 @@ class Fills:
         ]
         if policy.function is not None:
             cleared.append(singleflight_of(self._driver.cache).last_scan(policy.function))
-        return as_of <= max(began - _SNAPSHOT_AGE_MAX_US, *cleared)
+        return as_of <= max(began - horizon_us(self._driver.cache), *cleared)
 
     async def remove_older(self, key: str, timestamp: int) -> None:
         """Remove a value from before a fill. That is not an invalidation for a transaction to repeat."""
@@ -283,11 +282,12 @@ class Fills:
         as_of = self._as_of(self.timestamp(key))
         try:
             history = await self._driver.native(_GuardOps.last_writes, [key])
+            (is_deleted,) = await self._driver.native(_GuardOps.deleted_since, [key], [as_of], is_add=False)
         except CacheError:
             return None
 
         (last_write,) = history.writes
-        has_changed = max(last_write.timestamp, history.cleared) > as_of
+        has_changed = is_deleted or max(last_write.timestamp, history.cleared) > as_of
         return None if has_changed or self._is_outdated(key, as_of) else stamps
 
     def is_unstorable(self, key: str) -> bool:

@@ -17,6 +17,7 @@ import uuid
 from typing import TYPE_CHECKING, Any, Final
 
 from .. import _recent
+from .._clock import happened_after
 from .._core import NoLiveNodeError, _Counter, _GuardOps, _seconds, _StatsOps, _Verdict
 from .._serialized import original, serialized_once
 from .._subclasses import overrides
@@ -122,7 +123,7 @@ class GuardedCalls:
             return {}
 
         verdicts: dict[str, _Verdict] = {
-            key: _Verdict.LOST for key, missed_at in missed.items() if path.cleared > missed_at
+            key: _Verdict.LOST for key, missed_at in missed.items() if happened_after(cache, path.cleared, missed_at)
         }
         undecided = {path.prefix + key: missed_at for key, missed_at in missed.items() if key not in verdicts}
 

@@ -98,6 +98,14 @@ async def remove(
     return results
 
 
+async def remove_results(driver: Driver, keys: list[str]) -> bool:
+    """Remove memoized results on any engine, and return whether there was one. Their tombstones are short-lived."""
+    is_overridden = any(overrides(driver.target, method) for method in ("remove", "remove_many"))
+    if not is_overridden and (results := await remove(driver, keys, decodes=False)) is not None:
+        return any(result.is_applied for result in results)
+    return await driver.remove(keys[0], None) if len(keys) == 1 else await driver.remove_many(keys) > 0
+
+
 def may_begin_fill(cache: Cache[Any], key: str) -> bool:
     """Return whether `get_or_begin_fill` may stand in for `get`. A subclass's own `get` must be called."""
     if type(cache) is Cache:

@@ -15,18 +15,22 @@ import hashlib
 import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from .._clock import happened_after, is_far_ahead
 from .._core import CacheError, NoLiveNodeError, _GuardOps
 from .._subclasses import overrides
+from .state import tracked
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
     from .._compute.driver import Driver
+    from .._core import Cache
 
 # After this many conflicts with other puts, a put is made without a condition.
 _TRIES_MAX: Final = 8
-# No correct clock is further ahead. An entry beyond that is left to `put`, which warns of it.
-_CLOCK_SKEW_MAX_US: Final = 5_000_000
+# How far back tombstones reach: by default, and the short-lived ones of `src/remote/backend/tombstones.rs`.
+_HORIZON_US: Final = 3600 * 1_000_000
+_SHORT_HORIZON_US: Final = 60 * 1_000_000
 
 
 class Event(enum.StrEnum):
@@ -35,6 +39,11 @@ class Event(enum.StrEnum):
     DELETED = "deleted"
     ADDED = "added"
     COMMITTED = "committed"
+
+
+def horizon_us(cache: Cache[Any]) -> int:
+    """Return the age up to which deletes are known. A result from an older snapshot must not be stored."""
+    return _SHORT_HORIZON_US + tracked.get(cache, 0) if _GuardOps.has_short_tombstones(cache) else _HORIZON_US
 
 
 def record_key(event: Event, key: str) -> str:
@@ -56,11 +65,14 @@ async def locks_among(driver: Driver, keys: list[str]) -> set[str]:
     except CacheError:
         return set()
 
+    # The record of an `add` outlives that of a delete, because a lock may be held for long.
+    known_since = driver.cache.now() - horizon_us(driver.cache)
     # The last delete may have been dated by a faster clock. The value and its record are dated by the same one.
     return {
         key
         for key, added, deleted, last in zip(keys, writes[::2], writes[1::2], writes[len(records) :], strict=False)
-        if added.timestamp > deleted.timestamp or (not last.is_remove and 0 <= last.timestamp <= added.timestamp)
+        if added.timestamp > max(deleted.timestamp, known_since)
+        or (not last.is_remove and 0 <= last.timestamp <= added.timestamp)
     }
 
 
@@ -78,8 +90,9 @@ async def expected_timestamp(driver: Driver, key: str, guard: Guard) -> int | No
     last, deleted, committed = history.writes
 
     # A cache that is not tracked leaves only the key's own tombstone.
-    last_delete = max(history.cleared, deleted.timestamp, last.timestamp if last.is_remove else -1)
-    if last_delete > guard.deletes_after or committed.timestamp > guard.commits_after:
+    deletes = (history.cleared, deleted.timestamp, last.timestamp if last.is_remove else -1)
+    is_deleted = any(happened_after(driver.cache, delete, guard.deletes_after) for delete in deletes)
+    if is_deleted or happened_after(driver.cache, committed.timestamp, guard.commits_after):
         return None
     return max(guard.deletes_after, last.timestamp + last.is_remove)
 
@@ -102,7 +115,8 @@ async def put_unless_lost(
         if overrides(driver.cache, "put"):
             return await expected_timestamp(driver, key, guard) is not None and bool(await put())
         for _ in range(_TRIES_MAX):
-            if expected is None or expected > driver.cache.now() + _CLOCK_SKEW_MAX_US:
+            # `put` replaces an entry from the future, or warns of it.
+            if expected is None or is_far_ahead(driver.cache, expected):
                 break
             if await swap(expected):
                 return True

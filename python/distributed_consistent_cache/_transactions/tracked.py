@@ -10,7 +10,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from .._compute.sync_driver import SyncDriver, run_sync
-from .._core import Cache, _CacheInfo, _ComputeOps, _parse_setting, _seconds
+from .._core import Cache, _CacheInfo, _ComputeOps, _GuardOps, _parse_setting, _seconds
 from ..aio import AsyncCache
 from . import view, writes
 from .hooks import HOOKS, Hook
@@ -45,6 +45,7 @@ def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
         )
 
     _ComputeOps.disable_fast_paths(cache)
+    _GuardOps.keep_tombstones_for_snapshots(cache, lag_us)
     if not isinstance(cache, Tracked):
         base: type = type(cache)
         cache.__class__ = _tracked_class(base)

@@ -6,6 +6,7 @@ import contextlib
 import math
 from typing import TYPE_CHECKING, Any, Final
 
+from .._clock import is_far_ahead
 from .._core import CacheError, _CacheInfo
 from . import own_calls
 from .changes import Applied, Clear, Put
@@ -125,7 +126,7 @@ def clear_at_end(cache: Cache[Any], prefix: str, clear: Clear, *, replaces: bool
 def note_namespace(cache: Cache[Any], prefix: str, cleared_at: int) -> None:
     """Record when a namespace was last cleared, so that no put from an older snapshot gets into it."""
     for transaction in open_for(cache):
-        if cleared_at >= transaction.as_of(cache):
+        if cleared_at >= transaction.as_of(cache) and not is_far_ahead(cache, cleared_at):
             transaction.changes_of(cache).outdated[prefix] = cleared_at
 
 

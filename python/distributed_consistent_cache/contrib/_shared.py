@@ -177,6 +177,7 @@ class Shared:
                     disable_inheritance(cache)
                 if self.stalls.waits:
                     _StallOps.wait_for_first_replies(cache)
+                _core._GuardOps.shorten_tombstones(cache)
                 self.open_cache = cache
             return self.open_cache
 

@@ -82,6 +82,7 @@ pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Argume
     let copies = parse_flag("copy", arguments.copy, true)?;
     let guards_sets = parse_flag("guard_sets", arguments.guard_sets, false)?;
     let near_adaptive = parse_flag("near_adaptive", arguments.near_adaptive, true)?;
+    let keeps_tombstones = arguments.remember_removes.is_some();
     let unsigned = arguments.unsigned;
     let credentials = arguments.credentials;
 
@@ -114,7 +115,12 @@ pub(crate) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, arguments: Argume
     let servers = connect_interruptibly(py, move |should_continue| {
         Servers::connect_with(targets, options, near_adaptive, should_continue)
     })?;
-    let engine = Engine::Servers(servers.map_err(raise)?);
+    let servers = servers.map_err(raise)?;
+    if keeps_tombstones {
+        servers.client.tombstones().keep_all();
+    }
+
+    let engine = Engine::Servers(servers);
     let codec = Arc::new(ValueCodec::new(&config));
     let cache = Cache::of(py, engine, format, codec, copies, guards_sets)?;
     if let Some(refresher) = refresher {

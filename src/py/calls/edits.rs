@@ -23,6 +23,7 @@ use dcc_core::model::value::Value;
 use dcc_core::telemetry::counters::Call;
 use dcc_core::values::ValueCodec;
 use dcc_core::values::borrowed::BorrowedValue;
+use dcc_remote::backend::Retention;
 use dcc_remote::client::edits::{EditOp, IncrementOutcome as ServerOutcome};
 use dcc_remote::engine::Servers;
 use dcc_remote::protocol::record::Record;
@@ -235,7 +236,7 @@ impl EditOps {
     }
 
     /// Removes keys. With `releases`, it also does what
-    /// `_GuardOps.record_deletes` does.
+    /// `_GuardOps.record_deletes` does. Without, its tombstones are short-lived.
     #[staticmethod]
     #[pyo3(signature = (cache, keys, releases, decodes, executor=None))]
     fn remove(
@@ -251,10 +252,15 @@ impl EditOps {
         };
 
         let keys = owned_keys(&keys)?;
-        let operation = releases.map_or(EditOp::Remove, |releases| EditOp::Delete {
-            deletions: deletions_of(&releases),
+        let operation = EditOp::Delete {
+            retention: if releases.is_some() {
+                Retention::Default
+            } else {
+                Retention::Short
+            },
+            deletions: deletions_of(&releases.unwrap_or_default()),
             reads: decodes,
-        });
+        };
         let caller = caller.with_timer(LatencyTimer::begin(&servers, Call::Remove));
         apply(caller, servers, &cache.get().codec, keys, operation, decodes)
     }

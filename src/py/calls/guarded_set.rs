@@ -229,6 +229,32 @@ impl GuardOps {
         })
     }
 
+    /// Makes the tombstones of all deletes without a timestamp short-lived.
+    #[staticmethod]
+    fn shorten_tombstones(cache: &Bound<'_, Cache>) -> PyResult<()> {
+        if let Some(servers) = cache.get().engine()?.servers() {
+            servers.client.tombstones().shorten_by_default();
+        }
+        Ok(())
+    }
+
+    /// Keeps tombstones for transactions that read with this lag.
+    #[staticmethod]
+    fn keep_tombstones_for_snapshots(cache: &Bound<'_, Cache>, lag_us: u64) {
+        if let Ok(Engine::Servers(servers)) = cache.get().engine() {
+            servers.client.tombstones().keep_for_snapshots(lag_us.div_ceil(1000));
+        }
+    }
+
+    /// Returns whether some tombstones expire before `remember_removes`.
+    #[staticmethod]
+    fn has_short_tombstones(cache: &Bound<'_, Cache>) -> bool {
+        let Ok(Engine::Servers(servers)) = cache.get().engine() else {
+            return false;
+        };
+        !servers.is_fleet() && !servers.client.tombstones().keeps_all()
+    }
+
     /// Returns the last write of each key, and the last clear. Expired values
     /// count.
     #[staticmethod]

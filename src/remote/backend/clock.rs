@@ -29,6 +29,8 @@ pub(crate) struct Clock {
     /// How far the estimate may be behind.
     error_us: AtomicU64,
     last_us: AtomicU64,
+    /// See [`Clock::reached_us`].
+    reached_us: AtomicU64,
     /// The lowest timestamp that can have been made after a server reported its time. 0 until one has.
     synchronized_from_us: AtomicU64,
 }
@@ -54,7 +56,13 @@ impl Clock {
     /// Sets the clock from each server's offset. If none is known, as right after a failover, the last estimate stays.
     pub(crate) fn update(&self, offsets: impl Iterator<Item = ClockOffset> + Clone, now_us: u64) {
         if offsets.clone().any(|offset| offset.ahead_us.is_some()) {
+            let before_us = self.time_us(now_us);
+            let was_synchronized = self.synchronized_from_us.load(Ordering::Relaxed) > 0;
             self.set_offset(common_offset_us(offsets.clone()));
+            if was_synchronized && before_us > self.time_us(now_us) + AHEAD_MAX_MS * 1000 {
+                self.reached_us.fetch_max(before_us, Ordering::Relaxed);
+            }
+
             let error_us = offsets.clone().map(|offset| offset.error_us).max().unwrap_or(0);
             self.error_us
                 .store(error_us.min(AHEAD_MAX_MS * 1000), Ordering::Relaxed);
@@ -82,6 +90,11 @@ impl Clock {
         if self.steady_ahead_us.load(Ordering::Relaxed).abs_diff(ahead_us) > OFFSET_JITTER_US {
             self.steady_ahead_us.store(ahead_us, Ordering::Relaxed);
         }
+    }
+
+    /// The time that the servers' clock had reached before it stepped back, or 0. A clear must cover records up to it.
+    pub(super) fn reached_us(&self) -> u64 {
+        self.reached_us.load(Ordering::Relaxed)
     }
 
     /// How far an earlier write can be dated ahead of a later one, because their clients followed different servers:

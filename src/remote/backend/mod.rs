@@ -17,6 +17,7 @@ mod roster;
 pub(crate) mod scan;
 mod shared;
 pub(crate) mod skew;
+pub mod tombstones;
 pub(crate) mod writes;
 
 use std::sync::Arc;
@@ -37,8 +38,8 @@ use dcc_core::model::write::Write;
 use leases::{LeaseOutcome, LeaseRequest, Renewal};
 pub(crate) use outcome::foreign_key;
 pub use outcome::{
-    Fetch, Lookup, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, ReplicaContent, WriteOptions,
-    WriteOutcome,
+    Fetch, Lookup, PendingDependents, ReadOutcome, Reads, RepairReport, Replica, ReplicaContent, Retention,
+    WriteOptions, WriteOutcome,
 };
 pub use problem::Problem;
 pub use roster::{Roster, ServerState};
@@ -299,7 +300,8 @@ pub trait Backend {
     fn next_clear(&self) -> Header {
         // Dated ahead, so that it also covers earlier writes of clients whose clocks run fast. Those may be dated after
         // an earlier clear from a faster server, whose clear record a failover has lost.
-        let fastest_ms = (self.time_us() + self.shared().clock.spread_us()) / 1000;
+        let clock = &self.shared().clock;
+        let fastest_ms = (self.time_us() + clock.spread_us()).max(clock.reached_us()) / 1000;
         let written_ms = (fastest_ms + AHEAD_MAX_MS).max(self.now_ms());
 
         let mut timestamp = self.next_timestamp();

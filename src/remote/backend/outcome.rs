@@ -115,6 +115,18 @@ impl Replica {
     }
 }
 
+/// How long a deployment keeps the tombstone of a remove: see [`tombstones`](super::tombstones).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Retention {
+    /// Short in a framework's cache, and otherwise as configured.
+    #[default]
+    Default,
+    /// About a minute, because no put with a user's timestamp has to lose to it.
+    Short,
+    /// For `remember_removes`.
+    Configured,
+}
+
 /// Options of a write.
 #[derive(Clone, Debug, Default)]
 pub struct WriteOptions {
@@ -133,6 +145,10 @@ pub struct WriteOptions {
     pub extensions: Vec<TtlExtension>,
     /// The writes are removes of whatever their keys hold. Needs `decides_on_server`.
     pub removes_current: bool,
+    /// How long the tombstones of removes are kept.
+    pub retention: Retention,
+    /// The removes follow their delete records.
+    pub has_delete_records: bool,
     /// The write adds to a counter, so it must not be repeated.
     pub is_increment: bool,
 }

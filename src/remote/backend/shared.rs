@@ -10,6 +10,7 @@ use super::fresh::Freshness;
 use super::holds::Holds;
 use super::leases::Leases;
 use super::own_writes::OwnWriteCounter;
+use super::tombstones::Tombstones;
 use crate::near::{self, Near, Recency};
 use crate::recovery::epoch::{Epoch, LossVerdict};
 use crate::recovery::history::History;
@@ -85,6 +86,8 @@ pub struct Shared {
     pub history: History,
     /// The time before which computed results are misses.
     pub(crate) epoch: Epoch,
+    /// How long a deployment keeps tombstones.
+    pub tombstones: Tombstones,
     /// The leases of running computations.
     pub(crate) leases: Leases,
     /// The generation keys of running computations.
@@ -114,6 +117,7 @@ impl Shared {
             journal: Journal::default(),
             history: History::default(),
             epoch: Epoch::default(),
+            tombstones: Tombstones::default(),
             leases: Leases::default(),
             holds: Holds::default(),
             own_writes: Arc::default(),

@@ -8,7 +8,7 @@
 use super::put::VALUE_BYTES_MAX;
 use super::{Client, single};
 use crate::backend::leases::Renewal;
-use crate::backend::{Backend, Lookup, ReadOutcome, Reads, WriteOptions, WriteOutcome};
+use crate::backend::{Backend, Lookup, ReadOutcome, Reads, Retention, WriteOptions, WriteOutcome};
 use crate::protocol::record::{Header, Record};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::dictionary::{Dictionary, DictionaryId, DictionaryRegistry};
@@ -30,14 +30,14 @@ pub enum EditOp {
     Add(Vec<u8>, Form, Ttl),
     /// Gives the value a new TTL.
     Touch(Ttl),
-    /// Removes the value.
-    Remove,
     /// Removes the value, after writing its delete record.
     Delete {
-        /// Why each key is deleted.
+        /// Why each key is deleted. Empty if no delete records are needed.
         deletions: Vec<Deletion>,
         /// Whether the caller needs the previous values.
         reads: bool,
+        /// How long the tombstones are kept.
+        retention: Retention,
     },
 }
 
@@ -211,14 +211,24 @@ impl<B: Backend> Client<B> {
         };
         let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
 
-        let (records, to_read) = match operation {
-            EditOp::Delete { deletions, reads } => (self.record_keys(keys, deletions), if *reads { keys } else { &[] }),
-            _ => (Vec::new(), keys),
+        let (records, to_read, retention) = match operation {
+            EditOp::Delete {
+                deletions,
+                reads,
+                retention,
+            } => (
+                self.record_keys(keys, deletions),
+                if *reads { keys } else { &[] },
+                *retention,
+            ),
+            _ => (Vec::new(), keys, Retention::Default),
         };
         let mut writes = record_writes(&records, stamp)?;
         writes.extend(packed.iter().map(Packed::write));
         let options = WriteOptions {
             removes_current: !matches!(operation, EditOp::Add(..)),
+            retention,
+            has_delete_records: !records.is_empty(),
             ..WriteOptions::default()
         };
 

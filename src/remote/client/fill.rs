@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use super::Client;
 use crate::backend::leases::{DueLease, Guard, LeaseOutcome, LeaseRequest, TtlExtension};
+use crate::backend::tombstones::RECORDED_TOMBSTONE_MS;
 use crate::backend::{Backend, Shared, WriteOptions, WriteOutcome};
 use crate::protocol::record::Record;
 use crate::protocol::transport::Transport;
@@ -23,6 +24,7 @@ use dcc_core::model::lifetime::{RemainingTtl, Ttl};
 use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use dcc_core::store::fill::{Computed, FillStart};
+use dcc_core::store::guarded_set::histories;
 use dcc_core::values::{Packed, ValueCodec};
 
 /// Each renewal is a script call, and a round trip must end well within the timeout.
@@ -63,6 +65,11 @@ impl Drop for LeaseTicket {
             self.shared.request_heartbeat();
         }
     }
+}
+
+/// The time of the database snapshot that a value was computed from, if that is older than its fill.
+fn snapshot_of(fill: &Fill, computed: Option<&Computed>) -> Option<Timestamp> {
+    Some(computed?.timestamp).filter(|&as_of| as_of < fill.start.timestamp)
 }
 
 impl<B: Backend> Client<B> {
@@ -233,6 +240,14 @@ impl<B: Backend> Client<B> {
             computed.lifetime = computed.lifetime.marked_as_result();
         }
 
+        if self.backend.decides_on_server()
+            && fills
+                .iter()
+                .any(|(fill, computed)| snapshot_of(fill, computed.as_ref()).is_some())
+        {
+            Box::pin(self.cancel_outdated_snapshots(&mut fills)).await;
+        }
+
         // A value that cannot be packed fails alone. The rest of the batch is still stored.
         let mut results = vec![Ok(false); fills.len()];
         let mut ready = Vec::new();
@@ -276,6 +291,40 @@ impl<B: Backend> Client<B> {
         }
         self.release_leases(&unreleased).await;
         Ok(results)
+    }
+
+    /// Cancels the fills from database snapshots that their keys' records cannot judge: a tombstone may have expired
+    /// before its delete record, or be from before the clock stepped back.
+    async fn cancel_outdated_snapshots(&self, fills: &mut [(Fill, Option<Computed>)]) {
+        let mut keys = Vec::new();
+        let mut unchecked = Vec::new();
+        for (fill, computed) in fills {
+            let Some(as_of) = snapshot_of(fill, computed.as_ref()) else {
+                continue;
+            };
+            let age_ms = (fill.start.timestamp.get() - as_of.get()) / 1000;
+
+            if fill
+                .guard
+                .iter()
+                .any(|(_, held)| self.backend.is_ahead(held.version.timestamp))
+            {
+                fill.guard.clear();
+            } else if age_ms > RECORDED_TOMBSTONE_MS / 2 {
+                keys.push(Key::stored(&fill.key));
+                unchecked.push((as_of, &mut fill.guard));
+            }
+        }
+        if keys.is_empty() {
+            return;
+        }
+
+        let mut found = histories(self, &keys).await.unwrap_or_default().into_iter();
+        for (as_of, guard) in unchecked {
+            if found.next().is_none_or(|history| history.beats(as_of, false)) {
+                guard.clear();
+            }
+        }
     }
 
     fn pack_within_limit<'a>(

@@ -76,7 +76,13 @@ impl<B: Backend> GuardedStore for Client<B> {
 impl<B: Backend> Client<B> {
     async fn versions_now(&self, keys: &[Key<'_>], records: &[Key<'_>]) -> Result<Versions, Error> {
         if self.backend.decides_on_server() {
-            return self.newest_versions(&[keys, records].concat()).await;
+            let (mut versions, cleared) = self.newest_versions(&[keys, records].concat()).await?;
+
+            // A delete or a clear from before the server's clock stepped back is earlier than any recent miss.
+            for version in &mut versions {
+                version.take_if(|version| version.kind() == Kind::Remove && self.backend.is_ahead(version.timestamp));
+            }
+            return Ok((versions, cleared.filter(|&cleared| !self.backend.is_ahead(cleared))));
         }
 
         let (key_versions, _) = self.newest_versions(keys).await?;

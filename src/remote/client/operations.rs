@@ -83,7 +83,10 @@ impl<B: Backend> Client<B> {
             (true, true) if by_clock && known.timestamp >= tried => {
                 let ahead = Duration::from_micros(known.timestamp.get().saturating_sub(backend.time_us()));
                 let is_followed = backend.observe_timestamp(known.timestamp);
-                if is_followed {
+                // Near the limit, the server may have judged the record by a slightly different time.
+                let is_replaceable = backend.decides_on_server()
+                    && Replica::newest(&replicas).is_some_and(|held| held.is_before_clock_step(backend.time_us()));
+                if is_followed || is_replaceable {
                     RejectReason::ByClockAhead(ahead)
                 } else {
                     RejectReason::ByLater(known, ahead)

@@ -1,7 +1,8 @@
 //! The removes that callers make: with a timestamp, of whatever a key holds, or on a condition.
 
 use super::{Client, single};
-use crate::backend::{Backend, WriteOptions, WriteOutcome};
+use crate::backend::tombstones::Tombstones;
+use crate::backend::{Backend, Retention, WriteOptions, WriteOutcome};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
@@ -11,6 +12,11 @@ use dcc_core::store::retry::{Attempt, Written};
 use dcc_core::store::{Outcome, compare};
 
 impl<B: Backend> Client<B> {
+    /// The rules for how long a deployment keeps this client's tombstones.
+    pub fn tombstones(&self) -> &Tombstones {
+        &self.backend.shared().tombstones
+    }
+
     /// Removes a key unless it is newer than `timestamp`. Without a timestamp, removes its current value.
     ///
     /// # Errors
@@ -37,7 +43,11 @@ impl<B: Backend> Client<B> {
         let results = if by_clock {
             self.count_writes(&removes, self.remove_many_by_clock(keys, quorum).await)
         } else {
-            self.write_all(&removes, quorum).await
+            let options = WriteOptions {
+                retention: Retention::Configured,
+                ..WriteOptions::with_quorum(quorum)
+            };
+            self.count_writes(&removes, self.write_many(&removes, &options).await)
         };
 
         let mut written = Vec::with_capacity(keys.len());

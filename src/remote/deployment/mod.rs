@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   read.rs, write.rs, clear.rs     the operations
+//!   put_request.rs                  the header, TTL and checks of each write
 //!   edit.rs                         leases, touches and counters, which a script decides
 //!   route.rs                        sends each request to its slot's owner; follows redirects
 //!   layout.rs, slot_map.rs          the primaries and their slots
@@ -22,6 +23,7 @@ mod heartbeat;
 mod hints;
 mod identity;
 mod layout;
+mod put_request;
 mod read;
 mod report;
 mod route;

@@ -13,6 +13,9 @@ use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::telemetry::counters::Miss;
 
+/// A record that is dated ahead by less only shows the jitter of the clients' estimates.
+const CLOCK_STEP_MIN_MS: u64 = 100;
+
 /// What a primary holds for a key.
 enum KeyContent {
     /// A record that no clear covers, or `None`.
@@ -78,7 +81,12 @@ impl<T: Transport> Deployment<T> {
             // No listener may be connected yet to a node that is still importing the slot.
             let is_cacheable = !reply.is_migrating;
 
-            let lookup = match KeyContent::from_reply(reply, cleared) {
+            let content = KeyContent::from_reply(reply, cleared);
+            if let KeyContent::Record(Some(record)) = &content {
+                self.follow_if_ahead(record.header, now_ms);
+            }
+
+            let lookup = match content {
                 KeyContent::Foreign => return Err(foreign_key(server, *key)),
                 KeyContent::Unknown => {
                     return Ok(ReadOutcome {
@@ -102,6 +110,16 @@ impl<T: Transport> Deployment<T> {
             .zip(replies)
             .map(|(key, reply)| outcome(key, reply))
             .collect()
+    }
+
+    /// Advances the clock past a record from before a small step back of the server's clock. A guarded set would
+    /// otherwise lose to a delete that came before its miss.
+    #[inline]
+    fn follow_if_ahead(&self, header: Header, now_ms: u64) {
+        let dated_ms = header.written_ms.min(header.version.timestamp.get() / 1000);
+        if dated_ms > now_ms + CLOCK_STEP_MIN_MS {
+            self.observe_timestamp(header.version.timestamp);
+        }
     }
 
     pub(super) async fn read_records(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {

@@ -10,17 +10,19 @@ use smallvec::SmallVec;
 
 use super::Deployment;
 use super::layout::Layout;
+use super::put_request::PutRound;
 use super::route::{ClearRead, RouteMode, RoutedReply};
 use crate::backend::leases::{Guard, LeaseRequest, Renewal, TtlExtension};
 use crate::backend::writes::{self, RETRIES_MAX};
-use crate::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, foreign_key, skew};
-use crate::protocol::record::{Header, Record};
-use crate::protocol::request::{PutRequest, PutResult, Request, Response};
+use crate::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, foreign_key};
+use crate::protocol::record::Header;
+use crate::protocol::request::{PutResult, Request, Response};
 use crate::protocol::transport::{Transport, TransportError};
 use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::error::Error;
 use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
+use dcc_core::model::version::Version;
 use dcc_core::model::write::{Condition, Write};
 
 /// The error for a write that got this instead of its script's result.
@@ -41,6 +43,8 @@ struct PendingWrite<'a> {
     header: Header,
     guard: Option<Header>,
     tries: u32,
+    /// A server has found it ahead of its clock.
+    was_ahead: bool,
     result: Option<Result<WriteOutcome, Error>>,
 }
 
@@ -83,6 +87,15 @@ impl PendingWrite<'_> {
             }
             PutResult::Cleared(_) => return Some(Ok(self.rejected(false))),
             PutResult::ConditionFailed(held) => return Some(Ok(self.rejected(held.is_some()))),
+            PutResult::Replaced(stored) => {
+                return Some(Ok(WriteOutcome {
+                    version: self.write.version,
+                    newest: true,
+                    was_live: !stored.is_miss_at(now_ms),
+                    was_numbered: false,
+                    reached: 1,
+                }));
+            }
             PutResult::Before(stored) => stored,
         };
 
@@ -130,6 +143,7 @@ impl<T: Transport> Deployment<T> {
             batch.push(self.begin_write(write, options.guards.get(index), now_ms));
         }
 
+        let has_budget = self.reserve_tombstones(writes, options);
         let mut unread = keys;
         let mut reads = Vec::new();
         let mut follow_ups = self.fill_follow_ups(writes, options);
@@ -139,7 +153,7 @@ impl<T: Transport> Deployment<T> {
             for key in unread {
                 requests.push(Request::Read(Cow::Borrowed(key.bytes())));
             }
-            let puts_delete_generation_keys = self.add_puts(&mut requests, &mut batch, now_ms, options);
+            let puts_delete_generation_keys = self.add_puts(&mut requests, &mut batch, has_budget, options);
             let put_count = requests.len() - unread.len();
             if !puts_delete_generation_keys {
                 let open = batch.iter().filter(|pending| pending.result.is_none());
@@ -154,6 +168,7 @@ impl<T: Transport> Deployment<T> {
             }
 
             let layout = self.layout.load();
+            let mut behind = Vec::new();
             let mut deletions = replies.split_off(put_count).into_iter();
             for (pending, reply) in batch.iter_mut().filter(|pending| pending.result.is_none()).zip(replies) {
                 let has_deletion = !puts_delete_generation_keys && writes::invalidates(&pending.write, options);
@@ -165,14 +180,17 @@ impl<T: Transport> Deployment<T> {
                     late_deletions.extend(self.generation_key_deletion(&pending.write, options));
                 }
 
-                // Routing may have sent the first heartbeat.
-                let is_ahead = matches!(reply.response, Ok(Response::Put(PutResult::Ahead)));
-                pending.result = if is_ahead && self.is_misdated(&pending.write) {
-                    Some(Ok(pending.rejected(false)))
+                if matches!(reply.response, Ok(Response::Put(PutResult::Ahead))) && !pending.was_ahead {
+                    pending.was_ahead = true;
+                    behind.push(reply.server);
                 } else {
-                    pending.on_reply(reply, &layout, now_ms, options)
-                };
+                    pending.result = pending.on_reply(reply, &layout, now_ms, options);
+                }
                 self.shared.counts.add_retries(pending.result.is_none().into());
+            }
+
+            if !behind.is_empty() {
+                Box::pin(self.follow_clocks(&behind, &mut batch)).await;
             }
         }
 
@@ -190,20 +208,40 @@ impl<T: Transport> Deployment<T> {
             header: writes::header_of(&write, now_ms),
             guard: guard.and_then(|guard| guard.first()).map(|&(_, header)| header),
             tries: 0,
+            was_ahead: false,
             result: None,
         };
 
-        let is_unguarded_fill = guard.is_some_and(Guard::is_empty);
-        if self.is_misdated(&write) || is_unguarded_fill {
+        if guard.is_some_and(Guard::is_empty) {
             pending.result = Some(Ok(pending.rejected(false)));
         }
+        self.correct_date(&mut pending);
         pending
     }
 
-    /// Whether a write's timestamp is from before a heartbeat corrected the clock. Its caller then retries with a new
-    /// one.
-    fn is_misdated(&self, write: &Write<'_>) -> bool {
-        write.by_clock && self.is_ahead(write.version.timestamp)
+    /// Deals with a timestamp from before a heartbeat corrected the clock. A remove gets a new one. A put is rejected,
+    /// because its signature covers the timestamp, and its caller retries.
+    #[inline]
+    fn correct_date(&self, pending: &mut PendingWrite<'_>) {
+        let write = &mut pending.write;
+        let is_clock_time = write.by_clock || pending.guard.is_some();
+        if !is_clock_time || !self.is_ahead(write.version.timestamp) {
+            return;
+        }
+
+        if write.value.is_none() {
+            write.version = Version::remove(self.next_timestamp());
+        } else {
+            pending.result = Some(Ok(pending.rejected(false)));
+        }
+    }
+
+    /// Asks for the time of primaries that found a write ahead of their clocks, which may have stepped back.
+    async fn follow_clocks(&self, primaries: &[NodeId], batch: &mut [PendingWrite<'_>]) {
+        self.heartbeat_primaries(primaries).await;
+        for pending in batch.iter_mut().filter(|pending| pending.result.is_none()) {
+            self.correct_date(pending);
+        }
     }
 
     /// The request that invalidates the results that have used a write's key. It must follow the write.
@@ -242,43 +280,24 @@ impl<T: Transport> Deployment<T> {
         &self,
         requests: &mut Vec<Request<'a>>,
         batch: &mut [PendingWrite<'a>],
-        now_ms: u64,
+        has_budget: bool,
         options: &WriteOptions,
     ) -> bool {
         let layout = self.layout.load();
-        let puts_delete_generation_keys = !layout.is_cluster && self.transport.ignores_slots();
-        let written_ms = writes::written_ms(now_ms, layout.cleared, options);
-        let is_slow = |key| {
-            let owner = layout.primary(self.first_owner(key));
-            owner.is_some_and(|owner| skew::is_slow(owner.clock.skew_us(self.shared.clock.ahead_us())))
+        let round = PutRound {
+            layout: &layout,
+            options,
+            now_ms: self.now_ms(),
+            has_budget,
+            deletes_generation_keys: !layout.is_cluster && self.transport.ignores_slots(),
         };
 
         for pending in batch.iter_mut().filter(|pending| pending.result.is_none()) {
-            let write = pending.write;
-            let header = writes::header_of(&pending.write, written_ms);
-            pending.header = header;
-            let tombstone_ms = writes::tombstone_ms(write.key, self.config.tombstone_ms);
-            let is_copy = !write.only.is_conditional() && (options.as_copy || options.since_ms.is_some());
-            let deletes_generation_key = puts_delete_generation_keys && writes::invalidates(&write, options);
-
-            requests.push(Request::Put(PutRequest {
-                key: Cow::Borrowed(write.key.bytes()),
-                record: Record {
-                    header,
-                    value: Cow::Borrowed(write.value.map_or(&[], |value| value.bytes())),
-                },
-                server_ttl_ms: header.server_ttl_ms(now_ms, tombstone_ms).map(|ms| ms.max(1)),
-                only: if is_copy { Condition::Copy } else { write.only },
-                guard: pending.guard,
-                removes_current: options.removes_current && write.only != Condition::Copy,
-                by_clock: write.by_clock && !is_slow(write.key),
-                cleared: layout.cleared,
-                uses_metadata: false,
-                missed: Vec::new(),
-                generation_key_slot: deletes_generation_key.then(|| self.partition_of(write.key)),
-            }));
+            let request = self.put_request(pending.write, pending.guard, &round);
+            pending.header = request.record.header;
+            requests.push(Request::Put(request));
         }
-        puts_delete_generation_keys
+        round.deletes_generation_keys
     }
 
     pub(super) async fn renew_keys(&self, renewals: &[Renewal<'_>]) -> Vec<bool> {

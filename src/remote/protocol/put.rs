@@ -7,6 +7,10 @@ use super::record::{Header, Record};
 use super::slot::Slot;
 use dcc_core::model::write::Condition;
 
+/// The TTL of a tombstone that [only replaces](PutRequest::only_replaces) a record: enough for a compare-and-swap that
+/// has read that record.
+pub const REPLACING_TOMBSTONE_MS: u64 = 2_000;
+
 /// A conditional write of one record.
 #[derive(Clone, Debug)]
 pub struct PutRequest<'a> {
@@ -14,7 +18,7 @@ pub struct PutRequest<'a> {
     pub key: Cow<'a, [u8]>,
     /// The record, or a tombstone for a remove.
     pub record: Record<'a>,
-    /// The server-side TTL. `None` keeps the record until it is evicted.
+    /// The server-side TTL. `None` keeps the record until it is evicted. For 0, see [`PutRequest::only_replaces`].
     pub server_ttl_ms: Option<u64>,
     /// The condition.
     pub only: Condition,
@@ -52,6 +56,11 @@ impl<'a> PutRequest<'a> {
         }
     }
 
+    /// Whether this is a deployment's tombstone with a TTL of 0, which is stored only in place of another record.
+    pub fn only_replaces(&self) -> bool {
+        self.server_ttl_ms == Some(0) && !self.uses_metadata && self.record.header.is_remove()
+    }
+
     /// A copy of a record that another replica has.
     pub const fn copy(
         key: Cow<'a, [u8]>,
@@ -80,6 +89,8 @@ impl<'a> PutRequest<'a> {
 pub enum PutResult {
     /// The header that the key had. The record was stored if it is newer.
     Before(Option<Header>),
+    /// The record was stored in place of this one: see [`Header::is_before_clock_step`].
+    Replaced(Header),
     /// The server is full. An older value was deleted, because a miss is better than a stale value.
     NoRoom,
     /// The timestamp is too far ahead of the server's clock. Nothing changed.

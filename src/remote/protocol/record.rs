@@ -64,6 +64,12 @@ pub(super) const EXPIRED_GRACE_MS: u64 = 10_000;
 /// The least grace of an expired value, however short its TTL was.
 pub(super) const EXPIRED_GRACE_MIN_MS: u64 = 1_000;
 
+/// A server rejects a clock timestamp further ahead than this, so that one wrong clock cannot block other writers.
+pub const AHEAD_MAX_MS: u64 = 5_000;
+
+/// A clock's timestamp is at most this much later than its write time: the clock may have followed a faster one.
+pub(super) const CLOCK_LEAD_MAX_MS: u64 = AHEAD_MAX_MS + 1_000;
+
 const WRITTEN_MAX: u64 = (1 << 48) - 1;
 
 /// The upper half of a stamp is at least this if a clock made it. Rounding up moves the limit by 26 minutes of 2001.
@@ -107,6 +113,17 @@ impl Header {
     #[inline]
     pub const fn has_version_number(&self) -> bool {
         self.version.timestamp.get() >> 31 < CLOCK_HIGH
+    }
+
+    /// Whether the timestamp was in the future when it was written, as only a user's can be.
+    pub const fn is_postdated(&self) -> bool {
+        self.version.timestamp.get() > (self.written_ms + CLOCK_LEAD_MAX_MS) * 1000
+    }
+
+    /// Whether it was written before the clock stepped back to `time_us`. Its timestamp then says nothing about the
+    /// order of writes, so any write by the clock replaces it.
+    pub const fn is_before_clock_step(&self, time_us: u64) -> bool {
+        self.version.timestamp.get() > time_us + AHEAD_MAX_MS * 1000 && !self.is_postdated()
     }
 
     /// This tombstone, which has the clock's timestamp, as it replaces `held`. If that has a user's version number or a

@@ -11,7 +11,8 @@ use super::edit::{Change, Edit, Edited};
 use super::eviction::{KeyUsage, UsageMetric};
 use super::member::MemberId;
 use super::monitoring::Monitoring;
-pub use super::put::{PutRequest, PutResult};
+pub use super::put::{PutRequest, PutResult, REPLACING_TOMBSTONE_MS};
+pub use super::record::AHEAD_MAX_MS;
 use super::record::{Header, Record};
 pub use super::reports::{
     ClearState, ClusterInfo, ClusterNode, Heartbeat, Hello, Memory, MissedWrites, NodeName, SlotReport, Sweep,
@@ -25,9 +26,6 @@ pub type Bytes<'a> = Cow<'a, [u8]>;
 
 /// A server keeps at most this many hints for another. Beyond that, a full comparison is faster than delivering them.
 pub const HINTS_MAX: u64 = 10_000;
-
-/// A server rejects a clock timestamp further ahead than this, so that one wrong clock cannot block other writers.
-pub const AHEAD_MAX_MS: u64 = 5_000;
 
 /// The duration of a fill's lease. If its holder dies, another process takes over after this time.
 pub const FILL_LEASE_MS: u64 = 10_000;

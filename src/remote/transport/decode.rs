@@ -337,7 +337,10 @@ fn put_result(result: &[u8]) -> Option<Response> {
         _ => match (result.strip_prefix(b"unmet"), result.strip_prefix(b"cleared")) {
             (Some(header), _) => Response::Put(PutResult::ConditionFailed(held(header)?)),
             (_, Some(header)) => Response::Put(PutResult::Cleared(Header::parse(header).ok()?)),
-            _ => Response::Put(PutResult::Before(held(result)?)),
+            _ => Response::Put(match result.strip_prefix(b"replaced") {
+                Some(header) => PutResult::Replaced(Header::parse(header).ok()?),
+                None => PutResult::Before(held(result)?),
+            }),
         },
     })
 }

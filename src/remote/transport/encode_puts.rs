@@ -139,7 +139,11 @@ impl Encoder<'_> {
             self.out.argument_of(&[&put.record.header.to_bytes(), value]);
         }
         for put in with_options {
-            self.server_ttl(put.server_ttl_ms);
+            if put.only_replaces() {
+                self.out.argument(b"0");
+            } else {
+                self.server_ttl(put.server_ttl_ms);
+            }
             self.condition(put);
         }
     }

@@ -16,7 +16,7 @@ use dcc_core::model::value::Value;
 use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::guarded_set::{Deletion, Verdict, put_after_misses};
 use dcc_core::values::borrowed::OwnedValue;
-use dcc_remote::backend::Backend;
+use dcc_remote::backend::{Backend, Retention};
 use dcc_remote::client::edits::EditOp;
 
 impl<S: CallObserver> Process<S> {
@@ -84,6 +84,7 @@ impl<S: CallObserver> Process<S> {
         let operation = EditOp::Delete {
             deletions: vec![deletion],
             reads: true,
+            retention: Retention::Short,
         };
         if self
             .client

@@ -9,7 +9,9 @@
 -- A large record comes alone, and only its header is an argument. It is under the staging key, or a full server has refused it there.
 -- A condition is '' for none, 'copy' for a repeat of an earlier write, 'current' for a remove without a timestamp, or one of
 -- `put/conditions.lua`.
+-- A tombstone with the TTL '0' is stored only in place of a record, and briefly.
 -- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
+-- 'replaced' and the previous header, if that is from before the server's clock stepped back;
 -- or 'cleared' and the marker, if the record or its clock timestamp is from before the latest clear.
 -- Without changing a record, it returns 'unstaged' if the staging key is gone, or 'unmoved' if it may not be renamed.
 
@@ -53,6 +55,18 @@ end
 -- A full server rejects only a script's first write. After a DEL it would accept the rest of the batch.
 local is_full = ARGV[2] == 'refused'
 
+-- Stores an accepted record in place of `held`. Returns nil, or the answer for its failure.
+local function write(key, record, keep_ms, held)
+  local failure = is_full and 'room'
+  if staging then
+    failure = move_staged(staging, key, record, keep_ms)
+  elseif not is_full then
+    failure = store(key, record, keep_ms)
+  end
+  if failure == 'room' then is_full, failure = true, store_on_full(key, record, keep_ms, held, members > 0) end
+  return failure
+end
+
 -- Returns the answer for one record and, unless that was rejected, the header that the key has now.
 local function put(key, record, keep_ms, condition)
   local held, new, is_copy = header_of(key), header_in(record), condition == 'copy'
@@ -65,6 +79,15 @@ local function put(key, record, keep_ms, condition)
 
   local is_plain = condition == '' or condition == 'current'
   if not is_plain and not is_copy and not is_met(condition, held, new, now_us) then return 'unmet' .. (held or '') end
+  if keep_ms == '0' then
+    if not held then return '' end
+    keep_ms = '$REPLACING_TOMBSTONE_MS'
+  end
+
+  -- The replicas of a fleet must all apply one order, whatever their clocks say.
+  local has_stepped = held and not has_metadata and (by_clock or is_postdated(new)) and is_before_clock_step(held, now_us)
+  if has_stepped and by_clock then return write(key, record, keep_ms, held) or 'replaced' .. held end
+
   if condition == 'current' and held and takes_timestamp(new, held) then
     new = with_timestamp_of(new, held)
     record = new
@@ -85,16 +108,12 @@ local function put(key, record, keep_ms, condition)
   -- Without a metadata key, the writer may not know of a clear that the replaced value has survived. With its own write time,
   -- the key would be a miss until the writer has repeated the write. A repeated remove can be dated after the next clear.
   local replaces_value = held and not is_tombstone(held)
-  if replaces_value and not has_metadata and by_clock and is_plain and written_ms(held) > written_ms(new) then
+  local survives_clear = replaces_value and not has_metadata and by_clock and is_plain
+  -- A compare-and-swap counts up from a timestamp from before a clock step. That must not look like a user's.
+  if (survives_clear or has_stepped) and written_ms(held) > written_ms(new) then
     record = with_written_ms(record, written_ms(held))
   end
-  local failure = is_full and 'room'
-  if staging then
-    failure = move_staged(staging, key, record, keep_ms)
-  elseif not is_full then
-    failure = store(key, record, keep_ms)
-  end
-  if failure == 'room' then is_full, failure = true, store_on_full(key, record, keep_ms, held, members > 0) end
+  local failure = write(key, record, keep_ms, held)
   if failure then return failure end
   return held or '', new
 end

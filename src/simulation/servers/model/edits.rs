@@ -99,7 +99,9 @@ impl Server {
                     header,
                     value: value.into(),
                 };
-                self.store(key, record, Some(now_us + PLACEHOLDER_MS * 1000));
+                let has_ended = claim.placeholder.is_none() && claim.ms == 0;
+                let keep_ms = if has_ended { FILL_LEASE_MS } else { PLACEHOLDER_MS };
+                self.store(key, record, Some(now_us + keep_ms * 1000));
                 held = Some(header);
                 if claim.ms > 0 {
                     return (true, held);

@@ -9,7 +9,29 @@ use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::model::write::Condition;
 use dcc_remote::protocol::member::MemberId;
 use dcc_remote::protocol::record::{Header, Record};
-use dcc_remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, PLACEHOLDER_MS, PutRequest, PutResult};
+use dcc_remote::protocol::request::{
+    AHEAD_MAX_MS, FILL_LEASE_MS, PLACEHOLDER_MS, PutRequest, PutResult, REPLACING_TOMBSTONE_MS,
+};
+
+/// Whether a put's guard and condition hold at this time of the server.
+fn is_met(put: &PutRequest<'_>, held: Option<Header>, time_us: u64) -> bool {
+    let new = put.record.header;
+    let known = match held {
+        None => Known::Nothing,
+        Some(held) if held.is_remove() => Known::Marker(held.version),
+        Some(held) => Known::Live(held.version),
+    };
+
+    let is_ahead = |timestamp: Timestamp| timestamp.get() > time_us + AHEAD_MAX_MS * 1000;
+    let is_own_retry = put.only == put.only.for_retry() && known.version() == Some(new.version);
+    let is_replaced = new.is_postdated()
+        && put.only.seen().is_some_and(is_ahead)
+        && held.is_some_and(|held| !is_ahead(held.version.timestamp) && !held.has_version_number());
+
+    put.guard.is_none_or(|guard| held == Some(guard))
+        && put.only.holds(new.version, known.at(time_us / 1000))
+        && (is_own_retry || !is_replaced)
+}
 
 impl Server {
     pub(super) fn guard(&mut self, key: &[u8], placeholder: Header, cleared: Option<Header>, now_us: u64) -> Header {
@@ -66,26 +88,38 @@ impl Server {
         }
 
         let held = held.filter(|held| !cleared.is_some_and(|cleared| cleared.clears(held)));
+        if !is_met(&put, held, self.clock_us(now_us)) {
+            return PutResult::ConditionFailed(held);
+        }
+        if put.only_replaces() {
+            if held.is_none() {
+                return PutResult::Before(None);
+            }
+            put.server_ttl_ms = Some(REPLACING_TOMBSTONE_MS);
+        }
+
+        self.put_if_newer(put, held, now_us)
+    }
+
+    /// Applies a put that has passed its checks.
+    fn put_if_newer(&mut self, mut put: PutRequest<'static>, held: Option<Header>, now_us: u64) -> PutResult {
+        let new = put.record.header;
+        let stepped = held.filter(|held| !put.uses_metadata && held.is_before_clock_step(self.clock_us(now_us)));
+        let replaced = stepped.filter(|_| put.by_clock);
+        let rival = held.filter(|_| replaced.is_none());
         if put.removes_current {
-            put.record.header = new.removing(held);
+            put.record.header = new.removing(rival);
         }
 
         let version = put.record.header.version;
-        let known = match held {
-            None => Known::Nothing,
-            Some(held) if held.is_remove() => Known::Marker(held.version),
-            Some(held) => Known::Live(held.version),
-        };
-        if put.guard.is_some_and(|guard| held != Some(guard))
-            || !put.only.holds(version, known.at(self.clock_us(now_us) / 1000))
-        {
-            return PutResult::ConditionFailed(held);
-        }
-
-        let mut is_newer = held.is_none_or(|held| (held.version, held.written_ms) < (version, new.written_ms));
+        let mut is_newer = rival.is_none_or(|held| (held.version, held.written_ms) < (version, new.written_ms));
         if let Some(held) = held.filter(|held| held.version == version && held.is_remove()) {
             is_newer = put.only != Condition::Copy;
             put.record.header.written_ms = new.written_ms.max(held.written_ms + 1);
+        }
+
+        if let Some(stepped) = stepped.filter(|_| !put.by_clock && new.is_postdated()) {
+            put.record.header.written_ms = put.record.header.written_ms.max(stepped.written_ms);
         }
 
         let is_remove = put.record.header.is_remove();
@@ -106,9 +140,9 @@ impl Server {
             self.store_hint(*member_id, &put.key, newest);
         }
         if is_newer {
-            self.overwrite(put, held, now_us);
+            self.overwrite(put, rival, now_us);
         }
-        PutResult::Before(held)
+        replaced.map_or(PutResult::Before(held), PutResult::Replaced)
     }
 
     /// Stores the record of an accepted put in place of `held`.

@@ -7,6 +7,12 @@ local function microseconds(reply) return not reply.err and reply[1] * 1000000 +
 -- Whether a timestamp is further ahead than a correct clock can be.
 local function is_ahead(header, now_us) return timestamp_us(header) > now_us(header) + $AHEAD_MAX_US end
 
+-- See `Header::is_postdated`.
+local function is_postdated(header) return timestamp_us(header) > (written_ms(header) + $CLOCK_LEAD_MAX_MS) * 1000 end
+
+-- See `Header::is_before_clock_step`.
+local function is_before_clock_step(header, now_us) return not is_postdated(header) and is_ahead(header, now_us) end
+
 -- Whether a clock made a header's timestamp before a clear. A clear from a wrong clock must not block writers.
 local function is_late(header, marker, now_us)
   return not is_newer(header, marker) and timestamp_us(header) >= $CLOCK_FROM_US and not is_ahead(marker, now_us)

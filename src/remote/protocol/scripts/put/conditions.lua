@@ -11,7 +11,11 @@ local function without_prefix(text, prefix) return text:sub(#prefix + 1) end
 
 -- Whether 'absent' or a version allows a write to replace a stored record.
 local function may_replace(condition, held, new, now_us)
-  if condition ~= 'absent' then return not is_newer(held, condition) end
+  if condition ~= 'absent' then
+    -- After the clock has stepped back, a later write can have a lower timestamp than the expected version.
+    local is_replaced = is_postdated(new) and is_ahead(condition, now_us) and not is_ahead(held, now_us)
+    return not is_newer(held, condition) and not (is_replaced and not has_version_number(held))
+  end
   local now_ms = now_us(new) / 1000
   return is_over(held, now_ms)
 end

@@ -13,7 +13,7 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
   end
   -- One MSET or MSETEX is cheaper than a SET for each key. The check causes no denial, and fails for an unknown command.
   local batch, missing, seen
-  if count > 2 and options_step == 0 then
+  if count > 2 and options_step == 0 and arguments[#arguments - 1] ~= '0' then
     local has_ttl = arguments[#arguments - 1] ~= ''
     batch, missing, seen = has_ttl and { 'MSETEX', '1', keys[1], '' } or { 'MSET', keys[1], '' }, {}, {}
     local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(batch))
@@ -48,7 +48,8 @@ local function put_usual(answers, count, before, by_clock, cleared, options_step
       local last = #batch
       batch[last + 1], batch[last + 2], seen[key] = key, record, true
       if only == 'NX' then missing[#missing + 1] = key end
-    else
+    elseif keep_ms ~= '0' or held ~= '' then
+      if keep_ms == '0' then keep_ms = '$REPLACING_TOMBSTONE_MS' end
       local done
       if keep_ms == '' then done = call('SET', key, record, only) else done = call('SET', key, record, only, 'PX', keep_ms) end
       if not done or done.err then break end

@@ -1,0 +1,163 @@
+"""After a server's clock has stepped back, a later write still wins, as on plain Redis."""
+
+import asyncio
+import contextlib
+import itertools
+import time
+
+import pytest
+
+from distributed_consistent_cache.contrib import cachelib
+from distributed_consistent_cache.contrib.django import Cache as Backend
+from support.connecting import TIMEOUT_SECONDS
+from support.shifted_clock import NEEDS_A_SHIM, ShiftedServer
+
+pytestmark = NEEDS_A_SHIM
+
+NUMBERS = itertools.count()
+TTL = 86_400
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    server = ShiftedServer(tmp_path_factory.mktemp("clock"))
+    yield server
+    server.kill()
+
+
+class Site:
+    """The backends of a worker whose server has a fast clock, until `step_back`."""
+
+    def __init__(self, server, seconds, worker):
+        self._server = server
+        self._prefix = f"step{next(NUMBERS)}:"
+        self.worker = worker
+        server.shift(seconds)
+        self._start()
+
+    def _start(self):
+        # Backends with equal options share their cache.
+        options = {"prefix": self._prefix, "timeout": TIMEOUT_SECONDS + next(NUMBERS), "signing_key": "k" * 32}
+        self.django = Backend(self._server.url, {"OPTIONS": options})
+        self.flask = cachelib.Cache(self._server.url, key_prefix="flask", **options)
+        self.cache = self.django.cache
+
+    def step_back(self):
+        if self.worker == "new":
+            self.close()
+        self._server.shift(0)
+
+        if self.worker == "new":
+            self._start()
+        elif self.worker == "after its heartbeat":
+            self.cache.sync()
+
+    def close(self):
+        self.flask.cache.close()
+        self.cache.close()
+
+
+@pytest.fixture(params=["before its heartbeat", "after its heartbeat", "new"])
+def worker(request):
+    return request.param
+
+
+@pytest.fixture(params=[3, 3600])
+def site(request, server, worker):
+    with contextlib.closing(Site(server, request.param, worker)) as site:
+        yield site
+
+
+def test_set_replaces_a_value(site):
+    values = {"one": "new", "large": "new" * 50_000, "awaited": "new", "a": "new", "b": "new", "c": "new"}
+    site.django.set_many(dict.fromkeys(values, "old"), TTL)
+    site.step_back()
+
+    assert site.django.set("one", "new", TTL)
+    assert site.django.set("large", values["large"], TTL)
+    assert asyncio.run(site.django.aset("awaited", "new", TTL))
+    assert site.django.set_many(dict.fromkeys("abc", "new"), TTL) == []
+    assert site.django.get_many(values) == values
+
+
+def test_deleted_results_are_cached_again(site):
+    for key in ("before", "after"):
+        site.django.get_or_set(key, lambda: "old", TTL)
+    site.django.delete("before")
+    site.step_back()
+
+    assert site.django.delete("after")
+    for key in ("before", "after"):
+        assert site.django.get_or_set(key, lambda: "new", TTL) == site.django.get(key) == "new"
+
+
+def test_released_locks_can_be_taken(site):
+    assert (site.django.add("released", 1, TTL), site.django.delete("released")) == (True, True)
+    assert site.django.lock("held", timeout=TTL).acquire(token="mine")
+    site.step_back()
+
+    assert [site.django.add("released", 1, TTL) for _ in range(2)] == [True, False]
+    lock = site.django.lock("held", timeout=TTL, blocking=False)
+    assert not lock.acquire()
+    lock.local.token = b"mine"
+    lock.extend(1)
+    lock.release()
+    assert lock.acquire()
+
+
+@pytest.mark.parametrize("api", ["django", "flask"])
+def test_set_after_a_miss_loses_to_no_earlier_delete_or_clear(site, api):
+    getattr(site, api).clear()
+    getattr(site, api).delete("deleted")
+    site.step_back()
+
+    backend = getattr(site, api)
+    for key in ("cleared", "deleted"):
+        assert (backend.get(key), backend.set(key, "new", TTL), backend.get(key)) == (None, True, "new")
+
+
+def test_counter_counts_and_can_be_touched_and_reset(site):
+    site.django.set("visits", 5, TTL)
+    site.cache.delete("deleted")
+    site.step_back()
+
+    assert (site.django.incr("visits"), site.django.touch("visits", TTL)) == (6, True)
+    assert (site.django.set("visits", 0, TTL), site.django.incr("visits")) == (True, 1)
+    assert site.cache.incr("deleted") == 1
+
+
+def test_result_is_cached_again_after_its_tag_was_cleared(site):
+    site.cache.get_or_compute("page", lambda: "old", ttl=TTL, tags=["news"])
+    site.step_back()
+
+    site.cache.clear_tag("news")
+    assert site.cache.get_or_compute("page", lambda: "new", ttl=TTL, tags=["news"]) == "new"
+    assert site.cache.get_value("page") == "new"
+
+
+def test_compare_and_put_loses_to_a_set_with_a_lower_timestamp(site):
+    site.cache.set("key", "old")
+    _, timestamp = site.cache.get("key")
+    site.step_back()
+
+    assert site.cache.set("key", "new")
+    assert not site.cache.compare_and_put("key", "from old", timestamp)
+
+
+@pytest.mark.parametrize("worker", ["before its heartbeat", "after its heartbeat"])
+def test_clear_covers_the_values_from_before_the_step(site):
+    site.django.set("key", "old", TTL)
+    site.step_back()
+
+    site.django.clear()
+    assert site.django.get("key") is None
+    assert (site.django.set("key", "new", TTL), site.django.get("key")) == (True, "new")
+
+
+@pytest.mark.parametrize("worker", ["new"])
+def test_users_timestamp_does_not_replace_a_higher_one(site):
+    site.cache.set("key", "old")
+    real_time_us = time.time_ns() // 1000
+    site.step_back()
+
+    assert not site.cache.put("key", "new", real_time_us)
