@@ -57,6 +57,8 @@ def django_settings(kind, address):
 
 
 def make_engine(kind, address, create=sa.create_engine, sqlite_driver="sqlite"):
+    if kind == "mysql":
+        return create(f"mysql+pymysql://root@/shop?unix_socket={address}")
     if kind != "sqlite":
         url = f"postgresql+psycopg://tests@127.0.0.1:{address}/postgres"
         return create(url, isolation_level=kind.upper().replace("_", " "))

@@ -2,6 +2,7 @@
 
   state.py       the open transactions of a thread or task, and what a computation has read from them
   statements.py  tells from SQL whether a transaction has written, begins or ends; sql_words.py has its lists
+  mysql.py       the implicit commits and rollbacks of MySQL and MariaDB
   changes.py     what a transaction has changed in a cache
   view.py        the cache as the caller's transactions see it
   own_calls.py   the caller's recent deletes and its last miss

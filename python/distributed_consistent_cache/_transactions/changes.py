@@ -103,6 +103,11 @@ class Changes:
                 return change if change.uncommitted else Applied.FINAL
         return None
 
+    def has_discarded_put(self, key: str) -> bool:
+        """Return whether the last change of a key is a put that will not be stored."""
+        change = self.keys[key][-1]
+        return isinstance(change, Put) and change.is_discarded
+
     def is_lock(self, key: str) -> bool:
         """Return whether the transaction has taken or released a key as a lock."""
         return key in self.keys and self.keys[key][0] is Applied.LOCK

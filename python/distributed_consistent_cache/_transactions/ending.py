@@ -1,7 +1,7 @@
 """Applies a transaction's changes to its caches when it ends: repeats invalidations, then stores deferred puts.
 
 Invariant: only keys that the transaction has invalidated are removed, and not those that it has stored since. The one
-exception is the older value of a deferred put that the cache cannot hold.
+exception is the older value of a deferred put that the cache cannot hold, or whose commit is in doubt.
 """
 
 from __future__ import annotations
@@ -56,6 +56,8 @@ class Ending:
             was_deleted = key_changes[0] is Applied.INVALIDATION
             if puts := [change for change in key_changes if isinstance(change, Put) and change in ready]:
                 self._puts[puts[-1]] = was_deleted
+            elif outcome is Outcome.PARTIAL and changes.has_discarded_put(key):
+                self._removed.append(key)
             elif changes.is_final(key):
                 self._stored.append(key)
             elif was_deleted:
@@ -178,12 +180,25 @@ def end(transaction: Transaction, outcome: Outcome) -> list[Ending]:
     """Mark a transaction as ended. Returns the work for its caches, which the caller must run."""
     if outcome is Outcome.COMMITTED and transaction.has_failed:
         outcome = Outcome.UNKNOWN
+    if transaction.may_have_rolled_back if outcome is Outcome.COMMITTED else transaction.may_have_committed:
+        outcome = Outcome.PARTIAL
     transaction.is_open = False
     transaction.is_committed = outcome is Outcome.COMMITTED
 
     changes_by_cache = transaction.changes
     transaction.changes = {}
     endings = (Ending(transaction, cache, changes, outcome) for cache, changes in changes_by_cache.items())
+    return [ending for ending in endings if ending.steps()]
+
+
+def commit_so_far(transaction: Transaction) -> list[Ending]:
+    """Record an implicit commit, after which the framework's transaction goes on. Returns the work, as `end` does."""
+    if not transaction.has_written:
+        return []
+
+    outcome = Outcome.PARTIAL if transaction.may_have_rolled_back else Outcome.COMMITTED
+    endings = [Ending(transaction, cache, changes, outcome) for cache, changes in transaction.changes.items()]
+    transaction.continue_after_commit()
     return [ending for ending in endings if ending.steps()]
 
 

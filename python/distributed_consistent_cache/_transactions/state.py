@@ -40,6 +40,8 @@ class Outcome(enum.Enum):
     ROLLED_BACK = enum.auto()
     UNKNOWN = enum.auto()
     """A commit raised an error, or followed one. It may still have happened."""
+    PARTIAL = enum.auto()
+    """Some writes may be committed and others not, so neither a deferred value nor the older one can be trusted."""
 
 
 class Transaction:
@@ -53,6 +55,10 @@ class Transaction:
         self.has_written = False
         # A failed statement can turn the commit into a rollback.
         self.has_failed = False
+        # Only `mysql.py` sets these three: there a statement can commit or roll back the writes before it.
+        self.may_have_committed = False
+        self.may_have_rolled_back = False
+        self.has_explicit_begin = False
         # Returns whether an ORM holds changes that it has not sent to the database yet.
         self.has_unflushed: Callable[[], bool] | None = None
         # Returns whether an ORM still serves rows that it has loaded in this transaction.
@@ -141,6 +147,16 @@ class Transaction:
         put_counts = self._savepoints.get(savepoint, {})
         for cache, changes in self.changes.items():
             changes.discard_puts(since=put_counts.get(cache, 0))
+
+    def continue_after_commit(self) -> None:
+        """Forget the writes and puts so far. Invalidations stay, because they may be meant for a later write."""
+        self.has_written = False
+        self.may_have_committed = False
+        self.may_have_rolled_back = False
+        self.committing = {}
+        self._savepoints.clear()
+        for changes in self.changes.values():
+            changes.puts.clear()
 
     def prepare(self) -> None:
         """Date the deferred puts. Call it just before the commit: the row locks then order them among transactions."""

@@ -41,7 +41,8 @@ _KINDS: Final = {
     "savepoint": Kind.SAVEPOINT,
 }
 _BEGIN: Final = re.compile(
-    r"\s*(?:begin|start\s+transaction)(?:\s*$|\s*;|\s+(?:transaction|work|deferred|immediate|exclusive|isolation|read)\b)"
+    r"\s*(?:begin|start\s+transaction)"
+    r"(?:\s*$|\s*;|\s+(?:transaction|work|deferred|immediate|exclusive|isolation|read|with)\b)"
 )
 # These find a write in a WITH clause or a second statement, and FOR UPDATE, whose caller wants the current rows.
 _WRITE: Final = re.compile(r"\b(?:insert|update|delete|merge|into|truncate|create|execute|nextval)\b|;\s*[^\s;]|'|/\*!")
@@ -106,7 +107,7 @@ def note_failure(transaction: Transaction, vendor: str, error: BaseException) ->
     # Django wraps the driver's error. PostgreSQL's drivers give no SQLSTATE for an argument that they cannot send.
     has_no_state = getattr(error.__cause__ or error, "sqlstate", "") is None and "OperationalError" not in classes
     was_not_sent = isinstance(error, Exception) and ("Error" not in classes or has_no_state)
-    is_survived = "IntegrityError" in classes and vendor in ("mysql", "mariadb", "oracle", "mssql")
+    is_survived = "IntegrityError" in classes and vendor in ("oracle", "mssql")
 
     if not (vendor == "sqlite" or was_not_sent or is_survived):
         transaction.has_failed = True

@@ -20,7 +20,7 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
-from .._transactions import ending
+from .._transactions import ending, mysql
 from .._transactions.state import Outcome, Transaction
 from .._transactions.statements import Kind, kind_of, note_autocommit, note_failure, note_statement
 from .._transactions.thread_pool import follow_anyio_threads
@@ -113,10 +113,11 @@ def _listen() -> None:
 
 
 def _end(owner: Session | Connection, outcome: Outcome) -> None:
-    if (transaction := _OPEN.pop(owner, None)) is None:
-        return
+    if (transaction := _OPEN.pop(owner, None)) is not None:
+        _run(ending.end(transaction, outcome))
 
-    endings = ending.end(transaction, outcome)
+
+def _run(endings: list[ending.Ending]) -> None:
     if not endings or not _is_in_async_call():
         ending.run_now(endings)
         return
@@ -148,12 +149,22 @@ async def _run_async(endings: list[ending.Ending]) -> None:
 # ---- connections
 
 
+def _is_mysql(connection: Connection) -> bool:
+    return connection.dialect.name in mysql.VENDORS
+
+
 def _is_autocommit(connection: Connection) -> bool:
     # No public method tells this without a query if the level was given to `create_engine`.
     if connection._is_autocommit_isolation():
         return True
 
-    # The driver may have been set up directly. Python's sqlite3 has the same switch under another name.
+    # The driver may have been set up directly.
+    if _is_mysql(connection) and not connection.invalidated:
+        mode = mysql.autocommit_of(connection.connection.driver_connection)
+        if mode is not None:
+            return mode
+
+    # Python's sqlite3 has the same switch under another name.
     driver = None if connection.invalidated else connection.connection.dbapi_connection
     is_sqlite_autocommit = connection.dialect.name == "sqlite" and getattr(driver, "isolation_level", "") is None
     autocommit = getattr(driver, "autocommit", None)
@@ -202,10 +213,18 @@ def _on_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> No
 
     for transaction in _transactions_of(connection):
         note_statement(transaction, sql, kind)
+        if _is_mysql(connection):
+            mysql.before_statement(transaction, sql)
 
 
 def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
-    if connection.dialect not in _LAGS or (kind := kind_of(sql)) is Kind.READ:
+    if connection.dialect not in _LAGS:
+        return
+
+    kind = kind_of(sql)
+    if _is_mysql(connection) and kind not in (Kind.COMMIT, Kind.ROLLBACK):
+        _follow_implicit_commit(connection, sql, kind)
+    if kind is Kind.READ:
         return
 
     session = _session_of(connection)
@@ -225,10 +244,30 @@ def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) ->
             _restart_after_autocommit(session)
 
 
+def _follow_implicit_commit(connection: Connection, sql: str, kind: Kind) -> None:
+    session = _session_of(connection)
+    for transaction in _transactions_of(connection):
+        if not mysql.note_success(transaction, sql, kind, connection.connection.driver_connection):
+            continue
+
+        # A deferred put may belong to a change that is not flushed yet, or to another database.
+        if session is None or (_is_flushed(session) and len(session.info.get(_CONNECTIONS, ())) <= 1):
+            _run(ending.commit_so_far(transaction))
+        else:
+            transaction.may_have_committed = True
+
+
 def _on_error(context: Any) -> None:
-    if (connection := context.connection) is not None:
-        for transaction in _transactions_of(connection):
-            note_failure(transaction, connection.dialect.name, context.original_exception)
+    if (connection := context.connection) is None:
+        return
+
+    error = context.original_exception
+    for transaction in _transactions_of(connection):
+        if _is_mysql(connection):
+            driver = None if connection.invalidated else connection.connection.dbapi_connection
+            mysql.note_failure(transaction, context.statement, kind_of(context.statement), error, driver)
+        else:
+            note_failure(transaction, connection.dialect.name, error)
 
 
 def _on_rollback(connection: Connection, *_: Any) -> None:
@@ -278,6 +317,10 @@ def _take_committing(connection: Any) -> Connection | None:
 
 def _has_unflushed(session: Session) -> bool:
     return session.identity_map.check_modified() or bool(session.deleted)
+
+
+def _is_flushed(session: Session) -> bool:
+    return not (session.new or session.dirty or session.deleted)
 
 
 def _has_rows(session: Session) -> bool:
@@ -347,7 +390,7 @@ def _restart(session: Session, outcome: Outcome) -> None:
 
 def _restart_after_autocommit(session: Session) -> None:
     """Count a session's writes in autocommit mode as a commit, once all of its changes have reached the database."""
-    if _OPEN[session].has_written and _autocommits(session) and not (session.new or session.dirty or session.deleted):
+    if _OPEN[session].has_written and _autocommits(session) and _is_flushed(session):
         _restart(session, Outcome.COMMITTED)
 
 

@@ -19,7 +19,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
 
-from ..._transactions import ending, own_calls
+from ..._transactions import ending, mysql, own_calls
 from ..._transactions.state import Outcome, Transaction
 from ..._transactions.statements import Kind, kind_of, note_autocommit, note_failure, note_statement
 from ..._transactions.tracked import track
@@ -128,9 +128,14 @@ def _end(connection: Any, outcome: Outcome) -> None:
 
 
 def _set_autocommit(connection: Any, call: Callable[[], None]) -> None:
+    # MySQL commits when autocommit is turned on.
+    may_commit = connection.vendor in mysql.VENDORS and not connection.autocommit
+    if may_commit and (transaction := _OPEN_TRANSACTIONS.get(connection)) is not None:
+        transaction.prepare()
+
     call()
     if connection.autocommit:
-        _end(connection, Outcome.UNKNOWN)
+        _end(connection, Outcome.COMMITTED if may_commit else Outcome.UNKNOWN)
     elif connection not in _OPEN_TRANSACTIONS:
         _watch(connection)
         _begin(connection)
@@ -168,11 +173,17 @@ def _run_as_write(cursor: Any, call: Callable[[], Any]) -> Any:
     return _execute(lambda *_: call(), None, None, False, {"connection": cursor.db})
 
 
+def _is_autocommit(connection: Any) -> bool:
+    # Django does not notice `SET autocommit = 0`.
+    is_turned_off = connection.vendor in mysql.VENDORS and mysql.autocommit_of(connection.connection) is False
+    return connection.autocommit and not is_turned_off
+
+
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     connection = context["connection"]
     kind = kind_of(sql)
     transaction = _OPEN_TRANSACTIONS.get(connection)
-    if transaction is None and connection.autocommit and kind is not Kind.BEGIN:
+    if transaction is None and _is_autocommit(connection) and kind is not Kind.BEGIN:
         note_autocommit(_LAGS, kind)
         return execute(sql, params, many, context)
 
@@ -181,15 +192,26 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
     note_statement(transaction, sql, kind)
     if kind is Kind.SAVEPOINT and _is_only_in_test_case(connection):
         transaction.treat_savepoint_as_begin()
+    is_mysql = connection.vendor in mysql.VENDORS
+    if is_mysql:
+        mysql.before_statement(transaction, sql)
 
     try:
         result = execute(sql, params, many, context)
     except BaseException as error:
-        note_failure(transaction, connection.vendor, error)
+        if is_mysql:
+            mysql.note_failure(transaction, sql, kind, error, connection.connection)
+        else:
+            note_failure(transaction, connection.vendor, error)
         if kind is Kind.COMMIT or (kind is Kind.BEGIN and connection.autocommit):
             _end(connection, Outcome.UNKNOWN)
         raise
 
     if kind in (Kind.COMMIT, Kind.ROLLBACK):
         _end(connection, Outcome.COMMITTED if kind is Kind.COMMIT else Outcome.ROLLED_BACK)
+    elif is_mysql and mysql.note_success(transaction, sql, kind, connection.connection):
+        if _is_autocommit(connection) and kind is not Kind.BEGIN:
+            _end(connection, Outcome.COMMITTED)
+        else:
+            ending.run_now(ending.commit_so_far(transaction))
     return result
