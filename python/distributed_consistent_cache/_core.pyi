@@ -79,8 +79,10 @@ __all__ = [
     "_Counter",
     "_CredentialSlot",
     "_DependencyOps",
+    "_Deployment",
     "_EditOps",
     "_EditResult",
+    "_Endpoint",
     "_Feed",
     "_Fill",
     "_FillOps",
@@ -94,6 +96,7 @@ __all__ = [
     "_MissPlaceholder",
     "_NoHit",
     "_PendingCall",
+    "_ScanOps",
     "_Scope",
     "_SerializedOnce",
     "_ServerOps",
@@ -1008,6 +1011,73 @@ class _CacheInfo:
     @staticmethod
     def ttl_clock_ms(cache: Cache[Any]) -> int:
         """The time by which TTLs are measured, in milliseconds since 1970."""
+
+@final
+class _ScanOps:
+    """Finds the keys of a cache on servers."""
+    @staticmethod
+    def matching(cache: Cache[Any], pattern: str) -> list[str]:
+        """The keys that match a pattern of literals and stars, including deleted ones."""
+    @staticmethod
+    def live(cache: Cache[Any], keys: list[str]) -> list[str]:
+        """Those of the keys that have a value. No value is read."""
+
+@final
+class _Deployment:
+    """A single server, a Sentinel service or a Cluster."""
+    @staticmethod
+    def of(cache: Cache[Any]) -> _Deployment | None:
+        """The deployment of a cache on servers, or None for a fleet."""
+    @property
+    def is_cluster(self) -> bool:
+        """Whether it is a Cluster. Several URLs count as one until a server answers."""
+    @property
+    def data_nodes(self) -> list[_Endpoint]:
+        """One for each URL. Under Sentinel, its address is not the primary's."""
+    @property
+    def sentinels(self) -> list[_Endpoint]:
+        """The Sentinels, if there are any."""
+    @property
+    def service(self) -> str | None:
+        """The name under which the Sentinels monitor the primary."""
+
+@final
+class _Endpoint:
+    """One server and how to connect to it. Timeouts are in seconds."""
+    @property
+    def host(self) -> str | None: ...
+    @property
+    def port(self) -> int | None: ...
+    @property
+    def path(self) -> str | None: ...
+    @property
+    def database(self) -> int: ...
+    @property
+    def timeout(self) -> float | None: ...
+    @property
+    def connect_timeout(self) -> float | None: ...
+    @property
+    def has_rotating_login(self) -> bool: ...
+    @property
+    def has_tls(self) -> bool: ...
+    @property
+    def ca_file(self) -> str | None: ...
+    @property
+    def ca_folder(self) -> str | None: ...
+    @property
+    def certificate_file(self) -> str | None: ...
+    @property
+    def key_file(self) -> str | None: ...
+    @property
+    def trusts_system_cas(self) -> bool: ...
+    @property
+    def checks_chain(self) -> bool: ...
+    @property
+    def checks_hostname(self) -> bool: ...
+    def login(self, *, trimmed: bool) -> tuple[str | None, str] | None:
+        """The current username and password. trimmed: without the line end of a secret file."""
+    def certificate_names(self, host: str) -> list[str]:
+        """The names that the certificate of the deployment's node at this host may have."""
 
 @final
 class _StatsOps:

@@ -272,7 +272,7 @@ impl Servers {
 
         let reporting = options.reporting.filter(|_| !options.only_looks);
         let backend = backends(&targets, replicas, &options, near_adaptive)?;
-        let servers = Arc::new(Self::new(backend, options.default_ttl, reporting));
+        let servers = Arc::new(Self::new(backend, targets, options.default_ttl, reporting));
         let read_only = options.only_looks;
 
         let began = Instant::now();
@@ -314,7 +314,7 @@ impl Servers {
             timeout: ATTEMPT_MIN,
             ..Options::default()
         };
-        let servers = Self::new(backends(targets, 1, &options, false)?, None, None);
+        let servers = Self::new(backends(targets, 1, &options, false)?, targets.to_vec(), None, None);
         block_on(servers.backend().heartbeat());
         servers.find_prefixes(should_continue)
     }

@@ -34,12 +34,13 @@ use dcc_core::system::block_on::{block_on, block_on_while};
 use dcc_core::system::lock::{Mutex, OnlyThread, RawLock, raw, reset_dataless};
 use dcc_core::telemetry::events::Events;
 use dcc_core::telemetry::profile::Profile;
-use dcc_resp::wire::ConnectionError;
+use dcc_resp::wire::{ConnectionError, Target};
 
 /// A cache on Valkey or Redis servers. Any number of threads may share it.
 pub struct Servers {
     /// Has every operation on keys.
     pub client: Client<SelectedBackend>,
+    targets: Vec<Target>,
     pub(super) events: Arc<Events>,
     pub(super) warned: WarnOnce,
     pub(super) recent: GaugeCache,
@@ -60,13 +61,19 @@ pub struct Servers {
 }
 
 impl Servers {
-    pub(super) fn new(backend: SelectedBackend, default_ttl: Option<Duration>, reporting: Option<Reporting>) -> Self {
+    pub(super) fn new(
+        backend: SelectedBackend,
+        targets: Vec<Target>,
+        default_ttl: Option<Duration>,
+        reporting: Option<Reporting>,
+    ) -> Self {
         Self {
             client: Client {
                 default_ttl,
                 profile: Profile::new(reporting.is_some()),
                 ..Client::new(backend)
             },
+            targets,
             events: Arc::default(),
             warned: WarnOnce::default(),
             recent: GaugeCache::default(),
@@ -92,6 +99,16 @@ impl Servers {
     #[inline]
     pub fn has_slots(&self) -> bool {
         self.backend().transport().enforces_slots()
+    }
+
+    /// What the cache's URLs name.
+    pub fn targets(&self) -> &[Target] {
+        &self.targets
+    }
+
+    /// Whether the servers are a Cluster, or several were given and none has answered yet.
+    pub fn may_be_cluster(&self) -> bool {
+        self.backend().may_be_cluster()
     }
 
     /// The near cache, if it is enabled.

@@ -79,6 +79,10 @@ impl SelectedBackend {
         self.is_fleet.load(Ordering::Acquire)
     }
 
+    pub(super) fn may_be_cluster(&self) -> bool {
+        self.is_undecided.load(Ordering::Acquire) || !self.is_fleet() && self.deployment.is_cluster()
+    }
+
     /// The fleet, for changing its members. `None` under Sentinel and in a cluster, where the servers manage
     /// themselves.
     pub(super) fn fleet(&self) -> Option<&Fleet<RespTransport>> {
@@ -344,8 +348,8 @@ impl Backend for SelectedBackend {
         chosen!(self, backend => backend.lease(requests).await)
     }
 
-    async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {
-        chosen!(self, backend => backend.scan(server, cursor).await)
+    async fn scan(&self, server: NodeId, cursor: u64, pattern: Option<&[u8]>) -> Option<(Vec<Vec<u8>>, u64)> {
+        chosen!(self, backend => backend.scan(server, cursor, pattern).await)
     }
 
     async fn clear(&self) -> Result<(), Error> {

@@ -6,6 +6,7 @@
 
 mod batches;
 pub(crate) mod caller;
+mod deployment;
 pub(crate) mod edits;
 mod get;
 mod guarded_set;
@@ -13,6 +14,7 @@ pub(crate) mod info;
 pub(crate) mod nodes;
 mod put;
 mod remove;
+mod scans;
 mod servers;
 mod stalls;
 pub(crate) mod stats;
@@ -24,6 +26,8 @@ use crate::runtime::requests::ContextRequests;
 /// Adds this folder's private classes to the native module.
 pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<caller::CacheOps>()?;
+    module.add_class::<deployment::Deployment>()?;
+    module.add_class::<deployment::Endpoint>()?;
     module.add_class::<edits::EditOps>()?;
     module.add_class::<edits::EditOutcome>()?;
     module.add_class::<edits::IncrementOutcome>()?;
@@ -34,6 +38,7 @@ pub(crate) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<guarded_set::WriteHistory>()?;
     module.add_class::<info::CacheInfo>()?;
     module.add_class::<ContextRequests>()?;
+    module.add_class::<scans::ScanOps>()?;
     module.add_class::<servers::ServerOps>()?;
     module.add_class::<stalls::StallOps>()?;
     module.add_class::<stats::Counter>()?;

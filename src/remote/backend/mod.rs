@@ -212,8 +212,13 @@ pub trait Backend {
     fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<LeaseOutcome>>;
 
     /// One page of a server's keys and the next cursor, which is 0 after the last page. `None` if the server does not
-    /// answer.
-    fn scan(&self, server: NodeId, cursor: u64) -> impl Future<Output = Option<(Vec<Vec<u8>>, u64)>>;
+    /// answer. The server leaves out the keys that do not match `pattern`.
+    fn scan(
+        &self,
+        server: NodeId,
+        cursor: u64,
+        pattern: Option<&[u8]>,
+    ) -> impl Future<Output = Option<(Vec<Vec<u8>>, u64)>>;
 
     /// Invalidates everything written so far by storing a clear record.
     ///

@@ -13,6 +13,7 @@ pub(crate) struct Scan {
     /// The index of the server being scanned.
     index: usize,
     cursor: u64,
+    pattern: Option<Box<[u8]>>,
     /// The servers that were scanned to the end.
     pub scanned: NodeSet,
 }
@@ -31,8 +32,15 @@ impl Scan {
             servers,
             index: 0,
             cursor: 0,
+            pattern: None,
             scanned: NodeSet::new(),
         }
+    }
+
+    /// Lets the servers leave out the keys that do not match a pattern of literals and stars.
+    pub(crate) fn matching(mut self, pattern: &[u8]) -> Self {
+        self.pattern = Some(pattern.into());
+        self
     }
 
     /// The part that is done, from 0 to 1.
@@ -43,7 +51,7 @@ impl Scan {
     /// The next page and the server that it is from. A server that stops answering is skipped.
     pub(crate) async fn next_page(&mut self, backend: &impl Backend) -> Option<(NodeId, Vec<Vec<u8>>)> {
         while let Some(&server) = self.servers.get(self.index) {
-            let page = backend.scan(server, self.cursor).await;
+            let page = backend.scan(server, self.cursor, self.pattern.as_deref()).await;
             self.cursor = page.as_ref().map_or(0, |(_, next)| *next);
             if self.cursor == 0 {
                 self.index += 1;

@@ -103,7 +103,7 @@ impl<B: Backend> Client<B> {
                 if !should_continue() {
                     return Ok(None);
                 }
-                let Some((mut names, next)) = self.backend.scan(server, cursor).await else {
+                let Some((mut names, next)) = self.backend.scan(server, cursor, None).await else {
                     break;
                 };
                 let idle_times_wanted = IDLE_TIMES_PER_SERVER.saturating_sub(seen.len());

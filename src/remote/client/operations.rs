@@ -108,8 +108,38 @@ impl<B: Backend> Client<B> {
         &self,
         mut visit_page: impl AsyncFnMut(&[(Key<'_>, Header)]) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        self.scan_keys(b"*", async |keys| visit_page(&self.live_headers(keys).await?).await)
+            .await
+    }
+
+    /// Those of the keys that have a value, with their headers.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn live_headers<'k>(&self, keys: &[Key<'k>]) -> Result<Vec<(Key<'k>, Header)>, Error> {
         self.backend.ready().await?;
-        let mut scan = Scan::new(&self.backend.roster());
+        let read = self.backend.read_many(keys, Fetch::Header, None);
+        let outcomes = self.read_validated(keys, read).await;
+
+        let live = keys
+            .iter()
+            .zip(outcomes)
+            .filter_map(|(key, outcome)| Some((*key, outcome.ok()?.lookup.header()?)));
+        Ok(live.collect())
+    }
+
+    /// Calls `visit_page` with pages of the keys that match a pattern of literals and stars. It reads no record, so
+    /// keys with a tombstone appear too.
+    ///
+    /// # Errors
+    /// Those of [`Client::keys`].
+    pub async fn scan_keys(
+        &self,
+        pattern: &[u8],
+        mut visit_page: impl AsyncFnMut(&[Key<'_>]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.backend.ready().await?;
+        let mut scan = Scan::new(&self.backend.roster()).matching(pattern);
         let mut seen = HashSet::new();
 
         while let Some((_, names)) = scan.next_page(&self.backend).await {
@@ -120,14 +150,7 @@ impl<B: Backend> Client<B> {
                 .filter_map(|name| Key::new(name).ok())
                 .collect();
 
-            self.backend.ready().await?;
-            let read = self.backend.read_many(&keys, Fetch::Header, None);
-            let outcomes = self.read_validated(&keys, read).await;
-            let live = keys
-                .into_iter()
-                .zip(outcomes)
-                .filter_map(|(key, outcome)| Some((key, outcome.ok()?.lookup.header()?)));
-            visit_page(&live.collect::<Vec<_>>()).await?;
+            visit_page(&keys).await?;
         }
 
         let why = "it does not answer, and may have keys that no other server has";

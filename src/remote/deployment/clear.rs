@@ -200,7 +200,7 @@ impl<T: Transport> Deployment<T> {
     async fn scan_page(&self, server: NodeId, cursor: u64) -> Option<ScanPage> {
         let batch = ServerBatch::new(
             server,
-            vec![Request::Hello, Request::Replication, Request::Scan(cursor)],
+            vec![Request::Hello, Request::Replication, Request::Scan(cursor, None)],
         );
         let responses = self.transport.execute(vec![batch]).await.pop()?.reply.ok()?.responses;
         let Ok([Response::Hello(hello), replication, Response::Keys(keys, next)]) = <[_; 3]>::try_from(responses)

@@ -139,7 +139,12 @@ impl<T: Transport> Deployment<T> {
 
     /// Whether this is one standalone server, which could become part of a fleet.
     pub(crate) fn is_single_server(&self) -> bool {
-        matches!(self.config.seeds, Seeds::Server(_)) && !self.layout.load().is_cluster
+        matches!(self.config.seeds, Seeds::Server(_)) && !self.is_cluster()
+    }
+
+    /// Whether it is known to be a cluster.
+    pub(crate) fn is_cluster(&self) -> bool {
+        self.layout.load().is_cluster
     }
 
     /// Whether the single server turned out to be a member of a fleet of several.
@@ -296,8 +301,8 @@ impl<T: Transport> Backend for Deployment<T> {
         self.lease_keys(requests)
     }
 
-    async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {
-        match send_request(&self.transport, server, Request::Scan(cursor)).await? {
+    async fn scan(&self, server: NodeId, cursor: u64, pattern: Option<&[u8]>) -> Option<(Vec<Vec<u8>>, u64)> {
+        match send_request(&self.transport, server, Request::Scan(cursor, pattern.map(Box::from))).await? {
             Response::Keys(keys, next) => Some((keys, next)),
             _ => None,
         }

@@ -213,8 +213,11 @@ impl<T: Transport> Backend for Fleet<T> {
         self.lease_keys(requests)
     }
 
-    async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {
-        match self.request(server, Request::Scan(cursor)).await? {
+    async fn scan(&self, server: NodeId, cursor: u64, pattern: Option<&[u8]>) -> Option<(Vec<Vec<u8>>, u64)> {
+        match self
+            .request(server, Request::Scan(cursor, pattern.map(Box::from)))
+            .await?
+        {
             Response::Keys(keys, next) => Some((keys, next)),
             _ => None,
         }

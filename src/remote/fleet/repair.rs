@@ -180,7 +180,7 @@ impl<T: Transport> Fleet<T> {
             return self.repair.set_scrub_position(next_index, 0);
         };
         let server = member.member_id.id;
-        let Some(Response::Keys(keys, next)) = self.request(server, Request::Scan(cursor)).await else {
+        let Some(Response::Keys(keys, next)) = self.request(server, Request::Scan(cursor, None)).await else {
             return;
         };
 

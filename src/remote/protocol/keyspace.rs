@@ -64,13 +64,14 @@ impl Keyspace {
         }
     }
 
-    /// The `SCAN` pattern that matches all names.
-    pub fn pattern(&self) -> Vec<u8> {
+    /// The `SCAN` pattern for the names of the keys that match `key_pattern`, which has only literals and stars.
+    pub fn pattern(&self, key_pattern: &[u8]) -> Vec<u8> {
+        let [_, tilde, _] = self.name_parts(key_pattern);
         let escaped = self.prefix.iter().flat_map(|&byte| match byte {
             b'*' | b'?' | b'[' | b']' | b'\\' | b'^' | b'-' => vec![b'\\', byte],
             _ => vec![byte],
         });
-        escaped.chain([b'*']).collect()
+        escaped.chain([tilde, key_pattern].concat()).collect()
     }
 
     fn internal_name(&self, name: &str) -> Vec<u8> {
@@ -201,6 +202,6 @@ mod tests {
             assert_eq!(names.key(&internal_name), None);
         }
 
-        assert_eq!(names.pattern(), b"a\\*\\[1\\]:*");
+        assert_eq!(names.pattern(b"*"), b"a\\*\\[1\\]:*");
     }
 }

@@ -75,8 +75,8 @@ pub enum Request<'a> {
     Guard(Bytes<'a>, Header, Option<Header>),
     /// Stores a clear record if it is newer: [`Response::Cleared`] with the one that is stored afterwards.
     Clear(MetadataKey, Header),
-    /// One page of keys from this cursor on: [`Response::Keys`].
-    Scan(u64),
+    /// One page of keys from this cursor on, which match the pattern if there is one: [`Response::Keys`].
+    Scan(u64, Option<Box<[u8]>>),
     /// Reads the membership record: [`Response::Topology`].
     Topology,
     /// The server's replication state: [`Response::Replication`].
@@ -319,7 +319,7 @@ impl Request<'_> {
             self,
             Self::Read(_)
                 | Self::Head(_)
-                | Self::Scan(_)
+                | Self::Scan(..)
                 | Self::Topology
                 | Self::Heartbeat(_)
                 | Self::Hints(_)
@@ -367,7 +367,7 @@ impl Request<'_> {
             },
             Self::Lease { kind, holder, ms } => Request::Lease { kind, holder, ms },
             Self::Clear(metadata, header) => Request::Clear(metadata, header),
-            Self::Scan(cursor) => Request::Scan(cursor),
+            Self::Scan(cursor, pattern) => Request::Scan(cursor, pattern),
             Self::Topology => Request::Topology,
             Self::Guard(key, placeholder, cleared) => Request::Guard(own(key), placeholder, cleared),
             Self::Replication => Request::Replication,

@@ -146,7 +146,7 @@ impl Servers {
         let has_traces = |&(server, _): &(NodeId, u64)| {
             let summaries = self.page(server, Monitoring::Summaries(self.current_period(), 0));
             summaries.is_some_and(|(words, _)| !words.is_empty())
-                || block_on(self.backend().scan(server, 0)).is_some_and(|(keys, _)| !keys.is_empty())
+                || block_on(self.backend().scan(server, 0, None)).is_some_and(|(keys, _)| !keys.is_empty())
         };
         self.evictions
             .load()

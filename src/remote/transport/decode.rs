@@ -161,7 +161,7 @@ impl Decoder<'_> {
             (Request::Heartbeat(member_ids), Reply::List(fields)) => {
                 Response::Heartbeat(Box::new(heartbeat(member_ids, fields, self.info)?))
             }
-            (Request::Scan(_), Reply::List(page)) => keys(keyspace, page)?,
+            (Request::Scan(..), Reply::List(page)) => keys(keyspace, page)?,
             (Request::Hints(_), Reply::List(hints)) => Response::Hints(hint_pairs(keyspace, hints)),
             (Request::Hints(_), Reply::Null) => Response::Hints(Vec::new()),
             (Request::Topology | Request::StoreTopology(_), reply) => Response::Topology(text(&reply).map(Arc::from)),

@@ -39,7 +39,7 @@ impl Command {
             Request::Read(_)
             | Request::Head(_)
             | Request::ReadClearRecord(_)
-            | Request::Scan(_)
+            | Request::Scan(..)
             | Request::Delete(_) => None,
             Request::Put(_) | Request::Edit(..) | Request::Guard(..) | Request::Renew { .. } => None,
             Request::Clear(..) | Request::Lease { .. } | Request::DeleteUpTo(..) | Request::StoreTopology(_) => None,

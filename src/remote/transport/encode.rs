@@ -263,11 +263,11 @@ impl Encoder<'_> {
                 self.call_script(Script::Clear, &[&keyspace.metadata(*number)], 1)
                     .argument(&header.to_bytes());
             }
-            Request::Scan(cursor) => {
+            Request::Scan(cursor, pattern) => {
                 let command = self.out.command(b"SCAN", 5).argument(cursor.to_string().as_bytes());
                 command
                     .argument(b"MATCH")
-                    .argument(&keyspace.pattern())
+                    .argument(&keyspace.pattern(pattern.as_deref().unwrap_or(b"*")))
                     .argument(b"COUNT")
                     .number(KEYS_PER_PAGE);
             }

@@ -25,7 +25,7 @@ impl Credentials {
     /// These credentials without the line end or byte order mark of a secret file; `None` if they have neither.
     ///
     /// A server may have been set up from the same file, so only the server can tell which form is right.
-    pub(super) fn trimmed(&self) -> Option<Self> {
+    pub fn trimmed(&self) -> Option<Self> {
         let username = self.username.as_deref().map(|username| trim(username).to_owned());
         let trimmed = Self {
             username,

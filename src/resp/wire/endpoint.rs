@@ -4,7 +4,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,7 +51,8 @@ impl Target {
         self.data_node().connect_timeout
     }
 
-    const fn data_node(&self) -> &Endpoint {
+    /// The server, or the template for the primary that Sentinels report.
+    pub const fn data_node(&self) -> &Endpoint {
         let (Self::Server(endpoint) | Self::Sentinel { primary: endpoint, .. }) = self;
         endpoint
     }
@@ -85,14 +86,17 @@ pub(super) enum Address {
 
 /// Which servers to trust, and the client's certificate. Files are in PEM format.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct TlsOptions {
-    pub(super) ca_file: Option<PathBuf>,
-    pub(super) ca_folder: Option<PathBuf>,
+pub struct TlsOptions {
+    /// A file of CA certificates.
+    pub ca_file: Option<PathBuf>,
+    /// A folder of CA certificates.
+    pub ca_folder: Option<PathBuf>,
     /// `cacert=` replaces the system's CA certificates; redis-py's options add to them.
-    pub(super) replaces_system_cas: bool,
+    pub replaces_system_cas: bool,
     /// The client's certificate and its key.
-    pub(super) identity: Option<(PathBuf, PathBuf)>,
-    pub(super) verification: Verification,
+    pub identity: Option<(PathBuf, PathBuf)>,
+    /// How much of the certificate is checked.
+    pub verification: Verification,
     /// The host and port in the user's URL. [`Endpoint::at`] keeps them.
     pub(super) origin: Option<(String, u16)>,
     /// All hosts that the user listed for this deployment.
@@ -101,7 +105,8 @@ pub(super) struct TlsOptions {
 
 /// How much of a server's certificate is checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Verification {
+pub enum Verification {
+    /// The chain and the host name.
     #[default]
     Full,
     /// `ssl_check_hostname=false`.
@@ -130,6 +135,34 @@ impl Endpoint {
             Address::Tcp { port, .. } => Some(port),
             Address::Unix(_) => None,
         }
+    }
+
+    /// The path of its Unix socket.
+    pub fn path(&self) -> Option<&Path> {
+        match &self.address {
+            Address::Tcp { .. } => None,
+            Address::Unix(path) => Some(path),
+        }
+    }
+
+    /// The URL's `socket_timeout`.
+    pub const fn timeout(&self) -> Option<Duration> {
+        self.timeout
+    }
+
+    /// The URL's `socket_connect_timeout`.
+    pub const fn connect_timeout(&self) -> Option<Duration> {
+        self.connect_timeout
+    }
+
+    /// Its TLS options, if it uses TLS.
+    pub const fn tls(&self) -> Option<&TlsOptions> {
+        self.tls.as_ref()
+    }
+
+    /// Whether its credentials come from a provider.
+    pub const fn has_provider(&self) -> bool {
+        self.provider.is_some()
     }
 
     /// This endpoint with the credentials of `other`.
@@ -208,7 +241,7 @@ impl Endpoint {
     }
 
     /// The names that the server's certificate may have. The first is sent as SNI.
-    pub(super) fn certificate_names(&self) -> Vec<&str> {
+    pub fn certificate_names(&self) -> Vec<&str> {
         let is_ip = |host: &str| host.parse::<IpAddr>().is_ok();
         let tls = self.tls.iter().filter(|_| self.host().is_some_and(is_ip));
         let listed = tls.flat_map(|tls| tls.origin.iter().map(|(host, _)| host).chain(&tls.listed_hosts));
@@ -225,7 +258,7 @@ impl Endpoint {
     }
 
     /// The credentials to send now.
-    pub(super) fn credentials(&self) -> Option<Credentials> {
+    pub fn credentials(&self) -> Option<Credentials> {
         let Some(provider) = &self.provider else {
             return self.login.clone();
         };

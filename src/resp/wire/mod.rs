@@ -50,7 +50,7 @@ mod url_query;
 pub use barrier::PushBarrier;
 pub use connection_error::ConnectionError;
 pub use credentials::{CredentialProvider, Credentials};
-pub use endpoint::{Endpoint, Target};
+pub use endpoint::{Endpoint, Target, TlsOptions, Verification};
 pub use event_loop::{EventLoop, QueuedRequest};
 pub use server::{Sent, Server};
 pub use server_error::{ACL_RULE, ErrorEffect, ServerError, ServerErrorKind};

@@ -71,6 +71,7 @@ class Cache(_GetOrSet, _RedisExtensions):
         wrap_session_engine()
 
         self._reverse_key_function = params.get("REVERSE_KEY_FUNCTION")
+        self._given_options = params.get("OPTIONS", {})
         self.failures = self._shared.failures
         key_methods = ("make_key", "validate_key", "make_and_validate_key")
         self._has_own_keys = any(getattr(type(self), name) is not getattr(Cache, name) for name in key_methods)

@@ -89,6 +89,11 @@ class Migration(BaseCache):
             "Run `manage.py dccache_migrate`, and change BACKEND from Migration to Cache first"
         )
 
+    @property
+    def client(self) -> Any:
+        """The client of the old entry, if that uses django-redis: the application's own keys are not copied."""
+        return getattr(self._old, "client", None) or self._new.client
+
     def _is_switched(self) -> bool:
         switch = self._alias, self._prefix
         try:

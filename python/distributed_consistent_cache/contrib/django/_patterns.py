@@ -35,6 +35,22 @@ def compile_pattern(pattern: str) -> re.Pattern[str]:
     return re.compile(first + middle + last, re.DOTALL)
 
 
+def server_pattern(pattern: str) -> str:
+    """Return a pattern of literals and stars that matches at least the same keys.
+
+    A server matches `?` and classes against one byte, and a character may have several.
+    """
+    parts: list[str] = []
+    for token in _TOKEN.finditer(pattern):
+        character = token["character"]
+        is_literal = character is not None and token[0] not in ("*", "?") and character.isprintable()
+        if is_literal:
+            parts.append(escape(character))
+        elif parts[-1:] != ["*"]:
+            parts.append("*")
+    return "".join(parts)
+
+
 def _character_class(members: str, *, is_negated: bool) -> str:
     if not members:
         return "." if is_negated else "(?!)"

@@ -1,7 +1,8 @@
-"""The methods that django-redis adds to Django's cache API: TTLs, key patterns and locks."""
+"""The methods that django-redis adds to Django's cache API: TTLs, key patterns, locks and the raw client."""
 
 from __future__ import annotations
 
+import functools
 import time
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -12,11 +13,12 @@ from . import _operations as operations
 from ._call_runner import _CallRunner, sync_method
 from ._full_keys import _FullKeys
 from ._operations import Call
-from ._patterns import compile_pattern, escape
+from ._patterns import escape
+from ._raw_client import RawClients
 from ._scans import delete_matching, scan
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator, Mapping
 
     from ... import _core
     from .lock import Lock
@@ -28,6 +30,13 @@ _PLACEHOLDER: Final = "\0"
 class _RedisExtensions(_FullKeys, _CallRunner):
     # The setting REVERSE_KEY_FUNCTION: a function, its import path, or None.
     _reverse_key_function: Any
+    # The setting OPTIONS.
+    _given_options: Mapping[str, Any]
+
+    @functools.cached_property
+    def client(self) -> RawClients:
+        """Its `get_client()` returns a redis-py client for the application's own keys, as in django-redis."""
+        return RawClients(self._shared, self._given_options)
 
     @sync_method
     def ttl(self, key: str, version: int | None = None) -> Call:
@@ -62,7 +71,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         return self.expire_at(key, when if isinstance(when, datetime) else when / 1000, version)
 
     def keys(self, search: str, version: int | None = None) -> list[str]:
-        """Return the keys that match a Redis glob pattern. It scans the whole cache, and reads the matching values."""
+        """Return the keys that match a Redis glob pattern. The servers scan all names; only matches are read."""
         return list(self.iter_keys(search, version=version))
 
     def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
@@ -70,9 +79,9 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         reverse = self._reverse_key_function
         reverse = import_string(reverse) if isinstance(reverse, str) else reverse
         head, _, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
-        matches = self._matcher(search, version, self.key_prefix)
+        full_pattern = self._full_pattern(search, version, self.key_prefix)
 
-        for batch in scan(self._shared, matches, is_strict=self._is_strict):
+        for batch in scan(self._shared, full_pattern, is_strict=self._is_strict):
             for key in self._run(Call(operations.present, (batch,), ())):
                 yield reverse(key) if reverse else key.removeprefix(head).removesuffix(tail)
 
@@ -80,17 +89,17 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
     ) -> int:
         """Delete the keys that `keys` would find, and return their number. prefix: replaces KEY_PREFIX."""
-        matches = self._matcher(pattern, version, self.key_prefix if prefix is None else prefix)
+        full_pattern = self._full_pattern(pattern, version, self.key_prefix if prefix is None else prefix)
 
         def delete(keys: list[str]) -> Any:
             return self._run(Call(self._operations.delete_many, (keys,), 0))
 
-        return delete_matching(self._shared, matches, delete, is_strict=self._is_strict)
+        return delete_matching(self._shared, full_pattern, delete, is_strict=self._is_strict)
 
-    def _matcher(self, pattern: str, version: int | None, prefix: str) -> Callable[[str], object]:
-        """Return a function that tests a full key against a glob pattern."""
-        full_pattern = self.key_func(pattern, escape(prefix), self.version if version is None else version)
-        return compile_pattern(full_pattern).fullmatch
+    def _full_pattern(self, pattern: str, version: int | None, prefix: str) -> str:
+        """Return the glob pattern for full keys."""
+        full_pattern: str = self.key_func(pattern, escape(prefix), self.version if version is None else version)
+        return full_pattern
 
     def lock(
         self,

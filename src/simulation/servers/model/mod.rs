@@ -228,7 +228,7 @@ impl Server {
             }
             Request::Heartbeat(member_ids) => Response::Heartbeat(Box::new(self.heartbeat(&member_ids, now_us))),
             Request::Time => Response::Time(self.clock_us(now_us)),
-            Request::Scan(from) => self.scan(from),
+            Request::Scan(from, _) => self.scan(from),
             Request::Hints(member_id) => {
                 let hints = self.memory.hints.get(&member_id).into_iter().flatten();
                 let page = hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header));

@@ -1,0 +1,46 @@
+//! The class `_ScanOps`: a search for keys on servers, in two steps, so that the caller can filter the names in between.
+
+use pyo3::prelude::*;
+
+use crate::errors::raise;
+use crate::handle::Cache;
+use crate::runners::green::wait_for;
+use dcc_core::model::key::Key;
+use dcc_core::system::block_on::block_on;
+
+/// Finds the keys of a cache on servers.
+#[pyclass(frozen, name = "_ScanOps", module = "distributed_consistent_cache")]
+pub(crate) struct ScanOps;
+
+#[pymethods]
+impl ScanOps {
+    /// The keys that match a pattern of literals and stars, including deleted ones.
+    #[staticmethod]
+    fn matching(py: Python<'_>, cache: &Cache, pattern: &str) -> PyResult<Vec<String>> {
+        let client = &cache.on_servers()?.client;
+        let scan = || {
+            let mut found = Vec::new();
+            let scanned = block_on(client.scan_keys(pattern.as_bytes(), async |keys| {
+                found.extend(keys.iter().copied().filter_map(text));
+                Ok(())
+            }));
+            scanned.map(|()| found)
+        };
+
+        wait_for(py, scan)?.map_err(raise)
+    }
+
+    /// Those of the keys that have a value. No value is read.
+    #[staticmethod]
+    fn live(py: Python<'_>, cache: &Cache, keys: Vec<String>) -> PyResult<Vec<String>> {
+        let client = &cache.on_servers()?.client;
+        let keys: Vec<_> = keys.iter().filter_map(|key| Key::new(key.as_bytes()).ok()).collect();
+
+        let live = wait_for(py, || block_on(client.live_headers(&keys)))?.map_err(raise)?;
+        Ok(live.into_iter().filter_map(|(key, _)| text(key)).collect())
+    }
+}
+
+fn text(key: Key<'_>) -> Option<String> {
+    String::from_utf8(key.bytes().to_vec()).ok()
+}
