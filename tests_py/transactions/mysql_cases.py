@@ -71,7 +71,7 @@ def write(current, cache, value=1):
 def lock_scratch_rows(other):
     """InnoDB resolves a deadlock against the transaction with fewer changes, so this one makes many."""
     other.begin()
-    other.cursor().executemany("INSERT INTO scratch VALUES (%s)", range(50))
+    other.cursor().executemany("INSERT INTO scratch VALUES (%s)", [(number,) for number in range(50)])
 
 
 @pytest.mark.parametrize("sql", ["SELECT absent FROM counter", "INSERT INTO counter VALUES (1, 0)", "DROP nonsense"])
