@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use super::backend::{Backend, HEARTBEAT_MS, Settings};
 use super::engine::Servers;
+use super::near::cpu_us;
 use super::protocol::member::State;
+use super::protocol::monitoring::Monitoring;
 use super::reports::events::ServerEvents;
 use super::reports::status::log_advice;
 use dcc_core::model::ids::NodeId;
@@ -86,6 +88,7 @@ impl Servers {
             return;
         }
 
+        self.measure_server_load();
         if last_audit.elapsed() >= AUDIT_EVERY {
             block_on(self.audit());
             *last_audit = Instant::now();
@@ -97,6 +100,22 @@ impl Servers {
         let mut reported = reported.unwrap_or_else(|| ServerEvents::new(&roster, initial, &status));
         reported.report(&roster, status, &self.events);
         *self.reported.lock() = Some(reported);
+    }
+
+    /// Tells the near cache how busy the servers are, while it receives many pushes.
+    fn measure_server_load(&self) {
+        let Some(near) = self.near().filter(|near| near.needs_server_cpu()) else {
+            return;
+        };
+        let roster = self.backend().roster();
+        let requests = roster.up().map(|server| (server.id(), Monitoring::Info("cpu")));
+        let replies = block_on(self.monitor(requests.collect(), true));
+
+        let readings = roster.up().zip(replies).filter_map(|(server, words)| {
+            let info = words?.concat();
+            Some((server.id(), cpu_us(&String::from_utf8_lossy(&info))?))
+        });
+        near.note_server_cpu(readings.collect(), self.backend().now_us());
     }
 
     /// Starts a listener for each server that has none for the near cache's scope.
@@ -111,9 +130,8 @@ impl Servers {
     }
 
     fn trust_near(&self) {
-        let Some(near) = self.near() else { return };
         self.backend()
-            .trust_near(|member_id| self.trackers.tracked_us(member_id, near));
+            .trust_near(|member_id| self.trackers.tracked_us(member_id));
     }
 }
 

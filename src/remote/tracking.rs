@@ -11,13 +11,17 @@
 //! to a read, which [`Near::begin_fill`] makes safe.
 //!
 //! A listener tracks the prefixes of one [`Scope`], and is replaced when that changes. An empty scope has no listeners.
+//! The old listener runs until it has every invalidation from before the new one began, so no entry is flushed. One
+//! connection cannot change its prefixes safely: the server drops the invalidations that it has not sent yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::backend::{Backend, ServerState};
+use arc_swap::ArcSwapOption;
+
+use super::backend::{Backend, Roster, ServerState};
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{Member, MemberId};
 use super::transport::barriers::{Barriers, Registration};
@@ -36,6 +40,9 @@ const LOG_TARGET: &str = "distributed_consistent_cache::remote::invalidation";
 /// The wait before reconnecting a listener.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// How often a new listener checks whether its predecessor has caught up.
+const HANDOVER_PAUSE: Duration = Duration::from_millis(10);
+
 /// The first and the longest wait after a server refused tracking. That rarely changes, and each try may be logged on
 /// the server.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
@@ -53,6 +60,42 @@ struct Tracker {
     /// Every invalidation up to this time has arrived. 0 while some may be missing.
     tracked_us: AtomicU64,
     is_stopped: AtomicBool,
+    /// The listener for the previous scope, until this one has taken over.
+    predecessor: ArcSwapOption<Self>,
+}
+
+impl Tracker {
+    fn stop(&self) {
+        self.is_stopped.store(true, Ordering::SeqCst);
+        self.stop_predecessor();
+    }
+
+    fn stop_predecessor(&self) {
+        if let Some(predecessor) = self.predecessor.load_full() {
+            predecessor.stop();
+            self.predecessor.store(None);
+        }
+    }
+
+    fn is_taking_over(&self) -> bool {
+        self.predecessor.load().is_some()
+    }
+
+    /// The `tracked_us` of its predecessor, or 0.
+    fn predecessor_us(&self) -> u64 {
+        let predecessor = self.predecessor.load();
+        predecessor
+            .as_ref()
+            .map_or(0, |tracker| tracker.tracked_us.load(Ordering::Acquire))
+    }
+
+    /// The time up to which it or its predecessor has received all invalidations.
+    fn covered_us(&self) -> Option<u64> {
+        // In this order, because the predecessor is stopped after this listener has advanced.
+        let inherited_us = self.predecessor_us();
+        let covered_us = inherited_us.max(self.tracked_us.load(Ordering::Acquire));
+        (covered_us > 0).then_some(covered_us)
+    }
 }
 
 /// The listeners of one cache.
@@ -60,31 +103,21 @@ struct Tracker {
 pub(super) struct Trackers(Mutex<BTreeMap<MemberId, Arc<Tracker>>>);
 
 impl Trackers {
-    /// Starts a listener for each server of the backend that has none, and stops those of servers that left or of
-    /// another scope.
+    /// Starts a listener for each server of the backend that has none for the near cache's scope, and stops those of
+    /// servers that left.
     pub(super) fn follow(&self, backend: &impl Backend<Transport = RespTransport>, on_progress: &OnProgress) {
         let Some(near) = &backend.shared().near else { return };
         let roster = backend.roster();
         let transport = backend.transport();
-        let scope = near.scope();
+        let scope = near.scope_to_track();
 
         let mut trackers = self.0.lock();
-        trackers.retain(|member_id, tracker| {
-            // A new run behind the same address is a restart or a failover. After a failover, the old listener is still
-            // connected to the old primary.
-            let is_same = |server: &ServerState| {
-                server.member.member_id == *member_id
-                    && server.run == tracker.run
-                    && server.member.address == tracker.address
-            };
-            let stays = tracker.scope == scope && roster.servers.iter().any(is_same);
-            tracker.is_stopped.store(!stays, Ordering::Relaxed);
-            stays
-        });
+        stop_unneeded(&mut trackers, &roster, &scope);
 
         for state in roster.up() {
             let Member { member_id, address, .. } = &state.member;
-            if scope.is_empty() || trackers.contains_key(member_id) {
+            let current = trackers.get(member_id);
+            if scope.is_empty() || current.is_some_and(|tracker| tracker.scope == scope || tracker.is_taking_over()) {
                 continue;
             }
 
@@ -103,6 +136,7 @@ impl Trackers {
                 scope: Arc::clone(&scope),
                 tracked_us: AtomicU64::new(0),
                 is_stopped: AtomicBool::new(false),
+                predecessor: ArcSwapOption::new(current.cloned()),
             });
             let listener = Listener {
                 near: Arc::clone(near),
@@ -121,14 +155,19 @@ impl Trackers {
                 }
             }
         }
+
+        let have_followed = trackers
+            .values()
+            .all(|tracker| tracker.scope == scope && !tracker.is_taking_over());
+        drop(trackers);
+        if have_followed {
+            near.confirm_tracking();
+        }
     }
 
     /// The time up to which all invalidations of a server have arrived, or `None` if some may be missing.
-    pub(super) fn tracked_us(&self, member_id: MemberId, near: &Near) -> Option<u64> {
-        let tracker = Arc::clone(self.0.lock().get(&member_id)?);
-        let tracked_us = tracker.tracked_us.load(Ordering::Acquire);
-        // The scope is read last. If it changes after that, all its entries are newer than this time.
-        (tracked_us > 0 && tracker.scope == near.scope()).then_some(tracked_us)
+    pub(super) fn tracked_us(&self, member_id: MemberId) -> Option<u64> {
+        self.0.lock().get(&member_id)?.covered_us()
     }
 
     /// The lock that `fork` must hold.
@@ -140,6 +179,28 @@ impl Trackers {
     pub(super) fn in_child(&self) {
         self.0.lock().clear();
     }
+}
+
+/// Stops the listeners of servers that left, and those of another scope that have nothing to hand over.
+fn stop_unneeded(trackers: &mut BTreeMap<MemberId, Arc<Tracker>>, roster: &Roster, scope: &Scope) {
+    trackers.retain(|member_id, tracker| {
+        // A new run behind the same address is a restart or a failover. After a failover, the old listener is still
+        // connected to the old primary.
+        let is_same = |server: &ServerState| {
+            server.member.member_id == *member_id
+                && server.run == tracker.run
+                && server.member.address == tracker.address
+        };
+        let can_hand_over = !scope.is_empty() && tracker.covered_us().is_some() && roster.up().any(is_same);
+        let stays = can_hand_over || *tracker.scope == *scope && roster.servers.iter().any(is_same);
+
+        if !stays {
+            tracker.stop();
+        } else if tracker.predecessor_us() == 0 {
+            tracker.stop_predecessor();
+        }
+        stays
+    });
 }
 
 /// One listener thread.
@@ -214,8 +275,21 @@ impl Listener {
         }
 
         // Entries read until now may have changed without an invalidation.
-        self.near.invalidate_all();
+        if !self.wait_for_predecessor()? {
+            self.near.invalidate_all();
+        }
         Ok(connection)
+    }
+
+    /// Waits until the listener for the previous scope has every invalidation up to now. Returns whether it has.
+    fn wait_for_predecessor(&self) -> Result<bool, ConnectionError> {
+        let began_us = steady_now_us();
+        let deadline = Instant::now() + self.near.settings().staleness;
+
+        while (1..=began_us).contains(&self.tracker.predecessor_us()) && Instant::now() < deadline {
+            self.server.listen(Instant::now() + HANDOVER_PAUSE)?;
+        }
+        Ok(self.tracker.predecessor_us() > began_us)
     }
 
     /// Receives invalidations until the connection is replaced, the server leaves or the cache is closed.
@@ -233,6 +307,7 @@ impl Listener {
             }
 
             self.tracker.tracked_us.store(sent_us, Ordering::Release);
+            self.tracker.stop_predecessor();
             if !(self.on_progress)() || self.tracker.is_stopped.load(Ordering::Relaxed) {
                 return Ok(());
             }
@@ -243,8 +318,7 @@ impl Listener {
     /// Lets fresh requests send their own `PING` on this connection, while it tracks the near cache's scope.
     fn offer_barrier(&self, connection: &Arc<ServerInfo>) -> Option<Registration<'_>> {
         let tracker = Arc::clone(&self.tracker);
-        let near = Arc::clone(&self.near);
-        let is_current = move || !tracker.is_stopped.load(Ordering::Relaxed) && tracker.scope == near.scope();
+        let is_current = move || !tracker.is_stopped.load(Ordering::Relaxed);
         self.barriers
             .register(self.member_id, &self.server, connection, is_current)
     }

@@ -6,11 +6,14 @@ The rules and their times are tested in src/remote/near, without a clock. These 
 import functools
 import json
 import os
+import threading
+import time
 import warnings
 
 import pytest
 
 from distributed_consistent_cache.__main__ import main
+from faults.proxy import Proxy
 from support import servers, topologies
 from support.helpers import wait_until
 
@@ -119,6 +122,105 @@ def test_key_families_with_hits_stay_in_the_near_cache_and_are_invalidated(kind,
     writer.clear()
     wait_until(lambda: read() == (4, None, None))
     assert near(reader).prefixes
+
+
+@pytest.mark.slow
+def test_entries_that_pay_stay_while_others_are_dropped_and_tried_again(start, connect):
+    server = start()
+    writer = connect(server.url, near=None)
+    reader = connect(server.url, staleness=60)
+    writer.put_many({"product:1": 1, "product:2": 1, "session:idle": 1})
+    wait_until(lambda: near(reader).hears_all)
+    for key in ("product:2", "session:idle"):
+        wait_until(functools.partial(is_hit, reader, functools.partial(reader.get, key)))
+
+    save_sessions(writer, until=lambda: near(reader).prefixes, meanwhile=lambda: reader.get("product:1"))
+    assert not is_hit(reader, lambda: reader.get("session:idle"))
+
+    wait_until(lambda: is_hit(reader, lambda: [reader.get("session:idle") for _ in range(200)]))
+    wait_until(lambda: listeners(server) == 1)
+    assert is_hit(reader, lambda: reader.get("product:2"))
+
+    writer.put_many({"product:2": 2, "session:idle": 2})
+    wait_until(lambda: (reader.get_value("product:2"), reader.get_value("session:idle")) == (2, 2))
+
+
+class LosesPushAtHandover(Proxy):
+    """Has a key written just before a new listener begins. The old listener's connection hangs at that invalidation."""
+
+    def __init__(self, server, write):
+        self._write = write
+        self.has_written = False
+        self.released = threading.Event()
+        super().__init__(server.socket)
+
+    def forward(self, piece):
+        if b"TRACKING" in piece and b"product:" in piece and not self.has_written:
+            self.has_written = True
+            self._write()
+        return piece
+
+    def rewrite(self, piece):
+        if b"invalidate" in piece and b"product:1" in piece:
+            self.released.wait(120)
+        return piece
+
+
+@pytest.mark.slow
+def test_entries_are_flushed_if_the_old_listener_cannot_catch_up(start, connect, request):
+    server = start()
+    writer = connect(server.url, near=None)
+    writer.set("product:1", "old")
+
+    with LosesPushAtHandover(server, lambda: writer.set("product:1", "new")) as proxy:
+        request.addfinalizer(proxy.released.set)
+        reader = connect(f"redis://127.0.0.1:{proxy.port}")
+        wait_until(lambda: near(reader).hears_all)
+        reader.get("product:1")
+        flushes = near(reader).emptied
+        save_sessions(writer, until=lambda: proxy.has_written, meanwhile=lambda: reader.get("product:2"))
+
+        wait_until(lambda: near(reader).emptied > flushes)
+        assert reader.get_value("product:1") == "new"
+
+
+@pytest.mark.slow
+def test_products_of_twenty_tenants_are_kept_without_their_sessions(start, connect):
+    server = start()
+    writer = connect(server.url, near=None)
+    reader = connect(server.url)
+    tenants = [f"tenant{number}" for number in range(20)]
+
+    def serve_each_tenant():
+        for tenant in tenants:
+            reader.get(f"{tenant}:product:1")
+            for number in range(5):
+                writer.set(f"{tenant}:session:{number}", 1)
+        return near(reader).reason
+
+    wait_until(serve_each_tenant)
+    assert near(reader).prefixes[2:] == sorted(f"{tenant}:product:" for tenant in tenants)
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+def test_rare_hits_pay_on_a_distant_server_and_not_on_a_close_one(start, connect):
+    server = start()
+    with Proxy(server.socket, latency=0.005) as proxy:
+        writer = connect(server.url, near=None)
+        close = connect(server.url)
+        distant = connect(f"redis://127.0.0.1:{proxy.port}")
+
+        # One hit for 40 pushes, until the warm-up is long over.
+        for step in range(200):
+            for number in range(40):
+                writer.set(f"row:{number}", step)
+            for cache in (close, distant):
+                for key in ("row:hot", "row:0", "row:1", "row:2"):
+                    cache.get(key)
+            time.sleep(0.03)
+
+        assert (near(close).prefixes, near(distant).prefixes) == ([], None)
 
 
 def test_report_explains_the_near_cache_scope(start, connect, capsys):

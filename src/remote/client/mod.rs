@@ -149,6 +149,7 @@ impl<B: Backend> Client<B> {
 
         self.send_due_touches();
         let barriers = self.send_barriers(keys);
+        let sent_us = self.backend.now_us();
         let outcomes = self.read_validated(keys, read).await;
         if let Some(round) = barriers {
             Box::pin(self.finish_barriers(&round, keys, &outcomes)).await;
@@ -156,6 +157,7 @@ impl<B: Backend> Client<B> {
         self.note_server_hits(keys, &outcomes);
 
         if let Some(near) = near {
+            let elapsed_us = self.backend.now_us().saturating_sub(sent_us);
             let now_ms = self.backend.now_ms();
             for ((&key, token), outcome) in keys.iter().zip(tokens).zip(&outcomes) {
                 let Ok(ReadOutcome {
@@ -165,6 +167,7 @@ impl<B: Backend> Client<B> {
                 else {
                     continue;
                 };
+                near.note_round_trip(elapsed_us);
                 match lookup {
                     Lookup::Hit(Record { header, value }) => {
                         near.insert(token, key, header.version, Value::stored(value, header.form), now_ms);

@@ -11,18 +11,19 @@
 //!
 //! Invariant: no hit is staler than `staleness`, whatever happens to the process, its threads or its connections. Each
 //! read checks the deadline itself, because a background thread could be stalled too.
-//! Every entry is in the [`Scope`], and only listeners for the current scope extend that deadline.
+//! Every entry is in the [`Scope`], and every running listener tracks at least that scope.
 
 mod adapt;
 mod meter;
 mod payoff;
 mod policy;
+mod prices;
 mod recency;
 mod sampler;
 mod scope;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -49,6 +50,7 @@ use payoff::Payoff;
 
 pub use meter::Sample;
 pub use policy::Pace;
+pub(crate) use prices::cpu_us;
 pub use recency::{Recency, UsedKey};
 pub use scope::Scope;
 
@@ -83,8 +85,10 @@ impl Default for Settings {
 pub struct Near {
     settings: Settings,
     node: ReadMostly<Node>,
-    /// Changed only under the lock of `node`, together with a flush.
+    /// Changed only under the lock of `node`, together with voiding the reads in flight.
     scope: ArcSwap<Scope>,
+    /// The scope becomes all keys as soon as the listeners track them.
+    is_widening: AtomicBool,
     payoff: Payoff,
     /// Invalidation counters, indexed by key hash.
     changes: Box<[AtomicU32]>,
@@ -151,6 +155,7 @@ impl Near {
             settings,
             node: ReadMostly::new(empty_node(settings.bytes)),
             scope: ArcSwap::from_pointee(Scope::all()),
+            is_widening: AtomicBool::new(false),
             payoff: Payoff::new(pace),
             changes: (0..CHANGE_COUNTERS).map(|_| AtomicU32::new(0)).collect(),
             flushes_begun: AtomicU32::new(0),
@@ -427,6 +432,7 @@ impl Near {
     pub fn in_child(&self) {
         self.trusted_until_us.store(0, Ordering::SeqCst);
         *self.tracked_servers.lock() = None;
+        self.is_widening.store(false, Ordering::Relaxed);
         self.payoff.reset(self.served());
         if !self.scope().is_all() {
             self.flush(Some(Scope::all()));

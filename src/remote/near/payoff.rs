@@ -7,8 +7,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use super::policy::{Pace, Policy, ScopeDecision, ShrinkCause, Window};
+use super::prices::Prices;
 use super::sampler::{Sampler, ticket};
 use super::scope::Scope;
+use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 
@@ -18,9 +20,14 @@ const KEYS_PER_PUSH: usize = 32;
 /// The size of the table of the last reads outside the scope. Keys that share a slot hide some lost hits.
 const SLOTS: usize = 4096;
 
+/// The servers are asked for their CPU time at most once for this many pushes, so a quiet cache never asks.
+const PUSHES_PER_CPU_READING: u64 = 200;
+
 #[derive(Default)]
 struct Measurements {
     policy: Policy,
+    prices: Prices,
+    pushes_at_cpu_reading: u64,
     hit_keys: Sampler,
     pushed_keys: Sampler,
     /// The counts when the window began.
@@ -39,6 +46,8 @@ pub(super) struct Payoff {
     /// By key hash: the last key that was read outside the scope, mixed with its version.
     last_read: Box<[AtomicU32]>,
     lost_hits: AtomicU64,
+    /// The fastest read from a server in this window, or `u64::MAX`.
+    round_trip_us: AtomicU64,
 }
 
 impl Payoff {
@@ -50,6 +59,7 @@ impl Payoff {
             pushes: AtomicU64::new(0),
             last_read: (0..SLOTS).map(|_| AtomicU32::new(0)).collect(),
             lost_hits: AtomicU64::new(0),
+            round_trip_us: AtomicU64::new(u64::MAX),
         }
     }
 
@@ -87,13 +97,36 @@ impl Payoff {
         }
     }
 
+    #[inline]
+    pub(super) fn note_round_trip(&self, elapsed_us: u64) {
+        if elapsed_us < self.round_trip_us.load(Relaxed) {
+            self.round_trip_us.store(elapsed_us, Relaxed);
+        }
+    }
+
+    pub(super) fn needs_server_cpu(&self) -> bool {
+        self.pace.is_some() && self.pushes() >= self.state.lock().pushes_at_cpu_reading + PUSHES_PER_CPU_READING
+    }
+
+    pub(super) fn note_server_cpu(&self, cpu_us: Vec<(NodeId, u64)>, now_us: u64) {
+        let mut state = self.state.lock();
+        state.pushes_at_cpu_reading = self.pushes();
+        state.prices.note_cpu(cpu_us, now_us);
+    }
+
     /// Returns a new scope, if one is due. `hits` counts from the start of the process.
     pub(super) fn review(&self, scope: &Scope, hits: u64, now_us: u64, random: impl FnOnce() -> u64) -> Option<Scope> {
         let pace = self.pace?;
         let pushes = self.pushes();
         let state = &mut *self.state.lock();
 
+        let round_trip_us = self.round_trip_us.load(Relaxed);
+        if round_trip_us != u64::MAX {
+            state.prices.round_trip_us = round_trip_us;
+        }
+
         let window = Window {
+            hit_worth: state.prices.hit_worth(),
             hits: hits.saturating_sub(state.hits_before),
             pushes: pushes.saturating_sub(state.pushes_before),
             hit_keys: &state.hit_keys,
@@ -106,25 +139,31 @@ impl Payoff {
             ScopeDecision::Change(scope) => Some(scope),
         };
 
-        let policy = std::mem::take(&mut state.policy);
-        self.begin_window(state, policy, hits);
+        self.begin_window(state, hits);
         changed
     }
 
     /// Forgets all measurements and decisions.
     pub(super) fn reset(&self, hits: u64) {
         if self.pace.is_some() {
-            self.begin_window(&mut self.state.lock(), Policy::default(), hits);
+            let mut state = self.state.lock();
+            *state = Measurements::default();
+            self.begin_window(&mut state, hits);
         }
     }
 
-    fn begin_window(&self, state: &mut Measurements, policy: Policy, hits: u64) {
-        *state = Measurements {
-            policy,
-            hits_before: hits,
-            pushes_before: self.pushes(),
-            ..Measurements::default()
-        };
+    /// Discards the measurements of the current window.
+    pub(super) fn restart_window(&self, hits: u64) {
+        self.begin_window(&mut self.state.lock(), hits);
+    }
+
+    fn begin_window(&self, state: &mut Measurements, hits: u64) {
+        state.hit_keys = Sampler::default();
+        state.pushed_keys = Sampler::default();
+        state.hits_before = hits;
+        state.pushes_before = self.pushes();
+
+        self.round_trip_us.store(u64::MAX, Relaxed);
         self.ticket_limit.store(u64::MAX, Relaxed);
     }
 

@@ -15,10 +15,10 @@
 use super::sampler::{SAMPLES_MAX, Sampler};
 use super::scope::{Scope, most_pushed};
 
-/// A hit saves the server and the process about as much CPU time as two pushes cost them.
-const PUSHES_PER_HIT: f64 = 2.0;
+/// A prefix must gain this share of a window's pushes: the server compares each written key with it.
+const PREFIX_COST: f64 = 0.0025;
 
-/// A new scope starts with an empty cache, so hits count this many times in its first windows.
+/// A wider scope starts without the new keys, so hits count this many times in its first windows.
 const WARM_UP: [f64; 2] = [4.0, 2.0];
 
 /// The wait and the lost hits before a new try double at most this often.
@@ -47,6 +47,8 @@ impl Default for Pace {
 
 /// What has happened since the last window ended.
 pub(super) struct Window<'s> {
+    /// How many pushes one hit pays for.
+    pub(super) hit_worth: f64,
     pub(super) hits: u64,
     pub(super) pushes: u64,
     pub(super) hit_keys: &'s Sampler,
@@ -73,18 +75,22 @@ pub(super) struct ShrinkCause {
     pub(super) most_pushed: Box<[u8]>,
     /// When all keys are tried again, at the latest.
     pub(super) retry_at_us: u64,
-    /// They are tried earlier when the count of lost hits reaches this.
-    retry_at_lost: u64,
+    /// The count of lost hits at that time.
+    lost_hits: u64,
+    /// All keys are tried earlier when the hits that were lost since are worth this many pushes.
+    retry_at_worth: u64,
 }
 
 /// The state between reviews.
 #[derive(Debug, Default)]
 pub(super) struct Policy {
     window_began_us: Option<u64>,
-    /// The windows that the current scope has lasted.
+    /// The windows since the scope became all keys.
     windows: usize,
     /// How often in a row listening to all keys has not paid.
     failures: u32,
+    /// The scope after the last shrink.
+    kept: Scope,
     /// `None` while the scope is all keys.
     pub(super) cause: Option<ShrinkCause>,
 }
@@ -100,9 +106,13 @@ impl Policy {
         now_us: u64,
         random: impl FnOnce() -> u64,
     ) -> ScopeDecision {
-        let is_retry_due = |cause: &mut ShrinkCause| now_us >= cause.retry_at_us || lost_hits >= cause.retry_at_lost;
+        let is_retry_due = |cause: &mut ShrinkCause| {
+            let lost_worth = lost_hits.saturating_sub(cause.lost_hits) as f64 * window.hit_worth;
+            now_us >= cause.retry_at_us || lost_worth >= cause.retry_at_worth as f64
+        };
         if self.cause.take_if(is_retry_due).is_some() {
-            self.window_began_us = Some(now_us);
+            // The window begins when the listeners have followed.
+            self.window_began_us = None;
             self.windows = 0;
             return ScopeDecision::Change(Scope::all());
         }
@@ -115,7 +125,7 @@ impl Policy {
         }
         self.window_began_us = Some(now_us);
 
-        let hit_worth = PUSHES_PER_HIT * WARM_UP.get(self.windows).unwrap_or(&1.0);
+        let hit_worth = window.hit_worth * WARM_UP.get(self.windows).unwrap_or(&1.0);
         let hits = window
             .hit_keys
             .weighted(window.hits)
@@ -129,10 +139,10 @@ impl Policy {
         } else {
             Vec::new()
         };
-        let best = scope.best_part(&samples, window.pushes as f64 / 100.0);
+        let best = scope.best_part(&samples, window.pushes as f64 * PREFIX_COST, &self.kept);
 
-        // A change flushes the cache, and drops any family whose hits the sample has missed.
-        let unsampled = window.hits as f64 * PUSHES_PER_HIT / (SAMPLES_MAX / 2) as f64;
+        // A change drops any new family whose hits the sample has missed.
+        let unsampled = window.hits as f64 * window.hit_worth / (SAMPLES_MAX / 2) as f64;
         let gain = best.worth(&samples) - scope.worth(&samples);
         if gain <= window.pushes as f64 / 4.0 + unsampled {
             self.windows += 1;
@@ -150,10 +160,12 @@ impl Policy {
             most_pushed: most_pushed(&samples).into(),
             // Random, so that the processes of a site do not all listen at once.
             retry_at_us: now_us + factor * pace.retry_us + random() % (factor * pace.retry_us).max(1),
+            lost_hits,
             // A try that fails costs about this window's pushes, which is half of what these hits are worth.
-            retry_at_lost: lost_hits + factor * window.pushes,
+            retry_at_worth: 2 * factor * window.pushes,
         });
-        self.windows = 0;
+        self.windows += 1;
+        self.kept = best.clone();
         self.failures = self.failures.saturating_add(1);
         ScopeDecision::Change(best)
     }
@@ -201,6 +213,7 @@ mod tests {
 
             self.now_us += seconds * SECOND;
             let window = Window {
+                hit_worth: 2.0,
                 hits: hits.1,
                 pushes: pushes.1,
                 hit_keys,
@@ -218,6 +231,7 @@ mod tests {
             );
             if let ScopeDecision::Change(scope) = verdict {
                 self.scope = scope;
+                self.policy.window_began_us = Some(self.now_us);
             }
             &self.scope
         }
@@ -266,6 +280,14 @@ mod tests {
                 .after(2, ("page:", 1_000_000), ("session:", 1000))
                 .is_all()
         );
+    }
+
+    #[test]
+    fn kept_family_survives_a_retry_in_which_it_is_not_read() {
+        let mut process = Process::new();
+        let kept = process.after(2, ("page:", 1000), ("session:", 1000)).clone();
+        process.seconds_until_it_listens();
+        assert_eq!(*process.after(2, ("page:", 0), ("session:", 1000)), kept);
     }
 
     #[test]

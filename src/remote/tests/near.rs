@@ -71,6 +71,7 @@ fn only_keys_in_the_scope_are_cached_and_a_new_scope_voids_reads_in_flight() {
     assert!(near.review(1, || 0));
     near.trust(Some((1, 1)), 1);
     assert_eq!(read(&near, "session:1", 2), NearLookup::Unknown);
+    assert_eq!(read(&near, "page:1", 2), value(5));
 
     for name in ["page:1", "session:1"] {
         fetch(&near, name, 6);
@@ -80,8 +81,11 @@ fn only_keys_in_the_scope_are_cached_and_a_new_scope_voids_reads_in_flight() {
         [value(6), NearLookup::Unknown]
     );
 
+    assert!(near.review(1 + SECOND, || 0) && near.scope_to_track().is_all());
+    fetch(&near, "session:1", 6);
     let untracked = near.begin_fill(key("session:1"));
-    assert!(near.review(1 + SECOND, || 0) && near.scope().is_all());
+    near.confirm_tracking();
+    assert_eq!(read(&near, "page:1", SECOND), value(6));
     near.trust(Some((1, SECOND)), SECOND);
     insert(&near, untracked, "session:1", 6);
     assert_eq!(read(&near, "session:1", SECOND), NearLookup::Unknown);

@@ -103,11 +103,10 @@ impl<S: ServerSet> Network<S> {
     }
 }
 
-/// Starts a listener for each server that has none, and stops those of servers that changed or of another scope.
+/// Starts a listener for each server that has none, and stops those of servers that changed.
 pub(super) fn update_listeners(network: &RefCell<Network<impl ServerSet>>, client: usize, backend: &impl Backend) {
-    let Some(scope) = backend.shared().near.as_ref().map(|near| near.scope()) else {
-        return;
-    };
+    let Some(near) = &backend.shared().near else { return };
+    let scope = near.scope_to_track();
     let roster = backend.roster();
     let network = &mut *network.borrow_mut();
 
@@ -127,7 +126,7 @@ pub(super) fn update_listeners(network: &RefCell<Network<impl ServerSet>>, clien
                 && server.run == listener.run
                 && server.member.address == listener.address
         };
-        listener.client != client || listener.scope == scope && roster.servers.iter().any(is_same)
+        listener.client != client || !scope.is_empty() && roster.servers.iter().any(is_same)
     });
 
     for ServerState { member, run, .. } in roster.up() {
@@ -148,6 +147,10 @@ pub(super) fn update_listeners(network: &RefCell<Network<impl ServerSet>>, clien
             network.events.after(100, Event::Ping(client, id));
         }
     }
+
+    if !network.listeners.0.values().any(has_other_scope) {
+        near.confirm_tracking();
+    }
 }
 
 /// Has the backend decide how long the near cache may serve hits.
@@ -160,6 +163,11 @@ pub(super) fn ping(network: &RefCell<Network<impl ServerSet>>, client: usize, ba
     let Some(near) = &backend.shared().near else { return };
     let client_us = backend.now_us();
     let staleness_us = near.settings().staleness.as_micros() as u64;
+
+    // Real listeners hand over between two connections, with the effect of one that changes its prefixes.
+    if let Some(listener) = network.borrow_mut().listeners.0.get_mut(&listener) {
+        listener.scope = near.scope_to_track();
+    }
     if network.borrow_mut().step_listener(listener, client_us, staleness_us) {
         trust_near(network, client, backend);
     }
