@@ -41,7 +41,7 @@ use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::{Lifetime, Ttl};
 use dcc_core::model::value::Value;
-use dcc_core::model::write::Write;
+use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::Visit;
 use dcc_core::telemetry::counters::Counters;
 use dcc_core::telemetry::profile::Profile;
@@ -264,6 +264,8 @@ impl<B: Backend> Client<B> {
             if write.only.is_conditional()
                 && self.is_recovering()
                 && matches!(outcome, Ok(WriteOutcome { newest: false, .. }))
+                // After a `clear()` that raised, an `add` is decided by what its server holds, as on plain Redis.
+                && !(write.only == Condition::IfAbsent && shared.journal.needs_clear())
             {
                 // Reads hide a record that may be stale, so the caller would try again in vain.
                 let replicas = Box::pin(self.backend.inspect(&[write.key])).await.concat();

@@ -144,6 +144,13 @@ impl<T: Transport> Deployment<T> {
 
         // Before the layout changes, which may give these numbers to other servers.
         for (primary, report) in asked.iter().zip(&reports) {
+            // A concurrent heartbeat has found that it owns no slot any more. Its report was dropped for that, which is
+            // no outage, and its number may be its successor's now.
+            let has_left = self.layout.load().number_of(&primary.address) != Some(primary.id());
+            if before.is_cluster && has_left && !report.is_healthy() {
+                continue;
+            }
+
             self.observe(&before, primary, report, sent_us);
             if report.hello.is_some_and(|hello| !hello.is_primary) {
                 // It was demoted, and its address may already lead to the new primary.

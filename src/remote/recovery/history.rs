@@ -526,7 +526,7 @@ fn store_observation(servers: &mut HistoryState, current: &Observation, ahead_us
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::durability::{EpochReport, Replication};
+    use crate::protocol::durability::{EpochReport, Replication, StoredEpoch};
 
     const SECOND: u64 = 1_000_000;
 
@@ -591,6 +591,29 @@ mod tests {
             intact_until_us: Some(intact_until * SECOND),
             reason: RepeatReason::Lost,
         })
+    }
+
+    #[test]
+    fn migrated_metadata_key_does_not_bring_the_quarantine_of_its_old_shard() {
+        let mut importer = observation(9, 1, 7, 0, None);
+        importer.server_us = Some(9 * SECOND);
+        importer.replication = Some(Replication {
+            started_empty: true,
+            ..Replication::default()
+        });
+
+        let own_id = importer.history_id();
+        for (history_id, is_quarantined) in [(own_id, true), (own_id ^ 1, false)] {
+            importer.epoch = Some(EpochReport {
+                stored: Some(StoredEpoch {
+                    history_id,
+                    began_us: 0,
+                }),
+                quarantined_us: 8 * SECOND,
+                ..EpochReport::default()
+            });
+            assert_eq!(first_quarantine(&importer, at(9 * SECOND)).is_some(), is_quarantined);
+        }
     }
 
     #[test]

@@ -79,6 +79,11 @@ pub(super) fn first_quarantine(current: &Observation, time: ClockReading) -> Opt
         return Some(time.quarantine_for(WITHOUT_OUTAGE_US));
     }
 
+    // A metadata key that has migrated here still shows the quarantine of the shard that it came from.
+    if current.is_empty() && current.is_decided() == Some(false) {
+        return None;
+    }
+
     let began_us = current.epoch?.quarantined_us;
     let left_us = began_us
         .saturating_add(WITHOUT_OUTAGE_US)
