@@ -206,6 +206,17 @@ def test_long_descriptions_are_cut_and_fit(monkeypatch: pytest.MonkeyPatch, caps
     assert len(lines) < 40
 
 
+def test_faults_of_a_failing_seed_are_printed_whole_and_in_order(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    faults = ["Faults, in order:", *(f"{second}.000000 s: Failover(0)" for second in range(30))]
+    report = Report(1, [Broken(0, what="\n".join(["a miss", *faults]))])
+    monkeypatch.setattr(simulation, "simulate_deployment", lambda *_, **__: report)
+
+    assert main(["simulate", "--deployment", "--seeds", "1"]) == 1
+    assert "\n  ".join(["a miss", *faults]) + "\nreplay: " in capsys.readouterr().out
+
+
 @pytest.mark.usefixtures("broken")
 def test_a_replay_of_one_seed_prints_the_fewest_faults_that_break_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

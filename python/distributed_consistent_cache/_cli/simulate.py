@@ -23,6 +23,8 @@ SEEDS_MAX: Final = 2**32
 VIOLATIONS_SHOWN: Final = 5
 # A violation may include the state of all nodes, so its text is cut to this many lines.
 LINES_SHOWN: Final = 12
+# The server simulators end a violation's text with this list, which is never cut.
+FAULTS_HEADING: Final = "Faults, in order:"
 
 DAY_SECONDS: Final = 86_400
 YEAR_SECONDS: Final = 365.25 * DAY_SECONDS
@@ -182,11 +184,18 @@ def verdict(what: Run, report: simulation.SimulationReport) -> str:
 
 def _describe(violation: simulation.Violation) -> str:
     lines = [f"VIOLATED: {violation.invariant}, seed {violation.seed}, at {violation.at_seconds:.6f} s of virtual time"]
-    for line in violation.what.splitlines():
-        lines += textwrap.wrap(line, COLUMNS_MAX - 1, initial_indent="  ", subsequent_indent="    ")
+    details, heading, faults = violation.what.partition(FAULTS_HEADING)
+    lines += _wrap(details.splitlines())
     if len(lines) > LINES_SHOWN:
         lines[LINES_SHOWN:] = [f"  ... {len(lines) - LINES_SHOWN:,} more lines; --json has them"]
+
+    lines += _wrap((heading + faults).splitlines())
     return "\n".join(lines)
+
+
+def _wrap(lines: list[str]) -> list[str]:
+    wrapper = textwrap.TextWrapper(COLUMNS_MAX - 1, initial_indent="  ", subsequent_indent="    ")
+    return [part for line in lines for part in wrapper.wrap(line)]
 
 
 def _describe_shrunk(plan: Run) -> list[str]:
@@ -195,9 +204,7 @@ def _describe_shrunk(plan: Run) -> list[str]:
     if faults is None:
         return []
 
-    lines = [f"It reproduces with {len(faults):,} of its faults:"]
-    for fault in faults:
-        lines += textwrap.wrap(fault, COLUMNS_MAX - 1, initial_indent="  ", subsequent_indent="    ")
+    lines = [f"It reproduces with {len(faults):,} of its faults:", *_wrap(faults)]
     return ["\n".join(lines)]
 
 

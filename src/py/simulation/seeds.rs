@@ -270,7 +270,8 @@ pub(crate) struct Violation {
     invariant: &'static str,
     /// When it was seen, in seconds of virtual time.
     at_seconds: f64,
-    /// A description of the violation.
+    /// A description of the violation. For a fleet or a deployment, it ends
+    /// with the run's faults, in order.
     what: String,
 }
 

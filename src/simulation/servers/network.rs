@@ -32,7 +32,7 @@ type Reply = Result<BatchReply, TransportError>;
 
 /// The servers of one simulator, as the network sees them. They are numbered from 0.
 pub(super) trait ServerSet: Sized + 'static {
-    type Fault: 'static;
+    type Fault: Copy + std::fmt::Debug + 'static;
     type Oracle;
 
     fn count(&self) -> usize;
@@ -140,6 +140,8 @@ pub(super) struct Network<S: ServerSet> {
     /// Every fault has ended by this time, if that is planned.
     pub(super) faults_end_us: u64,
     pub(super) loss: MessageLoss,
+    /// When a message was last lost or held up at random.
+    pub(super) last_loss_us: Option<u64>,
     /// The client, or `None` for all; the node that it cannot reach; and until when.
     pub(super) partitions: Vec<(Option<usize>, usize, u64)>,
     /// The extra delay of each slow node's messages, and when that ends.
@@ -163,6 +165,7 @@ impl<S: ServerSet> Network<S> {
             counts: Counts::default(),
             faults_end_us: u64::MAX,
             loss: MessageLoss::default(),
+            last_loss_us: None,
             partitions: Vec::new(),
             slow: BTreeMap::new(),
             running: 0,
@@ -224,6 +227,9 @@ impl<S: ServerSet> Network<S> {
             return None;
         }
         if is_partitioned || now_us < self.faults_end_us && rng.permille(loss.permille) {
+            if !is_partitioned {
+                self.last_loss_us = Some(now_us);
+            }
             return rng.permille(loss.late_permille).then(|| rng.below(loss.late_us_max));
         }
         Some(50 + rng.below(2_000) + slow_us)

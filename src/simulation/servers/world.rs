@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use super::listeners;
 use super::network::{Event, Network, SimulatedTransport};
@@ -16,6 +16,14 @@ use dcc_remote::near;
 use dcc_remote::protocol::record::{Header, Record};
 use dcc_remote::recovery::invalidation::Invalidation;
 use dcc_remote::recovery::journal::JOURNAL_BYTES_MAX;
+
+/// Shared by all runs, because allocating it takes as long as a tenth of one.
+static JOURNAL_SIZED_RECORD: LazyLock<Arc<Record<'static>>> = LazyLock::new(|| {
+    Arc::new(Record {
+        header: Header::placeholder(0, 0),
+        value: vec![0; JOURNAL_BYTES_MAX].into(),
+    })
+});
 
 /// The settings of one client.
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +57,11 @@ pub(super) trait Simulator: CallObserver {
     ) -> impl Future<Output = Self::Backend>;
 
     fn apply(world: &mut World<Self>, fault: Self::Fault);
+
+    /// Whether a violation lists this fault. The many small steps of one would hide the others.
+    fn is_listed(_fault: Self::Fault) -> bool {
+        true
+    }
 }
 
 /// The clients and everything around them.
@@ -60,6 +73,8 @@ pub(super) struct World<S: Simulator> {
     pub(super) processes: Rc<RefCell<BTreeMap<usize, Rc<Process<S>>>>>,
     /// The number of each client's background task.
     background: BTreeMap<usize, usize>,
+    /// The faults so far, each after its time.
+    faults: Vec<(u64, S::Fault)>,
 }
 
 impl<S: Simulator> World<S> {
@@ -72,6 +87,7 @@ impl<S: Simulator> World<S> {
             tasks,
             processes: Rc::default(),
             background: BTreeMap::new(),
+            faults: Vec::new(),
         };
         for client in 0..world.plans.len() {
             world.start_client(client);
@@ -102,11 +118,41 @@ impl<S: Simulator> World<S> {
         let network = self.network.borrow();
         let node_us = network.events.now_us() * network.nodes.count() as u64;
         match network.violation() {
-            Some(violation) => Err(violation),
+            Some(violation) => Err(self.with_faults(violation)),
             None => Ok(Counts {
                 node_us,
                 ..network.counts
             }),
+        }
+    }
+
+    /// Adds the faults so far to the text of a violation.
+    pub(super) fn with_faults(&self, violation: Violation) -> Violation {
+        let network = self.network.borrow();
+        let seconds = |us: u64| us as f64 / 1e6;
+        let mut lines = vec![violation.what, "Faults, in order:".to_owned()];
+
+        let clocks_us: Vec<_> = (0..network.nodes.count())
+            .map(|node| network.nodes.server(node).ahead_us)
+            .collect();
+        if clocks_us.iter().any(|&ahead_us| ahead_us != 0) {
+            lines.push(format!(
+                "from the start: the servers' clocks are ahead by {clocks_us:?} us"
+            ));
+        }
+        if let Some(last_us) = network.last_loss_us {
+            lines.push(format!(
+                "from the start: messages are lost at random, the last at {:.6} s",
+                seconds(last_us)
+            ));
+        }
+        for &(at_us, fault) in self.faults.iter().filter(|&&(_, fault)| S::is_listed(fault)) {
+            lines.push(format!("{:.6} s: {fault:?}", seconds(at_us)));
+        }
+
+        Violation {
+            what: lines.join("\n"),
+            ..violation
         }
     }
 
@@ -151,7 +197,10 @@ impl<S: Simulator> World<S> {
                     listeners::receive(&self.network, client, process.backend(), stream, &push);
                 }
             }
-            Event::Fault(fault) => S::apply(self, fault),
+            Event::Fault(fault) => {
+                self.faults.push((self.now_us(), fault));
+                S::apply(self, fault);
+            }
         }
 
         if let Some(task) = woken {
@@ -219,12 +268,8 @@ impl<S: Simulator> World<S> {
         let Some(process) = self.process(client) else { return };
         let backend = process.backend();
         let journal = &process.backend().shared().journal;
-        let large = Record {
-            header: Header::placeholder(0, 0),
-            value: vec![0; JOURNAL_BYTES_MAX].into(),
-        };
 
-        for kept in [Some(Arc::new(large)), None] {
+        for kept in [Some(Arc::clone(&JOURNAL_SIZED_RECORD)), None] {
             journal.note_acknowledged(
                 b"other",
                 Invalidation::Put(backend.next_timestamp(), 0),

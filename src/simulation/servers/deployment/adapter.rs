@@ -16,7 +16,7 @@ use crate::servers::world::{ClientPlan, Simulator, World};
 use dcc_core::model::key::Key;
 use dcc_remote::backend::{Backend, Shared};
 use dcc_remote::deployment::{Config, Deployment, Seeds};
-use dcc_remote::protocol::request::Response;
+use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::{BatchReply, TransportError};
 
 impl ServerSet for Nodes {
@@ -72,6 +72,14 @@ impl ServerSet for Nodes {
                 nodes.all[node].view.epoch
             };
             oracle.reach_superseded_primary(message.client, epoch, events.now_us());
+        }
+        if nodes.true_view.primaries.contains(&node)
+            && message
+                .requests
+                .iter()
+                .any(|request| matches!(request, Request::ReadEpoch(_)))
+        {
+            oracle.reach_primary(message.client, node / 2, events.now_us());
         }
 
         let answer = |request| nodes.answer(node, request, message.is_asking, now, &mut events.rng);
@@ -168,10 +176,18 @@ impl Simulator for Nodes {
         backend
     }
 
+    fn is_listed(fault: Fault) -> bool {
+        !matches!(fault, Fault::Gossip(_) | Fault::MoveKey { .. })
+    }
+
     fn apply(world: &mut World<Self>, fault: Fault) {
         let now_us = world.now_us();
         let mut network = world.network.borrow_mut();
         network.log(|| format!("{fault:?}"));
+        if let Some(for_us) = fault.duration_us() {
+            let until_us = network.end_of(for_us);
+            network.oracle.note_fault(now_us, until_us);
+        }
 
         match fault {
             Fault::FreezeClient { client, for_us } => {

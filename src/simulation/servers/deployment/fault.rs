@@ -83,3 +83,18 @@ pub(super) enum Fault {
     /// The address of a single server starts to lead to the current primary.
     MoveEndpoint,
 }
+
+impl Fault {
+    /// How long it lasts without its later steps. `None` if it only prepares another fault.
+    pub(super) const fn duration_us(self) -> Option<u64> {
+        match self {
+            Self::Lag(_) | Self::Save(_) | Self::AgeClient(_) => None,
+            Self::Freeze(Outage { for_us, .. })
+            | Self::Partition { for_us, .. }
+            | Self::PartitionSentinel { for_us, .. }
+            | Self::Slow { for_us, .. }
+            | Self::FreezeClient { for_us, .. } => Some(for_us),
+            _ => Some(0),
+        }
+    }
+}

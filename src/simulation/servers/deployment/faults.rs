@@ -7,6 +7,7 @@ use super::nodes::{Kind, Node, Nodes, SENTINELS};
 use crate::servers::call::pick;
 use crate::servers::network::{Event, Network};
 use dcc_remote::protocol::durability::Replication;
+use dcc_remote::protocol::request::Request;
 
 impl Network<Nodes> {
     /// Applies a fault to the servers and the network. The world applies those of clients.
@@ -76,6 +77,7 @@ impl Network<Nodes> {
 
     fn schedule(&mut self, after_us: u64, step: Fault) {
         let delay_us = self.end_of(after_us).saturating_sub(self.events.now_us());
+        self.oracle.note_fault(self.events.now_us(), self.end_of(after_us));
         self.events.after(delay_us, Event::Fault(step));
     }
 
@@ -108,6 +110,7 @@ impl Network<Nodes> {
         } = outage;
 
         self.oracle.disturb_shard(shard);
+        self.oracle.losses.begin_outage(shard, self.end_of(for_us));
         if let Some(after_us) = failover_us {
             self.schedule(after_us, Fault::Failover(shard));
         }
@@ -124,12 +127,16 @@ impl Network<Nodes> {
         for &node in &self.nodes.true_view.primaries {
             let server = &mut self.nodes.all[node].server;
             let had_clear_record = server.clear_record().is_some();
+            let had_metadata = server.has_key_of(&Request::ReadEpoch(0));
             for _ in 0..self.events.rng.below(4) {
                 server.evict(&mut self.events.rng);
             }
 
             if had_clear_record && server.clear_record().is_none() {
                 self.oracle.losses.evict_clear_record(self.events.now_us());
+            }
+            if had_metadata && !server.has_key_of(&Request::ReadEpoch(0)) {
+                self.oracle.losses.allow_epoch(self.events.now_us());
             }
             for key in &server.changed.keys {
                 self.oracle.losses.evict(key, self.events.now_us());
@@ -139,6 +146,7 @@ impl Network<Nodes> {
     }
 
     fn restart(&mut self, node: usize) {
+        self.oracle.losses.allow_epoch(self.events.now_us());
         let run = self.events.rng.bits() | 1;
         let Node {
             server,
@@ -249,6 +257,9 @@ impl Network<Nodes> {
         }
         self.nodes.importers[range] = Some(target);
         self.oracle.begin_migration(range, target);
+        if !self.nodes.true_view.owners.contains(&target) {
+            self.oracle.add_shard(target);
+        }
 
         for _ in 0..4 {
             let after_us = self.events.rng.below(for_us);

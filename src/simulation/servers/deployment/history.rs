@@ -37,6 +37,8 @@ pub(super) struct Entry {
     pub(super) key: Option<Vec<u8>>,
     pub(super) span: Span,
     pub(super) outcome: Outcome,
+    /// When it began, the clients had recovered from the faults before this time.
+    pub(super) recovered_from_us: u64,
     /// When its call returned, or `u64::MAX`.
     pub(super) returned_us: u64,
     /// Its client has ended normally, and logged no error.
@@ -59,9 +61,15 @@ impl Entry {
         }
     }
 
-    /// Whether its TTL may have ended for a read, by the true time or by the reader's clock.
-    pub(super) fn may_have_expired(&self, read: Span, client_ms: u64) -> bool {
-        let true_age_ms = (read.ended_us - self.span.began_us).div_ceil(1000);
+    /// Whether `other` has failed, and its client had recovered and retried it when this change began.
+    pub(super) fn follows_retry_of(&self, other: &Self, grace_us: u64) -> bool {
+        other.outcome == Outcome::Failed && other.returned_us + grace_us < self.recovered_from_us
+    }
+
+    /// Whether its TTL may have ended for a read, by the true time or by the reader's clock. The clients' clocks may have
+    /// stepped by `step_us`.
+    pub(super) fn may_have_expired(&self, read: Span, client_ms: u64, step_us: u64) -> bool {
+        let true_age_ms = (read.ended_us + step_us - self.span.began_us).div_ceil(1000);
         let lived_ms = true_age_ms.max(client_ms.saturating_sub(self.client_ms));
         self.ttl_ms.is_some_and(|ttl_ms| ttl_ms <= lived_ms)
     }

@@ -17,7 +17,7 @@ pub(super) struct Identities {
     pub(super) reset_epoch: u64,
     /// A Sentinel's node, and the address and epoch that it names from now on.
     pub(super) outdated: Option<(usize, Arc<str>, u64)>,
-    /// The clients whose last answers from the Sentinels had no majority for the true primary.
+    /// The clients whose last answers from the Sentinels had no majority for a running true primary.
     pub(super) without_majority: BTreeSet<usize>,
 }
 

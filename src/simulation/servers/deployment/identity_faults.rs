@@ -175,6 +175,17 @@ impl Network<Nodes> {
         });
         let votes = named.clone().filter(|&address| *address == primary).count();
 
+        // While the majority's primary is down, an outdated Sentinel looks like the leader of the next failover.
+        let is_down = |reply: &&BatchReply| match &reply.responses[..] {
+            [
+                Response::PrimaryEpoch { is_down, .. },
+                Response::PrimaryAddress(Some(address)),
+                ..,
+            ] => *is_down && *address == primary,
+            _ => false,
+        };
+        let is_contested = named.clone().count() > votes && replies.iter().any(is_down);
+
         if 2 * votes > SENTINELS {
             // After a failover there and back, answers from before the first name the true primary too.
             let epoch = self.nodes.true_view.epoch - self.nodes.identities.reset_epoch;
@@ -186,9 +197,17 @@ impl Network<Nodes> {
             if first_responses.any(is_current) {
                 self.oracle.learn_epoch(client, self.nodes.true_view.epoch);
             }
-            self.nodes.identities.without_majority.remove(&client);
+        }
+
+        let identities = &mut self.nodes.identities;
+        if 2 * votes > SENTINELS && !is_contested {
+            identities.without_majority.remove(&client);
         } else if named.count() > 0 {
-            self.nodes.identities.without_majority.insert(client);
+            identities.without_majority.insert(client);
+            // It cannot tell the current primary from one that it has seen replaced.
+            if self.nodes.true_view.epoch > 0 && (identities.outdated.is_some() || identities.reset_epoch > 0) {
+                self.oracle.losses.delay_replay(Some(client), self.events.now_us());
+            }
         }
     }
 }

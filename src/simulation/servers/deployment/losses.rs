@@ -30,6 +30,10 @@ pub(super) struct Losses {
     clear_record_evictions_us: Vec<u64>,
     /// When each shard last failed over.
     failed_over_us: BTreeMap<usize, u64>,
+    /// The last restart, failover or eviction of a metadata key. Each may begin an epoch.
+    epoch_cause_us: Option<u64>,
+    /// A shard, and until when the primary that it had is down or frozen.
+    outages: Vec<(usize, u64)>,
     /// A shard, and until when its primary answers slowly.
     slow: Vec<(usize, u64)>,
     /// A client, or `None` for all, and until when it is frozen, partitioned or delayed.
@@ -43,10 +47,33 @@ impl Losses {
 
     /// A failover there and back keeps connections open, so clients notice it only with their next heartbeat.
     pub(super) fn fail_over(&mut self, shard: usize, at_us: u64) {
+        self.allow_epoch(at_us);
         let previous_us = self.failed_over_us.insert(shard, at_us);
         if previous_us.is_some_and(|previous_us| at_us < previous_us + REPLAY_US) {
             self.delay_replay(None, at_us);
         }
+    }
+
+    /// When one of these shards last failed over.
+    pub(super) fn failed_over_us(&self, shards: u64) -> Option<u64> {
+        let own = self
+            .failed_over_us
+            .iter()
+            .filter(|&(shard, _)| shards >> shard & 1 == 1);
+        own.map(|(_, &at_us)| at_us).max()
+    }
+
+    pub(super) const fn allow_epoch(&mut self, at_us: u64) {
+        self.epoch_cause_us = Some(at_us);
+    }
+
+    /// Whether something that may begin an epoch has happened since this time.
+    pub(super) fn has_epoch_cause_since(&self, since_us: u64) -> bool {
+        self.epoch_cause_us >= Some(since_us)
+    }
+
+    pub(super) fn begin_outage(&mut self, shard: usize, until_us: u64) {
+        self.outages.push((shard, until_us));
     }
 
     pub(super) fn evict(&mut self, key: &[u8], at_us: u64) {
@@ -122,6 +149,13 @@ impl Losses {
             .slow
             .iter()
             .any(|&(shard, until_us)| shards >> shard & 1 == 1 && overlaps(until_us));
-        is_client_delayed || is_shard_slow
+
+        // A client repeats its writes after a heartbeat, which waits for every silent shard.
+        let has_outage = |shards: u64| {
+            self.outages
+                .iter()
+                .any(|&(shard, until_us)| shards >> shard & 1 == 1 && overlaps(until_us))
+        };
+        is_client_delayed || is_shard_slow || has_outage(shards) && has_outage(!shards)
     }
 }

@@ -6,6 +6,7 @@
 //!   identity_faults.rs         reused and new addresses; Sentinels that are reset or outdated
 //!   oracle/, history.rs        the invariants D1 to D8, and the calls that they are checked on
 //!   losses.rs                  when a lost invalidation must be in force again
+//!   scenarios.rs               tests with scripted calls and faults
 //! ```
 
 mod adapter;
@@ -18,12 +19,15 @@ mod losses;
 mod nodes;
 mod oracle;
 mod plan;
+#[cfg(test)]
+mod scenarios;
 
 use super::call::Workload;
 use super::network::{Event, MessageLoss, Network, TIMEOUT_US};
 use super::process::RECOVERY_US;
 use super::world::World;
 use crate::{Counts, Violation};
+use nodes::Nodes;
 use oracle::Oracle;
 use plan::Plan;
 
@@ -40,10 +44,14 @@ pub fn run_with_log(seed: u64, workload: Workload) -> (Result<Counts, Violation>
     simulate(seed, workload, Some(Vec::new()))
 }
 
-/// Runs until the last calls have had time to end, or until an invariant is violated.
 fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<Counts, Violation>, Vec<String>) {
     let mut plan = Plan::new(seed, workload);
     plan.add_identity_faults(seed);
+    run_plan(plan, seed, log)
+}
+
+/// Runs a plan. The seed chooses the delays of messages and of the faults' later steps.
+fn run_plan(plan: Plan, seed: u64, log: Option<Vec<String>>) -> (Result<Counts, Violation>, Vec<String>) {
     let oracle = Oracle::new(&plan);
     let Plan {
         nodes,
@@ -74,6 +82,17 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
     network.log(|| format!("the nodes' clocks are ahead by {clocks:?} us"));
 
     let mut world = World::new(network, clients);
+    let result = match Violation::or_panic(|| run_to_end(&mut world, faults_end_us)) {
+        Ok(()) => world.result(),
+        Err(panic) => Err(world.with_faults(panic)),
+    };
+
+    let log = world.network.borrow_mut().log.take();
+    (result, log.unwrap_or_default())
+}
+
+/// Runs until the last calls have had time to end, or until an invariant is violated.
+fn run_to_end(world: &mut World<Nodes>, faults_end_us: u64) {
     let end_us = faults_end_us + RECOVERY_US + 2 * TIMEOUT_US;
     world.run_until(end_us);
     if world.tasks.unfinished() > world.plans.len() {
@@ -87,7 +106,4 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
         let oracle = &mut world.network.borrow_mut().oracle;
         oracle.violate("D6", end_us, "a call has not returned".to_owned());
     }
-
-    let log = world.network.borrow_mut().log.take();
-    (world.result(), log.unwrap_or_default())
 }

@@ -106,6 +106,6 @@ impl CallObserver for Nodes {
 
     fn is_undisturbed(network: &Network<Self>) -> bool {
         let oracle = network.oracle.borrow();
-        network.counts.faults == 0 && !oracle.is_lossy && oracle.membership_changed_us == 0
+        network.counts.faults == 0 && network.last_loss_us.is_none() && oracle.membership_changed_us == 0
     }
 }

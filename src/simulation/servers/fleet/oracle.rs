@@ -66,8 +66,6 @@ pub(super) struct Oracle {
     pub(super) membership_changed_us: u64,
     /// When a running server was last flushed.
     pub(super) flushed_us: Option<u64>,
-    /// Messages are lost at random, so it is unknown which servers a client can reach.
-    pub(super) is_lossy: bool,
     /// The first violated invariant.
     pub(super) violation: Option<Violation>,
 }
@@ -196,10 +194,24 @@ impl Oracle {
     /// Whether a server that may lack a write has been evicting since. Repair does not copy to it, so it counts as having evicted
     /// the write.
     fn counts_as_evicted(&self, write: &AcknowledgedWrite) -> bool {
-        let may_lack = |server: &usize| !write.holders.contains(server) || !self.has_kept(*server, write.at_us);
-        self.evicting_us
-            .iter()
-            .any(|(server, &until_us)| until_us.saturating_add(STALENESS_US) >= write.at_us && may_lack(server))
+        self.evicting_us.iter().any(|(server, &until_us)| {
+            until_us.saturating_add(STALENESS_US) >= write.at_us && self.may_lack(*server, write)
+        })
+    }
+
+    /// Whether an owner may have lacked a write until it expired. Repair does not copy it then, so that owner accepts an older one.
+    fn is_missed_and_expired(&self, network: &Network, write: &AcknowledgedWrite, owners: &[usize]) -> bool {
+        let is_expired = |server: &Server| {
+            write
+                .version
+                .lifetime
+                .is_expired(server.clock_us(network.clock_us()) / 1000)
+        };
+        owners.iter().any(|&owner| self.may_lack(owner, write)) && network.nodes.all.iter().any(is_expired)
+    }
+
+    fn may_lack(&self, server: usize, write: &AcknowledgedWrite) -> bool {
+        !write.holders.contains(&server) || !self.has_kept(server, write.at_us)
     }
 
     /// Whether a client has reached a server without any fault from `since_us` on.
@@ -277,7 +289,11 @@ impl Oracle {
         };
 
         // Clients detect a flushed server within one heartbeat. Until then it accepts old writes as new.
-        if self.is_lossy || self.flushed_us.is_some_and(|flushed_us| flushed_us >= stale_us) {
+        if self.flushed_us >= Some(stale_us) {
+            return;
+        }
+        // A lost message makes its server unreachable from the timeout until the next heartbeat.
+        if network.last_loss_us >= Some(stale_us.saturating_sub(network::TIMEOUT_US)) {
             return;
         }
 
@@ -307,7 +323,8 @@ impl Oracle {
             write.version > version
                 && write.at_us < stale_us
                 && write.holders.iter().any(can_serve)
-                && !(is_put_later && self.counts_as_evicted(write))
+                && !(is_put_later
+                    && (self.counts_as_evicted(write) || self.is_missed_and_expired(network, write, owners)))
         });
         if let Some(newer) = newer.filter(|newer| self.membership_changed_us < newer.at_us.min(stale_us)) {
             let what = format!(

@@ -102,8 +102,11 @@ impl Plan {
     }
 
     fn run(&mut self) -> Result<Counts, Violation> {
-        self.scenario.run_until(self.ends_us);
-        self.scenario.settle()
+        let result = Violation::or_panic(|| {
+            self.scenario.run_until(self.ends_us);
+            self.scenario.settle()
+        });
+        result.map_err(|panic| self.scenario.0.with_faults(panic))?
     }
 
     /// Gets, puts, touches and removes. `slowdown` multiplies the pauses between them.

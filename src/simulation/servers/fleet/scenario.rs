@@ -71,7 +71,6 @@ impl Scenario {
     /// Loses `permille` of the messages. Of those, `late_permille` arrive after all, mostly after their timeout.
     pub fn lose_messages(&self, permille: u64, late_permille: u64) {
         let mut network = self.0.network.borrow_mut();
-        network.oracle.get_mut().is_lossy = permille > 0;
         network.loss = MessageLoss {
             permille,
             late_permille,

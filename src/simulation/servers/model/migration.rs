@@ -53,6 +53,7 @@ impl Server {
             .cloned()
         {
             to.records.extend(from.records.remove_entry(&key));
+            to.next_expiry_us = 0;
             self.changed.keys.push(key.clone());
             target.changed.keys.push(key);
         } else if let Some(&number) = from

@@ -61,9 +61,15 @@ pub struct Memory {
     hints: BTreeMap<MemberId, BTreeMap<Vec<u8>, Header>>,
     topology: Option<(Rank, Arc<str>)>,
     leases: BTreeMap<LeaseKind, (u64, u64)>,
+    /// No record expires before this time, so that most requests need not look for one.
+    next_expiry_us: u64,
 }
 
 impl Memory {
+    fn expiries_us(&self) -> impl Iterator<Item = u64> {
+        self.records.values().filter_map(|&(_, until_us)| until_us)
+    }
+
     fn metadata(&self, number: MetadataKey) -> Option<&Metadata> {
         if number == 0 {
             self.metadata.as_ref()
@@ -183,17 +189,26 @@ impl Server {
 
     /// Deletes the expired records.
     pub fn expire(&mut self, now_us: u64) {
+        if now_us < self.memory.next_expiry_us {
+            debug_assert!(self.memory.expiries_us().all(|until_us| now_us < until_us));
+            return;
+        }
+
         let is_expired = |(_, (_, until_us)): &(&Vec<u8>, &Entry)| until_us.is_some_and(|until_us| until_us <= now_us);
         let expired = self.memory.records.iter().filter(is_expired);
         let expired_keys: Vec<_> = expired.map(|(key, _)| key.clone()).collect();
         for key in expired_keys {
             self.evict_record(&key);
         }
+        self.memory.next_expiry_us = self.memory.expiries_us().min().unwrap_or(u64::MAX);
     }
 
     /// Executes a request. `now_us` is the true time.
     pub fn answer(&mut self, request: Request<'static>, now_us: u64) -> Response {
         self.expire(now_us);
+        if request.is_write() {
+            self.memory.next_expiry_us = 0;
+        }
 
         match request {
             Request::Read(key) => Response::Record(self.held(&key, now_us).cloned()),

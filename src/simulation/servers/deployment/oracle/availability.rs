@@ -7,20 +7,26 @@ use crate::servers::process::RECOVERY_US;
 
 impl Oracle {
     /// A client that was frozen, or whose heartbeats waited for another shard, cannot tell a planned failover from an outage.
-    fn may_suspect_planned_failover(&self, call: Span) -> bool {
-        self.failed_over != 0
-            && (self.clients[call.client].frozen_until_us > 0 || self.disturbed != 0)
-            && call.began_us < self.recovered_us
+    fn may_suspect_planned_failover(&self, call: Span, key: &[u8]) -> bool {
+        let Some(failover_us) = self.losses.failed_over_us(self.range(key).shards) else {
+            return false;
+        };
+
+        let resumed_us = self.clients[call.client].frozen_until_us;
+        let was_frozen = resumed_us > failover_us.saturating_sub(RECOVERY_US);
+        let noticed_us = failover_us.max(resumed_us) + RECOVERY_US;
+        (was_frozen || self.disturbed != 0) && call.began_us < self.recovered_us.min(noticed_us + QUARANTINE_US)
     }
 
     /// Whether a quarantine may keep this call from a key's value, although D4 or D6 would otherwise apply.
-    pub(super) fn may_meet_quarantine(&self, call: Span) -> bool {
-        (self.recovered_us..self.recovered_us + QUARANTINE_US).contains(&call.began_us)
-            || self.may_suspect_planned_failover(call)
+    pub(super) fn may_meet_quarantine(&self, call: Span, key: &[u8]) -> bool {
+        let is_affected = !self.is_healthy(call, key) || self.range(key).shards & self.failed_over != 0;
+        is_affected && (self.recovered_us..self.recovered_us + QUARANTINE_US).contains(&call.began_us)
+            || self.may_suspect_planned_failover(call, key)
     }
 
     /// Whether nothing has gone wrong that a call for this key depends on.
-    fn is_healthy(&self, call: Span, key: &[u8]) -> bool {
+    pub(super) fn is_healthy(&self, call: Span, key: &[u8]) -> bool {
         let client = self.clients[call.client];
         let range = self.range(key);
         // A client that starts during a fault may find none of its seeds.
@@ -44,26 +50,26 @@ impl Oracle {
     }
 
     pub(crate) fn check_duration(&mut self, call: Span, keys: &[&[u8]]) {
-        // A tagged value is valid only with its generation key, which may be on another shard.
-        let is_tagged = |key: &&[u8]| self.changes_of(key).any(|entry| entry.ttl_ms == Some(0));
-        if call.ended_us - call.began_us < TIMEOUT_US
-            || keys.iter().any(is_tagged) && !self.is_healthy(call, GENERATION_KEY)
-        {
+        let took_us = call.ended_us - call.began_us;
+        if took_us < TIMEOUT_US {
             return;
         }
 
+        // A tagged value is valid only with its generation key, which may be on another shard.
+        let is_tagged = |key: &&[u8]| self.changes_of(key).any(|entry| entry.ttl_ms == Some(0));
+        let generation_key = keys.iter().any(is_tagged).then_some(GENERATION_KEY);
+        let keys = [keys, generation_key.as_slice()].concat();
+
         // A read of a stored value waits for the end of a quarantine.
-        if self.may_suspect_planned_failover(call) && call.ended_us - call.began_us < TIMEOUT_US + QUARANTINE_US {
+        if took_us < TIMEOUT_US + QUARANTINE_US && keys.iter().any(|key| self.may_suspect_planned_failover(call, key)) {
             return;
         }
 
         // A call follows its primary's clear record to the node that imports it, or has just done so.
         let own = keys.iter().fold(0, |shards, key| shards | self.range(key).shards);
-        let may_follow = self.ranges.iter().any(|range| {
-            range.migrated_us >= Some(call.began_us.saturating_sub(RECOVERY_US))
-                && range.shards & own != 0
-                && range.shards & self.disturbed != 0
-        });
+        let may_follow = self
+            .migrations_since(call.began_us.saturating_sub(RECOVERY_US), own)
+            .any(|range| range.shards & self.disturbed != 0);
         if !may_follow && keys.iter().all(|key| self.is_healthy(call, key)) {
             self.violate(
                 "D5",

@@ -11,19 +11,24 @@
 //! | D3 | A read reports no miss if due puts that the server has kept supersede every remove, clear and TTL that has ended. |
 //! | D4 | No call fails on slots whose shards had no fault. Migrations, or one planned failover in a cluster, are no fault. |
 //! | D5 | No such call takes as long as the timeout, so it has not waited for another shard. |
-//! | D6 | Every call succeeds from 2 s after the last fault. A quarantine ends at most 1.5 s later. |
+//! | D6 | Every call succeeds from 2 s after the last fault so far. A quarantine ends at most 1.5 s later. |
 //! | D7 | A read returns no late fill: one whose key was changed while it computed. |
 //! | D8 | No write reaches another cluster. |
+//!
+//! Each exception stands for a limit in `docs/promises.md`. It names its cause, and the keys and the time that the cause affects.
 
 mod availability;
+mod misses;
 mod reads;
+
+use std::collections::BTreeMap;
 
 use super::history::{Entry, Found, Outcome};
 use super::losses::Losses;
 use super::plan::Plan;
 use crate::Violation;
 use crate::servers::call::{Change, PendingChange, Span};
-use crate::servers::network::{EPOCH_US, Event, TIMEOUT_US};
+use crate::servers::network::{EPOCH_US, TIMEOUT_US};
 use crate::servers::process::RECOVERY_US;
 use dcc_remote::near;
 use dcc_remote::protocol::keyspace::Keyspace;
@@ -72,11 +77,17 @@ pub(super) struct Oracle {
     disturbed: u64,
     /// The shards that had a failover, as bits.
     failed_over: u64,
-    has_faults: bool,
+    /// The shards that have imported slots while they had none, as bits.
+    added: u64,
+    /// For a client and a shard, when the client's first heartbeat reached that shard's primary.
+    reached_us: BTreeMap<(usize, usize), u64>,
     /// How far the servers' clocks differ.
     skew_us: u64,
     fastest_us: i64,
+    /// When the clients must have recovered from the faults so far.
     recovered_us: u64,
+    /// When the latest series of faults began. The clients had recovered from all earlier ones by then.
+    faults_began_us: u64,
 }
 
 impl Oracle {
@@ -113,13 +124,42 @@ impl Oracle {
             ranges: nodes.true_view.owners.iter().map(range).collect(),
             disturbed: if plan.lost_permille > 0 { u64::MAX } else { 0 },
             failed_over: 0,
-            has_faults: plan.events.iter().any(|(_, event)| matches!(event, Event::Fault(_))),
-            recovered_us: plan.faults_end_us + RECOVERY_US,
+            added: 0,
+            reached_us: BTreeMap::new(),
+            recovered_us: if plan.lost_permille > 0 {
+                plan.faults_end_us + RECOVERY_US
+            } else {
+                0
+            },
+            faults_began_us: 0,
         }
     }
 
     pub(super) fn violate(&mut self, invariant: &'static str, at_us: u64, what: String) {
         self.violation.get_or_insert(Violation { invariant, at_us, what });
+    }
+
+    /// A fault, or a step of one, lasts from now until `until_us`.
+    pub(super) fn note_fault(&mut self, now_us: u64, until_us: u64) {
+        self.faults_began_us = self.recovered_from_us(now_us);
+        self.recovered_us = self.recovered_us.max(until_us + RECOVERY_US);
+    }
+
+    /// The clients have now recovered from the faults before this time.
+    const fn recovered_from_us(&self, now_us: u64) -> u64 {
+        if now_us >= self.recovered_us {
+            now_us
+        } else {
+            self.faults_began_us
+        }
+    }
+
+    pub(super) const fn add_shard(&mut self, shard: usize) {
+        self.added |= 1 << shard;
+    }
+
+    pub(super) fn reach_primary(&mut self, client: usize, shard: usize, now_us: u64) {
+        self.reached_us.entry((client, shard)).or_insert(now_us);
     }
 
     pub(super) const fn disturb_shard(&mut self, shard: usize) {
@@ -156,6 +196,7 @@ impl Oracle {
     }
 
     pub(super) fn restart_client(&mut self, client: usize, now_us: u64) {
+        self.reached_us.retain(|&(other, _), _| other != client);
         let state = &mut self.clients[client];
         *state = ClientState {
             started_us: now_us,
@@ -211,6 +252,7 @@ impl Oracle {
                 ended_us: started.began_us,
             },
             outcome: Outcome::Unknown,
+            recovered_from_us: self.recovered_from_us(started.began_us),
             returned_us: u64::MAX,
             is_delivered: false,
             unseen_us: 0,
@@ -253,7 +295,8 @@ impl Oracle {
 
         // These results say that the key had no value. A touch also says so if no server answers.
         let is_added = (change, outcome) == (Change::Add, Outcome::Acknowledged);
-        if is_added || (change, outcome) == (Change::Touch, Outcome::Rejected) && self.is_undisturbed() {
+        let is_answered = (self.is_healthy(span, keys[0]) || span.began_us >= self.recovered_us) && !has_suspects;
+        if is_added || (change, outcome) == (Change::Touch, Outcome::Rejected) && is_answered {
             // The put script tells by its server's clock whether a value has expired.
             let server_ms = (EPOCH_US + span.ended_us).saturating_add_signed(self.fastest_us) / 1000;
             let client_ms = if is_added { client_ms.max(server_ms) } else { client_ms };
@@ -272,7 +315,9 @@ impl Oracle {
             return;
         }
         // An `add` depends on the key's value, like a read.
-        if outcome == Outcome::Failed && !(change == Change::Add && has_suspects && self.may_meet_quarantine(span)) {
+        if outcome == Outcome::Failed
+            && !(change == Change::Add && has_suspects && self.may_meet_quarantine(span, keys[0]))
+        {
             self.check_failure(span, keys[0]);
         }
         self.check_duration(span, &keys);
@@ -282,6 +327,13 @@ impl Oracle {
         self.history
             .iter()
             .filter(move |entry| entry.key.as_ref().is_none_or(|changed| changed == key))
+    }
+
+    /// The ranges that have migrated from or to one of these shards since this time.
+    fn migrations_since(&self, since_us: u64, shards: u64) -> impl Iterator<Item = &RangeState> {
+        self.ranges
+            .iter()
+            .filter(move |range| range.migrated_us >= Some(since_us) && range.shards & shards != 0)
     }
 
     fn range(&self, key: &[u8]) -> RangeState {

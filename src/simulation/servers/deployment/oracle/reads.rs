@@ -1,20 +1,18 @@
-//! The invariants D1 to D3 and D7: which values and misses a read may return.
+//! The invariants D1, D2 and D7: which values a read may return.
 
 use super::Oracle;
 use crate::servers::call::{Change, GENERATION_KEY, Span};
 use crate::servers::deployment::history::{Entry, Found, Outcome};
 use crate::servers::deployment::losses::{REPLAY_STALENESS_US, REPLAY_US};
 use crate::servers::network::TIMEOUT_US;
-use crate::servers::process::RECOVERY_US;
-use dcc_remote::protocol::request::AHEAD_MAX_MS;
 
 impl Oracle {
     pub(crate) fn check_read(&mut self, read: Span, key: &[u8], found: &Found) {
         let problem = match *found {
-            Found::Quarantined if self.may_meet_quarantine(read) => None,
+            Found::Quarantined if self.may_meet_quarantine(read, key) => None,
             // A bulk call that has waited for another shard has no time left to retry after `TRYAGAIN`.
             Found::Failure
-                if self.range(key).migrated_us.is_some()
+                if self.range(key).migrated_us >= Some(read.began_us)
                     && self.disturbed != 0
                     && read.ended_us >= read.began_us + TIMEOUT_US
                     && read.began_us < self.recovered_us =>
@@ -33,7 +31,12 @@ impl Oracle {
     }
 
     /// The changes that a read must reflect, in the order in which they began. `is_result`: it has found a computed result.
-    fn due_changes(&self, read: Span, key: &[u8], is_result: bool) -> impl DoubleEndedIterator<Item = &Entry> {
+    pub(super) fn due_changes(
+        &self,
+        read: Span,
+        key: &[u8],
+        is_result: bool,
+    ) -> impl DoubleEndedIterator<Item = &Entry> {
         let client = self.clients[read.client];
         let is_misled = client
             .misled_us
@@ -98,6 +101,15 @@ impl Oracle {
         let is_unaware =
             entry.outcome == Outcome::Failed && awake_us > 0 && fetched_us < awake_us + REPLAY_STALENESS_US;
 
+        // A client that never saw the old primary cannot tell that a failover is recent, so stored values do not wait.
+        let failover_us = self.losses.failed_over_us(shards);
+        let is_first_contact = |(&(client, shard), &reached_us): (&(usize, usize), &u64)| {
+            client == read.client && shards >> shard & 1 == 1 && reached_us >= from_us
+        };
+        let starts_in_failover = !is_result
+            && failover_us.is_some_and(|at_us| fetched_us < at_us + REPLAY_US)
+            && self.reached_us.iter().any(is_first_contact);
+
         // Without a journal, a stored value stays as the server has it.
         let is_known = match writer.started_us <= change.began_us {
             true => is_result || writer.aged_us < change.began_us,
@@ -119,6 +131,7 @@ impl Oracle {
                 .losses
                 .is_replay_delayed(change.client, shards, from_us, fetched_us)
             && !is_unaware
+            && !starts_in_failover
             && !lacks_clear_record
     }
 
@@ -146,102 +159,54 @@ impl Oracle {
             return Some(("D7", what));
         }
 
-        // A change cannot outrank a value from a faster clock that its server had lost or evicted, and that a later
-        // failover or a replay brings back.
-        let lost_us = self.losses.lost_us(put.span, self.range(key).shards);
-        let is_evicted = self.losses.is_evicted_since(key, put.span.began_us);
-        // Nor can a generation key show that it is younger than a row from a faster clock that has failed over.
-        let is_misdated = key.starts_with(b"row ") && self.failed_over != 0;
-        let is_unseen =
-            |newer: &Entry| is_evicted || is_misdated || lost_us.is_some_and(|lost_us| lost_us <= newer.span.ended_us);
-
-        // A put that raised leaves a stored value that it cannot show to be older, as with plain Redis.
-        let spares_stored_value = |newer: &Entry| {
-            (newer.change, newer.outcome) == (Change::Put, Outcome::Failed)
-                && put.change != Change::Fill
-                && key != GENERATION_KEY
-        };
-        let margin_us = |newer: &Entry| match spares_stored_value(newer) {
-            // It does not stop a running refresh of that value either.
-            false if newer.change == Change::Put && newer.is_undated && put.returned_us > newer.span.ended_us => {
-                read.ended_us
-            }
-            true if newer.is_undated => read.ended_us,
-            true => self.skew_us + TIMEOUT_US,
-            false if is_unseen(newer) => self.skew_us,
-            // It may not know an earlier clear on a shard that it did not reach, which a faster clock has dated.
-            false if (newer.change, newer.outcome) == (Change::Clear, Outcome::Failed) => self.skew_us,
-            false => newer.unseen_us,
-        };
-
         let newer = self
             .due_changes(read, key, put.change == Change::Fill)
-            .find(|newer| newer.supersedes(put, margin_us(newer)))?;
+            .find(|newer| newer.supersedes(put, self.margin_us(read, key, put, newer)))?;
         let what = format!("the value of {:?}, after {:?} {:?}", put.span, newer.change, newer.span);
         Some(("D2", what))
     }
 
-    fn miss_violation(&self, read: Span, key: &[u8], is_near: bool, client_ms: u64) -> Option<(&'static str, String)> {
-        // A key that is created on an importing node is invalidated only there, and clients may not know that node yet.
-        let staleness_us = self.clients[read.client].staleness_us;
-        let migrated_us = self.range(key).migrated_us;
-        if is_near && migrated_us.is_some_and(|at_us| read.began_us <= at_us.saturating_add(staleness_us)) {
-            return None;
+    /// How much later than `put` a change must be to supersede it. 0 unless that change failed or the servers' clocks differ.
+    fn margin_us(&self, read: Span, key: &[u8], put: &Entry, newer: &Entry) -> u64 {
+        // A put that raised leaves a stored value that it cannot show to be older, as with plain Redis. It does not stop a
+        // running refresh of that value either.
+        if (newer.change, newer.outcome) == (Change::Put, Outcome::Failed) {
+            let dating_us = self.skew_us + TIMEOUT_US;
+            let is_stored_value = put.change != Change::Fill && key != GENERATION_KEY;
+            let is_running = put.returned_us > newer.span.ended_us;
+            let is_spared = |stored: &Entry| {
+                stored.change == Change::Put
+                    && stored.span.began_us < put.span.began_us
+                    && newer.span.began_us < stored.span.ended_us + self.skew_us
+            };
+
+            if newer.is_undated && (is_stored_value || is_running) {
+                return read.ended_us;
+            }
+            if is_stored_value || is_running && self.changes_of(key).any(is_spared) {
+                return dating_us;
+            }
         }
 
-        // A put is dropped if neither its client nor its primary knows of a recent clear yet. The clear record is dated ahead.
-        let clear_grace_us = match (self.disturbed, self.has_faults) {
-            (0, false) => 0,
-            (0, true) => RECOVERY_US,
-            _ => AHEAD_MAX_MS * 1000 + TIMEOUT_US,
-        };
+        // A change cannot outrank a value from a faster clock that its server had lost or evicted, and that a later
+        // failover or a replay brings back.
+        let lost_us = self.losses.lost_us(put.span, self.range(key).shards);
+        let is_unseen = self.losses.is_evicted_since(key, put.span.began_us)
+            || lost_us.is_some_and(|lost_us| lost_us <= newer.span.ended_us);
+        // Nor can it stop the replay of that value once it has expired.
+        let has_ended =
+            |later: &Entry| later.span.began_us >= newer.span.began_us && later.may_have_expired(read, 0, self.skew_us);
+        let is_expired = self.losses.has_epoch_cause_since(put.span.began_us) && self.changes_of(key).any(has_ended);
+        // Nor can a generation key show that it is younger than a row from a faster clock that has failed over.
+        let is_misdated = key.starts_with(b"row ") && self.failed_over != 0;
+        // A clear may not know an earlier one from a faster clock, whose record is evicted or on a shard that it did not reach.
+        let misses_earlier_clear = newer.change == Change::Clear
+            && (newer.outcome == Outcome::Failed || self.losses.may_lack_clear_record(newer.span.began_us));
 
-        let shards = self.range(key).shards;
-        // A put that the server has lost leaves the value before it. A key that has migrated can be lost with any age.
-        let is_kept = |entry: &&Entry| {
-            entry.change == Change::Put
-                && entry.outcome == Outcome::Acknowledged
-                && self.losses.lost_us(entry.span, shards).is_none()
-        };
-        let put = self.due_changes(read, key, false).rfind(is_kept)?;
-        if self.losses.is_evicted_since(key, put.span.began_us)
-            || migrated_us.is_some() && self.losses.has_lost_since(put.span.began_us, shards)
-        {
-            return None;
+        if is_unseen || is_expired || is_misdated || misses_earlier_clear {
+            self.skew_us
+        } else {
+            newer.unseen_us
         }
-
-        // With its record gone, a change from a faster clock no longer raises the put's timestamp, and its replay removes the put.
-        let skew_us = if self.losses.has_any() { self.skew_us } else { 0 };
-        let is_superseded = |other: &Entry| match other.change {
-            _ if other.may_have_expired(read, client_ms) && !put.supersedes(other, self.skew_us) => false,
-            // A result that has replaced the put is dropped by a new epoch, which a fault on any shard can begin.
-            Change::Fill
-                if other.span.began_us < other.span.ended_us
-                    && other.returned_us > put.span.began_us
-                    && self.has_faults =>
-            {
-                false
-            }
-            // A put of a generation key that is still running may fail, which removes the generation key.
-            Change::Put if key == GENERATION_KEY && self.has_faults && other.span.ended_us >= read.began_us => false,
-            Change::Fill
-                if skew_us > 0 && other.span.began_us < put.span.began_us && !put.supersedes(other, skew_us) =>
-            {
-                false
-            }
-            Change::Fill if self.has_faults || self.failed_over != 0 || self.losses.has_any() => {
-                other.returned_us < read.began_us || other.span.began_us == other.span.ended_us
-            }
-            Change::Put if skew_us > 0 && other.span.began_us < put.span.began_us => put.supersedes(other, skew_us),
-            // A failed put of a generation key removes it.
-            Change::Put => other.is_settled() || self.disturbed == 0 && !self.has_faults || key != GENERATION_KEY,
-            Change::Remove => put.supersedes(other, skew_us),
-            Change::Clear => put.supersedes(other, clear_grace_us + self.skew_us),
-            Change::Fill | Change::Add | Change::Touch | Change::Increment => true,
-        };
-
-        self.changes_of(key)
-            .all(is_superseded)
-            .then(|| ("D3", format!("a miss, after Put {:?}", put.span)))
     }
 }

@@ -1,0 +1,182 @@
+//! Runs with scripted calls and faults. Each is repeated under many message delays, so none depends on one seed.
+
+use std::ops::Range;
+
+use super::fault::Fault;
+use super::nodes::{Kind, Nodes};
+use super::plan::Plan;
+use super::run_plan;
+use crate::servers::call::Call;
+use crate::servers::network::Event;
+use crate::servers::world::ClientPlan;
+use dcc_remote::protocol::keyspace::Keyspace;
+use dcc_remote::protocol::slot::SLOTS;
+
+/// The slot range that has the metadata key 0.
+const METADATA_RANGE: usize = 3;
+
+impl Plan {
+    /// Two clients of four shards, with six slot ranges that have these owners. The key `n` is in the range `n`.
+    fn cluster(owners: [usize; 6]) -> Self {
+        let ranges: Vec<_> = (0..6).map(|range| range * (SLOTS / 6)).zip(owners).collect();
+        let nodes = Nodes::new(Kind::Cluster, Keyspace::new("sim:"), 4, &ranges);
+        let key_in = |range| {
+            let mut names = (0..1000).map(|number| format!("k{number}").into_bytes());
+            names
+                .find(|name| nodes.range_of(nodes.keyspace.slot(name)) == range)
+                .expect("a key in each range")
+        };
+        let client = ClientPlan {
+            near: None,
+            near_pace: None,
+            ahead_us: 0,
+            has_seed_list: false,
+        };
+
+        let mut plan = Self {
+            keys: (0..6).map(key_in).collect(),
+            nodes,
+            clients: vec![client; 2],
+            events: Vec::new(),
+            faults_end_us: 3_100_000,
+            lost_permille: 0,
+        };
+        for key in plan.keys.clone() {
+            plan.call(100, Call::put(&key, None, false));
+        }
+        plan
+    }
+
+    fn fault(&mut self, at_ms: u64, fault: Fault) {
+        self.events.push((at_ms * 1000, Event::Fault(fault)));
+    }
+
+    fn migrate(&mut self, at_ms: u64, range: usize, target: usize) {
+        self.fault(
+            at_ms,
+            Fault::Migrate {
+                range,
+                target,
+                for_us: 1_000,
+            },
+        );
+    }
+
+    /// A call of the client 0.
+    fn call(&mut self, at_ms: u64, call: Call) {
+        self.events.push((at_ms * 1000, Event::Call(0, call)));
+    }
+
+    /// Reads these keys every 20 ms.
+    fn read(&mut self, during_ms: Range<u64>, keys: Range<usize>) {
+        for at_ms in during_ms.step_by(20) {
+            self.call(
+                at_ms,
+                Call::Get {
+                    keys: self.keys[keys.clone()].to_vec(),
+                },
+            );
+        }
+    }
+}
+
+fn assert_invariants_hold(runs: u64, plan: impl Fn() -> Plan) {
+    let violations: Vec<_> = (0..runs)
+        .filter_map(|seed| run_plan(plan(), seed, None).0.err())
+        .collect();
+    assert!(
+        violations.is_empty(),
+        "in {} of {runs} runs, first: {}",
+        violations.len(),
+        violations[0]
+    );
+}
+
+/// After the pause, each waiting call sends its own heartbeat.
+#[test]
+fn shard_that_was_drained_during_a_pause_starts_no_quarantine() {
+    assert_invariants_hold(40, || {
+        let mut plan = Plan::cluster([1, 1, 1, 1, 1, 2]);
+        plan.fault(
+            200,
+            Fault::FreezeClient {
+                client: 0,
+                for_us: 2_800_000,
+            },
+        );
+        plan.migrate(1_000, 5, 1);
+        plan.read(2_920..3_060, 5..6);
+        plan.read(2_600..3_000, 0..1);
+        plan
+    });
+}
+
+#[test]
+fn late_heartbeat_of_a_demoted_primary_does_not_disconnect_its_successor() {
+    assert_invariants_hold(40, || {
+        let mut plan = Plan::cluster([0, 1, 0, 1, 0, 1]);
+        plan.fault(
+            200,
+            Fault::FreezeClient {
+                client: 0,
+                for_us: 2_800_000,
+            },
+        );
+        plan.fault(1_000, Fault::Failover(1));
+        // The successor then knows a later slot map, which the client fetches over the same connection.
+        plan.migrate(2_990, 5, 0);
+        for _ in 0..8 {
+            plan.call(2_900, Call::put(&plan.keys[1], None, false));
+        }
+        plan
+    });
+}
+
+#[test]
+fn add_on_a_healthy_shard_does_not_fail_after_a_clear_that_raised() {
+    assert_invariants_hold(5, || {
+        let mut plan = Plan::cluster([0, 1, 0, 0, 1, 1]);
+        // The healthy shard's clear record moves to the unreachable one, so that no server takes the clear.
+        plan.fault(
+            200,
+            Fault::Partition {
+                client: 0,
+                shard: 1,
+                for_us: 2_800_000,
+            },
+        );
+        plan.migrate(300, METADATA_RANGE, 1);
+        plan.call(330, Call::Clear);
+        for at_ms in (400..1_500).step_by(50) {
+            plan.call(at_ms, Call::put(&plan.keys[0], None, true));
+        }
+        plan
+    });
+}
+
+#[test]
+fn violation_lists_its_faults_in_order() {
+    let mut plan = Plan::cluster([0, 1, 0, 1, 0, 1]);
+    plan.fault(700, Fault::Failover(1));
+    plan.fault(500, Fault::Save(0));
+    // The oracle accepts only the values that it has numbered.
+    plan.call(
+        800,
+        Call::Put {
+            key: plan.keys[0].clone(),
+            value: Some(b"unknown".to_vec()),
+            timestamp: None,
+            ttl_ms: None,
+            if_absent: false,
+        },
+    );
+    plan.read(900..920, 0..1);
+    plan.fault(1_000, Fault::Evict);
+
+    let violation = run_plan(plan, 0, None).0.expect_err("a wrong value");
+    let faults: Vec<_> = violation.what.lines().skip(1).collect();
+    assert_eq!(
+        faults,
+        ["Faults, in order:", "0.500000 s: Save(0)", "0.700000 s: Failover(1)"]
+    );
+}
