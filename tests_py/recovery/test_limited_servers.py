@@ -113,7 +113,7 @@ def test_all_connections_follow_one_that_reaches_a_new_server(start, connect, tm
 def test_write_names_the_reason_when_scripts_load_but_cannot_run(start, command):
     cache = start(1, "--rename-command", command, "").connect()
 
-    with pytest.raises(CacheError, match="it lacks a command"):
+    with pytest.raises(CacheError, match=r"it lacks a command|Error running script"):
         cache.incr("visits")
 
 

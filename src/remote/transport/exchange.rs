@@ -514,13 +514,6 @@ impl Exchange {
     }
 }
 
-impl RespTransport {
-    /// How many values of this size fit into the reply budget. At least one.
-    fn reads_within_budget(&self, value_bytes: usize) -> usize {
-        (self.reply_budget.load(Ordering::Relaxed) / value_bytes.max(1)).max(1)
-    }
-}
-
 /// The [`BatchReply::link`] of a batch whose replies came by the connection with this handshake.
 #[inline]
 fn link_of(transport: &RespTransport, batch: &ServerBatch<'_>, kind: BatchKind, info: Arc<ServerInfo>) -> u64 {

@@ -137,6 +137,11 @@ impl RespTransport {
         self.is_single_key.load(Ordering::Relaxed)
     }
 
+    /// How many values of this size fit into the reply budget. At least one.
+    fn reads_within_budget(&self, value_bytes: usize) -> usize {
+        (self.reply_budget.load(Ordering::Relaxed) / value_bytes.max(1)).max(1)
+    }
+
     /// Counts the servers as down that `other` has just failed to reach.
     pub(super) fn copy_failures(&self, other: &Self) {
         self.peers.copy_failures(&other.peers);
