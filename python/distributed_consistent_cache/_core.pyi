@@ -2,6 +2,7 @@
 # module, for editors: `python tests_py/support/stub_docstrings.py` writes them.
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import timedelta
 from os import PathLike
@@ -325,6 +326,8 @@ class _Memo:
         """The number of calls whose function was run natively."""
     def _use_recipe(self, function: Callable[..., Any], recipe: Recipe) -> None:
         """Runs the usual miss natively from now on, by this `Recipe`."""
+    def _use_replacement(self) -> None:
+        """Passes all later calls to the attribute `_replacement`."""
     def _use_plan(self, plan: KeyPlan) -> None:
         """Builds keys natively from now on, by this `KeyPlan`."""
     def _native_text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
@@ -835,9 +838,11 @@ class _GuardOps:
 class _FillOps:
     """The operations that store computed values."""
     @staticmethod
-    def begin(cache: Cache[Any], keys: list[str], executor: _LoopExecutor | None = None) -> list[_Fill]:
+    def begin(
+        cache: Cache[Any], keys: list[str], lease_seconds: float | None = None, executor: _LoopExecutor | None = None
+    ) -> list[_Fill]:
         """Begins to fill keys. On servers this takes their leases, which are
-        renewed until the fills end.
+        renewed until the fills end, or for `lease_seconds`. 0 takes no lease.
         """
     @staticmethod
     def end(cache: Cache[Any], fills: list[_Fill], executor: _LoopExecutor | None = None) -> list[bool | Exception]:
@@ -1307,6 +1312,7 @@ class Cache(Generic[_Value]):
         copy: bool | None = None,
         verify: float = 0.0,
         inherit: bool = True,
+        soft_timeout: _Seconds | None = None,
     ) -> _Result:
         """Return the value of a key. On a miss, store and return `factory()`.
 
@@ -1326,6 +1332,11 @@ class Cache(Generic[_Value]):
         once. timeout: the maximum seconds to wait for another caller's
         computation, in place of those limits; with `stale`, how long to wait
         before using the old value.
+
+        soft_timeout: with `stale`, an expired value is recomputed in the
+        background. The caller waits at most this many seconds, which may be 0,
+        and then gets the old value, unless that was invalidated. If the factory
+        holds a session or a request, the caller computes instead.
 
         refresh_ahead: a fraction of the TTL, such as 0.8; a later hit starts a
         refresh in the background. If the factory holds a session or a request,
@@ -1375,6 +1386,7 @@ class Cache(Generic[_Value]):
         copy: bool | None = None,
         verify: float = 0.0,
         inherit: bool = True,
+        soft_timeout: _Seconds | None = None,
     ) -> MemoizedCoroutine[_Given, _Result]:
         """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
         `@cache.memoize` for the cache's default_ttl.
@@ -1386,10 +1398,11 @@ class Cache(Generic[_Value]):
         The cache key consists of the function's name and its arguments,
         positional or keyword alike, and is the same in every process. An
         argument may be plain data, a dataclass, an attrs or pydantic object, a
-        saved Django model, a numpy array, a pandas frame, or an object whose
-        `__cache_key__` method returns those. The `self` of a method may be any
-        object; failing the above, results are cached per instance while it
-        lives. Immutable values that a closure captured are part of the key.
+        saved Django model, a numpy array, a pandas or Polars frame, or an
+        object whose `__cache_key__` method returns those. The `self` of a
+        method may be any object; failing the above, results are cached per
+        instance while it lives. Immutable values that a closure captured are
+        part of the key.
 
         key: a function of the same arguments, whose result replaces them in the
         cache key. ignore: names of parameters or captured variables to leave
@@ -1397,9 +1410,9 @@ class Cache(Generic[_Value]):
         returns names. version: part of the key; change it to stop using old
         results.
 
-        The decorated function has `invalidate(..)`, `refresh(..)` and
-        `key_for(..)`, which take the arguments of a call, and
-        `invalidate_all()` and `cache_info()`.
+        The decorated function has `invalidate(..)`, `refresh(..)`, `peek(..)`,
+        `prime(value, ..)` and `key_for(..)`, which take the arguments of a
+        call, and `invalidate_all()`, `cache_clear()` and `cache_info()`.
 
         Raises TypeError for a generator. A call raises TypeError if no key can
         be built from an argument.
@@ -1432,6 +1445,7 @@ class Cache(Generic[_Value]):
         copy: bool | None = None,
         verify: float = 0.0,
         inherit: bool = True,
+        soft_timeout: _Seconds | None = None,
     ) -> Memoized[_Given, _Result]: ...
     @overload
     def memoize(
@@ -1453,6 +1467,7 @@ class Cache(Generic[_Value]):
         copy: bool | None = None,
         verify: float = 0.0,
         inherit: bool = True,
+        soft_timeout: _Seconds | None = None,
     ) -> _Memoize: ...
     def set(self, key: str, value: _Value, ttl: _Seconds | None = None) -> bool:
         """Store a value: `put` with the cache's clock as the timestamp.
@@ -1497,6 +1512,9 @@ class Cache(Generic[_Value]):
         options: keyword arguments of `Cache`, `local` or `connect`. Those that
         apply only to another kind of URL are ignored. local:// takes nodes only
         from its query, and then also uses replicas and node_capacity.
+
+        bypass=True, as an option or in any query, puts all callers of this
+        cache in a `bypass` block.
 
         Raises TypeError or ValueError for a bad URL or an unknown option, and
         otherwise as the call that it makes.
@@ -1549,6 +1567,18 @@ class Cache(Generic[_Value]):
         >>> users.clear()
         >>> users.get("ada")
         (None, -1)
+        """
+    def bypass(self) -> AbstractContextManager[None]:
+        """Return a block in which `memoize` and `get_or_compute` run their
+        functions, and neither read nor store results. For tests and debugging.
+
+        It applies to the calling thread or task, and to the tasks that it
+        starts. Invalidations still go out, and `get`, `set` and the like work
+        as usual. For all threads, use `Cache.from_url(url, bypass=True)`.
+
+        >>> with cache.bypass():
+        ...     cache.get_or_compute("draft", lambda: 1, ttl=60), "draft" in cache
+        (1, False)
         """
     def add_tags(self, *tags: str) -> None:
         """Add tags to the value that the caller is computing on this cache, and

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import inspect
 import operator
+import re
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote
 
+from ._compute.bypass import bypass_always
 from ._core import Cache
 from ._options import check_encoding, is_local_url, local_name, parse_options, trim
 from ._text import quoted
@@ -16,6 +18,9 @@ _MEMORY_QUERY: Final = ("node_capacity", "nodes", "replicas", "default_ttl", "co
 _LOCAL_QUERY: Final = ("memory", "near", "prefix", "timeout", *_MEMORY_QUERY)
 
 _NODES_MAX: Final = 100
+
+# In the query of any URL, which may be one of a list.
+_BYPASS: Final = re.compile(r"(?P<before>[?&])bypass=(?P<value>\w*)(?:(?P<more>&)|(?=[,;\s]|$))", re.IGNORECASE)
 
 
 def from_url(url: str, **options: Any) -> Cache[Any]:
@@ -34,6 +39,9 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
     apply only to another kind of URL are ignored. local:// takes nodes only
     from its query, and then also uses replicas and node_capacity.
 
+    bypass=True, as an option or in any query, puts all callers of this
+    cache in a `bypass` block.
+
     Raises TypeError or ValueError for a bad URL or an unknown option, and
     otherwise as the call that it makes.
 
@@ -45,6 +53,19 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
         raise TypeError(f'url must be a str, such as "memory://", not {type(url).__name__}; no cache was opened')
 
     options = parse_options(options)
+    for match in _BYPASS.finditer(url):
+        options |= parse_options({"bypass": match["value"]})
+    bypass = options.pop("bypass", None)
+    if bypass is not None and not isinstance(bypass, bool):
+        raise TypeError(f"bypass must be True or False, not {type(bypass).__name__}; no cache was opened")
+
+    cache = _open(_BYPASS.sub(lambda match: match["before"] if match["more"] else "", url), options)
+    if bypass:
+        bypass_always(cache)
+    return cache
+
+
+def _open(url: str, options: dict[str, Any]) -> Cache[Any]:
     in_process_options = inspect.signature(Cache).parameters.keys()
     server_options = inspect.signature(Cache.connect).parameters.keys() - {"urls"}
     if unknown := options.keys() - in_process_options - server_options - {"memory"}:

@@ -46,6 +46,7 @@ class _Gevent:
         gevent = importlib.import_module("gevent")
         self.spawn = gevent.spawn_raw
         self.sleep = gevent.sleep
+        self.timeout = gevent.Timeout
         self.semaphore = importlib.import_module("gevent.lock").Semaphore
         self._wait_read = importlib.import_module("gevent.socket").wait_read
 
@@ -67,6 +68,7 @@ class _Eventlet:
         eventlet = importlib.import_module("eventlet")
         self.spawn = eventlet.spawn_n
         self.sleep = eventlet.sleep
+        self.timeout = eventlet.Timeout
         self.semaphore = eventlet.Semaphore
         self._trampoline = eventlet.hubs.trampoline
 
@@ -156,6 +158,15 @@ def sleep(seconds: float) -> None:
     """Sleep, and let other greenlets run even if `time` is not patched."""
     driver = current_driver()
     (unpatched("time", "sleep") if driver is None else driver.library.sleep)(seconds)
+
+
+def time_limit(seconds: float | None) -> contextlib.AbstractContextManager[object]:
+    """Return a block that raises TimeoutError in a greenlet after this time. In a thread it does nothing."""
+    if seconds is None or (driver := current_driver()) is None:
+        return contextlib.nullcontext()
+
+    block: contextlib.AbstractContextManager[object] = driver.library.timeout(seconds, TimeoutError)
+    return block
 
 
 @contextlib.contextmanager

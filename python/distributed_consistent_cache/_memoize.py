@@ -10,29 +10,34 @@ import contextlib
 import functools
 import inspect
 import sys
+import weakref
 from collections.abc import Coroutine
 from itertools import count
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
+from . import _autoreload
+from ._by_name import reduce_function
 from ._class_methods import CLASSMETHOD_SKIPS_BINDING, BindingClassMethod, hook_class_body, is_in_plain_classmethod
+from ._compute.bypass import call_uncached, is_bypassed
 from ._compute.dependencies import inheriting
 from ._compute.function_results import FunctionResults
 from ._compute.generations import ROOT, Path, Purpose, find_path
-from ._compute.get_or_compute import read, recompute, resolve
+from ._compute.get_or_compute import read, resolve
+from ._compute.overwrite import prime, recompute
 from ._compute.policy import NEVER_FRESH, Policy, parse_tags
 from ._compute.runner import Call, run_async, run_sync
 from ._compute.single_trip import remove_results
 from ._compute.sync_driver import SyncDriver
 from ._compute.usual_miss import Recipe
-from ._core import Cache, CacheError, _BoundMemo, _Memo, _NoHit, _StatsOps
+from ._core import Cache, CacheError, QuorumError, SerializationError, _BoundMemo, _Memo, _NoHit, _StatsOps
 from ._hints import unexpected_keyword
 from ._keys.calls import KeyBuilder, parse_ignore
 from ._transactions.state import has_written
 from .aio import AsyncCache
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable, Generator
 
     from ._compute.driver import Driver
 
@@ -41,6 +46,7 @@ _Result = TypeVar("_Result")
 # The parameters of a method after the first, and the instance that it is bound to.
 _Rest = ParamSpec("_Rest")
 _Instance = TypeVar("_Instance")
+_Awaited = TypeVar("_Awaited")
 
 # The default of an argument for which None has a meaning.
 OMITTED: Any = type("Omitted", (), {"__repr__": lambda _: "..."})()
@@ -81,10 +87,13 @@ class MemoCallbacks(NamedTuple):
 class Memoized(_Memo, Generic[_Params, _Result]):
     """A function whose results are cached. Call it like the original.
 
-    `key_for`, `invalidate` and `refresh` take the arguments of a call. `invalidate_all` and `cache_info` take none.
+    `key_for`, `invalidate`, `refresh`, `peek` and `prime` take the arguments of a call. `invalidate_all`, `cache_clear`
+    and `cache_info` take none.
     """
 
     __wrapped__: Callable[_Params, _Result]
+    # Memoizes its function again, with the same options, under the given name.
+    _rename: Callable[[str], Memoized[..., Any]]
 
     def __new__(
         cls,
@@ -129,6 +138,10 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         self._driver: Driver = SyncDriver(cache)
         self._calls = count()
         self._misses = count()
+        self._cleared_info = MemoizeInfo(0, 0)
+        # See _autoreload.py.
+        self._owner = weakref.ref(self)
+        self._replacement: Callable[..., Any] | None = None
         # Computes the tags of a result from the arguments of its call.
         self._tags_of: Callable[..., Any] | None = None
         self._may_lose_class = CLASSMETHOD_SKIPS_BINDING and key_builder.takes_class
@@ -163,7 +176,14 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             # pydantic takes everything in a class body for a field, unless it is an instance of FunctionType.
             function = self.__dict__.get("_function")
             scope = function.__qualname__.rpartition(".")[0] if type(function) is FunctionType else ""
-            return FunctionType if scope and not scope.endswith(">") else type(self)
+            is_method = scope and not scope.endswith(">")
+            return FunctionType if is_method or _autoreload.is_loaded() else type(self)
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            if name == "__dict__":
+                _autoreload.replace(self, value)
+            else:
+                super().__setattr__(name, value)
 
     def _sync_path(self, purpose: Purpose) -> Path:
         return run_sync(find_path(SyncDriver(self._cache), self._namespace, purpose)) if self._namespace else ROOT
@@ -206,6 +226,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     async def _resolve(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Continue a call that the native base class could not answer."""
         driver = self._driver
+        if is_bypassed(self._cache):
+            return await call_uncached(driver, Call(self._function, *args, **kwargs))
+
         names = self._namespace
         path = await find_path(driver, names, Purpose.FILL, no_hit.generation_keys) if names else ROOT
         key = path.prefix + text
@@ -240,7 +263,41 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         self._results.add_to_count(-was_cached)
         return was_cached
 
+    async def _peek(self, text: str) -> Any:
+        driver = self._driver
+        key = self._key_builder.stored(text)
+        if is_bypassed(self._cache) or has_written(self._cache):
+            raise KeyError(key)
+
+        outer = inheriting(self._cache)
+        with contextlib.suppress(SerializationError, QuorumError):
+            path = await find_path(driver, self._namespace, Purpose.READ)
+            key = path.prefix + key
+            value, timestamp = await driver.get(key, None, self._copy)
+
+            results = self._results
+            if timestamp >= 0 and (
+                results.is_surely_valid(path, timestamp) or await results.is_valid(driver, path, key, timestamp)
+            ):
+                if outer is not None:
+                    await outer.add_hits(
+                        driver, {key: (value, timestamp)}, path, self._key_builder.prefix, may_change=True
+                    )
+                return value
+            if outer is not None:
+                await outer.add_misses(driver, [key], path, self._key_builder.prefix)
+        raise KeyError(key)
+
+    async def _prime(self, value: Any, call: Call) -> bool:
+        key, policy = await self._prepare_overwrite(self._driver, call)
+        return await prime(self._driver, key, value, policy)
+
     async def _refresh(self, driver: Driver, factory: Call) -> Any:
+        key, policy = await self._prepare_overwrite(driver, factory)
+        return await recompute(driver, key, factory, policy)
+
+    async def _prepare_overwrite(self, driver: Driver, factory: Call) -> tuple[str, Policy]:
+        """Return the key and policy of a call, and invalidate the other forms of that key."""
         text = self._checked_text(factory.args, factory.keywords)
         try:
             path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
@@ -253,7 +310,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             # A failed remove is repeated when the servers return.
             with contextlib.suppress(CacheError):
                 await remove_results(driver, [path.prefix + other for other in others])
-        return await recompute(driver, path.prefix + stored, factory, self._policy_of(path, factory))
+        return path.prefix + stored, self._policy_of(path, factory)
 
     async def _invalidate_all(self, driver: Driver) -> int:
         path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
@@ -280,6 +337,22 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         result: _Result = run_sync(self._refresh(self._driver, Call(self._function, *args, **kwargs)))
         return result
 
+    def peek(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        """Return the cached result of a call, even in its `stale` period, or raise KeyError.
+
+        It never calls the function or waits for a computation, and does not count in `cache_info`.
+        """
+        result: _Result = run_sync(self._peek(self._checked_text(args, kwargs)))
+        return result
+
+    def prime(self, value: _Result, /, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:
+        """Store a value as the result of a call, with the function's TTL and tags. Returns whether it was stored.
+
+        It also has the effect and the errors of `invalidate`: running computations store nothing, and results that
+        have used the old one are invalidated. In a tracked transaction that has written, it only invalidates.
+        """
+        return run_sync(self._prime(value, Call(self._function, *args, **kwargs)))
+
     def invalidate_all(self) -> Any:
         """Invalidate the results of all calls, in every process that shares the cache.
 
@@ -288,10 +361,21 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         """
         return run_sync(self._invalidate_all(self._driver))
 
+    def cache_clear(self) -> None:
+        """Invalidate all results as `invalidate_all` does, and reset `cache_info`."""
+        run_sync(self._invalidate_all(SyncDriver(self._cache)))
+        current = self._owner() or self
+        current._cleared_info = current._total_info()
+
     def cache_info(self) -> MemoizeInfo:
-        """Return the number of hits and misses in this process."""
-        calls = _peek(self._calls)
-        misses = _peek(self._misses)
+        """Return the number of hits and misses in this process, since the last `cache_clear`."""
+        current = self._owner() or self
+        total = current._total_info()
+        return MemoizeInfo(total.hits - current._cleared_info.hits, total.misses - current._cleared_info.misses)
+
+    def _total_info(self) -> MemoizeInfo:
+        calls = _value_of(self._calls)
+        misses = _value_of(self._misses)
         return MemoizeInfo(self._hits + max(0, calls - misses), misses + self._native_misses)
 
     def __repr__(self) -> str:
@@ -303,18 +387,24 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     def __deepcopy__(self, _: Any) -> Self:
         return self
 
-    def __reduce__(self) -> str:
-        # Pickle by name, like any function.
-        return self._function.__qualname__
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        return reduce_function(self, self.__module__, self._function.__qualname__)
 
 
-def _peek(counter: count[int]) -> int:
+def _value_of(counter: count[int]) -> int:
     # Read the counter without advancing it. `itertools.count` is used because its increment is atomic.
     return int(repr(counter)[len("count(") : -1])
 
 
+class _Done:
+    """The result of a call that has finished, and may be awaited or not."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()
+
+
 class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
-    """A memoized coroutine function. `invalidate`, `refresh` and `invalidate_all` must be awaited too."""
+    """A memoized coroutine function. Await `invalidate`, `invalidate_all`, `refresh`, `peek` and `prime` too."""
 
     def __init__(
         self,
@@ -342,6 +432,20 @@ class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
         """See `Memoized.refresh`."""
         result: _Result = await run_async(self._refresh(self._driver, Call(self._function, *args, **kwargs)))
         return result
+
+    async def peek(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        """See `Memoized.peek`."""
+        result: _Result = await self._peek(self._checked_text(args, kwargs))
+        return result
+
+    async def prime(self, value: _Result, /, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:  # type: ignore[override]
+        """See `Memoized.prime`."""
+        return await self._prime(value, Call(self._function, *args, **kwargs))
+
+    def cache_clear(self) -> Awaitable[None]:  # type: ignore[override]
+        """See `Memoized.cache_clear`. It blocks, so it works without an event loop. Awaiting it is optional."""
+        super().cache_clear()
+        return _Done()
 
     async def invalidate_all(self) -> int:
         """See `Memoized.invalidate_all`."""
@@ -412,6 +516,25 @@ class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
     def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         return self._unbound().refresh(self.__self__, *args, **kwargs)
 
+    def peek(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        return self._unbound().peek(self.__self__, *args, **kwargs)
+
+    @overload
+    def prime(
+        self: BoundMemoized[_Params, Coroutine[Any, Any, _Awaited]],
+        value: _Awaited,
+        /,
+        *args: _Params.args,
+        **kwargs: _Params.kwargs,
+    ) -> Coroutine[Any, Any, bool]: ...
+    @overload
+    def prime(self, value: _Result, /, *args: _Params.args, **kwargs: _Params.kwargs) -> bool: ...
+    def prime(self, value: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return self._unbound().prime(value, self.__self__, *args, **kwargs)
+
+    def cache_clear(self) -> Any:
+        return self._unbound().cache_clear()
+
     def invalidate_all(self) -> Any:
         return self._unbound().invalidate_all()
 
@@ -470,7 +593,7 @@ def memoizer(
 def memoized(
     cache: Cache[Any],
     function: Any,
-    key_builder_of: Callable[[Any], KeyBuilder],
+    key_builder_of: Callable[..., KeyBuilder],
     policy: Policy,
     tags_of: Callable[..., Any] | None,
     namespace: tuple[str, ...],
@@ -498,6 +621,9 @@ def memoized(
     kind = MemoizedCoroutine if inspect.iscoroutinefunction(function) else Memoized
     wrapper: Memoized[..., Any] = kind(cache, function, key_builder, policy, namespace, copy)
     wrapper._tags_of = tags_of
+    wrapper._rename = lambda name: memoized(
+        cache, function, functools.partial(key_builder_of, own_name=name), policy, tags_of, namespace, copy
+    )
 
     if kind is Memoized and tags_of is None and not (namespace or callable(policy.ttl)):
         wrapper._use_recipe(function, Recipe(cache, wrapper._results.policy_of(ROOT, policy.tags), copy))

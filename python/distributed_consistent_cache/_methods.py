@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Never
 # Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
 from . import _recent
 from ._compute import cas, dependencies, generation_keys
+from ._compute.bypass import bypassing
 from ._compute.get_or_compute import resolve_many, resume
 from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy
@@ -27,6 +28,7 @@ from .mapping import CacheMapping
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
+    from contextlib import AbstractContextManager
 
     from ._core import _Int, _NoHit, _Quorum, _Seconds
 
@@ -218,6 +220,7 @@ def memoize(
     copy: bool | None = None,
     verify: float = 0.0,
     inherit: bool = True,
+    soft_timeout: _Seconds | None = None,
     **unknown: Never,
 ) -> Any:
     """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
@@ -230,10 +233,11 @@ def memoize(
     The cache key consists of the function's name and its arguments,
     positional or keyword alike, and is the same in every process. An
     argument may be plain data, a dataclass, an attrs or pydantic object, a
-    saved Django model, a numpy array, a pandas frame, or an object whose
-    `__cache_key__` method returns those. The `self` of a method may be any
-    object; failing the above, results are cached per instance while it
-    lives. Immutable values that a closure captured are part of the key.
+    saved Django model, a numpy array, a pandas or Polars frame, or an
+    object whose `__cache_key__` method returns those. The `self` of a
+    method may be any object; failing the above, results are cached per
+    instance while it lives. Immutable values that a closure captured are
+    part of the key.
 
     key: a function of the same arguments, whose result replaces them in the
     cache key. ignore: names of parameters or captured variables to leave
@@ -241,9 +245,9 @@ def memoize(
     returns names. version: part of the key; change it to stop using old
     results.
 
-    The decorated function has `invalidate(..)`, `refresh(..)` and
-    `key_for(..)`, which take the arguments of a call, and
-    `invalidate_all()` and `cache_info()`.
+    The decorated function has `invalidate(..)`, `refresh(..)`, `peek(..)`,
+    `prime(value, ..)` and `key_for(..)`, which take the arguments of a
+    call, and `invalidate_all()`, `cache_clear()` and `cache_info()`.
 
     Raises TypeError for a generator. A call raises TypeError if no key can
     be built from an argument.
@@ -267,9 +271,25 @@ def memoize(
         "copy": copy,
         "verify": verify,
         "inherit": inherit,
+        "soft_timeout": soft_timeout,
     }
     options = parse_values(options)
     return memoizer(self, (), function, key=key, ignore=ignore, version=version, tags=tags, **options, **unknown)
+
+
+def bypass(self: Cache[Any]) -> AbstractContextManager[None]:
+    """Return a block in which `memoize` and `get_or_compute` run their
+    functions, and neither read nor store results. For tests and debugging.
+
+    It applies to the calling thread or task, and to the tasks that it
+    starts. Invalidations still go out, and `get`, `set` and the like work
+    as usual. For all threads, use `Cache.from_url(url, bypass=True)`.
+
+    >>> with cache.bypass():
+    ...     cache.get_or_compute("draft", lambda: 1, ttl=60), "draft" in cache
+    (1, False)
+    """
+    return bypassing(self)
 
 
 def clear_tag(self: Cache[Any], tag: str) -> None:
@@ -375,6 +395,7 @@ _METHODS: tuple[Callable[..., Any], ...] = (
     delete,
     get_or_compute_many,
     memoize,
+    bypass,
     mapping,
     clear_tag,
     add_tags,

@@ -31,6 +31,7 @@ from .mapping import CacheMapping
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+    from contextlib import AbstractContextManager
 
     from ._compute.driver import Driver
 
@@ -168,6 +169,10 @@ class _NamespaceBase(_Scope):
     def clear_tag(self, tag: str) -> Any:
         """See `Cache.clear_tag`: a tag is the same in all namespaces."""
         return self._root.clear_tag(tag)
+
+    def bypass(self) -> AbstractContextManager[None]:
+        """See `Cache.bypass`: it applies to the whole cache."""
+        return self._driver.cache.bypass()
 
     def add_tags(self, *tags: str) -> None:
         """See `Cache.add_tags`."""

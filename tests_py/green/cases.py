@@ -131,6 +131,25 @@ def hung_computation_is_taken_over(cache):
     assert results == ["new"] * 10
 
 
+def soft_timeout(cache):
+    may_end = []
+
+    def load():
+        while not may_end:
+            time.sleep(0.01)
+        return "new"
+
+    cache.put("soft", "old", ttl=300)
+    calls = [lambda: cache.get_or_compute("soft", load, ttl=60, stale=600, soft_timeout=0.01)] * 10
+    assert together(*calls) == ["old"] * 10
+    may_end.append(True)
+    wait_until(lambda: cache.get_value("soft") == "new")
+
+    with cache.bypass():
+        assert cache.get_or_compute("soft", int, ttl=60) == 0
+        assert together(lambda: cache.get_or_compute("soft", int, ttl=60)) == ["new"]
+
+
 def killed_write_completes(cache):
     writer = green.spawn(cache.put, "killed", 1)
     green.sleep(0)
@@ -168,7 +187,7 @@ def events(cache):
 
 
 def everything(cache):
-    computing = one_computes, nested_results, hung_computation_is_taken_over
+    computing = one_computes, nested_results, hung_computation_is_taken_over, soft_timeout
     for case in (calls_yield, *computing, killed_write_completes, connecting_yields, fork, events):
         cache.clear()
         case(cache)

@@ -75,3 +75,26 @@ def test_methods_keep_their_types() -> None:
     ]
     assert set(results) == {"1"}
     assert shop.name("text") == "text"  # type: ignore[arg-type]
+
+    assert assert_type(shop.name.prime("a", 1), bool)
+    assert assert_type(asyncio.run(shop.load.prime("a", 1)), bool)
+    assert assert_type(shop.name.peek(1), str) == assert_type(asyncio.run(shop.load.peek(1)), str) == "a"
+
+
+def test_peek_and_prime_keep_their_types() -> None:
+    cache = Cache(nodes=1)
+
+    @cache.memoize(ttl=60, stale=60, soft_timeout=0)
+    def name(number: int) -> str:
+        return str(number)
+
+    @cache.memoize(ttl=60)
+    async def load(number: int) -> str:
+        return str(number)
+
+    name.cache_clear()
+    load.cache_clear()
+    assert assert_type(name.prime("a", 1), bool)
+    assert assert_type(asyncio.run(load.prime("a", 1)), bool)
+    assert assert_type(name.peek(1), str) == assert_type(asyncio.run(load.peek(1)), str) == "a"
+    assert name.prime(1, 1)  # type: ignore[arg-type]

@@ -12,10 +12,11 @@ from django.apps import apps
 from django.conf import settings
 from django.core.cache import caches
 from django.db import OperationalError, connections, transaction
+from django.utils import translation
 
 from distributed_consistent_cache import AsyncCache, Cache, ManualClock
 from distributed_consistent_cache.contrib.django import _get_or_set, track_transactions
-from support.helpers import wait_until_async
+from support.helpers import wait_until, wait_until_async
 
 from .callers import GUARD_SECONDS, hanging, start, unexpected
 
@@ -219,3 +220,39 @@ def test_verify_compares_models_by_their_data(groups, shape):
         changed.using(alias).update(**{column: "new"})
     cache.get_or_compute("key", load, ttl=60, verify=1)
     assert cache.stats().mismatches == 1
+
+
+@pytest.mark.parametrize("server", ["wsgi", "asgi", "async view under wsgi"])
+def test_soft_timeout_uses_its_own_connection_and_closes_it(groups, backend, server):
+    cache = Cache(nodes=1)
+    cache.put("key", "stale", ttl=300)
+    options = {"ttl": 60, "stale": 600, "soft_timeout": 0}
+    may_end = threading.Event()
+    used = []
+
+    def load():
+        may_end.wait(GUARD_SECONDS)
+        used.append(connections["default"])
+        return apps.get_model("auth.Group").objects.get().name, translation.get_language()
+
+    def has_ended():
+        return cache.get_value("key") == ("old", "de") and used[0].connection is None
+
+    async def view():
+        value = await AsyncCache(cache).get_or_compute("key", sync_to_async(load), **options)
+        if server == "asgi":
+            may_end.set()
+            await wait_until_async(has_ended)
+        return value
+
+    requests = {
+        "wsgi": lambda: cache.get_or_compute("key", load, **options),
+        "asgi": lambda: asyncio.run(view()),
+        "async view under wsgi": async_to_sync(view),
+    }
+    with translation.override("de"):
+        assert requests[server]() == "stale"
+
+    may_end.set()
+    wait_until(has_ended)
+    assert used[0] is not connections["default"]

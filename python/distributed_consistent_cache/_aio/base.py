@@ -6,6 +6,7 @@ import contextlib
 import functools
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
 
+from .._compute.event_loop import running_loop
 from .._core import Cache, CacheError, _CacheInfo, _FillOps
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ async def in_thread(call: Callable[_Params, _Result], *args: _Params.args, **kwa
     """Run a slow call in a thread, so that other tasks can continue."""
     from asyncio import to_thread
 
+    running_loop()
     return await to_thread(call, *args, **kwargs)
 
 

@@ -13,6 +13,7 @@ from .base import _AsyncCacheBase
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+    from contextlib import AbstractContextManager
 
     from .._core import (
         _Factory,
@@ -44,6 +45,7 @@ class _ComputeMethods(_AsyncCacheBase[_Value]):
         copy: bool | None = None,
         verify: float = 0.0,
         inherit: bool = True,
+        soft_timeout: _Seconds | None = None,
     ) -> _Result: ...
     @overload
     async def get_or_compute(
@@ -62,6 +64,7 @@ class _ComputeMethods(_AsyncCacheBase[_Value]):
         copy: bool | None = None,
         verify: float = 0.0,
         inherit: bool = True,
+        soft_timeout: _Seconds | None = None,
     ) -> _Result: ...
     async def get_or_compute(
         self,
@@ -79,6 +82,7 @@ class _ComputeMethods(_AsyncCacheBase[_Value]):
         copy: bool | None = None,
         verify: float = 0.0,
         inherit: bool = True,
+        soft_timeout: _Seconds | None = None,
     ) -> Any:
         """See `Cache.get_or_compute`.
 
@@ -103,6 +107,7 @@ class _ComputeMethods(_AsyncCacheBase[_Value]):
             "copy": copy,
             "verify": verify,
             "inherit": inherit,
+            "soft_timeout": soft_timeout,
         }
         return await run_async(resume(self._driver(), key, factory, outcome, options))
 
@@ -134,6 +139,10 @@ class _ComputeMethods(_AsyncCacheBase[_Value]):
     def memoize(self, /, *args: Any, **kwargs: Any) -> Any:
         """See `Cache.memoize`, which is for coroutine functions, too."""
         return self.cache.memoize(*args, **kwargs)
+
+    def bypass(self) -> AbstractContextManager[None]:
+        """See `Cache.bypass`. Use it in a plain `with`."""
+        return self.cache.bypass()
 
     def add_tags(self, *tags: str) -> None:
         """See `Cache.add_tags`. It does not wait, so it is not awaited."""

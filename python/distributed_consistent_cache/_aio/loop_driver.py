@@ -15,6 +15,7 @@ import weakref
 from asyncio import AbstractEventLoop, Future, get_running_loop
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from .._compute.event_loop import running_loop
 from .._core import Cache, _LoopExecutor, _PendingCall
 
 if TYPE_CHECKING:
@@ -114,7 +115,7 @@ class LoopDrivers:
 
     def current(self) -> LoopDriver:
         """Return the driver of the running loop, creating it on first use."""
-        loop = get_running_loop()
+        loop = running_loop()
         driver = self._by_loop.get(id(loop))
         if driver is None or driver.loop() is not loop or not driver.executor.is_in_this_process:
             driver = self._by_loop[id(loop)] = LoopDriver(loop)

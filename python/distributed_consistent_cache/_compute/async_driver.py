@@ -13,13 +13,16 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from . import django_db
 from .driver import Driver
+from .event_loop import running_loop
 from .runner import Invocation, run_async
 from .singleflight import Waiter
+from .sync_driver import spawn_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from .._core import Cache, _Fill
+    from .background_slots import Slot
 
 _Result = TypeVar("_Result")
 
@@ -46,7 +49,7 @@ class _TaskWaiter(Waiter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._loop = asyncio.get_running_loop()
+        self._loop = running_loop()
         self._future: asyncio.Future[None] | None = None
         self._is_woken = False
 
@@ -113,6 +116,7 @@ class AsyncDriver(Driver):
         return await self.async_cache._on_server(operation, *args, **kwargs)
 
     async def in_thread(self, call: Callable[[], int]) -> int:
+        running_loop()
         return await asyncio.to_thread(call)
 
     async def call(self, factory: Callable[[], Any]) -> Any:
@@ -153,11 +157,20 @@ class AsyncDriver(Driver):
             # A test has replaced the clock, as freezegun does, so the event loop's timers may never fire.
             await asyncio.to_thread(time.sleep, seconds)
 
-    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> bool:
-        async def work() -> None:
-            await run_async(run())
+    def time_limit(self, seconds: float | None) -> asyncio.Timeout:
+        return asyncio.timeout(seconds)
 
-        task = asyncio.get_running_loop().create_task(work(), name="cache-refresh", context=contextvars.Context())
+    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], slot: Slot, on_done: Callable[[], None]) -> bool:
+        async def work() -> None:
+            async with django_db.own_database_thread():
+                await run_async(run())
+
+        loop = running_loop()
+        if django_db.is_loop_of_one_call(loop):
+            return spawn_thread(lambda: asyncio.run(work()), on_done)
+
+        slot.is_lost = loop.is_closed
+        task = loop.create_task(work(), name="cache-refresh", context=contextvars.Context())
         _REFRESHES.add(task)
 
         def end(task: asyncio.Task[None]) -> None:

@@ -15,25 +15,25 @@ import contextlib
 import logging
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
-from .._core import Cache, CacheError, QuorumError, SerializationError, _Counter, _FillOps, _StatsOps
+from .._core import Cache, CacheError, QuorumError, SerializationError, _Counter, _StatsOps
 from .._text import quoted
 from .._threads import log_raised
-from .._transactions.state import has_written, repeat_at_end, suspended
-from . import generation_keys
-from .dependencies import inheriting, invalidate_dependents
+from .._transactions.state import has_written, suspended
+from .dependencies import inheriting
 from .fills import Fills, log_unstorable
 from .nesting import Frame
+from .pending_key import PendingKey, failing_key, takeover_key
 from .runner import Raised
 from .sharing import UNSHAREABLE, share, take
-from .singleflight import Outcome, Waiter, next_sequence, singleflight_of
+from .singleflight import Outcome, next_sequence, singleflight_of
 from .wait_limits import WaitLimits
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Mapping
 
-    from .._core import _Fill, _MissLeader
+    from .._core import _MissLeader
     from .dependencies import Stamps
     from .driver import Driver
     from .policy import Policy
@@ -55,40 +55,6 @@ _BEFORE_ALL: Final = -1
 ABSENT: Final = object()
 
 
-class Fallback(NamedTuple):
-    """An older value that may be served in place of a new one."""
-
-    value: Any
-
-
-class PendingKey:
-    """A key that a call needs computed."""
-
-    __slots__ = ("fallback", "fill", "has_polled", "has_waited", "is_alone", "is_leader", "is_refresh", "key", "waiter")
-
-    waiter: Waiter
-
-    def __init__(self, key: str, fallback: Fallback | None = None, *, is_refresh: bool = False) -> None:
-        """is_refresh: the fallback is still fresh."""
-        self.key = key
-        self.fallback = fallback
-        self.is_refresh = is_refresh
-        self.has_waited = self.has_polled = self.is_leader = False
-        # The call computes the key although another caller does.
-        self.is_alone = False
-        # A fill that began with the read that missed.
-        self.fill: _Fill | None = None
-
-
-def _failing_key(key: str) -> str:
-    return f"dcc:failing:{generation_keys.digest(key)}"
-
-
-def _takeover_key(key: str, number: int) -> str:
-    """Return the key whose lease lets one process make a takeover. It never gets a value."""
-    return f"dcc:takeover:{number}:{generation_keys.digest(key)}"
-
-
 class Computation:
     """One call that needs values computed."""
 
@@ -106,6 +72,7 @@ class Computation:
         self._may_be_absent = may_be_absent
         self._singleflight = singleflight_of(driver.cache)
         self._frame = Frame(self._singleflight)
+        self._frame.is_page = policy.is_page
         # The dependencies of the computation that this call is nested in.
         self._outer = inheriting(driver.cache)
         self._results: dict[str, Any] = {}
@@ -153,12 +120,10 @@ class Computation:
     async def run(self, wanted: list[PendingKey]) -> dict[str, Any] | Raised:
         """Return a value or `ABSENT` for each key, or the factory's exception."""
         if wanted and has_written(self._driver.cache):
-            return await self._compute_privately([item.key for item in wanted])
+            return await self.compute_privately([item.key for item in wanted])
 
         frame = self._frame
-        pause = _POLL_SECONDS
-        has_slept = False
-        limits = WaitLimits(self._driver, self._policy, is_nested=frame.parent is not None)
+        limits = WaitLimits(self._driver, self._policy, is_nested=frame.is_in_function())
 
         if wanted and self._outer is not None:
             keys = [item.key for item in wanted]
@@ -169,27 +134,47 @@ class Computation:
             item.is_alone = not item.is_refresh and frame.reenters(item.key)
 
         try:
-            pending = [item for item in wanted if not self._is_served_during_backoff(item)]
-            while pending:
-                for item in pending:
-                    item.is_leader = self._singleflight.join(item.key, item.waiter)
-                if has_slept and (number := limits.takeover()):
-                    await self._take_over(pending, number)
-                else:
-                    await self._advance(pending, has_slept=has_slept, has_waited_long=pause == _POLL_SECONDS_MAX)
-                if self._raised is not None or len(self._results) == len(wanted):
-                    break
-
-                pending = [item for item in pending if self._must_wait(item, limits)]
-                has_slept = await self._wait(pending, limits, pause)
-                if has_slept and any(item.is_leader for item in pending):
-                    pause = min(2 * pause, _POLL_SECONDS_MAX)
-                pending = await self._take_outcomes(pending)
-
+            await self._get_results([item for item in wanted if not self._is_served_during_backoff(item)], limits)
             return self._take_raised() or self._results
+        except BaseException:
+            for item in wanted:
+                if item.has_waited and item.key not in self._results:
+                    self._singleflight.abandoned.add(item.queue_key, limits.began)
+            raise
         finally:
             for item in wanted:
-                self._singleflight.leave(item.key, item.waiter)
+                self._singleflight.leave(item.queue_key, item.waiter)
+
+    async def _get_results(self, pending: list[PendingKey], limits: WaitLimits) -> None:
+        """Compute or wait, until each key has a result or a factory has raised."""
+        pause = _POLL_SECONDS
+        has_slept = False
+        while pending:
+            for item in pending:
+                item.is_leader = self._singleflight.join(item.queue_key, item.waiter)
+            if has_slept and (number := limits.takeover()):
+                await self._take_over(pending, number)
+            else:
+                await self._advance(pending, has_slept=has_slept, has_waited_long=pause == _POLL_SECONDS_MAX)
+            if self._raised is None:
+                await self._take_over_abandoned(pending)
+            if self._raised is not None or all(item.key in self._results for item in pending):
+                return
+
+            pending = [item for item in pending if self._must_wait(item, limits)]
+            has_slept = await self._wait(pending, limits, pause)
+            if has_slept and any(item.is_leader for item in pending):
+                pause = min(2 * pause, _POLL_SECONDS_MAX)
+            pending = await self._take_outcomes(pending)
+
+    async def _take_over_abandoned(self, pending: list[PendingKey]) -> None:
+        """Before its first wait, a call takes over the keys for which others have given up waiting."""
+        abandoned = self._singleflight.abandoned
+        new = [
+            item for item in pending if not item.has_waited and item.fallback is None and item.key not in self._results
+        ]
+        if due := {item: number for item in new if (number := abandoned.takeover(item.key, self._policy.timeout))}:
+            await self._take_over(list(due), max(due.values()))
 
     async def _wait(self, pending: list[PendingKey], limits: WaitLimits, pause: float) -> bool:
         """Sleep until it is time to try again, or mark the keys to compute alone.
@@ -211,8 +196,8 @@ class Computation:
             self._singleflight.skip_stalled_leaders(item.waiter)
         return True
 
-    async def _compute_privately(self, keys: list[str]) -> dict[str, Any] | Raised:
-        """Compute for a transaction with uncommitted writes, which neither shares nor takes results."""
+    async def compute_privately(self, keys: list[str]) -> dict[str, Any] | Raised:
+        """Compute without sharing or taking results, as for a transaction with uncommitted writes."""
         for key in keys:
             self._count(key, _Counter.COMPUTED)
         try:
@@ -223,6 +208,12 @@ class Computation:
 
     async def _take_outcomes(self, pending: list[PendingKey]) -> list[PendingKey]:
         """Take what the leaders have passed on, and return the keys that still need a value."""
+        for item in pending:
+            await item.revalidate(self._driver, self._policy)
+            if item.fallback is None and item.queue_key != item.key:
+                self._singleflight.leave(item.queue_key, item.waiter)
+                item.queue_key = item.key
+
         outcomes = [(item, outcome) for item in pending if (outcome := item.waiter.outcome) is not None]
         found = await self._get([item.key for item, outcome in outcomes if outcome.is_stored])
 
@@ -246,13 +237,13 @@ class Computation:
 
     def _is_served_during_backoff(self, item: PendingKey) -> bool:
         """Serve the older value if the key's factory has just failed."""
-        return item.fallback is not None and self._singleflight.is_backing_off(item.key) and self._fall_back(item)
+        return item.fallback is not None and self._singleflight.is_backing_off(item.queue_key) and self._fall_back(item)
 
     def _fall_back(self, item: PendingKey) -> bool:
         """Serve the older value, if there is one."""
         if item.fallback is not None:
             self._results[item.key] = item.fallback.value
-            if not item.is_refresh:
+            if not item.is_refresh and self._policy.background_seconds is None:
                 self._count(item.key, _Counter.STALE_ANSWERS)
         return item.fallback is not None
 
@@ -261,7 +252,7 @@ class Computation:
         is_late = limits.has_timed_out() and item.waiter.outcome is None
         may_fall_back = item.is_refresh or self._policy.timeout is None or is_late
         if item.key in self._results or (may_fall_back and self._fall_back(item)):
-            self._singleflight.leave(item.key, item.waiter)
+            self._singleflight.leave(item.queue_key, item.waiter)
             return False
         if not item.has_waited:
             item.has_waited = True
@@ -281,12 +272,12 @@ class Computation:
             outcome = Outcome(share(value), started, is_stored, stamps)
         else:
             outcome = Outcome(None, _BEFORE_ALL, is_stored)
-        self._singleflight.complete(item.key, item.waiter, outcome)
+        self._singleflight.complete(item.queue_key, item.waiter, outcome)
 
     async def _take_over(self, pending: list[PendingKey], number: int) -> None:
         """Like `_advance`, and also compute the keys for which no other caller makes the takeover with this number."""
         claimed = {
-            _takeover_key(item.key, number): item.key
+            takeover_key(item.key, number): item.key
             for item in pending
             if self._singleflight.claim_takeover(item.waiter, number)
         }
@@ -318,7 +309,7 @@ class Computation:
 
         async with Fills(self._driver, self._policy) as fills:
             if fill is None:
-                await fills.begin([item.key for item in active])
+                await self._begin(fills, active)
             else:
                 fills.adopt(active[0].key, fill)
 
@@ -326,7 +317,7 @@ class Computation:
             if present and await self._take_stored(present, fills):
                 # Reading an invalid value has removed it, which cancels a fill.
                 await fills.end()
-                await fills.begin([item.key for item in active if item.key not in self._results])
+                await self._begin(fills, [item for item in active if item.key not in self._results])
 
             computing = [
                 item
@@ -346,13 +337,23 @@ class Computation:
             if computing:
                 await self._compute_and_store(computing, fills)
 
+    async def _begin(self, fills: Fills, items: list[PendingKey]) -> None:
+        refreshes = {item.key: item.queue_key for item in items if item.fallback is not None and not item.is_alone}
+        await fills.begin([item.key for item in items if item.key not in refreshes])
+        if refreshes:
+            await fills.begin_refreshes(refreshes)
+
     async def _may_lead(self, item: PendingKey, fills: Fills, has_waited_long: bool) -> bool:
         """Return whether this call leads the key in its process, and need not wait for another process."""
         if not item.is_leader:
             return False
-        if fills.is_granted(item.key) or (has_waited_long and await self._driver.contains(_failing_key(item.key))):
+        if has_waited_long and fills.is_granted(item.key) and self._singleflight.step_down(item.waiter):
+            # Another process has given up, and this caller has spent its time waiting for that.
+            item.is_leader = False
+            return False
+        if fills.is_granted(item.key) or (has_waited_long and await self._driver.contains(failing_key(item.key))):
             return True
-        item.has_polled = True
+        item.waiter.has_polled = True
         return False
 
     async def _take_stored(self, present: list[PendingKey], fills: Fills) -> bool:
@@ -488,8 +489,9 @@ class Computation:
         Serve older values where that is allowed, and otherwise keep it to be raised.
         """
         for item in computing:
+            await item.revalidate(self._driver, self._policy)
             if (item.is_refresh or self._policy.stale_on_error) and self._fall_back(item):
-                self._singleflight.back_off(item.key)
+                self._singleflight.back_off(item.queue_key)
                 continue
 
             self._raised = Raised(error)
@@ -497,53 +499,11 @@ class Computation:
             stamps = await self._stamps_to_pass_on(item, fills)
             self._pass_on(stamps)
             self._singleflight.fail(item.waiter, type(error), Outcome(self._raised, 0, is_stored=False, stamps=stamps))
-            if item.has_polled and not item.is_alone:
+            if item.waiter.has_polled and not item.is_alone:
                 with contextlib.suppress(CacheError), suspended():
-                    await self._driver.put(_failing_key(item.key), "", None, _FAILING_SECONDS)
+                    await self._driver.put(failing_key(item.key), "", None, _FAILING_SECONDS)
 
         if self._raised is None and computing[0].is_refresh:
             log_raised(f"{quoted(computing[0].key)} could not be refreshed; it is recomputed when it expires")
         elif self._raised is None:
             log_raised(f"{quoted(computing[0].key)} could not be computed; the stale value was returned")
-
-    async def force(self, key: str) -> Any:
-        """Compute and store a value, even on a hit and without the lease. Returns the value, or `Raised`."""
-        repeat_at_end(self._driver.cache, key, lambda driver: driver.remove(key, None), only_if_written=True)
-        async with Fills(self._driver, self._policy) as fills:
-            await fills.begin([key])
-            await fills.read_generation_keys()
-            before = await self._encoded(key) if fills.has_value(key) else None
-
-            try:
-                values = await self._run_factory([key], fills)
-            except Exception as error:  # noqa: BLE001 - raised again
-                self._pass_on(None)
-                return Raised(error)
-
-            timestamp = fills.timestamp(key)
-            if fills.reads.is_dirty():
-                # The factory may have begun the transaction.
-                with contextlib.suppress(CacheError):
-                    await self._driver.remove(key, None)
-            elif (await fills.store()).lost:
-                self._count(key, _Counter.FILLS_LOST)
-                # The caller counts on the older value being gone, even one that another fill has just stored.
-                await fills.remove_older(key, timestamp)
-
-            # The application refreshes after a change, so another value is an invalidation.
-            if before is None or before != await self._encoded(key):
-                await invalidate_dependents(self._driver, key)
-            await self._pass_on_hits({key: (values[key], timestamp)})
-            return values[key]
-
-    async def _encoded(self, key: str) -> bytes | None:
-        """Return a key's value as it is stored, or None."""
-        with contextlib.suppress(CacheError):
-            value, timestamp = await self._driver.get(key)
-            _StatsOps.add_repeated_hits(self._driver.cache, key, int(timestamp >= 0))
-            return (
-                await self._driver.serialize(lambda: _FillOps.encode(self._driver.cache, value))
-                if timestamp >= 0
-                else None
-            )
-        return None

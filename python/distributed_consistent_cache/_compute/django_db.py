@@ -5,11 +5,12 @@ This works without the Django backend and without `track_transactions`: any cach
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import AsyncIterator, Callable
 
 _Result = TypeVar("_Result")
 
@@ -37,6 +38,32 @@ def close_connections() -> None:
     """Close the connections of this thread, which is about to end."""
     if is_used():
         _connections().close_all()
+
+
+def has_tenant_schema() -> bool:
+    """Return whether a connection of this thread selects a tenant, as in django-tenants. A new one would not."""
+    opened = _connections().all(initialized_only=True) if is_used() else ()
+    return any(getattr(database, "schema_name", "public") != "public" for database in opened)
+
+
+def is_loop_of_one_call(loop: object) -> bool:
+    """Return whether an event loop ends with its request, as for an async view of Django or Flask under WSGI."""
+    async_to_sync = getattr(sys.modules.get("asgiref.sync"), "AsyncToSync", None)
+    return loop in getattr(async_to_sync, "loop_thread_executors", ())
+
+
+@contextlib.asynccontextmanager
+async def own_database_thread() -> AsyncIterator[None]:
+    """Give a background task a thread for its queries, as a request has, and close its connections afterwards."""
+    if not is_used():
+        yield
+        return
+
+    async with sys.modules["asgiref.sync"].ThreadSensitiveContext():
+        try:
+            yield
+        finally:
+            await in_database_thread(close_connections)
 
 
 def is_refused_in_event_loop(error: BaseException) -> bool:

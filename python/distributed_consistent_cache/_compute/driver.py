@@ -12,8 +12,10 @@ from .._core import _CacheInfo
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
+    from contextlib import AbstractAsyncContextManager
 
     from .._core import Cache, _Fill
+    from .background_slots import Slot
     from .singleflight import Waiter
 
 _Result = TypeVar("_Result")
@@ -126,7 +128,10 @@ class Driver(Protocol):
     async def pause(self, seconds: float) -> None:
         """Sleep for a fixed time."""
 
-    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> bool:
+    def time_limit(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
+        """Return a block that interrupts a task or greenlet after this time, with TimeoutError. A thread runs on."""
+
+    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], slot: Slot, on_done: Callable[[], None]) -> bool:
         """Start `run` in the background, in an empty context, and call `on_done` at its end.
 
         Returns False if it cannot.

@@ -16,7 +16,7 @@ import math
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
-from .._core import CacheError, _FillOps, _GenerationKeyHold, _GuardOps, _SerializedOnce, _TagStamp
+from .._core import CacheError, _CacheInfo, _FillOps, _GenerationKeyHold, _GuardOps, _SerializedOnce, _TagStamp
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.history import horizon_us
@@ -58,6 +58,8 @@ class Fills:
         self._policy = policy
         self._since = since
         self._open: dict[str, _Fill] = {}
+        # By key: the fill that only holds the lease of its refresh.
+        self._refresh_leases: dict[str, _Fill] = {}
         # By key. A key is left out if one of its generation keys cannot be stored, or if its value may be invalid
         # already.
         self._stamps: dict[str, Stamps] = {}
@@ -87,11 +89,11 @@ class Fills:
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             # A task whose event loop is gone is being finalized, and cannot await.
-            if self._open and kind is not GeneratorExit:
+            if (self._open or self._refresh_leases) and kind is not GeneratorExit:
                 await self.end()
         finally:
             self._hold = None
-            for fill in self._open.values():
+            for fill in (*self._open.values(), *self._refresh_leases.values()):
                 fill.abandon()
 
     async def begin(self, keys: list[str]) -> None:
@@ -99,6 +101,21 @@ class Fills:
         if keys and self._policy.path.is_writable:
             for part in single_trip.in_parts(keys):
                 self._open.update(zip(part, await self._driver.begin_fills(part), strict=True))
+
+    async def begin_unleased(self, keys: list[str]) -> None:
+        """Guard these keys, without making other processes wait."""
+        for part in single_trip.in_parts(keys if self._policy.path.is_writable else []):
+            self._open.update(zip(part, await self._driver.native(_FillOps.begin, part, 0.0), strict=True))
+
+    async def begin_refreshes(self, lease_keys: Mapping[str, str]) -> None:
+        """Take the lease of another key for each key, and guard those for which it is granted. See pending_key.py."""
+        for part in single_trip.in_parts(list(lease_keys) if _CacheInfo.is_on_servers(self._driver.cache) else []):
+            names = [lease_keys[key] for key in part]
+            leases = await self._driver.native(_FillOps.begin, names, self._policy.background_seconds)
+            self._refresh_leases.update(zip(part, leases, strict=True))
+
+        # In this order: the previous holder stores its value before it releases the lease.
+        await self.begin_unleased([key for key in lease_keys if self.is_granted(key)])
 
     def adopt(self, key: str, fill: _Fill) -> None:
         """Take over a fill that began with the read of its key."""
@@ -126,21 +143,23 @@ class Fills:
         closing = {key: fill for key, fill in self._open.items() if key not in keep}
         ending = {key: fill for key, fill in closing.items() if key not in self._withheld}
         self._open = {key: fill for key, fill in self._open.items() if key in keep}
+        leases = [self._refresh_leases.pop(key) for key in list(self._refresh_leases) if key not in keep]
 
         results: list[bool | Exception] = []
         try:
-            for part in single_trip.in_parts(list(ending.values())):
+            for part in single_trip.in_parts([*ending.values(), *leases]):
                 results += await self._driver.end_fills(part)
         except CacheError as error:
             results += [error] * (len(ending) - len(results))
         finally:
-            for fill in closing.values():
+            for fill in (*closing.values(), *leases):
                 fill.abandon()
-        return dict(zip(ending, results, strict=True))
+        return dict(zip(ending, results[: len(ending)], strict=True))
 
     def is_granted(self, key: str) -> bool:
         """Return whether no other process is computing the key."""
-        return key not in self._open or self._open[key].is_granted
+        fill = self._open.get(key) or self._refresh_leases.get(key)
+        return fill is None or fill.is_granted
 
     def remaining(self, key: str) -> float | None:
         """Return what `Cache.ttl` said of the key when its fill began."""
@@ -367,7 +386,7 @@ class Fills:
                 if policy.on_new is not None and key in new:
                     policy.on_new()
 
-        for key, timestamp in outdated:
+        for key, timestamp in () if policy.is_page else outdated:
             # The new result is not to be stored, and the old one must not be served in its place.
             await self.remove_older(key, timestamp)
         return StoreResult(stored, lost=[key for key in ttls if key not in stored])

@@ -1,7 +1,7 @@
 """`get_or_compute` and `get_or_compute_many`: read-through lookups.
 
-  hit, within its TTL   ->  return the value; refresh it if it is about to expire (refresh.py)
-  hit, but stale        ->  one caller recomputes; the others get the stale value
+  hit, within its TTL   ->  return the value; refresh it if it is about to expire (background.py)
+  hit, but stale        ->  one caller recomputes, in the background with `soft_timeout`; the others get the stale value
   miss                  ->  one caller computes, per process and across processes (usual_miss.py, computation.py)
 
 The logic is written as coroutines over a `Driver`, so threads and tasks share it. runner.py runs them.
@@ -14,18 +14,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .._core import Cache, QuorumError, SerializationError, _EditOps
 from .._keys.key_function import check_keys
-from .._text import quoted
-from .._threads import log_raised
 from .._transactions.state import has_written
 from . import single_trip
-from .computation import ABSENT, Computation, Fallback, PendingKey
+from .background import Refresh
+from .bypass import call_uncached, is_bypassed
+from .computation import ABSENT, Computation
 from .dependencies import inheriting
 from .generation_keys import tag_key
 from .generations import ROOT, Path
+from .pending_key import Fallback, PendingKey
 from .policy import Policy, require_ttl, system_random
-from .refresh import may_outlive_request
 from .runner import Call, Raised
-from .singleflight import singleflight_of
 from .usual_miss import Unusual, try_to_lead
 from .verify import verified
 
@@ -74,6 +73,12 @@ async def resume(
     """
     check_keys(driver.cache, "get_or_compute", [key])
     copy = options.pop("copy", None)
+    if is_bypassed(driver.cache):
+        # A test must not accept a call that fails in production.
+        require_ttl("get_or_compute", options)
+        Policy.of_options(options)
+        return await call_uncached(driver, factory)
+
     tags = options.get("tags")
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
     found, fill = (no_hit.found, no_hit.fill) if no_hit.found else await read(driver, key, copy, path, known_tags)
@@ -132,11 +137,18 @@ async def resolve(
     caller abandons it afterwards, in case it was not used.
     """
     wanted = await _pending_key(driver, key, policy, found)
-    if wanted is None or (wanted.is_refresh and _refresh_later(driver, wanted, factory, policy)):
+    if wanted is None:
         assert found is not None
-        if wanted is None and policy.verify and system_random.random() < policy.verify:
+        if policy.verify and system_random.random() < policy.verify:
             return await verified(driver, key, factory, policy, found)
         return found[0]
+
+    if wanted.fallback is not None and (wanted.is_refresh or policy.soft_timeout is not None):
+        assert found is not None
+        served = await Refresh(driver, wanted, factory, policy).serve(found)
+        if type(served) is not PendingKey:
+            return served
+        wanted = served
 
     if wanted.fallback is None and type(driver.cache) is Cache:
         outcome = await try_to_lead(driver, key, factory, policy, fill)
@@ -151,28 +163,6 @@ async def resolve(
         if fill is not None:
             fill.abandon()
     return results if isinstance(results, Raised) else results[key]
-
-
-def _refresh_later(driver: Driver, wanted: PendingKey, factory: Callable[[], Any], policy: Policy) -> bool:
-    """Start a refresh in the background, or skip it if too many are running.
-
-    Returns False if the caller must refresh.
-    """
-    key = wanted.key
-    singleflight = singleflight_of(driver.cache)
-    if not singleflight.begin_refresh(key):
-        return True
-
-    async def refresh() -> None:
-        try:
-            await _single_key_computation(driver, factory, policy).run([wanted])
-        except Exception:  # noqa: BLE001 - there is no caller to raise it to
-            log_raised(f"{quoted(key)} could not be refreshed; it is recomputed when it expires")
-
-    is_safe = may_outlive_request(factory)
-    if not (is_safe and driver.spawn(refresh, lambda: singleflight.end_refresh(key))):
-        singleflight.end_refresh(key)
-    return is_safe
 
 
 async def resolve_many(
@@ -190,8 +180,9 @@ async def resolve_many(
     names = {prefix + key if isinstance(key, str) else key: key for key in given}
     check_keys(driver.cache, "get_or_compute_many", names)
 
+    is_uncached = is_bypassed(driver.cache)
     try:
-        found = await driver.get_many(list(names))
+        found = {} if is_uncached else await driver.get_many(list(names))
     except QuorumError:
         found = {}
     if found and (outer := inheriting(driver.cache)) is not None:
@@ -206,13 +197,9 @@ async def resolve_many(
             )
         return {key: values[names[key]] for key in missing if names[key] in values}
 
-    results = await Computation(driver, compute, policy, may_be_absent=True).run(wanted)
+    computation = Computation(driver, compute, policy, may_be_absent=True)
+    results = await (computation.compute_privately(list(names)) if is_uncached and names else computation.run(wanted))
     if isinstance(results, Raised):
         return results
     values = ((name, results[key] if key in results else found[key][0]) for key, name in names.items())
     return {name: value for name, value in values if value is not ABSENT}
-
-
-async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy: Policy) -> Any:
-    """Call the factory and store its result, even on a hit. Returns the value, or `Raised`."""
-    return await _single_key_computation(driver, factory, policy).force(key)

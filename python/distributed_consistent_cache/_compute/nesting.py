@@ -28,7 +28,7 @@ _innermost: Final[contextvars.ContextVar[Frame | _MissPlaceholder | None]] = con
 class Frame:
     """One call that may run a factory."""
 
-    __slots__ = ("_keys", "_owner", "_token", "is_reentrant", "needs", "parent")
+    __slots__ = ("_keys", "_owner", "_token", "is_page", "is_reentrant", "needs", "parent")
 
     def __init__(self, owner: object) -> None:
         """owner: stands for the cache, without keeping it alive in the tasks that a factory starts."""
@@ -45,6 +45,7 @@ class Frame:
         self.parent: Frame | None = parent
 
         self.is_reentrant = False
+        self.is_page = False
         # The waiters of the calls that are nested in this one, as an ordered set. See singleflight.py.
         self.needs: dict[Any, None] = {}
 
@@ -56,6 +57,10 @@ class Frame:
             found.append(frame)
             frame = frame.parent
         return tuple(found)
+
+    def is_in_function(self) -> bool:
+        """Return whether this call is nested in a computation, other than a page of `CacheMiddleware`."""
+        return self.parent is not None and (not self.parent.is_page or self.parent.is_in_function())
 
     def reenters(self, key: str) -> bool:
         """Return whether this call is nested in a computation of the key. Raises RecursionError if that has no end."""

@@ -41,6 +41,11 @@ def require_ttl(method: str, options: Mapping[str, Any]) -> None:
         )
 
 
+def _seconds_or_zero(name: str, duration: Any) -> float:
+    is_zero = not isinstance(duration, bool) and duration in (0, timedelta(0))
+    return 0.0 if is_zero else _seconds(name, duration)
+
+
 class Policy(NamedTuple):
     """When a value is computed, and how long it is stored."""
 
@@ -68,6 +73,12 @@ class Policy(NamedTuple):
     takeover: float | None = None
     # Called for each stored value whose key had none.
     on_new: Callable[[], None] | None = None
+    # Seconds that a caller with a stale value waits for its refresh, which runs in the background.
+    soft_timeout: float | None = None
+    # For a call in the background: how long it may keep its lease.
+    background_seconds: float | None = None
+    # For `CacheMiddleware`, which stores and removes its pages itself: returns whether a stored one is fresh.
+    is_page_fresh: Callable[[Any], bool] | None = None
 
     @classmethod
     def of(
@@ -82,6 +93,7 @@ class Policy(NamedTuple):
         tags: Any = (),
         verify: Any = 0.0,
         inherit: Any = True,
+        soft_timeout: Any = None,
     ) -> Policy:
         """Validate the arguments of `get_or_compute`. Raises TypeError or ValueError."""
         if on_error not in ("raise", "stale"):
@@ -91,6 +103,10 @@ class Policy(NamedTuple):
         if on_error == "stale" and stale is None:
             raise ValueError(
                 'on_error="stale" requires stale, the seconds that a value may be used after its ttl; nothing was done'
+            )
+        if soft_timeout is not None and stale is None:
+            raise ValueError(
+                "soft_timeout requires stale, the seconds that a value may be used after its ttl; nothing was done"
             )
 
         for name, part in (("refresh_ahead", refresh_ahead), ("jitter", jitter)):
@@ -116,6 +132,7 @@ class Policy(NamedTuple):
             tags=parse_tags(tags),
             verify=float(verify or 0),
             inherit=inherit,
+            soft_timeout=None if soft_timeout is None else _seconds_or_zero("soft_timeout", soft_timeout),
         )
 
     @classmethod
@@ -130,6 +147,10 @@ class Policy(NamedTuple):
         """Validate the arguments of `get_or_compute_many`, whose tags may be a function of the key."""
         if options.get("verify"):
             raise TypeError("verify is for get_or_compute and memoize, not for get_or_compute_many; nothing was done")
+        if options.get("soft_timeout") is not None:
+            raise TypeError(
+                "soft_timeout is for get_or_compute and memoize, not for get_or_compute_many; nothing was done"
+            )
         if callable(tags):
             return cls.of(ttl, **options)._replace(tags_by_key=tags)
         return cls.of(ttl, tags=tags, **options)
@@ -148,11 +169,12 @@ class Policy(NamedTuple):
             raise ValueError(
                 "the ttl function returned None, but stale and refresh_ahead require a ttl; nothing was stored"
             )
-        if ttl is None:
-            return None
+        return None if ttl is None else _seconds_or_zero("ttl", ttl)
 
-        is_zero = not isinstance(ttl, bool) and ttl in (0, timedelta(0))
-        return 0.0 if is_zero else _seconds("ttl", ttl)
+    @property
+    def is_page(self) -> bool:
+        """Whether the computation only coalesces the requests for a page."""
+        return self.is_page_fresh is not None
 
     @property
     def serves_any_hit(self) -> bool:
@@ -176,6 +198,8 @@ class Policy(NamedTuple):
 
     def is_fresh(self, value: object, remaining: float | None) -> bool:
         """Whether a value is within its TTL. remaining: seconds until its entry expires."""
+        if self.is_page_fresh is not None:
+            return self.is_page_fresh(value)
         return remaining is None or remaining > self.stale or self._is_negative(value)
 
     def needs_refresh(self, value: object, remaining: float | None) -> bool:

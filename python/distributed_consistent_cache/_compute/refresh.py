@@ -2,7 +2,7 @@
 
 It may not if the factory could use something of that request: a session or connection among its arguments, or the
 context variables in which frameworks keep their request, tenant and language. The calling request then refreshes the
-value itself.
+value itself. With `soft_timeout`, request_context.py takes such variables along instead.
 """
 
 from __future__ import annotations
@@ -39,13 +39,19 @@ _OBJECTS_MAX: Final = 1_000
 
 def may_outlive_request(factory: Callable[..., Any]) -> bool:
     """Return whether a factory may be called later, in an empty context."""
-    names = {variable.name for variable in contextvars.copy_context()} - _HARMLESS_VARIABLES
-    if not all(name.startswith(_OWN_PREFIX) for name in names):
-        return False
+    return all(is_harmless(variable.name) for variable in contextvars.copy_context()) and not holds_resource(factory)
 
+
+def is_harmless(name: str) -> bool:
+    """Return whether the context variable with this name holds nothing of a request."""
+    return name in _HARMLESS_VARIABLES or name.startswith(_OWN_PREFIX)
+
+
+def holds_resource(factory: Callable[..., Any]) -> bool:
+    """Return whether a factory may hold a session, a connection or a request."""
     # A memoized function's own closure was made when it was defined. Only its arguments belong to the request.
     held = [*factory.args, *factory.keywords.values()] if isinstance(factory, Call) else [factory]
-    return not may_hold(held, is_resource)
+    return may_hold(held, is_resource)
 
 
 def may_hold(objects: Iterable[Any], matches: Callable[[Any], bool]) -> bool:
@@ -75,7 +81,7 @@ def is_resource(held: object) -> bool:
 def _parts(held: Any) -> Iterable[Any]:
     """Return the objects that `held` keeps alive."""
     if isinstance(held, FunctionType):
-        cells = [cell.cell_contents for cell in held.__closure__ or () if _is_filled(cell)]
+        cells = [cell.cell_contents for cell in held.__closure__ or () if is_filled(cell)]
         return *cells, *(held.__defaults__ or ()), *(held.__kwdefaults__ or {}).values()
     if isinstance(held, functools.partial):
         return held.func, *held.args, *held.keywords.values()
@@ -93,7 +99,8 @@ def _parts(held: Any) -> Iterable[Any]:
     return receiver, *getattr(held, "__dict__", {}).values(), *slots
 
 
-def _is_filled(cell: CellType) -> bool:
+def is_filled(cell: CellType) -> bool:
+    """Return whether a captured variable has a value."""
     try:
         cell.cell_contents  # noqa: B018 - raises for a variable that has no value yet
     except ValueError:

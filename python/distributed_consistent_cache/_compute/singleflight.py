@@ -7,8 +7,9 @@ Each call that misses is a `Waiter` in the key's queue. Threads and tasks share 
 The leader of a usual miss (usual_miss.py) leaves a `_MissPlaceholder` in place of a queue, and its first follower makes
 the queue.
 
-Invariant: the first waiter in the queue computes. If it leaves for any reason, the next does. A follower computes only
-when it may wait no longer (wait_limits.py). It stays in the queue, and the first result that is ready completes all.
+Invariant: the first waiter in the queue computes. If it leaves for any reason, the newest moves to the front, because
+it has the most time until its deadline. A follower computes only when it may wait no longer (wait_limits.py). It stays
+in the queue, and the first result that is ready completes all.
 """
 
 from __future__ import annotations
@@ -19,10 +20,13 @@ import threading
 import time
 import weakref
 from abc import abstractmethod
+from collections import OrderedDict
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._core import _MissPlaceholder
+from .abandoned_waits import AbandonedWaits
+from .background_slots import BackgroundSlots, Slot
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,10 +35,6 @@ if TYPE_CHECKING:
     from .._core import Cache
     from .nesting import Frame
 
-# The limit on concurrent background refreshes. Further ones are skipped, since their values are still fresh. A refresh
-# that runs longer than _REFRESH_SECONDS no longer counts.
-REFRESHES_MAX: Final = 16
-_REFRESH_SECONDS: Final = 60.0
 # When a factory fails and a cached value can be served, the key is not recomputed for this long. The second constant
 # bounds the number of keys that are tracked.
 _BACKOFF_SECONDS: Final = 1.0
@@ -73,7 +73,17 @@ class Outcome(NamedTuple):
 class Waiter:
     """One call that has missed a key."""
 
-    __slots__ = ("arrived", "checked_at", "failures", "frame", "has_followed", "outcome", "queue", "takeover")
+    __slots__ = (
+        "arrived",
+        "checked_at",
+        "failures",
+        "frame",
+        "has_followed",
+        "has_polled",
+        "outcome",
+        "queue",
+        "takeover",
+    )
 
     def __init__(self) -> None:
         self.arrived = next_sequence()
@@ -81,10 +91,12 @@ class Waiter:
         # The exception types of the leaders that have failed while it waited.
         self.failures: tuple[type, ...] = ()
         # The waiters of the same key, including this one, as an ordered set.
-        self.queue: dict[Waiter, None] = {}
+        self.queue: OrderedDict[Waiter, None] = OrderedDict()
         # Its call, if that may run a factory.
         self.frame: Frame | None = None
         self.has_followed = False
+        # It has found the lease taken by another process.
+        self.has_polled = False
         # The number of the takeover that it has claimed, or 0.
         self.takeover = 0
         # Of a leader: when a follower last checked whether the key has a value.
@@ -125,9 +137,12 @@ class SingleFlight:
 
     def __init__(self) -> None:
         # The native steps of a usual miss use this too.
-        self.queues: dict[str, dict[Waiter, None] | _MissPlaceholder] = {}
-        # By key: when its background refresh started, and until when it backs off after a failed factory.
-        self._refreshing: dict[str, float] = {}
+        self.queues: dict[str, OrderedDict[Waiter, None] | _MissPlaceholder] = {}
+        self.abandoned = AbandonedWaits()
+        self._background = BackgroundSlots()
+        # The code of the factories that have failed in the background for lack of their request.
+        self.request_bound: set[object] = set()
+        # By key: until when it backs off after a failed factory.
         self._backoff_until: dict[str, float] = {}
         self._logged_errors: set[type] = set()
         # By generation key: the generation of a namespace that this process saw last, and its timestamp.
@@ -150,7 +165,7 @@ class SingleFlight:
                 return False
 
             # A miss that has just ended is about to remove itself.
-            while isinstance(queue := self.queues.setdefault(key, {}), _MissPlaceholder):
+            while isinstance(queue := self.queues.setdefault(key, OrderedDict()), _MissPlaceholder):
                 self.leader_of(key, queue)
             waiter.queue = queue
             queue[waiter] = None
@@ -234,6 +249,7 @@ class SingleFlight:
 
     def complete(self, key: str, waiter: Waiter, outcome: Outcome) -> None:
         """Pass a waiter's outcome to all others in its queue, and wake them."""
+        self.abandoned.discard(key)
         with _lock:
             if waiter not in waiter.queue:
                 return
@@ -267,8 +283,27 @@ class SingleFlight:
             if other.outcome is outcome:
                 other.wake()
 
+    def step_down(self, waiter: Waiter) -> bool:
+        """Make the newest waiter the leader in place of this one. Returns False if there is no newer one."""
+        with _lock:
+            newest = next(reversed(waiter.queue), waiter)
+            if waiter._leader() is not waiter or newest.arrived <= waiter.arrived or not newest.is_alive():
+                return False
+            waiter.queue.move_to_end(newest, last=False)
+            newest.has_polled |= waiter.has_polled
+
+        newest.wake()
+        return True
+
     def leave(self, key: str, waiter: Waiter) -> None:
-        """Remove a waiter. If it was the leader, wake the next one to take over."""
+        """Remove a waiter. If it was the leader, wake the newest one to take over."""
+        successor = self._remove(key, waiter)
+        # A successor's event loop may be closed.
+        while successor is not None and not successor.wake():
+            successor = self._remove(key, successor)
+
+    def _remove(self, key: str, waiter: Waiter) -> Waiter | None:
+        """Remove a waiter, and return the new leader if it was the old one."""
         with _lock:
             for ancestor in waiter._ancestors() if waiter.has_followed else ():
                 ancestor.needs.pop(waiter, None)
@@ -279,43 +314,36 @@ class SingleFlight:
             if not queue and self.queues.get(key) is queue:
                 del self.queues[key]
 
-        while was_leader:
-            with _lock:
-                successor = next(iter(queue), None)
-            if successor is None or successor.wake():
-                break
-            # The successor's event loop is closed.
-            with _lock:
-                queue.pop(successor, None)
+            successor = next(reversed(queue), None) if was_leader else None
+            if successor is not None:
+                queue.move_to_end(successor, last=False)
+            return successor
 
-    def begin_refresh(self, key: str) -> bool:
-        """Return whether a background refresh of the key may start. If so, `end_refresh` must follow."""
-        now = time.monotonic()
+    def begin_refresh(self, key: str, timeout: float | None) -> Slot | None:
+        """Return a slot if a background refresh may start. `end_refresh` must follow. key: that of its queue."""
         with _lock:
-            if key in self.queues or self._backoff_until.get(key, 0.0) > now:
-                return False
+            queue = self.queues.get(key)
+            is_led = isinstance(queue, OrderedDict) and any(waiter.is_alive() for waiter in queue)
+            if self.is_backing_off(key) or (is_led and not self._background.has_call(key)):
+                return None
 
-            if key in self._refreshing or len(self._refreshing) >= REFRESHES_MAX:
-                # Drop old entries: an event loop may have closed before it ran its refresh.
-                self._refreshing = {
-                    key: started for key, started in list(self._refreshing.items()) if started > now - _REFRESH_SECONDS
-                }
-            if key in self._refreshing or len(self._refreshing) >= REFRESHES_MAX:
-                return False
-            self._refreshing[key] = now
-            return True
+            slot = self._background.acquire(key, timeout)
+            if slot is not None:
+                # The new call must not follow an overdue one.
+                self.queues.pop(key, None)
+            return slot
 
-    def end_refresh(self, key: str) -> None:
-        """Record that the background refresh of a key has ended."""
+    def end_refresh(self, slot: Slot) -> None:
+        """Record that a background refresh has ended."""
         with _lock:
-            self._refreshing.pop(key, None)
+            self._background.release(slot)
 
-    def back_off(self, key: str) -> None:
+    def back_off(self, key: str, seconds: float | None = None) -> None:
         """Pause the recomputation of a key whose factory failed while a cached value could be served."""
         with _lock:
             if len(self._backoff_until) >= _BACKOFF_KEYS_MAX:
                 self._backoff_until.clear()
-            self._backoff_until[key] = time.monotonic() + _BACKOFF_SECONDS
+            self._backoff_until[key] = time.monotonic() + (seconds or _BACKOFF_SECONDS)
 
     def is_backing_off(self, key: str) -> bool:
         """Return whether the recomputation of a key is paused."""
@@ -356,7 +384,7 @@ def _reset_after_fork() -> None:
     _lock = threading.RLock()
     for singleflight in list(_BY_CACHE.values()):
         singleflight.queues = {}
-        singleflight._refreshing = {}
+        singleflight._background = BackgroundSlots()
 
 
 if sys.platform != "win32":

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from .._core import Cache
+    from .background_slots import Slot
 
 _Result = TypeVar("_Result")
 
@@ -93,18 +94,28 @@ class SyncDriver(Driver):
     async def pause(self, seconds: float) -> None:
         _green.sleep(seconds)
 
-    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> bool:
-        def work() -> None:
-            try:
-                run_sync(run())
-            finally:
-                on_done()
-                django_db.close_connections()
+    def time_limit(self, seconds: float | None) -> contextlib.AbstractAsyncContextManager[object]:
+        block = contextlib.AsyncExitStack()
+        block.enter_context(_green.time_limit(seconds))
+        return block
 
-        try:
-            # A daemon thread, so that a refresh does not delay the program's exit. After monkey-patching it is a
-            # greenlet, as the factory's sockets and pools need.
-            threading.Thread(target=contextvars.Context().run, args=(work,), name="cache-refresh", daemon=True).start()
-        except RuntimeError:
-            return False
-        return True
+    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], slot: Slot, on_done: Callable[[], None]) -> bool:
+        return spawn_thread(lambda: run_sync(run()), on_done)
+
+
+def spawn_thread(run: Callable[[], None], on_done: Callable[[], None]) -> bool:
+    """Implement `Driver.spawn` with a thread."""
+
+    def work() -> None:
+        with contextlib.ExitStack() as afterwards:
+            afterwards.callback(on_done)
+            afterwards.callback(django_db.close_connections)
+            run()
+
+    try:
+        # A daemon thread, so that a refresh does not delay the program's exit. After monkey-patching it is a
+        # greenlet, as the factory's sockets and pools need.
+        threading.Thread(target=contextvars.Context().run, args=(work,), name="cache-refresh", daemon=True).start()
+    except RuntimeError:
+        return False
+    return True

@@ -52,7 +52,7 @@ async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy:
     cache = driver.cache
     name = _name_of(factory)
     async with Fills(driver, policy) as fills:
-        await fills.begin([key])
+        await fills.begin_unleased([key])
         await fills.read_generation_keys()
 
         token = _is_verifying.set(True)

@@ -6,7 +6,8 @@
 
 A call holds something if it is nested in a computation, or is in a tracked transaction or in any Django transaction.
 The computation that it waits for may need its keys, its row locks or its pooled connection. Neither the cache nor the
-database can see such a deadlock, so only a time limit ends it.
+database can see such a deadlock, so only a time limit ends it. A page of `CacheMiddleware` holds no more than the same
+request does without it. abandoned_waits.py covers the callers that give up before their limit.
 
 Invariant: each limit counts from the start of the call, however often the computing caller changes.
 """
@@ -33,21 +34,21 @@ _TAKEOVER_SECONDS: Final = 30.0
 class WaitLimits:
     """The time that one call has waited, and its limits."""
 
-    __slots__ = ("_began", "_driver", "_holds", "_is_nested", "_slept", "_takeover", "_timeout")
+    __slots__ = ("_driver", "_holds", "_is_nested", "_slept", "_takeover", "_timeout", "began")
 
     def __init__(self, driver: Driver, policy: Policy, *, is_nested: bool) -> None:
         self._driver = driver
         self._timeout = policy.timeout
         self._is_nested = is_nested
         self._takeover = policy.takeover or _TAKEOVER_SECONDS
-        self._began = time.monotonic()
+        self.began = time.monotonic()
         self._slept = 0.0
         # Whether the call holds something. None until that matters, because a task must ask another thread.
         self._holds: bool | None = None
 
     def _waited(self) -> float:
         # A test may have frozen the clock.
-        return max(time.monotonic() - self._began, self._slept)
+        return max(time.monotonic() - self.began, self._slept)
 
     def has_timed_out(self) -> bool:
         """Return whether the caller's `timeout` has passed."""

@@ -114,8 +114,9 @@ class KeyBuilder:
         version: object,
         key: Callable[..., object] | None,
         ignore: frozenset[str],
+        own_name: str | None = None,
     ) -> None:
-        """version, key, ignore: as in `Cache.memoize`."""
+        """version, key, ignore: as in `Cache.memoize`. own_name: that of the definition that this one replaces."""
         self._cache = cache
         self._function = function
         self._key = key
@@ -135,7 +136,7 @@ class KeyBuilder:
         captured = self._capture()
         self._check_ignore(captured.names)
 
-        own_name = unique_name_of(function)
+        self.own_name = own_name = own_name or unique_name_of(function)
         name = own_name + _text_of_bound(function)
         name += "" if version is None else f"@{_text_of_setting('version', version)}"
         self.name = distinct_name(cache, name, function, captured)

@@ -1,4 +1,4 @@
-"""What identifies an object of pydantic, attrs, Django, numpy or pandas in a key.
+"""What identifies an object of pydantic, attrs, Django, numpy, pandas or Polars in a key.
 
 Each function reduces an object to simpler values, which `values.py` turns into text. Classes are recognized by their
 names, so none of these libraries is imported.
@@ -10,6 +10,7 @@ import enum
 import functools
 from typing import TYPE_CHECKING, Any, Final
 
+from . import polars_frames
 from .names import class_name
 from .replicas import primary_of
 from .text import UnkeyableError, digest
@@ -153,6 +154,9 @@ _REDUCERS: Final[dict[tuple[str, str], Callable[[Any], object]]] = {
     ("pandas", "Interval"): lambda interval: (interval.left, interval.right, interval.closed),
     ("pandas", "Period"): lambda period: (period.ordinal, period.freqstr),
     ("pandas", "NAType"): str,
+    ("polars", "DataFrame"): polars_frames.reduce_frame,
+    ("polars", "Series"): polars_frames.reduce_series,
+    ("polars", "LazyFrame"): polars_frames.refuse_lazy_frame,
     ("pydantic", "BaseModel"): _pydantic_model,
     **{("pydantic", name): _pydantic_secret for name in ("Secret", "SecretStr", "SecretBytes")},
     # A URL may contain a password.

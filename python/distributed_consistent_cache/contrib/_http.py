@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 ALL_PAGES: Final = "pages"
 # Statuses that are cacheable if the response has an explicit lifetime.
 _STATUSES: Final = {200, 203, 204, 300, 301, 302, 307, 308, 404, 405, 410, 414, 501}
+# Statuses that `stale-if-error` applies to.
+ERROR_STATUSES: Final = {500, 502, 503, 504}
 # Larger ages and lifetimes are capped at this value, which stands for infinity.
 _SECONDS_MAX: Final = 2.0**31
 _SAFE_METHODS: Final = {"GET", "HEAD", "OPTIONS", "QUERY", "TRACE"}
@@ -142,6 +144,13 @@ class Page(NamedTuple):
         """Return whether the page's age is below its freshness lifetime (4.2)."""
         return now < self.stale_at
 
+    def usable_until(self) -> float:
+        """Return until when the page may be sent in place of an error: `stale-if-error`, in RFC 5861."""
+        cache_control = directives(by_name(self.headers))
+        if cache_control.keys() & {"must-revalidate", "proxy-revalidate"}:
+            return self.stale_at
+        return self.stale_at + _parse_seconds(cache_control.get("stale-if-error", ""))
+
     def with_body(self, body: bytes) -> Page:
         """Return the page with its body, and with an ETag if it had none."""
         if "etag" in by_name(self.headers):
@@ -185,6 +194,11 @@ class Request:
     def matches(self, page: Page) -> bool:
         """Return whether a page of this URL matches the request's headers, according to its Vary header."""
         return all(self.headers.get(name, "") == value for name, value in page.varies.items())
+
+    def accepts_on_error(self, page: Page, now: float) -> bool:
+        """Return whether the client takes a usable page in place of an error. It may set a shorter limit."""
+        limit = self.cache_control.get("stale-if-error")
+        return "no-cache" not in self.cache_control and (limit is None or now < page.stale_at + _parse_seconds(limit))
 
     def variant_key(self, page: Page) -> str:
         """Return the key of the variant for this request, given a page of the same URL that does not match."""

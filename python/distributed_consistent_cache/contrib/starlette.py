@@ -4,6 +4,8 @@
 
 A hit is answered with the stored page, or with 304. Concurrent misses are coalesced: the first calls the app, and the
 others get its response. If that response is not cacheable, each of them calls the app itself.
+
+A page with `stale-if-error` is kept that much longer. It is sent when the app fails, unless it was invalidated.
 """
 
 from __future__ import annotations
@@ -15,14 +17,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from .._compute.async_driver import AsyncDriver
+from .._compute.bypass import is_bypassed
 from .._compute.dependencies import Dependencies
+from .._compute.event_loop import running_loop
 from .._compute.fills import Fills
 from .._compute.get_or_compute import resolve
 from .._compute.policy import Policy
 from .._compute.runner import Raised, run_async
 from .._core import Cache, CacheError, _parse_setting
+from .._text import quoted
+from .._threads import log_raised
 from ..aio import AsyncCache
-from ._http import Page, Request, by_name, not_modified_headers
+from ._http import ERROR_STATUSES, Page, Request, by_name, not_modified_headers
 from ._http_credentials import parse_header_names
 from ._shared import Shared, check_flag
 
@@ -39,14 +45,18 @@ _Result = TypeVar("_Result")
 # With these extensions, the app could send data that the middleware does not see.
 _BYPASS_EXTENSIONS: Final = {"http.response.pathsend", "http.response.zerocopysend", "http.response.trailers"}
 _BODY_BYTES_MAX: Final = 1_048_576
+# After one of these, a later error must not bring the stored page back.
+_WITHDRAWN_STATUSES: Final = {401, 403, 404, 410}
 # Requests are not coalesced for this long after an uncacheable response. The second constant bounds the number of keys
 # that are tracked.
 _UNCACHEABLE_SECONDS: Final = 60.0
 _UNCACHEABLE_KEYS_MAX: Final = 10_000
 
 # The middleware stores a page itself, with the page's own TTL and tags.
-_COALESCE_ONLY: Final = Policy(ttl=lambda _: 0, inherit=False)
-_STORE: Final = Policy(ttl=lambda page: max(0.0, Page(*page).stale_at - time.time()))
+_COALESCE_ONLY: Final = Policy(
+    ttl=lambda _: 0, inherit=False, is_page_fresh=lambda page: Page(*page).is_fresh(time.time())
+)
+_STORE: Final = Policy(ttl=lambda page: max(0.0, Page(*page).usable_until() - time.time()))
 
 
 class CacheMiddleware:
@@ -97,17 +107,24 @@ class CacheMiddleware:
 
     async def _handle(self, scope: Message, receive: Receive, send: Send) -> None:
         request = Request(scope, self._credential_headers)
-        if not request.is_cacheable:
+        if not request.is_cacheable or is_bypassed(self.cache.cache):
             send_response = partial(self._send_and_invalidate, request.path, send) if request.is_unsafe else send
             await self.app(scope, receive, send_response)
             return
 
         key, page = await self._lookup(request)
-        if page is not None and "no-cache" not in request.cache_control:
+        if page is not None and page.is_fresh(time.time()) and "no-cache" not in request.cache_control:
             await _send_stored(page, request, send)
         elif "only-if-cached" in request.cache_control:
             await _send(send, 504, [(b"content-length", b"0")], b"")
-        elif request.method == "HEAD":
+        elif page is None or page.usable_until() == page.stale_at:
+            await self._miss(key, request, scope, receive, send)
+        else:
+            guard = _StaleIfError(request, send, self._lookup)
+            await guard.run(self._miss(key, request, scope, receive, guard.send))
+
+    async def _miss(self, key: str, request: Request, scope: Message, receive: Receive, send: Send) -> None:
+        if request.method == "HEAD":
             # The response has no body that other requests could use.
             await self.app(scope, receive, send)
         else:
@@ -115,7 +132,7 @@ class CacheMiddleware:
             await self._call_app(key, call, request, send)
 
     async def _lookup(self, request: Request) -> tuple[str, Page | None]:
-        """Return the key for a request, and its stored page if there is one."""
+        """Return the key for a request, and its stored page if that is fresh, or usable after an error."""
         page = await self._get(request.key)
         if page is None or request.matches(page):
             return request.key, page
@@ -130,7 +147,12 @@ class CacheMiddleware:
             return None
 
         fields, timestamp = found
-        return None if timestamp < 0 else _if_fresh(Page(*fields))
+        if timestamp < 0:
+            return None
+
+        page = Page(*fields)
+        now = time.time()
+        return page if page.is_fresh(now) or now < page.usable_until() else None
 
     async def _call_app(self, key: str, call: _AppCall, request: Request, send: Send) -> None:
         """Respond with the app's response to this request, or to a concurrent one for the same page."""
@@ -200,6 +222,9 @@ class CacheMiddleware:
                 await self._or_none(self._store(call, page, fills) if is_guarded else self._store_late(call, page))
                 return page
 
+            if fills.has_value(key) and call.status in _WITHDRAWN_STATUSES and not call.request.credentials:
+                await fills.remove_older(key, call.as_of)
+
         if len(self._uncacheable_until) >= _UNCACHEABLE_KEYS_MAX:
             self._uncacheable_until.clear()
         self._uncacheable_until[key, call.request.credentials] = time.monotonic() + _UNCACHEABLE_SECONDS
@@ -236,6 +261,46 @@ class CacheMiddleware:
             return None
 
 
+class _StaleIfError:
+    """Sends a stored page in place of the app's error."""
+
+    def __init__(
+        self, request: Request, send: Send, lookup: Callable[[Request], Awaitable[tuple[str, Page | None]]]
+    ) -> None:
+        self._request = request
+        self._send = send
+        self._lookup = lookup
+        self._has_started = False
+        self._is_replaced = False
+
+    async def run(self, response: Awaitable[None]) -> None:
+        """Await a response that uses `send`."""
+        try:
+            await response
+        except Exception:
+            if not self._has_started:
+                await self._replace()
+            if not self._is_replaced:
+                raise
+            log_raised(f"the app raised for {quoted(self._request.path)}; the stale page was sent")
+
+    async def send(self, message: Message) -> None:
+        """Pass a message on, unless it is part of an error that is replaced."""
+        if message["type"] == "http.response.start":
+            self._has_started = True
+            if message["status"] in ERROR_STATUSES:
+                await self._replace()
+        if not self._is_replaced:
+            await self._send(message)
+
+    async def _replace(self) -> None:
+        # The page may have been invalidated while the app ran.
+        _, page = await self._lookup(self._request)
+        if page is not None and self._request.accepts_on_error(page, time.time()):
+            self._is_replaced = True
+            await _send_stored(page, self._request, self._send)
+
+
 class _AppCall:
     """One call of the app.
 
@@ -255,7 +320,8 @@ class _AppCall:
         self._requested_at = 0.0
         self._is_disconnected = False
 
-        # The headers as the app sent them.
+        # The status and headers as the app sent them.
+        self.status = 0
         self.headers: list[tuple[bytes, bytes]] = []
         self._draft: Page | None = None
         self._body = bytearray()
@@ -263,7 +329,7 @@ class _AppCall:
         self._buffered: list[Message] = []
         self._is_buffering = True
 
-        self.outcome: asyncio.Future[Page | None] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[Page | None] = running_loop().create_future()
         self.key = ""
         self.as_of = 0
         self.page: Page | None = None
@@ -309,6 +375,7 @@ class _AppCall:
     async def _on_message(self, message: Message) -> None:
         """Handle a message that the app sends."""
         if message["type"] == "http.response.start":
+            self.status = message["status"]
             message["headers"] = self.headers = list(message.get("headers", ()))
             draft = self.request.draft(message["status"], self.headers, self._requested_at, time.time())
             self._draft = None if draft is None or (draft.length or 0) > self._body_max else draft

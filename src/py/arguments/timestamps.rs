@@ -68,7 +68,7 @@ impl ManualClock {
 }
 
 /// The arguments of `get_or_compute` that are durations.
-const DURATION_ARGUMENTS: [&str; 4] = ["ttl", "stale", "timeout", "negative_ttl"];
+const DURATION_ARGUMENTS: [&str; 5] = ["ttl", "stale", "timeout", "soft_timeout", "negative_ttl"];
 
 /// Parses the duration argument `name` as `put` parses its ttl. Returns
 /// seconds, or math.inf for no expiry.

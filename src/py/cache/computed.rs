@@ -35,6 +35,11 @@ impl Cache {
     /// computation, in place of those limits; with `stale`, how long to wait
     /// before using the old value.
     ///
+    /// soft_timeout: with `stale`, an expired value is recomputed in the
+    /// background. The caller waits at most this many seconds, which may be 0,
+    /// and then gets the old value, unless that was invalidated. If the factory
+    /// holds a session or a request, the caller computes instead.
+    ///
     /// refresh_ahead: a fraction of the TTL, such as 0.8; a later hit starts a
     /// refresh in the background. If the factory holds a session or a request,
     /// or context variables are set, that call refreshes the value itself.
@@ -62,9 +67,9 @@ impl Cache {
     ///
     /// >>> cache.get_or_compute("answer", lambda: 6 * 7, ttl=60)
     /// 42
-    #[pyo3(signature = (key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=Given(None), timeout=None, jitter=None, negative_ttl=None, tags=Given(None), copy=None, verify=None, inherit=None))]
+    #[pyo3(signature = (key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=Given(None), timeout=None, jitter=None, negative_ttl=None, tags=Given(None), copy=None, verify=None, inherit=None, soft_timeout=None))]
     #[pyo3(
-        text_signature = "($self, key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=\"raise\", timeout=None, jitter=0.0, negative_ttl=None, tags=(), copy=None, verify=0.0, inherit=True)"
+        text_signature = "($self, key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=\"raise\", timeout=None, jitter=0.0, negative_ttl=None, tags=(), copy=None, verify=0.0, inherit=True, soft_timeout=None)"
     )]
     #[expect(
         clippy::too_many_arguments,
@@ -85,6 +90,7 @@ impl Cache {
         copy: Option<&Bound<'py, PyAny>>,
         verify: Option<&Bound<'py, PyAny>>,
         inherit: Option<&Bound<'py, PyAny>>,
+        soft_timeout: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let options = slf.get().read_options(None, copy)?;
         let read = ReadThrough {
@@ -109,6 +115,7 @@ impl Cache {
                 ("copy", copy),
                 ("verify", verify),
                 ("inherit", inherit),
+                ("soft_timeout", soft_timeout),
             ];
             let py = slf.py();
             let callbacks = callbacks()?;

@@ -136,7 +136,7 @@ impl<'py> BlockingMiss<'_, 'py> {
         }
 
         if fill.is_none() {
-            let begun = FillOps::begin(self.cache, vec![self.key.clone().into_any()], None)?;
+            let begun = FillOps::begin(self.cache, vec![self.key.clone().into_any()], None, None)?;
             *fill = Some(only_item(py, begun)?.cast_into()?);
         }
         let Some(fill) = fill.as_ref().filter(|fill| fill.get().is_vacant()) else {

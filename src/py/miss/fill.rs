@@ -187,12 +187,13 @@ pub(crate) struct FillOps;
 #[pymethods]
 impl FillOps {
     /// Begins to fill keys. On servers this takes their leases, which are
-    /// renewed until the fills end.
+    /// renewed until the fills end, or for `lease_seconds`. 0 takes no lease.
     #[staticmethod]
-    #[pyo3(signature = (cache, keys, executor=None))]
+    #[pyo3(signature = (cache, keys, lease_seconds=None, executor=None))]
     pub(crate) fn begin(
         cache: &Bound<'_, Cache>,
         keys: Vec<Bound<'_, PyAny>>,
+        lease_seconds: Option<f64>,
         executor: Option<&LoopExecutor>,
     ) -> Reply {
         let keys = owned_keys(&keys)?;
@@ -214,7 +215,13 @@ impl FillOps {
         };
 
         Caller::writing(cache, executor).run_plain(move || async move {
-            let fills = servers.client.begin_fills(&hashed_keys(&keys)?).await?;
+            let client = &servers.client;
+            let keys = hashed_keys(&keys)?;
+            let fills = match lease_seconds {
+                Some(seconds) => client.begin_fills_leased_for(&keys, (seconds * 1e6) as u64).await?,
+                None => client.begin_fills(&keys).await?,
+            };
+
             let fills = fills.into_iter().map(|fill| Fill::on_servers(&servers, fill));
             Ok(Vec::from_iter(fills))
         })

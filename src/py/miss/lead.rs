@@ -107,7 +107,7 @@ pub(super) fn is_usual(cache: &Bound<'_, Cache>, recipe: &Bound<'_, PyAny>) -> P
             return Ok(false);
         }
     }
-    Ok(cache.is_exact_instance_of::<Cache>())
+    Ok(cache.is_exact_instance_of::<Cache>() && Cache::reads_natively(cache))
 }
 
 /// Whether the class of a value has `__await__`.

@@ -16,7 +16,7 @@ use dcc_core::system::lock::{Mutex, RawLock, raw};
 const RENEW_EVERY_US: u64 = FILL_LEASE_MS * 1000 / 4;
 
 /// A computation that hangs keeps other processes waiting for at most this long. Its guard is still renewed.
-const EXCLUSIVE_US_MAX: u64 = 600_000_000;
+pub(crate) const EXCLUSIVE_US_MAX: u64 = 600_000_000;
 
 /// The most leases that one tick renews, so that a huge batch does not hold up heartbeats. The guards of half a million
 /// fills are still renewed before they expire.
@@ -128,7 +128,7 @@ pub struct LeaseOutcome {
 
 struct HeldLease {
     key: Box<[u8]>,
-    began_us: u64,
+    exclusive_until_us: u64,
     renewed_us: u64,
     is_abandoned: bool,
 }
@@ -138,11 +138,11 @@ struct HeldLease {
 pub(crate) struct Leases(Mutex<BTreeMap<u64, HeldLease>>);
 
 impl Leases {
-    /// Starts renewing a lease.
-    pub(crate) fn insert(&self, holder: u64, key: &[u8], now_us: u64) {
+    /// Starts renewing a lease. After `exclusive_us`, only its guard is renewed.
+    pub(crate) fn insert(&self, holder: u64, key: &[u8], now_us: u64, exclusive_us: u64) {
         let lease = HeldLease {
             key: key.into(),
-            began_us: now_us,
+            exclusive_until_us: now_us.saturating_add(exclusive_us),
             renewed_us: now_us,
             is_abandoned: false,
         };
@@ -195,7 +195,7 @@ impl Leases {
             }
 
             lease.renewed_us = now_us;
-            let is_exclusive = now_us < lease.began_us + EXCLUSIVE_US_MAX;
+            let is_exclusive = now_us < lease.exclusive_until_us;
             Some(DueLease {
                 key: lease.key.clone(),
                 holder,

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use super::Client;
-use crate::backend::leases::{DueLease, Guard, LeaseOutcome, LeaseRequest, TtlExtension};
+use crate::backend::leases::{DueLease, EXCLUSIVE_US_MAX, Guard, LeaseOutcome, LeaseRequest, TtlExtension};
 use crate::backend::tombstones::RECORDED_TOMBSTONE_MS;
 use crate::backend::{Backend, Shared, WriteOptions, WriteOutcome};
 use crate::protocol::record::Record;
@@ -125,7 +125,7 @@ impl<B: Backend> Client<B> {
         if may_be_granted {
             // From here on, dropping the ticket releases the lease. Without a reply, the server may have granted it
             // too.
-            leases.insert(holder, key.bytes(), backend.now_us());
+            leases.insert(holder, key.bytes(), backend.now_us(), EXCLUSIVE_US_MAX);
         }
 
         let (Some(read), Some(leased)) = (read, leased) else {
@@ -151,6 +151,15 @@ impl<B: Backend> Client<B> {
     /// # Errors
     /// [`Error::Closed`].
     pub async fn begin_fills(&self, keys: &[Key<'_>]) -> Result<Vec<Fill>, Error> {
+        self.begin_fills_leased_for(keys, EXCLUSIVE_US_MAX).await
+    }
+
+    /// Begins fills whose leases end with the first renewal after `exclusive_us`. With 0 they take no lease. Their
+    /// guards last until they end.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn begin_fills_leased_for(&self, keys: &[Key<'_>], exclusive_us: u64) -> Result<Vec<Fill>, Error> {
         let backend = &self.backend;
         backend.ready().await?;
 
@@ -159,8 +168,13 @@ impl<B: Backend> Client<B> {
         let mut requests = Vec::with_capacity(keys.len());
         for &key in keys {
             let ticket = self.ticket();
-            leases.insert(ticket.holder, key.bytes(), backend.now_us());
-            requests.push(LeaseRequest::for_fill(key, ticket.holder));
+            leases.insert(ticket.holder, key.bytes(), backend.now_us(), exclusive_us);
+
+            let mut request = LeaseRequest::for_fill(key, ticket.holder);
+            if exclusive_us == 0 {
+                request.ms = 0;
+            }
+            requests.push(request);
             tickets.push(ticket);
         }
 

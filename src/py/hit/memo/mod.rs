@@ -10,7 +10,7 @@ mod plan;
 mod text;
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple};
@@ -69,6 +69,8 @@ pub(crate) struct Memo {
     recipe: OnceLock<(Py<PyAny>, Py<PyAny>)>,
     hits: Striped<AtomicU64>,
     misses: AtomicU64,
+    /// The function was edited and reloaded, so calls go to the attribute `_replacement`.
+    is_replaced: AtomicBool,
     foreign_calls: ForeignCalls,
 }
 
@@ -101,6 +103,10 @@ impl Memo {
     #[inline(always)]
     fn call<'py>(slf: &Bound<'py, Self>, arguments: Arguments<'_, 'py>) -> PyResult<Bound<'py, PyAny>> {
         let memo = slf.get();
+        if memo.is_replaced.load(Ordering::Relaxed) {
+            return Self::call_replacement(slf, arguments);
+        }
+
         let mut atoms = Atoms::new();
         memo.foreign_calls.note(slf.as_any());
 
@@ -118,6 +124,13 @@ impl Memo {
         }
 
         Self::call_by_key(slf, arguments, None)
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn call_replacement<'py>(slf: &Bound<'py, Self>, arguments: Arguments<'_, 'py>) -> PyResult<Bound<'py, PyAny>> {
+        let (args, _) = arguments.objects()?;
+        slf.getattr("_replacement")?.run_with(&args, arguments.kwargs)
     }
 
     /// Builds the key of a call, and looks it up unless `no_hit` is the result of that.
@@ -221,6 +234,7 @@ impl Memo {
             recipe: OnceLock::new(),
             hits: Striped::default(),
             misses: AtomicU64::new(0),
+            is_replaced: AtomicBool::new(false),
             foreign_calls: ForeignCalls::new(),
         })
     }
@@ -234,6 +248,11 @@ impl Memo {
     /// Runs the usual miss natively from now on, by this `Recipe`.
     fn _use_recipe(&self, function: Py<PyAny>, recipe: Py<PyAny>) {
         let _ = self.recipe.set((function, recipe));
+    }
+
+    /// Passes all later calls to the attribute `_replacement`.
+    fn _use_replacement(&self) {
+        self.is_replaced.store(true, Ordering::Relaxed);
     }
 
     /// Returns the key of a call if it can be built natively, or None.

@@ -1,0 +1,160 @@
+"""Background refreshes, for `refresh_ahead` and `soft_timeout`. Used by get_or_compute.py.
+
+A refresh is an ordinary `Computation` in a thread or task of its own, so its fill is guarded like any other. Only the
+caller that starts it waits for it. background_slots.py bounds the calls, and request_context.py says what they see.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from .._core import CacheError, _Counter, _StatsOps
+from .._text import quoted
+from .._threads import log_raised
+from .computation import Computation
+from .dependencies import inheriting
+from .pending_key import PendingKey, read_again
+from .refresh import holds_resource, may_outlive_request
+from .request_context import RequestContext, detached
+from .runner import Raised
+from .singleflight import singleflight_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from .background_slots import Slot
+    from .driver import Driver
+    from .policy import Policy
+
+_LOG: Final = logging.getLogger("distributed_consistent_cache")
+
+# While another process refreshes a key, this one starts a thread to ask for the lease only this often.
+_LEASE_RETRY_SECONDS: Final = 0.25
+_NO_RESULT: Final = object()
+
+
+class Refresh:
+    """One call that has found a value that is stale, or due for a refresh."""
+
+    def __init__(self, driver: Driver, wanted: PendingKey, factory: Callable[[], Any], policy: Policy) -> None:
+        self._driver = driver
+        self._wanted = wanted
+        self._factory = factory
+        self._policy = policy
+        self._singleflight = singleflight_of(driver.cache)
+        self._waiter = driver.new_waiter()
+        self._context: RequestContext | None = None
+        self._is_awaited = bool(policy.soft_timeout) and not wanted.is_refresh
+        self._has_called_factory = False
+        self._result: Any = _NO_RESULT
+
+    async def serve(self, found: tuple[Any, int]) -> Any:
+        """Return the caller's value, `Raised`, or a `PendingKey` that the caller must compute itself."""
+        slot = self._singleflight.begin_refresh(self._wanted.queue_key, self._policy.timeout)
+        if slot is None:
+            return self._older(found[0])
+
+        is_started = False
+        try:
+            if not self._leave_request():
+                return self._wanted
+            is_started = self._driver.spawn(lambda: self._run(slot), slot, lambda: self._end(slot))
+        finally:
+            if not is_started:
+                self._singleflight.end_refresh(slot)
+
+        if not (is_started and self._is_awaited):
+            return self._older(found[0])
+        try:
+            await self._driver.sleep(self._waiter, self._policy.soft_timeout)
+        finally:
+            self._is_awaited = False
+        return await self._after_wait(found[1])
+
+    def _source(self) -> object:
+        """Return what identifies the factory's code across calls."""
+        function = getattr(self._factory, "func", self._factory)
+        return getattr(function, "__code__", type(function))
+
+    def _leave_request(self) -> bool:
+        """Prepare the factory to outlive its caller. Returns False if it cannot."""
+        if self._policy.soft_timeout is None:
+            return may_outlive_request(self._factory)
+
+        self._context = RequestContext()
+        needs_request = self._source() in self._singleflight.request_bound or holds_resource(self._factory)
+        if self._context.is_complete and not needs_request:
+            self._factory = detached(self._factory)
+            return True
+
+        if self._singleflight.should_log(Refresh):
+            _LOG.warning(
+                "soft_timeout does not apply to %s, because its arguments or context hold a session, a connection or "
+                "a request; the caller computes it. Open the session inside the function. This is logged once",
+                quoted(self._wanted.key),
+            )
+        return False
+
+    def _older(self, value: Any) -> Any:
+        if not self._wanted.is_refresh:
+            with contextlib.suppress(CacheError):
+                _StatsOps.count(self._driver.cache, self._wanted.key, _Counter.STALE_ANSWERS)
+        return value
+
+    async def _after_wait(self, stale_timestamp: int) -> Any:
+        result = self._result
+        self._result = _NO_RESULT
+        found = await read_again(self._driver, self._wanted.key, self._policy)
+        if found is not None and found[1] != stale_timestamp:
+            return found[0]
+
+        if result is not _NO_RESULT:
+            # It is not in the cache, so an outer computation cannot learn what it depends on.
+            if (outer := inheriting(self._driver.cache)) is not None:
+                outer.add(None)
+            return result
+
+        if found is None:
+            return PendingKey(self._wanted.key)
+        return self._wanted if self._source() in self._singleflight.request_bound else self._older(found[0])
+
+    # ---- in the background
+
+    async def _compute(self, keys: list[str]) -> Mapping[str, Any]:
+        self._has_called_factory = True
+        return {keys[0]: await self._driver.call(self._factory)}
+
+    async def _run(self, slot: Slot) -> None:
+        key = self._wanted.key
+        item = PendingKey(key, self._wanted.fallback, is_refresh=self._wanted.is_refresh)
+        policy = self._policy._replace(timeout=None, stale_on_error=False, background_seconds=slot.seconds)
+
+        try:
+            with contextlib.nullcontext() if self._context is None else self._context.entered():
+                # A refresh-ahead of any duration may still store its value.
+                async with self._driver.time_limit(None if policy.soft_timeout is None else slot.seconds):
+                    results = await Computation(self._driver, self._compute, policy).run([item])
+        except Exception as error:  # noqa: BLE001 - passed to the caller, or logged
+            results = Raised(error)
+
+        if isinstance(results, Raised):
+            self._fail(results.error)
+        elif self._has_called_factory:
+            self._result = results[key]
+        elif item.waiter.has_polled:
+            self._singleflight.back_off(slot.key, _LEASE_RETRY_SECONDS)
+
+    def _fail(self, error: Exception) -> None:
+        if self._context is not None and self._context.has_caused(error):
+            self._singleflight.request_bound.add(self._source())
+        elif self._is_awaited and not self._policy.stale_on_error:
+            self._result = Raised(error)
+        else:
+            self._singleflight.back_off(self._wanted.queue_key)
+            log_raised(f"{quoted(self._wanted.key)} could not be refreshed; it is recomputed when it expires", error)
+
+    def _end(self, slot: Slot) -> None:
+        self._singleflight.end_refresh(slot)
+        self._waiter.wake()

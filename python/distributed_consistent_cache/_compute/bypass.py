@@ -1,0 +1,71 @@
+"""`Cache.bypass`, and the option of `from_url`: functions run without reading or storing results.
+
+A block is recorded like a computation (dependencies.py). The native hit and miss paths leave calls inside a computation
+to Python code, so they need no check of their own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from typing import TYPE_CHECKING, Any, Final
+
+from .._context import context_variable
+from .._core import Cache, _ComputeOps
+from .dependencies import Dependencies, running
+from .runner import Raised
+
+if TYPE_CHECKING:
+    import contextvars
+    from collections.abc import Callable, Iterator
+
+    from .driver import Driver
+
+
+class _Block:
+    def __init__(self, cache: Cache[Any]) -> None:
+        # None after the block: a task that began inside it may outlive it.
+        self.cache: Cache[Any] | None = cache
+
+
+_blocks: Final[contextvars.ContextVar[tuple[_Block, ...]]] = context_variable("dcc_bypass", default=())
+_always: Final[weakref.WeakSet[Cache[Any]]] = weakref.WeakSet()
+
+
+def is_bypassed(cache: Cache[Any]) -> bool:
+    """Return whether the caller must neither read nor store results."""
+    blocks = _blocks.get()
+    return cache in _always or (bool(blocks) and any(block.cache is cache for block in blocks))
+
+
+def bypass_always(cache: Cache[Any]) -> None:
+    """Bypass a cache for all callers, from now on."""
+    _ComputeOps.disable_fast_paths(cache)
+    _always.add(cache)
+
+
+@contextlib.contextmanager
+def bypassing(cache: Cache[Any]) -> Iterator[None]:
+    """Bypass a cache for the calling thread or task."""
+    if (outer := running(cache)) is not None:
+        # It would not learn which results invalidate its own.
+        outer.add(None)
+
+    block = _Block(cache)
+    token = _blocks.set((*_blocks.get(), block))
+    try:
+        with Dependencies(inherits=True).recording(cache):
+            yield
+    finally:
+        block.cache = None
+        # A test fixture may end in another context.
+        with contextlib.suppress(ValueError):
+            _blocks.reset(token)
+
+
+async def call_uncached(driver: Driver, factory: Callable[[], Any]) -> Any:
+    """Return the factory's value, or `Raised`."""
+    try:
+        return await driver.call(factory)
+    except Exception as error:  # noqa: BLE001 - raised again
+        return Raised(error)

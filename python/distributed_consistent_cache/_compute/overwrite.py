@@ -1,0 +1,127 @@
+"""`refresh` and `prime` of a memoized function: they replace a result, whether or not the key has one.
+
+Their fills are guarded, but take no lease, so no caller waits for them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any, Final
+
+from .._core import CacheError, _Counter, _FillOps, _StatsOps
+from .._transactions.state import has_written, open_for, repeat_at_end
+from .bypass import call_uncached, is_bypassed
+from .dependencies import inheriting, invalidate_dependents
+from .fills import Fills
+from .nesting import Frame
+from .runner import Raised
+from .singleflight import singleflight_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from .driver import Driver
+    from .policy import Policy
+
+# Each attempt of `prime` fails only if another value is stored within its round trip.
+_PRIME_ATTEMPTS: Final = 3
+
+
+async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy: Policy) -> Any:
+    """Call the factory and store its result, even on a hit. Returns the value, or `Raised`."""
+    cache = driver.cache
+    if is_bypassed(cache):
+        await _remove(driver, key)
+        return await call_uncached(driver, factory)
+
+    outer = inheriting(cache)
+    _remove_after_writes(driver, key)
+    async with Fills(driver, policy) as fills:
+        await fills.begin_unleased([key])
+        await fills.read_generation_keys()
+        before = await _encoded(driver, key) if fills.has_value(key) else None
+
+        try:
+            with Frame(singleflight_of(cache)).computing({key}), fills.reads, fills.dependencies.recording(cache):
+                value = await driver.call(factory)
+                await fills.stage({key: value})
+        except Exception as error:  # noqa: BLE001 - raised again
+            if outer is not None:
+                outer.add(None)
+            return Raised(error)
+
+        timestamp = fills.timestamp(key)
+        if fills.reads.is_dirty():
+            # The factory may have begun the transaction.
+            await _remove(driver, key)
+        elif (await fills.store()).lost:
+            with contextlib.suppress(CacheError):
+                _StatsOps.count(cache, key, _Counter.FILLS_LOST)
+            # The caller counts on the older value being gone, even one that another fill has just stored.
+            await fills.remove_older(key, timestamp)
+
+    # The application refreshes after a change, so another value is an invalidation.
+    if before is None or before != await _encoded(driver, key):
+        await invalidate_dependents(driver, key)
+    if outer is not None:
+        hits = {key: (value, timestamp)}
+        await outer.add_hits(driver, hits, policy.path, policy.function, may_change=not policy.serves_any_hit)
+    return value
+
+
+async def prime(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
+    """Store a value as a key's result, and return whether that worked. Either way, the old result is invalidated."""
+    cache = driver.cache
+    if is_bypassed(cache) or has_written(cache):
+        await driver.remove(key, None)
+        return False
+
+    if not open_for(cache):
+        # Unlike a fill, a remove is repeated after an outage or a failover.
+        await driver.remove(key, None)
+        return await _store(driver, key, value, policy)
+
+    # The value is as old as the transaction, so it would lose to a remove that came first.
+    _remove_after_writes(driver, key)
+    is_stored = await _store(driver, key, value, policy)
+    if not is_stored:
+        await driver.remove(key, None)
+    return is_stored
+
+
+async def _store(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
+    for _ in range(_PRIME_ATTEMPTS):
+        async with Fills(driver, policy) as fills:
+            await fills.begin_unleased([key])
+            await fills.read_generation_keys()
+            with fills.reads if open_for(driver.cache) else contextlib.nullcontext():
+                await fills.stage({key: value})
+
+            if (await fills.store()).stored:
+                await invalidate_dependents(driver, key)
+                return True
+
+        # It overwrites another fill, but not an invalidation.
+        if not await driver.contains(key):
+            break
+    return False
+
+
+async def _remove(driver: Driver, key: str) -> None:
+    # A failed remove is repeated when the servers return.
+    with contextlib.suppress(CacheError):
+        await driver.remove(key, None)
+
+
+def _remove_after_writes(driver: Driver, key: str) -> None:
+    repeat_at_end(driver.cache, key, lambda driver: driver.remove(key, None), only_if_written=True)
+
+
+async def _encoded(driver: Driver, key: str) -> bytes | None:
+    """Return a key's value as it is stored, or None."""
+    with contextlib.suppress(CacheError):
+        value, timestamp = await driver.get(key)
+        if timestamp >= 0:
+            _StatsOps.add_repeated_hits(driver.cache, key, 1)
+            return await driver.serialize(lambda: _FillOps.encode(driver.cache, value))
+    return None

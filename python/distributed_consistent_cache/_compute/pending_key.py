@@ -1,0 +1,88 @@
+"""A key that a call needs computed, and the older value that the call may get instead.
+
+A *refresh* computes a key that still has a value. It queues and takes its lease under `refresh_key`, not under the key.
+So a caller without a value never waits for a refresh, which may hang, or be frozen with its process between requests.
+
+Invariant: a caller that has waited or computed gets the older value only after `read_again` has found it still valid.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from .._core import CacheError, _StatsOps
+from . import generation_keys
+from .dependencies import inheriting
+
+if TYPE_CHECKING:
+    from .._core import _Fill
+    from .driver import Driver
+    from .policy import Policy
+    from .singleflight import Waiter
+
+
+class Fallback(NamedTuple):
+    """An older value that may be served in place of a new one."""
+
+    value: Any
+
+
+class PendingKey:
+    """A key that a call needs computed."""
+
+    __slots__ = ("fallback", "fill", "has_waited", "is_alone", "is_leader", "is_refresh", "key", "queue_key", "waiter")
+
+    waiter: Waiter
+
+    def __init__(self, key: str, fallback: Fallback | None = None, *, is_refresh: bool = False) -> None:
+        """is_refresh: the fallback is still fresh."""
+        self.key = key
+        self.queue_key = key if fallback is None else refresh_key(key)
+        self.fallback = fallback
+        self.is_refresh = is_refresh
+        self.has_waited = self.is_leader = False
+        # The call computes the key although another caller does.
+        self.is_alone = False
+        # A fill that began with the read that missed.
+        self.fill: _Fill | None = None
+
+    async def revalidate(self, driver: Driver, policy: Policy) -> None:
+        """Drop the fallback if it was invalidated since it was read."""
+        if self.fallback is not None:
+            found = await read_again(driver, self.key, policy)
+            self.fallback = None if found is None else Fallback(found[0])
+
+
+def refresh_key(key: str) -> str:
+    """Return the key whose lease lets one process refresh a value. It never gets a value."""
+    return f"dcc:refresh:{generation_keys.digest(key)}"
+
+
+def takeover_key(key: str, number: int) -> str:
+    """Return the key whose lease lets one process make a takeover. It never gets a value."""
+    return f"dcc:takeover:{number}:{generation_keys.digest(key)}"
+
+
+def failing_key(key: str) -> str:
+    """Return the key that exists while a factory fails in one process after another."""
+    return f"dcc:failing:{generation_keys.digest(key)}"
+
+
+async def read_again(driver: Driver, key: str, policy: Policy) -> tuple[Any, int] | None:
+    """Return the value and timestamp of a key that the call has read before, or None if it has no valid value now."""
+    path = policy.path
+    with contextlib.suppress(CacheError):
+        # A cleared namespace leaves its old keys in place.
+        for generation_key in path.generation_keys:
+            generation, _ = await driver.get(generation_key)
+            if f":{generation}:" not in path.prefix:
+                return None
+
+        found = await driver.get(key)
+        if found[1] >= 0:
+            _StatsOps.add_repeated_hits(driver.cache, key, 1)
+            if (outer := inheriting(driver.cache)) is not None:
+                await outer.add_hits(driver, {key: found}, path, policy.function, may_change=True)
+            return found
+    return None

@@ -1,0 +1,120 @@
+"""What a background call of `soft_timeout` takes from the request that starts it. No framework is imported.
+
+  context variables   their values, such as a tenant. If one holds a session or a request, the caller must compute
+  Django              also the language, time zone and URLconf, but not its connections
+  Flask               a new application and request context, without a body, with the plain values of `g`
+
+Invariant: the call shares no connection with the request.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import io
+import sys
+import threading
+from types import CellType, FunctionType
+from typing import TYPE_CHECKING, Any, Final
+
+from . import django_db
+from .refresh import is_filled, is_harmless, is_resource, may_hold
+from .runner import Call
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_ASGIREF_LOCAL: Final = "asgiref.local"
+# Variables that a background call does without: those of Flask, of asgiref's threads, and of Sentry and Datadog.
+_DROPPED_VARIABLES: Final = frozenset(
+    {"flask.app_ctx", "flask.request_ctx"}
+    | {"thread_sensitive_context", "async_single_thread_context", "deadlock_context"}
+    | {"current_scope", "isolation_scope", "datadog_contextvar"}
+)
+# Base classes of the objects in an asgiref `Local` that each thread makes for itself.
+_PER_THREAD_CLASSES: Final = frozenset({"BaseDatabaseWrapper", "BaseCache", "CurrentThreadExecutor"})
+
+
+class RequestContext:
+    """A copy of the caller's context."""
+
+    def __init__(self) -> None:
+        # False if the call might give another result, or use something of the request.
+        self.is_complete = not django_db.has_tenant_schema()
+        self._variables: dict[contextvars.ContextVar[Any], Any] = {}
+        for variable, value in contextvars.copy_context().items():
+            if variable.name == _ASGIREF_LOCAL:
+                self._add_asgiref_local(variable, value)
+            elif variable.name == "decimal_context":
+                self._variables[variable] = value.copy()
+            elif variable.name not in _DROPPED_VARIABLES and not is_harmless(variable.name):
+                self.is_complete &= not may_hold([value], is_resource)
+                self._variables[variable] = _snapshot(value)
+
+        has_app_context = getattr(sys.modules.get("flask"), "has_app_context", None)
+        self._flask = _FlaskContext() if has_app_context is not None and has_app_context() else None
+
+    def _add_asgiref_local(self, variable: contextvars.ContextVar[Any], storage: Any) -> None:
+        values = getattr(storage, "data", storage).values()
+        classes = {base.__name__ for value in values for base in type(value).__mro__}
+        is_own = getattr(storage, "thread_id", None) in (None, threading.get_ident())
+        if is_own and classes.isdisjoint(_PER_THREAD_CLASSES):
+            # A catalog of translations is too large to search for each call.
+            self.is_complete &= "NullTranslations" in classes or not may_hold(values, is_resource)
+            self._variables[variable] = _snapshot(storage)
+
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        """Fill the empty context of a background call."""
+        for variable, value in self._variables.items():
+            # Newer versions of asgiref show the data only to the thread that it is tagged with.
+            is_tagged = variable.name == _ASGIREF_LOCAL and hasattr(value, "thread_id")
+            variable.set(type(value)(threading.get_ident(), value.data) if is_tagged else value)
+
+        with contextlib.nullcontext() if self._flask is None else self._flask.entered():
+            yield
+
+    def has_caused(self, error: Exception) -> bool:
+        """Return whether a call has failed because it needs something that was left out, such as `g.db`."""
+        return self._flask is not None and isinstance(error, AttributeError) and error.name in self._flask.left_out
+
+
+class _FlaskContext:
+    def __init__(self) -> None:
+        flask = sys.modules["flask"]
+        self._app = flask.current_app._get_current_object()
+
+        values = vars(flask.g)
+        self.left_out = {name for name, value in values.items() if may_hold([value], is_resource)}
+        self._globals = {name: _snapshot(value) for name, value in values.items() if name not in self.left_out}
+
+        environ = flask.request.environ if flask.has_request_context() else {}
+        self._environ: dict[str, Any] = {name: value for name, value in environ.items() if isinstance(value, str)}
+
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        """Push new contexts. At their end, the app's teardown functions close its sessions."""
+        environ = self._environ | {"wsgi.input": io.BytesIO(), "wsgi.errors": sys.stderr}
+        with self._app.request_context(environ) if self._environ else self._app.app_context():
+            vars(sys.modules["flask"].g).update(self._globals)
+            yield
+
+
+def _snapshot(value: Any) -> Any:
+    return value.copy() if type(value) in (list, dict, set) else value
+
+
+def detached(factory: Callable[[], Any]) -> Callable[[], Any]:
+    """Return a factory that computes the same key when its caller has moved on, as to the next turn of a loop."""
+    if isinstance(factory, Call):
+        keywords = {name: _snapshot(value) for name, value in factory.keywords.items()}
+        return Call(factory.func, *map(_snapshot, factory.args), **keywords)
+
+    # A def may assign to its captured variables, so it must keep them.
+    if type(factory) is not FunctionType or factory.__name__ != "<lambda>" or factory.__closure__ is None:
+        return factory
+
+    cells = tuple(CellType(cell.cell_contents) if is_filled(cell) else cell for cell in factory.__closure__)
+    copy = FunctionType(factory.__code__, factory.__globals__, None, factory.__defaults__, cells)
+    copy.__kwdefaults__ = factory.__kwdefaults__
+    return copy
