@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSp
 
 from . import _autoreload
 from ._by_name import reduce_function
-from ._class_methods import CLASSMETHOD_SKIPS_BINDING, BindingClassMethod, hook_class_body, is_in_plain_classmethod
+from ._class_methods import CLASSMETHOD_SKIPS_BINDING, is_in_plain_classmethod
 from ._compute.bypass import call_uncached, is_bypassed
 from ._compute.dependencies import inheriting
 from ._compute.function_results import FunctionResults
@@ -29,10 +29,7 @@ from ._compute.policy import NEVER_FRESH, Policy, parse_tags
 from ._compute.runner import Call, run_async, run_sync
 from ._compute.single_trip import remove_results
 from ._compute.sync_driver import SyncDriver
-from ._compute.usual_miss import Recipe
 from ._core import Cache, CacheError, QuorumError, SerializationError, _BoundMemo, _Memo, _NoHit, _StatsOps
-from ._hints import unexpected_keyword
-from ._keys.calls import KeyBuilder, parse_ignore
 from ._transactions.state import has_written
 from .aio import AsyncCache
 
@@ -40,6 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator
 
     from ._compute.driver import Driver
+    from ._keys.calls import KeyBuilder
 
 _Params = ParamSpec("_Params")
 _Result = TypeVar("_Result")
@@ -47,11 +45,6 @@ _Result = TypeVar("_Result")
 _Rest = ParamSpec("_Rest")
 _Instance = TypeVar("_Instance")
 _Awaited = TypeVar("_Awaited")
-
-# The default of an argument for which None has a meaning.
-OMITTED: Any = type("Omitted", (), {"__repr__": lambda _: "..."})()
-_POLICY_OPTIONS = frozenset(inspect.signature(Policy.of).parameters)
-
 
 _FUNCTION_ATTRIBUTES = ("__code__", "__defaults__", "__kwdefaults__", "__globals__", "__closure__")
 # The attributes that a bound method takes from its function: always, and if that is a coroutine function.
@@ -104,7 +97,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         namespace: tuple[str, ...] = (),
         copy: bool | None = None,
     ) -> Self:
-        """See `memoized`."""
+        """See `memoized` in _memoizer.py."""
         callbacks = MemoCallbacks(
             build_key=cls._text,
             resolve=cls._resolve,
@@ -551,82 +544,3 @@ class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
 
     def __hash__(self) -> int:
         return hash((id(self.__func__), id(self.__self__)))
-
-
-def memoizer(
-    cache: Cache[Any],
-    namespace: tuple[str, ...],
-    function: Any = None,
-    /,
-    *,
-    ttl: Any = OMITTED,
-    key: Any = None,
-    ignore: Any = (),
-    version: object = None,
-    tags: Any = (),
-    copy: Any = None,
-    **kwargs: Any,
-) -> Any:
-    """Return the decorator of `Cache.memoize`, or apply it to `function`. namespace: its names, outermost first."""
-    if unknown := {name: value for name, value in kwargs.items() if name not in _POLICY_OPTIONS}:
-        raise unexpected_keyword("memoize", unknown)
-    if ttl is OMITTED and kwargs.get("timeout") is not None:
-        raise TypeError(
-            "timeout is how long a caller waits for another's computation; nothing was done. "
-            "For an expiry time, write @cache.memoize(ttl=60). For the default_ttl, add ttl=None"
-        )
-    if key is not None and not callable(key):
-        raise TypeError(f"key must be a function of the same arguments, not {type(key).__name__}; nothing was done")
-    if copy is not None and not isinstance(copy, bool):
-        raise TypeError(f"copy must be a bool or None, not {type(copy).__name__}; nothing was done")
-
-    policy = Policy.of(None if ttl is OMITTED else ttl, **kwargs, tags=() if callable(tags) else tags)
-    tags_of = tags if callable(tags) else None
-    key_builder_of = functools.partial(KeyBuilder, cache, version=version, key=key, ignore=parse_ignore(ignore))
-
-    def decorate(function: Any) -> Any:
-        return memoized(cache, function, key_builder_of, policy, tags_of, namespace, copy)
-
-    return decorate if function is None else decorate(function)
-
-
-def memoized(
-    cache: Cache[Any],
-    function: Any,
-    key_builder_of: Callable[..., KeyBuilder],
-    policy: Policy,
-    tags_of: Callable[..., Any] | None,
-    namespace: tuple[str, ...],
-    copy: bool | None,
-) -> Any:
-    """Return the memoized function. Raises TypeError for anything whose results cannot be cached."""
-    if isinstance(function, (classmethod, staticmethod)):
-        kind_of_method = BindingClassMethod if isinstance(function, classmethod) else staticmethod
-        return kind_of_method(memoized(cache, function.__func__, key_builder_of, policy, tags_of, namespace, copy))
-
-    if not callable(function):
-        raise TypeError(
-            f"memoize is for functions, not {type(function).__name__}: write @cache.memoize(ttl=60) above a def"
-        )
-    if isinstance(function, (Memoized, BoundMemoized)):
-        raise TypeError(f"{function!r} is already memoized")
-    if not hasattr(function, "__qualname__") or inspect.isclass(function):
-        raise TypeError(f"memoize is for functions, and {function!r} is not one: wrap it in a def and memoize that")
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise TypeError(
-            f"{function.__qualname__} is a generator, which can be consumed only once: return a list instead"
-        )
-
-    key_builder = key_builder_of(function)
-    kind = MemoizedCoroutine if inspect.iscoroutinefunction(function) else Memoized
-    wrapper: Memoized[..., Any] = kind(cache, function, key_builder, policy, namespace, copy)
-    wrapper._tags_of = tags_of
-    wrapper._rename = lambda name: memoized(
-        cache, function, functools.partial(key_builder_of, own_name=name), policy, tags_of, namespace, copy
-    )
-
-    if kind is Memoized and tags_of is None and not (namespace or callable(policy.ttl)):
-        wrapper._use_recipe(function, Recipe(cache, wrapper._results.policy_of(ROOT, policy.tags), copy))
-    if CLASSMETHOD_SKIPS_BINDING:
-        hook_class_body()
-    return wrapper

@@ -22,7 +22,7 @@ from ._fresh import FreshBlock
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 from ._keys.key_function import check_keys
-from ._memoize import OMITTED, memoizer
+from ._memoizer import OMITTED, memoizer
 from ._options import parse_values
 from .mapping import CacheMapping
 

@@ -24,7 +24,7 @@ from ._compute.policy import Policy, require_ttl
 from ._compute.runner import run_async
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, CacheError, _check_room_for_miss, _NoHit, _Scope, _seconds
-from ._memoize import memoizer
+from ._memoizer import memoizer
 from ._options import parse_values
 from .aio import AsyncCache
 from .mapping import CacheMapping

@@ -7,6 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._compute.dependencies import disable_inheritance
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 
 from .callers import GUARD_SECONDS, start
@@ -115,6 +116,15 @@ def test_bypass_invalidates_and_spares_other_threads_and_caches(connect):
             invalidate()
             assert load.key_for() not in cache
         assert other() == other()
+
+
+def test_bypass_works_on_a_cache_without_inheritance():
+    cache = Cache(nodes=1)
+    disable_inheritance(cache)
+    load = counter(cache)
+    load()
+    with cache.bypass():
+        assert load() == 2
 
 
 def test_result_that_has_used_a_bypass_is_not_stored():

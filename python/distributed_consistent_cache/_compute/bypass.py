@@ -51,10 +51,14 @@ def bypassing(cache: Cache[Any]) -> Iterator[None]:
         # It would not learn which results invalidate its own.
         outer.add(None)
 
+    recording = Dependencies(inherits=True).recording(cache)
+    # The hit path must see it even on a cache whose results inherit nothing.
+    recording.inherits = True
+
     block = _Block(cache)
     token = _blocks.set((*_blocks.get(), block))
     try:
-        with Dependencies(inherits=True).recording(cache):
+        with recording:
             yield
     finally:
         block.cache = None
