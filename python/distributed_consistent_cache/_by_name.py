@@ -9,11 +9,12 @@ from typing import Any
 
 def reduce_function(function: object, module: str, qualname: str) -> str | tuple[Any, ...]:
     """Return the result of `__reduce__`. Raises PicklingError if no process can find the function by its name."""
-    if _look_up(module, qualname) is not function:
+    found = _look_up(module, qualname)
+    if found is None:
         raise pickle.PicklingError(_message(module, qualname))
 
     # A worker of multiprocessing has the main module's functions, but one of joblib, Dask or Ray does not.
-    return (find_in_main, (qualname,)) if module == "__main__" else qualname
+    return (find_in_main, (qualname,)) if module == "__main__" and found is function else qualname
 
 
 def find_in_main(qualname: str) -> Any:

@@ -78,7 +78,7 @@ def test_background_fill_loses_to_an_invalidation(connect):
     assert "key" not in cache
 
 
-@pytest.mark.parametrize(("limit", "expected"), [(3600, 16), (0, 32)])
+@pytest.mark.parametrize(("limit", "expected"), [(3600, 16), (0, 24)])
 def test_hung_threads_are_bounded(may_end, monkeypatch, limit, expected):
     monkeypatch.setattr(background_slots, "_LIMIT_SECONDS", limit)
     cache = Cache(nodes=1)
@@ -86,6 +86,18 @@ def test_hung_threads_are_bounded(may_end, monkeypatch, limit, expected):
     for key in map(str, range(50)):
         assert with_stale(cache, key).get_or_compute(key, may_end.wait, **AT_ONCE) == "old"
     assert len(set(threading.enumerate()) - before) == expected
+    assert with_stale(cache).get_or_compute("key", lambda: "another function", **PATIENT) == "another function"
+
+
+def test_function_that_hangs_gets_one_call_at_a_time_until_one_ends():
+    slots = background_slots.BackgroundSlots()
+    slots.acquire("hung", "function", None).overdue_at = 0
+    probe = slots.acquire("a", "function", None)
+    assert slots.acquire("b", "function", None) is None
+
+    probe.has_called_source = True
+    slots.release(probe)
+    assert all(slots.acquire(key, "function", None) for key in "ab")
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ caller that starts it waits for it. background_slots.py bounds the calls, and re
 from __future__ import annotations
 
 import contextlib
+import inspect
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
@@ -47,12 +48,11 @@ class Refresh:
         self._waiter = driver.new_waiter()
         self._context: RequestContext | None = None
         self._is_awaited = bool(policy.soft_timeout) and not wanted.is_refresh
-        self._has_called_factory = False
         self._result: Any = _NO_RESULT
 
     async def serve(self, found: tuple[Any, int]) -> Any:
         """Return the caller's value, `Raised`, or a `PendingKey` that the caller must compute itself."""
-        slot = self._singleflight.begin_refresh(self._wanted.queue_key, self._policy.timeout)
+        slot = self._singleflight.begin_refresh(self._wanted.queue_key, self._source(), self._policy.timeout)
         if slot is None:
             return self._older(found[0])
 
@@ -75,7 +75,7 @@ class Refresh:
 
     def _source(self) -> object:
         """Return what identifies the factory's code across calls."""
-        function = getattr(self._factory, "func", self._factory)
+        function = inspect.unwrap(getattr(self._factory, "func", self._factory))
         return getattr(function, "__code__", type(function))
 
     def _leave_request(self) -> bool:
@@ -122,26 +122,26 @@ class Refresh:
 
     # ---- in the background
 
-    async def _compute(self, keys: list[str]) -> Mapping[str, Any]:
-        self._has_called_factory = True
-        return {keys[0]: await self._driver.call(self._factory)}
-
     async def _run(self, slot: Slot) -> None:
         key = self._wanted.key
         item = PendingKey(key, self._wanted.fallback, is_refresh=self._wanted.is_refresh)
         policy = self._policy._replace(timeout=None, stale_on_error=False, background_seconds=slot.seconds)
 
+        async def compute(_: list[str]) -> Mapping[str, Any]:
+            slot.has_called_source = True
+            return {key: await self._driver.call(self._factory)}
+
         try:
             with contextlib.nullcontext() if self._context is None else self._context.entered():
                 # A refresh-ahead of any duration may still store its value.
                 async with self._driver.time_limit(None if policy.soft_timeout is None else slot.seconds):
-                    results = await Computation(self._driver, self._compute, policy).run([item])
+                    results = await Computation(self._driver, compute, policy).run([item])
         except Exception as error:  # noqa: BLE001 - passed to the caller, or logged
             results = Raised(error)
 
         if isinstance(results, Raised):
             self._fail(results.error)
-        elif self._has_called_factory:
+        elif slot.has_called_source:
             self._result = results[key]
         elif item.waiter.has_polled:
             self._singleflight.back_off(slot.key, _LEASE_RETRY_SECONDS)

@@ -319,7 +319,7 @@ class SingleFlight:
                 queue.move_to_end(successor, last=False)
             return successor
 
-    def begin_refresh(self, key: str, timeout: float | None) -> Slot | None:
+    def begin_refresh(self, key: str, source: object, timeout: float | None) -> Slot | None:
         """Return a slot if a background refresh may start. `end_refresh` must follow. key: that of its queue."""
         with _lock:
             queue = self.queues.get(key)
@@ -327,7 +327,7 @@ class SingleFlight:
             if self.is_backing_off(key) or (is_led and not self._background.has_call(key)):
                 return None
 
-            slot = self._background.acquire(key, timeout)
+            slot = self._background.acquire(key, source, timeout)
             if slot is not None:
                 # The new call must not follow an overdue one.
                 self.queues.pop(key, None)
