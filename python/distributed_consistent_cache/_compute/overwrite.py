@@ -15,6 +15,7 @@ from .dependencies import inheriting, invalidate_dependents
 from .fills import Fills
 from .nesting import Frame
 from .runner import Raised
+from .single_trip import remove_results
 from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
@@ -73,19 +74,19 @@ async def prime(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
     """Store a value as a key's result, and return whether that worked. Either way, the old result is invalidated."""
     cache = driver.cache
     if is_bypassed(cache) or has_written(cache):
-        await driver.remove(key, None)
+        await remove_results(driver, [key])
         return False
 
     if not open_for(cache):
         # Unlike a fill, a remove is repeated after an outage or a failover.
-        await driver.remove(key, None)
+        await remove_results(driver, [key])
         return await _store(driver, key, value, policy)
 
     # The value is as old as the transaction, so it would lose to a remove that came first.
     _remove_after_writes(driver, key)
     is_stored = await _store(driver, key, value, policy)
     if not is_stored:
-        await driver.remove(key, None)
+        await remove_results(driver, [key])
     return is_stored
 
 
@@ -110,7 +111,7 @@ async def _store(driver: Driver, key: str, value: Any, policy: Policy) -> bool:
 async def _remove(driver: Driver, key: str) -> None:
     # A failed remove is repeated when the servers return.
     with contextlib.suppress(CacheError):
-        await driver.remove(key, None)
+        await remove_results(driver, [key])
 
 
 def _remove_after_writes(driver: Driver, key: str) -> None:
