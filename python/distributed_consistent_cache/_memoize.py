@@ -513,7 +513,7 @@ class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
         return self._unbound().peek(self.__self__, *args, **kwargs)
 
     @overload
-    def prime(
+    def prime(  # type: ignore[overload-overlap]
         self: BoundMemoized[_Params, Coroutine[Any, Any, _Awaited]],
         value: _Awaited,
         /,
