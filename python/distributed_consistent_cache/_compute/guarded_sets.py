@@ -18,7 +18,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .. import _recent
 from .._clock import happened_after
-from .._core import NoLiveNodeError, _Counter, _GuardOps, _seconds, _StatsOps, _Verdict
+from .._core import (
+    NoLiveNodeError,
+    SerializationError,
+    _CacheInfo,
+    _Counter,
+    _FillOps,
+    _GuardOps,
+    _seconds,
+    _StatsOps,
+    _Verdict,
+)
 from .._serialized import original, serialized_once
 from .._subclasses import overrides
 from .._transactions import view, writes
@@ -33,6 +43,9 @@ if TYPE_CHECKING:
 
 # What programs store in a lock: a constant, a token, or a time.
 _TOKEN_TYPES: Final = (str, bytes, int, float, type(None), uuid.UUID, datetime.datetime)
+
+# A larger `set_many` is left to `put_many`, which sends it in batches.
+_MIXED_KEYS_MAX: Final = 256
 
 
 class GuardedCalls:
@@ -58,21 +71,65 @@ class GuardedCalls:
     async def set_many(self, items: Mapping[str, Any], ttl: Any) -> list[str]:
         path = await self._path_for_values(Purpose.INVALIDATE, ttl)
         missed = _recent.misses_among(self._cache, self._names, items)
-        items = {**items, **{key: serialized_once(self._driver, items[key]) for key in missed}}
+        if missed:
+            items = {key: serialized_once(self._driver, value) for key, value in items.items()}
 
         async def put_plainly(keys: list[str]) -> list[str]:
             plain = {_full_key(path, key): items[key] for key in keys}
             rejected = await self._driver.put_many(plain, ttl) if plain else []
             return [key.removeprefix(path.prefix) for key in rejected]
 
-        # These go first: they replace values, which an error of the others must not prevent.
-        rejected = await put_plainly([key for key in items if key not in missed])
-        verdicts = await self.decide(items, ttl, path)
+        unsent = list(items)
+        rejected = []
+        verdicts = await self._set_mixed(items, missed, ttl, path)
+        if verdicts is None:
+            # These go first: they replace values, which an error of the others must not prevent.
+            rejected = await put_plainly([key for key in items if key not in missed])
+            unsent = list(missed)
+            verdicts = await self.decide(items, ttl, path)
+
         rejected += await put_plainly(
-            [key for key in missed if verdicts.get(key, _Verdict.UNGUARDED) == _Verdict.UNGUARDED]
+            [key for key in unsent if verdicts.get(key, _Verdict.UNGUARDED) == _Verdict.UNGUARDED]
         )
         _recent.forget_misses(self._cache, self._names, missed)
         return rejected + [key for key, verdict in verdicts.items() if verdict == _Verdict.LOST]
+
+    async def _set_mixed(
+        self, items: Mapping[str, Any], missed: Mapping[str, int], ttl: Any, path: Path
+    ) -> dict[str, _Verdict] | None:
+        """Set missed keys and others in one round trip. Returns None if nothing was sent, and they must go apart."""
+        cache = self._cache
+        if not 0 < len(missed) < len(items) <= _MIXED_KEYS_MAX or path.cleared > min(missed.values()):
+            return None
+        if (
+            not _CacheInfo.is_on_servers(cache)
+            or open_for(cache)
+            or overrides(cache, "put")
+            or overrides(cache, "put_many")
+        ):
+            return None
+
+        plain = {_full_key(path, key): value for key, value in items.items() if key not in missed}
+        for value in plain.values():
+            _FillOps.encode(cache, value)
+
+        # A key that was not missed gets the timestamp of a plain put.
+        now = cache.now()
+        puts = [(_full_key(path, key), value, missed.get(key, now)) for key, value in items.items()]
+        try:
+            found = await self._driver.native(_GuardOps.put_after_misses, puts, ttl, False)
+        except SerializationError:
+            # A missed key's value has failed, which must not keep the others from replacing theirs.
+            await self._driver.put_many(plain, ttl)
+            raise
+
+        verdicts = dict(zip(items, found, strict=True))
+        for key, verdict in verdicts.items():
+            if verdict == _Verdict.LOST and key in missed:
+                _StatsOps.count(cache, path.prefix + key, _Counter.SETS_LOST)
+            elif verdict == _Verdict.LOST:
+                verdicts[key] = _Verdict.UNGUARDED
+        return verdicts
 
     async def add(self, key: Any, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
         value = serialized_once(self._driver, value)
