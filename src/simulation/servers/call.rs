@@ -12,6 +12,9 @@ pub(super) const GENERATION_KEY: &[u8] = b"dcc:tag:tag";
 /// Longer than any clock is wrong.
 pub(super) const GENERATION_TTL_MS: u64 = 36_000_000;
 
+/// How the keys start that fresh requests read.
+pub(super) const REQUEST_KEY_PREFIX: &str = "page ";
+
 /// A call of the application. A timestamp of `None` stands for the clock's.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the fields are the arguments of the methods of `Cache`")]
@@ -51,6 +54,10 @@ pub enum Call {
     },
     /// A remove with a delete record.
     Delete { key: Vec<u8>, deletion: Deletion },
+    /// A fresh request that reads these keys one after another.
+    Request { keys: Vec<Vec<u8>> },
+    /// A put or a remove of a key that requests read.
+    Publish { key: Vec<u8>, is_remove: bool },
     /// Clears the cache.
     Clear,
 }
@@ -89,7 +96,7 @@ impl Call {
 pub enum Workload {
     /// Only those of the simulator's own plan. A seed that failed with them is kept as a test with them.
     Basic,
-    /// Also `get_or_compute`, tags, TTLs, `add`, `touch`, `incr`, guarded sets and nested computations.
+    /// Also `get_or_compute`, tags, TTLs, `add`, `touch`, `incr`, guarded sets, nested computations and fresh requests.
     Full,
 }
 
@@ -143,7 +150,10 @@ impl Workload {
             calls.extend(nested_calls(rng, clients, during_us.clone()));
         }
         if is_enabled(60) && is_enabled(61) {
-            calls.extend(guarded_sets(rng, clients, during_us));
+            calls.extend(guarded_sets(rng, clients, during_us.clone()));
+        }
+        if is_enabled(50) && is_enabled(51) {
+            calls.extend(fresh_requests(rng, clients, during_us));
         }
         calls
     }
@@ -211,6 +221,37 @@ fn guarded_sets(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(u6
 
         calls.push((at_us, random_index(rng, clients), call));
         at_us += 1 + rng.below(200_000);
+    }
+    calls
+}
+
+/// Rounds of a request that fills a near cache, a change, and a request that begins before the invalidation arrives.
+fn fresh_requests(rng: &mut Rng, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
+    let random_key = |rng: &mut Rng| format!("{REQUEST_KEY_PREFIX}{}", rng.below(3)).into_bytes();
+    let mut calls = Vec::new();
+    let mut at_us = during_us.start;
+
+    // In an outage, each read of a request may wait for a quarantine.
+    while at_us + 3_000_000 < during_us.end {
+        let key = random_key(rng);
+        let reader = random_index(rng, clients);
+        let request = Call::Request {
+            keys: vec![random_key(rng), key.clone(), key.clone()],
+        };
+        let change = match rng.below(40) {
+            0 => Call::Clear,
+            kind => Call::Publish {
+                key,
+                is_remove: kind < 10,
+            },
+        };
+
+        calls.push((at_us, reader, request.clone()));
+        calls.push((at_us + rng.below(20_000), random_index(rng, clients), change));
+        calls.push((at_us + 20_000 + rng.below(5_000), reader, request));
+
+        // The invariant ends with the first fault, so most rounds come early.
+        at_us += 1 + rng.below(100_000 + (at_us - during_us.start) / 2);
     }
     calls
 }

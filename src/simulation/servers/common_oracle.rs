@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use super::call::{Change, PendingChange, Row, Span};
+use super::fresh_oracle::FreshOracle;
 use crate::Violation;
 use dcc_core::model::version::{Timestamp, Version};
 use dcc_core::store::guarded_set::Deletion;
@@ -45,6 +46,7 @@ pub(super) struct CommonOracle {
     changes: BTreeMap<Vec<u8>, Vec<(PendingChange, u64)>>,
     counters: BTreeMap<Vec<u8>, Counter>,
     pub(super) has_cleared: bool,
+    pub(super) fresh: FreshOracle,
     pub(super) deletes: Vec<Delete>,
     /// The row in each nested result, whose value is its index here.
     rows: Vec<Row>,
@@ -53,7 +55,10 @@ pub(super) struct CommonOracle {
 impl CommonOracle {
     pub(super) fn begin_change(&mut self, started: &PendingChange) {
         match (&started.key, started.change) {
-            (None, _) => self.has_cleared = true,
+            (None, _) => {
+                self.has_cleared = true;
+                self.fresh.begin_change(started);
+            }
             (_, Change::Remove | Change::Increment) => {}
             (Some(key), _) => {
                 let changes = self.changes.entry(key.clone()).or_default();

@@ -5,10 +5,12 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use super::fresh_oracle::push_delay_us;
 use super::network::{Event, Network, ServerSet};
 use super::tracking::{Listener, Push, Stream};
 use dcc_core::model::key::Key;
 use dcc_remote::backend::{Backend, ServerState};
+use dcc_remote::protocol::member::MemberId;
 
 /// The wait before a listener connects again.
 const RETRY_US: u64 = 100_000;
@@ -41,11 +43,13 @@ impl<S: ServerSet> Network<S> {
     fn push(&mut self, number: u64, mut message: Push) -> Option<()> {
         let now_us = self.events.now_us();
         let listener = self.listeners.0.get(&number)?;
+        let mut late_us = 0;
         if let Push::Invalidate(keys) = &mut message {
             keys.retain(|key| listener.scope.contains(key));
             if keys.is_empty() {
                 return None;
             }
+            late_us = push_delay_us(keys);
         }
 
         let client = listener.client;
@@ -59,9 +63,23 @@ impl<S: ServerSet> Network<S> {
         stream.last_arrival_us = stream
             .last_arrival_us
             .zip(delay_us)
-            .map(|(last_us, us)| last_us.max(now_us + us));
+            .map(|(last_us, us)| last_us.max(now_us + us + late_us));
         let after_us = stream.last_arrival_us? - now_us;
         self.events.after(after_us, Event::Push(client, stream.number, message));
+        Some(())
+    }
+
+    /// Sends a fresh request's `PING` on a listener's connection. `None` if the server has no working listener.
+    pub(super) fn send_barrier(&mut self, client: usize, member_id: MemberId, client_us: u64) -> Option<()> {
+        let is_working = |listener: &Listener| {
+            listener.client == client && listener.member_id == member_id && listener.tracked_us.is_some()
+        };
+        let (&number, listener) = self.listeners.0.iter().find(|(_, listener)| is_working(listener))?;
+
+        let node = listener.stream.as_ref()?.node;
+        if self.is_in_run(node, listener.run) && self.nodes.frozen_until_us(node) <= self.events.now_us() {
+            self.push(number, Push::Pong(client_us));
+        }
         Some(())
     }
 

@@ -10,6 +10,7 @@
 //!   model/                     one server, with a model of each Lua script
 //!   common_oracle.rs           the invariants S1 to S3, on TTLs and counters
 //!   guarded_sets.rs            get-then-set, and its invariants S4 and S5
+//!   fresh_requests.rs          fresh requests; fresh_oracle.rs has their invariant S6
 //!   direct.rs                  modelled servers without a network, for step-by-step tests
 //! ```
 //!
@@ -20,6 +21,8 @@ mod common_oracle;
 pub mod deployment;
 pub mod direct;
 pub mod fleet;
+mod fresh_oracle;
+mod fresh_requests;
 mod guarded_sets;
 mod listeners;
 pub mod model;

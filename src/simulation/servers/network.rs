@@ -17,13 +17,16 @@ use super::tracking::{Listeners, Push};
 use crate::{Counts, Violation};
 use dcc_core::model::ids::NodeId;
 use dcc_embedded::runtime::simulated::{NetworkFaults, SimulatedNetwork};
-use dcc_remote::protocol::member::Member;
+use dcc_remote::protocol::member::{Member, MemberId};
 use dcc_remote::protocol::request::{Request, Response};
 use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 use dcc_resp::wire::ServerError;
 
 /// A client's timeout for a message.
 pub(super) const TIMEOUT_US: u64 = 250_000;
+
+/// How often a fresh request looks whether its barrier has passed.
+const BARRIER_STEP_US: u64 = 2_000;
 
 /// The time at the start of a run, in microseconds since 1970.
 pub(super) const EPOCH_US: u64 = 1_800_000_000_000_000;
@@ -430,6 +433,11 @@ impl<S: ServerSet> SimulatedTransport<S> {
         Ok(connection)
     }
 
+    /// The time up to which a server's invalidations have arrived, if it has a working listener.
+    fn tracked_us(&self, server: MemberId) -> Option<u64> {
+        self.network.borrow().listeners.find(self.client, server)?.tracked_us
+    }
+
     /// Waits for `us` microseconds, or until a poll finds that `is_interrupted`.
     pub(super) async fn wait(&self, us: u64, is_interrupted: impl Fn() -> bool) {
         let until_us = self.now_us() + us;
@@ -495,6 +503,27 @@ impl<S: ServerSet> Transport for SimulatedTransport<S> {
         if let Some(address) = self.addresses.borrow().get(&server) {
             self.write_runs.borrow_mut().insert(Arc::clone(address), run);
         }
+    }
+
+    fn send_barrier(&self, server: MemberId, since_us: u64) -> bool {
+        let now_us = self.now_us();
+        self.has_barrier_passed(server, since_us)
+            || self
+                .network
+                .borrow_mut()
+                .send_barrier(self.client, server, now_us)
+                .is_some()
+    }
+
+    async fn wait_for_barrier(&self, server: MemberId, since_us: u64) {
+        let is_pending = || self.tracked_us(server).is_some_and(|tracked_us| tracked_us < since_us);
+        while is_pending() && self.now_us() < since_us + TIMEOUT_US {
+            self.wait(BARRIER_STEP_US, || false).await;
+        }
+    }
+
+    fn has_barrier_passed(&self, server: MemberId, since_us: u64) -> bool {
+        self.tracked_us(server) >= Some(since_us)
     }
 
     fn sleep(&self, ms: u64) -> impl Future<Output = ()> {

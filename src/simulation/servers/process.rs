@@ -182,6 +182,9 @@ impl<S: CallObserver> Process<S> {
         let mut network = self.network.borrow_mut();
         network.counts.refused += u64::from(ended.result.is_err());
         network.common_oracle.end_change(started, client_ms);
+        if ended.result == Ok(true) {
+            network.common_oracle.fresh.note_applied(*number, span.ended_us);
+        }
         let name = started.key.as_deref().unwrap_or(b"all").escape_ascii();
         network.log(|| format!("{span:?} {change:?} {number} of {name}, TTL {ttl_ms:?}: {ended:?}"));
     }

@@ -94,6 +94,8 @@ impl<S: CallObserver> Process<S> {
                 is_add,
             } => self.get_then_set(Key::new(&key)?, compute_us, is_add).await?,
             Call::Delete { key, deletion } => self.delete(Key::new(&key)?, deletion).await?,
+            Call::Request { keys } => self.request(&keys).await?,
+            Call::Publish { key, is_remove } => self.publish(Key::new(&key)?, is_remove).await?,
             Call::Clear => {
                 let started = self.report_start(self.next_change(Change::Clear, None, None));
                 self.report_end(&started, self.client.clear().await.map(|()| true).into());

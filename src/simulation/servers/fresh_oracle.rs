@@ -1,0 +1,68 @@
+//! The invariant of fresh requests. It holds until the first fault.
+//!
+//! | | |
+//! |---|---|
+//! | S6 | A read in a request sees every put, remove and clear that returned before the request began. |
+//!
+//! Requests have keys of their own, which the other oracles do not see, and whose invalidations arrive late.
+
+use std::collections::BTreeMap;
+
+use super::call::{Change, PendingChange, REQUEST_KEY_PREFIX, Span};
+use crate::Violation;
+
+/// Much longer than a round trip, so that a request that does not wait for its barrier reads an old value.
+const PUSH_DELAY_US: u64 = 15_000;
+
+/// The extra delay of the push that invalidates these keys.
+pub(super) fn push_delay_us(keys: &[Vec<u8>]) -> u64 {
+    let is_late = keys.iter().any(|key| key.starts_with(REQUEST_KEY_PREFIX.as_bytes()));
+    if is_late { PUSH_DELAY_US } else { 0 }
+}
+
+struct ChangeRecord {
+    started: PendingChange,
+    /// When it returned with success. `u64::MAX` until then.
+    applied_us: u64,
+}
+
+/// The clears, and the changes of the keys that requests read, by their numbers.
+#[derive(Default)]
+pub(super) struct FreshOracle(BTreeMap<u64, ChangeRecord>);
+
+impl FreshOracle {
+    pub(super) fn begin_change(&mut self, started: &PendingChange) {
+        let record = ChangeRecord {
+            started: started.clone(),
+            applied_us: u64::MAX,
+        };
+        self.0.insert(started.number, record);
+    }
+
+    pub(super) fn note_applied(&mut self, number: u64, now_us: u64) {
+        if let Some(record) = self.0.get_mut(&number) {
+            record.applied_us = now_us;
+        }
+    }
+
+    /// Checks a read that found this value, or missed. `request` lasts from the request's start to the read's end.
+    pub(super) fn check_read(&self, request: Span, key: &[u8], found: Option<&[u8]>) -> Option<Violation> {
+        let has_key = |record: &&ChangeRecord| record.started.key.as_deref().is_none_or(|changed| changed == key);
+        let changes = || self.0.values().filter(has_key);
+        let earlier = changes().filter(|record| record.applied_us < request.began_us);
+        let latest = &earlier.max_by_key(|record| record.started.began_us)?.started;
+
+        // The read must show that change, or one that had not returned when that one began.
+        let is_shown = |change: &PendingChange| found == (change.change == Change::Put).then_some(&change.value[..]);
+        let is_fresh = changes().any(|record| record.applied_us >= latest.began_us && is_shown(&record.started));
+
+        (!is_fresh).then(|| Violation {
+            invariant: "S6",
+            at_us: request.ended_us,
+            what: format!(
+                "the request {request:?} read {found:?} from {} after {latest:?}",
+                key.escape_ascii()
+            ),
+        })
+    }
+}
