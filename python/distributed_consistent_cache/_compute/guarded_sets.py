@@ -20,7 +20,6 @@ from .. import _recent
 from .._clock import happened_after
 from .._core import (
     NoLiveNodeError,
-    SerializationError,
     _CacheInfo,
     _Counter,
     _FillOps,
@@ -109,19 +108,19 @@ class GuardedCalls:
         ):
             return None
 
-        plain = {_full_key(path, key): value for key, value in items.items() if key not in missed}
-        for value in plain.values():
-            _FillOps.encode(cache, value)
+        try:
+            for key in missed:
+                _FillOps.encode(cache, items[key])
+        except Exception:
+            # That must not keep the other keys from replacing their values.
+            plain = {_full_key(path, key): value for key, value in items.items() if key not in missed}
+            await self._driver.put_many(plain, ttl)
+            raise
 
         # A key that was not missed gets the timestamp of a plain put.
         now = cache.now()
         puts = [(_full_key(path, key), value, missed.get(key, now)) for key, value in items.items()]
-        try:
-            found = await self._driver.native(_GuardOps.put_after_misses, puts, ttl, False)
-        except SerializationError:
-            # A missed key's value has failed, which must not keep the others from replacing theirs.
-            await self._driver.put_many(plain, ttl)
-            raise
+        found = await self._driver.native(_GuardOps.put_after_misses, puts, ttl, False)
 
         verdicts = dict(zip(items, found, strict=True))
         for key, verdict in verdicts.items():
