@@ -174,9 +174,9 @@ impl<B: Backend> Client<B> {
             let keys = keys_of(generations.keys().copied());
             let lookups = self.read_many(&keys, None).await.unwrap_or_default();
             for ((held, key), lookup) in generations.values_mut().zip(keys).zip(lookups) {
-                let header = lookup.as_ref().ok().and_then(Lookup::header);
-                let timestamp = self.count_read(key, true, lookup, &mut |_, _| {}).ok().flatten();
-                *held = timestamp.and(header).map(|header| header.version);
+                let mut version = None;
+                let found = self.count_read(key, true, lookup, &mut |read, _| version = read.known.version());
+                *held = found.ok().flatten().and(version);
             }
         }
         for stamp in unchecked {
