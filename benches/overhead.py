@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from django.conf import settings
-from django_redis.cache import RedisCache
+from django_redis.cache import RedisCache  # type: ignore[import-untyped]
 
 from distributed_consistent_cache.contrib.django import Cache
 
