@@ -245,7 +245,8 @@ fn with_value_dated_ahead() -> (Direct, TestClient) {
     block_on(put(&connect(&servers), "key")).expect("stored");
     servers.servers.borrow_mut()[0].ahead_us = 0;
     tick(&client);
-    assert!(has(&client, "key"));
+    // A read of its own would advance the client's clock past the value.
+    assert!(has(&connect(&servers), "key"));
     (servers, client)
 }
 
