@@ -27,7 +27,7 @@ def _install(begin: Callable[..., None]) -> None:
         begin()
         return await original(*args, **kwargs)
 
-    BaseHandler.get_response_async = get_response_async  # type: ignore[method-assign]
+    BaseHandler.get_response_async = get_response_async
 
 
 def expect_next_request(shared: Shared) -> None:
