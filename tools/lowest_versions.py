@@ -10,6 +10,7 @@ COMPANIONS = (
     "opentelemetry-semantic-conventions==0.41b0",
     "deprecated==1.2.14",
     "importlib-metadata==6.11.0",
+    "valkey==6.1.0",
     "wrapt==1.16.0",
     "zipp==3.17.0",
 )

@@ -99,7 +99,7 @@ class _CallRunner(BaseCache):
     def _read(self, full_key: str) -> Any:
         """Return a key's value, or `MISSED` after a miss or a failure."""
         try:
-            return self._shared.cache().get(full_key, MISSED)[0]
+            return (self._shared.open_cache or self._shared.cache()).get(full_key, MISSED)[0]
         except CacheError as error:
             self._shared.record_failure(error)
             return MISSED

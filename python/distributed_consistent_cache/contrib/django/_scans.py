@@ -6,9 +6,11 @@ import contextlib
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from ..._core import CacheError, _CacheInfo, _ScanOps
+from ..._compute.sync_driver import SyncDriver, run_sync
+from ..._core import CacheError, _CacheInfo, _ScanOps, _StallOps
 from ..._transactions.state import open_for, repeat_at_end
 from ..._transactions.view import deferred_keys
+from .._stalls import Wait
 from ._patterns import compile_pattern, server_pattern
 
 if TYPE_CHECKING:
@@ -31,14 +33,29 @@ def scan(shared: Shared, pattern: str, *, is_strict: bool) -> Iterator[list[str]
         yield from _batches(filter(matches, deferred))
 
         is_on_servers = _CacheInfo.is_on_servers(cache)
-        candidates = _ScanOps.matching(cache, server_pattern(pattern)) if is_on_servers else cache
+        candidates = _matching(shared, pattern) if is_on_servers else cache
         for batch in _batches(key for key in candidates if matches(key) and key not in deferred):
-            if live := _ScanOps.live(cache, batch) if is_on_servers else batch:
+            if live := _live(shared, batch) if is_on_servers else batch:
                 yield live
     except CacheError as error:
         shared.record_failure(error)
         if is_strict:
             raise
+
+
+def _matching(shared: Shared, pattern: str) -> list[str]:
+    """Scan the servers, and wait out a stall."""
+    driver = SyncDriver(shared.cache())
+    wait = Wait(driver, shared.stalls)
+    return run_sync(wait.run(lambda: driver.native(_ScanOps.matching, server_pattern(pattern))))
+
+
+def _live(shared: Shared, keys: list[str]) -> list[str]:
+    """Return the keys that may have a value: all of them if a server has not answered."""
+    cache = shared.cache()
+    failed_reads = _StallOps.failed_reads(cache)
+    live = _ScanOps.live(cache, keys)
+    return keys if shared.stalls.is_miss_in_doubt(cache, failed_reads) else live
 
 
 def _batches(keys: Iterator[str]) -> Iterator[list[str]]:
