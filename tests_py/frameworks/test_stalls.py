@@ -7,6 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from unittest.mock import ANY
 
 import django
 import pytest
@@ -83,6 +84,9 @@ def topology(request, start_server):
 def cases(url):
     """Yields a name, a backend, a call on a key that holds 7, its result, and the key's value afterwards."""
     cache = django_backend(url, near=None)
+    is_fleet = " " in url
+    # A fleet's delete does not wait for one replica's reply, so its second try may find the key gone.
+    deleted = ANY if is_fleet else True
 
     def awaited(method, *args):
         return asyncio.run(getattr(cache, f"a{method}")(*args))
@@ -92,14 +96,14 @@ def cases(url):
         yield f"{style}-has", cache, partial(call, "has_key"), True, 7
         yield f"{style}-touch", cache, partial(call, "touch"), True, 7
         yield f"{style}-incr", cache, partial(call, "incr"), 8, 8
-        yield f"{style}-delete", cache, partial(call, "delete"), True, None
+        yield f"{style}-delete", cache, partial(call, "delete"), deleted, None
         yield f"{style}-many", cache, lambda key, call=call: call("get_many", [key]).get(key), 7, 7
         yield f"{style}-set", cache, lambda key, call=call: call("set", key, LARGE), True, LARGE
         yield f"{style}-add", cache, lambda key, call=call: call("add", f"new-{key}", 1), True, 7
         yield f"{style}-default", cache, lambda key, call=call: call("get_or_set", key, 1), 7, 7
     yield "ttl", cache, lambda key: cache.ttl(key) > 0, True, 7
-    yield "pattern", cache, cache.delete_pattern, 1, None
-    if " " not in url:
+    yield "pattern", cache, cache.delete_pattern, deleted, None
+    if not is_fleet:
         yield "lock", cache, lambda key: cache.lock(f"lock-{key}").acquire(blocking=False), True, 7
 
     for name in ("cachelib", "cachelib-prefix", "cachelib-unguarded"):
@@ -110,7 +114,7 @@ def cases(url):
         yield f"{name}-inc", store, store.inc, 8, 8
         yield f"{name}-set", store, partial(store.set, value=9), True, 9
         yield f"{name}-add", store, lambda key, store=store: store.add(f"new-{key}", 1), True, 7
-        yield f"{name}-delete", store, store.delete, True, None
+        yield f"{name}-delete", store, store.delete, deleted, None
 
 
 @pytest.mark.slow
@@ -122,8 +126,6 @@ def cases(url):
             pytest.param(name, fault, 3, marks=pytest.mark.timing)
             for name in ("single", "sentinel", "cluster", "fleet")
             for fault in (stalled, writes_paused)
-            # A fleet's delete does not wait for one replica's reply, so its second try finds the key gone.
-            if (name, fault) != ("fleet", writes_paused)
         ),
     ],
     indirect=["topology"],

@@ -172,7 +172,8 @@ impl<B: Backend> Client<B> {
             self.add_or_remove(codec, keys, operation, stamp).await?
         };
 
-        if self.is_recovering_since(read_us) {
+        // A delete only reports whether it found a value. That holds even if its reply has outlasted a stall.
+        if self.is_recovering_since(read_us) && !matches!(operation, EditOp::Delete { .. }) {
             self.hide_suspect_hits(keys, &mut reads, read_us);
         }
         self.remove_before_epoch(keys, &mut reads).await;

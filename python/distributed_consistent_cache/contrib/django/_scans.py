@@ -45,9 +45,15 @@ def scan(shared: Shared, pattern: str, *, is_strict: bool) -> Iterator[list[str]
 
 def _matching(shared: Shared, pattern: str) -> list[str]:
     """Scan the servers, and wait out a stall."""
-    driver = SyncDriver(shared.cache())
-    wait = Wait(driver, shared.stalls)
-    return run_sync(wait.run(lambda: driver.native(_ScanOps.matching, server_pattern(pattern))))
+    cache = shared.cache()
+    wait = Wait(SyncDriver(cache), shared.stalls)
+
+    while True:
+        try:
+            return _ScanOps.matching(cache, server_pattern(pattern))
+        except CacheError:
+            if not run_sync(wait.pause()):
+                raise
 
 
 def _live(shared: Shared, keys: list[str]) -> list[str]:
