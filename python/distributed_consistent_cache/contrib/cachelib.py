@@ -61,14 +61,14 @@ class Cache(BaseCache):
         self.ignore_delete_many_errors = ignores_errors
 
         options = parse_options(options)
-        guards_sets = check_guard_sets(options.pop("guard_sets", guard_sets))
+        self._guards_sets = check_guard_sets(options.pop("guard_sets", guard_sets))
         ignores_exceptions = options.pop("ignore_exceptions", None)
         self._shared = Shared.of(location, options, waits=not ignores_exceptions)
         FLASK_REQUESTS.add(self._shared)
         self._values = StoredValues(
             self._shared,
             key_prefix or None,
-            guards_sets=guards_sets,
+            guards_sets=self._guards_sets,
             raises=ignores_exceptions is not None and not ignores_exceptions,
             page_prefixes=_PAGE_PREFIXES,
         )
