@@ -18,56 +18,57 @@ nav:
       - building.md
       - tutorial.md
       - architecture.md
-      - migrate.md
       - comparison.md
-      - promises.md
-      - performance.md
-      - compatibility.md
-      - source/CHANGELOG.md
-  - Usage:
-      - memoize.md
+  - Guides:
       - values.md
+      - timestamps.md
+      - nodes.md
+      - memoize.md
       - invalidation.md
+      - near-cache.md
       - transactions.md
       - asyncio.md
       - unit-tests.md
-      - timestamps.md
-  - Frameworks:
-      - frameworks.md
-      - django.md
-      - flask.md
-      - fastapi.md
-      - celery.md
-  - Operations:
+      - Frameworks:
+          - frameworks.md
+          - django.md
+          - flask.md
+          - fastapi.md
+          - celery.md
+          - migrate.md
+  - Operation:
       - deployment.md
       - servers.md
       - topologies.md
       - fleet.md
-      - near-cache.md
       - memory.md
       - signing.md
       - snapshots.md
       - monitoring.md
       - report.md
+      - compatibility.md
+      - source/CHANGELOG.md
   - Reference:
-      - reference/index.md
-      - options.md
-      - reference/cache.md
-      - reference/async-cache.md
-      - reference/parts.md
-      - reference/reports.md
-      - reference/errors.md
-      - reference/testing.md
-      - reference/frameworks.md
-      - glossary.md
-      - Advanced:
+      - API:
+          - reference/index.md
+          - reference/cache.md
+          - reference/async-cache.md
           - reference/nodes.md
+          - reference/parts.md
+          - reference/reports.md
+          - reference/errors.md
+          - reference/testing.md
+          - reference/frameworks.md
           - reference/simulation.md
-  - Internals:
-      - testing.md
-      - source/src/embedded/rules.md
-      - source/src/remote/fleet/rules.md
-      - Source map: source/src/README.md
+      - options.md
+      - performance.md
+      - promises.md
+      - glossary.md
+      - Internals:
+          - testing.md
+          - source/src/embedded/rules.md
+          - source/src/remote/fleet/rules.md
+          - Source map: source/src/README.md
 theme:
   name: material
   font: false

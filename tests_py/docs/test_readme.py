@@ -133,7 +133,7 @@ def close_caches(namespace: dict[str, Any]) -> None:
 
 GUIDES = (
     "asyncio", "deployment", "fleet", "frameworks", "invalidation", "memoize", "memory", "migrate", "monitoring",
-    "near-cache", "reference/nodes", "report", "servers", "signing", "snapshots", "timestamps", "unit-tests", "values",
+    "near-cache", "nodes", "report", "servers", "signing", "snapshots", "timestamps", "unit-tests", "values",
 )  # fmt: skip
 
 
