@@ -1126,6 +1126,18 @@ class _ReplicaCheck(TypedDict):
     unknown: int
     named: list[_DifferingKey]
 
+# An estimate for one kind of hidden key.
+@type_check_only
+class _HiddenKeys(TypedDict):
+    kind: Literal["generation_keys", "deletes", "other"]
+    keys: int
+    bytes: int
+
+def _hidden_keys(cache: Cache[Any]) -> list[_HiddenKeys] | None:
+    """Estimates the hidden keys on the servers, by kind. Returns None if a server
+    gives no sample. Raises as `survey_servers` does.
+    """
+
 # The result of `survey_servers`.
 @type_check_only
 class _Survey(TypedDict):

@@ -106,6 +106,7 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(admin::servers::look_at_servers, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::list_caches, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::survey_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(admin::servers::_hidden_keys, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::check_servers, module)?)?;
     module.add_function(wrap_pyfunction!(admin::servers::repair_servers, module)?)?;
     module.add_function(wrap_pyfunction!(arguments::urls::split_urls, module)?)?;

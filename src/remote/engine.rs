@@ -286,6 +286,7 @@ impl Servers {
         each(shared.epoch.lock());
         each(shared.leases.lock());
         each(shared.holds.lock());
+        each(shared.recency.second_touches.lock());
     }
 
     /// Drops what refers to the parent's threads, in a forked child.

@@ -57,13 +57,14 @@ def connect(urls, options):
     )
 
 
-def begin(key, value):
+def begin(key, value, added_tags=()):
     """Begin to compute a value in a thread, as `computation`. The function returns at `computation.finish()`."""
     began, may_end = threading.Event(), threading.Event()
 
     def compute():
         began.set()
         may_end.wait(60)
+        _names["cache"].add_tags(*added_tags)
         return value
 
     def finish():

@@ -28,6 +28,11 @@ _OF_KEYS = (
     "cache.clear()",
     "cache.clear(cache.now())",
 )
+# The first call may only create generation keys.
+_ADDS_TAG = (
+    "cache.get_or_compute('page:' + key,"
+    " lambda: cache.get_or_compute(key, lambda: cache.add_tags(key) or rows[key], ttl=TTL), ttl=TTL)"
+)
 _OF_DJANGO = (
     "backend.delete(key)",
     "backend.delete_many([key])",
@@ -89,6 +94,20 @@ KINDS = {
         "inner.invalidate_all()",
         "inner.invalidate(key), nested.invalidate(key)",
         "inner.invalidate_all(), nested.invalidate_all()",
+    ),
+    "nested without a TTL": _computed(
+        "cache.get_or_compute('page:' + key, lambda: users.get_or_compute(key, lambda: rows[key], ttl=2, tags=[key]),"
+        " ttl=None)",
+        "users.delete(key)",
+        "users.set(key, rows[key])",
+        "cache.clear_tags([key])",
+        "users.clear()",
+    ),
+    "nested with an added tag": Kind(f"{_ADDS_TAG}, {_ADDS_TAG}", _ADDS_TAG, ("cache.clear_tag(key)", *_FEW)),
+    "django nested": _computed(
+        "backend.get_or_set('page:' + key, lambda: backend.get_or_set(key, lambda: rows[key], TTL), None)",
+        "backend.delete(key)",
+        "backend.set(key, rows[key])",
     ),
     "django set": Kind("backend.set(key, rows[key], TTL)", "backend.get(key, rows[key])", _OF_DJANGO),
     "django add": Kind("backend.add(key, rows[key], TTL)", "backend.get(key, rows[key])", _OF_DJANGO[:1]),

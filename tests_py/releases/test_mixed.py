@@ -196,6 +196,19 @@ def test_a_late_result_loses_to_the_other_releases_invalidation(workers, invalid
     catch_up(slow, other)
 
 
+def test_a_result_loses_to_the_other_releases_clear_of_a_tag_that_it_adds_later(workers):
+    slow, other = workers
+    key = new_key()
+    tag = new_key()
+    slow("cache.get_or_compute(key, lambda: cache.add_tags(key), ttl=TTL)", key=new_key())
+
+    slow("begin(key, 'outdated', [tag])", key=key, tag=tag)
+    assert slow("computation.began.wait(60)")
+    other("cache.clear_tag(tag)", tag=tag)
+    assert slow("computation.finish()") == "outdated"
+    assert other("cache.get_value(key)", key=key) is None
+
+
 def test_a_snapshot_is_restored_by_the_other_release(workers, tmp_path):
     (writer, other), stored, computed = workers, new_key(), new_key()
     writer("cache.set(a, 1), cache.get_or_compute(b, lambda: 2, ttl=TTL)", a=stored, b=computed)

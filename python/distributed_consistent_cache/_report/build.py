@@ -29,6 +29,9 @@ _PAGES_PREFIX: Final = "page2:"
 _REREADS_WHEN_FULL: Final = 5
 _REREAD_SECONDS: Final = 0.3
 
+# About what a fleet's hint takes: a key's name and a header.
+_HINT_BYTES: Final = 120
+
 # The cause for each reason that a client counts. The traces explain the other two.
 _CAUSES: Final = {
     "removed": "invalidated",
@@ -64,6 +67,7 @@ def read_report(cache: Cache[Any]) -> Report:
         **_release_totals(summaries),
         **_group_totals(summaries, has_evicted=has_evicted),
         **_top_keys(summaries),
+        "hidden_keys": _hidden_totals(cache, survey, servers),
         "client_replicas": cache.replicas,
         "servers": servers,
     }
@@ -94,6 +98,27 @@ def _server_row(status: ServerStatus, info: str) -> dict[str, Any]:
     names = "id address state trouble version bytes_used bytes_max policy evictions missed advice"
     row = {name: getattr(status, name) for name in names.split()}
     return row | {"replicas": int(replicas) if is_valid_count else None}
+
+
+def _hidden_totals(cache: Cache[Any], survey: "_core._Survey", servers: list[dict[str, Any]]) -> dict[str, Any] | None:
+    """Return the estimates for the keys that hold no value of the user's, or None without a sample."""
+    rows = _core._hidden_keys(cache)
+    if rows is None:
+        return None
+
+    kinds = {row["kind"]: {"keys": row["keys"], "bytes": row["bytes"]} for row in rows}
+    # Summaries and hints are in a few large hashes, which a sample misses.
+    kinds["other"]["bytes"] += sum(len(summary.data) for summary in survey["summaries"])
+    kinds["other"]["bytes"] += _HINT_BYTES * sum(server["missed"] or 0 for server in servers)
+
+    hidden_bytes = sum(kind["bytes"] for kind in kinds.values())
+    used_bytes = sum(server["bytes_used"] or 0 for server in servers if server["state"] != "down")
+    return {
+        "keys": sum(kind["keys"] for kind in kinds.values()),
+        "bytes": hidden_bytes,
+        "memory_share": min(1.0, hidden_bytes / used_bytes) if used_bytes else None,
+        "kinds": kinds,
+    }
 
 
 def _process_totals(summaries: list[Summary]) -> dict[str, Any]:

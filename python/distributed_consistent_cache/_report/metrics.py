@@ -59,6 +59,13 @@ def _families(report: Mapping[str, Any]) -> Iterator[tuple[str, str, Iterable[_S
     yield "misses", "Misses by cause", [({"cause": cause}, report["misses_by_cause"].get(cause, 0)) for cause in CAUSES]
     yield "stale_max_seconds", "The worst staleness of a sampled near hit", [({}, report["staleness"]["max_seconds"])]
 
+    hidden = report["hidden_keys"]["kinds"] if report["hidden_keys"] else {}
+    yield (
+        "hidden_bytes",
+        "Estimated memory of hidden keys",
+        [({"kind": kind}, hidden[kind]["bytes"]) for kind in hidden],
+    )
+
     kinds = [finding["kind"] for finding in report["findings"]]
     yield "findings", "Findings by kind", [({"kind": kind}, kinds.count(kind)) for kind in kinds]
 

@@ -17,6 +17,12 @@ CAUSES: Final[Mapping[str, str]] = {
     "unknown": "unknown",
 }
 
+_HIDDEN_KINDS: Final = {
+    "generation_keys": "generation keys",
+    "deletes": "tombstones and delete records",
+    "other": "leases, hints and metadata",
+}
+
 # The JSON lists the others.
 _WORKER_ROWS_MAX: Final = 32
 
@@ -67,7 +73,16 @@ def facts(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
         ),
         ("Outdated values", f"{report['mismatches']:,}" if report["verified"] else "-", verified),
         ("Pending invalidations", f"{report['pending_invalidations']:,}", "not yet on a server"),
+        ("Hidden keys", *_hidden_share(report["hidden_keys"])),
     ]
+
+
+def _hidden_share(hidden: Mapping[str, Any] | None) -> tuple[str, str]:
+    if hidden is None:
+        return "-", "needs DBSIZE and RANDOMKEY"
+    if hidden["memory_share"] is None:
+        return size(hidden["bytes"]), "estimated"
+    return percent(hidden["memory_share"], 1), f"of the used memory, about {size(hidden['bytes'])}"
 
 
 def tables(report: Mapping[str, Any]) -> Iterator[Table]:
@@ -84,12 +99,20 @@ def tables(report: Mapping[str, Any]) -> Iterator[Table]:
         for dependency, count in group["invalidated_by"].items()
     ]
 
+    hidden_kinds = report["hidden_keys"]["kinds"] if report["hidden_keys"] else {}
+    hidden = [
+        [_HIDDEN_KINDS[kind], f"{row['keys']:,}", size(row["bytes"])]
+        for kind, row in hidden_kinds.items()
+        if row["bytes"]
+    ]
+
     all_tables = [
         Table("Misses by cause", ["cause", "misses", "share"], causes),
         _groups("Memoized functions", "function", report["functions"]),
         _groups("Namespaces", "namespace", report["namespaces"]),
         _groups("Other keys, by prefix", "keys", keys),
         Table("Invalidated through a dependency", ["result", "dependency", "misses"], dependencies),
+        Table("Hidden keys, estimated", ["kind", "keys", "memory"], hidden),
         Table("Hottest keys", ["key", "reads"], [[row["key"], f"{row['reads']:,}"] for row in hot]),
         Table("Largest keys", ["key", "size"], [[row["key"], size(row["bytes"])] for row in report["largest_keys"]]),
         _servers(report),

@@ -1,14 +1,14 @@
 //! The generation keys of the keys that computations in this process have used. They are not stored as entries, so they
-//! are neither counted, listed nor saved.
+//! are neither counted, listed nor saved. They take up to a tenth of the capacity in addition, and borrow free capacity.
 //!
 //! Invariant: a put or a remove deletes its key's generation key after it has reached the nodes, and a new generation
 //! never equals an old one. A generation key may be evicted at any time, which only invalidates the results that depend
 //! on it.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 use super::Cluster;
+use super::generation_table::{SET_BYTES, Table};
 use crate::runtime::Runtime;
 use dcc_core::model::generation_key;
 use dcc_core::model::hash::KeyHash;
@@ -21,32 +21,40 @@ use dcc_core::system::lock::{Mutex, RawLock, raw};
 /// Threads that write different keys seldom wait for each other.
 const SHARDS: usize = 16;
 
-/// `young` and `old` each hold one generation key for this many bytes of the cache's capacity. Together they take under
-/// a tenth of it.
-const CAPACITY_BYTES_PER_KEY: u64 = 1024;
+/// The tables may always take the cache's capacity divided by this, in addition to it.
+const CAPACITY_DIVISOR: u64 = 10;
 
 /// Even a small cache can hold the generation keys of its largest result.
-const SHARD_KEYS_MIN: usize = 128;
+const SHARD_SETS_MIN: usize = 5;
 
-/// Approximate LRU: a generation key that is used moves to `young`. When that is full, it replaces `old`.
-#[derive(Default)]
-struct Shard {
-    young: HashMap<u64, Timestamp>,
-    old: HashMap<u64, Timestamp>,
+/// The free capacity is measured again when the capacity divided by this was written.
+const REVIEW_DIVISOR: u64 = 64;
+
+/// About what an entry takes beyond its key and value.
+const ENTRY_OVERHEAD_BYTES: usize = 100;
+
+const fn fingerprint(hash: KeyHash) -> u32 {
+    (hash.0 >> 32) as u32
 }
 
 /// The generation keys of one cache.
 #[derive(Default)]
 pub struct GenerationKeys {
-    shards: [Mutex<Shard>; SHARDS],
+    shards: [Mutex<Table>; SHARDS],
     /// Lets writes skip the lock in a program without nested computations.
     is_used: AtomicBool,
+    /// A table has grown to its share, so writes keep `borrowed_bytes` current.
+    is_borrowing: AtomicBool,
+    /// The free capacity that the tables may take.
+    borrowed_bytes: AtomicU64,
+    /// The bytes that were written since that was measured.
+    written_bytes: AtomicU64,
     changes: AtomicU64,
     tag_cleared_us: AtomicU64,
 }
 
 impl GenerationKeys {
-    fn shard(&self, hash: KeyHash) -> &Mutex<Shard> {
+    fn shard(&self, hash: KeyHash) -> &Mutex<Table> {
         &self.shards[hash.0 as usize % SHARDS]
     }
 
@@ -69,11 +77,7 @@ impl GenerationKeys {
     /// Deletes the generation key of a key.
     #[inline(never)]
     pub fn remove(&self, hash: KeyHash) {
-        let mut shard = self.shard(hash).lock();
-        let removed = shard.young.remove(&hash.0).or_else(|| shard.old.remove(&hash.0));
-        if removed.is_some() {
-            self.changes.fetch_add(1, SeqCst);
-        }
+        self.shard(hash).lock().remove(fingerprint(hash), &self.changes);
     }
 
     /// A number that changes whenever a generation key is deleted, or needs a read in order to stay.
@@ -100,21 +104,78 @@ impl<R: Runtime> Cluster<R> {
 
     /// The timestamp of a key's generation key. A missing one gets `new`.
     pub fn key_generation(&self, hash: KeyHash, new: Option<Timestamp>) -> Option<Timestamp> {
-        let mut shard = self.generation_keys.shard(hash).lock();
-        if let Some(&timestamp) = shard.young.get(&hash.0) {
+        let keys = &self.generation_keys;
+        let mut table = keys.shard(hash).lock();
+        if let Some(timestamp) = table.get(fingerprint(hash), &keys.changes) {
             return Some(timestamp);
         }
 
-        let timestamp = shard.old.remove(&hash.0).or(new)?;
-        let capacity = self.config.bytes_of_a_node() * u64::from(self.config.nodes());
-        let young_max = SHARD_KEYS_MIN.max((capacity / CAPACITY_BYTES_PER_KEY) as usize / SHARDS);
-        if shard.young.len() >= young_max {
-            shard.old = std::mem::take(&mut shard.young);
-            self.generation_keys.changes.fetch_add(1, SeqCst);
+        let timestamp = new?;
+        if !table.has_room_for(fingerprint(hash)) {
+            self.grow_table(&mut table);
+        }
+        table.insert(fingerprint(hash), timestamp, &keys.changes);
+        Some(timestamp)
+    }
+
+    fn capacity_bytes(&self) -> u64 {
+        self.config
+            .bytes_of_a_node()
+            .saturating_mul(u64::from(self.config.nodes()))
+    }
+
+    /// The most sets of one table, if all tables together borrow this much.
+    fn table_sets_max(&self, borrowed_bytes: u64) -> usize {
+        let bytes = self.capacity_bytes() / CAPACITY_DIVISOR + borrowed_bytes;
+        SHARD_SETS_MIN.max((bytes / SET_BYTES) as usize / SHARDS)
+    }
+
+    fn grow_table(&self, table: &mut Table) {
+        let keys = &self.generation_keys;
+        let own_sets = self.table_sets_max(0);
+        let sets = (2 * table.sets()).clamp(1, self.table_sets_max(keys.borrowed_bytes.load(SeqCst)));
+        if sets >= own_sets {
+            keys.is_borrowing.store(true, SeqCst);
         }
 
-        shard.young.insert(hash.0, timestamp);
-        Some(timestamp)
+        // A resize moves every key, so borrowing goes in large steps.
+        if table.sets() < own_sets || sets > table.sets() + table.sets() / 8 {
+            table.resize(sets, &keys.changes);
+        }
+    }
+
+    /// Adapts the tables to the free capacity, as a write begins.
+    #[inline]
+    pub(super) fn review_borrowing(&self, write: &Write<'_>) {
+        let keys = &self.generation_keys;
+        if keys.is_borrowing.load(SeqCst) {
+            let value_bytes = write.value.map_or(0, |value| value.bytes().len());
+            let bytes = (ENTRY_OVERHEAD_BYTES + write.key.bytes().len() + value_bytes) as u64;
+            if keys.written_bytes.fetch_add(bytes, SeqCst) >= self.capacity_bytes() / REVIEW_DIVISOR {
+                self.borrow_free_capacity();
+            }
+        }
+    }
+
+    #[cold]
+    fn borrow_free_capacity(&self) {
+        let keys = &self.generation_keys;
+        let Some(free_bytes) = self.runtime.free_bytes() else {
+            return;
+        };
+        keys.written_bytes.store(0, SeqCst);
+
+        // A generation key is useful only while a value has its stamp, which is more than twice as large.
+        let used_bytes = self.capacity_bytes().saturating_sub(free_bytes);
+        let borrowed_bytes = free_bytes.min(used_bytes / 2);
+        keys.borrowed_bytes.store(borrowed_bytes, SeqCst);
+
+        for shard in &keys.shards {
+            let mut table = shard.lock();
+            if table.sets() > self.table_sets_max(borrowed_bytes) {
+                table.resize(self.table_sets_max(borrowed_bytes / 8 * 7), &keys.changes);
+            }
+        }
     }
 
     /// The timestamp of a key's generation key, which is created if needed. `None` if the key no longer has the value

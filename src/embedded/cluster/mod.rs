@@ -27,6 +27,7 @@ pub mod fills;
 mod fork;
 mod gauges;
 pub mod generation_keys;
+mod generation_table;
 pub mod get;
 mod guarded_set;
 mod membership;

@@ -100,6 +100,7 @@ impl<R: Runtime> Cluster<R> {
         self.update_time_for(&write);
         self.fills.record_write(&write);
         self.generation_keys.record_tag_clear(&write);
+        self.review_borrowing(&write);
 
         let mut put = Put::new(write, quorum.unwrap_or(self.config.writes()), &self.routes);
         if let Some(node) = via {

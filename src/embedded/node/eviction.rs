@@ -359,6 +359,11 @@ impl Node {
         self.bytes_lent()
     }
 
+    /// The bytes that are neither used nor lent.
+    pub(crate) const fn free_bytes(&self) -> usize {
+        self.bytes_for_entries().saturating_sub(self.memory.bytes_used())
+    }
+
     /// The lent bytes that no entry takes.
     pub(super) fn bytes_lent(&self) -> usize {
         let free_bytes = self.soft_limit_bytes().saturating_sub(self.memory.bytes_used());

@@ -189,6 +189,18 @@ impl Embedded {
 }
 
 impl Runtime for Embedded {
+    fn free_bytes(&self) -> Option<u64> {
+        let free_bytes = |cell: &NodeCell| {
+            Some(
+                cell.node
+                    .try_lock()?
+                    .as_ref()
+                    .map_or(0, |node| node.free_bytes() as u64),
+            )
+        };
+        self.cells.iter().filter_map(|cell| Some(free_bytes(cell.get()?))).sum()
+    }
+
     #[inline]
     fn send(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, SendError> {
         let mut guard = self.cell(to)?.lock(wait)?;

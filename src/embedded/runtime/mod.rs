@@ -66,6 +66,11 @@ pub trait Runtime: Send + Sync {
     /// [`SendError`] when there is no answer.
     fn send(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, SendError>;
 
+    /// The capacity of the running nodes that nothing takes. Never blocks: `None` if a node is busy.
+    fn free_bytes(&self) -> Option<u64> {
+        Some(0)
+    }
+
     /// Reads a key on a node, and lends a live value to `visit`. With `promote`, the read updates the LRU order.
     ///
     /// # Errors

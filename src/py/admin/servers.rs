@@ -15,8 +15,10 @@ use crate::views::reports::SyncReport;
 use dcc_core::model::error::Error;
 use dcc_core::model::tokens;
 use dcc_core::store::{ShouldContinue, Store};
+use dcc_core::system::block_on::block_on;
 use dcc_remote::client::check::Copies;
 use dcc_remote::engine::Servers;
+use dcc_remote::reports::hidden_keys::HiddenKind;
 use dcc_remote::targets::parse_urls;
 
 /// Connects read-only: it creates no cache where none exists, and runs no
@@ -115,6 +117,38 @@ pub(crate) fn survey_servers<'py>(py: Python<'py>, cache: &Bound<'py, Cache>) ->
     found.set_item("time_ms", survey.time_ms)?;
     found.set_item("info", survey.info.into_py_dict(py)?)?;
     Ok(found)
+}
+
+/// An estimate for one kind of hidden key.
+#[derive(IntoPyObject)]
+pub(crate) struct HiddenKeys {
+    kind: &'static str,
+    keys: u64,
+    bytes: u64,
+}
+
+/// Estimates the hidden keys on the servers, by kind. Returns None if a server
+/// gives no sample. Raises as `survey_servers` does.
+#[pyfunction]
+pub(crate) fn _hidden_keys(py: Python<'_>, cache: &Cache) -> PyResult<Option<[HiddenKeys; 3]>> {
+    let servers = cache.on_servers()?;
+    let Some(usage) = interruptible(py, |_| block_on(servers.hidden_keys()))? else {
+        return Ok(None);
+    };
+
+    let row = |kind, name| {
+        let usage = usage.get(&kind).copied().unwrap_or_default();
+        HiddenKeys {
+            kind: name,
+            keys: usage.keys.round() as u64,
+            bytes: usage.bytes as u64,
+        }
+    };
+    Ok(Some([
+        row(HiddenKind::GenerationKey, "generation_keys"),
+        row(HiddenKind::Delete, "deletes"),
+        row(HiddenKind::Other, "other"),
+    ]))
 }
 
 /// Runs an operation that compares all keys. `progress` receives each increase in percentage points.

@@ -174,6 +174,7 @@ impl<B: Backend> Client<B> {
             let keys = keys_of(generations.keys().copied());
             let lookups = self.read_many(&keys, None).await.unwrap_or_default();
             for ((held, key), lookup) in generations.values_mut().zip(keys).zip(lookups) {
+                self.backend.shared().recency.second_touches.note_use(key.bytes());
                 let mut version = None;
                 let found = self.count_read(key, true, lookup, &mut |read, _| version = read.known.version());
                 *held = found.ok().flatten().and(version);

@@ -239,6 +239,7 @@ impl<B: Backend> Client<B> {
             self.extension(key, min_ttl, ttl)
         };
         fill.extensions.extend(extension);
+        self.backend.shared().recency.second_touches.note_use(key.bytes());
     }
 
     /// Stores the values of those fills that have one, and releases all leases. Returns whether each value was stored.

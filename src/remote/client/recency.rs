@@ -5,8 +5,9 @@ use std::borrow::Cow;
 
 use super::Client;
 use crate::backend::{Backend, Lookup, ReadOutcome, ServerState};
+use crate::near::UsedKey;
 use crate::protocol::member::State;
-use crate::protocol::request::Request;
+use crate::protocol::request::{Request, Response};
 use crate::protocol::transport::{ServerBatch, Transport};
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
@@ -50,6 +51,8 @@ impl<B: Backend> Client<B> {
     /// Sends the queued touches, and adapts their rate to the servers' memory. Call it after each heartbeat, or more
     /// often.
     pub async fn send_touches(&self) {
+        self.send_second_touches().await;
+
         let recency = &self.backend.shared().recency;
         if recency.covers_replicas() {
             return self.backend.refresh_replicas().await;
@@ -62,14 +65,47 @@ impl<B: Backend> Client<B> {
         }
     }
 
+    /// See `near/second_touches.rs`.
+    async fn send_second_touches(&self) {
+        let second_touches = &self.backend.shared().recency.second_touches;
+        let roster = self.backend.roster();
+        let full = || roster.up().filter(|server| is_evicting_by_lru(server));
+        second_touches.set_enabled(full().next().is_some());
+        if !second_touches.begin_measurement(self.backend.now_us()) {
+            return;
+        }
+
+        let mut evictions = 0_u64;
+        let mut key_count = 0_u64;
+        let batches = full().map(|server| ServerBatch::new(server.id(), vec![Request::Evictions, Request::KeyCount]));
+        for batch in self.backend.transport().execute(batches.collect()).await {
+            let responses = batch.reply.map(|reply| reply.responses).unwrap_or_default();
+            let [Response::Number(Some(evicted)), Response::Number(Some(held))] = responses[..] else {
+                return;
+            };
+            evictions = evictions.saturating_add(evicted);
+            key_count = key_count.saturating_add(held);
+        }
+
+        let due = second_touches.take_due(evictions, key_count).into_iter();
+        let batches = self.touches_of(due.map(|name| UsedKey { name, is_served: false }).collect());
+        if !batches.is_empty() {
+            self.backend.transport().execute(batches).await;
+        }
+    }
+
     #[cold]
     fn take_touches(&self, count_max: usize) -> Vec<ServerBatch<'static>> {
+        self.touches_of(self.backend.shared().recency.take(count_max))
+    }
+
+    fn touches_of(&self, keys: Vec<UsedKey>) -> Vec<ServerBatch<'static>> {
         let recency = &self.backend.shared().recency;
         let roster = self.backend.roster();
         let live = roster.servers.iter().filter(|server| server.state == State::Live);
         let mut batches: Vec<_> = live.map(|server| ServerBatch::new(server.id(), Vec::new())).collect();
 
-        for used in recency.take(count_max) {
+        for used in keys {
             let partition = self.backend.partition_of(Key::stored(&used.name));
             let mut owners = self.backend.owners_of(partition);
             owners.retain(|&owner| batches.iter().any(|batch| batch.server == owner));
@@ -86,6 +122,13 @@ impl<B: Backend> Client<B> {
         batches.retain(|batch| !batch.requests.is_empty());
         batches
     }
+}
+
+fn is_evicting_by_lru(server: &ServerState) -> bool {
+    server
+        .memory
+        .as_ref()
+        .is_some_and(|memory| !memory.has_room() && memory.policy.ends_with("lru"))
 }
 
 fn may_evict_soon(server: &ServerState) -> bool {

@@ -21,6 +21,7 @@ mod prices;
 mod recency;
 mod sampler;
 mod scope;
+mod second_touches;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
+use super::second_touches::SecondTouches;
 use dcc_core::model::key::Key;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
 
@@ -74,6 +75,7 @@ pub struct Recency {
     /// No near hit is queued before this time.
     exhausted_until_us: AtomicU64,
     last_queued_us: AtomicU64,
+    pub(crate) second_touches: SecondTouches,
 }
 
 impl Default for Recency {
@@ -90,6 +92,7 @@ impl Default for Recency {
             due_us: AtomicU64::new(u64::MAX),
             exhausted_until_us: AtomicU64::new(0),
             last_queued_us: AtomicU64::new(0),
+            second_touches: SecondTouches::default(),
         }
     }
 }
@@ -192,6 +195,11 @@ impl Recency {
 
         if queue.keys.is_empty() {
             self.due_us.store(u64::MAX, Relaxed);
+        }
+        drop(queue);
+
+        for key in &keys {
+            self.second_touches.note_use(&key.name);
         }
         keys
     }

@@ -19,6 +19,10 @@ pub enum Monitoring {
     Summaries(Period, u64),
     /// The next cursor, then the names of metadata keys under any prefix.
     MetadataKeys(u64),
+    /// The number of keys in the database, of any program.
+    DatabaseSize,
+    /// The name of one of those keys. Does not count as a use.
+    RandomKey,
     /// A section of `INFO`.
     Info(&'static str),
     /// The size of a key's record.

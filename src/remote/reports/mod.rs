@@ -4,6 +4,7 @@
 mod audit;
 pub(crate) mod events;
 mod explain;
+pub mod hidden_keys;
 mod observe;
 pub mod publisher;
 pub(crate) mod status;

@@ -42,6 +42,8 @@ impl Encoder<'_> {
                     .argument(b"COUNT")
                     .number(KEYS_PER_PAGE)
             }
+            Monitoring::DatabaseSize => out.command(b"DBSIZE", 0),
+            Monitoring::RandomKey => out.command(b"RANDOMKEY", 0),
             Monitoring::Info(section) => out.command(b"INFO", 1).argument(section.as_bytes()),
             Monitoring::RecordBytes(key) => out.command(b"STRLEN", 1).argument_of(&keyspace.name_parts(key)),
             Monitoring::IdleSeconds(key) => out
