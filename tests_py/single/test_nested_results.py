@@ -1,5 +1,7 @@
 """Nested results on a server: outdated near copies, evicted markers, recovery, and round trips."""
 
+import itertools
+
 import pytest
 
 from distributed_consistent_cache import Cache
@@ -49,6 +51,28 @@ def test_key_that_no_computation_has_used_gets_no_generation_key(server):
     with Cache.connect(server.url, **OPTIONS) as cache:
         cache.get_or_compute("price", int, ttl=60), cache.put("price", 1), cache.remove("price")
         assert server.ask("KEYS", "*dcc:key:*") == []
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+def test_full_server_gets_a_second_touch_for_the_generation_key_of_an_unread_page(server):
+    server.ask("CONFIG", "SET", "maxmemory", "4mb")
+    server.ask("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    numbers = itertools.count()
+
+    def write(count):
+        for _ in range(count):
+            server.ask("SET", f"other:{next(numbers)}", "x" * 4000)
+
+    write(1000)
+    with Cache.connect(server.url, near=None, **OPTIONS) as cache:
+        wait_until(lambda: server.ask("OBJECT", "IDLETIME", server.ask("RANDOMKEY")) >= 4)
+        page_of(cache, ["price"])
+        [name] = server.ask("KEYS", "*dcc:key:*")
+        wait_until(lambda: server.ask("OBJECT", "IDLETIME", name) >= 3)
+
+        write(server.ask("DBSIZE") // 4)
+        wait_until(lambda: server.ask("OBJECT", "IDLETIME", name) < 3)
 
 
 def test_increment_invalidates_the_page(server):
