@@ -98,14 +98,15 @@ def test_clears_of_unused_tags_and_namespaces_expire_soon(connect):
     assert all(0 < ttl <= 80 for ttl in ttls)
 
 
-def test_result_is_not_stored_if_the_clear_of_its_added_tag_has_expired(connect):
-    site = Site(connect, 1)
-    cache = site.cache
+def test_result_is_not_stored_if_the_clear_of_its_added_tag_was_evicted(connect):
+    server = servers.three()[0]
+    prefix = f"{uuid.uuid4().hex}:"
+    cache = connect(server.url, prefix=prefix)
     cache.get_or_compute("creates the group keys", lambda: cache.add_tags("other"), ttl=600)
 
     def price():
         cache.clear_tag("brand")
-        site.clock.advance(100)
+        assert server.ask("DEL", f"{prefix}dcc:tag:brand") == 1
         cache.add_tags("brand")
 
     cache.get_or_compute("price", price, ttl=600)
