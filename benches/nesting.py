@@ -54,7 +54,7 @@ def open_cache(settings: argparse.Namespace) -> Iterator[Cache[Any]]:
 
 def measure(settings: argparse.Namespace, requests: list[int], *, inherit: bool) -> list[bool]:
     """Return whether each request has computed its page."""
-    misses = []
+    misses: list[bool] = []
 
     def rows(keys: list[str]) -> dict[str, bytes]:
         return {key: random.randbytes(settings.inner_bytes) for key in keys}
