@@ -91,6 +91,11 @@ impl ServerSet for Nodes {
             let ahead_us = time_us.cast_signed() - network.clock_us().cast_signed();
             network.oracle.learn_clock(client, ahead_us, network.events.now_us());
         }
+
+        let lacks_epoch = |response: &Response| matches!(response, Response::Epoch(epoch) if epoch.stored.is_none());
+        if reply.responses.iter().any(lacks_epoch) {
+            network.oracle.find_no_epoch(network.events.now_us());
+        }
     }
 
     fn observe_round_trip(network: &mut Network<Self>, client: usize, replies: &[&BatchReply]) {

@@ -7,7 +7,6 @@ use super::nodes::{Kind, Node, Nodes, SENTINELS};
 use crate::servers::call::pick;
 use crate::servers::network::{Event, Network};
 use dcc_remote::protocol::durability::Replication;
-use dcc_remote::protocol::request::Request;
 
 impl Network<Nodes> {
     /// Applies a fault to the servers and the network. The world applies those of clients.
@@ -124,19 +123,16 @@ impl Network<Nodes> {
     }
 
     fn evict(&mut self) {
+        self.oracle.losses.has_full_servers = true;
         for &node in &self.nodes.true_view.primaries {
             let server = &mut self.nodes.all[node].server;
             let had_clear_record = server.clear_record().is_some();
-            let had_metadata = server.has_key_of(&Request::ReadEpoch(0));
             for _ in 0..self.events.rng.below(4) {
                 server.evict(&mut self.events.rng);
             }
 
             if had_clear_record && server.clear_record().is_none() {
                 self.oracle.losses.evict_clear_record(self.events.now_us());
-            }
-            if had_metadata && !server.has_key_of(&Request::ReadEpoch(0)) {
-                self.oracle.losses.allow_epoch(self.events.now_us());
             }
             for key in &server.changed.keys {
                 self.oracle.losses.evict(key, self.events.now_us());

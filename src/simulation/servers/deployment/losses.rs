@@ -25,12 +25,13 @@ struct Loss {
 /// What the servers have lost, and what has kept clients from repeating it.
 #[derive(Default)]
 pub(super) struct Losses {
+    pub(super) has_full_servers: bool,
     all: Vec<Loss>,
     evictions: Vec<(Vec<u8>, u64)>,
     clear_record_evictions_us: Vec<u64>,
     /// When each shard last failed over.
     failed_over_us: BTreeMap<usize, u64>,
-    /// The last restart, failover or eviction of a metadata key. Each may begin an epoch.
+    /// The last restart, failover or missing epoch on a full server. Each may begin an epoch.
     epoch_cause_us: Option<u64>,
     /// A shard, and until when the primary that it had is down or frozen.
     outages: Vec<(usize, u64)>,

@@ -95,7 +95,7 @@ impl Oracle {
         put.outcome == Outcome::Failed && self.changes_of(key).any(is_recent_clear)
     }
 
-    /// Whether the result of a fill may be in doubt: a new epoch drops it, and so does the retry of a failed put of its key.
+    /// Whether the result of a fill may be in doubt: a new or missing epoch drops it, and so does the retry of a failed put of its key.
     fn may_drop_result(&self, key: &[u8], fill: &Entry) -> bool {
         // An epoch is dated by the fastest clock.
         let since_us = fill.recovered_from_us.saturating_sub(if self.skew_us > 0 {
@@ -105,7 +105,9 @@ impl Oracle {
         });
         let is_retried =
             |put: &Entry| (put.change, put.outcome) == (Change::Put, Outcome::Failed) && put.returned_us >= since_us;
-        self.losses.has_epoch_cause_since(since_us) || self.changes_of(key).any(is_retried)
+        self.losses.has_epoch_cause_since(since_us)
+            || fill.span.ended_us <= self.doubted_until_us
+            || self.changes_of(key).any(is_retried)
     }
 
     /// For how long after a clear a put may be dropped. That needs a primary without the clear record, which is dated ahead.

@@ -81,6 +81,8 @@ pub(super) struct Oracle {
     added: u64,
     /// For a client and a shard, when the client's first heartbeat reached that shard's primary.
     reached_us: BTreeMap<(usize, usize), u64>,
+    /// Until when a client may have doubted all results, because it found a server without an epoch.
+    doubted_until_us: u64,
     /// How far the servers' clocks differ.
     skew_us: u64,
     fastest_us: i64,
@@ -125,6 +127,7 @@ impl Oracle {
             disturbed: if plan.lost_permille > 0 { u64::MAX } else { 0 },
             failed_over: 0,
             added: 0,
+            doubted_until_us: 0,
             reached_us: BTreeMap::new(),
             recovered_us: if plan.lost_permille > 0 {
                 plan.faults_end_us + RECOVERY_US
@@ -156,6 +159,14 @@ impl Oracle {
 
     pub(super) const fn add_shard(&mut self, shard: usize) {
         self.added |= 1 << shard;
+    }
+
+    /// A heartbeat has found no epoch on a server. At its end, the client asks whether that server may have evicted it.
+    pub(super) const fn find_no_epoch(&mut self, now_us: u64) {
+        self.doubted_until_us = now_us + if self.disturbed == 0 { TIMEOUT_US } else { RECOVERY_US };
+        if self.losses.has_full_servers {
+            self.losses.allow_epoch(now_us);
+        }
     }
 
     pub(super) fn reach_primary(&mut self, client: usize, shard: usize, now_us: u64) {

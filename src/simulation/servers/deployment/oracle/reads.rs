@@ -68,8 +68,22 @@ impl Oracle {
                 Some(from_us) => is_old && self.is_replayed(entry, from_us, read, shards, is_result),
                 None => is_old,
             };
-            is_due && !is_misled
+            is_due && !is_misled && !(*change == Change::Clear && self.may_miss_clear_record(read, entry, shards))
         })
+    }
+
+    /// Whether a new client may have found no record of a clear: a migration has given the key's shard another metadata key,
+    /// and the client has yet to reach another shard.
+    fn may_miss_clear_record(&self, read: Span, clear: &Entry, shards: u64) -> bool {
+        let is_unreached = |shard: usize| {
+            let reached_us = self.reached_us.get(&(read.client, shard));
+            self.disturbed >> shard & 1 == 1 && reached_us.is_none_or(|at_us| read.began_us < at_us + REPLAY_US)
+        };
+
+        self.clients[read.client].started_us > clear.span.began_us
+            && read.began_us < self.recovered_us
+            && self.migrations_since(clear.recovered_from_us, shards).next().is_some()
+            && (0..u64::BITS as usize).any(is_unreached)
     }
 
     /// From when a change depends on its client's journal, because it failed or one of these shards may have lost it.
