@@ -69,7 +69,7 @@ impl CallObserver for Nodes {
         let Some(key) = &started.key else { return };
         let network = process.network.borrow();
         let mut oracle = network.oracle.borrow_mut();
-        oracle.end_computation(started, key, &owners(process, key));
+        oracle.end_computation(&network, started, key, &owners(process, key));
     }
 
     fn end_change(process: &Process<Self>, started: &PendingChange, ended: &ChangeResult) {

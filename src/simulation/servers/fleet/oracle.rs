@@ -31,6 +31,8 @@ struct AcknowledgedWrite {
     at_us: u64,
     /// The servers that held it, or a newer version, when it was acknowledged.
     holders: Vec<usize>,
+    /// Another server still held an older version then.
+    has_older_copy: bool,
 }
 
 /// A clear that was acknowledged.
@@ -97,12 +99,13 @@ impl Oracle {
 
     /// A fill is about to store its value. It is late if all these owners accepted a write that began during its
     /// computation. A write below `before`, the key's newest version at the start, is outdated itself: a repair may
-    /// restore that version.
-    pub(super) fn end_computation(&mut self, fill: &PendingChange, key: &[u8], owners: &[usize]) {
+    /// restore that version. After an eviction, a repair may also restore it from a joining or leaving server.
+    pub(super) fn end_computation(&mut self, network: &Network, fill: &PendingChange, key: &[u8], owners: &[usize]) {
         let before = self.before_fill.remove(&fill.number).flatten();
         let is_during = |write: &&AcknowledgedWrite| {
             write.began_us > Some(fill.began_us)
                 && Some(write.version) >= before
+                && !(write.has_older_copy && evicted(network, key) >= Some(write.version))
                 && owners.iter().all(|owner| write.holders.contains(owner))
         };
         if let Some(write) = self.writes_of(key).rfind(is_during) {
@@ -151,6 +154,8 @@ impl Oracle {
         let is_holder =
             |server: &usize| record(network, *server, key).is_some_and(|record| record.header.version >= version);
         let holders: Vec<usize> = (0..network.nodes.all.len()).filter(is_holder).collect();
+        let has_older_copy =
+            (0..network.nodes.all.len()).any(|server| !is_holder(&server) && record(network, server, key).is_some());
         self.acknowledged
             .entry(key.to_vec())
             .or_default()
@@ -160,6 +165,7 @@ impl Oracle {
                 began_us,
                 at_us,
                 holders,
+                has_older_copy,
             });
     }
 
