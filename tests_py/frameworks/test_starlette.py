@@ -291,7 +291,11 @@ def test_no_visitor_gets_the_page_of_another_session() -> None:
         for _ in range(2):
             pages = {name: await user.get("/page") for name, user in users.items()}
             assert {name: page.text for name, page in pages.items()} == {name: name for name in users}
-        assert all("age" in page.headers for page in pages.values())
+
+        # An old Starlette renews the session cookie in every response, and a response with a cookie is not stored.
+        assert "age" in pages["guest"].headers
+        for page in pages.values():
+            assert ("age" in page.headers) == ("set-cookie" not in page.headers)
 
     asyncio.run(main())
 
