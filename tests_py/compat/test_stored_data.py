@@ -12,6 +12,8 @@ from .record import FIXTURES, dump_fixed, save_fixed, signing
 CHANGED = "The stored format changed, so released builds may not read it. See docs/compatibility.md."
 # Its signatures do not cover the dictionary, so values that use one cannot be trusted. See docs/signing.md.
 WEAKLY_SIGNED = FIXTURES / "2b6655f" / "snapshot-signed-zstd-dict.snapshot"
+# They record the latest clears of tags. Releases up to 0.2.0 neither write nor read them.
+GROUP_KEYS = {f"dcc:dcc:tag:dcc:function:clears:{number}" for number in range(16)}
 
 
 def fixtures(pattern):
@@ -138,4 +140,10 @@ def test_generation_keys_and_delete_records_have_the_released_names(path):
     with server_dump.running(facts["servers"]) as started:
         with server_dump.connect(started, guard_sets=True, **signing(facts)) as cache:
             sample_data.write_dependencies(cache)
-        assert shared_names(map(server_dump.dump, started)) == shared_names(facts["dumps"]), CHANGED
+            replicas = cache.replicas
+        written = shared_names(map(server_dump.dump, started))
+
+    released = shared_names(facts["dumps"])
+    added = GROUP_KEYS.difference(*released)
+    assert [names - added for names in written] == released, CHANGED
+    assert {sum(key in names for names in written) for key in GROUP_KEYS} == {replicas}, CHANGED

@@ -71,12 +71,32 @@ def test_watermark_shows_a_rollback_that_no_connection_reveals(start):
     check_recovery(reader)
 
 
-def test_snapshot_of_a_primary_is_not_taken_for_a_replica_in_sync(start):
+def start_with_replica(start):
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     site = start(1, "--port", str(port), "--repl-diskless-sync-delay", "0")
-    start(1, "--replicaof", "127.0.0.1", str(port))
+    replica = start(1, "--replicaof", "127.0.0.1", str(port))
     wait_until(lambda: b"state=online" in site.ask("INFO", "replication")[0])
+    return site, replica
+
+
+def test_promoted_replica_that_lacks_a_remove_begins_a_failover_epoch(start, caplog):
+    site, replica = start_with_replica(start)
+    with site.connect() as writer:
+        writer.put("session", "kept")
+        writer.get_or_compute("price", lambda: "old", ttl=600)
+        wait_until(lambda: replica.ask("HGET", METADATA, "epoch")[0])
+        wait_until(lambda: replica.ask("GET", "dcc:price") == site.ask("GET", "dcc:price"))
+        replica.ask("REPLICAOF", "NO", "ONE")
+        writer.remove("price")
+
+    reader = replica.connect(near=None)
+    check_recovery(reader)
+    wait_until(lambda: reader.stats().epochs["failover"] > 0 and "new epoch (failover)" in caplog.text)
+
+
+def test_snapshot_of_a_primary_is_not_taken_for_a_replica_in_sync(start):
+    site, _ = start_with_replica(start)
     reader = site.connect(near=None)
     lose_a_remove(site, site.connect)
     restart(site)

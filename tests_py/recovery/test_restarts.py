@@ -189,7 +189,7 @@ def test_journal_is_reported_in_stats_and_metrics(site):
         assert in_process.stats().journal is None
 
 
-def test_swapdb_reaches_the_near_cache_and_drops_only_results(start, connect):
+def test_swapdb_reaches_the_near_cache_and_drops_only_results(start, connect, caplog):
     site = start(1)
     url, cache = site.servers[0].url, site.connect()
     with connect(f"{url}?db=1") as job:
@@ -201,3 +201,4 @@ def test_swapdb_reaches_the_near_cache_and_drops_only_results(start, connect):
     assert [cache.get_value("price") for _ in range(3)] == ["old"] * 3
     site.ask("SWAPDB", 0, 1)
     wait_until(lambda: (cache.get_value("price"), cache.get_value("page")) == ("new", None))
+    wait_until(lambda: cache.stats().epochs["swap"] > 0 and "new epoch (swap)" in caplog.text)

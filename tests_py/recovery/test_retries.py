@@ -111,7 +111,7 @@ def test_failed_conditional_write_invalidates_nothing(site):
     wait_until(lambda: cache.get("row")[0] == "kept")
 
 
-def test_overflow_of_failed_invalidations_drops_results_and_keeps_stored_values(site):
+def test_overflow_of_failed_invalidations_drops_results_and_keeps_stored_values(site, caplog):
     cache, reader = site.connect(), site.connect(near=None)
     keys = [f"{number:01000}" for number in range(9000)]
     cache.put("session", "kept")
@@ -126,3 +126,4 @@ def test_overflow_of_failed_invalidations_drops_results_and_keeps_stored_values(
     settle(cache, reader)
     wait_until(lambda: reader.get_many([keys[0], keys[-1]]) == {} and reader.get_value("session") == "kept")
     assert cache.stats().journal["clears"] == 0
+    wait_until(lambda: cache.stats().epochs["journal_overflow"] > 0 and "new epoch (journal_overflow)" in caplog.text)
