@@ -244,10 +244,19 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
         factory = Call(self._function, *args, **kwargs)
         try:
-            return await resolve(driver, key, factory, self._policy_of(path, factory), found if is_hit else None, fill)
+            policy = self._policy_of(path, factory)
+            if is_hit:
+                policy = policy._replace(has_same_key=functools.partial(self._has_key, text))
+            return await resolve(driver, key, factory, policy, found if is_hit else None, fill)
         finally:
             if fill is not None:
                 fill.abandon()
+
+    def _has_key(self, text: str, call: Call) -> bool:
+        try:
+            return text in self._key_builder.forms(self._key_builder.text(call.args, call.keywords))
+        except Exception:  # noqa: BLE001 - a `key=` function may need the caller's thread
+            return False
 
     async def _invalidate(self, driver: Driver, text: str) -> bool:
         path = await find_path(driver, self._namespace, Purpose.INVALIDATE)

@@ -181,3 +181,48 @@ def test_invalid_soft_timeout_is_refused():
         cache.memoize(**OPTIONS, soft_timeout=-1)
     with pytest.raises(TypeError, match="not for get_or_compute_many"):
         cache.get_or_compute_many(["key"], unexpected, **AT_ONCE)
+
+
+BACKGROUND = [AT_ONCE, {"ttl": 6000, "refresh_ahead": 0.5}]
+
+
+@pytest.mark.parametrize("options", BACKGROUND)
+def test_nested_def_in_a_loop_refreshes_its_own_key(options, may_end):
+    cache = Cache(nodes=1)
+    last = None
+
+    def read():
+        return name
+
+    def load():
+        nonlocal last
+        may_end.wait(GUARD_SECONDS)
+        last = value = read()
+        return value
+
+    for name in "ab":
+        assert contextvars.Context().run(with_stale(cache, name).get_or_compute, name, load, **options) == "old"
+    may_end.set()
+
+    wait_until(lambda: "old" not in map(cache.get_value, "ab"))
+    assert list(map(cache.get_value, "ab")) == ["a", "b"]
+    assert last is not None
+
+
+@pytest.mark.parametrize("options", BACKGROUND)
+def test_result_of_a_changed_argument_is_not_stored(options, may_end):
+    cache = Cache(nodes=1)
+
+    @cache.memoize(**options, version=repr(options))
+    def load(query):
+        may_end.wait(GUARD_SECONDS)
+        return query["pages"][0]
+
+    query = {"pages": [1]}
+    with_stale(cache, load.key_for(query))
+    assert contextvars.Context().run(load, query) == "old"
+    query["pages"][0] = 2
+    may_end.set()
+
+    wait_until(lambda: load({"pages": [1]}) != "old")
+    assert load.peek({"pages": [1]}) == 1

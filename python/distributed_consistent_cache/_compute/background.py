@@ -36,6 +36,10 @@ _LEASE_RETRY_SECONDS: Final = 0.25
 _NO_RESULT: Final = object()
 
 
+class _ArgumentsChangedError(Exception):
+    """The arguments of a background call no longer have the key that it computes."""
+
+
 class Refresh:
     """One call that has found a value that is stale, or due for a refresh."""
 
@@ -60,6 +64,7 @@ class Refresh:
         try:
             if not self._leave_request():
                 return self._wanted
+            self._factory = detached(self._factory)
             is_started = self._driver.spawn(lambda: self._run(slot), slot, lambda: self._end(slot))
         finally:
             if not is_started:
@@ -80,19 +85,19 @@ class Refresh:
 
     def _leave_request(self) -> bool:
         """Prepare the factory to outlive its caller. Returns False if it cannot."""
+        is_bound = self._source() in self._singleflight.request_bound
         if self._policy.soft_timeout is None:
-            return may_outlive_request(self._factory)
+            return not is_bound and may_outlive_request(self._factory)
 
         self._context = RequestContext()
-        needs_request = self._source() in self._singleflight.request_bound or holds_resource(self._factory)
-        if self._context.is_complete and not needs_request:
-            self._factory = detached(self._factory)
+        if self._context.is_complete and not is_bound and not holds_resource(self._factory):
             return True
 
         if self._singleflight.should_log(Refresh):
             _LOG.warning(
                 "soft_timeout does not apply to %s, because its arguments or context hold a session, a connection or "
-                "a request; the caller computes it. Open the session inside the function. This is logged once",
+                "a request, or an argument changed during a call; the caller computes it. Open the session inside the "
+                "function, and pass arguments that do not change. This is logged once",
                 quoted(self._wanted.key),
             )
         return False
@@ -129,7 +134,10 @@ class Refresh:
 
         async def compute(_: list[str]) -> Mapping[str, Any]:
             slot.has_called_source = True
-            return {key: await self._driver.call(self._factory)}
+            value = await self._driver.call(self._factory)
+            if policy.has_same_key is not None and not policy.has_same_key(self._factory):
+                raise _ArgumentsChangedError
+            return {key: value}
 
         try:
             with contextlib.nullcontext() if self._context is None else self._context.entered():
@@ -147,7 +155,7 @@ class Refresh:
             self._singleflight.back_off(slot.key, _LEASE_RETRY_SECONDS)
 
     def _fail(self, error: Exception) -> None:
-        if self._context is not None and self._context.has_caused(error):
+        if isinstance(error, _ArgumentsChangedError) or (self._context is not None and self._context.has_caused(error)):
             self._singleflight.request_bound.add(self._source())
         elif self._is_awaited and not self._policy.stale_on_error:
             self._result = Raised(error)

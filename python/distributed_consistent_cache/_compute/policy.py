@@ -77,6 +77,8 @@ class Policy(NamedTuple):
     soft_timeout: float | None = None
     # For a call in the background: how long it may keep its lease.
     background_seconds: float | None = None
+    # For a memoized call: returns whether its arguments, which the caller may have changed, still have its key.
+    has_same_key: Callable[[Any], bool] | None = None
     # For `CacheMiddleware`, which stores and removes its pages itself: returns whether a stored one is fresh.
     is_page_fresh: Callable[[Any], bool] | None = None
 

@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import dis
 import io
 import sys
 import threading
-from types import CellType, FunctionType
+from types import CellType, CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 from . import django_db
@@ -110,11 +111,46 @@ def detached(factory: Callable[[], Any]) -> Callable[[], Any]:
         keywords = {name: _snapshot(value) for name, value in factory.keywords.items()}
         return Call(factory.func, *map(_snapshot, factory.args), **keywords)
 
-    # A def may assign to its captured variables, so it must keep them.
-    if type(factory) is not FunctionType or factory.__name__ != "<lambda>" or factory.__closure__ is None:
-        return factory
+    functions = _captured_functions(factory)
+    cells: dict[int, CellType] = {}
+    assigned: set[int] = set()
+    for function in functions:
+        names = _assigned_names(function.__code__)
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            cells[id(cell)] = cell
+            if name in names or not is_filled(cell):
+                assigned.add(id(cell))
 
-    cells = tuple(CellType(cell.cell_contents) if is_filled(cell) else cell for cell in factory.__closure__)
-    copy = FunctionType(factory.__code__, factory.__globals__, None, factory.__defaults__, cells)
-    copy.__kwdefaults__ = factory.__kwdefaults__
+    # A variable that is assigned with `nonlocal` stays shared.
+    new_cells = {key: CellType(cell.cell_contents) for key, cell in cells.items() if key not in assigned}
+    copies = {id(function): _with_cells(function, new_cells) for function in functions}
+    for cell in new_cells.values():
+        cell.cell_contents = copies.get(id(cell.cell_contents), cell.cell_contents)
+    return copies.get(id(factory), factory)
+
+
+def _captured_functions(factory: object) -> set[FunctionType]:
+    """Return a closure, and the closures that it has captured at any depth."""
+    found: set[FunctionType] = set()
+    pending = [factory]
+    while pending:
+        held = pending.pop()
+        if type(held) is FunctionType and held.__closure__ and held not in found:
+            found.add(held)
+            pending.extend(cell.cell_contents for cell in held.__closure__ if is_filled(cell))
+    return found
+
+
+def _assigned_names(code: CodeType) -> set[str]:
+    """Return the captured variables that this code, or code nested in it, assigns or deletes."""
+    own = {step.argval for step in dis.get_instructions(code) if step.opname in {"STORE_DEREF", "DELETE_DEREF"}}
+    nested = (_assigned_names(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    return own.union(*nested).intersection(code.co_freevars)
+
+
+def _with_cells(function: FunctionType, new_cells: dict[int, CellType]) -> FunctionType:
+    cells = tuple(new_cells.get(id(cell), cell) for cell in function.__closure__ or ())
+    copy = FunctionType(function.__code__, function.__globals__, function.__name__, function.__defaults__, cells)
+    copy.__kwdefaults__ = function.__kwdefaults__
+    copy.__dict__ = function.__dict__
     return copy

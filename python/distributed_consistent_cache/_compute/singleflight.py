@@ -140,7 +140,8 @@ class SingleFlight:
         self.queues: dict[str, OrderedDict[Waiter, None] | _MissPlaceholder] = {}
         self.abandoned = AbandonedWaits()
         self._background = BackgroundSlots()
-        # The code of the factories that have failed in the background for lack of their request.
+        # The code of the factories that have failed in the background for lack of their request, or whose
+        # arguments have changed there.
         self.request_bound: set[object] = set()
         # By key: until when it backs off after a failed factory.
         self._backoff_until: dict[str, float] = {}
