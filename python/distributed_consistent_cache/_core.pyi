@@ -1589,8 +1589,10 @@ class Cache(Generic[_Value]):
         as usual. For all threads, use `Cache.from_url(url, bypass=True)`.
 
         >>> with cache.bypass():
-        ...     cache.get_or_compute("draft", lambda: 1, ttl=60), "draft" in cache
-        (1, False)
+        ...     cache.get_or_compute("draft", lambda: 1, ttl=60)
+        1
+        >>> "draft" in cache
+        False
         """
     def add_tags(self, *tags: str) -> None:
         """Add tags to the value that the caller is computing on this cache, and
@@ -2381,7 +2383,7 @@ class Cache(Generic[_Value]):
         process that failed and is being retried. The cache stays open. Call it
         before a process is frozen, or ends without running exit functions.
 
-        timeout: the longest wait in seconds, or a timedelta; None for 5 seconds.
+        timeout: the longest wait in seconds, or a timedelta; None for 5 s.
 
         Returns False if some are still pending then; their retries go on.
         Returns True at once if none is, and for an in-process cache.
@@ -3530,7 +3532,9 @@ class Violation:
         """When it was seen, in seconds of virtual time."""
     @property
     def what(self) -> str:
-        """A description of the violation."""
+        """A description of the violation. For a fleet or a deployment, it ends
+        with the run's faults, in order.
+        """
 
 @final
 class SimulationReport:

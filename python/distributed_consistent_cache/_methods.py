@@ -286,8 +286,10 @@ def bypass(self: Cache[Any]) -> AbstractContextManager[None]:
     as usual. For all threads, use `Cache.from_url(url, bypass=True)`.
 
     >>> with cache.bypass():
-    ...     cache.get_or_compute("draft", lambda: 1, ttl=60), "draft" in cache
-    (1, False)
+    ...     cache.get_or_compute("draft", lambda: 1, ttl=60)
+    1
+    >>> "draft" in cache
+    False
     """
     return bypassing(self)
 

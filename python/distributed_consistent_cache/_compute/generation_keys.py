@@ -119,14 +119,23 @@ async def outlast(
         keys = fill.extend_generation_keys(keys, min_ttl, extended)
 
     for key in keys:
-        remaining = await driver.ttl(key)
-        if remaining is None or remaining >= min_ttl:
+        if await _has_ttl(driver, key, min_ttl):
             continue
+
         if _CacheInfo.is_on_servers(driver.cache):
             # A touch could shorten the TTL that another process has just set.
             await driver.native(_DependencyOps.extend, list(keys), min_ttl, extended)
-            return
+            # That call reports no failure. A result may miss early, but a stored value must not.
+            if fill is not None:
+                return
+            if await _has_ttl(driver, key, min_ttl):
+                continue
         await driver.touch(key, extended)
+
+
+async def _has_ttl(driver: Driver, key: str, min_ttl: float) -> bool:
+    remaining = await driver.ttl(key)
+    return remaining is None or remaining >= min_ttl
 
 
 async def overwrite(driver: Driver, key: str, value: str, min_ttl: float = 0.0) -> None:

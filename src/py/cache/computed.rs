@@ -136,12 +136,7 @@ impl Cache {
                 }
             }
 
-            let policy = PyDict::new(py);
-            for (name, value) in arguments {
-                if let Some(value) = value {
-                    policy.set_item(name, value)?;
-                }
-            }
+            let policy = given_arguments(py, &arguments)?;
 
             // Two calls in a row, so that a recursive factory has one Python frame less for each level.
             let coroutine = callbacks.resume.bind(py).run((slf, key, factory, no_hit, policy))?;
@@ -153,6 +148,20 @@ impl Cache {
             _ => compute(NoHit::object(slf.py(), None, &SeenGenerations::default())?),
         }
     }
+}
+
+/// The keyword arguments that the caller has passed.
+fn given_arguments<'py>(
+    py: Python<'py>,
+    arguments: &[(&str, Option<&Bound<'py, PyAny>>)],
+) -> PyResult<Bound<'py, PyDict>> {
+    let given = PyDict::new(py);
+    for (name, value) in arguments {
+        if let Some(value) = value {
+            given.set_item(name, value)?;
+        }
+    }
+    Ok(given)
 }
 
 /// The native fast paths of `get_or_compute`, for callers in Python.

@@ -44,7 +44,7 @@ impl Cache {
     /// process that failed and is being retried. The cache stays open. Call it
     /// before a process is frozen, or ends without running exit functions.
     ///
-    /// timeout: the longest wait in seconds, or a timedelta; None for 5 seconds.
+    /// timeout: the longest wait in seconds, or a timedelta; None for 5 s.
     ///
     /// Returns False if some are still pending then; their retries go on.
     /// Returns True at once if none is, and for an in-process cache.

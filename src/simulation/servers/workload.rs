@@ -96,12 +96,15 @@ impl<S: CallObserver> Process<S> {
             Call::Delete { key, deletion } => self.delete(Key::new(&key)?, deletion).await?,
             Call::Request { keys } => self.request(&keys).await?,
             Call::Publish { key, is_remove } => self.publish(Key::new(&key)?, is_remove).await?,
-            Call::Clear => {
-                let started = self.report_start(self.next_change(Change::Clear, None, None));
-                self.report_end(&started, self.client.clear().await.map(|()| true).into());
-            }
+            Call::Clear => self.clear().await,
         }
         Ok(())
+    }
+
+    async fn clear(&self) {
+        let started = self.report_start(self.next_change(Change::Clear, None, None));
+        let result = self.client.clear().await;
+        self.report_end(&started, result.map(|()| true).into());
     }
 
     async fn get_many(&self, keys: &[Key<'_>]) {

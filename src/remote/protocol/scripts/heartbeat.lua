@@ -1,4 +1,4 @@
--- A fleet member's state: its time, the first line of its membership record, its sync state, its clear marker, its memory (used
+-- A fleet member's state: its time, the first line of its membership record, its sync state, its clear record, its memory (used
 -- bytes, limit and policy; '' if INFO is refused), and for each member the number of hints, or -1 if hints were lost,
 -- and when it last caught up.
 --

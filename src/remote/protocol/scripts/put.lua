@@ -1,7 +1,7 @@
 -- Stores any number of records, each only if it is newer, and a hint for each member that misses them. Its steps are in `put/`.
 --
 --   KEYS  in a fleet: the metadata key and the hints of each member that misses the records; then the key of each record;
---         then the keys to delete afterwards: markers, and last the staging key
+--         then the keys to delete afterwards: generation keys, and last the staging key
 --   ARGV  the number of those members, or '' without a metadata key; the number of records, 'staged' or 'refused';
 --         '1' if a clock made the timestamps or ''; the latest clear that the client knows or ''; the member ids; the records;
 --         then a TTL in milliseconds or '' and a condition, either once or for each record
@@ -12,7 +12,7 @@
 -- A tombstone with the TTL '0' is stored only in place of a record, and briefly.
 -- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
 -- 'replaced' and the previous header, if that is from before the server's clock stepped back;
--- or 'cleared' and the marker, if the record or its clock timestamp is from before the latest clear.
+-- or 'cleared' and the clear record, if the record or its clock timestamp is from before the latest clear.
 -- Without changing a record, it returns 'unstaged' if the staging key is gone, or 'unmoved' if it may not be renamed.
 
 local has_metadata, by_clock, known_clear, fixed_arguments = ARGV[1] ~= '', ARGV[3] ~= '', ARGV[4], 4
@@ -35,11 +35,11 @@ end
 local staging = ARGV[2] == 'staged' and KEYS[#KEYS]
 if staging and read_header(staging) ~= ARGV[records_before + 1] then return 'unstaged' end
 
--- The later of the server's clear marker and the client's.
+-- The later of the server's clear record and the client's.
 local cleared = has_metadata and redis.call('HGET', KEYS[1], 'cleared')
 if known_clear ~= '' and not is_cleared(known_clear, cleared) then
   cleared = known_clear
-  -- If there is no room for the marker, there is none for the records either.
+  -- If there is no room for the clear record, there is none for the records either.
   if has_metadata then redis.pcall('HSET', KEYS[1], 'cleared', cleared) end
 end
 

@@ -1,4 +1,4 @@
--- Deletes the records that the server's clear marker covers.
+-- Deletes the records that the server's clear record covers.
 --
 --   KEYS  the metadata key, then the keys
 

@@ -1,4 +1,4 @@
--- Gives a value a new expiry time: see `Lifetime::after` and `Header::keep_ms`. A value with tags is left to the client.
+-- Gives a value a new expiry time: see `Lifetime::after` and `Header::server_ttl_ms`. A value with tags is left to the client.
 --
 --   KEYS  the key
 --   ARGV  the latest clear that the client knows or ''; the time; the new expiry time; the tombstone TTL; a time before which the

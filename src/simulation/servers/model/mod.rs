@@ -244,11 +244,7 @@ impl Server {
             Request::Heartbeat(member_ids) => Response::Heartbeat(Box::new(self.heartbeat(&member_ids, now_us))),
             Request::Time => Response::Time(self.clock_us(now_us)),
             Request::Scan(from, _) => self.scan(from),
-            Request::Hints(member_id) => {
-                let hints = self.memory.hints.get(&member_id).into_iter().flatten();
-                let page = hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header));
-                Response::Hints(page.collect())
-            }
+            Request::Hints(member_id) => self.page_of_hints(member_id),
             Request::DeleteHints(member_id, hints) => {
                 self.remove_delivered_hints(member_id, hints, self.clock_us(now_us) / 1000)
             }
@@ -275,6 +271,12 @@ impl Server {
             }
             other => self.answer_deployment(other, now_us),
         }
+    }
+
+    fn page_of_hints(&self, member_id: MemberId) -> Response {
+        let hints = self.memory.hints.get(&member_id).into_iter().flatten();
+        let page = hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header));
+        Response::Hints(page.collect())
     }
 
     /// The requests that are not about records or hints. Those about roles and slots are for the deployment simulator to answer.

@@ -102,7 +102,7 @@ local function with_written_ms(record, ms)
   return record:sub(1, $WRITTEN_FIRST - 1) .. written .. record:sub($WRITTEN_LAST + 1)
 end
 
--- Whether a clear marker, which may be nil, covers a record.
+-- Whether a clear record, which may be nil, covers a record.
 local function is_cleared(header, marker) return marker and written_ms(header) <= written_ms(marker) end
 
 ---- The form
