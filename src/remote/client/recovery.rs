@@ -284,10 +284,13 @@ impl<B: Backend> Client<B> {
                 continue;
             }
 
-            used.push(key);
             let newest = Replica::newest(&replicas);
             let requirement = requirement_of(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
             let overwrite = newest.and_then(|held| pending.overwrite_of(held, backend.last_clear()));
+            // This goes by the key, not by its server: during a migration, a server answers for only some of its keys.
+            if !matches!(requirement, Requirement::Unknown) {
+                used.push(key);
+            }
 
             match (requirement, newest.zip(overwrite)) {
                 (Requirement::Unknown, _) => _ = failing.insert(backend.first_owner(key)),
@@ -307,9 +310,7 @@ impl<B: Backend> Client<B> {
 
         // A server that has lost a write has also lost the deletion of its key's generation key, even if the key itself
         // needs nothing.
-        used.retain(|&key| {
-            !key.bytes().starts_with(generation_key::TAG) && !failing.contains(backend.first_owner(key))
-        });
+        used.retain(|key| !key.bytes().starts_with(generation_key::TAG));
 
         // A refilled key needs no tombstone, but a set that missed before the delete must still lose to it.
         let refilled = progress

@@ -1,4 +1,4 @@
-//! The invariant of fresh requests. It holds until the first fault.
+//! The invariant of fresh requests. It holds until the first fault. [`Resharding`] has its limits in a migration.
 //!
 //! | | |
 //! |---|---|
@@ -18,6 +18,43 @@ const PUSH_DELAY_US: u64 = 15_000;
 pub(super) fn push_delay_us(keys: &[Vec<u8>]) -> u64 {
     let is_late = keys.iter().any(|key| key.starts_with(REQUEST_KEY_PREFIX.as_bytes()));
     if is_late { PUSH_DELAY_US } else { 0 }
+}
+
+/// Clients have the new slot map this long after a migration, and know of a change this long after it.
+const NOTICE_US: u64 = 2_000_000;
+
+/// When the migrations that concern a key last ended. `u64::MAX` during one.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Resharding {
+    /// Of the key's slot. A request waits only for the barrier of the owner that it knows.
+    pub(super) slot_us: Option<u64>,
+    /// From or to the key's shard. A writer may find no record of a clear there.
+    pub(super) shard_us: Option<u64>,
+    /// Of any slot. A request reads the clear record on one shard, where the clear may have used another metadata key.
+    pub(super) cluster_us: Option<u64>,
+}
+
+impl Resharding {
+    /// Whether a request that begins at this time may not see a change yet.
+    fn may_delay(self, record: &ChangeRecord, began_us: u64) -> bool {
+        let is_affected = match record.started.change {
+            Change::Clear => is_recent(self.cluster_us, record.started.began_us),
+            _ => is_recent(self.slot_us, began_us),
+        };
+        is_affected && is_recent(Some(record.applied_us), began_us)
+    }
+
+    /// Whether `record` is a clear that may also cover a later put.
+    fn may_clear(self, record: &ChangeRecord, put: &PendingChange) -> bool {
+        record.started.change == Change::Clear
+            && is_recent(self.shard_us, record.started.began_us)
+            && is_recent(Some(record.applied_us), put.began_us)
+    }
+}
+
+/// Whether a client may not have noticed an event by `now_us`.
+fn is_recent(event_us: Option<u64>, now_us: u64) -> bool {
+    event_us >= Some(now_us.saturating_sub(NOTICE_US))
 }
 
 struct ChangeRecord {
@@ -46,17 +83,25 @@ impl FreshOracle {
     }
 
     /// Checks a read that found this value, or missed. `request` lasts from the request's start to the read's end.
-    pub(super) fn check_read(&self, request: Span, key: &[u8], found: Option<&[u8]>) -> Option<Violation> {
+    pub(super) fn check_read(
+        &self,
+        request: Span,
+        key: &[u8],
+        found: Option<&[u8]>,
+        resharding: Resharding,
+    ) -> Option<Violation> {
         let has_key = |record: &&ChangeRecord| record.started.key.as_deref().is_none_or(|changed| changed == key);
         let changes = || self.0.values().filter(has_key);
         let earlier = changes().filter(|record| record.applied_us < request.began_us);
-        let latest = &earlier.max_by_key(|record| record.started.began_us)?.started;
+        let due = earlier.filter(|record| !resharding.may_delay(record, request.began_us));
+        let latest = &due.max_by_key(|record| record.started.began_us)?.started;
 
         // The read must show that change, or one that had not returned when that one began.
         let is_shown = |change: &PendingChange| found == (change.change == Change::Put).then_some(&change.value[..]);
         let is_fresh = changes().any(|record| record.applied_us >= latest.began_us && is_shown(&record.started));
+        let is_cleared = found.is_none() && changes().any(|record| resharding.may_clear(record, latest));
 
-        (!is_fresh).then(|| Violation {
+        (!is_fresh && !is_cleared).then(|| Violation {
             invariant: "S6",
             at_us: request.ended_us,
             what: format!(

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use super::call::{Change, GENERATION_KEY, PendingChange, Span};
+use super::fresh_oracle::Resharding;
 use super::listeners;
 use super::network::{Network, ServerSet, SimulatedTransport};
 use dcc_core::model::config::Config;
@@ -77,6 +78,11 @@ pub(super) trait CallObserver: ServerSet {
     /// Whether the oracle lets a read return a value that only a fill has replaced.
     fn allows_refills() -> bool {
         false
+    }
+
+    /// The slot migrations that concern a key.
+    fn resharding(_network: &Network<Self>, _key: &[u8]) -> Resharding {
+        Resharding::default()
     }
 
     /// Whether nothing has happened so far that may lose a write.

@@ -259,6 +259,16 @@ fn silent_shard_does_not_put_the_clock_of_a_new_client_behind() {
 }
 
 #[test]
+fn retried_put_invalidates_outer_results_although_another_key_of_its_server_is_unreachable() {
+    assert_full_seeds_pass(&[70_007_138, 70_025_154]);
+}
+
+#[test]
+fn fresh_requests_keep_to_their_limits_around_a_migration() {
+    assert_full_seeds_pass(&[70_014_897, 70_017_815, 70_025_879]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed, Full);

@@ -9,6 +9,7 @@ use super::nodes::{ENDPOINT, Kind, Moment, Nodes, read_only};
 use super::oracle::Oracle;
 use crate::Violation;
 use crate::servers::call::{Change, PendingChange, Span};
+use crate::servers::fresh_oracle::Resharding;
 use crate::servers::model::Server;
 use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
 use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult};
@@ -80,6 +81,11 @@ impl ServerSet for Nodes {
                 .any(|request| matches!(request, Request::ReadEpoch(_)))
         {
             oracle.reach_primary(message.client, node / 2, events.now_us());
+        }
+
+        let is_clear = |request: &Request<'_>| matches!(request, Request::Clear(..));
+        if message.requests.iter().any(is_clear) {
+            oracle.receive_clear_record(events.now_us());
         }
 
         let answer = |request| nodes.answer(node, request, message.is_asking, now, &mut events.rng);
@@ -161,6 +167,10 @@ impl CallObserver for Nodes {
 
     fn allows_refills() -> bool {
         true
+    }
+
+    fn resharding(network: &Network<Self>, key: &[u8]) -> Resharding {
+        network.oracle.resharding(key)
     }
 
     fn is_undisturbed(network: &Network<Self>) -> bool {

@@ -71,7 +71,16 @@ impl Oracle {
 
         match other.change {
             Change::Remove => !put.supersedes(other, skew_us) && !put.follows_retry_of(other, skew_us),
-            Change::Clear => !put.supersedes(other, self.clear_grace_us(key, other) + self.skew_us),
+            // A clear that raised is retried, or copied to the shards that lack it, until the clients have recovered.
+            Change::Clear if other.outcome == Outcome::Failed => {
+                let ended_us = other.span.ended_us.max(self.clear_received_us) + TIMEOUT_US;
+                let grace_us = self.clear_grace_us(key, other, ended_us) + skew_us;
+                !put.follows_retry_of(other, skew_us) || put.span.began_us <= ended_us + grace_us
+            }
+            Change::Clear => !put.supersedes(
+                other,
+                self.clear_grace_us(key, other, other.span.ended_us) + self.skew_us,
+            ),
             // A failed put of a generation key removes it.
             Change::Put if key == GENERATION_KEY && other.outcome == Outcome::Failed => {
                 !put.follows_retry_of(other, skew_us)
@@ -111,10 +120,11 @@ impl Oracle {
     }
 
     /// For how long after a clear a put may be dropped. That needs a primary without the clear record, which is dated ahead.
-    fn clear_grace_us(&self, key: &[u8], clear: &Entry) -> u64 {
+    fn clear_grace_us(&self, key: &[u8], clear: &Entry, ended_us: u64) -> u64 {
+        let span = Span { ended_us, ..clear.span };
         let shards = self.range(key).shards;
-        let is_lost = self.losses.lost_us(clear.span, shards).is_some()
-            || self.losses.clear_record_evicted_us(clear.span).is_some();
+        let is_lost =
+            self.losses.lost_us(span, shards).is_some() || self.losses.clear_record_evicted_us(span).is_some();
         let has_migrated = self.migrations_since(clear.recovered_from_us, shards).next().is_some();
 
         if is_lost || has_migrated && self.disturbed != 0 {

@@ -28,6 +28,7 @@ use super::losses::Losses;
 use super::plan::Plan;
 use crate::Violation;
 use crate::servers::call::{Change, PendingChange, Span};
+use crate::servers::fresh_oracle::Resharding;
 use crate::servers::network::{EPOCH_US, TIMEOUT_US};
 use crate::servers::process::RECOVERY_US;
 use dcc_remote::near;
@@ -83,6 +84,8 @@ pub(super) struct Oracle {
     reached_us: BTreeMap<(usize, usize), u64>,
     /// Until when a client may have doubted all results, because it found a server without an epoch.
     doubted_until_us: u64,
+    /// When a server last received a clear record: from a clear, from its retry, or as a copy.
+    clear_received_us: u64,
     /// How far the servers' clocks differ.
     skew_us: u64,
     fastest_us: i64,
@@ -128,6 +131,7 @@ impl Oracle {
             failed_over: 0,
             added: 0,
             doubted_until_us: 0,
+            clear_received_us: 0,
             reached_us: BTreeMap::new(),
             recovered_us: if plan.lost_permille > 0 {
                 plan.faults_end_us + RECOVERY_US
@@ -173,6 +177,10 @@ impl Oracle {
         self.reached_us.entry((client, shard)).or_insert(now_us);
     }
 
+    pub(super) const fn receive_clear_record(&mut self, now_us: u64) {
+        self.clear_received_us = now_us;
+    }
+
     pub(super) const fn disturb_shard(&mut self, shard: usize) {
         self.disturbed |= 1 << shard;
     }
@@ -194,6 +202,20 @@ impl Oracle {
 
     pub(super) fn end_migration(&mut self, range: usize, now_us: u64) {
         self.ranges[range].migrated_us = Some(now_us);
+    }
+
+    pub(super) fn resharding(&self, key: &[u8]) -> Resharding {
+        let range = self.range(key);
+        let last_us = |shards| {
+            self.migrations_since(0, shards)
+                .filter_map(|moved| moved.migrated_us)
+                .max()
+        };
+        Resharding {
+            slot_us: range.migrated_us,
+            shard_us: last_us(range.shards),
+            cluster_us: last_us(u64::MAX),
+        }
     }
 
     /// Whether the servers have had no fault so far but migrations.
