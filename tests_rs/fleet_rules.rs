@@ -126,6 +126,11 @@ fn fill_is_dropped_if_its_key_has_moved_meanwhile() {
 }
 
 #[test]
+fn fill_is_dropped_if_a_replay_may_have_restored_its_guard() {
+    assert_eq!(fleet::run(70_034_955, Workload::Full).err(), None);
+}
+
+#[test]
 fn simulated_caller_keeps_a_row_that_was_stored_since_its_miss() {
     for seed in [8_030_053, 8_046_770, 8_078_819, 8_094_825, 8_097_769] {
         assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
