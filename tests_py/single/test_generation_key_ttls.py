@@ -111,3 +111,15 @@ def test_result_is_not_stored_if_the_clear_of_its_added_tag_was_evicted(connect)
 
     cache.get_or_compute("price", price, ttl=600)
     assert "price" not in cache
+
+
+def test_namespace_outlives_its_value_if_the_first_extension_fails(connect, start_server):
+    server = start_server()
+    sessions = connect(server.url).namespace("sessions")
+    sessions.set("short", 1, ttl=1)
+    server.ask("ACL", "SETUSER", "default", "-setrange")
+
+    assert sessions.set("long", 2, ttl=DAY)
+
+    (generation_key,) = server.ask("KEYS", "*dcc:namespace:*")
+    assert server.ask("TTL", generation_key) > DAY
