@@ -43,7 +43,10 @@ def backend():
     _raw_client._log_once.cache_clear()
     with contextlib.ExitStack() as stack:
         yield make
-    del caches["raw"]
+
+    # A test that is left out has made no backend.
+    with contextlib.suppress(AttributeError):
+        del caches["raw"]
 
 
 @pytest.fixture(scope="module")
