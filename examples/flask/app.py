@@ -21,8 +21,7 @@ app.config.update(
     CACHE_TYPE="distributed_consistent_cache.contrib.flask.cache",
     CACHE_ARGS=["local:flask-example"],
     SESSION_TYPE="cachelib",
-    # Nothing is kept near: each worker sees what the one before it wrote.
-    SESSION_CACHELIB=Cache("local:flask-example", near=None),
+    SESSION_CACHELIB=Cache("local:flask-example"),
 )
 cache = FlaskCaching(app)
 Session(app)
