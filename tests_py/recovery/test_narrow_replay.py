@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from compat.server_dump import METADATA_KEY
 from support.helpers import run_background_ticks, wait_until
 from support.topologies import Cluster
 
-METADATA = "dcc:~ledger"
 APPEND_ONLY = ("--appendonly", "yes", "--appendfsync", "no")
 CHECKPOINTS = [f"checkpoint{field}" for field in range(4)]
 
 
 def stored_checkpoints(server):
-    return set(server.ask("HMGET", METADATA, *CHECKPOINTS)) - {None}
+    return set(server.ask("HMGET", METADATA_KEY, *CHECKPOINTS)) - {None}
 
 
 def wait_for_checkpoint(site, cache):
@@ -128,7 +128,7 @@ def test_restored_append_only_file_begins_an_epoch(start, tmp_path, caplog, has_
 def test_deletes_are_not_written_to_an_empty_server(start, size, options, deletes):
     site = start(size, *options)
     cache = site.connect(near=None)
-    wait_until(lambda: all(site.ask("HGET", METADATA, "epoch")))
+    wait_until(lambda: all(site.ask("HGET", METADATA_KEY, "epoch")))
     cache.remove_many(f"row:{number}" for number in range(deletes))
     run_background_ticks(cache)
 
@@ -139,7 +139,7 @@ def test_deletes_are_not_written_to_an_empty_server(start, size, options, delete
 
     def has_recovered():
         run_background_ticks(cache)
-        return all(site.ask("HGET", METADATA, "epoch")) and cache.stats().journal["pending"] == 0
+        return all(site.ask("HGET", METADATA_KEY, "epoch")) and cache.stats().journal["pending"] == 0
 
     wait_until(has_recovered)
     assert site.ask("KEYS", "dcc:row:*") == [[]] * size
@@ -173,12 +173,12 @@ def test_epochs_are_logged_and_counted_with_their_cause(start, caplog):
     (server,) = site.servers
     evict_once(server)
     cache = site.connect()
-    wait_until(lambda: server.ask("HGET", METADATA, "epoch"))
+    wait_until(lambda: server.ask("HGET", METADATA_KEY, "epoch"))
     run_background_ticks(cache)
     assert list(epochs(cache)) == ["eviction"]
 
-    history_id, began_us = server.ask("HGET", METADATA, "epoch").decode().split(":")
-    server.ask("HSET", METADATA, "epoch", f"{history_id}:{int(began_us) + 60_000_000}")
+    history_id, began_us = server.ask("HGET", METADATA_KEY, "epoch").decode().split(":")
+    server.ask("HSET", METADATA_KEY, "epoch", f"{history_id}:{int(began_us) + 60_000_000}")
     run_background_ticks(cache)
 
     assert 'dcc_epochs_total{cause="other_client"} 1' in cache.metrics()
@@ -204,7 +204,7 @@ def test_moving_the_slot_of_a_metadata_key_drops_no_result(connect, is_new_shard
         target = cluster.add_primary() if is_new_shard else cluster.primaries[1]
         cluster.start_migration(slots, source, target)
         cluster.finish_migration(slots, source, target)
-        wait_until(lambda: any(source.ask("HGET", key, "epoch") for key in source.ask("KEYS", f"{METADATA}*")))
+        wait_until(lambda: any(source.ask("HGET", key, "epoch") for key in source.ask("KEYS", f"{METADATA_KEY}*")))
         run_background_ticks(cache, 3)
 
         assert (computed_pages(cache), epochs(cache), cache.stats().journal["replays"]) == (0, {}, 0)

@@ -48,11 +48,6 @@ def as_ttl(timeout: float | timedelta | None) -> float:
     return math.inf if seconds is None or seconds > TTL_MAX_SECONDS else seconds
 
 
-def check_guard_sets(value: object) -> bool:
-    """Return a backend's option `guard_sets`. Raises TypeError unless it is a bool, or spells one."""
-    return check_flag("guard_sets", value)
-
-
 def check_flag(name: str, value: object) -> bool:
     """Return an option that is on by default. Raises TypeError unless it is a bool, or spells one."""
     value = _core._parse_setting(name, value, default=True)

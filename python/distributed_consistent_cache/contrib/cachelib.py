@@ -13,7 +13,7 @@ from .._core import _parse_setting
 from .._options import parse_options
 from .._text import quoted
 from ._requests import FLASK_REQUESTS
-from ._shared import Shared, as_ttl, check_guard_sets
+from ._shared import Shared, as_ttl, check_flag
 from ._stored_values import StoredValues
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Cache(BaseCache):
         self.ignore_delete_many_errors = ignores_errors
 
         options = parse_options(options)
-        self._guards_sets = check_guard_sets(options.pop("guard_sets", guard_sets))
+        self._guards_sets = check_flag("guard_sets", options.pop("guard_sets", guard_sets))
         ignores_exceptions = options.pop("ignore_exceptions", None)
         self._shared = Shared.of(location, options, waits=not ignores_exceptions)
         FLASK_REQUESTS.add(self._shared)

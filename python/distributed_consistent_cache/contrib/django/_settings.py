@@ -23,7 +23,7 @@ from ..._from_url import local_fleet_options, local_options, node_count
 from ..._options import local_name, parse_options
 from ..._text import quoted
 from ..._transactions.tracked import parse_lag
-from .._shared import Kind, Shared, check_guard_sets, kind_of, signing_keys, wants_key
+from .._shared import Kind, Shared, check_flag, kind_of, signing_keys, wants_key
 from ._redis_options import RedisStyleSerializer, Translation
 from ._transactions import track_cache
 
@@ -84,7 +84,7 @@ def shared_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> S
 
 def guards_sets(options: Mapping[str, Any]) -> bool:
     """Return the option `guard_sets` of an entry that `shared_cache` has accepted."""
-    return all(check_guard_sets(value) for name, value in options.items() if name.lower() == "guard_sets")
+    return all(check_flag("guard_sets", value) for name, value in options.items() if name.lower() == "guard_sets")
 
 
 def with_parsed_timeout(params: dict[str, Any]) -> dict[str, Any]:
@@ -140,7 +140,7 @@ def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: st
 
     raw_options = parse_options(raw_options)
     # It is an option of the backend, so entries that differ only in it share their cache.
-    check_guard_sets(raw_options.pop("guard_sets", True))
+    check_flag("guard_sets", raw_options.pop("guard_sets", True))
     fresh_requests = raw_options.pop("fresh_requests", True)
     inherit = raw_options.pop("inherit", True)
     lag_us = _tracking_lag_us(raw_options.pop("track_transactions", False))
