@@ -63,7 +63,10 @@ def hold_gil(seconds: float) -> None:
 
 
 def functions_called(call: Callable[[], object]) -> list[str]:
-    """The name of each Python function that a call runs."""
+    """The name of each Python function that a call runs, in a program without greenlets."""
+    # Once another test has imported one of these, each round trip asks it for a hub.
+    hidden = {name: sys.modules.pop(name) for name in ("gevent", "eventlet") if name in sys.modules}
+
     called: list[str] = []
     gc.disable()
     sys.setprofile(lambda frame, event, _: called.append(frame.f_code.co_qualname) if event == "call" else None)
@@ -72,6 +75,7 @@ def functions_called(call: Callable[[], object]) -> list[str]:
     finally:
         sys.setprofile(None)
         gc.enable()
+        sys.modules.update(hidden)
     return called
 
 
