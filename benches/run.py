@@ -32,12 +32,13 @@ from comparison import (
     round_trips,
     summaries,
     threads,
+    whole_requests,
 )
 from comparison.setup import Setup
 from distributed_consistent_cache._local import HOW_TO_INSTALL
 
 SUITES: Final = {
-    "peers": (mixed.rows, crowd.rows, django_backends.rows, memoization.rows, round_trips.rows),
+    "peers": (whole_requests.rows, mixed.rows, crowd.rows, django_backends.rows, memoization.rows, round_trips.rows),
     "nodes": (in_process.node_rows, nodes.rows, extremes.rows, capacity.rows),
     "threads": (threads.rows,),
     "beside": (in_process.peer_rows, load.rows, near.rows, awaited.rows, failures.rows, cluster.rows),
@@ -55,6 +56,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("--scale", type=float, default=1.0, help="multiplies times, rounds and large numbers of keys")
     made.add_argument("--quick", dest="scale", action="store_const", const=0.1, help="the same as --scale 0.1")
     made.add_argument("--markdown", action="store_true", help="print the table for the manual, without targets")
+    made.add_argument("--without", action="append", default=[], metavar="PEER", help="leave out this peer")
     made.add_argument("--threads", type=int, default=2, help="for `threads`: how many run at once")
     made.add_argument("--builds", nargs=2, type=Path, metavar=("OLD", "NEW"), help="for `instructions`")
     return made
@@ -68,6 +70,7 @@ def main() -> None:
     words = [word.lower() for word in arguments.words] or [""]
     results = []
     with Setup(arguments.scale, arguments.threads, arguments.builds or []) as setup:
+        setup.excluded.update(arguments.without)
         if not setup.has_servers:
             print(f"There is no server program, so only in-process rows run. {HOW_TO_INSTALL}", file=sys.stderr)
         for row in (row for rows in SUITES[arguments.suite] for row in rows(setup)):

@@ -21,6 +21,7 @@ class Setup(contextlib.ExitStack):
         self.has_servers = program() is not None
         self.versions = {"CPython": platform.python_version()}
         self.missing: set[str] = set()
+        self.excluded: set[str] = set()
 
     def scaled(self, count: int) -> int:
         """Return a number of keys or rounds for the size of this run."""
@@ -28,12 +29,13 @@ class Setup(contextlib.ExitStack):
 
     def installed(self, *peers: str) -> set[str]:
         """Return those of these distributions that are installed, and note all of them for the report."""
-        for peer in peers:
+        wanted = [peer for peer in peers if peer not in self.excluded]
+        for peer in wanted:
             try:
                 self.versions[peer] = importlib.metadata.version(peer)
             except importlib.metadata.PackageNotFoundError:
                 self.missing.add(peer)
-        return set(peers) - self.missing
+        return set(wanted) - self.missing
 
     @functools.cached_property
     def server(self) -> loopback.Server:
