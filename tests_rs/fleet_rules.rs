@@ -1,5 +1,6 @@
 //! Rules of `src/remote/fleet/rules.md` that few seeds exercise. Each has its own test, on modelled servers.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use distributed_consistent_cache::model::lifetime::RemainingTtl;
@@ -125,9 +126,67 @@ fn fill_is_dropped_if_its_key_has_moved_meanwhile() {
     assert_eq!(fleet::run(15_063_929, Workload::Basic).err(), None);
 }
 
+/// Sends a write that `down` does not answer, while the other server evicts it. Returns the evicted header.
+fn write_with_eviction(servers: &Direct, client: &Client<Fleet<Direct>>, down: usize, write: Write<'_>) -> Header {
+    let (sender, evicted) = mpsc::channel();
+    servers.after_round_trip(move |servers| {
+        sender.send(held(servers, 1 - down).expect("stored")).expect("open");
+        evict(servers, 1 - down);
+        block_on(servers.sleep(250));
+    });
+
+    while_down(servers, down, || {
+        block_on(client.write(write, &WriteOptions::default()))
+    })
+    .expect("one is up");
+    evicted.try_recv().expect("a round trip")
+}
+
 #[test]
-fn fill_is_dropped_if_a_replay_may_have_restored_its_guard() {
-    assert_eq!(fleet::run(70_034_955, Workload::Full).err(), None);
+fn hint_for_a_silent_replica_does_not_restore_an_evicted_value() {
+    for (servers, client, down) in either() {
+        let write = Write::put(key("key"), at(6), Value::new(b"new").expect("valid"));
+        write_with_eviction(&servers, &client, down, write);
+        assert_eq!(held(&servers, 1 - down), None);
+
+        second(&client);
+        assert_eq!(held(&servers, down), None, "the hint deletes the old value");
+    }
+}
+
+#[test]
+fn hint_for_a_silent_replica_does_not_restore_the_header_of_a_tombstone() {
+    for (servers, client, down) in either() {
+        let first = write_with_eviction(&servers, &client, down, Write::remove(key("key"), at(6)));
+
+        let repeated = held(&servers, 1 - down).expect("stored again");
+        assert_eq!(repeated.version, first.version);
+        assert_ne!(repeated, first);
+    }
+}
+
+#[test]
+fn retry_just_after_a_clear_does_not_restore_the_header_of_a_tombstone() {
+    let servers = Direct::new(1);
+    let client = connect(&servers, 1);
+    block_on(client.clear()).expect("written");
+    block_on(client.write(Write::remove(key("key"), at(6)), &WriteOptions::default())).expect("written");
+    let first = held(&servers, 0).expect("stored");
+
+    evict(&servers, 0);
+    client.invalidate_later(key("key"), at(6), false, false);
+    second(&client);
+    block_on(client.recover());
+
+    let repeated = held(&servers, 0).expect("stored again");
+    assert_eq!(repeated.version, first.version);
+    assert_ne!(repeated, first);
+
+    block_on(client.clear()).expect("written");
+    assert!(
+        put(&client, "key", "new", 1).expect("written").newest,
+        "the next clear covers it"
+    );
 }
 
 #[test]

@@ -190,6 +190,7 @@ fn ask(chance: &mut Rng) -> Request<'static> {
                 by_clock: chance.permille(200),
                 cleared,
                 uses_metadata,
+                is_hint_only: only == Condition::Copy && !missed.is_empty() && chance.permille(500),
                 missed,
                 generation_key_slot: None,
             })
@@ -425,6 +426,7 @@ fn scripts_match_their_model_even_with_large_numbers() {
                     ..put.clone()
                 };
                 fill.removes_current = false;
+                fill.is_hint_only = false;
                 fill.record.header.version = Version::put(Timestamp::MAX, 1);
                 let placeholder = Header::placeholder(chance.bits(), chance.below(1 << 48));
                 requests.push(match chance.below(6) {

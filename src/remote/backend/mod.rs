@@ -301,13 +301,28 @@ pub trait Backend {
         }
     }
 
-    /// The clear record for a `clear` that starts now.
-    fn next_clear(&self) -> Header {
+    /// The write time of a tombstone that is sent again. It differs from the first one's, which can be the guard of a
+    /// fill that an evicted write has cancelled. Other writes of the seconds after a clear all share one write time.
+    fn repeated_tombstone_ms(&self) -> u64 {
+        let now_ms = self.now_ms();
+        let follows_clear = self
+            .last_clear()
+            .is_some_and(|cleared| now_ms <= cleared.written_ms + 1);
+        if follows_clear { self.clear_horizon_ms() } else { now_ms }
+    }
+
+    /// The latest write time that a `clear` must cover if it starts now.
+    fn clear_horizon_ms(&self) -> u64 {
         // Dated ahead, so that it also covers earlier writes of clients whose clocks run fast. Those may be dated after
         // an earlier clear from a faster server, whose clear record a failover has lost.
         let clock = &self.shared().clock;
         let fastest_ms = (self.time_us() + clock.spread_us()).max(clock.reached_us()) / 1000;
-        let written_ms = (fastest_ms + AHEAD_MAX_MS).max(self.now_ms());
+        (fastest_ms + AHEAD_MAX_MS).max(self.now_ms())
+    }
+
+    /// The clear record for a `clear` that starts now.
+    fn next_clear(&self) -> Header {
+        let written_ms = self.clear_horizon_ms();
 
         let mut timestamp = self.next_timestamp();
         if timestamp.get() > self.time_us() + 1_000 {

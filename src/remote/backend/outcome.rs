@@ -136,6 +136,8 @@ pub struct WriteOptions {
     pub as_copy: bool,
     /// When the value was first written, in milliseconds since 1970. A clear after that time also removes this write.
     pub since_ms: Option<u64>,
+    /// The earliest write time, unless there is a `since_ms`.
+    pub earliest_ms: u64,
     /// For fills, the guard of each write. Otherwise empty.
     pub guards: Vec<Guard>,
     /// For fills, the holder of each write's lease. Needs

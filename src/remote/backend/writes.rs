@@ -35,7 +35,9 @@ pub(crate) fn header_of(write: &Write<'_>, written_ms: u64) -> Header {
 #[inline]
 pub(crate) fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOptions) -> u64 {
     let after_clear_ms = cleared.map_or(0, |cleared| cleared.written_ms + 1);
-    options.since_ms.unwrap_or(now_ms.max(after_clear_ms))
+    options
+        .since_ms
+        .unwrap_or(now_ms.max(after_clear_ms).max(options.earliest_ms))
 }
 
 /// The tombstone TTL of a key, where `configured_ms` is the cache's.

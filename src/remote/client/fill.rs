@@ -42,19 +42,6 @@ pub struct Fill {
     /// Empty if no server answered. The value cannot be stored then.
     guard: Guard,
     extensions: Vec<TtlExtension>,
-    /// The journal's count of data losses when it began.
-    losses: u64,
-}
-
-impl Fill {
-    /// Whether a replay can restore its guard after a later write was evicted. All writes of the seconds after a clear
-    /// get the same write time, which is ahead, so a replayed tombstone has the header of the original.
-    fn has_replayable_guard(&self) -> bool {
-        let began_ms = self.start.timestamp.get() / 1000;
-        self.guard
-            .iter()
-            .any(|(_, held)| held.is_remove() && !held.is_placeholder() && held.written_ms > began_ms)
-    }
 }
 
 /// A fill whose value is ready to be stored.
@@ -240,7 +227,6 @@ impl<B: Backend> Client<B> {
             ticket,
             guard: leased.guard,
             extensions: Vec::new(),
-            losses: backend.shared().journal.losses(),
         }
     }
 
@@ -269,7 +255,6 @@ impl<B: Backend> Client<B> {
             computed.lifetime = computed.lifetime.marked_as_result();
         }
 
-        self.cancel_replayable_guards(&mut fills);
         if self.backend.decides_on_server()
             && fills
                 .iter()
@@ -321,16 +306,6 @@ impl<B: Backend> Client<B> {
         }
         self.release_leases(&unreleased).await;
         Ok(results)
-    }
-
-    /// Cancels the fills whose guards a replay may have restored since they began.
-    fn cancel_replayable_guards(&self, fills: &mut [(Fill, Option<Computed>)]) {
-        let losses = self.backend.shared().journal.losses();
-        for (fill, _) in fills {
-            if fill.losses != losses && fill.has_replayable_guard() {
-                fill.guard.clear();
-            }
-        }
     }
 
     /// Cancels the fills from database snapshots that their keys' records cannot judge: a tombstone may have expired

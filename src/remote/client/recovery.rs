@@ -351,6 +351,7 @@ impl<B: Backend> Client<B> {
         let (writes, batch): (Vec<_>, Vec<_>) = repeats.into_iter().unzip();
         let options = WriteOptions {
             since_ms,
+            earliest_ms: backend.repeated_tombstone_ms(),
             ..WriteOptions::default()
         };
         let results = backend.write_many(&writes, &options).await;

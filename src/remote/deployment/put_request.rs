@@ -104,6 +104,7 @@ impl<T: Transport> Deployment<T> {
             cleared: layout.cleared,
             uses_metadata: false,
             missed: Vec::new(),
+            is_hint_only: false,
             generation_key_slot: deletes_generation_key.then(|| self.partition_of(write.key)),
         }
     }

@@ -9,6 +9,10 @@
 //!
 //! Invariant: when a write is acknowledged, each owner has it, has a newer version, or is named in a hint on the owners
 //! that have it. A write that no owner accepted leaves no hint.
+//!
+//! The second round comes a timeout later, when an owner may have taken a newer write and evicted it. It must not
+//! restore the first header, which can be a fill's guard. So a value is not stored again. A tombstone is, with a new
+//! write time, because a full server takes a hint only after a deletion.
 
 use std::borrow::Cow;
 
@@ -50,6 +54,8 @@ struct PendingWrite<'a> {
     now_ms: u64,
     /// The time that the write is dated with, which is after the latest clear.
     written_ms: u64,
+    /// A clear has changed that time since the last round, so what the owners have accepted counts as cleared.
+    is_redated: bool,
     /// A server reported a clear that this client did not know about.
     missed_clear: bool,
     /// A clear is newer than the write, or a guard failed. Owners that accepted the write must delete it.
@@ -80,6 +86,7 @@ impl<'a> PendingWrite<'a> {
             write,
             now_ms,
             written_ms: now_ms,
+            is_redated: false,
             missed_clear: false,
             is_cancelled: false,
             stage: if write.only.is_conditional() || guard.is_some() {
@@ -154,7 +161,9 @@ impl<'a> PendingWrite<'a> {
             targets = self.accepted.iter().collect();
         }
 
-        self.written_ms = writes::written_ms(self.written_ms, view.cleared, options);
+        let written_ms = writes::written_ms(self.written_ms, view.cleared, options);
+        self.is_redated = written_ms != self.written_ms;
+        self.written_ms = written_ms;
         self.queue_puts(&targets, index, view, options, fan_out);
     }
 
@@ -183,20 +192,23 @@ impl<'a> PendingWrite<'a> {
         let tombstone_ms = writes::tombstone_ms(self.write.key, view.topology.tombstone_ms);
 
         for &server in targets {
+            let is_hint_only = self.accepted.contains(server) && !header.is_remove() && !self.is_redated;
+            let value = self.write.value.filter(|_| !is_hint_only);
             let put = PutRequest {
                 key: Cow::Borrowed(self.write.key.bytes()),
                 record: Record {
                     header,
-                    value: Cow::Borrowed(self.write.value.map_or(&[], |value| value.bytes())),
+                    value: Cow::Borrowed(value.map_or(&[], |value| value.bytes())),
                 },
                 server_ttl_ms: header.server_ttl_ms(self.now_ms, tombstone_ms).map(|ms| ms.max(1)),
-                only,
+                only: if is_hint_only { Condition::Copy } else { only },
                 guard: self.guard_of(server).filter(|_| self.stage == Stage::Decide),
                 removes_current: false,
                 by_clock: is_checked && !view.is_slow(server),
                 cleared: view.cleared,
                 uses_metadata: true,
                 missed: missed.clone(),
+                is_hint_only,
                 generation_key_slot: None,
             };
             fan_out.add(server, index, Request::Put(put));
@@ -400,6 +412,9 @@ impl<T: Transport> Fleet<T> {
             }
             for pending in &mut batch {
                 pending.advance(options);
+                if pending.silent && pending.write.value.is_none() {
+                    pending.written_ms = pending.written_ms.max(self.repeated_tombstone_ms());
+                }
             }
         }
 

@@ -35,6 +35,8 @@ pub struct PutRequest<'a> {
     pub uses_metadata: bool,
     /// Owners that did not get the write. The server stores a hint for each. Needs `uses_metadata`.
     pub missed: Vec<MemberId>,
+    /// The server stores only those hints, and leaves the key alone. Needs [`Condition::Copy`].
+    pub is_hint_only: bool,
     /// The key's slot, if the script must also delete the key's generation key, whatever becomes of the record.
     pub generation_key_slot: Option<Slot>,
 }
@@ -52,6 +54,7 @@ impl<'a> PutRequest<'a> {
             cleared: self.cleared,
             uses_metadata: self.uses_metadata,
             missed: self.missed,
+            is_hint_only: self.is_hint_only,
             generation_key_slot: self.generation_key_slot,
         }
     }
@@ -79,6 +82,7 @@ impl<'a> PutRequest<'a> {
             cleared,
             uses_metadata: true,
             missed: Vec::new(),
+            is_hint_only: false,
             generation_key_slot: None,
         }
     }

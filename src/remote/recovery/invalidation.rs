@@ -1,7 +1,7 @@
 //! Which records a put or a remove has made stale. The journal keeps this for each call, so that the call can be
 //! repeated later.
 
-use crate::protocol::record::Header;
+use crate::protocol::record::{AHEAD_MAX_MS, Header};
 use dcc_core::model::hybrid_clock::is_past_clock_timestamp;
 use dcc_core::model::version::{Timestamp, Version};
 
@@ -57,9 +57,11 @@ impl Invalidation {
         let record = held.filter(|held| !held.is_placeholder());
         // One that is dated after a failed put may well have been written after it.
         let is_stored_value = record.is_some_and(|held| !held.is_remove() && !held.version.lifetime.is_result());
+        // A tombstone that was repeated just after a clear is dated ahead.
+        let lead_ms = |held: &Header| spread_us / 1000 + if held.is_remove() { AHEAD_MAX_MS } else { 0 };
         let written_by = |ms: u64| {
             record
-                .filter(|held| held.written_ms <= ms.saturating_add(spread_us / 1000))
+                .filter(|held| held.written_ms <= ms.saturating_add(lead_ms(held)))
                 .map(|held| held.version.timestamp)
         };
         let is_ahead =
@@ -253,6 +255,16 @@ mod tests {
         ] {
             assert_eq!(failed.tombstone(held, 2_000), Some(at(CLOCK + 1_000)));
         }
+    }
+
+    #[test]
+    fn retry_repeats_a_tombstone_that_a_replay_has_dated_ahead() {
+        let held = Header::new(Version::remove(at(7)), 100 + AHEAD_MAX_MS, Form::Raw);
+        let remove = Invalidation::RemoveCurrent {
+            timestamp: at(CLOCK),
+            written_ms: 100,
+        };
+        assert_eq!(remove.tombstone(Some(held), 0), Some(at(7)));
     }
 
     #[test]

@@ -98,7 +98,15 @@ impl Encoder<'_> {
     fn puts(&mut self, puts: &[&PutRequest<'_>], values: Values<'_>) {
         let first = puts[0];
         let member_ids = &puts[0].missed[..];
-        let options = |put: &PutRequest<'_>| (put.server_ttl_ms, put.only, put.guard, put.removes_current);
+        let options = |put: &PutRequest<'_>| {
+            (
+                put.server_ttl_ms,
+                put.only,
+                put.guard,
+                put.removes_current,
+                put.is_hint_only,
+            )
+        };
         let with_options = if puts[1..].iter().all(|put| options(put) == options(first)) {
             &puts[..1]
         } else {
@@ -185,6 +193,7 @@ impl Encoder<'_> {
         match condition {
             Condition::Always if put.removes_current => self.out.argument(b"current"),
             Condition::Always => self.out.argument(b""),
+            Condition::Copy if put.is_hint_only => self.out.argument(b"hint"),
             Condition::Copy => self.out.argument(b"copy"),
             Condition::IfAbsent => self.out.argument(b"absent"),
             Condition::IfAbsentAgain => self.out.argument(b"again absent"),

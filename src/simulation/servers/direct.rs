@@ -15,6 +15,8 @@ use dcc_remote::protocol::member::Member;
 use dcc_remote::protocol::request::Request;
 use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 
+type Interruption = Box<dyn FnOnce(&Direct)>;
+
 /// Servers that answer at once, at the addresses `sim:0`, `sim:1` and so on.
 #[derive(Clone, Default)]
 pub struct Direct {
@@ -25,6 +27,7 @@ pub struct Direct {
     last_ticket: Rc<Cell<u64>>,
     /// The server that will go down, and after how many more messages.
     failing: Rc<Cell<Option<(usize, u64)>>>,
+    interruption: Rc<Cell<Option<Interruption>>>,
     members: Rc<RefCell<BTreeMap<NodeId, usize>>>,
 }
 
@@ -79,6 +82,11 @@ impl Direct {
         self.failing.set(Some((server, messages)));
     }
 
+    /// Runs `interruption` when the servers have answered the next round trip, before its client continues.
+    pub fn after_round_trip(&self, interruption: impl FnOnce(&Self) + 'static) {
+        self.interruption.set(Some(Box::new(interruption)));
+    }
+
     fn answer(&self, batch: &ServerBatch<'_>) -> Result<BatchReply, TransportError> {
         let index = *self.members.borrow().get(&batch.server).ok_or(TransportError::Down)?;
         let mut servers = self.servers.borrow_mut();
@@ -112,6 +120,9 @@ impl Transport for Direct {
     fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
         for batch in &mut batches {
             batch.reply = self.answer(batch);
+        }
+        if let Some(interruption) = self.interruption.take() {
+            interruption(self);
         }
         ready(batches)
     }

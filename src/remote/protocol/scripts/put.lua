@@ -8,7 +8,7 @@
 --
 -- A large record comes alone, and only its header is an argument. It is under the staging key, or a full server has refused it there.
 -- A condition is '' for none, 'copy' for a repeat of an earlier write, 'current' for a remove without a timestamp, or one of
--- `put/conditions.lua`.
+-- `put/conditions.lua`. With 'hint', the record is only a header, and only its hints are stored.
 -- A tombstone with the TTL '0' is stored only in place of a record, and briefly.
 -- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
 -- 'replaced' and the previous header, if that is from before the server's clock stepped back;
@@ -69,13 +69,15 @@ end
 
 -- Returns the answer for one record and, unless that was rejected, the header that the key has now.
 local function put(key, record, keep_ms, condition)
-  local held, new, is_copy = header_of(key), header_in(record), condition == 'copy'
+  local held, new, is_copy = header_of(key), header_in(record), condition == 'copy' or condition == 'hint'
   if held == false then return 'foreign' end
   if by_clock and is_ahead(new, now_us) then return 'ahead' end
   if cleared then
     if not is_copy and is_late(new, cleared, now_us) or is_cleared(new, cleared) then return 'cleared' .. cleared end
     if held and is_cleared(held, cleared) then held = nil end
   end
+
+  if condition == 'hint' then return held or '', held and not is_newer(new, held) and held or new end
 
   local is_plain = condition == '' or condition == 'current'
   if not is_plain and not is_copy and not is_met(condition, held, new, now_us) then return 'unmet' .. (held or '') end

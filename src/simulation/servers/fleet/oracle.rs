@@ -100,17 +100,12 @@ impl Oracle {
     /// A fill is about to store its value. It is late if all these owners accepted a write that began during its
     /// computation. A write below `before`, the key's newest version at the start, is outdated itself: a repair may
     /// restore that version. After an eviction, a repair may also restore it from a joining or leaving server.
-    /// So may its own call, if that is still running and sends it again with a hint for a silent owner.
     pub(super) fn end_computation(&mut self, network: &Network, fill: &PendingChange, key: &[u8], owners: &[usize]) {
         let before = self.before_fill.remove(&fill.number).flatten();
-        let is_resent_after = |write: &AcknowledgedWrite| {
-            self.writes_of(key)
-                .any(|slow| Some(slow.version) == before && slow.began_us.is_none() && slow.at_us > write.at_us)
-        };
         let is_during = |write: &&AcknowledgedWrite| {
             write.began_us > Some(fill.began_us)
                 && Some(write.version) >= before
-                && !((write.has_older_copy || is_resent_after(write)) && evicted(network, key) >= Some(write.version))
+                && !(write.has_older_copy && evicted(network, key) >= Some(write.version))
                 && owners.iter().all(|owner| write.holders.contains(owner))
         };
         if let Some(write) = self.writes_of(key).rfind(is_during) {

@@ -88,6 +88,13 @@ impl Server {
         }
 
         let held = held.filter(|held| !cleared.is_some_and(|cleared| cleared.clears(held)));
+        if put.is_hint_only {
+            let newest = held.filter(|held| held.version >= version).unwrap_or(new);
+            for &member_id in &put.missed {
+                self.store_hint(member_id, &put.key, newest);
+            }
+            return PutResult::Before(held);
+        }
         if !is_met(&put, held, self.clock_us(now_us)) {
             return PutResult::ConditionFailed(held);
         }
