@@ -1,4 +1,4 @@
-//! The invariant of fresh requests. It holds until the first fault. [`Resharding`] has its limits in a migration.
+//! The invariant of fresh requests. It holds until the first fault. [`FreshLimits`] has its exceptions.
 //!
 //! | | |
 //! |---|---|
@@ -23,31 +23,40 @@ pub(super) fn push_delay_us(keys: &[Vec<u8>]) -> u64 {
 /// Clients have the new slot map this long after a migration, and know of a change this long after it.
 const NOTICE_US: u64 = 2_000_000;
 
-/// When the migrations that concern a key last ended. `u64::MAX` during one.
+/// When the migrations and evictions that concern a key last ended. `u64::MAX` during a migration.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Resharding {
-    /// Of the key's slot. A request waits only for the barrier of the owner that it knows.
+pub(super) struct FreshLimits {
+    /// A migration of the key's slot. A request waits only for the barrier of the owner that it knows.
     pub(super) slot_us: Option<u64>,
     /// From or to the key's shard. A writer may find no record of a clear there.
     pub(super) shard_us: Option<u64>,
     /// Of any slot. A request reads the clear record on one shard, where the clear may have used another metadata key.
     pub(super) cluster_us: Option<u64>,
+    /// The eviction of a clear record. It is missing until a client that knows it stores it again.
+    pub(super) clear_evicted_us: Option<u64>,
 }
 
-impl Resharding {
+impl FreshLimits {
     /// Whether a request that begins at this time may not see a change yet.
     fn may_delay(self, record: &ChangeRecord, began_us: u64) -> bool {
         let is_affected = match record.started.change {
             Change::Clear => is_recent(self.cluster_us, record.started.began_us),
             _ => is_recent(self.slot_us, began_us),
         };
-        is_affected && is_recent(Some(record.applied_us), began_us)
+        is_affected && is_recent(Some(record.applied_us), began_us) || self.may_lack(record, began_us)
+    }
+
+    /// Whether `record` is a clear whose record was evicted, and may still be missing at this time.
+    fn may_lack(self, record: &ChangeRecord, now_us: u64) -> bool {
+        record.started.change == Change::Clear
+            && self.clear_evicted_us >= Some(record.started.began_us)
+            && is_recent(self.clear_evicted_us, now_us)
     }
 
     /// Whether `record` is a clear that may also cover a later put.
     fn may_clear(self, record: &ChangeRecord, put: &PendingChange) -> bool {
         record.started.change == Change::Clear
-            && is_recent(self.shard_us, record.started.began_us)
+            && (is_recent(self.shard_us, record.started.began_us) || self.may_lack(record, put.began_us))
             && is_recent(Some(record.applied_us), put.began_us)
     }
 }
@@ -88,18 +97,18 @@ impl FreshOracle {
         request: Span,
         key: &[u8],
         found: Option<&[u8]>,
-        resharding: Resharding,
+        limits: FreshLimits,
     ) -> Option<Violation> {
         let has_key = |record: &&ChangeRecord| record.started.key.as_deref().is_none_or(|changed| changed == key);
         let changes = || self.0.values().filter(has_key);
         let earlier = changes().filter(|record| record.applied_us < request.began_us);
-        let due = earlier.filter(|record| !resharding.may_delay(record, request.began_us));
+        let due = earlier.filter(|record| !limits.may_delay(record, request.began_us));
         let latest = &due.max_by_key(|record| record.started.began_us)?.started;
 
         // The read must show that change, or one that had not returned when that one began.
         let is_shown = |change: &PendingChange| found == (change.change == Change::Put).then_some(&change.value[..]);
         let is_fresh = changes().any(|record| record.applied_us >= latest.began_us && is_shown(&record.started));
-        let is_cleared = found.is_none() && changes().any(|record| resharding.may_clear(record, latest));
+        let is_cleared = found.is_none() && changes().any(|record| limits.may_clear(record, latest));
 
         (!is_fresh && !is_cleared).then(|| Violation {
             invariant: "S6",

@@ -27,10 +27,10 @@ impl<S: CallObserver> Process<S> {
             let span = self.span_since(began_us);
             let network = &mut *self.network.borrow_mut();
             network.log(|| format!("{span:?} a request read {}: {found:?}", key.escape_ascii()));
-            let resharding = S::resharding(network, key);
+            let limits = S::fresh_limits(network, key);
             let oracle = &network.common_oracle.fresh;
             if S::is_undisturbed(network)
-                && let Some(violation) = oracle.check_read(span, key, found.as_deref(), resharding)
+                && let Some(violation) = oracle.check_read(span, key, found.as_deref(), limits)
             {
                 network.common_oracle.violation.get_or_insert(violation);
             }

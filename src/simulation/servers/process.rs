@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use super::call::{Change, GENERATION_KEY, PendingChange, Span};
-use super::fresh_oracle::Resharding;
+use super::fresh_oracle::FreshLimits;
 use super::listeners;
 use super::network::{Network, ServerSet, SimulatedTransport};
 use dcc_core::model::config::Config;
@@ -80,9 +80,9 @@ pub(super) trait CallObserver: ServerSet {
         false
     }
 
-    /// The slot migrations that concern a key.
-    fn resharding(_network: &Network<Self>, _key: &[u8]) -> Resharding {
-        Resharding::default()
+    /// The events that limit what a fresh request sees of a key.
+    fn fresh_limits(_network: &Network<Self>, _key: &[u8]) -> FreshLimits {
+        FreshLimits::default()
     }
 
     /// Whether nothing has happened so far that may lose a write.

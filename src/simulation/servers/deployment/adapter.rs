@@ -9,7 +9,7 @@ use super::nodes::{ENDPOINT, Kind, Moment, Nodes, read_only};
 use super::oracle::Oracle;
 use crate::Violation;
 use crate::servers::call::{Change, PendingChange, Span};
-use crate::servers::fresh_oracle::Resharding;
+use crate::servers::fresh_oracle::FreshLimits;
 use crate::servers::model::Server;
 use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
 use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult};
@@ -169,8 +169,8 @@ impl CallObserver for Nodes {
         true
     }
 
-    fn resharding(network: &Network<Self>, key: &[u8]) -> Resharding {
-        network.oracle.resharding(key)
+    fn fresh_limits(network: &Network<Self>, key: &[u8]) -> FreshLimits {
+        network.oracle.fresh_limits(key)
     }
 
     fn is_undisturbed(network: &Network<Self>) -> bool {

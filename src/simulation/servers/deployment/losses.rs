@@ -94,6 +94,10 @@ impl Losses {
             .find(|&at_us| at_us >= clear.began_us)
     }
 
+    pub(super) fn last_clear_record_eviction_us(&self) -> Option<u64> {
+        self.clear_record_evictions_us.last().copied()
+    }
+
     /// Whether a clear record that was evicted may still be missing at this time.
     pub(super) fn may_lack_clear_record(&self, now_us: u64) -> bool {
         self.clear_record_evictions_us

@@ -28,7 +28,7 @@ use super::losses::Losses;
 use super::plan::Plan;
 use crate::Violation;
 use crate::servers::call::{Change, PendingChange, Span};
-use crate::servers::fresh_oracle::Resharding;
+use crate::servers::fresh_oracle::FreshLimits;
 use crate::servers::network::{EPOCH_US, TIMEOUT_US};
 use crate::servers::process::RECOVERY_US;
 use dcc_remote::near;
@@ -204,17 +204,18 @@ impl Oracle {
         self.ranges[range].migrated_us = Some(now_us);
     }
 
-    pub(super) fn resharding(&self, key: &[u8]) -> Resharding {
+    pub(super) fn fresh_limits(&self, key: &[u8]) -> FreshLimits {
         let range = self.range(key);
         let last_us = |shards| {
             self.migrations_since(0, shards)
                 .filter_map(|moved| moved.migrated_us)
                 .max()
         };
-        Resharding {
+        FreshLimits {
             slot_us: range.migrated_us,
             shard_us: last_us(range.shards),
             cluster_us: last_us(u64::MAX),
+            clear_evicted_us: self.losses.last_clear_record_eviction_us(),
         }
     }
 
