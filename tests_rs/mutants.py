@@ -208,7 +208,8 @@ def build_test(test: str, scripts: dict[str, str]) -> list[str]:
             name = f"{modules[1]}::{name}"
         else:
             target = "--lib"
-            name = f"{'::'.join(modules).removesuffix('::mod')}::tests::{name}"
+            module = "::".join(modules).removesuffix("::mod")
+            name = f"{module}::tests::{name}" if "mod tests" in read_source(file) else f"{module}::{name}"
         options = [f"--package=dcc-{crate}", target]
     else:
         options = ["--test=tests_rs"]

@@ -617,6 +617,23 @@ mod tests {
     }
 
     #[test]
+    fn first_client_of_a_restarted_server_begins_a_quarantine() {
+        let mut restarted = observation(9, 1, 7, 0, None);
+
+        let own_id = restarted.history_id();
+        for (history_id, is_quarantined) in [(own_id, false), (own_id ^ 1, true)] {
+            restarted.epoch = Some(EpochReport {
+                stored: Some(StoredEpoch {
+                    history_id,
+                    began_us: 0,
+                }),
+                ..EpochReport::default()
+            });
+            assert_eq!(first_quarantine(&restarted, at(9 * SECOND)).is_some(), is_quarantined);
+        }
+    }
+
+    #[test]
     fn failover_replays_from_the_last_heartbeat_that_the_replica_had() {
         assert_eq!(after(&observation(4, 2, 8, 25, promotion(7, 26))), (loss(2, 2), true));
         assert_eq!(

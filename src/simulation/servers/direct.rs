@@ -1,6 +1,6 @@
 //! A transport to modelled servers with no network, in which time passes only on request. For step-by-step tests.
 //! ```text
-//!   Fleet  --execute-->  modelled servers, immediately  -->  responses
+//!   a backend  --execute-->  modelled servers, immediately  -->  responses
 //! ```
 
 use std::cell::{Cell, RefCell};
@@ -12,7 +12,7 @@ use super::model::Server;
 use super::network::EPOCH_US;
 use dcc_core::model::ids::NodeId;
 use dcc_remote::protocol::member::Member;
-use dcc_remote::protocol::request::Request;
+use dcc_remote::protocol::request::{Hello, Request, Response};
 use dcc_remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 
 type Interruption = Box<dyn FnOnce(&Direct)>;
@@ -106,7 +106,15 @@ impl Direct {
             .requests
             .iter()
             .cloned()
-            .map(|request| server.answer(Request::into_owned(request), now_us))
+            .map(|request| match request {
+                Request::Hello => Response::Hello(Hello {
+                    is_cluster: false,
+                    is_primary: true,
+                    run: server.run,
+                }),
+                Request::Memory => Response::Memory(None),
+                other => server.answer(other.into_owned(), now_us),
+            })
             .collect();
         Ok(BatchReply {
             link: server.run,

@@ -2,4 +2,6 @@
 
 #[cfg(feature = "fleet")]
 mod deployment;
+#[cfg(feature = "fleet")]
+mod recovery;
 mod simulation;

@@ -1,0 +1,187 @@
+//! Rules of the client that few seeds exercise, step by step on modelled servers.
+
+use dcc_core::model::config;
+use dcc_core::model::key::Key;
+use dcc_core::model::lifetime::{Lifetime, Ttl};
+use dcc_core::model::value::{Form, Value};
+use dcc_core::model::version::Timestamp;
+use dcc_core::model::write::Write;
+use dcc_core::store::fill::Computed;
+use dcc_core::system::block_on::block_on;
+use dcc_core::telemetry::counters::Miss;
+use dcc_core::values::ValueCodec;
+use dcc_remote::backend::{Backend, Lookup, Settings, Shared};
+use dcc_remote::client::Client;
+use dcc_remote::client::edits::EditOp;
+use dcc_remote::deployment::{Config, Deployment, Seeds};
+use dcc_remote::fleet::Fleet;
+use dcc_remote::fleet::topology::Topology;
+use dcc_remote::protocol::keyspace::Keyspace;
+use dcc_remote::protocol::request::Request;
+use dcc_remote::protocol::transport::Transport;
+use dcc_simulation::servers::direct::Direct;
+
+const HOUR_MS: u64 = 3_600_000;
+
+fn key() -> Key<'static> {
+    Key::new(b"key").expect("valid")
+}
+
+fn codec() -> ValueCodec {
+    ValueCodec::new(&config::Config::new(1, None).expect("valid"))
+}
+
+/// A client of the first server that has sent nothing yet.
+fn new_client(servers: &Direct) -> Client<Deployment<Direct>> {
+    let config = Config {
+        seeds: Seeds::Server("sim:0".into()),
+        keyspace: Keyspace::new("shop:"),
+        tombstone_ms: HOUR_MS,
+        timeout_ms: 250,
+    };
+    Client::new(Deployment::new(
+        servers.another_client(),
+        Shared::new(Settings::default()),
+        config,
+    ))
+}
+
+fn connect(servers: &Direct) -> Client<Deployment<Direct>> {
+    let client = new_client(servers);
+    settle(&client);
+    client
+}
+
+/// Runs the client's background work for three seconds.
+fn settle(client: &Client<impl Backend>) {
+    for _ in 0..3 {
+        block_on(client.backend.transport().sleep(1_000));
+        block_on(client.backend.heartbeat());
+        block_on(client.recover());
+    }
+}
+
+fn put(client: &Client<impl Backend>) {
+    let write = Write::put(
+        key(),
+        client.backend.next_timestamp(),
+        Value::new(b"value").expect("valid"),
+    );
+    block_on(client.put(&codec(), write.by_clock(true), &[], None)).expect("written");
+}
+
+/// Begins a fill. The returned function ends it, and tells whether its result was stored.
+fn begin_fill<B: Backend>(client: &Client<B>) -> impl FnOnce(&Client<B>) -> bool + use<B> {
+    let fill = block_on(client.begin_fills(&[key()])).expect("open").remove(0);
+    let computed = Computed {
+        value: (b"result".to_vec(), Form::Raw),
+        timestamp: fill.start.timestamp,
+        lifetime: Lifetime::NONE,
+        tags: Vec::new(),
+    };
+    move |client| block_on(client.end_fills(&codec(), vec![(fill, Some(computed))])) == Ok(vec![Ok(true)])
+}
+
+fn store_result(client: &Client<impl Backend>) {
+    let end_fill = begin_fill(client);
+    assert!(end_fill(client));
+}
+
+fn stored_timestamp(servers: &Direct, key: Key<'_>) -> Timestamp {
+    let server = &servers.servers.borrow()[0];
+    let record = server.held(key.bytes(), servers.now_us()).expect("stored");
+    record.header.version.timestamp
+}
+
+#[test]
+fn clients_that_follow_the_same_clock_give_a_generation_key_different_timestamps() {
+    let servers = Direct::new(1);
+    let clients = [connect(&servers), connect(&servers)];
+    let ahead = Timestamp::new(servers.now_us() + 1_000_000).expect("in range");
+
+    let [first, second] = clients.map(|client| {
+        assert!(client.backend.observe_timestamp(ahead));
+        let name = client.backend.generation_key(key());
+        let add = EditOp::Add(b"1".to_vec(), Form::Raw, Ttl::Forever);
+        block_on(client.read_and_apply(&codec(), &[Key::stored(&name)], &add)).expect("open");
+
+        let timestamp = stored_timestamp(&servers, Key::stored(&name));
+        servers.servers.borrow_mut()[0].answer(Request::Delete(name.into()), servers.now_us());
+        timestamp
+    });
+    assert_ne!(first, second);
+}
+
+#[test]
+fn read_does_not_ask_another_server_to_decide_its_epoch() {
+    let servers = Direct::new(2);
+    let list = Topology::first(&servers.addresses(), 1, HOUR_MS).expect("valid");
+    let shared = Shared::new(Settings::default());
+    let client = Client::new(block_on(Fleet::connect(servers.another_client(), shared, list)));
+    block_on(client.sync()).expect("open");
+    settle(&client);
+    store_result(&client);
+
+    let other = 1 - usize::from(client.backend.first_owner(key()));
+    servers.restart(other, |_| {});
+    block_on(client.backend.heartbeat());
+
+    servers.fail_after(other, 0);
+    assert_eq!(block_on(client.read(key())), Ok(Lookup::Miss(Miss::Removed)));
+    assert!(servers.servers.borrow()[other].is_up, "it got no message");
+}
+
+#[test]
+fn retry_that_is_dated_before_a_clear_cancels_a_fill() {
+    let servers = Direct::new(1);
+    let client = connect(&servers);
+    let before_clear = client.backend.next_timestamp();
+    block_on(client.clear()).expect("written");
+
+    let filler = connect(&servers);
+    let end_fill = begin_fill(&filler);
+    client.invalidate_later(key(), before_clear, false, false);
+    settle(&client);
+
+    assert!(!end_fill(&filler));
+}
+
+#[test]
+fn retry_without_a_timestamp_removes_a_refresh_that_lands_after_its_inspection() {
+    let servers = Direct::new(1);
+    let filler = connect(&servers);
+    store_result(&filler);
+    let client = connect(&servers);
+
+    let end_refresh = begin_fill(&filler);
+    client.remove_later_unless(key(), None);
+    servers.after_round_trip(move |_| assert!(end_refresh(&filler)));
+    block_on(client.recover());
+    settle(&client);
+
+    assert_eq!(block_on(client.read(key())), Ok(Lookup::Miss(Miss::Removed)));
+}
+
+#[test]
+fn first_put_of_a_slow_clock_is_dated_by_the_server() {
+    let servers = Direct::new(1);
+    servers.servers.borrow_mut()[0].ahead_us = 60_000_000;
+
+    put(&new_client(&servers));
+
+    assert!(stored_timestamp(&servers, key()).get() >= servers.now_us() + 60_000_000);
+}
+
+#[test]
+fn failed_clear_hides_values_before_its_retry() {
+    let servers = Direct::new(1);
+    let client = connect(&servers);
+    put(&client);
+
+    servers.servers.borrow_mut()[0].is_up = false;
+    assert!(block_on(client.clear()).is_err());
+    servers.servers.borrow_mut()[0].is_up = true;
+    block_on(client.backend.heartbeat());
+
+    assert_eq!(block_on(client.read(key())), Ok(Lookup::Miss(Miss::Removed)));
+}
