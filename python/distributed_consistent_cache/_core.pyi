@@ -122,6 +122,7 @@ __all__ = [
     "_has_pending",
     "_hidden_keys",
     "_is_stack_low",
+    "_label",
     "_parse_setting",
     "_run_background_tick",
     "_seconds",
@@ -3125,7 +3126,12 @@ class ServerStatus:
         """The server's id, for `Cache.remove_server`."""
     @property
     def address(self) -> str:
-        """Its URL, without user and password."""
+        """Its canonical URL, without user and password. redis:// becomes
+        valkey://, so that a server has the same address in every process.
+        """
+    @property
+    def url(self) -> str:
+        """Its address for display, with the scheme that this process was given."""
     @property
     def state(self) -> Literal["live", "behind", "cold", "unheard", "down"]:
         """ "live" (in sync), "behind" (lagging: it is receiving writes that it
@@ -3160,8 +3166,8 @@ class ServerStatus:
         """
     @property
     def missed(self) -> int | None:
-        """How many writes it missed that others keep for it; None if that is
-        not known, and all is compared.
+        """Writes that it missed and that await hinted handoff. None if the
+        number is unknown, so that repair compares all keys.
         """
     @property
     def advice(self) -> list[str]:
@@ -3360,6 +3366,9 @@ def split_urls(text: str) -> list[str]:
 
 def mask_urls(text: str) -> str:
     """Replace the passwords of all URLs in a text with `**`."""
+
+def _label(name: str) -> str:
+    """Returns the display text for a state, a miss reason or a counter."""
 
 def mask_tokens(text: str) -> str:
     """Replace session ids and other long random tokens in a key with

@@ -125,6 +125,17 @@ def duration(seconds: float) -> str:
     return f"{seconds / 1e-9:.0f} ns"
 
 
+def pluralize(count: int, noun: str) -> str:
+    """Format a count with its noun: `1 key`, `2,000 keys`."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def about_server(name: str, problem: str) -> str:
+    """Join a server's name and one of its problems, without naming the server twice."""
+    predicate = problem.removeprefix("the server ")
+    return f"{name}: {problem}" if predicate == problem else f"{name} {predicate}"
+
+
 def percent(part: int, whole: int) -> str:
     """Format a percentage. A partial share is never rounded to 0 % or 100 %."""
     share = 100 * part / whole if whole else 0.0

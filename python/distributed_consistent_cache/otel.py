@@ -104,8 +104,8 @@ def _create_instruments(meter: metrics.Meter, caches: list[_CachedStats]) -> Non
 
     meter.create_observable_counter("cache.evictions", total("evictions"), "{entry}", "Entries that were evicted")
     meter.create_observable_up_down_counter("cache.entry.count", total("keys"), "{entry}", "Live keys")
-    meter.create_observable_up_down_counter("cache.memory.usage", total("bytes_used"), "By", "Bytes that are used")
-    meter.create_observable_up_down_counter("cache.memory.limit", total("bytes_max"), "By", "Bytes that may be used")
+    meter.create_observable_up_down_counter("cache.memory.usage", total("bytes_used"), "By", "Memory in use")
+    meter.create_observable_up_down_counter("cache.memory.limit", total("bytes_max"), "By", "Memory limit")
 
 
 def instrument(

@@ -10,6 +10,7 @@ use super::fleet::Fleet;
 use super::fleet::topology::Topology;
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::State;
+use super::protocol::transport::Transport;
 use super::reports::publisher::Reporting;
 use super::reports::status::warn_if_unused;
 use super::selection::SelectedBackend;
@@ -288,7 +289,9 @@ impl Servers {
 
         if !read_only {
             if let Some(fleet) = servers.backend().fleet().filter(|_| servers.backend().is_fleet()) {
-                warn_if_unused(&fleet.unused_addresses(), fleet.replicas(), replicas);
+                let unused = fleet.unused_addresses();
+                let unused: Vec<_> = unused.iter().map(|address| fleet.transport().url_of(address)).collect();
+                warn_if_unused(&unused, fleet.replicas(), replicas);
             }
             if !servers.backend().is_fleet() && !servers.backend().exists() {
                 // Marks the prefix as in use, even if this process ends before its first background tick.
@@ -335,9 +338,9 @@ impl Servers {
             if statuses.iter().all(|server| server.is_misconfigured()) || began.elapsed() >= timeout {
                 let why = statuses
                     .iter()
-                    .map(|server| format!("{}: {}", server.address, server.trouble()));
+                    .map(|server| format!("{}: {}", server.url, server.trouble()));
                 return Err(Error::Unreachable {
-                    why: why.collect::<Vec<_>>().join("; "),
+                    why: format!("{}; nothing was done", why.collect::<Vec<_>>().join("; ")),
                 });
             }
             if !should_continue() {

@@ -16,6 +16,7 @@ use super::backend::{Backend, ServerState};
 use super::client::Client;
 use super::client::check::Checked;
 use super::protocol::member::State;
+use super::protocol::transport::Transport;
 use super::reports::events::ServerEvents;
 use super::reports::publisher::{Publisher, Reporting};
 pub use super::reports::status::ServerStatus;
@@ -169,7 +170,7 @@ impl Servers {
     pub fn add(&self, url: &str) -> Result<NodeId, Error> {
         let endpoint = endpoint(url)?;
         let backend = self.backend();
-        let shown = endpoint.to_string();
+        let shown = endpoint.url();
         block_on(backend.ready())?;
         let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&shown))?;
 
@@ -184,7 +185,7 @@ impl Servers {
             Some(same) if same.member.address == address && !backend.is_fleet() => return Ok(same.id()),
             Some(same) if same.member.address != address => {
                 return Err(Error::Unreachable {
-                    why: format!("{address}: {}", same_as(&same.member.address)),
+                    why: format!("{shown}: {}", same_as(&fleet.transport().url_of(&same.member.address))),
                 });
             }
             _ => {}
@@ -196,7 +197,7 @@ impl Servers {
         {
             let why = "a fleet can only start from a server that is up and reports its run_id in INFO";
             return Err(Error::Unreachable {
-                why: format!("{}: {why}", single.member.address),
+                why: format!("{}: {why}", fleet.transport().url_of(&single.member.address)),
             });
         }
 
@@ -209,7 +210,7 @@ impl Servers {
             .find(|server| server.address == address)
             .map(|server| server.id);
         joined.ok_or_else(|| Error::Unreachable {
-            why: format!("{address}: another process has removed it again"),
+            why: format!("{shown}: another process has removed it again"),
         })
     }
 

@@ -103,7 +103,8 @@ impl SelectedBackend {
             is_quarantined,
             id: server.id(),
             address: server.member.address.clone(),
-            same_as: same.map(|same| same.member.address.clone()),
+            url: self.transport().url_of(&server.member.address),
+            same_as: same.map(|same| self.transport().url_of(&same.member.address)),
             state: if is_quarantined {
                 server.state.min(State::Unheard)
             } else {

@@ -234,7 +234,7 @@ impl Listener {
                 continue;
             }
 
-            let server = self.server.endpoint();
+            let server = self.server.endpoint().url();
             let expiry = self.near.settings().staleness / 2;
             warn_once(&format!(
                 "{server}: CLIENT TRACKING is unavailable, so near-cache entries expire after {} s: {error}",

@@ -145,7 +145,7 @@ def test_explanation_prints_as_a_table_and_converts_to_plain_types() -> None:
     cache.put("user:1", {"name": "Ada"})
     explained = cache.explain("user:1")
     text = str(explained)
-    assert text.startswith(f'"user:1", partition {explained.partition}: a get finds the value of timestamp ')
+    assert text.startswith(f'"user:1", partition {explained.partition}: a get finds the value with timestamp ')
     assert all(len(line) <= 80 for line in text.splitlines()[2:])
     assert len(text.splitlines()) == 2 + 1 + 3
     assert json.loads(json.dumps(explained.as_dict())) == explained.as_dict()

@@ -115,7 +115,7 @@ def test_too_few_owners_raise_and_the_write_is_not_undone(
         assert cache.put("key", "new", 2, write_quorum=quorum) is True
         assert cache.get("key", read_quorum=quorum) == ("new", 2)
     else:
-        message = f"^{reached} of {wanted} required replicas answered; a write may have been stored"
+        message = f"^{reached} of {wanted} required replicas answered; .* a write is not rolled back"
         with pytest.raises(QuorumError, match=message) as raised:
             cache.put("key", "new", 2, write_quorum=quorum)
         assert isinstance(raised.value, CacheError)

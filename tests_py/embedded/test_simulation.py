@@ -359,7 +359,7 @@ def test_a_bad_cluster_is_an_error_that_names_the_argument(
     [
         ({"until": 1}, ValueError, "until is 1, but must be from 2 seconds, the time of the last step, to 86400"),
         ({"until": "3"}, TypeError, "until must be float or int, not str; nothing was done"),
-        ({"broken": [0, 1, 2]}, ValueError, "broken has every node, but one must come back; nothing was done"),
+        ({"broken": [0, 1, 2]}, ValueError, "broken lists every node, but at least one must recover; nothing was done"),
         ({"broken": [3]}, ValueError, "a node of broken is 3, but must be from 0 to 2; nothing was done"),
         ({"broken": 3}, TypeError, "broken must be an iterable of int, not int; nothing was done"),
     ],

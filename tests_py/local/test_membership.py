@@ -3,6 +3,7 @@
 import pytest
 
 from distributed_consistent_cache import CacheError
+from distributed_consistent_cache.__main__ import main
 from support import outside
 from support.connecting import open_local, open_url
 
@@ -16,6 +17,13 @@ def test_local_fleet_refuses_to_remove_its_own_node(method):
             getattr(cache, method)(0)
 
         assert [server.state for server in cache.servers()] == ["live"] * 3
+
+
+def test_fleet_command_refuses_to_remove_a_node_of_a_local_fleet(capsys):
+    with open_local("shop", nodes=3) as cache:
+        for location in ("local://shop", cache.servers()[0].address):
+            assert main(["fleet", "remove", "1", "--server", location]) == 1
+            assert "keeps the 3 nodes" in capsys.readouterr().err
 
 
 def test_single_local_server_can_be_replaced(start_server):

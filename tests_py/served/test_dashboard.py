@@ -117,7 +117,7 @@ def wait_for_text(page: Any, selector: str, text: str) -> None:
 def test_dashboard_loads_and_renders(server: Server, open_page: Any) -> None:
     page = open_page(server)
     assert page.title() == "Cache"
-    wait_for_text(page, "#summary", "5 nodes, 3 copies of each entry")
+    wait_for_text(page, "#summary", "5 nodes, 3 replicas of each entry")
     assert page.locator("#ring path.track").count() == 5
     assert page.locator("#ring-live").text_content() == "5 of 5"
     assert page.locator("#hit-rate").text_content() == "50.0 %"
@@ -125,7 +125,7 @@ def test_dashboard_loads_and_renders(server: Server, open_page: Any) -> None:
     assert page.locator("#nodes tr").count() == 5
     assert page.locator("#misses tr").count() == 7
     wait_for_text(page, "#misses tr:first-child", "500")
-    assert page.locator("#missed").text_content() == "500 of 1,000 gets"
+    assert page.locator("#missed").text_content() == "500 of 1,000 gets missed"
     wait_for_text(page, "#nodes tr:first-child", "of 250 KiB")
     # A ring whose arcs are equal when the shares are.
     boxes = [page.locator("#ring path.track").nth(number).bounding_box() for number in range(5)]
@@ -151,7 +151,7 @@ def test_charts_update_with_traffic(cache: Cache, server: Server, open_page: Any
         }"""
         for name, lines in (("hit-rate", 1), ("operations", 2), ("latency", 1), ("evictions", 2)):
             page.wait_for_function(drawn, arg=[f"chart-{name}", lines])
-        wait_for_text(page, "#p50-note", "in all")
+        wait_for_text(page, "#p50-note", "overall")
         assert page.locator("#p50").text_content().endswith(("ns", "µs", "ms"))
         assert page.locator("#operations").text_content() != "0"
         assert "L" in page.locator("#chart-operations path").nth(1).get_attribute("d")
@@ -163,17 +163,17 @@ def test_charts_update_with_traffic(cache: Cache, server: Server, open_page: Any
 @pytest.mark.timing
 def test_node_failure_and_recovery_show_within_two_seconds(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
-    for lose_memory, state in ((True, "failed"), (False, "cut off")):
+    for lose_memory, state in ((True, "failed"), (False, "unreachable")):
         page.wait_for_timeout(random.Random(state).randrange(1000))
         cache.fail_node(3, lose_memory=lose_memory)
         failed_at = time.monotonic()
         page.wait_for_selector("#ring path.gone", state="attached")
         wait_for_text(page, "#nodes tr:nth-child(4)", state)
         assert time.monotonic() - failed_at < 2
-        assert page.locator("#ring .down").text_content() == f"3 {state}"
+        assert page.locator("#ring .down").text_content() == f"node 3: {state}"
         assert page.locator("#ring-live").text_content() == "4 of 5"
         assert "node 3" in page.locator("#ring-said").text_content()
-        assert "node is down" in page.locator("#verdict").text_content()
+        assert f"Node 3: {state}" in page.locator("#verdict").text_content()
         cache.recover_node(3)
         wait_for_text(page, "#ring-live", "5 of 5")
         page.wait_for_selector("#ring path.gone", state="detached")
@@ -203,17 +203,17 @@ def explain(page: Any, key: str) -> str:
 def test_the_key_explorer_answers(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
     cache.put("user:1", "Ada", 2**62 + 1)
-    assert f"A get finds the value of timestamp {2**62 + 1}." in explain(page, "user:1")
+    assert f"A get finds the value with timestamp {2**62 + 1}." in explain(page, "user:1")
     assert page.locator("#owner-rows tr").count() == 3
     assert page.locator("#owner-rows tr").first.locator("td").all_text_contents()[1:5] == [
-        "live", "yes", "the value", f"{2**62 + 1}",
+        "live", "yes", "live", f"{2**62 + 1}",
     ]  # fmt: skip
     assert "no live node has it" in explain(page, "absent")
     cache.remove("user:2")
     assert "the key was removed" in explain(page, "user:2")
     cache.fail_node(cache.owners("user:3")[0])
     explain(page, "user:3")
-    assert "does not answer" in page.locator("#owner-rows").text_content()
+    assert "no answer" in page.locator("#owner-rows").text_content()
 
 
 def test_hostile_keys_are_escaped(cache: Cache, server: Server, open_page: Any) -> None:
@@ -241,7 +241,7 @@ def test_lost_connection_is_reported_and_restored(cache: Cache, open_page: Any) 
     server.close()
     page.wait_for_selector("#connection[data-state=lost]")
     assert page.locator("#lost").is_visible()
-    assert "Connection lost: the server does not answer." in page.locator("#lost").text_content()
+    assert "Connection lost: the application process does not answer." in page.locator("#lost").text_content()
     assert page.locator("#lost").get_attribute("role") == "alert"
     again = cache.serve(port=server.port)
     page.wait_for_selector("#connection[data-state=live]")
@@ -249,7 +249,7 @@ def test_lost_connection_is_reported_and_restored(cache: Cache, open_page: Any) 
     again.close()
     # Another cache at the same address begins anew.
     with Cache(2, 1) as other, other.serve(port=server.port):
-        wait_for_text(page, "#summary", "2 nodes, 1 copy of each entry")
+        wait_for_text(page, "#summary", "2 nodes, 1 replica of each entry")
         assert page.locator("#nodes tr").count() == 2
 
 
@@ -342,16 +342,17 @@ def test_servers_are_shown_with_their_problems(open_page: Any) -> None:
     with Cache.connect([server.url for server in three], timeout=5) as cache, cache.serve() as served:
         cache.put_many({f"user:{number}": number for number in range(500)})
         page = open_page(served, viewport=PHONE | {"width": 320})
-        wait_for_text(page, "#summary", "3 servers, 2 copies of each entry")
+        wait_for_text(page, "#summary", "3 servers, 2 replicas of each entry")
         wait_for_text(page, "#keys", "500")
-        wait_for_text(page, "#verdict", "All servers have what they should")
-        wait_for_text(page, "#gossip", "Copies of keys in use2.00 of 2")
+        wait_for_text(page, "#verdict", "All servers are in sync")
+        wait_for_text(page, "#gossip", "Replicas per key in use2.00 of 2")
         assert sum(map(int, page.locator("#nodes td:nth-child(5)").all_text_contents())) == 1000
         three[1].kill()
         (down,) = [server.id for server in cache.servers() if server.address == three[1].url]
-        wait_for_text(page, "#verdict", "A server is down")
+        wait_for_text(page, "#verdict", f"Server {down}: down")
+        wait_for_text(page, "#ring .down", f"server {down}: down")
         wait_for_text(page, "#ring-live", "2 of 3")
-        wait_for_text(page, "#troubles", f"{down}: the server is down")
+        wait_for_text(page, "#troubles", f"Server {down} is down: ")
         wait_for_text(page, f"#nodes tr:nth-child({down + 1})", three[1].url)
         explain(page, "user:1")
         assert page.locator("#owner-rows tr").count() == 2
@@ -432,7 +433,7 @@ def test_dashboard_names_its_process_and_excludes_the_memory_of_failed_nodes(
     wait_for_text(page, "#memory-note", "of 1.22 MiB")
     cache.fail_node(1)
     wait_for_text(page, "#memory-note", "of 0.977 MiB")
-    wait_for_text(page, "#nodes tr:nth-child(2)", "none: it is lost")
+    wait_for_text(page, "#nodes tr:nth-child(2) td:nth-child(4)", "\N{EN DASH}")
 
 
 def test_dashboard_is_usable_by_keyboard(server: Server, open_page: Any) -> None:
@@ -488,7 +489,8 @@ def test_screenshot_is_saved(tmp_path: Path, open_page: Any) -> None:
             explain(page, "user:7")
             path = Path(kept) if kept else tmp_path / "dashboard.png"
             page.screenshot(path=path, full_page=True)
-            top = {"x": 40, "y": 0, "width": 1200, "height": 652}
+            charts_y = page.evaluate("document.querySelector('.chart').offsetTop")
+            top = {"x": 40, "y": 0, "width": 1200, "height": charts_y - 2}
             page.screenshot(path=path.with_stem(f"{path.stem}-overview"), full_page=True, clip=top)
             leave(page)
         finally:

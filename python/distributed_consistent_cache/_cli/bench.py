@@ -105,7 +105,7 @@ def measurements() -> dict[str, tuple[Side, Side]]:
 
     cache, data = filled(values["get, int"])
     absent = [f"absent:{index}" for index in range(KEYS)]
-    benchmarks["get, a miss (beside dict.get)"] = (_time_calls(cache.get, absent), _time_calls(data.get, absent))
+    benchmarks["get, a miss (against dict.get)"] = (_time_calls(cache.get, absent), _time_calls(data.get, absent))
     pairs = list(zip(names(), values["get, 100 bytes"], strict=True))
     benchmarks["put, 100 bytes"] = (_time_puts(cache, pairs), _time_dumps(data, pairs))
     return benchmarks

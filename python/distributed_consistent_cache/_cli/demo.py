@@ -74,7 +74,7 @@ class Pass:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Describe the exit codes. The command has no options."""
-    parser.epilog = "Exit code: 0 if every claim holds, 1 if one does not, 130 if interrupted."
+    parser.epilog = "Exit code: 0 if every check passes, 1 if one fails, 130 if interrupted."
 
 
 def run(_: argparse.Namespace) -> int:
@@ -119,7 +119,7 @@ class _Demo:
         heading("A Cluster of three shards loses a primary")
         demo_cluster.show(known, self.folder, self.claim)
 
-        print(f"\nAll {self.claims} claims hold.")
+        print(f"\nAll {self.claims} checks passed.")
         demo_servers.print_left_out()
 
     def fill(self, modules: Sequence[Module]) -> Pass:

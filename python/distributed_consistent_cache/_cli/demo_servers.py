@@ -51,7 +51,7 @@ def install_command() -> str:
 def print_left_out() -> None:
     """If the demo found no server, print what it left out and how to install one."""
     if sys.platform != "win32" and program() is None:
-        print("Left out: the fleet and the Cluster, which need Valkey or Redis 6.2 or newer.")
+        print("Skipped: the fleet and the Cluster, which need Valkey or Redis 6.2 or newer.")
         print(f"To install one: {install_command()}")
 
 

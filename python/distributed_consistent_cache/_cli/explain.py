@@ -3,10 +3,11 @@
 import argparse
 from typing import Any, Final
 
+from .._core import _label
 from .._text import duration, size, tables, wrapped
 from . import http_client
 
-HELP: Final = "show why a key of a served cache is a hit or a miss, and the state of each replica"
+HELP: Final = "show why a key is a hit or a miss in a process that calls Cache.serve, and the state of each replica"
 
 
 EXIT_MISS: Final = 3
@@ -38,13 +39,13 @@ def run(arguments: argparse.Namespace) -> int:
 
 def summary(explained: dict[str, Any]) -> str:
     """Format the result of a get, and the state of each replica."""
-    headers = ["node", "state", "synced", "holds", "timestamp", "value", "age", "ttl", "idle"]
+    headers = ["node", "state", "synced", "entry", "timestamp", "size", "age", "ttl", "idle"]
     rows = [
         [
             str(owner["node"]),
-            owner["state"],
+            _label(owner["state"]),
             {True: "yes", False: "no", None: "-"}[owner["synced"]],
-            owner["knows"],
+            _label(owner["knows"]),
             _or_dash(owner["timestamp"], str),
             _or_dash(owner["value_bytes"], size),
             _or_dash(owner["age"], duration),

@@ -18,11 +18,12 @@ import os
 import re
 import sys
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError, ServerStatus, _core
 from .._options import is_local_url, local_name, trim
-from .._text import duration, escape_strings, print_error, quoted, size, tables, wrapped
+from .._text import duration, escape_strings, pluralize, print_error, quoted, size, tables, wrapped
 from .progress import Progress
 
 # The result of an action, and the function that formats it as text. Its `is_healthy` field decides the exit code.
@@ -156,7 +157,7 @@ def _status(_: argparse.Namespace, cache: Cache[Any]) -> Said:
 
 def as_json(server: ServerStatus) -> dict[str, Any]:
     """Return a server's status as plain types, with times in seconds and sizes in bytes."""
-    names = "id address state trouble round_trip version bytes_used bytes_max policy evictions missed advice"
+    names = "id address url state trouble round_trip version bytes_used bytes_max policy evictions missed advice"
     return {name: getattr(server, name) for name in names.split()}
 
 
@@ -168,13 +169,13 @@ def status_text(said: dict[str, Any]) -> str:
     rows = [
         [
             str(server["id"]),
-            server["state"],
+            _core._label(server["state"]),
             _or_dash(server["round_trip"], duration),
             _or_dash(server["bytes_used"], size),
             "no limit" if server["bytes_max"] == 0 else _or_dash(server["bytes_max"], size),
             server["policy"] or "-",
             _or_dash(server.get("evictions"), "{:,}".format),
-            "all" if server["missed"] is None else f"{server['missed']:,}",
+            "unknown" if server["missed"] is None else f"{server['missed']:,}",
             server["version"] or "-",
         ]
         for server in servers
@@ -190,7 +191,7 @@ def status_text(said: dict[str, Any]) -> str:
     ]
 
     for server in servers:
-        lines.append(wrapped(f"{server['id']} is {server['address']}"))
+        lines.append(wrapped(f"server {server['id']}: {server.get('url', server['address'])}"))
         problems = [server["trouble"], *(advice for advice in server["advice"] if advice not in server["trouble"])]
         lines.extend(wrapped(f"  {problem}") for problem in problems if problem)
     return "\n".join(lines)
@@ -201,15 +202,11 @@ def _headline(servers: int, replicas: int, not_live: int) -> str:
         return f"1 server; {'not live' if not_live else 'live'}"
     # Not "1 replica": the primaries of a Cluster may have replicas that the client does not see.
     placement = "each entry written to one of them" if replicas == 1 else f"{replicas} replicas of each entry"
-    return f"{servers:,} servers, {placement}; " + (f"{not_live} not live" if not_live else "all live")
+    return f"{servers:,} servers, {placement}; " + (f"{not_live} of them not live" if not_live else "all live")
 
 
 def _or_dash(value: float | None, format_value: Callable[[float], str]) -> str:
     return "-" if value is None else format_value(value)
-
-
-def _pluralize(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
@@ -224,14 +221,14 @@ def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
 
 
 def _unreplicated_text(result: dict[str, Any]) -> str:
-    text = f"{_pluralize(result['keys'], 'key')}, each written to one server: there are no replicas to compare"
+    text = f"{pluralize(result['keys'], 'key')}, each written to one server: there are no replicas to compare"
     return wrapped(text) + ("" if result["well"] else "\nA server is down, and its keys were not counted.")
 
 
 def check_text(said: dict[str, Any]) -> str:
     """Format the number of consistent keys, and a sample of the inconsistent ones."""
     if said["well"]:
-        return f"{_pluralize(said['keys'], 'key')}: all replicas agree"
+        return f"{pluralize(said['keys'], 'key')}: all replicas agree"
 
     width = len(f"{said['keys']:,}")
     counts = [f"{said[kind]:>{width},} {text}" for kind, text in KINDS.items() if said[kind]]
@@ -268,8 +265,18 @@ def _add(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
 
 
 def _remove(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
+    _refuse_local_node(cache.servers(), arguments.server)
     cache.remove_server(arguments.server)
     return _rebalance(arguments, cache)
+
+
+def _refuse_local_node(servers: list[ServerStatus], node: int) -> None:
+    """Apply the rule of `Cache.local`, which a client that connects to the sockets does not know."""
+    address = next((server.address for server in servers if server.id == node), "")
+    if address.startswith("unix://") and sys.platform != "win32":
+        from .._local.nodes import check_removal
+
+        check_removal(Path(address.removeprefix("unix://")).parent, servers, node)
 
 
 def _rebalance(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:

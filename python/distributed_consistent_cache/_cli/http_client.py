@@ -131,7 +131,7 @@ def understood(url: str) -> Iterator[None]:
     try:
         yield
     except (AttributeError, LookupError, TypeError, ValueError, ArithmeticError, RecursionError) as error:
-        raise UnreachableError(f"unexpected response from {escape_text(url)}: not a cache of this kind") from error
+        raise UnreachableError(f"unexpected response from {escape_text(url)}: not from Cache.serve") from error
 
 
 def fetch(url: str, path: str, **query: str) -> str:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError
+from .._core import _label
 from .._options import local_name
 from .._text import duration, escape_strings, print_error, size, tables
 
@@ -179,7 +180,7 @@ def _status_text(cache: dict[str, Any]) -> str:
     if [node["state"] for node in cache["nodes"]] == ["up"]:
         return "\n".join([*lines, cache["url"]])
 
-    rows = [[str(node["id"]), node["state"], str(node["pid"] or "-")] for node in cache["nodes"]]
+    rows = [[str(node["id"]), _label(node["state"]), str(node["pid"] or "-")] for node in cache["nodes"]]
     nodes = tables(["node", "state", "pid"], rows, left=2)
     return "\n".join([*lines, f"replicas: {cache['replicas']}", *cache["url"].split(","), "", nodes])
 

@@ -8,7 +8,7 @@ from typing import Final
 from .._text import escape_text
 from . import http_client
 
-HELP: Final = "print the metrics of a served cache, as Prometheus scrapes them"
+HELP: Final = "print the metrics of a process that calls Cache.serve, as Prometheus scrapes them"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

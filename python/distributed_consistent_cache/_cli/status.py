@@ -3,14 +3,15 @@
 import argparse
 from typing import Any, Final
 
-from .._text import duration, percent, size, tables, wrapped
+from .._core import _label
+from .._text import about_server, duration, percent, size, tables, wrapped
 from . import http_client
 
-HELP: Final = "show the state of a served cache: nodes or servers, memory, hits and misses"
+HELP: Final = "show the state of a process that calls Cache.serve: nodes or servers, memory, hits and misses"
 
 EXIT_NODE_DOWN: Final = 3
 
-EVICTED: Final = "A key that a server has evicted counts as never seen here. `dccache report` tells them apart."
+EVICTED: Final = "A key that a server has evicted counts as not found here. `dccache report` tells them apart."
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -39,7 +40,7 @@ def summary(stats: dict[str, Any]) -> str:
     down = sum(not node["live"] for node in stats["nodes"])
 
     reasons = sorted(stats["misses_by_reason"].items(), key=lambda pair: -pair[1])
-    miss_reasons = ", ".join(f"{name.replace('_', ' ')} {count:,}" for name, count in reasons if count)
+    miss_reasons = ", ".join(f"{_label(name)} {count:,}" for name, count in reasons if count)
     unseen_label = "missed writes awaiting repair" if on_servers else "writes not yet on every replica"
     unseen = f"{counted(stats, 'unseen_writes')} {unseen_label}"
     event_counts = f"{stats['evictions']:,} evictions" + (
@@ -52,10 +53,10 @@ def summary(stats: dict[str, Any]) -> str:
         f"{len(stats['nodes'])} {noun}{plural}, {_health(stats['nodes'], down)}",
         f"{gets:,} gets, {percent(stats['hits'], gets)} hits" + (f"; misses: {miss_reasons}" if miss_reasons else ""),
         f"{counted(stats, 'keys')} keys, {copies(stats)} replicas of each; {unseen}",
-        f"{size(stats['bytes_used'])} of {limit(stats)} used; {event_counts}",
+        f"{_memory(stats)}; {event_counts}",
         *([EVICTED] if on_servers and stats["evictions"] else []),
         process(stats),
-        *(f"server {node['id']}: {problem}" for node in stats["nodes"] for problem in troubles(node)),
+        *(about_server(f"server {node['id']}", problem) for node in stats["nodes"] for problem in troubles(node)),
     ]
     return "\n".join(wrapped(line) for line in lines) + "\n\n" + nodes_table(stats["nodes"])
 
@@ -90,6 +91,11 @@ def copies(stats: dict[str, Any]) -> str:
 def limit(stats: dict[str, Any]) -> str:
     """Format the memory limit. Servers may have none."""
     return "no limit" if is_on_servers(stats) and not stats["bytes_max"] else size(stats["bytes_max"])
+
+
+def _memory(stats: dict[str, Any]) -> str:
+    used = size(stats["bytes_used"])
+    return f"{used} of {size(stats['bytes_max'])} used" if stats["bytes_max"] else f"{used} used"
 
 
 def process(stats: dict[str, Any]) -> str:
@@ -137,7 +143,7 @@ def _servers_table(servers: list[dict[str, Any]]) -> str:
     rows = [
         [
             str(server["id"]),
-            server["state"],
+            _label(server["state"]),
             f"{server['hits']:,}",
             f"{server['misses']:,}",
             f"{server['entries']:,}",
@@ -145,7 +151,8 @@ def _servers_table(servers: list[dict[str, Any]]) -> str:
             "-" if server["round_trip"] is None else duration(server["round_trip"]),
             counted(server, "missed"),
             *(size(server[name]) if server[name] else "-" for name in ("bytes_used", "bytes_max")),
-            server["address"],
+            # A cache of an earlier release serves no `url`.
+            server.get("url", server["address"]),
         ]
         for server in servers
     ]

@@ -15,7 +15,7 @@ from .._text import duration, escape_strings, escape_text, percent, size, table,
 from . import http_client
 from .status import copies, counted, is_on_servers, limit, nodes_table, process
 
-HELP: Final = "watch a served cache: calls per second, hits, latencies, nodes or servers"
+HELP: Final = "watch a process that calls Cache.serve: calls per second, hits, latencies, nodes or servers"
 
 INTERVAL_SECONDS: Final = 2.0
 
@@ -122,7 +122,7 @@ def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds
     counts = _counts(stats)
     on_servers = is_on_servers(stats)
     if before is None:
-        title = "since it was created"
+        title = "totals since the start"
         baseline = dict.fromkeys(counts, 0)
         interval = 1.0
     else:
@@ -149,7 +149,7 @@ def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds
     contents = [
         ["keys", counted(stats, "keys")],
         ["replicas per key", copies(stats)],
-        ["missed writes" if on_servers else "unseen writes", counted(stats, "unseen_writes")],
+        ["missed writes" if on_servers else "unreplicated writes", counted(stats, "unseen_writes")],
         ["unsynced partitions", f"{stats['unsynced_partitions']:,}"],
         ["used", size(stats["bytes_used"])],
         ["limit", limit(stats)],

@@ -226,7 +226,7 @@ async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, in
         await driver.compare_and_put(key, _FIRST + new_generation()[1:], -1, ttl, None)
         found = await driver.get(key)
         if found[1] < 0:
-            raise NoLiveNodeError("the marker of a namespace cannot be read; nothing was written. Try again")
+            raise NoLiveNodeError("the generation key of a namespace cannot be read; nothing was written. Try again")
     return found
 
 

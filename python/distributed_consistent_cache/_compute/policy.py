@@ -43,7 +43,15 @@ def require_ttl(method: str, options: Mapping[str, Any]) -> None:
 
 def _seconds_or_zero(name: str, duration: Any) -> float:
     is_zero = not isinstance(duration, bool) and duration in (0, timedelta(0))
-    return 0.0 if is_zero else _seconds(name, duration)
+    if is_zero:
+        return 0.0
+
+    try:
+        return _seconds(name, duration)
+    except ValueError:
+        raise ValueError(
+            f"{name} is {quoted(duration)}, but must be from 0 seconds to 100 years, or math.inf; nothing was done"
+        ) from None
 
 
 class Policy(NamedTuple):

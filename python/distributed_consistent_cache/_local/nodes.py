@@ -50,18 +50,8 @@ class LocalNodes:
                 files.recovery_file.touch()
 
     def check_removal(self, servers: list[ServerStatus], node: int) -> None:
-        """Refuse `Cache.remove_server` for a node of a local fleet.
-
-        Each prefix has its own member list, so the server could not be stopped. A single server may be replaced by
-        others, as in earlier releases.
-        """
-        urls = [files.url for files in supervisor.nodes_of(self._folder)]
-        is_supervised = any(server.id == node and server.address in urls for server in servers)
-        if is_supervised and len(urls) > 1:
-            raise CacheError(
-                f"a local cache keeps the {len(urls)} nodes that it has started; nothing was done. Stop this one with "
-                f"fail_node({node}), or close the cache in all processes and open it with fewer nodes"
-            )
+        """Refuse `Cache.remove_server` for a node of this local fleet."""
+        check_removal(self._folder, servers, node)
 
     def _wait_for_other_clients(self, cache: Cache[Any], failing: NodeFiles) -> None:
         """Let other clients find the recently recovered nodes, or a rolling restart would leave them no replica."""
@@ -119,6 +109,21 @@ class LocalNodes:
         raise CacheError(
             "the servers' supervisor does not answer, or is from an earlier release; nothing was done. Close the cache "
             "in all processes, and run `dccache local stop NAME`"
+        )
+
+
+def check_removal(folder: Path, servers: list[ServerStatus], node: int) -> None:
+    """Raise CacheError if a server is a node of the local fleet in `folder`.
+
+    Each prefix has its own member list, so the server could not be stopped. A single server may be replaced by
+    others, as in earlier releases.
+    """
+    urls = [files.url for files in supervisor.nodes_of(folder)]
+    is_supervised = any(server.id == node and server.address in urls for server in servers)
+    if is_supervised and len(urls) > 1:
+        raise CacheError(
+            f"a local cache keeps the {len(urls)} nodes that it has started; nothing was done. Stop this one with "
+            f"fail_node({node}), or close the cache in all processes and open it with fewer nodes"
         )
 
 

@@ -95,7 +95,7 @@ def _server_row(status: ServerStatus, info: str) -> dict[str, Any]:
     replicas = fields.get("connected_slaves", "")
     is_valid_count = replicas.isascii() and replicas.isdigit() and len(replicas) < 10
 
-    names = "id address state trouble version bytes_used bytes_max policy evictions missed advice"
+    names = "id address url state trouble version bytes_used bytes_max policy evictions missed advice"
     row = {name: getattr(status, name) for name in names.split()}
     return row | {"replicas": int(replicas) if is_valid_count else None}
 
@@ -272,6 +272,9 @@ def _label(name: GroupName) -> str:
         return f"{name.function} in {name.namespace}" if name.namespace else name.function
     if name.namespace:
         return f"namespace {name.namespace}"
+    if name.prefix == ":":
+        # Django's keys start with ":VERSION:" if there is no KEY_PREFIX.
+        return "other Django keys"
     return f"{name.prefix}*" if name.prefix else "other keys"
 
 

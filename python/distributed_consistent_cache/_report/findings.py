@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
-from .._text import percent, size
+from .._text import about_server, percent, pluralize, size
 from .tables import ago, duration
 
 _FINDINGS_MAX: Final = 20
@@ -24,6 +24,12 @@ _LARGE_VALUE_BYTES: Final = 1 << 20
 
 # How `memoize` names the `self` of a method whose class has no `__cache_key__`. The id is masked.
 _INSTANCE_ID: Final = re.compile(r"\w#<token#")
+
+_NOT_LIVE: Final = {
+    "behind": "is lagging: it has missed recent writes",
+    "cold": "needs a resync: it is new, or has lost data",
+    "unheard": "is not in use yet: it has not answered a heartbeat, or is just back from an outage",
+}
 
 # The order of the kinds of findings.
 _WRONG_DATA, _OUTAGE, _MISSES, _NOTICE, _SETTING = range(5)
@@ -77,7 +83,7 @@ def _group_findings(group: Mapping[str, Any], now: float) -> Iterator[_Finding]:
         if share_min is not None and misses >= max(_MISSES_MIN, share_min * calls):
             kind, text, action = _describe("time_in_key" if has_time else cause, group, keys_with_time or examples)
             yield _Finding(
-                _MISSES, misses, kind, f"{percent(misses, calls)} of the calls of {name} miss {text}.", action
+                _MISSES, misses, kind, f"{percent(misses, calls)} of the calls for {name} miss {text}.", action
             )
 
 
@@ -108,12 +114,12 @@ def _describe(cause: str, group: Mapping[str, Any], keys: list[str]) -> tuple[st
             return "ttl_too_short", text, "Raise the TTL well above the time between calls, and invalidate on changes."
         case "never_stored" if 2 * group["fills_lost"] > group["misses_by_cause"][cause]:
             action = (
-                "Make the result picklable and small enough. The log of distributed_consistent_cache has the error."
+                "Make the result picklable and small enough. The logger distributed_consistent_cache has the error."
             )
             return cause, f"because the computed result is not stored{example}", action
         case "never_stored":
             action = (
-                "Store a value for absent data too (negative_ttl). If values are computed but rejected, the log of "
+                "Store a value for absent data too (negative_ttl). If values are computed but rejected, the logger "
                 "distributed_consistent_cache says why."
             )
             return cause, f"because no process stores a value for the key{example}", action
@@ -174,11 +180,12 @@ def _lost_entry_findings(report: Mapping[str, Any], groups: list[Mapping[str, An
 
 def _server_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
     for server in report["servers"]:
-        name = f"Server {server['address']}"
+        name = f"Server {server['url']}"
         if server["state"] == "down":
-            yield _Finding(_OUTAGE, 0, "server_down", f"{name} is down: {server['trouble']}.", "Restart or replace it.")
+            text = f"{about_server(name, server['trouble'] or 'the server is down')}."
+            yield _Finding(_OUTAGE, 0, "server_down", text, "Check the server and the network. Restart or replace it.")
         elif server["state"] != "live":
-            text = f"{name} is {server['state']}: it lacks recent writes."
+            text = f"{name} {_NOT_LIVE[server['state']]}."
             yield _Finding(_NOTICE, 0, "server_not_live", text, "Wait, or run `dccache fleet repair`.")
 
         if server["policy"] == "noeviction" and is_full(server) and server["bytes_used"] > 0.95 * server["bytes_max"]:
@@ -198,12 +205,12 @@ def _near_cache_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
     decisions = {"is paused": scope["paused"], f"keeps only {kept or 'some keys'}": scope["narrowed"]}
     if decided := " and ".join(f"{decision} in {count:,}" for decision, count in decisions.items() if count):
         text = (
-            f"The near cache {decided} of {report['processes']:,} processes: they had {scope['hits']:,} near hits for "
-            f"{scope['pushes']:,} invalidations{f', most for {pushed}' if pushed else ''}."
+            f"The near cache {decided} of {report['processes']:,} processes: they had {scope['hits']:,} near-cache "
+            f"hits for {scope['pushes']:,} invalidations{f', mostly for {pushed}' if pushed else ''}."
         )
         action = (
             "Nothing is required: other keys are read from the servers, and each process tries again by itself. To "
-            "spare those tries, give often written keys their own cache, with another prefix and near=None."
+            "avoid those retries, give write-heavy keys their own cache, with another prefix and near=None."
         )
         yield _Finding(_NOTICE, 0, "near_cache_reduced", text, action)
 
@@ -216,7 +223,8 @@ def _process_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
 
     if len(report["releases"]) > 1:
         releases = ", ".join(
-            f"{release['processes']:,} of {release['version']} (last seen {ago(report, release['time'])})"
+            f"{pluralize(release['processes'], 'worker')} on {release['version']} "
+            f"(last seen {ago(report, release['time'])})"
             for release in report["releases"]
         )
         text = f"Workers of different releases share this cache: {releases}."

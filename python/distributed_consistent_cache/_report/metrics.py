@@ -35,7 +35,7 @@ _COUNTS: Final = {
 _SERVER_GAUGES: Final = {
     "bytes_used": "Memory in use",
     "bytes_max": "The memory limit, or 0",
-    "evictions": "Keys evicted since the server started, of any program",
+    "evictions": "Keys evicted since the server started, including those of other applications",
     "replicas": "Replicas that are connected to the server",
 }
 
@@ -57,7 +57,7 @@ def _families(report: Mapping[str, Any]) -> Iterator[tuple[str, str, Iterable[_S
     for name, description in (_TOTALS | _COUNTS).items():
         yield name, description, [({}, report[name])]
     yield "misses", "Misses by cause", [({"cause": cause}, report["misses_by_cause"].get(cause, 0)) for cause in CAUSES]
-    yield "stale_max_seconds", "The worst staleness of a sampled near hit", [({}, report["staleness"]["max_seconds"])]
+    yield "stale_max_seconds", "Maximum staleness of near-cache hits", [({}, report["staleness"]["max_seconds"])]
 
     hidden = report["hidden_keys"]["kinds"] if report["hidden_keys"] else {}
     yield (

@@ -4,12 +4,13 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from .. import _text
+from .._core import _label
 from .._text import percent, size
 
 CAUSES: Final[Mapping[str, str]] = {
-    "evicted": "evicted by a server",
-    "expired": "TTL had passed",
-    "new_key": "first read of the key",
+    "evicted": "evicted",
+    "expired": "expired",
+    "new_key": "new key",
     "invalidated": "invalidated",
     "never_stored": "never stored",
     "lost": "lost by a server",
@@ -58,8 +59,8 @@ def facts(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
     """Return the name, the value and a note for each total."""
     calls = report["calls"]
     staleness = report["staleness"]
-    hit_sources = f"{percent(report['near_hits'], calls)} near, {percent(report['server_hits'], calls)} server"
-    stale = f"{staleness['stale']:,} of {staleness['compared']:,} sampled near hits were stale"
+    hit_sources = f"{percent(report['near_hits'], calls)} near cache, {percent(report['server_hits'], calls)} server"
+    stale = f"{staleness['stale']:,} of {staleness['compared']:,} sampled near-cache hits were stale"
     verified = f"of {report['verified']:,} verified hits" if report["verified"] else "no hit was checked with verify="
 
     return [
@@ -67,9 +68,9 @@ def facts(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
         ("Calls", f"{calls:,}", f"{report['misses']:,} misses"),
         ("Compute time saved", duration(report["saved_seconds"]), f"{duration(report['compute_seconds'])} spent"),
         (
-            "Worst staleness",
+            "Maximum staleness",
             duration(staleness["max_seconds"]) if staleness["compared"] else "-",
-            stale if staleness["compared"] else "no near hit was sampled",
+            stale if staleness["compared"] else "no near-cache hit was sampled",
         ),
         ("Outdated values", f"{report['mismatches']:,}" if report["verified"] else "-", verified),
         ("Pending invalidations", f"{report['pending_invalidations']:,}", "not yet on a server"),
@@ -82,7 +83,7 @@ def _hidden_share(hidden: Mapping[str, Any] | None) -> tuple[str, str]:
         return "-", "needs DBSIZE and RANDOMKEY"
     if hidden["memory_share"] is None:
         return size(hidden["bytes"]), "estimated"
-    return percent(hidden["memory_share"], 1), f"of the used memory, about {size(hidden['bytes'])}"
+    return percent(hidden["memory_share"], 1), f"of used memory is bookkeeping, {size(hidden['bytes'])}"
 
 
 def tables(report: Mapping[str, Any]) -> Iterator[Table]:
@@ -133,14 +134,14 @@ def _groups(title: str, name_header: str, groups: list[Mapping[str, Any]]) -> Ta
         ]
         for group in groups
     ]
-    return Table(title, [name_header, "calls", "hits", "spent", "saved", "written", "main cause"], rows)
+    return Table(title, [name_header, "calls", "hit rate", "compute", "saved", "written", "miss cause"], rows)
 
 
 def _servers(report: Mapping[str, Any]) -> Table:
     rows = [
         [
-            server["address"],
-            server["state"],
+            server["url"],
+            _label(server["state"]),
             _or_dash(server["bytes_used"], size),
             "no limit" if server["bytes_max"] == 0 else _or_dash(server["bytes_max"], size),
             _or_dash(server["evictions"], "{:,}".format),
@@ -151,8 +152,12 @@ def _servers(report: Mapping[str, Any]) -> Table:
     ]
 
     replicas = report["client_replicas"]
-    title = f"Servers (clients write each entry to {replicas})" if replicas > 1 else "Servers"
-    return Table(title, ["server", "state", "used", "limit", "evictions", "policy", "replicas"], rows)
+    title = f"Servers (a fleet with {replicas} replicas of each entry)" if replicas > 1 else "Servers"
+    headers = ["server", "state", "used", "limit", "evictions", "policy", "replicas"]
+
+    # The last column counts server-side replicas, so its zeros would contradict a fleet's title.
+    columns = len(headers) - 1 if replicas > 1 else len(headers)
+    return Table(title, headers[:columns], [row[:columns] for row in rows])
 
 
 def _workers(report: Mapping[str, Any]) -> Table:

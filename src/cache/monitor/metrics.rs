@@ -218,7 +218,7 @@ impl MetricsSnapshot {
         let help = "Gossip rounds";
         counter(encoder, "dcc_gossip_rounds", help, None, report.gossip_rounds)?;
 
-        let help = "Entries and markers transferred by gossip";
+        let help = "Entries, tombstones and ghost entries transferred by gossip";
         counter(encoder, "dcc_gossip_items", help, None, report.gossip_items)?;
 
         let help = "Bytes transferred by gossip";
@@ -313,7 +313,7 @@ impl MetricsSnapshot {
             gauge_per_node(encoder, name, help, None, values)
         };
 
-        let help = "Markers of removed or evicted keys";
+        let help = "Tombstones of removed keys and ghost entries of evicted keys";
         per_node("dcc_markers", help, |stats| stats.markers)?;
 
         let help = "Partitions that the node holds";
@@ -322,7 +322,7 @@ impl MetricsSnapshot {
         let help = "Partitions in which the node has not yet pulled the writes that it missed";
         per_node("dcc_unsynced_partitions", help, |stats| stats.unsynced_partitions)?;
 
-        let help = "Partitions in which markers were dropped before every owner had seen them";
+        let help = "Partitions that dropped tombstones or ghost entries before they were replicated";
         per_node("dcc_lost_partitions", help, |stats| stats.lost_partitions)
     }
 
@@ -366,7 +366,7 @@ impl MetricsSnapshot {
 
         gauge(encoder, "dcc_keys", "Live keys", None, gauges.keys as f64)?;
 
-        let help = "Replicas of the newest values on live owners";
+        let help = "Up-to-date replicas on live nodes";
         gauge(encoder, "dcc_copies", help, None, gauges.copies as f64)?;
 
         if let Some(mean) = gauges.in_use.mean() {
@@ -374,10 +374,10 @@ impl MetricsSnapshot {
             gauge(encoder, "dcc_copies_in_use", help, None, mean)?;
         }
 
-        let help = "Entries and markers that not every live owner has seen";
+        let help = "Writes that have not reached every live replica";
         gauge(encoder, "dcc_unseen_writes", help, None, gauges.unseen_writes as f64)?;
 
-        let help = "Markers that must be kept";
+        let help = "Tombstones and ghost entries that cannot be dropped yet";
         gauge(
             encoder,
             "dcc_unstable_markers",
@@ -387,7 +387,7 @@ impl MetricsSnapshot {
         )?;
 
         if let Some(age) = gauges.oldest_unseen.map_or(Some(Duration::ZERO), age) {
-            let help = "Age of the oldest write that not every live owner has seen, 0 when there is none";
+            let help = "Age of the oldest write that has not reached every live replica, 0 when there is none";
             gauge(
                 encoder,
                 "dcc_oldest_unseen_write_age",
@@ -397,7 +397,7 @@ impl MetricsSnapshot {
             )?;
         }
 
-        let help = "Age of the counts of keys, replicas, markers and unseen writes, which are taken at most once a second and \
+        let help = "Age of the counts of keys, replicas and unreplicated writes, which are taken at most once a second and \
          at most 5 % of the time";
         gauge(
             encoder,

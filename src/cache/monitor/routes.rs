@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use super::{Values, hosts, metrics, report};
 use dcc_core::model::error::Error;
 use dcc_core::observe::Observe;
+use dcc_core::observe::labels::LABELS;
 use dcc_core::system::signals::spawn;
 use dcc_core::telemetry::stats::Gauges;
 
@@ -28,6 +29,7 @@ const METRICS_GAUGES_TIMEOUT: Duration = Duration::from_secs(1);
 const STATS_GAUGES_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The dashboard. Each `NONCE` in it is replaced by a fresh nonce, so that no other script or style can run there.
+/// `LABEL_PAIRS` is replaced by [`LABELS`] as JSON.
 const PAGE: &str = include_str!("page.html");
 
 type HttpResponse = Response<Full<Bytes>>;
@@ -61,7 +63,7 @@ impl Router {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             let mut response = text(
                 StatusCode::METHOD_NOT_ALLOWED,
-                "Only GET and HEAD: nothing can be changed here.\n",
+                "Only GET and HEAD are allowed: this server is read-only.\n",
             );
             response
                 .headers_mut()
@@ -243,7 +245,8 @@ fn page() -> HttpResponse {
     let mut page = build_response(
         StatusCode::OK,
         "text/html; charset=utf-8",
-        PAGE.replace("NONCE", &nonce),
+        PAGE.replace("NONCE", &nonce)
+            .replace("LABEL_PAIRS", &serde_json::json!(LABELS).to_string()),
     );
 
     let policy = format!(

@@ -132,12 +132,12 @@ fn encode_journal(journal: &JournalReport, encoder: &mut DescriptorEncoder<'_>) 
     let help = "Journal entries dropped because the journal was full";
     counter(encoder, "dcc_journal_overflows", help, None, journal.overflows)?;
 
-    let help = "Clears because dropped entries were needed, or a clear had failed";
+    let help = "Failed clears that a retry has delivered";
     counter(encoder, "dcc_journal_clears", help, None, journal.clears)
 }
 
 fn encode_epochs(epochs: EpochCounts, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
-    let help = "New epochs, each of which has made all computed results misses";
+    let help = "Times that all computed results were invalidated after a possible loss of data";
     let mut family = encoder.encode_descriptor("dcc_epochs", help, None, MetricType::Counter)?;
     for (cause, count) in epochs.by_cause() {
         family

@@ -198,7 +198,7 @@ impl fmt::Display for Error {
                     Some(key) => write!(
                         f,
                         "the entry of {key} takes {bytes} bytes with its key and overhead, and the smallest of its \
-                         owners has room for {bytes_max}: raise node_capacity, or the capacity of added nodes (on \
+                         nodes has room for {bytes_max}: raise node_capacity, or the capacity of added nodes (on \
                          servers: maxmemory)"
                     )?,
                     None => write!(
@@ -222,8 +222,8 @@ impl fmt::Display for Error {
             Self::Quorum { required, reached } => {
                 write!(
                     f,
-                    "{reached} of {required} required replicas answered; a write may have been stored, and is then \
-                     replicated and not undone"
+                    "{reached} of {required} required replicas answered; check which nodes or servers are down. A read \
+                     has changed nothing; a write is not rolled back, and may still take effect"
                 )
             }
             Self::Serialization(why) => write!(f, "{why}; the cache is unchanged"),

@@ -163,7 +163,7 @@ impl<'a> Dependency<'a> {
             Self::Function(None) => "its function, which was invalidated".to_owned(),
             Self::Namespace(name) => format!("the namespace \"{}\", which was cleared", text(name)),
         };
-        format!("a get misses: the value depends on {dependency}, or whose generation key was evicted")
+        format!("a get misses: the value depends on {dependency} (or the record of that dependency was evicted)")
     }
 }
 

@@ -5,6 +5,7 @@
 
 pub mod explained;
 pub mod gauge_cache;
+pub mod labels;
 pub mod services;
 
 use std::sync::Arc;

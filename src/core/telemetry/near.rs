@@ -69,7 +69,7 @@ impl ScopeReport {
         let top_prefix = if most_pushed.is_empty() {
             String::new()
         } else {
-            format!(", most for \"{most_pushed}\"")
+            format!(", mostly for \"{most_pushed}\"")
         };
 
         format!(

@@ -4,8 +4,10 @@
 #[derive(Clone, Debug, Default, PartialEq)]
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
 pub struct ServerReport {
-    /// Its URL, without user and password.
+    /// Its canonical URL, without user and password.
     pub address: String,
+    /// Its address for display, with the scheme that the user wrote.
+    pub url: String,
     /// Why it is down and what to do about it; empty if it is not.
     pub trouble: String,
     /// Configuration problems, each with what to do about it.
@@ -106,11 +108,11 @@ impl EpochCause {
         match self {
             Self::Restart => "a server has restarted without an append-only file",
             Self::Rollback => "a server has gone back to older data",
-            Self::Failover => "a replica has taken over that was not known to be in sync",
+            Self::Failover => "a failover promoted a replica that may have been lagging",
             Self::Swap => "the database was replaced",
             Self::Eviction => "a server that evicts keys lacks the cache's metadata key",
             Self::JournalOverflow => "the invalidation journal was full",
-            Self::OtherClient => "another client has noticed a loss",
+            Self::OtherClient => "another client has detected a loss of data",
         }
     }
 }

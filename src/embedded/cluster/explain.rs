@@ -153,7 +153,7 @@ fn state_name(known: Known) -> &'static str {
 /// The result of a read and its reason, as a sentence.
 fn sentence(answer: &Found, miss: Option<Miss>) -> String {
     let cause = match (answer, miss) {
-        (Ok(Some(timestamp)), _) => return format!("a get finds the value of timestamp {}", timestamp.get()),
+        (Ok(Some(timestamp)), _) => return format!("a get finds the value with timestamp {}", timestamp.get()),
         (Err(_), _) => return "a get raises QuorumError: too few replicas respond".to_owned(),
         (Ok(None), Some(Miss::Removed)) => "the key was removed",
         (Ok(None), Some(Miss::Expired)) => "its TTL has expired",

@@ -71,7 +71,7 @@ impl<R: Runtime> Cluster<R> {
 
         log::info!(target: LOG_TARGET,
             "node {id} {}",
-            if state == State::Failed { "failed" } else { "is cut off" }
+            if state == State::Failed { "failed" } else { "is unreachable" }
         );
         self.events().emit(|| EventKind::NodeFailed {
             node: id,
@@ -298,7 +298,7 @@ impl<R: Runtime> Cluster<R> {
         if let Some(both) = a.iter().find(|&node| b.contains(node)) {
             let expected = "on one side only".to_owned();
             return Err(Error::Invalid {
-                argument: "a node of a cut",
+                argument: "a node of a network partition",
                 value: both.to_string(),
                 expected,
             });

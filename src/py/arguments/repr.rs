@@ -36,6 +36,12 @@ pub(crate) fn key(key: &Bound<'_, PyAny>) -> String {
     tokens::mask(&text).into_owned()
 }
 
+/// Returns the display text for a state, a miss reason or a counter.
+#[pyfunction(name = "_label")]
+pub(crate) fn label(name: &str) -> String {
+    dcc_core::observe::labels::label(name)
+}
+
 /// Replace session ids and other long random tokens in a key with
 /// `<token#1a2b3c>`, where the digits are part of the token's hash.
 #[pyfunction]

@@ -67,7 +67,8 @@ pub(crate) fn claim(py: Python<'_>) -> PyResult<()> {
         ));
     }
 
-    let state_dict = state_dict.ok_or_else(|| PyImportError::new_err("the interpreter has no room for this module"))?;
+    let state_dict =
+        state_dict.ok_or_else(|| PyImportError::new_err("the interpreter cannot store this module's state"))?;
     let state_dict = state_dict.cast::<PyDict>()?;
     if IS_CLAIMED.load(Ordering::Relaxed) && !state_dict.contains(claim_key)? {
         return Err(import_refused(

@@ -154,7 +154,7 @@ pub(crate) fn run_scenario(
     let broken = broken.map_or(Ok(0), |given| parser.node_mask("broken", given))?;
     if (0..nodes).all(|node| broken >> node & 1 == 1) {
         return Err(PyValueError::new_err(
-            "broken has every node, but one must come back; nothing was done",
+            "broken lists every node, but at least one must recover; nothing was done",
         ));
     }
 

@@ -6,6 +6,7 @@ use pyo3::types::PyDict;
 use super::as_dict::to_dict;
 use super::table::{duration, size, table};
 use dcc_core::observe::explained::{Explanation as Explained, OwnerReport};
+use dcc_core::observe::labels::label;
 
 /// The state of a key on one of its replicas.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]
@@ -195,9 +196,9 @@ impl Explanation {
             "node",
             "state",
             "synced",
-            "knows",
+            "entry",
             "timestamp",
-            "value",
+            "size",
             "age",
             "ttl",
             "idle",
@@ -210,12 +211,12 @@ impl Explanation {
                 let owner = owner.bind(py).get();
                 rows.push(vec![
                     owner.node.to_string(),
-                    owner.state.to_owned(),
+                    label(owner.state),
                     owner
                         .synced
                         .map_or("-", |synced| if synced { "yes" } else { "no" })
                         .to_owned(),
-                    owner.knows.to_owned(),
+                    label(owner.knows),
                     or_dash(owner.timestamp.map(|timestamp| timestamp.to_string())),
                     or_dash(owner.value_bytes.map(|bytes| size(bytes as u64))),
                     or_dash(owner.age.map(duration)),

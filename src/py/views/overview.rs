@@ -1,13 +1,14 @@
 //! A cache's counters and contents, as tables of at most 80 columns.
 //!
 //! ```text
-//!   Statistics, Gauges  ->  calls          held now
+//!   Statistics, Gauges  ->  calls          contents
 //!                           gets    1,234  keys       500
-//!                           time of a  timed  p50 ..
+//!                           latency  samples  p50 ..
 //!                           node  state  hits ..
 //! ```
 
 use super::table::{duration, number, size, table};
+use dcc_core::observe::labels::label;
 use dcc_core::telemetry::counters::{Call, Miss};
 use dcc_core::telemetry::stats::{Activity, Gauges, Latency, MEMORY_KINDS, Statistics};
 
@@ -59,19 +60,19 @@ fn call_rows(report: &Statistics) -> Vec<Vec<String>> {
 
     rows.push(row("  misses", number(activity.total_misses())));
     let reasons = Miss::ALL.iter().zip(activity.misses).filter(|(_, count)| *count > 0);
-    rows.extend(reasons.map(|(reason, count)| row(&format!("    {}", spaced(reason.name())), number(count))));
+    rows.extend(reasons.map(|(reason, count)| row(&format!("    {}", label(reason.name())), number(count))));
 
     rows.extend([
         row("puts", number(activity.puts)),
-        row("  refused as older", number(activity.puts_refused)),
+        row("  rejected as older", number(activity.puts_refused)),
         row("removes", number(activity.removes)),
-        row("  refused as older", number(activity.removes_refused)),
+        row("  rejected as older", number(activity.removes_refused)),
     ]);
     let others = Activity::COUNTERS
         .iter()
         .filter(|counter| !FIXED_ROWS.contains(&counter.name) && !counter.name.ends_with("_bytes"));
     let others = others.filter(|counter| counter.is_counted_by_calls || report.fleet.is_none());
-    rows.extend(others.map(|counter| row(&spaced(counter.name), number((counter.read)(activity)))));
+    rows.extend(others.map(|counter| row(&label(counter.name), number((counter.read)(activity)))));
 
     rows.extend(match &report.fleet {
         None => vec![
@@ -90,10 +91,6 @@ fn call_rows(report: &Statistics) -> Vec<Vec<String>> {
     rows
 }
 
-fn spaced(name: &str) -> String {
-    name.replace('_', " ")
-}
-
 fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
     let contents = &report.holds;
     let activity = &report.total;
@@ -109,16 +106,16 @@ fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
                 .map_or_else(|| "-".to_owned(), |mean| format!("{mean:.2}")),
         ),
         row("entries", number(contents.entries)),
-        row("markers", number(contents.markers)),
-        row("unseen writes", number(gauges.unseen_writes)),
+        row("tombstones and ghosts", number(contents.markers)),
+        row("unreplicated writes", number(gauges.unseen_writes)),
         row("unsynced partitions", number(contents.unsynced_partitions)),
-        row("bytes", size(contents.bytes_max)),
+        row("memory limit", size(contents.bytes_max)),
         row("  used", size(contents.bytes_used)),
     ];
 
     if report.fleet.is_some() {
         // The size of each entry there is unknown.
-        rows.retain(|row| !["markers", "unsynced partitions"].contains(&&*row[0]));
+        rows.retain(|row| !["tombstones and ghosts", "unsynced partitions"].contains(&&*row[0]));
     } else {
         let kinds = MEMORY_KINDS.iter().zip(contents.bytes_by_kind());
         rows.extend(kinds.map(|(kind, bytes)| row(&format!("    {kind}"), size(bytes))));
@@ -127,8 +124,8 @@ fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
     rows.push(row("  utilization", percent(contents.bytes_used, contents.bytes_max)));
     if let Some(near) = &report.near {
         rows.extend([
-            row("near keys", number(near.keys)),
-            row("  bytes", size(near.bytes_used)),
+            row("near-cache keys", number(near.keys)),
+            row("  memory", size(near.bytes_used)),
         ]);
         if let Some(scope) = &report.near_scope {
             let text = match scope.prefixes.len() {
@@ -148,7 +145,7 @@ fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
 
 fn latency_rows(latencies: &[Latency]) -> Vec<Vec<String>> {
     let mut rows = vec![
-        ["latency", "timed", "p50", "p90", "p99", "p99.9", "max"]
+        ["latency", "samples", "p50", "p90", "p99", "p99.9", "max"]
             .map(str::to_owned)
             .to_vec(),
     ];
@@ -171,7 +168,16 @@ fn latency_rows(latencies: &[Latency]) -> Vec<Vec<String>> {
 }
 
 fn node_rows(report: &Statistics) -> Vec<Vec<String>> {
-    let names = ["node", "state", "hits", "misses", "entries", "evictions", "used", "of"];
+    let names = [
+        "node",
+        "state",
+        "hits",
+        "misses",
+        "entries",
+        "evictions",
+        "used",
+        "limit",
+    ];
     let mut rows = vec![names.map(str::to_owned).to_vec()];
     for node in &report.nodes {
         let activity = &node.activity;
@@ -207,7 +213,7 @@ fn server_rows(report: &Statistics) -> Vec<Vec<String>> {
         "ping",
         "missed",
         "used",
-        "of",
+        "limit",
     ];
     let mut rows = vec![names.map(str::to_owned).to_vec()];
     let or_dash = |known: Option<String>| known.unwrap_or_else(|| "-".to_owned());
@@ -216,7 +222,7 @@ fn server_rows(report: &Statistics) -> Vec<Vec<String>> {
         let Some(server) = &node.server else { continue };
         let activity = &node.activity;
         let contents = &node.holds;
-        let mut row = vec![node.node.to_string(), node.state.to_owned()];
+        let mut row = vec![node.node.to_string(), label(node.state)];
         row.extend(
             [
                 activity.hits,

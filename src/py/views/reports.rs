@@ -86,8 +86,11 @@ impl NodeStatus {
 pub(crate) struct ServerStatus {
     /// The server's id, for `Cache.remove_server`.
     id: u8,
-    /// Its URL, without user and password.
+    /// Its canonical URL, without user and password. redis:// becomes
+    /// valkey://, so that a server has the same address in every process.
     address: String,
+    /// Its address for display, with the scheme that this process was given.
+    url: String,
     /// "live" (in sync), "behind" (lagging: it is receiving writes that it
     /// missed), "cold" (needs resync: it lost data and is being refilled),
     /// "unheard" (no heartbeat reply yet, or just back from an outage)
@@ -109,8 +112,8 @@ pub(crate) struct ServerStatus {
     /// Keys that it has evicted since it started, of any program, or None. It
     /// is updated by `stats`, by the metrics, and while it is nearly full.
     evictions: Option<u64>,
-    /// How many writes it missed that others keep for it; None if that is
-    /// not known, and all is compared.
+    /// Writes that it missed and that await hinted handoff. None if the
+    /// number is unknown, so that repair compares all keys.
     missed: Option<u64>,
     /// Its configuration problems, each with what to do. Each is also logged
     /// once per process.
@@ -124,6 +127,7 @@ impl From<engine::ServerStatus> for ServerStatus {
         let engine::ServerStatus {
             id,
             address,
+            url,
             state,
             health,
             memory,
@@ -136,6 +140,7 @@ impl From<engine::ServerStatus> for ServerStatus {
         Self {
             id,
             address,
+            url,
             state: state.name(),
             trouble,
             round_trip: round_trip.map(|time| time.as_secs_f64()),

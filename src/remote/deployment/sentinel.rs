@@ -200,7 +200,7 @@ impl<T: Transport> Deployment<T> {
         };
         batches
             .iter()
-            .map(|batch| SentinelAnswer::new(address(batch.server), batch))
+            .map(|batch| SentinelAnswer::new(&self.transport.url_of(address(batch.server)), batch))
             .collect()
     }
 

@@ -129,7 +129,8 @@ impl<T: Transport> Backend for Fleet<T> {
         if let Some(foreign) = &*self.foreign.load() {
             for server in &mut roster.servers {
                 if foreign.holders.contains(server.id()) {
-                    server.problem = Some(Problem::ForeignFleet(foreign.addresses.clone()));
+                    let urls = foreign.addresses.iter().map(|address| self.transport.url_of(address));
+                    server.problem = Some(Problem::ForeignFleet(urls.collect()));
                 }
             }
         }

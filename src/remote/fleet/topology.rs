@@ -101,7 +101,7 @@ impl Topology {
         let mut addresses: Vec<&str> = self.members.iter().map(|member| &*member.address).collect();
         addresses.sort_unstable();
         if let Some(duplicate) = addresses.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(invalid("address", duplicate[0], "there once"));
+            return Err(invalid("address", duplicate[0], "listed only once"));
         }
 
         let has_rings = [RebalanceRole::Joins, RebalanceRole::Leaves]
@@ -127,7 +127,7 @@ impl Topology {
         }
         // No fleet changes this often, so the record is not ours.
         if !(1..u32::MAX).contains(&self.number) {
-            return Err(invalid("number", self.number.to_string(), "one with a next"));
+            return Err(invalid("number", self.number.to_string(), "from 1 to 2**32-2"));
         }
         if self.tombstone_ms > TOMBSTONE_MS_MAX {
             let days = self.tombstone_ms / 86_400_000;

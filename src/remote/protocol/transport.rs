@@ -98,6 +98,11 @@ pub trait Transport {
     /// Reaches the member with the address `stored` at the address `given` from now on.
     fn set_alias(&self, _stored: &str, _given: &str) {}
 
+    /// An address for messages, with the scheme that the user wrote.
+    fn url_of(&self, address: &str) -> String {
+        address.to_owned()
+    }
+
     /// Whether the servers take keys of any slots in one script call, unless they are a cluster. A proxy may not.
     fn ignores_slots(&self) -> bool {
         true

@@ -38,7 +38,7 @@ impl Servers {
             Ok(Lookup::Hit(_)) if is_invalid => (Ok(None), Some(INVALIDATED), invalid.unwrap_or_default()),
             Ok(Lookup::Hit(record)) => {
                 let timestamp = record.header.version.timestamp;
-                let sentence = format!("a get finds the value of timestamp {}", timestamp.get());
+                let sentence = format!("a get finds the value with timestamp {}", timestamp.get());
                 (Ok(Some(timestamp)), None, sentence)
             }
             Ok(Lookup::Miss(miss)) => {
@@ -47,7 +47,10 @@ impl Servers {
             }
             Err(Error::Closed) => return Err(Error::Closed),
             Err(error) => {
-                let sentence = format!("a get fails: {error}");
+                let sentence = match error {
+                    Error::Quorum { .. } => "a get fails: too few replicas respond".to_owned(),
+                    _ => format!("a get fails: {error}"),
+                };
                 (Err(error), Some("quorum"), sentence)
             }
         };
@@ -102,13 +105,13 @@ impl Servers {
             return format!("not used for this key, so a get asks the servers. {}", scope.reason());
         }
 
-        let as_of = format!("as of at most {:.1} s ago", near.age_max(now_us).as_secs_f64());
+        let lag = format!("at most {:.1} s behind the servers", near.age_max(now_us).as_secs_f64());
         match near.read(key, Usage::Peek, true, now_us, now_ms, &mut |_, _| {}) {
-            NearLookup::Hit(_) if is_invalid => format!("has the value, {as_of}, but it is invalidated here too"),
-            NearLookup::Hit(_) if !is_hit => format!("has an outdated value, {as_of}, for at most `staleness`"),
-            NearLookup::Miss(_) if is_hit => format!("has an outdated miss, {as_of}, for at most `staleness`"),
-            NearLookup::Hit(_) => format!("has the value, {as_of}, and a get returns it"),
-            NearLookup::Miss(_) => format!("has a cached miss, {as_of}, and a get returns it"),
+            NearLookup::Hit(_) if is_invalid => format!("has the value, {lag}, but it is invalidated here too"),
+            NearLookup::Hit(_) if !is_hit => format!("has an outdated value, {lag}, until its invalidation arrives"),
+            NearLookup::Miss(_) if is_hit => format!("has an outdated miss, {lag}, until its invalidation arrives"),
+            NearLookup::Hit(_) => format!("has the value, {lag}, and a get returns it"),
+            NearLookup::Miss(_) => format!("has a cached miss, {lag}, and a get returns it"),
             NearLookup::Unknown | NearLookup::Busy if near.is_trusted(now_us) => {
                 "no entry, so a get asks the servers".to_owned()
             }

@@ -48,6 +48,7 @@ impl Servers {
         let ServerStatus {
             id: node,
             address,
+            url,
             state,
             health,
             memory,
@@ -59,6 +60,7 @@ impl Servers {
         let health = health.as_ref();
         let server = ServerReport {
             address,
+            url,
             trouble,
             advice,
             round_trip: health

@@ -24,8 +24,10 @@ const QUARANTINED: &str = "it has just come back: until all clients have replaye
 pub struct ServerStatus {
     /// Its number.
     pub id: NodeId,
-    /// Its URL, without credentials.
+    /// Its canonical URL, without credentials. It is the same for `redis://` and `valkey://`.
     pub address: String,
+    /// Its address for messages, with the scheme that the user wrote.
+    pub url: String,
     /// Another address in the fleet that leads to the same server.
     pub same_as: Option<String>,
     /// How far its data can be trusted.
@@ -72,7 +74,7 @@ impl ServerStatus {
         let why = Some(self.trouble())
             .filter(|trouble| !trouble.is_empty())
             .or_else(refusal)?;
-        Some(format!("{}: {why}", self.address))
+        Some(format!("{}: {why}", self.url))
     }
 
     /// Whether it answers but cannot be used until an operator acts.
@@ -109,8 +111,8 @@ impl ServerStatus {
     pub fn trouble(&self) -> String {
         match self.health.as_ref().and_then(|health| health.down.as_ref()) {
             Some((_, why)) => match self.problem.as_ref().filter(|problem| problem.is_announced_address()) {
-                Some(problem) => format!("{why}; {problem}"),
-                None => why.to_string(),
+                Some(problem) => format!("{}; {problem}", why.log_message()),
+                None => why.log_message(),
             },
             None if self.is_quarantined && self.is_up() => QUARANTINED.to_owned(),
             None if self.state <= State::Unheard => {
@@ -182,7 +184,7 @@ pub(crate) fn log_advice(servers: &[ServerStatus]) {
             } else {
                 log::Level::Warn
             };
-            log_once(level, &format!("{}: {advice}", Escaped(&server.address)));
+            log_once(level, &format!("{}: {advice}", Escaped(&server.url)));
         }
     }
 }

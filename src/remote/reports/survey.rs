@@ -130,8 +130,8 @@ impl Servers {
 
         if !is_scanned {
             let why = self.status().into_iter().map(|server| match server.trouble() {
-                trouble if trouble.is_empty() => format!("{}: it refuses SCAN, so name the prefix", server.address),
-                trouble => format!("{}: {trouble}", server.address),
+                trouble if trouble.is_empty() => format!("{}: it refuses SCAN, so pass --prefix", server.url),
+                trouble => format!("{}: {trouble}", server.url),
             });
             return Err(Error::Unreachable {
                 why: why.collect::<Vec<_>>().join("; "),

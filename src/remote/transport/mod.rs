@@ -261,6 +261,10 @@ impl Transport for RespTransport {
         self.peers.set_alias(stored, given);
     }
 
+    fn url_of(&self, address: &str) -> String {
+        self.peers.url_of(address)
+    }
+
     fn ignores_slots(&self) -> bool {
         !self.enforces_slots()
     }

@@ -252,6 +252,16 @@ impl Peers {
         }
     }
 
+    /// An address for messages. A server that the user did not name gets the scheme of the first URL.
+    pub(super) fn url_of(&self, address: &str) -> String {
+        let given = self.given.load();
+        let named = given.iter().find(|(known, _)| known == address).or(given.first());
+        let template = self.deployment.as_ref().map(|discovery| &discovery.template);
+
+        let model = named.map(|(_, endpoint)| endpoint).or(template);
+        model.map_or_else(|| address.to_owned(), |endpoint| endpoint.respell(address))
+    }
+
     fn set_endpoint(&self, address: &str, endpoint: &Endpoint) {
         self.given.rcu(|given| {
             let mut given = Vec::clone(given);
@@ -358,7 +368,7 @@ impl Peers {
             None => named.with_credentials_of(&given.first()?.1),
         };
         if self.only_local && !endpoint.is_local() {
-            warn_once(&format!("{endpoint}: {NOT_LOCAL}"));
+            warn_once(&format!("{}: {NOT_LOCAL}", endpoint.url()));
             return None;
         }
         Some((endpoint, false))

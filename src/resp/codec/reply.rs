@@ -35,7 +35,7 @@ pub enum Reply<'a> {
 }
 
 /// The result for bytes that are not a complete reply. Not `Null`, which would be a valid answer.
-const INCOMPLETE: Reply<'_> = Reply::Error(b"BROKEN the bytes are no whole reply");
+const INCOMPLETE: Reply<'_> = Reply::Error(b"BROKEN the reply is incomplete");
 
 impl<'a> Reply<'a> {
     /// Parses a reply that a [`Scanner`] found complete. Other bytes give an error or an arbitrary reply.

@@ -43,8 +43,8 @@ impl ConnectionError {
         }
     }
 
-    /// A description for the log, which is about the server and not about one call.
-    pub(super) fn log_message(&self) -> String {
+    /// A description for the log and for status reports, which is about the server and not about one call.
+    pub fn log_message(&self) -> String {
         match self {
             Self::Down(reason) => format!("the server is down: {reason}"),
             Self::Refused(reason) => format!("the server cannot be used: {reason}"),

@@ -59,11 +59,14 @@ impl Target {
 }
 
 /// One server and how to connect to it. `Display` gives its address and database as a URL, without credentials or options.
+/// That text identifies the server in a fleet's membership record, so it is the same for `redis://` and `valkey://`.
+/// Messages use [`Endpoint::url`].
 ///
 /// ```
 /// # use dcc_resp::wire::Endpoint;
 /// let endpoint: Endpoint = "rediss://app:secret@[::1]:6380/0?cacert=/etc/ca.pem".parse()?;
 /// assert_eq!(endpoint.to_string(), "valkeys://[::1]:6380");
+/// assert_eq!(endpoint.url(), "rediss://[::1]:6380");
 /// # Ok::<(), dcc_resp::wire::WrongUrl>(())
 /// ```
 #[derive(Clone, PartialEq, Eq)]
@@ -76,7 +79,22 @@ pub struct Endpoint {
     pub(super) database: u32,
     pub(super) timeout: Option<Duration>,
     pub(super) connect_timeout: Option<Duration>,
+    pub(super) spelling: Spelling,
 }
+
+/// How the user has written the scheme. It only affects messages, so all spellings are equal.
+#[derive(Clone, Copy)]
+pub(super) struct Spelling {
+    pub(super) is_redis: bool,
+}
+
+impl PartialEq for Spelling {
+    fn eq(&self, _other: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Spelling {}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Address {
@@ -116,6 +134,19 @@ pub enum Verification {
 }
 
 impl Endpoint {
+    /// Its URL for messages: with the scheme that the user wrote, and without credentials or options.
+    pub fn url(&self) -> String {
+        self.respell(&self.to_string())
+    }
+
+    /// A server's address, with `redis` for `valkey` in its scheme if this endpoint was written that way.
+    pub fn respell(&self, address: &str) -> String {
+        match address.strip_prefix("valkey") {
+            Some(rest) if self.spelling.is_redis => format!("redis{rest}"),
+            _ => address.to_owned(),
+        }
+    }
+
     /// Whether it is a Unix socket.
     pub const fn is_local(&self) -> bool {
         matches!(self.address, Address::Unix(_))

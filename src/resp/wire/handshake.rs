@@ -26,7 +26,7 @@ const FLEET_VERSION_MIN: (u32, u32) = (6, 2);
 const SIZE_LIMITS: [&[u8]; 2] = [b"proto-max-bulk-len", b"client-query-buffer-limit"];
 
 /// A proxy also does this while its server is away.
-const CLOSED: &str = "it accepted the connection and closed it: it is restarting, or speaks TLS (valkeys://), or is a proxy \
+const CLOSED: &str = "it accepted the connection and closed it: it is restarting, or speaks TLS (rediss://), or is a proxy \
                       without RESP3, or is another service";
 
 /// How much of another service's reply an error shows.

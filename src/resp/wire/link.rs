@@ -287,7 +287,7 @@ impl Link {
     /// Never called under the lock: a log handler may be waiting for it.
     fn warn(&self, reason: &ConnectionError) {
         if !self.config.settings.is_quiet {
-            log::warn!(target: LOG_TARGET, "{}: {}", self.config.endpoint, reason.log_message());
+            log::warn!(target: LOG_TARGET, "{}: {}", self.config.endpoint.url(), reason.log_message());
         }
     }
 
@@ -312,7 +312,7 @@ impl Link {
             Ok(connection) => {
                 self.set_live(&connection);
                 if !self.config.settings.is_quiet {
-                    log::info!(target: LOG_TARGET, "{}: the server is up again", self.config.endpoint);
+                    log::info!(target: LOG_TARGET, "{}: the server is up again", self.config.endpoint.url());
                 }
                 return None;
             }

@@ -137,7 +137,7 @@ impl ServerErrorKind {
                 "it cannot run the Lua scripts that the cache needs: use Valkey or Redis, and enable SCRIPT LOAD and EVALSHA"
             }
             Self::NoPassword => {
-                "it requires a password: put it in the URL, as in valkey://user:password@host, \
+                "it requires a password: put it in the URL, as in redis://user:password@host, \
                  or check that `credentials` does not return an empty one"
             }
             Self::WrongPassword => "the user or the password is wrong, or the user is disabled",

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use super::credentials::Credentials;
-use super::endpoint::{Address, Endpoint, Target};
+use super::endpoint::{Address, Endpoint, Spelling, Target};
 use super::url_query::{Query, database, decode, has_option, is_secret};
 use dcc_core::model::text::BYTE_ORDER_MARK;
 
@@ -277,6 +277,9 @@ fn parse_target(scheme: Scheme, login: &str, location: &str) -> Result<Target, S
             database: query.database.or(path_database).unwrap_or(0),
             timeout: query.timeout,
             connect_timeout: query.connect_timeout,
+            spelling: Spelling {
+                is_redis: scheme.name.starts_with("redis"),
+            },
         })
     };
 

@@ -96,6 +96,7 @@ impl Query {
         let mut query = Self::default();
         for option in text.split('&').filter(|option| !option.is_empty()) {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
+            let name = &*name.to_ascii_lowercase();
             if !is_known(name) {
                 return Err(format!(
                     "it has an unknown query option; supported are {}",

@@ -44,10 +44,10 @@ macro_rules! each_counter {
                 refreshes: "Values refreshed before they expired",
                 /// Computed values that were not stored, because of a newer write or an
                 /// error.
-                fills_lost: "Computed values that were not kept",
+                fills_lost: "Computed values that were not stored",
                 /// Guarded sets and adds that were not stored, because their key was
                 /// deleted since the miss before them.
-                sets_lost: "Sets after a miss that lost to a delete",
+                sets_lost: "Sets rejected because the key was deleted after the caller's miss",
                 /// Hits that `verify` has recomputed and compared.
                 verified: "Hits that were recomputed and compared",
                 /// Verified hits that differed from the recomputed value, although no
@@ -59,15 +59,15 @@ macro_rules! each_counter {
             by_nodes {
                 /// Entries evicted by a node, each replica by itself. For a server, all
                 /// keys that it has evicted since it started, of any program.
-                evictions: "Entries evicted; for a server, of any program since it started",
+                evictions: "Entries evicted; on a server, the total of all applications since it started",
                 /// Bytes of these.
-                evicted_bytes: "Bytes of entries that fell off the end",
+                evicted_bytes: "Bytes of evicted entries",
                 /// Expired replicas whose memory was freed. They do not count as evictions.
                 expired: "Expired entries whose memory was freed",
                 /// Entries and markers updated by gossip.
-                repairs: "Entries and markers updated by gossip",
+                repairs: "Replicas repaired by gossip",
                 /// Entries and markers updated in reply to an older version.
-                fixes: "Entries and markers updated in reply to an older version",
+                fixes: "Replicas repaired after their node sent an outdated version",
             }
 
             // Counted by the runtime that delivers messages to nodes.

@@ -25,6 +25,19 @@ const INTERNAL_KINDS: [&[u8]; 7] = [
     b"committed:",
 ];
 
+/// How the keys of frameworks start, where no colon follows. The first match counts.
+const FRAMEWORK_STEMS: [&[u8]; 9] = [
+    b"django.contrib.sessions.cached_db",
+    b"django.contrib.sessions.cache",
+    b"views.decorators.cache.cache_page.",
+    b"views.decorators.cache.cache_header.",
+    b"template.cache.",
+    b"celery-task-meta-",
+    b"celery-taskset-meta-",
+    b"chord-unlock-",
+    b"view/",
+];
+
 /// The most names of functions and namespaces that are remembered. Keys of further ones are grouped by their prefix.
 const NAMES_MAX: usize = 4096;
 
@@ -182,14 +195,23 @@ fn without_ids(name: &[u8]) -> Text {
         .collect()
 }
 
-/// The first segment of a key, and each later one that follows an id. Segments end with a colon.
+/// The first segment of a key, and each later one that follows an id. Segments end with a colon, or with one of
+/// [`FRAMEWORK_STEMS`].
 fn prefix_of(key: &[u8]) -> Text {
     let mut prefix = Text::new();
     let mut end = 0;
     let mut follows_id = true;
 
     let segments = parsed_part(key).split_inclusive(|&byte| byte == b':');
-    for segment in segments.filter(|segment| segment.ends_with(b":")) {
+    for segment in segments {
+        if follows_id && let Some(stem) = FRAMEWORK_STEMS.iter().find(|stem| segment.starts_with(stem)) {
+            prefix.extend_from_slice(stem);
+            return prefix;
+        }
+        if !segment.ends_with(b":") {
+            break;
+        }
+
         if is_id(segment) && !segment.contains(&b'.') || segment[0].is_ascii_digit() {
             prefix.extend_from_slice(b"*:");
             follows_id = true;
