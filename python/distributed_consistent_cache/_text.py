@@ -132,7 +132,7 @@ def pluralize(count: int, noun: str) -> str:
 
 def about_server(name: str, problem: str) -> str:
     """Join a server's name and one of its problems, without naming the server twice."""
-    predicate = problem.removeprefix("the server ")
+    predicate = problem.removeprefix("the server ").removeprefix("it ")
     return f"{name}: {problem}" if predicate == problem else f"{name} {predicate}"
 
 

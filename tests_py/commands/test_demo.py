@@ -111,7 +111,9 @@ def test_the_cluster_is_skipped_without_a_server_program(
 
 
 def test_the_demo_counts_its_claims(demo: subprocess.CompletedProcess[str]) -> None:
-    assert demo.stdout.partition("Left out: ")[0].endswith(f"All {demo.stdout.count('  ok: ')} checks passed.\n")
+    assert demo.stdout.partition("Skipped: the fleet")[0].endswith(
+        f"All {demo.stdout.count('  ok: ')} checks passed.\n"
+    )
 
 
 def test_the_demo_works_on_a_whole_library(demo: subprocess.CompletedProcess[str]) -> None:

@@ -51,7 +51,7 @@ def test_status_shows_the_nodes(cache: Cache, url: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
     lines = done.stdout.splitlines()
     assert lines[0] == "3 nodes, all live"
-    assert lines[1] == "101 gets, 99.0 % hits; misses: never seen 1"
+    assert lines[1] == "101 gets, 99.0 % hits; misses: not found 1"
     assert lines[2] == "100 keys, 2.00 replicas of each; 0 writes not yet on every replica"
     assert lines[4].startswith(f"process {os.getpid()}")
     assert all(len(line) <= 80 for line in lines)
@@ -93,7 +93,7 @@ def test_top_appends_frames_without_a_terminal(url: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
     assert "\x1b" not in done.stdout
     assert all(len(line) <= 80 for line in done.stdout.splitlines())
-    assert done.stdout.count("since it was created") == 1
+    assert done.stdout.count("totals since the start") == 1
     assert done.stdout.count("per second, over the last ") == 2
     looks = run("top", "--json", "--url", url, "--interval", "0.2", "--count", "2").stdout.splitlines()
     assert [json.loads(look)["hits"] for look in looks] == [100, 100]
@@ -354,7 +354,7 @@ def test_every_answer_fits_in_80_columns(cache: Cache, url: str) -> None:
     said = run("explain", "large", url=url).stdout
     assert str(10**18 + 7) in said
     headers = [line.split() for line in said.splitlines() if line.startswith("node")]
-    assert headers == [["node", "state", "synced", "holds", "timestamp", "value", "age", "ttl"], ["node", "idle"]]
+    assert headers == [["node", "state", "synced", "entry", "timestamp", "size", "age", "ttl"], ["node", "idle"]]
 
 
 def test_no_server_makes_a_line_longer_than_80_columns(url: str) -> None:

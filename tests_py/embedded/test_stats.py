@@ -308,7 +308,7 @@ def test_stats_convert_to_plain_types_and_print_within_80_columns() -> None:
     text = str(stats)
     assert all(len(line) <= 80 for line in text.splitlines())
     assert f"{stats.hits:,}" in text
-    assert "never seen" in text
+    assert "not found" in text
     assert "effective" not in text
     assert text.count("live") == 5
     assert repr(stats).startswith("Stats(hits=")

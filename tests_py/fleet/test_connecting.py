@@ -134,7 +134,7 @@ def test_urls_may_be_separated_by_whitespace(connect: Connect) -> None:
         ({"urls": []}, ValueError, "urls is empty"),
         ({"urls": None}, TypeError, "urls must be a str or an iterable of str, not NoneType"),
         ({"urls": ["unix:///nowhere", 1]}, TypeError, "urls must be a str or an iterable of str, not int"),
-        ({"urls": ["unix:///nowhere"] * 2}, ValueError, "unix:///nowhere, but must be there once"),
+        ({"urls": ["unix:///nowhere"] * 2}, ValueError, "unix:///nowhere, but must be listed only once"),
     ],
     ids=str,
 )

@@ -201,7 +201,7 @@ def test_commands_understand_a_cache_on_servers(cache: Cache, servers: list[Serv
         wait_until(lambda: cache.servers()[node].state == "down")
         done = run("status", "--url", served.url)
         assert (done.returncode, done.stdout.splitlines()[0]) == (3, "3 servers, 1 of them down")
-        assert f"server {node}: the server is down" in done.stdout
+        assert f"server {node} is down: " in done.stdout
         for command in (["top", "--count", "2", "--interval", "0.2"], ["explain", "key 1"], ["metrics"]):
             done = run(*command, "--url", served.url)
             assert (done.returncode, done.stderr) == (0, "")

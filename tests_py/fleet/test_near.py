@@ -135,7 +135,7 @@ def test_explain_describes_the_near_cache_entry(connect: Connect) -> None:
     wait_until(
         lambda: (
             cache.get("key") == (1, 1)
-            and str(cache.explain("key").near).startswith("has the value, as of at most ")
+            and str(cache.explain("key").near).startswith("has the value, at most ")
             and str(cache.explain("key").near).endswith(" s ago, and a get returns it")
         )
     )

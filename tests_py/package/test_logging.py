@@ -43,7 +43,7 @@ def test_each_change_of_the_nodes_is_one_record(log: pytest.LogCaptureFixture) -
 
     assert text(lambda: cache.fail_node(1)) == "node 1 failed"
     assert text(lambda: cache.recover_node(1)).startswith("node 1 recovered")
-    assert text(lambda: cache.fail_node(1, lose_memory=False)) == "node 1 is cut off"
+    assert text(lambda: cache.fail_node(1, lose_memory=False)) == "node 1 is unreachable"
     assert text(lambda: cache.fail_node(1)) == "node 1 failed"
     assert text(lambda: cache.recover_node(1)).startswith("node 1 recovered")
     assert text(cache.add_node).startswith("node 3 joined")

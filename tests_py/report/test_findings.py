@@ -45,7 +45,7 @@ def test_report_finds_a_key_that_contains_the_time(run_application):
     report = run_application("time_in_key", 1150)
     (finding,) = report["findings"]
     assert finding["kind"] == "time_in_key"
-    assert "100.0 % of the calls of application.offers" in finding["text"]
+    assert "100.0 % of the calls for application.offers" in finding["text"]
 
 
 def test_report_finds_a_method_of_short_lived_instances(run_application):

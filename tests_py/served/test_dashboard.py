@@ -352,6 +352,7 @@ def test_servers_are_shown_with_their_problems(open_page: Any) -> None:
         wait_for_text(page, "#verdict", f"Server {down}: down")
         wait_for_text(page, "#ring .down", f"server {down}: down")
         wait_for_text(page, "#ring-live", "2 of 3")
+        wait_for_text(page, "#outage", f"Server {down} is down.")
         wait_for_text(page, "#troubles", f"Server {down} is down: ")
         wait_for_text(page, f"#nodes tr:nth-child({down + 1})", three[1].url)
         explain(page, "user:1")

@@ -67,6 +67,8 @@ def is_on_servers(stats: dict[str, Any]) -> bool:
 
 
 def _health(nodes: list[dict[str, Any]], down: int) -> str:
+    if len(nodes) == 1 and nodes[0]["state"] != "live":
+        return _label(nodes[0]["state"])
     if down:
         return f"{down} of them down"
     lagging = sum(node["state"] != "live" for node in nodes)
@@ -148,7 +150,7 @@ def _servers_table(servers: list[dict[str, Any]]) -> str:
             f"{server['misses']:,}",
             f"{server['entries']:,}",
             f"{server['evictions']:,}",
-            "-" if server["round_trip"] is None else duration(server["round_trip"]),
+            "-" if server["round_trip"] is None or not server["live"] else duration(server["round_trip"]),
             counted(server, "missed"),
             *(size(server[name]) if server[name] else "-" for name in ("bytes_used", "bytes_max")),
             # A cache of an earlier release serves no `url`.

@@ -194,7 +194,8 @@ def _server_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
 
         for advice in server["advice"]:
             problem, _, action = advice.rpartition(": ") if ": " in advice else (advice, "", "correct its settings")
-            yield _Finding(_SETTING, 0, "server_setting", f"{name}: {problem}.", f"{action[:1].upper()}{action[1:]}.")
+            text = f"{about_server(name, problem)}."
+            yield _Finding(_SETTING, 0, "server_setting", text, f"{action[:1].upper()}{action[1:]}.")
 
 
 def _near_cache_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
@@ -234,7 +235,8 @@ def _process_findings(report: Mapping[str, Any]) -> Iterator[_Finding]:
         )
         yield _Finding(_WRONG_DATA, 0, "mixed_releases", text, action)
 
-    if not report["processes"]:
+    # The summaries are on the servers, so an outage hides them.
+    if not report["processes"] and any(server["state"] != "down" for server in report["servers"]):
         text = f"No process has published a summary in the last {duration(report['window_seconds'])}."
         action = "Use the cache and wait 10 seconds. Check that the application does not set report_interval=None."
         yield _Finding(_NOTICE, 0, "no_summaries", text, action)

@@ -83,7 +83,7 @@ def _hidden_share(hidden: Mapping[str, Any] | None) -> tuple[str, str]:
         return "-", "needs DBSIZE and RANDOMKEY"
     if hidden["memory_share"] is None:
         return size(hidden["bytes"]), "estimated"
-    return percent(hidden["memory_share"], 1), f"of used memory is bookkeeping, {size(hidden['bytes'])}"
+    return percent(hidden["memory_share"], 1), f"of used memory; {size(hidden['bytes'])} of metadata"
 
 
 def tables(report: Mapping[str, Any]) -> Iterator[Table]:
@@ -142,7 +142,7 @@ def _servers(report: Mapping[str, Any]) -> Table:
         [
             server["url"],
             _label(server["state"]),
-            _or_dash(server["bytes_used"], size),
+            "-" if server["state"] == "down" else _or_dash(server["bytes_used"], size),
             "no limit" if server["bytes_max"] == 0 else _or_dash(server["bytes_max"], size),
             _or_dash(server["evictions"], "{:,}".format),
             server["policy"] or "-",

@@ -210,7 +210,7 @@ impl ValueCodec {
         if dictionary.is_some() && signer.verifies(&without_dictionary, signature) {
             return Err(self.signature_error(
                 key,
-                "it was signed by an earlier release, whose signatures do not cover the dictionary",
+                "it was signed by an earlier release, so the signature does not cover its dictionary",
             ));
         }
 

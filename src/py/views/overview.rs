@@ -234,7 +234,7 @@ fn server_rows(report: &Statistics) -> Vec<Vec<String>> {
         );
 
         row.extend([
-            or_dash(server.round_trip.map(duration)),
+            or_dash(server.round_trip.filter(|_| node.is_live).map(duration)),
             or_dash(server.missed.map(number)),
         ]);
         row.extend([contents.bytes_used, contents.bytes_max].map(|bytes| or_dash((bytes > 0).then(|| size(bytes)))));
