@@ -61,14 +61,19 @@ nav:
           - reference/frameworks.md
           - reference/simulation.md
       - options.md
+      - commands.md
       - performance.md
       - promises.md
-      - glossary.md
       - Internals:
           - testing.md
           - source/src/embedded/rules.md
           - source/src/remote/fleet/rules.md
           - Source map: source/src/README.md
+          - source/src/core/README.md
+          - source/src/remote/README.md
+          - source/src/resp/README.md
+          - source/python/README.md
+          - source/src/glossary.md
 theme:
   name: material
   font: false

@@ -27,7 +27,7 @@ settings.configure(
 
 
 def report(user: str) -> dict[str, Any]:
-    """What takes long: made once for all workers."""
+    """A slow query. With `get_or_set`, one worker runs it, and the others wait for its result."""
     time.sleep(0.1)
     return {"user": user, "made_by": os.getpid()}
 

@@ -29,7 +29,7 @@ Session(app)
 
 @cache.memoize(timeout=300)
 def report(user: str) -> dict[str, Any]:
-    """What takes long: made once for all workers."""
+    """A slow query. Workers share its result, but Flask-Caching lets concurrent misses each run it."""
     time.sleep(0.1)
     return {"user": user, "made_by": os.getpid()}
 

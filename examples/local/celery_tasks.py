@@ -1,4 +1,4 @@
-"""One cache for all processes of a celery worker, and for whoever gives it tasks.
+"""One cache for all processes of a celery worker, and for the program that sends its tasks.
 
     pip install celery 'distributed-consistent-cache[local]'
     celery -A celery_tasks worker --concurrency 4 &
@@ -31,7 +31,7 @@ cache = Cache.local("celery-example", memory="64MiB")
 
 @app.task
 def square(number: int) -> None:
-    """What takes long: whoever wants the result finds it in the cache."""
+    """A slow task, which leaves its result in the cache."""
     time.sleep(0.1)
     cache.put(f"square:{number}", {"is": number * number, "made_by": os.getpid()}, ttl=300)
 

@@ -17,15 +17,11 @@ from distributed_consistent_cache import Cache
 cache = Cache.local("gunicorn-example", memory="64MiB")
 
 
+@cache.memoize(ttl=300)
 def report(user: str) -> dict[str, Any]:
-    """What takes long: made once for all workers."""
-    found, _ = cache.get(f"report:{user}")
-    if found is None:
-        as_of = cache.now()
-        time.sleep(0.1)
-        found = {"user": user, "made_by": os.getpid()}
-        cache.put(f"report:{user}", found, as_of, ttl=300)
-    return found
+    """A slow query. One worker runs it, and the others wait for its result."""
+    time.sleep(0.1)
+    return {"user": user, "made_by": os.getpid()}
 
 
 def application(

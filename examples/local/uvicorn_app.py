@@ -16,16 +16,11 @@ from distributed_consistent_cache import AsyncCache, Cache
 cache = AsyncCache(Cache.local("uvicorn-example", memory="64MiB"))
 
 
+@cache.memoize(ttl=300)
 async def report(user: str) -> dict[str, Any]:
-    """What takes long: made once for all workers."""
-    # What this process has read is answered at once. While the server is asked, other requests go on.
-    found, _ = await cache.get(f"report:{user}")
-    if found is None:
-        as_of = cache.cache.now()
-        await asyncio.sleep(0.1)
-        found = {"user": user, "made_by": os.getpid()}
-        await cache.put(f"report:{user}", found, as_of, ttl=300)
-    return found
+    """A slow query. One worker runs it, and the others wait for its result."""
+    await asyncio.sleep(0.1)
+    return {"user": user, "made_by": os.getpid()}
 
 
 async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:

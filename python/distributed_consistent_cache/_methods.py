@@ -249,6 +249,26 @@ def memoize(
     `prime(value, ..)` and `key_for(..)`, which take the arguments of a
     call, and `invalidate_all()`, `cache_clear()` and `cache_info()`.
 
+    Arguments: defaults are part of the key, and the order of a dict is not.
+    An unset pydantic field differs from one that is set to its default.
+    Collect a Polars `LazyFrame` first. Do not ignore a parameter that an
+    inner decorator supplies.
+
+    Methods: the first parameter must be named `self`. `memoize` works above
+    or below `@classmethod`; outside a class body, apply it last. Each
+    subclass has its own results, and `Users.find.invalidate(7)` takes no
+    class argument.
+
+    Closures: captured values are read at the first call. Closures that
+    differ only in mutable objects share results and cause a RuntimeWarning.
+    Pass `version` or `ignore` for those.
+
+    Scripts and notebooks: here the path and the function's code are part of
+    the key. After an edit under IPython's autoreload, raise `version`. For
+    joblib, Dask or Ray, define the function and its cache in a module that
+    the workers can import. To share results between a script and the
+    processes that import it, start it with `python -m`.
+
     Raises TypeError for a generator. A call raises TypeError if no key can
     be built from an argument.
 

@@ -40,10 +40,15 @@ def test_the_example_pytest_file_passes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param("deployment", marks=outside.needs("server")), pytest.param("testing", marks=pytest.mark.slow)]
+    ("name", "section"),
+    [
+        ("building", None),
+        pytest.param("commands", "Local servers", marks=outside.needs("server")),
+        pytest.param("testing", None, marks=pytest.mark.slow),
+    ],
 )
-def test_the_documented_commands_succeed(name: str, tmp_path: Path) -> None:
-    calls = commands(name, "dccache")
+def test_the_documented_commands_succeed(name: str, section: str | None, tmp_path: Path) -> None:
+    calls = commands(name, "dccache", section)
     assert calls
     # Every command runs before the comparison, so that `local stop` is reached.
     assert [dccache(call, {"TMPDIR": str(tmp_path)}) for call in calls] == [(0, "")] * len(calls)
@@ -57,14 +62,41 @@ def test_the_documented_report_command_succeeds(url: str) -> None:
     assert dccache([url if word.startswith("redis://") else word for word in call], {}) == (0, "")
 
 
-def test_the_table_of_options_has_each_option_with_its_default_and_django_name() -> None:
-    rows = re.findall(r"^\| `(\w+)`[ †]*\| (.*?) \| `(\w+)`", page("options"), re.MULTILINE)
-    defaults = {name: re.findall(r"`(.*?)`", cell.replace('"', "'")) for name, cell, _ in rows}
+@pytest.mark.parametrize("section", ["A running process", "Snapshots"])
+def test_the_documented_commands_read_a_cache(section: str, tmp_path: Path) -> None:
+    calls = commands("commands", "dccache", section)
+    assert calls
+
+    with Cache.from_url("memory://") as cache:
+        cache.set("user:1", "Ada")
+        cache.save(tmp_path / "saved")
+        actual = {"http://127.0.0.1:8000": cache.serve(port=0).url, "cache.snapshot": str(tmp_path / "saved")}
+
+        for call in calls:
+            assert dccache([actual.get(word, word) for word in call], {}) == (0, ""), call
+
+
+def test_the_page_of_commands_names_every_command() -> None:
+    command = [sys.executable, "-m", "distributed_consistent_cache", "--help"]
+    usage = subprocess.check_output(command, text=True, timeout=100)
+
+    documented = set(re.findall(r"dccache (\w+)", page("commands")))
+    assert documented == set(re.findall(r"^    (\w+)", usage, re.MULTILINE))
+
+
+def test_the_tables_of_options_have_each_option_with_its_default() -> None:
+    rows = re.findall(r"^\| `(\w+)`[ †]*\| (.*?) \|", page("options"), re.MULTILINE)
+    defaults = {name: re.findall(r"`(.*?)`", cell.replace('"', "'")) for name, cell in rows}
     signatures = [inspect.signature(call).parameters.values() for call in (Cache, Cache.connect, Cache.local)]
     options = [option for signature in signatures for option in signature if option.default is not option.empty]
     assert defaults.keys() == {option.name for option in options}
     assert [option for option in options if repr(option.default) not in defaults[option.name]] == []
-    assert [django for name, _, django in rows if django != name.upper()] == []
+
+
+def test_the_reference_lists_each_member_of_cache_in_one_group() -> None:
+    groups = re.findall(r"^::: Cache: (.*)", page("reference/cache"), re.MULTILINE)
+
+    assert sorted(" ".join(groups).split()) == sorted(name for name in vars(Cache) if not name.startswith("_"))
 
 
 USE_DJANGO = """

@@ -97,7 +97,7 @@ def test_table_says_when_a_quorum_is_met(location):
         cache.put("read", 1)
 
         for failed in range(3):
-            for name, *cells in table_rows("fleet.md", "Quorums"):
+            for name, *cells in table_rows("nodes.md", "Quorums"):
                 quorum = json.loads(name.strip("`"))
                 assert outcome(functools.partial(cache.put, "written", 1, write_quorum=quorum)) == cells[failed], name
                 assert outcome(functools.partial(cache.get, "read", read_quorum=quorum)) == cells[failed], name

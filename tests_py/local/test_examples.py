@@ -8,6 +8,7 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -97,6 +98,10 @@ def test_example_workers_share_computed_values(command: str, tmp_path: Path) -> 
 
         wait_until(have_answered, seconds=60)
         assert len({answer["report"]["made_by"] for answer in answers}) == 1, output.read_text()
+
+        with ThreadPoolExecutor(12) as pool:
+            concurrent_misses = list(pool.map(lambda _: ask(port, "grace") or {}, range(12)))
+        assert len({answer["report"]["made_by"] for answer in concurrent_misses}) == 1, output.read_text()
 
 
 @outside.needs("celery")

@@ -19,9 +19,13 @@ def block(name: str, language: str) -> str:
     return page(name).partition(f"```{language}\n")[2].partition("```")[0]
 
 
-def commands(name: str, program: str) -> list[list[str]]:
-    """The arguments of each call of a program in the page's console blocks."""
-    calls = [shlex.split(line, comments=True) for line in re.findall(r"^\$ (.*)", page(name), re.MULTILINE)]
+def commands(name: str, program: str, section: str | None = None) -> list[list[str]]:
+    """The arguments of each call of a program in the page's console blocks, or in those of one section."""
+    text = page(name)
+    if section is not None:
+        text = text.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
+
+    calls = [shlex.split(line, comments=True) for line in re.findall(r"^\$ (.*)", text, re.MULTILINE)]
     return [words[1:] for words in calls if words[0] == program]
 
 

@@ -42,6 +42,9 @@ class Cache(BaseCache):
     A call waits while its server has been silent for less than 5 seconds, unless the options have a `timeout` or
     `ignore_exceptions=True`. After that, or if connections are refused, reads miss and writes return False. With
     `ignore_exceptions=False` they raise CacheError instead. `failures` counts failed calls by error type.
+
+    A negative timeout expires at once. `set_many` returns the keys that it stored. `inc` and `dec` accept only
+    integers, and return None in an outage. If a value is too large, `set` deletes the key's old value.
     """
 
     def __init__(

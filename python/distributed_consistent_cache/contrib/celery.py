@@ -86,6 +86,16 @@ class Backend(KeyValueStoreBackend):
 
     If a result cannot be stored or read, the call raises an error once the `retry_policy` in
     `result_backend_transport_options` gives up.
+
+    That takes 20 seconds by default, and `result_backend_always_retry` also applies. `result.get()` polls twice a
+    second, or at its `interval`.
+
+    Results are written to every reachable replica, under the prefix "celery:". The cache unpickles nothing itself:
+    `result_serializer` and `result_accept_content` apply.
+
+    On one server, a chord's callback runs once even if a member is delivered twice. It fails with ChordError if the
+    server loses the chord's state. With several servers, list them all in the URL. Celery's `chord_unlock` task then
+    polls every `result_chord_retry_interval`.
     """
 
     key_t = bytes_to_str

@@ -49,6 +49,8 @@ class Backend(CacheBackend):
 
     A call waits while its server has been silent for less than 5 seconds, unless `timeout` is given. After that, or if
     connections are refused, reads miss and writes are dropped. `failures` counts failed calls by error type.
+
+    Adding or removing a region's `serializer` turns its existing entries into misses.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:

@@ -26,6 +26,9 @@ def cache(app: Flask, config: dict[str, Any], args: list[Any] | str, options: di
 
     CACHE_ARGS: the location; see `Cache`. CACHE_OPTIONS: its other arguments. Values on a network are signed with a key
     derived from the app's SECRET_KEY, unless the options say otherwise.
+
+    CACHE_THRESHOLD, CACHE_IGNORE_ERRORS and CACHE_SERIALIZER are ignored: use the option `serializer`. `clear()`
+    affects only the keys with CACHE_KEY_PREFIX.
     """
     if isinstance(args, str):
         args = [args]

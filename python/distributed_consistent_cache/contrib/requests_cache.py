@@ -28,6 +28,9 @@ class Cache(BaseCache):
     responses. options: arguments of `Cache.connect`, `Cache.local` or `Cache`.
 
     While the cache is unavailable, reads miss and writes are dropped. `failures` counts such calls by error type.
+
+    `delete`, `filter`, `urls` and `len` scan every key, so do not call them for each request. `clear` is one write. A
+    response that is too large is returned without being stored.
     """
 
     def __init__(self, location: str | Iterable[str] = "", cache_name: str = "http_cache", **options: Any) -> None:

@@ -70,6 +70,22 @@ class CacheMiddleware:
     response has `Cache-Control: public`. credential_headers: the names of more headers that identify a client.
 
     fresh_requests: with True, each HTTP request runs in `cache.fresh()`, so it sees every earlier write.
+
+    Workers with different `credential_headers` share no pages. The cache's serializer must accept bytes.
+
+    It supports `Vary`, `HEAD`, `If-None-Match` and `If-Modified-Since`, and adds a missing `ETag`. A request with
+    `no-cache` refreshes the page, and one with `only-if-cached` gets the page or a 504. Other age directives in
+    requests are ignored. An expired page is rendered again, not revalidated.
+
+    With `stale-if-error=600`, a page is kept ten minutes longer. It is then sent in place of an exception or a 500,
+    502, 503 or 504, unless it was invalidated or has `must-revalidate`. Each request still tries the app, and can ask
+    for a shorter time.
+
+    A response is not stored if it has `private`, `no-store`, `no-cache`, `Set-Cookie` or `Vary: *`, is incomplete, or
+    was invalidated while it was rendered. Requests with `Range` or `no-store` bypass the cache.
+
+    Responses of known length are buffered. Streaming responses pass through, and are stored when they end. A hit has no
+    `scope["route"]`.
     """
 
     def __init__(

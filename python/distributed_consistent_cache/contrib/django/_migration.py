@@ -50,6 +50,15 @@ class Migration(BaseCache):
     Django's Redis backend. Calls go to the old cache until `manage.py dccache_migrate` has copied its entries, and then
     to the new one. Each write is copied to the other cache. If that fails, a warning is logged.
 
+    Several aliases may have the same FROM, and each gets all of its keys. Add them, and SESSION_CACHE_ALIAS, in the
+    first deploy. django-redis's `ShardClient` is not supported. `dccache_migrate` clears the new cache before it
+    copies.
+
+    A read takes one more round trip, and a write three or four more. There is no `cache` attribute, and `clear()` still
+    flushes the old database. `get_redis_connection` returns the old client, whose own keys are not copied.
+
+    A copied result is not invalidated with the results that it used. Keep deleting it yourself until it has expired.
+
     Raises ImproperlyConfigured if FROM names no such entry, if the two entries make different keys, if the new cache
     is private to each process, and with `track_transactions`.
     """

@@ -51,6 +51,9 @@ class Lock:
     timeout: seconds after which the lock expires; None for never. sleep: seconds between attempts. blocking: whether
     `acquire` waits. blocking_timeout: the longest wait in seconds; None for no limit. thread_local: with False, another
     thread may release the lock.
+
+    Its methods raise CacheError while the server is down. Without redis-py, import the lock exceptions from this
+    module. A lock that was signed with another key counts as held.
     """
 
     def __init__(
