@@ -1,7 +1,7 @@
 """The benchmark runner. Each comparison is a row, defined in `comparison`, and a suite of rows prints as one table.
 
     python benches/run.py peers --quick memoize Django    only the rows whose names contain one of these words
-    python benches/run.py peers --markdown                the table of docs/performance.md
+    python benches/run.py peers --markdown                the same table in Markdown
     python benches/run.py instructions --builds OLD NEW   instructions per call of two unpacked wheels
 
 The make targets install the peers first. A missed target is shown in the table, and does not change the exit code.
@@ -34,11 +34,20 @@ from comparison import (
     threads,
     whole_requests,
 )
+from comparison.rows import Result, measure_matching
 from comparison.setup import Setup
 from distributed_consistent_cache._local import HOW_TO_INSTALL
 
 SUITES: Final = {
-    "peers": (whole_requests.rows, mixed.rows, crowd.rows, django_backends.rows, memoization.rows, round_trips.rows),
+    "peers": (
+        whole_requests.rows,
+        mixed.rows,
+        crowd.rows,
+        django_backends.rows,
+        in_process.get_rows,
+        memoization.rows,
+        round_trips.rows,
+    ),
     "nodes": (in_process.node_rows, nodes.rows, extremes.rows, capacity.rows),
     "threads": (threads.rows,),
     "beside": (in_process.peer_rows, load.rows, near.rows, awaited.rows, failures.rows, cluster.rows),
@@ -55,7 +64,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("words", nargs="*", help="measure only the rows whose names contain one of these")
     made.add_argument("--scale", type=float, default=1.0, help="multiplies times, rounds and large numbers of keys")
     made.add_argument("--quick", dest="scale", action="store_const", const=0.1, help="the same as --scale 0.1")
-    made.add_argument("--markdown", action="store_true", help="print the table for the manual, without targets")
+    made.add_argument("--markdown", action="store_true", help="print the table in Markdown, without targets")
     made.add_argument("--without", action="append", default=[], metavar="PEER", help="leave out this peer")
     made.add_argument("--threads", type=int, default=2, help="for `threads`: how many run at once")
     made.add_argument("--builds", nargs=2, type=Path, metavar=("OLD", "NEW"), help="for `instructions`")
@@ -67,23 +76,20 @@ def main() -> None:
     arguments = parser().parse_intermixed_args()
     if (arguments.suite == "instructions") != bool(arguments.builds):
         parser().error("`instructions` needs --builds, and the other suites do not take it")
-    words = [word.lower() for word in arguments.words] or [""]
-    results = []
+    results: list[Result] = []
     with Setup(arguments.scale, arguments.threads, arguments.builds or []) as setup:
         setup.excluded.update(arguments.without)
         if not setup.has_servers:
             print(f"There is no server program, so only in-process rows run. {HOW_TO_INSTALL}", file=sys.stderr)
-        for row in (row for rows in SUITES[arguments.suite] for row in rows(setup)):
-            if any(word in row.name.lower() for word in words):
-                if sys.stderr.isatty():
-                    print(f"measuring {row.name}", file=sys.stderr)
-                results += row.measure(ROW_SECONDS * setup.scale)
+        for rows in SUITES[arguments.suite]:
+            results += measure_matching(rows(setup), arguments.words, ROW_SECONDS * setup.scale)
         if setup.missing:
             print(f"Not installed, so not measured: {', '.join(sorted(setup.missing))}.", file=sys.stderr)
         if not results:
-            parser().error(f"no row's name contains {' or '.join(map(repr, words))}")
+            parser().error(f"no row's name contains {' or '.join(map(repr, arguments.words))}")
         print(report.markdown(results) if arguments.markdown else report.text(results))
-        print(f"\nMeasured with {', '.join(setup.software())}.")
+        print("\nA ratio compares with the peer that the target names, or else with the best one.")
+        print(f"Measured with {', '.join(setup.software())}.")
         # Peers that cannot be closed would log the end of the server.
         logging.disable()
 

@@ -9,14 +9,15 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from distributed_consistent_cache import AsyncCache, Cache
+from distributed_consistent_cache._cli import loopback
 
-from .clients import fill_redis_py, glide_settings
+from .clients import connect, fill_redis_py, glide_settings
 from .rows import THIS, Row, Rows, Sides, seconds_of
 from .setup import Setup, unix_url
 from .values import RECORD, names
 
 HITS: Final = 5000
-GETS_PER_TASK: Final = 25
+GETS_PER_TASK: Final = 10
 # redis-py and coredis need a connection for each call in progress.
 CONNECTIONS: Final = 64
 
@@ -57,16 +58,15 @@ def _hit(open_cache: Callable[[], Cache[Any]], value: object) -> Iterator[Sides]
 
 
 async def _peers(setup: Setup, stack: contextlib.AsyncExitStack) -> dict[str, Get]:
-    """Connect each peer, and return its `get`."""
-    url = unix_url(setup.server)
+    """Connect each peer, and return its `get`. All sides use TCP, because valkey-glide has nothing else."""
+    url = setup.server.url
     redis: Any = importlib.import_module("redis.asyncio")
     pool = redis.BlockingConnectionPool.from_url(url, max_connections=CONNECTIONS, timeout=None)
     stack.push_async_callback(pool.disconnect)
     clients = {"redis-py": redis.Redis(connection_pool=pool)}
     if setup.installed("coredis"):
-        path = url.removeprefix("unix://")
         clients["coredis"] = importlib.import_module("coredis").Redis(
-            unix_socket_path=path, max_connections=CONNECTIONS
+            loopback.HOST, setup.server.port, max_connections=CONNECTIONS
         )
         await stack.enter_async_context(clients["coredis"])
     if setup.installed("valkey-glide"):
@@ -90,9 +90,12 @@ def _from_the_server(setup: Setup, tasks: int) -> Iterator[Sides]:
             opened.set_result(await _peers(setup, stack))
             await done.wait()
 
+    async def our_get(client: AsyncCache[Any], key: str) -> object:
+        return (await client.get(key))[0]
+
     async def task(get: Get, key: str) -> None:
         for _ in range(GETS_PER_TASK):
-            await get(key)
+            assert await get(key) == RECORD
 
     async def all_tasks(get: Get) -> None:
         await asyncio.gather(*(task(get, key) for key in keys))
@@ -101,11 +104,12 @@ def _from_the_server(setup: Setup, tasks: int) -> Iterator[Sides]:
         return tasks * GETS_PER_TASK / seconds_of(lambda: loop.run_until_complete(all_tasks(get)))
 
     fill_redis_py(setup.server, keys)
-    with Cache.connect(unix_url(setup.server), near=None, timeout=20) as cache, asyncio.Runner() as runner:
+    with connect(setup.server.url, prefix="tasks:", near=None) as cache, asyncio.Runner() as runner:
         cache.put_many(dict.fromkeys(keys, RECORD))
         loop = runner.get_loop()
         opened, holder = loop.create_future(), loop.create_task(hold_peers())
         first, _ = loop.run_until_complete(asyncio.wait([opened, holder], return_when=asyncio.FIRST_COMPLETED))
-        yield {name: partial(turn, get) for name, get in {THIS: AsyncCache(cache).get, **first.pop().result()}.items()}
+        gets = {THIS: partial(our_get, AsyncCache(cache)), **first.pop().result()}
+        yield {name: partial(turn, get) for name, get in gets.items()}
         done.set()
         loop.run_until_complete(holder)

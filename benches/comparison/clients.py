@@ -28,8 +28,8 @@ def connect(url: str | list[str], **options: Any) -> Cache[Any]:
 
 
 def this(cache: Cache[Any]) -> Client:
-    """Return the calls of this cache."""
-    return Client(cache.get, lambda key: cache.put(key, RECORD))
+    """Return the calls of this cache. Like those of every other side, each pays for one Python function."""
+    return Client(lambda key: cache.get(key), lambda key: cache.put(key, RECORD))  # noqa: PLW0108
 
 
 def pickling(client: Any) -> Client:

@@ -1,7 +1,7 @@
 """Rows for 100 clients of one server: what their near caches cost where they do not pay, and give where they do.
 
 The clients share one worker process, but each has its own connections, threads and near cache. Requests arrive at a
-fixed rate, each at a random client.
+fixed rate, each at a random client. So the sides run at the same time, each with its own server.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ from typing import Any, Final
 from distributed_consistent_cache._cli import loopback
 
 from .clients import connect
-from .rows import THIS, Experiment, Result, Row, Rows, Sides, Target, figure, ratio_max
+from .rows import Experiment, Result, Rows, Target, figure, ratio_max
 from .setup import Setup, cpu_seconds, new_server
 from .values import RECORD
 from .workers import Workers, started
@@ -29,17 +29,17 @@ PAGE_EVERY: Final = 10
 PAGES_PER_REQUEST: Final = 40
 WRITE_EVERY: Final = 100
 
+FIRST_SECONDS: Final = 2
 # A near cache has decided by then whether it pays.
 SETTLE_SECONDS: Final = 8
-TURN_SECONDS: Final = 2
-ROUNDS: Final = 5
+SETTLED_SECONDS: Final = 10
 
 
 def rows(setup: Setup) -> Rows:
     """Return the rows."""
     if setup.has_servers:
         name = f"{CLIENTS} clients, {REQUESTS_PER_SECOND} session writes a second: server CPU per request"
-        yield Row(name, partial(_sessions, setup.scale), ratio_max(1.3), rounds=ROUNDS)
+        yield Experiment(name, partial(_sessions, setup.scale))
         yield Experiment(f"{CLIENTS} clients, hot reads and rare writes", partial(_hot_reads, setup.scale))
 
 
@@ -86,20 +86,31 @@ def _crowd(**options: Any) -> Iterator[tuple[loopback.Server, Workers]]:
         yield server, workers
 
 
-@contextlib.contextmanager
-def _sessions(scale: float) -> Iterator[Sides]:
-    def turn(server: loopback.Server, workers: Workers) -> float:
+def _sessions(scale: float) -> Iterator[Result]:
+    def period(name: str, seconds: float, target: Target | None = None) -> Result:
         before = cpu_seconds(server)
-        [requests] = workers.ask("save_sessions", TURN_SECONDS * scale)
-        return float((cpu_seconds(server) - before) / requests * 1e6)
+        plain_before = cpu_seconds(plain_server)
+        requests, _ = both.ask("save_sessions", seconds * scale)
 
-    with _crowd() as this, _crowd(near=None) as without:
-        this[1].ask("save_sessions", SETTLE_SECONDS * scale)
-        yield {THIS: partial(turn, *this), "`near=None`": partial(turn, *without)}
+        cpu_us = (cpu_seconds(server) - before) / requests * 1e6
+        plain_cpu_us = (cpu_seconds(plain_server) - plain_before) / requests * 1e6
+        return Result(name, cpu_us, {"`near=None`": plain_cpu_us}, target)
+
+    with _crowd() as (server, workers), _crowd(near=None) as (plain_server, plain_workers):
+        both = Workers([*workers.pipes, *plain_workers.pipes])
+        # This returns once all clients have connected.
+        both.ask("save_sessions", 0)
+
+        yield period("first seconds", FIRST_SECONDS)
+        both.ask("save_sessions", (SETTLE_SECONDS - FIRST_SECONDS) * scale)
+        yield period("settled", SETTLED_SECONDS, ratio_max(1.3))
 
 
 def _hot_reads(scale: float) -> Iterator[Result]:
     with _crowd() as (_, workers):
-        workers.ask("read_pages", SETTLE_SECONDS * scale)
-        [share] = workers.ask("read_pages", ROUNDS * TURN_SECONDS * scale)
-    yield figure("percent near hits", 100 * share, Target(95, is_minimum=True))
+        [first] = workers.ask("read_pages", FIRST_SECONDS * scale)
+        workers.ask("read_pages", (SETTLE_SECONDS - FIRST_SECONDS) * scale)
+        [settled] = workers.ask("read_pages", SETTLED_SECONDS * scale)
+
+    yield figure("percent near hits, first seconds", 100 * first)
+    yield figure("percent near hits, settled", 100 * settled, Target(95, is_minimum=True))

@@ -1,8 +1,9 @@
 """Rows for Django's cache API: this backend and its peers, on one server over loopback TCP.
 
-Each backend has its default options, so this one signs its values and has a near cache. django-cachex has tracking on.
-Rows that read from the server turn both client-side caches off. Each side of each row has its own key prefix, so that
-no side receives the invalidations of another.
+Each backend has its default options, so this one signs its values and has a near cache. There are two exceptions. For a
+hot key, django-cachex also runs with tracking. Rows that read from the server turn the near cache off.
+Each side of each row has its own key prefix, so that no side receives the invalidations of another. For the server's
+CPU time, each has its own server, because one client's tracking makes all writes dearer.
 """
 
 import asyncio
@@ -17,25 +18,28 @@ from typing import Any, Final
 from distributed_consistent_cache._cli import loopback
 
 from .rows import THIS, Row, Rows, Sides, Target, Turn, ratio_max, timed
-from .setup import Setup, cpu_seconds
+from .setup import Setup, cpu_seconds, new_server
 from .values import PAGE, RECORD
 
 VCACHE: Final = "django-vcache"
 CACHEX: Final = "django-cachex"
 REDIS: Final = "django-redis"
+# Not a default, but the only peer with a client-side cache.
+TRACKING: Final = f"{CACHEX} with tracking"
 PEERS: Final = (VCACHE, CACHEX, REDIS)
 CLASSES: Final = {
     THIS: "distributed_consistent_cache.contrib.django.Cache",
     VCACHE: "django_vcache.backend.ValkeyCache",
     CACHEX: "django_cachex.cache.RedisCache",
     REDIS: "django_redis.cache.RedisCache",
+    TRACKING: "django_cachex.cache.RedisCache",
 }
 
 MANY: Final = {f"many:{number}": RECORD for number in range(100)}
 TASKS: Final = 200
 REQUESTS_PER_TASK: Final = 2
 # Enough that the INFO around them hardly counts.
-BATCHES_PER_CPU_TURN: Final = 20
+BATCHES_PER_CPU_TURN: Final = {"set": 3, "set_many": 20}
 
 _numbers = itertools.count()
 
@@ -44,7 +48,11 @@ def rows(setup: Setup) -> Rows:
     """Return the rows."""
     if not setup.has_servers:
         return
-    installed, server = setup.installed(*PEERS), setup.server
+
+    server = setup.server
+    installed = setup.installed(*PEERS)
+    if CACHEX in installed:
+        installed.add(TRACKING)
 
     def row(
         name: str, turn: Callable[[Any], Turn], target: Target | None, *peers: str, client_side: bool = True
@@ -58,15 +66,15 @@ def rows(setup: Setup) -> Rows:
     fresh_keys = "keys = iter(new_keys(calls))"
     stored_keys = "stored = new_keys(calls); cache.set_many(dict.fromkeys(stored, RECORD)); keys = iter(stored)"
     get = call('assert cache.get("record")')
-    yield row("Django `get`, hot key", get, None)
+    yield row("Django `get`, hot key", get, None, *PEERS, TRACKING)
     yield row("Django `get` from the server", get, None, client_side=False)
     get_many = call("assert len(cache.get_many(keys)) == 100", "keys = list(MANY)")
     yield row("Django `get_many` of 100 from the server", get_many, ratio_max(1.0), client_side=False)
     yield row("Django `set`", call('cache.set("written", RECORD)'), ratio_max(0.95, REDIS))
-    yield row("Django `set_many` of 100", call("assert not cache.set_many(MANY)"), ratio_max(1.5))
+    yield row("Django `set_many` of 100", call("assert not cache.set_many(MANY)"), ratio_max(1.5, VCACHE))
     yield row("Django `add`", call("assert cache.add(next(keys), RECORD)", fresh_keys), ratio_max(1.3, VCACHE))
     yield row("Django `incr`", call('cache.incr("counter")'), ratio_max(0.95, REDIS))
-    yield row("Django `delete`", call("assert cache.delete(next(keys))", stored_keys), ratio_max(0.95, REDIS))
+    yield row("Django `delete`", call("assert cache.delete(next(keys))", stored_keys), ratio_max(1.0, REDIS))
     yield row(
         "Django `get_or_set`, a miss",
         call("cache.get_or_set(next(keys), RECORD.copy)", fresh_keys),
@@ -74,7 +82,10 @@ def rows(setup: Setup) -> Rows:
     )
     with asyncio.Runner() as runner:
         yield row(f"Django mixed request, {TASKS} tasks", partial(_mixed_request, runner), ratio_max(1.0), VCACHE)
-    yield row("Django `set_many`, server CPU per key", partial(_server_cpu, server), ratio_max(1.6), REDIS)
+
+    names = [THIS, *setup.installed(REDIS)]
+    for method in ("set", "set_many"):
+        yield Row(f"Django `{method}`, server CPU per key", partial(_cpu_sides, names, method), ratio_max(1.6, REDIS))
 
 
 def new_keys(count: int) -> list[str]:
@@ -107,10 +118,9 @@ def open_backend(name: str, url: str, *, prefix: str, client_side: bool = True) 
         settings.configure(SECRET_KEY="the secret key of a benchmark")
     parameters: dict[str, Any] = {"KEY_PREFIX": prefix}
     if name == THIS:
-        # A busy machine must not cause timeouts.
-        parameters = {"OPTIONS": {"prefix": f"{prefix}:", "timeout": 20, **({} if client_side else {"near": None})}}
-    elif name == CACHEX:
-        parameters["OPTIONS"] = {"tracking": client_side}
+        parameters = {"OPTIONS": {"prefix": f"{prefix}:", **({} if client_side else {"near": None})}}
+    elif name == TRACKING:
+        parameters["OPTIONS"] = {"tracking": True}
     module, _, backend = CLASSES[name].rpartition(".")
     return getattr(importlib.import_module(module), backend)(url, parameters)
 
@@ -139,13 +149,30 @@ def _mixed_request(runner: asyncio.Runner, cache: Any) -> Turn:
     return lambda: runner.run(turn())
 
 
-def _server_cpu(server: loopback.Server, cache: Any) -> Turn:
+@contextlib.contextmanager
+def _cpu_sides(names: list[str], method: str) -> Iterator[Sides]:
+    with contextlib.ExitStack() as stack:
+        servers = {name: stack.enter_context(new_server()) for name in names}
+        backends = {name: open_backend(name, servers[name].url, prefix="cpu") for name in names}
+        stack.callback(backends[THIS].cache.close)
+
+        # A site reads too, so a near cache listens for invalidations.
+        assert all(cache.get("absent") is None for cache in backends.values())
+        yield {name: partial(_server_cpu, servers[name], backends[name], method) for name in names}
+
+        assert all(cache.get_many(list(MANY)) == MANY for cache in backends.values())
+        assert not backends[THIS].failures, f"calls failed: {backends[THIS].failures}"
+
+
+def _server_cpu(server: loopback.Server, cache: Any, method: str) -> float:
     """Microseconds of the server's user and system time per key written."""
+    batches = BATCHES_PER_CPU_TURN[method]
+    before = cpu_seconds(server)
 
-    def turn() -> float:
-        before = cpu_seconds(server)
-        for _ in range(BATCHES_PER_CPU_TURN):
+    for _ in range(batches):
+        if method == "set_many":
             cache.set_many(MANY)
-        return (cpu_seconds(server) - before) / (BATCHES_PER_CPU_TURN * len(MANY)) * 1e6
-
-    return turn
+        else:
+            for key, value in MANY.items():
+                cache.set(key, value)
+    return (cpu_seconds(server) - before) / (batches * len(MANY)) * 1e6

@@ -42,6 +42,15 @@ def replicated(**options: Any) -> Cache[Any]:
     return Cache(3, 2, ROOMY, **options)
 
 
+def get_rows(_setup: Setup) -> Rows:
+    """Return the rows that compare the `get` of a small value with a dict of pickles."""
+    layouts: dict[str, Callable[[], Cache[Any]]] = {"1 node": partial(Cache, 1, 1, ROOMY), "3 nodes": replicated}
+    for layout, open_cache in layouts.items():
+        for kind in ("int", "100 `bytes`"):
+            sides = partial(_against_dict, "get", kind, open_cache)
+            yield Row(f"in-process `get`, {layout}, {kind}", sides, ratio_max(0.7))
+
+
 def peer_rows(setup: Setup) -> Rows:
     """Return the rows that compare with other in-process caches. This cache has one node."""
     installed = setup.installed("cachetools", "diskcache")
@@ -86,8 +95,8 @@ def _turn(store: object, statements: dict[str, str], call: str, kind: str) -> Tu
 
 
 @contextlib.contextmanager
-def _against_dict(call: str, kind: str) -> Iterator[Sides]:
-    with replicated() as cache:
+def _against_dict(call: str, kind: str, open_cache: Callable[[], Cache[Any]] = replicated) -> Iterator[Sides]:
+    with open_cache() as cache:
         yield {THIS: _turn(cache, OURS, call, kind), "`dict` and pickle": _turn({}, PICKLES, call, kind)}
         assert call == "miss" or all(cache.get(key)[0] == value for key, value in _pairs(kind))
 

@@ -1,4 +1,7 @@
-"""Rows for one server over a Unix socket: the throughput of threads and processes, and the bytes of an entry."""
+"""Rows for one server: the throughput of threads and processes, and the bytes of an entry.
+
+The row without a near cache uses loopback TCP, because valkey-glide has nothing else. The others use a Unix socket.
+"""
 
 import contextlib
 import importlib
@@ -23,6 +26,10 @@ from .workload import calls_per_second, zipf_keys
 NEAR_ENTRY_BYTES: Final = 200
 NEAR_BYTES_MIN: Final = 1 << 16
 PROCESSES: Final = 4
+# A peer fails to unpickle a miss, but this cache would only be faster.
+MISS: Final = (None, -1)
+PYLIBMC: Final = "pylibmc over a Unix socket"
+UNCACHED: Final = "redis-py without a client-side cache"
 
 
 def rows(setup: Setup) -> Rows:
@@ -41,7 +48,7 @@ def rows(setup: Setup) -> Rows:
 @contextlib.contextmanager
 def _filled_server(count: int) -> Iterator[loopback.Server]:
     with new_server() as server:
-        with Cache.connect(unix_url(server), near=None, timeout=20) as cache:
+        with clients.connect(server.url, near=None) as cache:
             cache.put_many(dict.fromkeys(names(count), RECORD))
         clients.fill_redis_py(server, names(count))
         yield server
@@ -52,8 +59,8 @@ def _without_near_cache(setup: Setup) -> Iterator[Sides]:
     keys = names(1000)
     with _filled_server(len(keys)) as server, contextlib.ExitStack() as stack:
         sides = {
-            THIS: clients.this(stack.enter_context(Cache.connect(unix_url(server), near=None))),
-            "redis-py": clients.pickling(stack.enter_context(clients.redis_py(unix_url(server)))),
+            THIS: clients.this(stack.enter_context(clients.connect(server.url, near=None))),
+            "redis-py": clients.pickling(stack.enter_context(clients.redis_py(server.url))),
         }
         if setup.installed("valkey-glide-sync"):
             glide = importlib.import_module("glide_sync")
@@ -63,17 +70,19 @@ def _without_near_cache(setup: Setup) -> Iterator[Sides]:
         if not shutil.which("memcached"):
             setup.missing.add("memcached")
         elif setup.installed("pylibmc"):
-            sides["pylibmc"] = clients.pylibmc(stack)
+            sides[PYLIBMC] = clients.pylibmc(stack)
             for key in keys:
-                sides["pylibmc"].put(key)
+                sides[PYLIBMC].put(key)
+        assert sides[THIS].get(keys[0]) != MISS
         yield {name: partial(calls_per_second, client, keys, 64, setup.scale) for name, client in sides.items()}
 
 
 @contextlib.contextmanager
 def _skewed(url: str, count: int, threads: int, seconds: float, seed: int = 1) -> Iterator[Sides]:
     keys, near = zipf_keys(count, seed), max(count // 10 * NEAR_ENTRY_BYTES, NEAR_BYTES_MIN)
-    with Cache.connect(url, near=near) as cache, clients.redis_py(url) as theirs:
-        sides = {THIS: clients.this(cache), "redis-py": clients.pickling(theirs)}
+    with clients.connect(url, near=near) as cache, clients.redis_py(url) as theirs:
+        sides = {THIS: clients.this(cache), UNCACHED: clients.pickling(theirs)}
+        assert sides[THIS].get(keys[0]) != MISS
         yield {name: partial(calls_per_second, client, keys, threads, seconds) for name, client in sides.items()}
 
 
@@ -106,7 +115,7 @@ def _processes(count: int, seconds: float) -> Iterator[Sides]:
             far_end.close()
             stack.callback(worker.join)
             stack.callback(pipe.send, None)
-        yield {name: partial(turn, name) for name in (THIS, "redis-py")}
+        yield {name: partial(turn, name) for name in (THIS, UNCACHED)}
 
 
 def _bytes_per_entry(count: int) -> Iterator[Result]:

@@ -2,11 +2,15 @@
 
 Each backend has its default options, its own server and its own workers. The figure is calls per second of CPU time,
 which includes the server and all threads of the workers.
+
+The workers of all sides connect and read the same share of the keys once. Then the sides take equal turns. One figure
+covers the first seconds, and another the time after a near cache has decided whether it pays.
 """
 
 import contextlib
 import itertools
 import random
+import statistics
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -15,7 +19,7 @@ from typing import Final
 from distributed_consistent_cache._cli import loopback
 
 from .django_backends import VCACHE, open_backend
-from .rows import THIS, Row, Rows, Sides, Target
+from .rows import ROUNDS_MIN, THIS, Experiment, Result, Rows, Sides, Target, compared, interleaved
 from .setup import Setup, cpu_seconds, new_server
 from .values import record
 from .workers import Workers, started
@@ -23,16 +27,18 @@ from .workload import ZIPF_EXPONENT
 
 # The least ratio to django-vcache, by the percentage of reads and the number of processes.
 TARGETS: Final = {(95, 1): 3.0, (95, 4): 2.0, (95, 16): 1.3, (80, 1): 1.0, (80, 4): 1.0, (80, 16): 1.0}
+FIRST_SECONDS_TARGET: Final = Target(1.0, is_ratio=True, is_minimum=True)
 
 KEYS: Final = [f"user:{number}" for number in range(5_000)]
 WEIGHTS: Final = list(itertools.accumulate(rank**-ZIPF_EXPONENT for rank in range(1, len(KEYS) + 1)))
 VALUE: Final = record(12345)
 TTL_SECONDS: Final = 600
 BATCH: Final = 100
-CALLS_PER_TURN: Final = 3200
-ROUNDS: Final = 25
+CALLS_PER_TURN: Final = 800
+FIRST_SECONDS: Final = 2
 # A near cache has decided by then whether it pays.
 SETTLE_SECONDS: Final = 10
+SETTLED_SECONDS: Final = 3
 LAST_PUSHES_SECONDS: Final = 0.003
 
 
@@ -41,14 +47,29 @@ def rows(setup: Setup) -> Rows:
     if not setup.has_servers or not setup.installed("django"):
         return
     names = [THIS, *setup.installed(VCACHE)]
-    for (reads, processes), limit in TARGETS.items():
-        yield Row(
-            f"calls per CPU-second: {reads} % reads, {processes} process{'es' if processes > 1 else ''}",
-            partial(_sides, names, processes, 1 - reads / 100, SETTLE_SECONDS * setup.scale),
-            Target(limit, is_ratio=True, is_minimum=True),
-            rounds=setup.scaled(ROUNDS),
-            is_rate=True,
-        )
+    for reads, processes in TARGETS:
+        run = partial(_measure, names, reads, processes, setup.scale)
+        yield Experiment(f"calls per CPU-second: {workload_name(reads, processes)}", run)
+
+
+def workload_name(reads: int, processes: int) -> str:
+    """Return the name of a key of `TARGETS`."""
+    return f"{reads} % reads, {processes} process{'es' if processes > 1 else ''}"
+
+
+def _measure(names: list[str], reads: int, processes: int, scale: float) -> Iterator[Result]:
+    def rates(seconds: float) -> dict[str, float]:
+        # All calls over all CPU time: a median would hide a few expensive turns.
+        turns = interleaved(sides, ROUNDS_MIN, seconds * scale)
+        return {name: statistics.harmonic_mean(figures) for name, figures in turns.items()}
+
+    with _sides(names, processes, 1 - reads / 100) as sides:
+        first = rates(FIRST_SECONDS)
+        rates(SETTLE_SECONDS - FIRST_SECONDS)
+        settled = rates(SETTLED_SECONDS)
+
+    yield compared("first seconds", first, FIRST_SECONDS_TARGET, is_rate=True)
+    yield compared("settled", settled, Target(TARGETS[reads, processes], is_ratio=True, is_minimum=True), is_rate=True)
 
 
 class Site:
@@ -98,17 +119,20 @@ def _turn(server: loopback.Server, workers: Workers, writes: float) -> float:
 
 
 @contextlib.contextmanager
-def _sides(names: list[str], processes: int, writes: float, settle_seconds: float) -> Iterator[Sides]:
+def _sides(names: list[str], processes: int, writes: float) -> Iterator[Sides]:
     with contextlib.ExitStack() as stack:
-        turns = {}
-        for name in names:
-            server = stack.enter_context(new_server())
-            workers = stack.enter_context(started(partial(Site, name, server.url), processes))
+        servers = {name: stack.enter_context(new_server()) for name in names}
+        sites = {
+            name: stack.enter_context(started(partial(Site, name, servers[name].url), processes)) for name in names
+        }
+
+        # No side connects until all processes are up, because its near cache would adapt meanwhile.
+        for workers in sites.values():
+            workers.ask("cpu_seconds")
+        for workers in sites.values():
             workers.ask("store", only=1)
+        for workers in sites.values():
             # In the long run, a process has read this share of the keys since their last write.
             workers.ask("warm", (1 - writes) / (1 - writes + processes * writes))
-            turns[name] = partial(_turn, server, workers, writes)
-        deadline = time.monotonic() + settle_seconds
-        while time.monotonic() < deadline:
-            turns[THIS]()
-        yield turns
+
+        yield {name: partial(_turn, servers[name], sites[name], writes) for name in names}

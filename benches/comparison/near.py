@@ -13,7 +13,7 @@ from typing import Any, Final
 from distributed_consistent_cache import Cache
 
 from .clients import redis_py
-from .rows import THIS, Experiment, Result, Row, Rows, Sides, figure, percentile, timed
+from .rows import THIS, Experiment, Result, Row, Rows, Sides, compared, figure, percentile, timed
 from .setup import Setup, new_server, unix_url
 from .values import PROTOCOL, RECORD
 
@@ -28,7 +28,7 @@ def rows(setup: Setup) -> Rows:
         return
     for kind, value in {"100 `bytes`": bytes(100), "dict": RECORD}.items():
         yield Row(f"near-cache hit, {kind}", partial(_hit, setup, value))
-    yield Experiment("an invalidation reaches another process", partial(_invalidation, setup, setup.scaled(2_000)))
+    yield Experiment("an invalidation reaches another process", partial(_invalidation, setup.scaled(500)))
     yield Experiment("processes exit without closing", partial(_churn, 2 * setup.scale, setup.scaled(10)))
 
 
@@ -69,11 +69,10 @@ def _echo(side: str, url: str, changes: int, pipe: Connection) -> None:
                 pipe.send(time.monotonic_ns())
 
 
-def _invalidation(setup: Setup, changes: int) -> Iterator[Result]:
+def _invalidation(changes: int) -> Iterator[Result]:
     """From an acknowledged put to the first read of it in a process that had the key in its near cache."""
-    url = unix_url(setup.server)
 
-    def delays_us(side: str) -> Iterator[float]:
+    def delays_us(side: str, url: str) -> Iterator[float]:
         pipe, far_end = SPAWN.Pipe(duplex=False)
         reader = SPAWN.Process(target=_echo, args=(side, url, changes, far_end), daemon=True)
         reader.start()
@@ -88,9 +87,14 @@ def _invalidation(setup: Setup, changes: int) -> Iterator[Result]:
                 time.sleep(0.0005)
         reader.join()
 
-    ours, theirs = list(delays_us(THIS)), list(delays_us("redis-py"))
+    # A reader keeps a core busy, so only one runs at a time. This order cancels a drift of the machine's speed.
+    delays: dict[str, list[float]] = {THIS: [], "redis-py": []}
+    for side in (*delays, *reversed(delays)):
+        with new_server() as server:
+            delays[side] += delays_us(side, unix_url(server))
+
     for name, share in (("median", 0.5), ("p99", 0.99)):
-        yield Result(name, percentile(ours, share), {"redis-py": percentile(theirs, share)})
+        yield compared(name, {side: percentile(samples, share) for side, samples in delays.items()})
 
 
 def _use_and_exit(url: str, seconds: float) -> None:

@@ -26,7 +26,7 @@ GOSSIP_BYTES_MAX: Final = Target(64)
 # After this many rounds without writes, nodes have nothing left to exchange.
 ROUNDS_TO_IDLE: Final = 20
 # A get that releases the GIL takes 5 ms each time. That should show in the figure, not in the length of the run.
-LATENCY_SECONDS_MAX: Final = 1.0
+LATENCY_SECONDS_MAX: Final = 2.0
 
 
 def rows(setup: Setup) -> Rows:
@@ -69,8 +69,7 @@ def _mix(count: int, threads: int, seconds: float) -> Iterator[Sides]:
     with replicated() as cache:
         cache.put_many(dict.fromkeys(plain, RECORD))
         clients = {
-            # Every side pays for one Python function around each call.
-            THIS: Client(lambda key: cache.get(key), this(cache).put),  # noqa: PLW0108
+            THIS: this(cache),
             "`dict` and pickle": Client(lambda key: loads(plain[key]), put_plain),
             "`OrderedDict` with a lock": Client(get_ordered, put_ordered),
         }
@@ -102,13 +101,18 @@ def _latency(passes: int) -> Iterator[Result]:
     items = small_items(1_000)
     plain = {key: pickle.dumps(value, PROTOCOL) for key, value in items.items()}
 
-    def samples(get: Callable[[str], object]) -> list[float]:
-        deadline = time.monotonic() + LATENCY_SECONDS_MAX
-        return [seconds_of(partial(get, key)) * 1e6 for key in names(1_000) * passes if time.monotonic() < deadline]
+    ours: list[float] = []
+    theirs: list[float] = []
 
     with replicated() as cache, _repeating(int):
         cache.put_many(items)
-        ours, theirs = samples(cache.get), samples(lambda key: pickle.loads(plain[key]))
+        deadline = time.monotonic() + LATENCY_SECONDS_MAX
+        for _ in range(passes):
+            for samples, get in ((ours, this(cache).get), (theirs, lambda key: pickle.loads(plain[key]))):
+                samples += [seconds_of(partial(get, key)) * 1e6 for key in names(1_000)]
+            if time.monotonic() > deadline:
+                break
+
     for share, target in ((0.5, None), (0.99, Target(3)), (0.999, None)):
         yield Result(f"p{share * 100:g}", percentile(ours, share), {"`dict`": percentile(theirs, share)}, target)
 

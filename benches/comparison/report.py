@@ -1,4 +1,4 @@
-"""Formats the results of the comparison, for a terminal or for the manual."""
+"""Formats the results of the comparison, for a terminal or as Markdown."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -27,8 +27,8 @@ def markdown(results: Sequence[Result]) -> str:
 
 
 def _cells(result: Result) -> list[str]:
-    others = ", ".join(f"{name} {_figure(figure)}" for name, figure in result.others.items())
-    return [result.name, others, _figure(result.this), "" if result.ratio is None else f"{result.ratio:.2f}"]
+    others = ", ".join(f"{name} {format_figure(figure)}" for name, figure in result.others.items())
+    return [result.name, others, format_figure(result.this), "" if result.ratio is None else f"{result.ratio:.2f}"]
 
 
 def _verdict(result: Result) -> tuple[str, str]:
@@ -45,7 +45,7 @@ def _verdict(result: Result) -> tuple[str, str]:
     return shown, "met" if is_met else "MISSED"
 
 
-def _figure(number: float) -> str:
+def format_figure(number: float) -> str:
     """Format a number with two decimals, and a count or a large number without."""
     if number >= 10 or number == int(number):
         return f"{number:,.0f}"

@@ -8,6 +8,7 @@ import contextlib
 import gc
 import random
 import statistics
+import sys
 import time
 import timeit
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -55,8 +56,8 @@ class Result:
     def ratio(self) -> float | None:
         """This cache's figure divided by that of the target's peer or the best other one. None if there is none."""
         peer = self.target and self.target.peer
-        compared = [other for name, other in self.others.items() if peer in (None, name)]
-        best = (max if self.is_rate else min)(compared, default=0)
+        candidates = [other for name, other in self.others.items() if peer in (None, name)]
+        best = (max if self.is_rate else min)(candidates, default=0)
         return self.this / best if best else None
 
 
@@ -75,15 +76,11 @@ class Row:
     def measure(self, seconds: float) -> list[Result]:
         """Run rounds for about this long, after one that is not counted."""
         with self.sides() as sides:
-            figures: dict[str, list[float]] = {name: [] for name in sides}
-            for turn in sides.values():
-                turn()
-            deadline = time.monotonic() + (0 if self.rounds else seconds)
-            while len(figures[THIS]) < (self.rounds or ROUNDS_MIN) or time.monotonic() < deadline:
-                for name in random.sample(list(sides), len(sides)):
-                    figures[name].append(sides[name]())
+            interleaved(sides, 1, 0)
+            figures = interleaved(sides, self.rounds or ROUNDS_MIN, 0 if self.rounds else seconds)
+
         medians = {name: statistics.median(turns) for name, turns in figures.items()}
-        return [Result(self.name, medians.pop(THIS), medians, self.target, self.is_rate)]
+        return [compared(self.name, medians, self.target, is_rate=self.is_rate)]
 
 
 @dataclass(frozen=True)
@@ -101,9 +98,35 @@ class Experiment:
 Rows: TypeAlias = Iterator[Row | Experiment]
 
 
+def measure_matching(rows: Iterable[Row | Experiment], words: Sequence[str], row_seconds: float) -> Iterator[Result]:
+    """Measure the rows whose names contain one of the words, in any letter case. Without words, measure all."""
+    for row in rows:
+        if not words or any(word.lower() in row.name.lower() for word in words):
+            if sys.stderr.isatty():
+                print(f"measuring {row.name}", file=sys.stderr)
+            yield from row.measure(row_seconds)
+
+
 def figure(name: str, value: float, target: Target | None = None) -> Result:
     """Return a result that is compared with nothing."""
     return Result(name, value, {}, target)
+
+
+def compared(name: str, figures: Mapping[str, float], target: Target | None = None, *, is_rate: bool = False) -> Result:
+    """Return a result from the figure of each side, one of which is `THIS`."""
+    others = {side: value for side, value in figures.items() if side != THIS}
+    return Result(name, figures[THIS], others, target, is_rate)
+
+
+def interleaved(sides: Sides, rounds_min: int, seconds: float) -> dict[str, list[float]]:
+    """Give each side the same number of turns, for at least this many rounds and this long. Returns their figures."""
+    figures: dict[str, list[float]] = {name: [] for name in sides}
+    deadline = time.monotonic() + seconds
+
+    while len(figures[THIS]) < rounds_min or time.monotonic() < deadline:
+        for name in random.sample(list(sides), len(sides)):
+            figures[name].append(sides[name]())
+    return figures
 
 
 def seconds_of(call: Callable[[], object]) -> float:

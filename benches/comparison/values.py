@@ -1,11 +1,11 @@
 """The values that every side stores."""
 
-import os
 import random
 import string
 from typing import Any, Final
 
-SIGNING_KEY: Final = os.urandom(32)
+# The same in every process.
+SIGNING_KEY: Final = b"the signing key of the benchmark"
 SHORT: Final = (string.ascii_letters * 2)[:100]
 RECORD: Final = {"a": 1, "b": "two", "c": 3.0, "d": None, "e": [1, 2]}
 PROTOCOL: Final = 5

@@ -16,18 +16,15 @@ from typing import Final
 
 from distributed_consistent_cache._cli import loopback
 
-from .django_backends import CACHEX, CLASSES, PEERS, REDIS, VCACHE
+from .django_backends import CACHEX, CLASSES, PEERS, REDIS, TRACKING, VCACHE
 from .django_site import Worker
 from .network import network_to
-from .rows import ROUNDS_MIN, THIS, Experiment, Result, Rows, Target, figure, ratio_max
+from .rows import ROUNDS_MIN, THIS, Experiment, Result, Rows, Target, compared, figure, ratio_max
 from .setup import Setup, cpu_seconds, new_server
 from .workers import Workers, started
 
-# Not a default, but the only peer with a client-side cache.
-TRACKING: Final = f"{CACHEX} with tracking"
-
 ROUND_TRIP_SECONDS: Final = 0.0005
-SHAPE_SECONDS: Final = 10
+SHAPE_SECONDS: Final = 8
 FIRST_SECONDS: Final = 2
 WORKERS: Final = 2
 # An odd number, so that a visitor's next request reaches the other worker.
@@ -106,7 +103,7 @@ class _Site:
 @contextlib.contextmanager
 def _site(name: str, server: loopback.Server, url: str) -> Iterator[_Site]:
     settings = {
-        "BACKEND": CLASSES[CACHEX if name == TRACKING else name],
+        "BACKEND": CLASSES[name],
         "LOCATION": url,
         "OPTIONS": {"tracking": True} if name == TRACKING else {},
     }
@@ -141,7 +138,7 @@ def _measure(shape: Shape, names: list[str], seconds: float) -> Iterator[Result]
 
     def result(label: str, summary: Callable[[_Site], float], target: Target | None = None) -> Result:
         figures = {name: summary(site) * 1e3 for name, site in sites.items()}
-        return Result(f"{label}, ms", figures.pop(THIS), figures, target)
+        return compared(f"{label}, ms", figures, target)
 
     def latency(site: _Site) -> float:
         return statistics.median(site.latencies)

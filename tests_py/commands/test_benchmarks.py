@@ -2,12 +2,14 @@
 
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from comparison import report
-from comparison.rows import Result, Target, figure, ratio_max
+from comparison import django_site, report
+from comparison.rows import THIS, Result, Target, figure, interleaved, ratio_max
 from support import outside
 
 RUN = Path(__file__).parents[2] / "benches" / "run.py"
@@ -27,10 +29,51 @@ def table(*arguments):
 @outside.needs("server")
 @outside.needs("django_redis")
 def test_only_the_selected_rows_are_measured():
-    words = ["95 % reads, 1 process", "hot reads", "hot key", "CPU per key", "f(1)", "trips: Django `set`"]
+    words = ["95 % reads, 1 process", "rare writes", "hot key", "CPU per key", "f(1)", "trips: Django `set`"]
     rows = table("peers", *words)
-    assert [word in row[0] for word, row in zip(words, rows, strict=True)] == [True] * len(words)
-    assert "django-redis" in rows[2][1]
+
+    assert [row[0].removeprefix("| ") for row in rows] == [
+        "calls per CPU-second: 95 % reads, 1 process: first seconds",
+        "calls per CPU-second: 95 % reads, 1 process: settled",
+        "100 clients, hot reads and rare writes: percent near hits, first seconds",
+        "100 clients, hot reads and rare writes: percent near hits, settled",
+        "Django `get`, hot key",
+        "Django `set`, server CPU per key",
+        "Django `set_many`, server CPU per key",
+        "memoized `f(1)`",
+        "round trips: Django `set`",
+    ]
+    assert "django-redis" in rows[4][1]
+
+
+@pytest.mark.slow
+@outside.needs("server")
+@outside.needs("django_redis")
+def test_a_whole_request_has_latency_and_cpu_for_each_side():
+    *rows, round_trip = table("peers", "120 hot reads and a session")
+
+    labels = {row[0].partition(": ")[2].removesuffix(", ms") for row in rows}
+    assert labels == {"latency", "client CPU", "server CPU", "first request", "mean of the first 2 s"}
+    assert all("django-redis" in row[1] for row in rows)
+    assert "measured round trip" in round_trip[0]
+
+
+@pytest.mark.parametrize("view", ["read", "visit", "edit"])
+def test_a_view_of_the_benchmark_fails_if_the_cache_has_lost_its_entries(view):
+    empty_cache = SimpleNamespace(get=lambda _key: None, delete=lambda _key: False)
+    request = SimpleNamespace(session={})
+
+    with pytest.raises(AssertionError, match=r"lost|absent"):
+        django_site.VIEWS[view](empty_cache, request, 3)
+
+
+def test_every_side_has_one_turn_in_each_round():
+    turns = []
+    sides = {name: partial(turns.append, name) for name in ("a", "b", THIS)}
+
+    interleaved(sides, rounds_min=4, seconds=0)
+
+    assert [sorted(turns[start : start + 3]) for start in range(0, len(turns), 3)] == [list(sides)] * 4
 
 
 @pytest.mark.slow
