@@ -16,6 +16,12 @@ IMAGES: Final = {f"image:{number}": record(number) for number in range(20)}
 FRAGMENTS: Final = {f"fragment:{number}": record(number) for number in range(50)}
 TTL_SECONDS: Final = 3600
 
+# These peers would otherwise import their client in the first request, which this cache does not pay for.
+LAZY_IMPORTS: Final = {
+    "django_redis.cache": ("django_redis.client",),
+    "django_cachex.cache": ("redis", "django_cachex.adapters.redis_py"),
+}
+
 urlpatterns: Final[list[object]] = []
 
 
@@ -87,7 +93,10 @@ class Worker:
             DEBUG_PROPAGATE_EXCEPTIONS=True,
         )
         urlpatterns.append(path("<view>/<int:number>", dispatch))
-        importlib.import_module(cache_settings["BACKEND"].rpartition(".")[0])
+
+        backend = cache_settings["BACKEND"].rpartition(".")[0]
+        for module in (backend, *LAZY_IMPORTS.get(backend, ())):
+            importlib.import_module(module)
 
         self.application = get_wsgi_application()
         self.cache = cache

@@ -115,6 +115,11 @@ def _site(name: str, server: loopback.Server, url: str) -> Iterator[_Site]:
         assert name != THIS or not any(workers.ask("failures")), "calls failed"
 
 
+def _warm_median(samples: list[float]) -> float:
+    """Return the median without the first sample of each worker. The start has its own figures."""
+    return statistics.median(samples[WORKERS:])
+
+
 def _measure(shape: Shape, names: list[str], seconds: float) -> Iterator[Result]:
     round_trips: list[float] = []
     early_requests = 0
@@ -128,7 +133,6 @@ def _measure(shape: Shape, names: list[str], seconds: float) -> Iterator[Result]
         }
 
         began = time.monotonic()
-        # The medians need more warm turns than cold ones.
         while len(round_trips) < WORKERS + ROUNDS_MIN or time.monotonic() < began + seconds:
             if time.monotonic() < began + FIRST_SECONDS:
                 early_requests += shape.requests_per_turn
@@ -141,13 +145,13 @@ def _measure(shape: Shape, names: list[str], seconds: float) -> Iterator[Result]
         return compared(f"{label}, ms", figures, target)
 
     def latency(site: _Site) -> float:
-        return statistics.median(site.latencies)
+        return _warm_median(site.latencies)
 
     yield result("latency", latency, ratio_max(1.0, REDIS))
     if shape.vcache_ratio_max:
         yield result("latency", latency, ratio_max(shape.vcache_ratio_max, VCACHE))
-    yield result("client CPU", lambda site: statistics.median(site.client_cpu))
-    yield result("server CPU", lambda site: statistics.median(site.server_cpu))
+    yield result("client CPU", lambda site: _warm_median(site.client_cpu))
+    yield result("server CPU", lambda site: _warm_median(site.server_cpu))
     yield result("first request", lambda site: site.latencies[0])
     yield result(f"mean of the first {FIRST_SECONDS} s", lambda site: statistics.mean(site.latencies[:early_requests]))
     yield figure("measured round trip, ms", statistics.median(round_trips) * 1e3)
