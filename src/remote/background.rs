@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::backend::{Backend, HEARTBEAT_MS, Settings};
+use super::backend::{Backend, HEARTBEAT_MS};
 use super::engine::Servers;
 use super::near::cpu_us;
 use super::protocol::member::State;
@@ -60,6 +60,7 @@ impl Servers {
         }
 
         let _turn = self.tick_turn.lock();
+        self.backend().note_call();
         let states: Vec<_> = self.status().iter().map(|server| (server.id, server.state)).collect();
         self.tick(&states, &mut None, &mut Instant::now());
         block_on(self.audit());
@@ -89,7 +90,7 @@ impl Servers {
         }
 
         self.measure_server_load();
-        if last_audit.elapsed() >= AUDIT_EVERY {
+        if last_audit.elapsed() >= AUDIT_EVERY && !backend.shared().activity.skips_checks() {
             block_on(self.audit());
             *last_audit = Instant::now();
         }
@@ -130,8 +131,7 @@ impl Servers {
     }
 
     fn trust_near(&self) {
-        self.backend()
-            .trust_near(|member_id| self.trackers.tracked_us(member_id));
+        self.trackers.trust_near(self.backend());
     }
 }
 
@@ -142,12 +142,19 @@ fn open(servers: &Weak<Servers>) -> Option<Arc<Servers>> {
         .filter(|servers| !servers.backend().shared().is_closed())
 }
 
-/// The pause between two heartbeats. A lagging server must be noticed before near-cache entries exceed their staleness
-/// bound.
-pub fn heartbeat_pause(settings: &Settings) -> Duration {
-    settings
-        .near
-        .map_or(HEARTBEAT, |near| HEARTBEAT.min(near.staleness / 2))
+/// The pause from now until the next heartbeat.
+pub fn heartbeat_pause(backend: &impl Backend) -> Duration {
+    let shared = backend.shared();
+    // A lagging server must be noticed before near-cache entries exceed their staleness bound.
+    let near = shared.settings.near;
+    let period = near.map_or(HEARTBEAT, |near| HEARTBEAT.min(near.staleness / 2));
+    if !shared.activity.is_idle() {
+        return period;
+    }
+
+    let period_us = u64::try_from(period.as_micros()).unwrap_or(u64::MAX);
+    let pause_us = shared.activity.until_group_heartbeat_us(backend.time_us(), period_us);
+    Duration::from_micros(pause_us).max(EARLY_HEARTBEAT).min(period)
 }
 
 /// Waits for a wake-up until the next heartbeat is due. Meanwhile it sends the touches of a fleet that may evict.
@@ -176,7 +183,7 @@ fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) 
         drop(turn);
 
         let ticked = Instant::now();
-        let pause = heartbeat_pause(&servers.backend().shared().settings);
+        let pause = heartbeat_pause(servers.backend());
         drop(servers);
         match wait_and_touch(weak, woken, ticked + pause) {
             Ok(()) => std::thread::sleep(EARLY_HEARTBEAT.min(pause).saturating_sub(ticked.elapsed())),

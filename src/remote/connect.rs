@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::backend::activity::IDLE_AFTER;
 use super::backend::{Backend, HEARTBEAT_MS, OnDataLoss, Settings, Shared};
 use super::deployment::{Config, Deployment, Seeds};
 use super::engine::Servers;
@@ -179,6 +180,7 @@ fn backends(
         clock: options.clock.clone(),
         near: options.near.filter(|_| !options.only_looks),
         near_pace: near_adaptive.then(near::Pace::default),
+        idle_after: IDLE_AFTER,
         on_data_loss: options.on_data_loss,
     });
 

@@ -161,6 +161,12 @@ impl Servers {
         roster.servers.iter().map(status).collect()
     }
 
+    /// [`Servers::status`] for the application. It counts as a call, so a caller that polls sees every routine check.
+    pub fn watch_status(&self) -> Vec<ServerStatus> {
+        self.backend().note_call();
+        self.status()
+    }
+
     /// Adds a server and returns its number. A single server becomes a fleet.
     ///
     /// # Errors

@@ -14,6 +14,7 @@
 //! The old listener runs until it has every invalidation from before the new one began, so no entry is flushed. One
 //! connection cannot change its prefixes safely: the server drops the invalidations that it has not sent yet.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,12 +22,14 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 
+use super::backend::activity::Activity;
 use super::backend::{Backend, Roster, ServerState};
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{Member, MemberId};
 use super::transport::barriers::{Barriers, Registration};
 use super::transport::{RespTransport, run_of};
 use crate::near::{Near, Scope};
+use dcc_core::model::atomic::UpdateIf;
 use dcc_core::model::hybrid_clock::steady_now_us;
 use dcc_core::model::key::Key;
 use dcc_core::system::lock::{Mutex, RawLock, raw};
@@ -146,6 +149,8 @@ impl Trackers {
                 member_id: *member_id,
                 barriers: Arc::clone(&transport.barriers),
                 on_progress: Arc::clone(on_progress),
+                activity: Arc::clone(&backend.shared().activity),
+                silence_max_us: Cell::new(u64::MAX),
             };
 
             match spawn(format!("cache-near-{}", member_id.id), move || listener.run()) {
@@ -165,9 +170,11 @@ impl Trackers {
         }
     }
 
-    /// The time up to which all invalidations of a server have arrived, or `None` if some may be missing.
-    pub(super) fn tracked_us(&self, member_id: MemberId) -> Option<u64> {
-        self.0.lock().get(&member_id)?.covered_us()
+    /// Tells the backend up to which time each server's invalidations have arrived.
+    pub(super) fn trust_near(&self, backend: &impl Backend) {
+        // Held throughout, so that of two listeners that advance at once, the less informed one is not the last.
+        let trackers = self.0.lock();
+        backend.trust_near(|member_id| trackers.get(&member_id)?.covered_us());
     }
 
     /// The lock that `fork` must hold.
@@ -212,6 +219,9 @@ struct Listener {
     member_id: MemberId,
     barriers: Arc<Barriers>,
     on_progress: OnProgress,
+    activity: Arc<Activity>,
+    /// Half the time after which the server has closed a connection without `PING`s, as its `timeout` does.
+    silence_max_us: Cell<u64>,
 }
 
 impl Listener {
@@ -294,11 +304,11 @@ impl Listener {
 
     /// Receives invalidations until the connection is replaced, the server leaves or the cache is closed.
     fn listen(&self, connection: &Arc<ServerInfo>) -> Result<(), ConnectionError> {
-        let _registration = self.offer_barrier(connection);
         let mut ping = Commands::default();
         ping.command(b"PING", 0);
         let pause = self.near.settings().staleness / 4;
         let pause = pause.clamp(Duration::from_millis(10), Duration::from_millis(500));
+        let _registration = self.offer_barrier(connection, pause);
 
         loop {
             let sent_us = steady_now_us();
@@ -308,19 +318,60 @@ impl Listener {
 
             self.tracker.tracked_us.store(sent_us, Ordering::Release);
             self.tracker.stop_predecessor();
-            if !(self.on_progress)() || self.tracker.is_stopped.load(Ordering::Relaxed) {
+            if !self.report_progress() {
                 return Ok(());
             }
             self.server.listen(Instant::now() + pause)?;
+            self.listen_while_idle(connection, sent_us, pause)?;
         }
     }
 
-    /// Lets fresh requests send their own `PING` on this connection, while it tracks the near cache's scope.
-    fn offer_barrier(&self, connection: &Arc<ServerInfo>) -> Option<Registration<'_>> {
+    /// Receives invalidations until the next `PING` is due. The last was sent at `sent_us`.
+    fn listen_while_idle(
+        &self,
+        connection: &Arc<ServerInfo>,
+        sent_us: u64,
+        step: Duration,
+    ) -> Result<(), ConnectionError> {
+        let silent_us = || steady_now_us().saturating_sub(sent_us);
+        let skips_ping = || self.activity.skips_ping(silent_us()) && silent_us() < self.silence_max_us.get();
+        let is_same_connection = || self.server.facts().is_some_and(|facts| Arc::ptr_eq(&facts, connection));
+
+        while skips_ping() && is_same_connection() && self.report_progress() {
+            if let Err(error) = self.server.listen(Instant::now() + step) {
+                self.silence_max_us.set(silent_us() / 2);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the cache review its trust in the near cache. Returns whether this listener is still needed.
+    fn report_progress(&self) -> bool {
+        (self.on_progress)() && !self.tracker.is_stopped.load(Ordering::Relaxed)
+    }
+
+    /// Lets calls send their own `PING` on this connection, while it tracks the near cache's scope.
+    fn offer_barrier(&self, connection: &Arc<ServerInfo>, pause: Duration) -> Option<Registration<'_>> {
         let tracker = Arc::clone(&self.tracker);
         let is_current = move || !tracker.is_stopped.load(Ordering::Relaxed);
+
+        // A call's `PING` stands in for one that the listener has left out.
+        let tracker = Arc::clone(&self.tracker);
+        let on_progress = Arc::clone(&self.on_progress);
+        let on_pass = move |sent_us: u64| {
+            let is_overdue = |tracked_us| Duration::from_micros(sent_us.saturating_sub(tracked_us)) > pause;
+            let advance = |tracked_us| (tracked_us > 0 && is_overdue(tracked_us)).then_some(sent_us);
+            let advanced = tracker
+                .tracked_us
+                .update_if(Ordering::AcqRel, Ordering::Acquire, advance);
+            if advanced.is_ok() {
+                on_progress();
+            }
+        };
+
         self.barriers
-            .register(self.member_id, &self.server, connection, is_current)
+            .register(self.member_id, &self.server, connection, is_current, on_pass)
     }
 
     /// Sends a command, waits for its reply, and returns the handshake of the connection that carried it.

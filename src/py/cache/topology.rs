@@ -203,7 +203,7 @@ impl Cache {
     ///
     /// Raises CacheError for an in-process cache, and ClosedError.
     fn servers(&self) -> PyResult<Vec<ServerStatus>> {
-        let statuses = self.on_servers()?.status();
+        let statuses = self.on_servers()?.watch_status();
         Ok(statuses.into_iter().map(ServerStatus::from).collect())
     }
 

@@ -5,6 +5,7 @@
 //!
 //! Invariant: every method may be called from any thread, and finishes after a bounded number of round trips.
 
+pub mod activity;
 mod clock;
 mod counts;
 pub mod fresh;
@@ -333,6 +334,23 @@ pub trait Backend {
 
         let after_last_clear_ms = self.last_clear().map_or(0, |known| known.written_ms + 1);
         Header::clear(timestamp, written_ms.max(after_last_clear_ms))
+    }
+
+    /// Records that the application uses the client. An idle one has its near cache confirmed, without waiting.
+    #[inline]
+    fn note_call(&self) {
+        if self.shared().activity.note_call() {
+            self.ping_listeners();
+        }
+    }
+
+    /// Sends a `PING` on each listener's connection.
+    #[cold]
+    fn ping_listeners(&self) {
+        let now_us = self.now_us();
+        for server in self.roster().up() {
+            self.transport().send_barrier(server.member.member_id, now_us);
+        }
     }
 
     /// Flushes the near cache and advances the clock if the latest clear is no longer `before`.

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
+use std::time::Duration;
 
+use super::activity::{Activity, IDLE_AFTER};
 use super::clock::Clock;
 use super::counts::Counts;
 use super::fresh::Freshness;
@@ -52,6 +54,8 @@ pub struct Settings {
     pub near_pace: Option<near::Pace>,
     /// What to do when a server may have lost writes.
     pub on_data_loss: OnDataLoss,
+    /// After this time without a call, the client sends little more than heartbeats.
+    pub idle_after: Duration,
 }
 
 impl Default for Settings {
@@ -64,6 +68,7 @@ impl Default for Settings {
             near: None,
             near_pace: None,
             on_data_loss: OnDataLoss::Replay,
+            idle_after: IDLE_AFTER,
         }
     }
 }
@@ -72,6 +77,8 @@ impl Default for Settings {
 pub struct Shared {
     /// The client's settings.
     pub settings: Settings,
+    /// Whether the client is idle.
+    pub activity: Arc<Activity>,
     /// Counters of retries and repairs.
     pub counts: Counts,
     /// The near cache, if it is enabled.
@@ -109,6 +116,7 @@ impl Shared {
             .map(|near| Arc::new(Near::with_pace(near, settings.near_pace)));
 
         Arc::new(Self {
+            activity: Arc::default(),
             counts: Counts::default(),
             recency: near.as_ref().map(|near| Arc::clone(near.recency())).unwrap_or_default(),
             near,
@@ -136,6 +144,10 @@ impl Shared {
             monotonic_us: now_us,
             server_us: self.clock.time_us(now_us) + self.clock.spread_us(),
         };
+
+        if let Some(report) = observation.epoch.filter(|_| observation.metadata == Some(0)) {
+            self.activity.note_connection(report.connection_id);
+        }
 
         let stored = observation.stored_epoch();
         let verdict = self.history.verdict(observation);

@@ -16,6 +16,7 @@ impl<B: Backend> Client<B> {
         let backend = &self.backend;
         let shared = self.backend.shared();
 
+        self.review_activity();
         shared.take_heartbeat_request();
         backend.heartbeat().await;
         self.recover().await;
@@ -35,7 +36,9 @@ impl<B: Backend> Client<B> {
         let is_recovering = !is_fleet && shared.history.has_suspects(now_us);
         report();
 
-        if is_recovering || last_repair_us.is_none_or(|at_us| now_us >= at_us + HEARTBEAT_MS * 1000) {
+        // An idle client's ticks come a little less than a second after each other's end.
+        let repair_pause_us = HEARTBEAT_MS * 1000 / if shared.activity.is_idle() { 2 } else { 1 };
+        if is_recovering || last_repair_us.is_none_or(|at_us| now_us >= at_us + repair_pause_us) {
             backend.repair_tick().await;
             self.measure_near().await;
             *last_repair_us = Some(backend.now_us());
@@ -53,12 +56,28 @@ impl<B: Backend> Client<B> {
         }
     }
 
+    /// Decides whether the client is idle.
+    fn review_activity(&self) {
+        let shared = self.backend.shared();
+        if self
+            .near()
+            .is_some_and(|near| shared.activity.note_served(near.served()))
+        {
+            self.backend.note_call();
+        }
+        shared
+            .activity
+            .review(self.backend.now_us(), shared.settings.idle_after);
+    }
+
     /// Lets the near cache drop the keys that do not pay, or try them again.
     fn review_near(&self) {
         let Some(near) = self.near() else { return };
         let now_us = self.backend.now_us();
 
         if near.review(now_us, || self.backend.transport().ticket()) {
+            // The listeners hand over with a `PING`.
+            self.backend.note_call();
             match near.scope_report(now_us) {
                 Some(scope) => log::info!(target: LOG_TARGET, "{}", scope.reason()),
                 None => log::info!(target: LOG_TARGET, "The near cache tries all keys again."),

@@ -232,6 +232,7 @@ impl<T: Transport> Backend for Deployment<T> {
     /// In a cluster, each call refreshes only the primaries that it needs, when it is routed.
     async fn ready(&self) -> Result<(), Error> {
         self.shared.check_open()?;
+        self.note_call();
 
         let is_due = {
             let layout = self.layout.load();

@@ -158,6 +158,7 @@ impl<T: Transport> Backend for Fleet<T> {
     }
 
     fn ready(&self) -> impl Future<Output = Result<(), Error>> {
+        self.note_call();
         self.refresh_if_stale()
     }
 

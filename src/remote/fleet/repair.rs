@@ -12,7 +12,7 @@
 //! has lost nothing since. The repairing client may die at any step: the next one starts again.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use super::Fleet;
 use super::batch::FanOut;
@@ -58,6 +58,8 @@ pub(super) struct RepairState {
     stuck_until_us: AtomicU64,
     /// When this process last asked for the repair lease.
     leased_us: AtomicU64,
+    /// Whether it got the lease then.
+    has_lease: AtomicBool,
     /// The index of the server that the scrub is scanning, and its cursor.
     scrub_index: AtomicUsize,
     scrub_cursor: AtomicU64,
@@ -118,7 +120,7 @@ impl<T: Transport> Fleet<T> {
     /// The background tick, once a second. If this client gets the lease, it runs any pending repair, or else delivers
     /// hints and scrubs.
     pub(super) async fn repair_or_scrub(&self) {
-        if self.shared.is_closed() || !self.take_repair_lease().await {
+        if self.shared.is_closed() || !self.wants_repair_lease() || !self.take_repair_lease().await {
             return;
         }
 
@@ -491,7 +493,17 @@ impl<T: Transport> Fleet<T> {
     /// Takes or renews the repair lease. Returns whether this client holds it.
     async fn take_repair_lease(&self) -> bool {
         self.repair.leased_us.store(self.transport.now_us(), Relaxed);
-        self.take_lease(LeaseKind::Repair, self.ticket(), LEASE_MS).await == Some(true)
+        let has_lease = self.take_lease(LeaseKind::Repair, self.ticket(), LEASE_MS).await == Some(true);
+        self.repair.has_lease.store(has_lease, Relaxed);
+        has_lease
+    }
+
+    /// While only the scrub is due, an idle client rarely asks for a lease that another one holds.
+    fn wants_repair_lease(&self) -> bool {
+        let view = self.view();
+        let is_in_sync = |member: &MemberState| member.state == State::Live && member.heartbeat.missed.is_empty();
+        let needs_repair = situation(&view) != 0 || !view.members().iter().all(is_in_sync);
+        needs_repair || self.repair.has_lease.load(Relaxed) || !self.shared.activity.skips_checks()
     }
 
     /// Sends one request to one server. Returns `None` if it does not respond.

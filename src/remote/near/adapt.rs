@@ -119,7 +119,7 @@ impl Near {
     }
 
     /// The reads so far that needed no server.
-    pub(super) fn served(&self) -> u64 {
+    pub(crate) fn served(&self) -> u64 {
         self.hits.sum() + self.misses.sum() + self.uncounted.sum()
     }
 

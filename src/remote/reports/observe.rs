@@ -121,6 +121,10 @@ impl Observe for Servers {
         }
 
         report.near = self.client.near().map(|near| near.report(self.backend().now_us()));
+        if let Some(near) = &mut report.near {
+            // An idle client's near cache serves again from its next call on, which is no reason for an alert.
+            near.trusted |= near.hears_all && self.backend().shared().activity.is_idle();
+        }
         report.near_scope = self.near().and_then(|near| near.scope_report(self.now_us()));
         // Near-cache hits belong to no server.
         report.total.hits += report.near.map_or(0, |near| near.hits);

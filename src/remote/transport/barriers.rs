@@ -1,4 +1,4 @@
-//! The push barriers of the listeners that are connected. Listeners register them, and fresh requests use them.
+//! The push barriers of the listeners that are connected. Listeners register them, and calls use them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,10 +41,11 @@ impl Barriers {
         server: &Server,
         handshake: &Arc<ServerInfo>,
         is_current: impl Fn() -> bool + Send + Sync + 'static,
+        on_pass: impl Fn(u64) + Send + Sync + 'static,
     ) -> Option<Registration<'_>> {
         let listener = Arc::new(ListenerBarrier {
             member_id,
-            barrier: PushBarrier::new(server, handshake, self.timeout)?,
+            barrier: PushBarrier::new(server, handshake, self.timeout, on_pass)?,
             is_current: Box::new(is_current),
         });
 

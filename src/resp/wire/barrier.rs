@@ -1,5 +1,5 @@
 //! A barrier for push messages: any thread or task sends a `PING` on a listener's connection, and waits until the
-//! listener's thread has read the reply. Used by fresh requests.
+//! listener's thread has read the reply. Used by fresh requests, and by the first call of an idle client.
 //!
 //! Invariant: once a time has passed the barrier, every push that the server queued before that time has been applied.
 //! A caller never reads the connection, so a wait that times out leaves it open.
@@ -32,6 +32,7 @@ pub struct PushBarrier {
     /// A forked child uses neither the connection nor the lock.
     generation: u32,
     progress: Arc<Mutex<Progress>>,
+    on_pass: Arc<dyn Fn(u64) + Send + Sync>,
 }
 
 struct Progress {
@@ -49,7 +50,14 @@ struct Progress {
 
 impl PushBarrier {
     /// The barrier of the connection with this handshake. `None` if that connection has been replaced.
-    pub fn new(server: &Server, handshake: &Arc<ServerInfo>, timeout: Duration) -> Option<Self> {
+    ///
+    /// `on_pass` gets each time that passes, before its waiters wake. It must not use the connection.
+    pub fn new(
+        server: &Server,
+        handshake: &Arc<ServerInfo>,
+        timeout: Duration,
+        on_pass: impl Fn(u64) + Send + Sync + 'static,
+    ) -> Option<Self> {
         let (connection, _) = server.link().connection().ok()?;
         let mut ping = Commands::default();
         ping.command(b"PING", 0);
@@ -68,6 +76,7 @@ impl PushBarrier {
             timeout,
             generation: generation(),
             progress: Arc::new(Mutex::new(progress)),
+            on_pass: Arc::new(on_pass),
         })
     }
 
@@ -102,7 +111,11 @@ impl PushBarrier {
 
         // An error reply follows the earlier pushes too.
         let progress = Arc::clone(&self.progress);
-        request.when_complete(Box::new(move || note_reply(&progress, sent_us)));
+        let on_pass = Arc::clone(&self.on_pass);
+        request.when_complete(Box::new(move || {
+            on_pass(sent_us);
+            note_reply(&progress, sent_us);
+        }));
         true
     }
 

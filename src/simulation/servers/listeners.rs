@@ -9,6 +9,7 @@ use super::fresh_oracle::push_delay_us;
 use super::network::{Event, Network, ServerSet};
 use super::tracking::{Listener, Push, Stream};
 use dcc_core::model::key::Key;
+use dcc_remote::backend::activity::Activity;
 use dcc_remote::backend::{Backend, ServerState};
 use dcc_remote::protocol::member::MemberId;
 
@@ -69,7 +70,7 @@ impl<S: ServerSet> Network<S> {
         Some(())
     }
 
-    /// Sends a fresh request's `PING` on a listener's connection. `None` if the server has no working listener.
+    /// Sends a call's `PING` on a listener's connection. `None` if the server has no working listener.
     pub(super) fn send_barrier(&mut self, client: usize, member_id: MemberId, client_us: u64) -> Option<()> {
         let is_working = |listener: &Listener| {
             listener.client == client && listener.member_id == member_id && listener.tracked_us.is_some()
@@ -84,12 +85,21 @@ impl<S: ServerSet> Network<S> {
     }
 
     /// One step of a listener: gives up a silent connection, connects, or sends a `PING`. Returns whether it has failed.
-    fn step_listener(&mut self, number: u64, client_us: u64, staleness_us: u64) -> bool {
+    fn step_listener(&mut self, number: u64, client_us: u64, staleness_us: u64, activity: &Activity) -> bool {
         let now_us = self.events.now_us();
         let new_number = self.next_number();
         let Some(listener) = self.listeners.0.get_mut(&number) else {
             return false;
         };
+
+        let silent_us = listener
+            .tracked_us
+            .map(|tracked_us| client_us.saturating_sub(tracked_us));
+        let skips_ping = silent_us.is_some_and(|silent_us| activity.skips_ping(silent_us));
+        if let Some(stream) = listener.stream.as_mut().filter(|_| skips_ping) {
+            // No reply is due, so a silent connection goes unnoticed.
+            stream.received_us = now_us;
+        }
 
         let is_same_run = |node: usize| self.nodes.server(node).is_up && self.nodes.server(node).run == listener.run;
         listener
@@ -116,7 +126,9 @@ impl<S: ServerSet> Network<S> {
             });
             self.push(number, Push::InvalidateAll);
         }
-        self.push(number, Push::Pong(client_us));
+        if has_failed || !skips_ping {
+            self.push(number, Push::Pong(client_us));
+        }
         has_failed
     }
 }
@@ -186,7 +198,10 @@ pub(super) fn ping(network: &RefCell<Network<impl ServerSet>>, client: usize, ba
     if let Some(listener) = network.borrow_mut().listeners.0.get_mut(&listener) {
         listener.scope = near.scope_to_track();
     }
-    if network.borrow_mut().step_listener(listener, client_us, staleness_us) {
+    if network
+        .borrow_mut()
+        .step_listener(listener, client_us, staleness_us, &backend.shared().activity)
+    {
         trust_near(network, client, backend);
     }
 }

@@ -11,6 +11,7 @@
 //!   common_oracle.rs           the invariants S1 to S3, on TTLs and counters
 //!   guarded_sets.rs            get-then-set, and its invariants S4 and S5
 //!   fresh_requests.rs          fresh requests; fresh_oracle.rs has their invariant S6
+//!   idle.rs                    the periods in which a client makes no calls
 //!   direct.rs                  modelled servers without a network, for step-by-step tests
 //! ```
 //!
@@ -24,6 +25,7 @@ pub mod fleet;
 mod fresh_oracle;
 mod fresh_requests;
 mod guarded_sets;
+mod idle;
 mod listeners;
 pub mod model;
 mod nesting;

@@ -12,6 +12,7 @@ use std::task::Poll;
 
 use super::call::Call;
 use super::common_oracle::CommonOracle;
+use super::idle::IdlePeriods;
 use super::model::Server;
 use super::tracking::{Listeners, Push};
 use crate::{Counts, Violation};
@@ -142,6 +143,7 @@ pub(super) struct Network<S: ServerSet> {
     pub(super) counts: Counts,
     /// Every fault has ended by this time, if that is planned.
     pub(super) faults_end_us: u64,
+    pub(super) idle: IdlePeriods,
     pub(super) loss: MessageLoss,
     /// When a message was last lost or held up at random.
     pub(super) last_loss_us: Option<u64>,
@@ -166,6 +168,7 @@ impl<S: ServerSet> Network<S> {
             common_oracle: CommonOracle::default(),
             listeners: Listeners::default(),
             counts: Counts::default(),
+            idle: IdlePeriods::default(),
             faults_end_us: u64::MAX,
             loss: MessageLoss::default(),
             last_loss_us: None,

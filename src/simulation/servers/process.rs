@@ -135,8 +135,6 @@ impl<S: CallObserver> Process<S> {
     pub(super) async fn run_background(&self) {
         let backend = self.backend();
         let mut last_repair_us = None;
-        let pause_us = heartbeat_pause(&backend.shared().settings).as_micros() as u64;
-        let early_us = pause_us.min(EARLY_HEARTBEAT.as_micros() as u64);
         let listen = || {
             listeners::update_listeners(&self.network, self.number, backend);
             listeners::trust_near(&self.network, self.number, backend);
@@ -144,6 +142,14 @@ impl<S: CallObserver> Process<S> {
 
         loop {
             self.client.tick(&mut last_repair_us, listen, || {}).await;
+            if backend.shared().activity.is_idle() {
+                self.network
+                    .borrow_mut()
+                    .log(|| format!("client {} is idle", self.number));
+            }
+
+            let pause_us = heartbeat_pause(backend).as_micros() as u64;
+            let early_us = pause_us.min(EARLY_HEARTBEAT.as_micros() as u64);
             backend.transport().wait(early_us, || false).await;
             let is_requested = || backend.shared().take_heartbeat_request();
             backend.transport().wait(pause_us - early_us, is_requested).await;

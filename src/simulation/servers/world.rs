@@ -181,6 +181,7 @@ impl<S: Simulator> World<S> {
             Event::Reply(number, index, reply) => woken = self.network.borrow_mut().receive(number, index, reply),
             Event::Timeout(number) => woken = self.network.borrow_mut().time_out(number),
             Event::Wake(task) => woken = Some(task),
+            Event::Call(client, _) if self.network.borrow().idle.skips_call(client, self.now_us()) => {}
             // An application makes no call before `connect` has returned.
             Event::Call(client, call) => {
                 if let Some(process) = self.process(client) {
@@ -289,6 +290,7 @@ impl<S: Simulator> World<S> {
             let shared = Shared::new(Settings {
                 near: plan.near,
                 near_pace: plan.near_pace,
+                idle_after: network.borrow().idle.idle_after(),
                 ..Settings::default()
             });
             let transport = SimulatedTransport::new(client, &network, plan.ahead_us);

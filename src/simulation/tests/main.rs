@@ -3,5 +3,7 @@
 #[cfg(feature = "fleet")]
 mod deployment;
 #[cfg(feature = "fleet")]
+mod idle;
+#[cfg(feature = "fleet")]
 mod recovery;
 mod simulation;

@@ -23,6 +23,7 @@ mod plan;
 mod scenarios;
 
 use super::call::Workload;
+use super::idle::IdlePeriods;
 use super::network::{Event, MessageLoss, Network, TIMEOUT_US};
 use super::process::RECOVERY_US;
 use super::world::World;
@@ -66,6 +67,7 @@ fn run_plan(plan: Plan, seed: u64, log: Option<Vec<String>>) -> (Result<Counts, 
 
     let mut network = Network::new(seed, nodes, oracle);
     network.faults_end_us = faults_end_us;
+    network.idle = IdlePeriods::new(seed, faults_end_us + RECOVERY_US);
     network.log = log;
     network.loss = MessageLoss {
         permille,

@@ -7,6 +7,7 @@
 use super::fault::{Fault, RestartData};
 use super::scenario::Scenario;
 use crate::servers::call::{Call, Workload};
+use crate::servers::idle::IdlePeriods;
 use crate::{Counts, Violation};
 use dcc_embedded::runtime::simulated::Rng;
 
@@ -68,6 +69,7 @@ impl Plan {
         let lost_permille = if rng.permille(100) { 1 + rng.below(30) } else { 0 };
         scenario.lose_messages(lost_permille, rng.below(3) * 300);
         let ends_us = 5_000_000 + rng.below(20_000_000);
+        scenario.0.network.borrow_mut().idle = IdlePeriods::new(seed, ends_us);
         // With many, rarely written keys, the next write does not hide a missed one.
         let (keys, slowdown) = if rng.permille(400) {
             (20 + rng.below(40), 5)

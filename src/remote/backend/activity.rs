@@ -1,0 +1,150 @@
+//! Idle clients: a client without calls sends each server one message a second, its heartbeat.
+//!
+//! | | active | idle |
+//! |---|---|---|
+//! | heartbeat | every second | every second, at the same moment as a group of other clients |
+//! | a listener's `PING` | twice a second | every 20 s |
+//! | routine checks: the write probe, the audit, a fleet's repair lease | every 1 to 3 s | every 20 s |
+//!
+//! Without `PING`s the near cache stops serving after `staleness`, but keeps its entries and applies invalidations. The
+//! next call goes to the server and sends the `PING`s, whose replies make the entries valid again. It does not wait for
+//! them.
+//!
+//! Invariant: an idle client's heartbeats are never further apart than an active one's. Other clients, also those of
+//! earlier releases, wait only 1.5 s for its replay after a failover, and rely on it to have seen a replica's lag.
+
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use dcc_core::model::hash::point;
+
+/// A client is idle after this time without a call. Waking costs it about one read from a server.
+pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(3);
+
+/// Keeps an idle client's connections open: servers and proxies rarely close one within 30 s.
+const IDLE_CHECK_US: u64 = 20_000_000;
+
+/// Waking up costs a server more than a heartbeat's commands, so the clients of this many consecutive connections send
+/// together. Such a group takes the server about a millisecond, however many clients there are.
+const GROUP_CONNECTIONS: u64 = 128;
+
+/// A call has begun since the last tick.
+const CALLED: u8 = 0;
+const ACTIVE: u8 = 1;
+const IDLE: u8 = 2;
+/// Idle, in a tick that makes the routine checks.
+const CHECKING: u8 = 3;
+
+/// Whether the application uses a client. Takes no lock. Times are by this process's clock.
+#[derive(Default)]
+pub struct Activity {
+    state: AtomicU8,
+    /// How many reads the near cache had served at the last tick.
+    served: AtomicU64,
+    /// The last tick that followed a call.
+    called_us: AtomicU64,
+    /// The last tick that did not skip the routine checks.
+    checked_us: AtomicU64,
+    /// The id of its connection to the server with metadata key 0. In a fleet, that is the last one.
+    connection_id: AtomicU64,
+}
+
+impl Activity {
+    /// Records a call, and returns whether the client was idle. Usually it writes nothing.
+    #[inline]
+    pub(crate) fn note_call(&self) -> bool {
+        self.state.load(Relaxed) != CALLED && self.state.swap(CALLED, Relaxed) >= IDLE
+    }
+
+    /// Records the near cache's count of served reads, and returns whether it has changed. So a hit records nothing.
+    pub(crate) fn note_served(&self, served: u64) -> bool {
+        self.served.swap(served, Relaxed) != served
+    }
+
+    pub(super) fn note_connection(&self, connection_id: u64) {
+        self.connection_id.store(connection_id, Relaxed);
+    }
+
+    /// Decides whether the client is idle. Call it at the start of each tick.
+    pub(crate) fn review(&self, now_us: u64, idle_after: Duration) {
+        let elapsed_us = |since_us: &AtomicU64| now_us.saturating_sub(since_us.load(Relaxed));
+        let before = self.state.load(Relaxed);
+        if before == CALLED {
+            self.called_us.store(now_us, Relaxed);
+        }
+
+        let state = if Duration::from_micros(elapsed_us(&self.called_us)) <= idle_after {
+            ACTIVE
+        } else if elapsed_us(&self.checked_us) >= IDLE_CHECK_US {
+            CHECKING
+        } else {
+            IDLE
+        };
+        if state != IDLE {
+            self.checked_us.store(now_us, Relaxed);
+        }
+
+        // A call that has begun meanwhile wins.
+        _ = self.state.compare_exchange(before, state, Relaxed, Relaxed);
+    }
+
+    /// Whether the client has had no call for a while.
+    pub fn is_idle(&self) -> bool {
+        self.state.load(Relaxed) >= IDLE
+    }
+
+    /// Whether this tick leaves out the routine checks.
+    pub(crate) fn skips_checks(&self) -> bool {
+        self.state.load(Relaxed) == IDLE
+    }
+
+    /// Whether a listener leaves out a `PING`, after its connection has carried none for this long.
+    pub fn skips_ping(&self, silent_us: u64) -> bool {
+        self.is_idle() && silent_us < IDLE_CHECK_US
+    }
+
+    /// The time from `server_us`, by the servers' clock, to its group's next heartbeat. At most `period_us`.
+    pub(crate) fn until_group_heartbeat_us(&self, server_us: u64, period_us: u64) -> u64 {
+        let group = match self.connection_id.load(Relaxed) {
+            // A proxy may report such an id for every connection. The client then is a group of its own.
+            0 | 1 => self.called_us.load(Relaxed),
+            connection_id => connection_id / GROUP_CONNECTIONS,
+        };
+        let shifted_us = server_us.wrapping_add(point(&[group]));
+        period_us - shifted_us.checked_rem(period_us).unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: u64 = 1_000_000;
+
+    #[test]
+    fn idle_client_makes_its_checks_rarely_until_the_next_call() {
+        let activity = Activity::default();
+        let makes_checks = |second: &u64| {
+            activity.review(second * SECOND, IDLE_AFTER);
+            !activity.skips_checks()
+        };
+
+        assert_eq!((0..50).filter(makes_checks).collect::<Vec<_>>(), [0, 1, 2, 3, 23, 43]);
+        assert_eq!([activity.note_call(), activity.note_call()], [true, false]);
+        assert_eq!((50..60).filter(makes_checks).collect::<Vec<_>>(), [50, 51, 52, 53]);
+    }
+
+    #[test]
+    fn neighbouring_connections_share_a_moment_that_is_at_most_one_period_away() {
+        let moment_us = |connection_id, server_us| {
+            let activity = Activity::default();
+            activity.note_connection(connection_id);
+            let pause_us = activity.until_group_heartbeat_us(server_us, SECOND);
+            assert!((1..=SECOND).contains(&pause_us));
+            (server_us + pause_us) % SECOND
+        };
+
+        assert_eq!(moment_us(128, 5), moment_us(255, 7_654_321));
+        assert_ne!(moment_us(255, 5), moment_us(256, 5));
+    }
+}
