@@ -31,9 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::backend::{
-    Backend, Fetch, Lookup, PendingDependents, ReadOutcome, Replica, WriteOptions, WriteOutcome, writes,
-};
+use super::backend::{Backend, Fetch, Lookup, PendingDependents, ReadOutcome, WriteOptions, WriteOutcome, writes};
 use super::protocol::record::{Header, Record};
 use crate::near::{Near, NearLookup, Usage};
 use dcc_core::model::config::Quorum;
@@ -266,17 +264,10 @@ impl<B: Backend> Client<B> {
                 && matches!(outcome, Ok(WriteOutcome { newest: false, .. }))
                 // After a `clear()` that raised, an `add` is decided by what its server holds, as on plain Redis.
                 && !(write.only == Condition::IfAbsent && shared.journal.needs_clear())
+                && Box::pin(self.holds_hidden_value(write.key)).await
             {
                 // Reads hide a record that may be stale, so the caller would try again in vain.
-                let replicas = Box::pin(self.backend.inspect(&[write.key])).await.concat();
-                let mut values = replicas
-                    .iter()
-                    .filter_map(Replica::header)
-                    .filter(|held| !held.is_remove());
-                let is_hidden = |held| self.is_hidden(write.key, held, self.backend.now_us());
-                if values.any(|held| is_hidden(held) && !self.is_overwritten(write.key, held)) {
-                    *outcome = Err(Error::NoLiveNode);
-                }
+                *outcome = Err(Error::NoLiveNode);
             }
 
             if options.removes_current

@@ -4,7 +4,7 @@
 //! was sent in.
 
 use super::Client;
-use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, WriteOptions};
+use crate::backend::{Backend, Fetch, Lookup, ReadOutcome, Replica, WriteOptions};
 use crate::protocol::record::{Header, Record};
 use crate::protocol::transport::Transport;
 use crate::recovery::invalidation::Invalidation;
@@ -123,7 +123,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Whether reads return a value of this process in place of this record.
-    pub(super) fn is_overwritten(&self, key: Key<'_>, held: Header) -> bool {
+    fn is_overwritten(&self, key: Key<'_>, held: Header) -> bool {
         self.overwrite_of(&self.pending_for(key), held).is_some()
     }
 
@@ -244,9 +244,24 @@ impl<B: Backend> Client<B> {
 
     /// Whether reads report this record as a miss until recovery has ended.
     #[cold]
-    pub(super) fn is_hidden(&self, key: Key<'_>, header: Header, read_us: u64) -> bool {
+    fn is_hidden(&self, key: Key<'_>, header: Header, read_us: u64) -> bool {
         self.is_covered(&self.pending_for(key), header)
             || is_recomputable(key, header) && self.is_quarantined(key, header, read_us)
+    }
+
+    /// Whether a server holds a value of this key that reads report as a miss.
+    pub(super) async fn holds_hidden_value(&self, key: Key<'_>) -> bool {
+        // A write that overtakes the inspection may be pending by its end, although it has replaced the value.
+        let earlier = self.pending_for(key);
+        let replicas = self.backend.inspect(&[key]).await.concat();
+        let now_us = self.backend.now_us();
+
+        let was_in_doubt = |held| self.is_covered(&earlier, held) || self.is_quarantined(key, held, now_us);
+        let mut values = replicas
+            .iter()
+            .filter_map(Replica::header)
+            .filter(|held| !held.is_remove());
+        values.any(|held| was_in_doubt(held) && self.is_hidden(key, held, now_us) && !self.is_overwritten(key, held))
     }
 
     fn is_quarantined(&self, key: Key<'_>, header: Header, read_us: u64) -> bool {

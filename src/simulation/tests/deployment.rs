@@ -225,7 +225,9 @@ fn late_touch_does_not_expire_a_newer_value() {
 
 #[test]
 fn add_fails_only_where_a_read_is_hidden_too() {
-    assert_full_seeds_pass(&[1_001_066, 1_006_695, 1_043_873, 1_047_898, 1_076_224, 1_078_530]);
+    assert_full_seeds_pass(&[
+        1_001_066, 1_006_695, 1_043_873, 1_047_898, 1_076_224, 1_078_530, 70_053_248,
+    ]);
 }
 
 #[test]
@@ -266,6 +268,11 @@ fn retried_put_invalidates_outer_results_although_another_key_of_its_server_is_u
 #[test]
 fn fresh_requests_keep_to_their_limits_around_a_migration() {
     assert_full_seeds_pass(&[70_014_897, 70_017_815, 70_025_879]);
+}
+
+#[test]
+fn fresh_request_may_miss_a_clear_whose_record_was_evicted() {
+    assert_full_seeds_pass(&[70_074_188]);
 }
 
 #[test]

@@ -1,16 +1,18 @@
 //! Rules of the client that few seeds exercise, step by step on modelled servers.
 
+use std::rc::Rc;
+
 use dcc_core::model::config;
 use dcc_core::model::key::Key;
 use dcc_core::model::lifetime::{Lifetime, Ttl};
 use dcc_core::model::value::{Form, Value};
 use dcc_core::model::version::Timestamp;
-use dcc_core::model::write::Write;
+use dcc_core::model::write::{Condition, Write};
 use dcc_core::store::fill::Computed;
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Miss;
 use dcc_core::values::ValueCodec;
-use dcc_remote::backend::{Backend, Lookup, Settings, Shared};
+use dcc_remote::backend::{Backend, Lookup, Settings, Shared, WriteOptions};
 use dcc_remote::client::Client;
 use dcc_remote::client::edits::EditOp;
 use dcc_remote::deployment::{Config, Deployment, Seeds};
@@ -184,4 +186,25 @@ fn failed_clear_hides_values_before_its_retry() {
     block_on(client.backend.heartbeat());
 
     assert_eq!(block_on(client.read(key())), Ok(Lookup::Miss(Miss::Removed)));
+}
+
+#[test]
+fn rejected_add_does_not_fail_because_of_a_concurrent_remove() {
+    let servers = Direct::new(1);
+    let client = Rc::new(connect(&servers));
+    put(&client);
+    // The client is recovering, so it inspects a key that has rejected a write.
+    client.remove_later_unless(Key::new(b"other").expect("valid"), None);
+
+    let remover = Rc::clone(&client);
+    let after_inspection = move |_: &Direct| remover.remove_later_unless(key(), None);
+    servers.after_round_trip(|servers| servers.after_round_trip(after_inspection));
+
+    let add = Write::put(
+        key(),
+        client.backend.next_timestamp(),
+        Value::new(b"added").expect("valid"),
+    );
+    let result = block_on(client.write(add.only(Condition::IfAbsent), &WriteOptions::default()));
+    assert_eq!(result.map(|outcome| outcome.newest), Ok(false));
 }
