@@ -72,6 +72,7 @@ nav:
           - source/src/core/README.md
           - source/src/remote/README.md
           - source/src/resp/README.md
+          - source/src/simulation/README.md
           - source/python/README.md
           - source/src/glossary.md
 theme:

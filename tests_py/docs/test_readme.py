@@ -142,6 +142,24 @@ def test_a_page_for_users_has_examples(page: Path) -> None:
     assert any(block.page == page for block in BLOCKS)
 
 
+# The pages with blocks other than Python, and the tests that run those. CI runs the README's `make` commands itself.
+OTHER_BLOCK_TESTS = {
+    "building": "docs/test_how_to.py",
+    "commands": "docs/test_how_to.py",
+    "report": "docs/test_how_to.py",
+    "servers": "docs/test_fleet_page.py",
+    "testing": "docs/test_how_to.py",
+    "tutorial": "frameworks/test_tutorial.py",
+}
+
+
+def test_each_page_with_shell_or_configuration_blocks_has_a_test() -> None:
+    other_block = re.compile(r"^ *```(?!python)\w", re.MULTILINE)
+    names = {page.stem for page in PAGES if page != README and other_block.search(page.read_text(encoding="utf-8"))}
+
+    assert names == OTHER_BLOCK_TESTS.keys()
+
+
 def test_readme_stays_short() -> None:
     assert len(README.read_text(encoding="utf-8").splitlines()) <= README_LINES_MAX
 
