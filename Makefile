@@ -31,7 +31,7 @@ endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python clippy lint-rust develop \
-  bench-replication test-package test-timing test-left-out cross-check sanitize
+  bench-docs bench-replication test-package test-timing test-left-out cross-check sanitize
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -78,8 +78,10 @@ lint: lint-python clippy lint-rust ## formatting, lints and types only
 cross-check: | tools ## type-check the extension for macOS and Windows
 	@tools/cross-check aarch64-apple-darwin x86_64-pc-windows-msvc
 
-bench: dist/.built ## compare the speed with the fastest Python peers; BENCH=--quick for a short run
+bench: dist/.built target/released/1fe3eda/installed ## compare the speed with the fastest Python peers; BENCH=--quick for a short run
 	@$(WITH_SERVER) tools/bench peers $(BENCH)
+bench-docs: dist/.built ## measure the speed figures of docs/performance.md, and redraw its tables and charts
+	@$(WITH_SERVER) tools/bench docs $(BENCH)
 bench-nodes: $(VENV)/installed ## measure in-process nodes: threads, compression, snapshots, whole-cache calls
 	@tools/bench nodes $(BENCH)
 bench-threads: $(VENV)/build-tools ## measure how reads scale with threads on free-threaded Python

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+import server_costs
 from comparison import (
     awaited,
     capacity,
@@ -47,6 +48,7 @@ SUITES: Final = {
         in_process.get_rows,
         memoization.rows,
         round_trips.rows,
+        server_costs.idle_rows,
     ),
     "nodes": (in_process.node_rows, nodes.rows, extremes.rows, capacity.rows),
     "threads": (threads.rows,),

@@ -5,19 +5,29 @@ import functools
 import importlib.metadata
 import platform
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Final
 
 from distributed_consistent_cache._cli import loopback
 from distributed_consistent_cache._local import program
+
+# `make bench` builds it.
+PREVIOUS_RELEASE: Final = Path(__file__).parents[2] / "target/released/1fe3eda/site"
 
 
 class Setup(contextlib.ExitStack):
     """One run. Its shared server ends with it."""
 
-    def __init__(self, scale: float, threads: int, builds: list[Path]) -> None:
+    def __init__(
+        self, scale: float, threads: int = 2, builds: Sequence[Path] = (), baseline: Path = PREVIOUS_RELEASE
+    ) -> None:
         super().__init__()
-        self.scale, self.threads, self.builds = scale, threads, builds
+        self.scale = scale
+        self.threads = threads
+        self.builds = builds
+        self.baseline = baseline
+
         self.has_servers = program() is not None
         self.versions = {"CPython": platform.python_version()}
         self.missing: set[str] = set()
