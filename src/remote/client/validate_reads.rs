@@ -244,7 +244,7 @@ impl<B: Backend> Client<B> {
 
     /// Whether reads report this record as a miss until recovery has ended.
     #[cold]
-    fn is_hidden(&self, key: Key<'_>, header: Header, read_us: u64) -> bool {
+    pub(super) fn is_hidden(&self, key: Key<'_>, header: Header, read_us: u64) -> bool {
         self.is_covered(&self.pending_for(key), header)
             || is_recomputable(key, header) && self.is_quarantined(key, header, read_us)
     }
