@@ -98,6 +98,45 @@ impl Steps {
         }
     }
 
+    /// Writes with the same options. Usually they are in order and for different keys, as the script's batches are.
+    fn batch(&mut self, keys: &[Vec<u8>]) -> Vec<Request<'static>> {
+        let conditions = [
+            Condition::Always,
+            Condition::Always,
+            Condition::Copy,
+            Condition::IfAbsent,
+        ];
+        let only = conditions[self.chance.below(4) as usize];
+        let are_removes = self.chance.permille(200);
+        let next = |steps: &mut Self| if are_removes { steps.remove() } else { steps.put(only) };
+        let first = next(self);
+
+        let count = 6 + self.chance.below(6) as usize;
+        let mut records: Vec<_> = (0..count).map(|_| next(self).record).collect();
+        if self.chance.permille(850) {
+            records.sort_by_key(|record| record.header.version.timestamp);
+            for record in &mut records {
+                record.header.written_ms = first.record.header.written_ms;
+            }
+        }
+
+        let value_bytes_max = [3, 300, 1_000][self.chance.below(3) as usize];
+        let distinct = count - usize::from(self.chance.permille(200));
+        let request = |(mut record, key): (Record<'static>, &Vec<u8>)| {
+            record.value.to_mut().truncate(value_bytes_max);
+            Request::Put(PutRequest {
+                key: key.clone().into(),
+                record,
+                ..first.clone()
+            })
+        };
+        records
+            .into_iter()
+            .zip(keys[..distinct].iter().cycle())
+            .map(request)
+            .collect()
+    }
+
     fn claim(&mut self, holder: u64, ms: u64) -> Request<'static> {
         let placeholder = (ms > 0).then(|| Header::placeholder(self.chance.bits(), self.step + 4));
         let claim = Claim {
@@ -278,26 +317,10 @@ fn fills_match_the_model_in_every_encoding() {
 fn batches_match_the_model() {
     with_each_release(|real| {
         let Bench { both, mut steps, .. } = Bench::new(real);
-        let keys: Vec<_> = (0..8).map(|key| vec![b'a' + key]).collect();
-        for _ in 0..200 {
-            (0..3).for_each(|_| steps.advance());
-            let first = steps.put(Condition::Always);
-            let mut requests = Vec::new();
-            for _ in 0..3 + steps.chance.below(3) {
-                let mut record = if steps.chance.permille(200) {
-                    steps.remove()
-                } else {
-                    steps.put(first.only)
-                }
-                .record;
-                record.value.to_mut().truncate(3);
-                let key = keys[steps.chance.below(8) as usize].clone().into();
-                requests.push(Request::Put(PutRequest {
-                    key,
-                    record,
-                    ..first.clone()
-                }));
-            }
+        let keys: Vec<_> = (0..12).map(|key| vec![b'a' + key]).collect();
+        for _ in 0..300 {
+            (0..=steps.chance.below(6)).for_each(|_| steps.advance());
+            let mut requests = steps.batch(&keys);
             requests.extend(keys.iter().map(|key| Request::Read(key.clone().into())));
             requests.extend(
                 keys.iter()

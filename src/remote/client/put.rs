@@ -37,7 +37,7 @@ impl<B: Backend> Client<B> {
         tags: &[u8],
         quorum: Option<Quorum>,
     ) -> Result<Written, Error> {
-        let put = if self.is_by_own_clock(&put) {
+        let put = if self.is_by_own_clock(&put, self.backend.now_us()) {
             Box::pin(self.dated_by_servers(&[put])).await[0]
         } else {
             put
@@ -58,7 +58,8 @@ impl<B: Backend> Client<B> {
         puts: &[Write<'_>],
         quorum: Option<Quorum>,
     ) -> Vec<Result<Written, Error>> {
-        let puts = if puts.iter().any(|put| self.is_by_own_clock(put)) {
+        let now_us = self.backend.now_us();
+        let puts = if puts.iter().any(|put| self.is_by_own_clock(put, now_us)) {
             &Box::pin(self.dated_by_servers(puts)).await
         } else {
             puts
@@ -90,9 +91,9 @@ impl<B: Backend> Client<B> {
 
     /// Whether a put was dated before a server reported its time. If this process's clock is slow, an earlier write
     /// would win.
-    fn is_by_own_clock(&self, put: &Write<'_>) -> bool {
+    fn is_by_own_clock(&self, put: &Write<'_>, now_us: u64) -> bool {
         let clock = &self.backend.shared().clock;
-        put.by_clock && !clock.is_plausible(put.version.timestamp, self.backend.now_us())
+        put.by_clock && !clock.is_plausible(put.version.timestamp, now_us)
     }
 
     /// These puts, with the clock's timestamps taken again after a heartbeat.

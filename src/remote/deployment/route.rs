@@ -76,7 +76,7 @@ struct PendingRequest<'a> {
 }
 
 /// For each batch, the indexes of its requests.
-type Indexes = SmallVec<[SmallVec<[usize; 2]>; 1]>;
+type Indexes = SmallVec<[SmallVec<[usize; 4]>; 1]>;
 
 /// The state of one call.
 struct Routing<'a> {
@@ -264,6 +264,9 @@ impl<T: Transport> Deployment<T> {
     ) -> (Vec<ServerBatch<'a>>, Indexes) {
         let mut batches = Vec::<ServerBatch<'a>>::new();
         let mut indexes = Indexes::new();
+        // Requests are large, so growing a batch is costly. One more reads the clear record.
+        let capacity = routing.pending.len().div_ceil(layout.primaries.len().max(1)) + 1;
+
         for pending in routing.pending.drain(..) {
             let target = self.target(layout, &pending);
             let is_asking = pending.asking.is_some();
@@ -284,9 +287,9 @@ impl<T: Transport> Deployment<T> {
                 batches.push(ServerBatch {
                     is_asking,
                     is_background: mode == RouteMode::Background,
-                    ..ServerBatch::new(server, Vec::new())
+                    ..ServerBatch::new(server, Vec::with_capacity(capacity))
                 });
-                indexes.push(SmallVec::new());
+                indexes.push(SmallVec::with_capacity(capacity));
                 batches.len() - 1
             });
             batches[position].requests.push(pending.request);

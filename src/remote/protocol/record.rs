@@ -23,6 +23,9 @@ use dcc_core::model::version::{DIGEST_BITS, Kind, Timestamp, Version, digest_of}
 /// The size of a header.
 pub const HEADER_BYTES: usize = 31;
 
+/// Up to this size, a script reads whole records with one `MGET` faster than their headers with a command each.
+pub(crate) const SHORT_RECORD_BYTES: usize = 512;
+
 /// The first bytes of every record. No UTF-8 text and no pickle starts with them.
 pub const MAGIC: [u8; 2] = [0xDC, 0xC1];
 

@@ -73,11 +73,12 @@ const SOURCES: [&str; 16] = [
     include_str!("scripts/set_usage.lua"),
 ];
 
-const LIBRARY: [&str; 7] = [
+const LIBRARY: [&str; 8] = [
     include_str!("scripts/lib/header.lua"),
     include_str!("scripts/lib/keys.lua"),
     include_str!("scripts/lib/hints.lua"),
     include_str!("scripts/put/usual.lua"),
+    include_str!("scripts/put/batch.lua"),
     include_str!("scripts/put/clock.lua"),
     include_str!("scripts/put/conditions.lua"),
     include_str!("scripts/put/write.lua"),

@@ -13,7 +13,7 @@ use crate::protocol::durability::{EpochReport, StoredEpoch};
 use crate::protocol::edit::Edited;
 use crate::protocol::keyspace::Keyspace;
 use crate::protocol::member::{MemberId, Rank};
-use crate::protocol::record::{Header, Record};
+use crate::protocol::record::{HEADER_BYTES, Header, Record};
 use crate::protocol::request::{
     ClearState, ClusterNode, Heartbeat, Hello, Memory, MissedWrites, PutResult, Request, Response, SlotReport, Sweep,
 };
@@ -339,7 +339,8 @@ fn put_result(result: &[u8]) -> Option<Response> {
             (_, Some(header)) => Response::Put(PutResult::Cleared(Header::parse(header).ok()?)),
             _ => Response::Put(match result.strip_prefix(b"replaced") {
                 Some(header) => PutResult::Replaced(Header::parse(header).ok()?),
-                None => PutResult::Before(held(result)?),
+                // In a short batch, the value may follow the header.
+                None => PutResult::Before(held(result.get(..HEADER_BYTES).unwrap_or(result))?),
             }),
         },
     })

@@ -27,8 +27,8 @@ pub(super) const KEYS_PER_PAGE: i64 = 1_000;
 /// The longest TTL that is sent to a server: 100 years.
 const SERVER_TTL_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
 
-/// For each command of a pipeline, the requests that it carries. A put may have two commands.
-pub(super) type CommandRanges = SmallVec<[Range<usize>; 2]>;
+/// For each command of a pipeline, the requests that it carries. A framework's delete has four requests.
+pub(super) type CommandRanges = SmallVec<[Range<usize>; 4]>;
 
 /// Writes the commands of one pipeline.
 pub(super) struct Encoder<'a> {
@@ -47,6 +47,8 @@ pub(super) struct Encoder<'a> {
     pub(super) omits_leases: bool,
     /// The requests are wrapped in `CLIENT NO-TOUCH`.
     pub(super) is_no_touch: bool,
+    /// The server is known to hold large values, which no script may read.
+    pub(super) has_large_values: bool,
     pub(super) plan: &'a Plan,
     pub(super) out: &'a mut Commands,
 }

@@ -4,6 +4,7 @@ use smallvec::SmallVec;
 
 use super::encode::{Encoder, RECORDS_MAX};
 use super::plan::Encoding;
+use super::put_batch::{BATCH_PUTS_MIN, are_short, is_batch, share_options};
 use crate::protocol::record::{DIGEST, MAGIC, STAMP};
 use crate::protocol::request::{PutRequest, Request};
 use crate::protocol::script::Script;
@@ -43,6 +44,12 @@ impl Encoder<'_> {
                 break;
             }
             puts.push(other);
+        }
+
+        // Delete records and the tombstones that follow them are two batches.
+        let alike = puts.iter().take_while(|put| share_options(first, put)).count();
+        if alike >= BATCH_PUTS_MIN && !first.uses_metadata {
+            puts.truncate(alike);
         }
 
         self.puts(&puts, Values::InArguments);
@@ -98,20 +105,8 @@ impl Encoder<'_> {
     fn puts(&mut self, puts: &[&PutRequest<'_>], values: Values<'_>) {
         let first = puts[0];
         let member_ids = &puts[0].missed[..];
-        let options = |put: &PutRequest<'_>| {
-            (
-                put.server_ttl_ms,
-                put.only,
-                put.guard,
-                put.removes_current,
-                put.is_hint_only,
-            )
-        };
-        let with_options = if puts[1..].iter().all(|put| options(put) == options(first)) {
-            &puts[..1]
-        } else {
-            puts
-        };
+        let are_alike = puts[1..].iter().all(|put| share_options(first, put));
+        let with_options = if are_alike { &puts[..1] } else { puts };
 
         let mut keys = usize::from(first.uses_metadata) + member_ids.len();
         for put in puts {
@@ -124,8 +119,12 @@ impl Encoder<'_> {
 
         if first.uses_metadata {
             self.out.number(member_ids.len() as i64)
-        } else {
+        } else if !are_alike || self.is_repeat || !is_batch(puts) {
             self.out.argument(b"")
+        } else if are_short(puts) && !self.has_large_values {
+            self.out.argument(b"short batch")
+        } else {
+            self.out.argument(b"batch")
         };
         match values {
             Values::InArguments => self.out.number(puts.len() as i64),

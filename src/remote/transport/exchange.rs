@@ -59,7 +59,7 @@ pub(super) struct Exchange {
     pub(super) kind: BatchKind,
     responses: Vec<Option<Response>>,
     /// The indexes of the requests in the current pipeline.
-    sent: SmallVec<[usize; 2]>,
+    sent: SmallVec<[usize; 4]>,
     pipeline: Result<Pipeline, TransportError>,
     /// The most requests in the next pipeline.
     window: usize,
@@ -91,6 +91,7 @@ impl ReplySummary {
         match response {
             Some(Response::Record(Some(record))) => {
                 self.largest_value = self.largest_value.max(HEADER_BYTES + record.value.len());
+                peer.profile.note_value(record.value.len());
             }
             Some(Response::Time(time_us)) => peer.profile.note_time(*time_us),
             _ => {}
@@ -241,6 +242,7 @@ impl Exchange {
             is_proxy: transport.is_proxy.load(Ordering::Relaxed),
             omits_leases: self.omits_leases,
             is_no_touch: batch.is_background && peer.main.facts().is_some_and(|info| info.has_no_touch),
+            has_large_values: peer.profile.has_large_values(),
             plan: &self.plan,
             out: &mut bytes,
         };

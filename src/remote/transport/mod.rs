@@ -24,6 +24,7 @@ mod in_flight;
 mod info;
 mod peers;
 mod plan;
+mod put_batch;
 mod silence;
 mod slot_check;
 mod stalls;

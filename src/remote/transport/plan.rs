@@ -13,7 +13,7 @@
 //! unconditional.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use crate::protocol::edit::{Change, Claim, Edited};
 use crate::protocol::record::{Header, Record};
@@ -65,6 +65,7 @@ pub(super) struct PeerProfile {
     /// Until when the native forms of `SET`, and staging, are not tried.
     native_paused_us: AtomicU64,
     staging_paused_us: AtomicU64,
+    has_large_values: AtomicBool,
 }
 
 impl PeerProfile {
@@ -74,6 +75,7 @@ impl PeerProfile {
             scripted_adds: AtomicU32::new(SCRIPTED_ADDS_FIRST),
             native_paused_us: AtomicU64::new(0),
             staging_paused_us: AtomicU64::new(0),
+            has_large_values: AtomicBool::new(false),
         }
     }
 
@@ -81,6 +83,19 @@ impl PeerProfile {
     pub(super) fn note_time(&self, time_us: u64) {
         self.clock_offset_us
             .store(time_us.wrapping_sub(steady_now_us()) | 1, Ordering::Relaxed);
+    }
+
+    /// Records the size of a value that was read or written.
+    #[inline]
+    pub(super) fn note_value(&self, bytes: usize) {
+        if bytes >= STAGED_BYTES_MIN {
+            self.has_large_values.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether this process has read or written a value there that is too large to copy into Lua.
+    pub(super) fn has_large_values(&self) -> bool {
+        self.has_large_values.load(Ordering::Relaxed)
     }
 
     fn time_us(&self) -> Option<u64> {
@@ -177,6 +192,8 @@ impl Plan {
 
         for (index, request) in requests.iter().enumerate() {
             let Request::Put(put) = request else { continue };
+            profile.note_value(put.record.value.len());
+
             let release = releases
                 .next_if(|&(release_index, (key, _))| release_index > index && put.guard.is_some() && *key == *put.key);
             let lease = release.filter(|_| put.guard.is_some_and(|guard| guard.is_placeholder()));

@@ -3,7 +3,7 @@
 use crate::protocol::edit::TOUCH_SLACK_MS;
 use crate::protocol::record::{
     CLOCK_HIGH, CLOCK_LEAD_MAX_MS, DIGEST, EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS, FORM, HAS_TAGS, HEADER_BYTES,
-    Header, LIFETIME, MAGIC, STAMP, WRITTEN,
+    Header, LIFETIME, MAGIC, SHORT_RECORD_BYTES, STAMP, WRITTEN,
 };
 use crate::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, HINTS_MAX, PLACEHOLDER_MS, REPLACING_TOMBSTONE_MS};
 use dcc_core::model::hybrid_clock::CLOCK_TIMESTAMP_MIN_US;
@@ -14,6 +14,9 @@ const COUNTER_READ_BYTES: usize = 128;
 
 /// How much of a membership record the heartbeat script reads. Its first line, which has the rank, fits.
 const RANK_READ_BYTES: usize = 64;
+
+/// The longest record that the put script returns whole in place of its header.
+const UNCUT_RECORD_BYTES: usize = 192;
 
 /// Each name and its Lua text.
 pub(super) fn constants() -> Vec<(&'static str, String)> {
@@ -33,10 +36,11 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
         ("LIFETIME_LAST", LIFETIME.end),
         ("DIGEST_FIRST", DIGEST.start + 1),
         ("DIGEST_LAST", DIGEST.end),
-        ("LIFETIME_AND_DIGEST_BYTES", LIFETIME.len() + DIGEST.len()),
         ("WRITTEN_FIRST", WRITTEN.start + 1),
         ("WRITTEN_LAST", WRITTEN.end),
         ("FORM_FIRST", FORM + 1),
+        ("SHORT_RECORD_BYTES", SHORT_RECORD_BYTES),
+        ("UNCUT_RECORD_BYTES", UNCUT_RECORD_BYTES),
         ("NUMBER_BYTES", size_of::<i64>()),
         ("COUNTER_END_OFFSET", COUNTER_READ_BYTES - 1),
         ("RANK_END_OFFSET", RANK_READ_BYTES - 1),

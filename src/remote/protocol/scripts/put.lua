@@ -2,7 +2,8 @@
 --
 --   KEYS  in a fleet: the metadata key and the hints of each member that misses the records; then the key of each record;
 --         then the keys to delete afterwards: generation keys, and last the staging key
---   ARGV  the number of those members, or '' without a metadata key; the number of records, 'staged' or 'refused';
+--   ARGV  the number of those members, or without a metadata key '', 'batch' or 'short batch';
+--         the number of records, 'staged' or 'refused';
 --         '1' if a clock made the timestamps or ''; the latest clear that the client knows or ''; the member ids; the records;
 --         then a TTL in milliseconds or '' and a condition, either once or for each record
 --
@@ -13,10 +14,13 @@
 -- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
 -- 'replaced' and the previous header, if that is from before the server's clock stepped back;
 -- or 'cleared' and the clear record, if the record or its clock timestamp is from before the latest clear.
+-- In a short batch, the previous header may be followed by its value.
 -- Without changing a record, it returns 'unstaged' if the staging key is gone, or 'unmoved' if it may not be renamed.
 
-local has_metadata, by_clock, known_clear, fixed_arguments = ARGV[1] ~= '', ARGV[3] ~= '', ARGV[4], 4
-local members = has_metadata and tonumber(ARGV[1]) or 0
+local kind, by_clock, known_clear, fixed_arguments = ARGV[1], ARGV[3] ~= '', ARGV[4], 4
+local is_batch = kind == 'batch' or kind == 'short batch'
+local has_metadata = kind ~= '' and not is_batch
+local members = has_metadata and tonumber(kind) or 0
 local keys_before, records_before = has_metadata and 1 + members or 0, fixed_arguments + members
 local short_records = tonumber(ARGV[2])
 local count = short_records or 1
@@ -24,7 +28,17 @@ local options_at, deleted_at = records_before + count + 1, keys_before + count +
 local options_step = #ARGV == options_at + 1 and 0 or 2
 local answers, time_us = {}, nil
 
-if short_records and not has_metadata then
+if short_records and kind == '' then
+  time_us = put_usual(answers, count, records_before, by_clock, known_clear, options_step)
+  if answers[count] then
+    if KEYS[deleted_at] then redis.pcall('DEL', unpack(KEYS, deleted_at)) end
+    return answers
+  end
+end
+
+-- This is a statement of its own, so that a single write does not pay for defining its functions.
+if is_batch then
+  answers = put_batch(count, records_before, by_clock, known_clear, kind == 'short batch')
   time_us = put_usual(answers, count, records_before, by_clock, known_clear, options_step)
   if answers[count] then
     if KEYS[deleted_at] then redis.pcall('DEL', unpack(KEYS, deleted_at)) end

@@ -13,8 +13,9 @@ local function is_record(bytes) return #bytes >= $HEADER_BYTES and bytes:sub(1, 
 -- A header up to its form byte, from the bytes of its fields.
 local function join_header(stamp, lifetime, digest, written) return '$MARK' .. stamp .. lifetime .. digest .. written end
 
--- For the fast path, in one step: the mark, the two words of the stamp, the rest of the version, the two words of the write time.
-local function split_header(header) return struct.unpack('>I2I4I4c$LIFETIME_AND_DIGEST_BYTES I2I4', header) end
+-- For the fast paths, in one step that allocates nothing: the mark, the two words of the stamp, four words for the rest of the
+-- version, and the two words of the write time.
+local function split_header(header) return struct.unpack('>HIIIIIHHI', header) end
 
 ---- The version
 
