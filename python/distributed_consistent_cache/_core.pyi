@@ -942,6 +942,9 @@ class _Requests:
 class _ServerOps:
     """The operations that deal with unreachable servers."""
     @staticmethod
+    def alias_of(cache: Cache[Any]) -> Cache[Any]:
+        """Returns another object for this cache, with the same connections."""
+    @staticmethod
     def with_new_request(
         cache: Cache[Any], variable: ContextVar[_Requests | None], at_first_read: bool
     ) -> _Requests | None:

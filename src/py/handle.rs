@@ -137,6 +137,10 @@ pub(crate) struct Cache {
     pub(crate) foreign_calls: ForeignCalls,
     /// For `Cache.local`: the `LocalNodes` that stops and starts its servers.
     pub(crate) local_nodes: Once<Py<PyAny>>,
+    /// For an alias: the cache that owns the engine, the hot values and the background work.
+    pub(crate) owner: Option<Py<Self>>,
+    /// Its writes do not wait out a stall.
+    pub(crate) fails_fast: AtomicBool,
 }
 
 /// The parts of a cache that one call needs, checked to be usable in this process.
@@ -200,7 +204,44 @@ impl Cache {
             recordings: AtomicIsize::new(0),
             foreign_calls: ForeignCalls::new(),
             local_nodes: Once::new(),
+            owner: None,
+            fails_fast: AtomicBool::new(true),
         })
+    }
+
+    /// Another object for the same cache. It shares no setting that was made after the cache's creation.
+    pub(crate) fn alias_of(owner: &Bound<'_, Self>) -> PyResult<Self> {
+        let py = owner.py();
+        let cache = owner.get();
+        let local_nodes = Once::new();
+        if let Some(nodes) = cache.local_nodes.get() {
+            local_nodes.get_or_init(|| nodes.clone_ref(py));
+        }
+
+        Ok(Self {
+            engine: Some(cache.engine()?.clone()),
+            format: cache.format.clone_ref(py),
+            is_initialised: true,
+            codec: Arc::clone(&cache.codec),
+            hot: Arc::clone(&cache.hot),
+            copies: cache.copies,
+            guards_sets: cache.guards_sets,
+            miss: cache.miss.clone_ref(py),
+            generation: AtomicU32::new(process::generation()),
+            background: cache.background.clone(),
+            memoizes_in_python: AtomicBool::new(false),
+            recordings: AtomicIsize::new(0),
+            foreign_calls: ForeignCalls::new(),
+            local_nodes,
+            owner: Some(owner.clone().unbind()),
+            fails_fast: AtomicBool::new(true),
+        })
+    }
+
+    /// Whether its writes do not wait out a stall.
+    #[inline]
+    pub(crate) fn fails_fast(&self) -> bool {
+        self.fails_fast.load(Ordering::Relaxed)
     }
 
     /// The engine. The first call after a fork restarts the background work.
@@ -322,6 +363,9 @@ impl Cache {
 
 impl Drop for Cache {
     fn drop(&mut self) {
+        if self.owner.is_some() {
+            return;
+        }
         let (Some(engine), Some(background)) = (self.engine.take(), self.background.take()) else {
             return;
         };

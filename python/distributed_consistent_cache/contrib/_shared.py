@@ -108,20 +108,26 @@ class Shared:
         # Backends share their cache unless this option makes a difference.
         if not check_flag("fresh_requests", options.pop("fresh_requests", True)) and kind_of(location) != "process":
             options["fresh_requests"] = False
-        if not check_flag("inherit", options.pop("inherit", True)):
-            options["inherit"] = False
+        inherits = check_flag("inherit", options.pop("inherit", True))
 
         with cls._lock:
-            for shared in cls._all:
-                if shared._location == location and shared._options == options and shared.stalls.waits == waits:
+            similar = [shared for shared in cls._all if shared._has_cache_for(location, options)]
+            for shared in similar:
+                if shared._location == location and shared._inherits == inherits and shared.stalls.waits == waits:
                     return shared
 
-            shared = cls(location, options, waits=waits)
+            shared = cls(location, options, waits=waits, inherits=inherits)
+            shared._owner = similar[0] if similar else None
             cls._all.append(shared)
             return shared
 
-    def __init__(self, location: str | list[str], options: dict[str, Any], *, waits: bool = False) -> None:
+    def __init__(
+        self, location: str | list[str], options: dict[str, Any], *, waits: bool = False, inherits: bool = True
+    ) -> None:
         self.stalls = Stalls(waits=waits)
+        self._inherits = inherits
+        # An earlier instance for the same cache. This one uses its connections and its near cache.
+        self._owner: Shared | None = None
         self._location = location
         self._options = options
         self.has_fresh_requests: bool = self.is_multiprocess and options.get("fresh_requests", True)
@@ -134,6 +140,11 @@ class Shared:
         self._next_log_at: dict[str, float] = {}
         # The number of failed calls, by error type.
         self.failures: Counter[str] = Counter()
+
+    def _has_cache_for(self, location: str | list[str], options: Mapping[str, Any]) -> bool:
+        # Django gives even one URL as a list, and other backends as text.
+        is_same = self._location in (location, [location]) or [self._location] == location
+        return is_same and kind_of(self._location) == kind_of(location) and self._options == options
 
     @property
     def is_multiprocess(self) -> bool:
@@ -168,7 +179,7 @@ class Shared:
                     self._retry_at = time.monotonic() + _INTERVAL_SECONDS
                     raise
 
-                if not self._options.get("inherit", True):
+                if not self._inherits:
                     disable_inheritance(cache)
                 if self.stalls.waits:
                     _StallOps.wait_for_first_replies(cache)
@@ -177,10 +188,12 @@ class Shared:
             return self.open_cache
 
     def _create(self) -> Cache[Any]:
+        if self._owner is not None:
+            return _core._ServerOps.alias_of(self._owner.cache())
+
         location = self._location
         options = dict(self._options)
         options.pop("fresh_requests", None)
-        options.pop("inherit", None)
         if isinstance(options.get("default_ttl"), int | float | timedelta):
             options["default_ttl"] = as_ttl(options["default_ttl"])
 

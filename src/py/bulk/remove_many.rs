@@ -21,6 +21,7 @@ use dcc_core::model::write::Write;
 use dcc_core::store::retry::Written;
 use dcc_core::store::{Outcome, Store};
 use dcc_core::system::block_on::block_on;
+use dcc_remote::backend::fresh::Requests;
 
 /// A `remove_many` in progress.
 pub(crate) struct Removes {
@@ -103,6 +104,7 @@ pub(crate) fn remove_many(
     engine: &Engine,
     mut removes: Removes,
     quorum: Option<Quorum>,
+    fails_fast: bool,
 ) -> PyResult<usize> {
     let store = engine.store();
     let timestamp = removes.timestamp;
@@ -124,7 +126,10 @@ pub(crate) fn remove_many(
                 (outcomes, warned)
             }
             Engine::Servers(servers) => {
-                let results = wait_for(py, || block_on(servers.client.remove_many(&hashed, timestamp, quorum)))?;
+                let results = wait_for(py, || {
+                    Requests::set_call_fails_fast(fails_fast);
+                    block_on(servers.client.remove_many(&hashed, timestamp, quorum))
+                })?;
                 outcomes_of(py, store, &batch, without_clock_warnings(results))
             }
         };

@@ -157,6 +157,10 @@ impl Cache {
         self.format.traverse(&visit)?;
         visit.call(&self.miss)?;
         visit.call(self.local_nodes.get())?;
+        if let Some(owner) = &self.owner {
+            return visit.call(owner);
+        }
+
         self.usable_hot().map_or(Ok(()), |hot| hot.traverse(&visit))?;
         self.background
             .as_ref()
@@ -164,6 +168,10 @@ impl Cache {
     }
 
     fn __clear__(&self) {
+        if self.owner.is_some() {
+            return;
+        }
+
         self.drop_hot();
         if let Some(background) = &self.background {
             background.listeners.clear();

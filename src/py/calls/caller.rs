@@ -24,6 +24,7 @@ use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
 use dcc_core::system::block_on::block_on;
 use dcc_core::system::stack;
+use dcc_remote::backend::fresh::Requests;
 
 /// The result of a binding, or an `_PendingCall` if it runs on an event loop.
 pub(crate) type Reply = PyResult<Py<PyAny>>;
@@ -91,14 +92,20 @@ impl<'a, 'py> Caller<'a, 'py> {
             timer,
         } = self;
         let py = cache.py();
+        let fails_fast = cache.get().fails_fast();
         let Some(executor) = executor else {
-            let result = wait_for(py, || block_on(operation()))?.map_err(raise)?;
+            let run = || {
+                Requests::set_call_fails_fast(fails_fast);
+                block_on(operation())
+            };
+            let result = wait_for(py, run)?.map_err(raise)?;
             return convert(cache, result);
         };
 
         let cache = cache.clone().unbind();
         let finish = move |py: Python<'_>, result: Result<T, Error>| convert(cache.bind(py), result.map_err(raise)?);
-        let requests = requests::current(py);
+        let mut requests = requests::current(py);
+        requests.fails_fast = fails_fast;
         let begin = || begin(&executor.0, timer, requests, operation(), is_write, finish);
         let pending = if is_long {
             py.without_gil(begin)

@@ -28,6 +28,7 @@ use dcc_core::store::retry::Written;
 use dcc_core::store::{Store, compare};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::Call;
+use dcc_remote::backend::fresh::Requests;
 
 /// A put with its arguments converted, and its value not yet serialized.
 struct Put<'a, 'py> {
@@ -109,11 +110,13 @@ impl<'a, 'py> Put<'a, 'py> {
 
         // A caller that waits lends its key and value. A task's put may outlive them, and so takes copies.
         let (Engine::Servers(servers), Some(_)) = (handle.engine, executor) else {
+            let fails_fast = cache.get().fails_fast();
             let written = wait_for(py, || match handle.engine {
                 Engine::Nodes(cluster) => {
                     nodes::put_blocking(&**cluster, handle.codec, stamp.put(key, value), &[], quorum)
                 }
                 Engine::Servers(servers) => {
+                    Requests::set_call_fails_fast(fails_fast);
                     block_on(servers.client.put(handle.codec, stamp.put(key, value), &[], quorum))
                 }
             });

@@ -45,6 +45,12 @@ impl ServerOps {
         Ok(Some(ContextRequests(outer.with_new(servers.freshness(), began_us))))
     }
 
+    /// Returns another object for this cache, with the same connections.
+    #[staticmethod]
+    fn alias_of(cache: &Bound<'_, Cache>) -> PyResult<Cache> {
+        Cache::alias_of(cache)
+    }
+
     /// Updates the servers' states now, and flushes the near cache.
     #[staticmethod]
     fn refresh(cache: &Cache, py: Python<'_>) -> PyResult<()> {

@@ -1,5 +1,7 @@
 //! The class `_StallOps`, with which `contrib/_stalls.py` tells a stall from an outage. Nothing here waits.
 
+use std::sync::atomic::Ordering;
+
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
@@ -17,6 +19,7 @@ impl StallOps {
     fn wait_for_first_replies(cache: &Cache) -> PyResult<()> {
         if let Some(servers) = cache.engine()?.servers() {
             servers.wait_for_first_replies();
+            cache.fails_fast.store(false, Ordering::Relaxed);
         }
         Ok(())
     }

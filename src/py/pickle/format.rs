@@ -111,6 +111,18 @@ impl Format {
         visit.call(&serializer.loads)
     }
 
+    /// A copy with its own references to the user's serializer.
+    pub(crate) fn clone_ref(&self, py: Python<'_>) -> Self {
+        match self {
+            Self::Pickle => Self::Pickle,
+            Self::Plain => Self::Plain,
+            Self::Custom(serializer) => Self::Custom(Serializer {
+                dumps: serializer.dumps.clone_ref(py),
+                loads: serializer.loads.clone_ref(py),
+            }),
+        }
+    }
+
     /// Whether the user's serializer is used.
     pub(crate) const fn has_serializer(&self) -> bool {
         matches!(self, Self::Custom(_))

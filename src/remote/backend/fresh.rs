@@ -22,7 +22,7 @@ thread_local! {
     /// The requests of the running call.
     ///
     /// It has no destructor, so it still works inside C's `exit`. It is empty between calls, so nothing leaks.
-    static CURRENT: ManuallyDrop<RefCell<Requests>> = const { ManuallyDrop::new(RefCell::new(Requests(None))) };
+    static CURRENT: ManuallyDrop<RefCell<Requests>> = const { ManuallyDrop::new(RefCell::new(Requests::NONE)) };
 }
 
 /// What the fresh requests of one client share.
@@ -60,9 +60,30 @@ impl Freshness {
 
 /// The requests that a caller is in: at most one for each client.
 #[derive(Clone, Default)]
-pub struct Requests(Option<Arc<[Arc<FreshRequest>]>>);
+pub struct Requests {
+    all: Option<Arc<[Arc<FreshRequest>]>>,
+    /// The call does not wait out a stall, even if other users of its client do.
+    pub fails_fast: bool,
+}
 
 impl Requests {
+    const NONE: Self = Self {
+        all: None,
+        fails_fast: false,
+    };
+
+    /// Sets [`Requests::fails_fast`] for the rest of the enclosing [`Requests::enter`].
+    #[inline]
+    pub fn set_call_fails_fast(fails_fast: bool) {
+        CURRENT.with(|current| current.borrow_mut().fails_fast = fails_fast);
+    }
+
+    /// The [`Requests::fails_fast`] of the running call.
+    #[inline]
+    pub(crate) fn call_fails_fast() -> bool {
+        CURRENT.with(|current| current.borrow().fails_fast)
+    }
+
     /// These requests, with a new one for this client. Without `began_us`, it begins at its first read.
     #[must_use]
     pub fn with_new(&self, freshness: &Arc<Freshness>, began_us: Option<u64>) -> Self {
@@ -79,7 +100,10 @@ impl Requests {
         });
 
         let others = self.iter().filter(|other| !other.belongs_to(freshness));
-        Self(Some(others.cloned().chain([request]).collect()))
+        Self {
+            all: Some(others.cloned().chain([request]).collect()),
+            ..Self::NONE
+        }
     }
 
     /// The request of this client, unless it is in sync.
@@ -110,7 +134,7 @@ impl Requests {
 
     #[inline]
     fn iter(&self) -> impl Iterator<Item = &Arc<FreshRequest>> {
-        self.0.as_deref().unwrap_or_default().iter()
+        self.all.as_deref().unwrap_or_default().iter()
     }
 }
 

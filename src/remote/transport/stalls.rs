@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::RespTransport;
 use super::peers::BatchKind;
 use super::silence::{Availability, STALL_MAX, needs_first_reply};
+use crate::backend::fresh::Requests;
 use crate::protocol::request::Request;
 use crate::protocol::transport::{ServerBatch, Transport, TransportError};
 use dcc_core::model::ids::NodeId;
@@ -49,7 +50,7 @@ impl RespTransport {
             let peer = self.peers.get(batch.server);
             peer.is_none_or(|peer| peer.silence.availability(self.now_us()) == Availability::Outage)
         };
-        let may_wait = self.waits_for_first_replies.load(Ordering::Relaxed);
+        let may_wait = self.waits_for_first_replies.load(Ordering::Relaxed) && !Requests::call_fails_fast();
         if may_wait && batch.requests.iter().any(needs_first_reply) && !has_outage() {
             BatchKind::WaitingWrite
         } else {
