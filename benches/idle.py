@@ -200,7 +200,7 @@ def main() -> int:
     if arguments.baseline and not Path(arguments.baseline, "distributed_consistent_cache").is_dir():
         parser.error(f"{arguments.baseline} holds no build of the package")
 
-    builds = [arguments.baseline, None] if arguments.baseline else [None]
+    builds: list[str | None] = [arguments.baseline, None] if arguments.baseline else [None]
     rows = []
     for name in arguments.cases:
         costs = measure(found, name, builds, arguments.clients, arguments.seconds)
