@@ -80,7 +80,7 @@ def test_status_shows_the_state_of_each_server(three: list[servers.Server]) -> N
         assert "maxmemory" in by_address[three[0].url]["advice"][0]
         text = run("status", **where).stdout
         assert fits(text)
-        assert "1 not live" in text
+        assert "1 of them not live" in text
         assert "nothing listens there" in " ".join(text.split())
 
 

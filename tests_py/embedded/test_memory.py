@@ -353,7 +353,7 @@ def test_size_limit_depends_on_the_owners_and_not_on_the_smallest_node():
     for key in belongs:
         cache.put(key, "as it was")
         evictions = [node.evictions for node in cache.nodes()]
-        with pytest.raises(ValueTooLargeError, match=f"{key}.*smallest of its owners has room for .*node_capacity"):
+        with pytest.raises(ValueTooLargeError, match=f"{key}.*smallest of its nodes has room for .*node_capacity"):
             cache.put(key, value)
         assert cache.get(key)[0] == "as it was"
         assert [node.evictions for node in cache.nodes()] == evictions

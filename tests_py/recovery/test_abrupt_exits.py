@@ -72,7 +72,7 @@ def test_pending_remove_arrives_or_is_logged(start_server, connect, tmp_path, ho
 
     assert (tmp_path / "failed").exists(), log
     assert reader.get_value("price") == (None if is_back else "old"), log
-    assert ("did not take 1 pending invalidations" in log) != is_back, log
+    assert ("did not acknowledge 1 pending invalidations" in log) != is_back, log
 
 
 def test_postponed_sigterm_spares_no_forked_child_and_replaces_no_handler(run_program):

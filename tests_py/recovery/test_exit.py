@@ -58,7 +58,7 @@ def test_close_logs_an_error_if_the_servers_stay_away(start, caplog):
         cache.close()
     errors = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
     assert len(errors) == 1
-    assert "did not take 1 pending invalidations" in errors[0]
+    assert "did not acknowledge 1 pending invalidations" in errors[0]
 
 
 def test_close_waits_for_the_replicas_and_logs_one_that_lags(start, caplog):

@@ -55,7 +55,7 @@ def test_process_without_hits_stops_listening_until_it_would_have_hits(start, co
     assert (near(reader).prefixes, near(reader).reason) == (None, None)
     save_sessions(writer, until=lambda: near(reader).prefixes == [])
     assert "is paused" in near(reader).reason
-    assert 'most for "session:"' in near(reader).reason
+    assert 'mostly for "session:"' in near(reader).reason
     assert near(reader).pushes >= 1000
     assert "is paused" in reader.explain("price").near
     wait_until(lambda: listeners(server) == 1)
@@ -245,7 +245,7 @@ def test_report_explains_the_near_cache_scope(start, connect, capsys):
     wait_until(lambda: report() == (1, 2))
     [text] = [finding["text"] for finding in found["findings"] if finding["kind"] == "near_cache_reduced"]
     assert "is paused in 1 and keeps only dcc:namespace:*, dcc:tag:*, page:* in 2 of 4 processes" in text
-    assert text.endswith("invalidations, most for session:*.")
+    assert text.endswith("invalidations, mostly for session:*.")
 
 
 def test_option_must_be_a_bool(start, connect):

@@ -397,8 +397,8 @@ impl MetricsSnapshot {
             )?;
         }
 
-        let help = "Age of the counts of keys, replicas and unreplicated writes, which are taken at most once a second and \
-         at most 5 % of the time";
+        let help = "Age of the counts of keys, replicas and unreplicated writes, which are taken at most once a \
+         second and at most 5 % of the time";
         gauge(
             encoder,
             "dcc_counted_ago",

@@ -80,8 +80,8 @@ impl<B: Backend> Client<B> {
             if backend.now_us() >= until_us {
                 journal.give_up();
                 log::error!(target: LOG_TARGET,
-                    "the servers did not acknowledge {} pending invalidations in time, so old values may still be served; repeat \
-                     those writes, or clear the cache",
+                    "the servers did not acknowledge {} pending invalidations in time, so old values may still be \
+                     served; repeat those writes, or clear the cache",
                     journal.report().pending.max(1)
                 );
                 return false;
