@@ -86,7 +86,7 @@ def test_a_clocks_timestamp_that_replaces_a_small_one_gives_one_warning(call: st
         assert cache.put("numbered", "new", 61)
         for key in ("removed", "absent", "absent"):
             assert write[call](key, "new")
-    with pytest.warns(TimestampWarning, match=r'a small explicit one: "first" was stored.*set\(key, value, ttl\)'):
+    with pytest.warns(TimestampWarning, match=r'has replaced a small one: "first" was stored.*set\(key, value, ttl\)'):
         assert write[call]("first", "new")
     assert cache.get_value("first") == "new"
     with warnings.catch_warnings():

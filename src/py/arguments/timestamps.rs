@@ -183,9 +183,9 @@ fn warn_replaced(py: Python<'_>, store: &dyn Store, key: Key<'_>, timestamp: Tim
     }
 
     let message = format!(
-        "an automatic timestamp has replaced a small explicit one: {} was stored with {timestamp}, and later puts \
-         with small timestamps will be refused. Give every write of a key a timestamp, or none. The third argument of \
-         put is a timestamp: for a TTL, use set(key, value, ttl)",
+        "a clock's timestamp has replaced a small one: {} was stored with {timestamp}, and later puts with small \
+         timestamps will be refused. Give every write of a key a timestamp, or none. The third argument of put is a \
+         timestamp: for a TTL, use set(key, value, ttl)",
         Quoted(&String::from_utf8_lossy(key.bytes()))
     );
     warn(py, &message)
