@@ -34,6 +34,8 @@ pub(super) struct FreshLimits {
     pub(super) cluster_us: Option<u64>,
     /// The eviction of a clear record. It is missing until a client that knows it stores it again.
     pub(super) clear_evicted_us: Option<u64>,
+    /// The key's shard has too few slots to hold a clear record.
+    pub(super) lacks_metadata_key: bool,
 }
 
 impl FreshLimits {
@@ -46,11 +48,12 @@ impl FreshLimits {
         is_affected && is_recent(Some(record.applied_us), began_us) || self.may_lack(record, began_us)
     }
 
-    /// Whether `record` is a clear whose record was evicted, and may still be missing at this time.
+    /// Whether `record` is a clear whose record the key's shard lacks, so that a client may not know it at this time.
     fn may_lack(self, record: &ChangeRecord, now_us: u64) -> bool {
-        record.started.change == Change::Clear
-            && self.clear_evicted_us >= Some(record.started.began_us)
-            && is_recent(self.clear_evicted_us, now_us)
+        let is_evicted =
+            self.clear_evicted_us >= Some(record.started.began_us) && is_recent(self.clear_evicted_us, now_us);
+        let is_unrecorded = self.lacks_metadata_key && is_recent(Some(record.applied_us), now_us);
+        record.started.change == Change::Clear && (is_evicted || is_unrecorded)
     }
 
     /// Whether `record` is a clear that may also cover a later put.

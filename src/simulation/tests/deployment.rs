@@ -272,7 +272,12 @@ fn fresh_requests_keep_to_their_limits_around_a_migration() {
 
 #[test]
 fn fresh_request_may_miss_a_clear_whose_record_was_evicted() {
-    assert_full_seeds_pass(&[70_074_188]);
+    assert_full_seeds_pass(&[70_074_188, 80_055_062]);
+}
+
+#[test]
+fn clear_may_remove_a_later_put_on_a_shard_without_a_metadata_key() {
+    assert_full_seeds_pass(&[80_043_593]);
 }
 
 #[test]

@@ -129,7 +129,7 @@ impl Oracle {
 
         if is_lost || has_migrated && self.disturbed != 0 {
             CLEAR_AHEAD_US
-        } else if has_migrated {
+        } else if has_migrated || self.lacks_metadata_key(key) {
             RECOVERY_US
         } else {
             0

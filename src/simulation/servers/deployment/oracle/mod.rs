@@ -33,10 +33,14 @@ use crate::servers::network::{EPOCH_US, TIMEOUT_US};
 use crate::servers::process::RECOVERY_US;
 use dcc_remote::near;
 use dcc_remote::protocol::keyspace::Keyspace;
-use dcc_remote::protocol::slot::Slot;
+use dcc_remote::protocol::request::MetadataKey;
+use dcc_remote::protocol::slot::{Slot, slot_of};
 
 /// The longest quarantine of a server.
 pub(super) const QUARANTINE_US: u64 = 1_500_000;
+
+/// How many names clients try for a shard's metadata key.
+const METADATA_KEYS: MetadataKey = 1024;
 
 #[derive(Clone, Copy, Default)]
 struct ClientState {
@@ -57,6 +61,8 @@ struct ClientState {
 
 #[derive(Clone, Copy)]
 struct RangeState {
+    /// The shard that owns it, or is importing it.
+    owner: usize,
     /// The shards that ever owned or imported it, as bits. A stale view may name any of them.
     shards: u64,
     /// When its last migration ended. `u64::MAX` during one.
@@ -112,6 +118,7 @@ impl Oracle {
         let fastest_us = clocks().max().unwrap_or(0);
         let slowest_us = clocks().min().unwrap_or(0);
         let range = |shard: &usize| RangeState {
+            owner: *shard,
             shards: 1 << shard,
             migrated_us: None,
         };
@@ -195,6 +202,7 @@ impl Oracle {
 
     pub(super) fn begin_migration(&mut self, range: usize, target: usize) {
         self.ranges[range] = RangeState {
+            owner: target,
             shards: self.ranges[range].shards | 1 << target,
             migrated_us: Some(u64::MAX),
         };
@@ -216,6 +224,7 @@ impl Oracle {
             shard_us: last_us(range.shards),
             cluster_us: last_us(u64::MAX),
             clear_evicted_us: self.losses.last_clear_record_eviction_us(),
+            lacks_metadata_key: self.lacks_metadata_key(key),
         }
     }
 
@@ -370,8 +379,18 @@ impl Oracle {
             .filter(move |range| range.migrated_us >= Some(since_us) && range.shards & shards != 0)
     }
 
+    /// Whether the key's shard has too few slots for a metadata key. Its clients learn of a clear only by heartbeats.
+    fn lacks_metadata_key(&self, key: &[u8]) -> bool {
+        let owner = self.range(key).owner;
+        let mut slots = (0..METADATA_KEYS).map(|number| slot_of(&[&self.keyspace.metadata(number)]));
+        slots.all(|slot| self.range_at(slot).owner != owner)
+    }
+
     fn range(&self, key: &[u8]) -> RangeState {
-        let slot = self.keyspace.slot(key);
+        self.range_at(self.keyspace.slot(key))
+    }
+
+    fn range_at(&self, slot: Slot) -> RangeState {
         self.ranges[self.starts.partition_point(|&start| start <= slot) - 1]
     }
 }
