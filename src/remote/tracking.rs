@@ -126,9 +126,7 @@ impl Trackers {
 
             let keyspace = transport.keyspace().clone();
             let target = Arc::clone(near);
-            let own_writes = Arc::clone(&backend.shared().own_writes);
-            let finished_us = AtomicU64::new(0);
-            let on_push = move |push: List<'_>| own_writes.pace(&finished_us, || apply_push(&target, &keyspace, push));
+            let on_push = move |push: List<'_>| apply_push(&target, &keyspace, push);
             let Some(server) = transport.listener(address, Arc::new(on_push)) else {
                 continue;
             };

@@ -12,7 +12,6 @@ pub mod fresh;
 mod holds;
 pub mod leases;
 mod outcome;
-mod own_writes;
 mod problem;
 mod roster;
 pub(crate) mod scan;

@@ -11,7 +11,6 @@ use super::counts::Counts;
 use super::fresh::Freshness;
 use super::holds::Holds;
 use super::leases::Leases;
-use super::own_writes::OwnWriteCounter;
 use super::tombstones::Tombstones;
 use crate::near::{self, Near, Recency};
 use crate::recovery::epoch::{Epoch, LossVerdict};
@@ -99,7 +98,6 @@ pub struct Shared {
     pub(crate) leases: Leases,
     /// The generation keys of running computations.
     pub(crate) holds: Holds,
-    pub(crate) own_writes: Arc<OwnWriteCounter>,
     has_written_without_ttl: AtomicBool,
     pub(crate) clock: Clock,
     is_closed: AtomicBool,
@@ -128,7 +126,6 @@ impl Shared {
             tombstones: Tombstones::default(),
             leases: Leases::default(),
             holds: Holds::default(),
-            own_writes: Arc::default(),
             has_written_without_ttl: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             background: Mutex::new(None),

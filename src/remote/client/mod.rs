@@ -138,7 +138,6 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         read: impl Future<Output = Vec<Result<ReadOutcome, Error>>>,
     ) -> Vec<Result<Lookup, Error>> {
-        self.backend.shared().own_writes.note_read();
         let near = self.near();
         let tokens: Vec<_> = near
             .iter()
@@ -254,7 +253,6 @@ impl<B: Backend> Client<B> {
             }
         }
 
-        shared.own_writes.note_write();
         let losses = shared.journal.losses();
         let mut outcomes = send().await;
 

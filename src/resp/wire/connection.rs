@@ -20,9 +20,9 @@ use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
 use super::handshake::auth_commands;
 use super::pending::{OnReply, PendingRequest};
+use super::push_rate::{PAUSE, PushRate};
 use super::reader::{OwnRequest, Reader};
 use super::settings::{OnPush, STEP_BYTES, ServerInfo, extra_timeouts};
-use super::socket::check_deadline;
 use super::stream::Stream;
 use super::suspension;
 use crate::codec::Commands;
@@ -74,6 +74,8 @@ struct State {
     written_requests: u64,
     previously_written: u64,
     close_reason: Option<ConnectionError>,
+    /// Ends the listener's pause.
+    paused_listener: Option<Waker>,
 }
 
 impl Connection {
@@ -95,6 +97,7 @@ impl Connection {
             written_requests: 0,
             previously_written: 0,
             close_reason: None,
+            paused_listener: None,
         };
 
         Self {
@@ -176,19 +179,44 @@ impl Connection {
             on_reply: &mut |_, _| {},
         };
 
-        loop {
-            // Push messages may never pause, so the time is checked after each batch.
-            let dispatched = self
-                .dispatch_replies(reader, &mut own)
-                .and_then(|_| check_deadline(until).map_err(|_| ConnectionError::Timeout));
-            match dispatched.and_then(|()| self.fill(reader, until)) {
-                Ok(_) => {}
-                Err(ConnectionError::Timeout) => return Ok(()),
-                Err(error) => {
-                    self.close(error.clone());
-                    return Err(error);
-                }
+        match self.read_pushes(reader, &mut own, until) {
+            Ok(()) | Err(ConnectionError::Timeout) => Ok(()),
+            Err(error) => {
+                self.close(error.clone());
+                Err(error)
             }
+        }
+    }
+
+    fn read_pushes(
+        &self,
+        reader: &mut Reader,
+        own: &mut OwnRequest<'_>,
+        until: Instant,
+    ) -> Result<(), ConnectionError> {
+        let mut rate = PushRate::new(Instant::now());
+        self.dispatch_replies(reader, own)?;
+
+        // Push messages may never stop, so the time is checked after each batch.
+        while Instant::now() < until {
+            let bytes = self.fill(reader, until)?;
+            self.dispatch_replies(reader, own)?;
+
+            if rate.note_read(std::mem::take(&mut reader.pushes), bytes, Instant::now()) {
+                self.pause_until_request(reader);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets push messages collect for one pause, while no reply is expected.
+    fn pause_until_request(&self, reader: &Reader) {
+        let mut state = self.state.lock();
+        if state.sent.is_empty() && reader.sent().next().is_none() {
+            let parker = Arc::new(Parker::default());
+            state.paused_listener = Some(Arc::clone(&parker).into());
+            drop(state);
+            parker.park_timeout(PAUSE);
         }
     }
 
@@ -510,6 +538,9 @@ impl State {
         self.request_count += 1;
         if replies > 0 {
             self.sent.push_back(Arc::clone(&pending));
+        }
+        if let Some(listener) = self.paused_listener.take() {
+            listener.wake();
         }
         pending
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   threads  A  B  C ..        `send` writes at once; in `receive`, one waiting thread reads for all
-//!             \ | /                    (connection.rs, reader.rs, pending.rs)
+//!             \ | /                    (connection.rs, reader.rs, pending.rs, push_rate.rs)
 //!            Server            one shared connection per process, a circuit breaker, a probe thread
 //!               |                      (link.rs, probe.rs, suspension.rs, size_limit.rs)
 //!        TCP or a Unix socket, TLS, the handshake       (connect.rs, addresses.rs, socket.rs, tls.rs, certificates.rs,
@@ -33,6 +33,7 @@ mod loop_connection;
 mod pending;
 mod permissions;
 mod probe;
+mod push_rate;
 mod reader;
 mod server;
 mod server_error;

@@ -19,6 +19,8 @@ pub(super) struct Reader {
     sent: VecDeque<Arc<PendingRequest>>,
     /// The number of replies that the first request has received.
     received: usize,
+    /// The number of push messages since a listener last took it.
+    pub(super) pushes: u32,
 }
 
 /// The reader's own request, and how many of its replies were lent.
@@ -34,6 +36,7 @@ impl Reader {
             inbox,
             sent: VecDeque::new(),
             received: 0,
+            pushes: 0,
         }
     }
 
@@ -57,6 +60,7 @@ impl Reader {
             let bytes = self.inbox.bytes(reply);
             // Only a push message starts with `>`.
             if bytes.starts_with(b">") {
+                self.pushes = self.pushes.saturating_add(1);
                 if let Some(on_push) = on_push
                     && let Reply::Push(push) = Reply::of(bytes)
                 {
