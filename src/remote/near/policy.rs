@@ -81,10 +81,30 @@ pub(super) struct ShrinkCause {
     retry_at_worth: u64,
 }
 
+/// The most pushes of a window between two reviews.
+#[derive(Debug, Default)]
+struct LargestBurst {
+    pushes: u64,
+    /// The window's pushes and its age at the last review.
+    reviewed_pushes: u64,
+    reviewed_us: u64,
+}
+
+impl LargestBurst {
+    fn note_review(&mut self, pace: Pace, window_pushes: u64, window_us: u64) {
+        if window_us.saturating_sub(self.reviewed_us) < pace.window_us {
+            self.pushes = self.pushes.max(window_pushes.saturating_sub(self.reviewed_pushes));
+        }
+        self.reviewed_pushes = window_pushes;
+        self.reviewed_us = window_us;
+    }
+}
+
 /// The state between reviews.
 #[derive(Debug, Default)]
 pub(super) struct Policy {
     window_began_us: Option<u64>,
+    burst: LargestBurst,
     /// The windows since the scope became all keys.
     windows: usize,
     /// How often in a row listening to all keys has not paid.
@@ -113,17 +133,23 @@ impl Policy {
         if self.cause.take_if(is_retry_due).is_some() {
             // The window begins when the listeners have followed.
             self.window_began_us = None;
+            self.burst = LargestBurst::default();
             self.windows = 0;
             return ScopeDecision::Change(Scope::all());
         }
 
         let window_us = now_us.saturating_sub(*self.window_began_us.get_or_insert(now_us));
-        let is_full = window.pushes >= pace.window_pushes;
+        self.burst.note_review(pace, window.pushes, window_us);
+
+        // One burst, such as an import, says nothing about the pushes to come.
+        let other_pushes = window.pushes.saturating_sub(self.burst.pushes);
+        let is_full = window.pushes >= pace.window_pushes && other_pushes >= pace.window_pushes / 3;
         let shortest_us = if is_full { pace.window_us } else { pace.retry_us };
         if window_us < shortest_us {
             return ScopeDecision::Wait;
         }
         self.window_began_us = Some(now_us);
+        self.burst = LargestBurst::default();
 
         let hit_worth = window.hit_worth * WARM_UP.get(self.windows).unwrap_or(&1.0);
         let hits = window
@@ -252,6 +278,13 @@ mod tests {
         assert!(Process::new().after(1, ("k", 0), ("k", 1_000_000)).is_all());
         let mut quiet = Process::new();
         assert!((0..10).all(|_| quiet.after(60, ("k", 0), ("k", 999)).is_all()));
+    }
+
+    #[test]
+    fn one_burst_of_writes_drops_no_keys_but_a_second_does() {
+        let mut process = Process::new();
+        assert!((0..10).all(|second| process.after(1, ("k", 0), ("k", 5000 + second)).is_all()));
+        assert!(process.after(1, ("k", 0), ("k", 10_000)).is_empty());
     }
 
     #[test]
