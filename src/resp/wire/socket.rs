@@ -210,7 +210,7 @@ fn is_retryable(error: &io::Error) -> bool {
     )
 }
 
-pub(super) fn check_deadline(deadline: Instant) -> io::Result<()> {
+fn check_deadline(deadline: Instant) -> io::Result<()> {
     if Instant::now() < deadline {
         Ok(())
     } else {
