@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use distributed_consistent_cache::NodeId;
 use distributed_consistent_cache::embedded::cluster::Cluster;
-use distributed_consistent_cache::embedded::node::{Node, Visit};
+use distributed_consistent_cache::embedded::node::{Node, Visitor};
 use distributed_consistent_cache::embedded::protocol::version_vector::Incarnation;
 use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request};
 use distributed_consistent_cache::embedded::runtime::embedded::Embedded;
@@ -1095,7 +1095,14 @@ impl Runtime for Meddling {
         self.nodes.send(to, request, wait)
     }
 
-    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, take: Visit<'_>) -> Result<Read, ReadError> {
+    fn read(
+        &self,
+        to: Peer,
+        key: Key<'_>,
+        promote: bool,
+        wait: Wait,
+        take: &mut (impl Visitor + ?Sized),
+    ) -> Result<Read, ReadError> {
         self.nodes.read(to, key, promote, wait, take)
     }
 

@@ -354,7 +354,7 @@ impl Cache {
     }
 
     /// Parses a call's quorum argument, if given.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn quorum(&self, argument: &'static str, quorum: Option<&Bound<'_, PyAny>>) -> PyResult<Option<Quorum>> {
         let Some(given) = quorum else { return Ok(None) };
         convert::quorum(argument, given, self.engine()?.store().replicas()).map(Some)

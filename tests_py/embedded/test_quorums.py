@@ -1,5 +1,6 @@
 """A quorum says how many owners must have a write, or are asked by a read. The rest follows by gossip."""
 
+import itertools
 from typing import Any
 
 import pytest
@@ -55,6 +56,22 @@ def disagreeing(**options: Any) -> tuple[Cache, list[int]]:
     cache.node(owners[2]).put("key", "new", 2)
     cache.node(owners[2]).remove("removed by the last", 2)
     return cache, owners
+
+
+def test_quorum_read_returns_the_newest_of_values_that_are_decoded_in_different_ways() -> None:
+    # Decoded under the node's lock, decoded after it, kept as a hot object, and shared with the node.
+    kinds = [7, ["list"], ("tuple",), b"large" * 4000]
+
+    for values in itertools.product(kinds, repeat=3):
+        with Cache(3, 3, gossip_interval=None) as cache:
+            first, second, third = owners = cache.owners("key")
+            cache.cut([first], [second, third])
+            cache.cut([second], [third])
+            for timestamp, (owner, value) in enumerate(zip(owners, values, strict=True)):
+                cache.node(owner).put("key", value, timestamp)
+
+            for quorum, newest in enumerate(values, start=1):
+                assert [cache.get("key", read_quorum=quorum) for _ in range(20)] == [(newest, quorum - 1)] * 20
 
 
 def test_quorum_read_returns_the_newest_reply() -> None:

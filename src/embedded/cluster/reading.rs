@@ -10,7 +10,7 @@
 use super::Cluster;
 use super::get::Get;
 use crate::cluster::get::ReadResult;
-use crate::node::{Visit, entry_bytes};
+use crate::node::{Visit, Visitor, entry_bytes};
 use crate::runtime::{ReadError, Runtime, Wait};
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
@@ -46,7 +46,7 @@ impl<R: Runtime> Cluster<R> {
         quorum: Option<Quorum>,
         wait: Wait,
         now_ms: impl Fn() -> u64,
-        visit: Visit<'_>,
+        mut visit: impl Visitor,
     ) -> ReadResult {
         if self.is_closed() {
             return ReadResult::Closed;
@@ -59,7 +59,7 @@ impl<R: Runtime> Cluster<R> {
 
         // Fast path: nearly always the first owner is synced and has the value, so no other node is queried.
         let first = match self.routes.owner(partition, 0) {
-            Some(owner) => match self.runtime.read(owner, key, promote, wait, visit) {
+            Some(owner) => match self.runtime.read(owner, key, promote, wait, &mut visit) {
                 Ok(Read {
                     known: Known::Live(version),
                     synced: true,
@@ -77,6 +77,8 @@ impl<R: Runtime> Cluster<R> {
             None => None,
         };
 
+        // The visitor is moved, so that only this path needs it in memory.
+        let visit = &mut move |read, borrowed: BorrowedValue<'_>| visit(read, borrowed);
         self.finish_read(Get::new(partition, quorum, epoch), first, key, promote, wait, visit)
     }
 

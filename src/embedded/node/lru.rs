@@ -6,16 +6,18 @@
 //! ```
 //! Invariant: the order is exact. Every use moves its entry, with no sampling and no second chance.
 
-use super::memory::Memory;
-use super::slot::{Entry, NONE, SlotId, State, USE_OFFSET_MAX, UseKind};
+use super::memory::{Memory, slot_in};
+use super::slot::{Entry, NONE, Slot, SlotId, State, USE_OFFSET_MAX, UseKind};
 use crate::protocol::recency::UseTime;
 
 impl Memory {
-    /// Records a read: moves a live entry to the front.
-    #[inline]
-    pub(super) fn promote(&mut self, slot_id: SlotId) {
-        self.record_local_use(slot_id, UseKind::Read);
-        self.move_to_front(slot_id);
+    /// Records a read: moves a live entry to the front, and returns its slot.
+    #[inline(always)]
+    pub(super) fn promote(&mut self, slot_id: SlotId) -> &Slot {
+        let offset = self.next_use_offset();
+        let slot = self.move_to_front(slot_id);
+        slot.set_use(offset, UseKind::Read);
+        slot
     }
 
     /// Records a use of a live entry on another node, unless a later one is known. `merge_unsorted` must follow.
@@ -27,42 +29,47 @@ impl Memory {
     }
 
     #[inline(always)]
-    fn move_to_front(&mut self, slot_id: SlotId) {
-        let front = self.lists[State::Live as usize].newest;
-        if front == slot_id {
-            return;
+    fn move_to_front(&mut self, slot_id: SlotId) -> &mut Slot {
+        // Through `self`, the address and the length of the pages would be loaded again after each store.
+        let pages = self.pages.as_mut_slice();
+        let list = &mut self.lists[State::Live as usize];
+        let Slot { newer, older, .. } = *slot_in(pages, slot_id);
+        if newer == NONE {
+            return slot_in(pages, slot_id);
         }
 
-        let slot = self.slot_mut(slot_id);
-        let newer = slot.newer;
-        let older = slot.older;
+        slot_in(pages, newer).older = older;
+        match older {
+            NONE => list.oldest = newer,
+            older => slot_in(pages, older).newer = newer,
+        }
+
+        let front = std::mem::replace(&mut list.newest, slot_id);
+        slot_in(pages, front).newer = slot_id;
+
+        let slot = slot_in(pages, slot_id);
         slot.newer = NONE;
         slot.older = front;
-
-        // It is not at the front, so there is a newer one.
-        self.slot_mut(newer).older = older;
-        match older {
-            NONE => self.lists[State::Live as usize].oldest = newer,
-            older => self.slot_mut(older).newer = newer,
-        }
-        self.slot_mut(front).newer = slot_id;
-        self.lists[State::Live as usize].newest = slot_id;
+        slot
     }
 
     /// Sets the last use of a slot that was just written.
     #[inline]
     pub(super) fn record_write(&mut self, slot_id: SlotId, entry: &Entry<'_>) {
         match entry.last_use {
-            None => self.record_local_use(slot_id, UseKind::Shared),
+            None => {
+                let offset = self.next_use_offset();
+                self.slot_mut(slot_id).set_use(offset, UseKind::Shared);
+            }
             Some(time) => self.record_remote_use(slot_id, time),
         }
     }
 
+    /// Advances the use clock, and returns its time as a slot stores it.
     #[inline(always)]
-    fn record_local_use(&mut self, slot_id: SlotId, kind: UseKind) {
-        let now = self.use_clock.next();
-        self.use_clock = now;
-        self.set_use(slot_id, now, kind);
+    fn next_use_offset(&mut self) -> u32 {
+        self.use_clock = self.use_clock.next();
+        self.use_offset_of(self.use_clock)
     }
 
     fn record_remote_use(&mut self, slot_id: SlotId, time: UseTime) {
@@ -77,11 +84,17 @@ impl Memory {
 
     #[inline(always)]
     pub(super) fn set_use(&mut self, slot_id: SlotId, time: UseTime, kind: UseKind) {
+        let offset = self.use_offset_of(time);
+        self.slot_mut(slot_id).set_use(offset, kind);
+    }
+
+    #[inline(always)]
+    fn use_offset_of(&mut self, time: UseTime) -> u32 {
         let mut offset = time.0.wrapping_sub(self.use_base.0);
         if offset > u64::from(USE_OFFSET_MAX) {
             offset = self.bring_into_range(time);
         }
-        self.slot_mut(slot_id).set_use(offset as u32, kind);
+        offset as u32
     }
 
     /// The offset for a time that slots cannot store. A later time advances the base, once in 500 million uses.

@@ -46,6 +46,12 @@ impl List {
     };
 }
 
+/// The slot with this index.
+#[inline]
+pub(super) fn slot_in(pages: &mut [SlotPage], slot_id: SlotId) -> &mut Slot {
+    &mut pages[slot_id as usize / PAGE_SLOTS][slot_id as usize % PAGE_SLOTS]
+}
+
 /// The slots, the LRU lists and the byte accounting.
 pub(super) struct Memory {
     pub(super) pages: Vec<SlotPage>,
@@ -319,7 +325,7 @@ impl Memory {
 
     #[inline]
     pub(super) fn slot_mut(&mut self, slot_id: SlotId) -> &mut Slot {
-        &mut self.pages[slot_id as usize / PAGE_SLOTS][slot_id as usize % PAGE_SLOTS]
+        slot_in(&mut self.pages, slot_id)
     }
 
     /// Panics unless lists, slots, tables and byte counts are consistent. `tables` yields each partition's table;

@@ -61,6 +61,10 @@ pub use tally::Tally;
 /// Receives the read's result and the live value while the node is held. It must not block.
 pub type Visit<'t> = &'t mut dyn FnMut(Read, BorrowedValue<'_>);
 
+/// A [`Visit`] of a known type. It can be inlined into a read, so that the entry reaches it in registers.
+pub trait Visitor: FnMut(Read, BorrowedValue<'_>) {}
+impl<F: FnMut(Read, BorrowedValue<'_>) + ?Sized> Visitor for F {}
+
 /// The value in `partition_indexes` for a partition that is not held.
 const NOT_HELD: u16 = u16::MAX;
 
@@ -184,9 +188,9 @@ impl Node {
 
     /// Reads a key. A live value is lent to `visit` and, with `promote`, becomes the most recently used. The caller
     /// must check for expiry, because a node has no clock.
-    // Inlined into both callers: a call costs 4 % of a read.
+    // Inlined into its callers: a call costs 4 % of a read.
     #[inline(always)]
-    pub fn get(&mut self, key: Key<'_>, promote: bool, visit: Visit<'_>) -> Read {
+    pub fn get(&mut self, key: Key<'_>, promote: bool, visit: &mut (impl Visitor + ?Sized)) -> Read {
         let index = self.partition_indexes[usize::from(self.partition_of(key))];
         let Some(partition) = self.partitions.get(usize::from(index)) else {
             return Read {
@@ -203,20 +207,20 @@ impl Node {
             };
         };
 
-        if promote && self.memory.state(slot_id) == State::Live {
-            self.memory.promote(slot_id);
-        }
-
-        let slot = self.memory.slot(slot_id);
-        let (version, ttl_bytes) = slot.version_and_value_offset();
+        let mut slot = self.memory.slot(slot_id);
         if slot.state() != State::Live {
             return Read {
-                known: Known::Marker(version),
+                known: Known::Marker(slot.version()),
                 synced,
             };
         }
 
-        self.stats.hits += u64::from(promote);
+        if promote {
+            self.stats.hits += 1;
+            slot = self.memory.promote(slot_id);
+        }
+
+        let (version, ttl_bytes) = slot.version_and_value_offset();
         let read = Read {
             known: Known::Live(version),
             synced,

@@ -214,6 +214,7 @@ impl Payload {
     }
 
     /// The TTL. Only meaningful if the payload was created with one.
+    #[inline]
     pub(super) fn lifetime(&self) -> Option<&LifetimeBytes> {
         self.value(0).first_chunk()
     }

@@ -4,7 +4,7 @@
 //! Invariant: a shared read and the replay of its hit have the same effect as [`Node::get`].
 
 use super::slot::State;
-use super::{Node, Visit};
+use super::{Node, Visitor};
 use dcc_core::model::key::Key;
 use dcc_core::model::known::{Known, Read};
 use dcc_core::system::read_mostly::{Hit, Replay};
@@ -20,7 +20,7 @@ const LOG_LEN_MAX: usize = 3584;
 impl Node {
     /// Reads as [`Node::get`] does. With `promote`, a hit is returned for the caller to replay.
     #[inline(always)]
-    pub fn get_shared(&self, key: Key<'_>, promote: bool, visit: Visit<'_>) -> (Read, Option<Hit>) {
+    pub fn get_shared(&self, key: Key<'_>, promote: bool, visit: &mut (impl Visitor + ?Sized)) -> (Read, Option<Hit>) {
         let miss = |known, synced| (Read { known, synced }, None);
         let Some(index) = self.index_of(self.partition_of(key)) else {
             return miss(Known::Nothing, false);

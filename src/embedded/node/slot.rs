@@ -218,7 +218,7 @@ impl Slot {
         }
     }
 
-    #[cold]
+    #[inline]
     pub(super) fn stored_lifetime(&self) -> Lifetime {
         self.payload
             .lifetime()

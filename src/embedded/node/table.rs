@@ -84,10 +84,11 @@ impl Memory {
     }
 
     /// Finds a key. Does not affect LRU order.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find(&self, table: &Table, key: Key<'_>) -> Option<SlotId> {
+        let bytes = key.bytes();
         table
-            .find(spread(key.hash()), |&slot_id| self.slot(slot_id).key() == key.bytes())
+            .find(spread(key.hash()), move |&slot_id| self.slot(slot_id).key() == bytes)
             .copied()
     }
 

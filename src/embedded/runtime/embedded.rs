@@ -12,7 +12,7 @@ use dcc_core::system::read_mostly::ReadMostly;
 
 use super::timeline::Timeline;
 use super::{ReadError, Runtime, SendError, Wait};
-use crate::node::{Node, Visit};
+use crate::node::{Node, Visitor};
 use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::Incarnation;
 use crate::protocol::{Peer, Reply, Request};
@@ -210,7 +210,14 @@ impl Runtime for Embedded {
     }
 
     #[inline(always)]
-    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Result<Read, ReadError> {
+    fn read(
+        &self,
+        to: Peer,
+        key: Key<'_>,
+        promote: bool,
+        wait: Wait,
+        visit: &mut (impl Visitor + ?Sized),
+    ) -> Result<Read, ReadError> {
         let cell = self.cell(to)?;
         let shared = cell.node.read_shared(|node| {
             // A node whose time is behind must be updated first, which needs the exclusive lock.
@@ -224,7 +231,11 @@ impl Runtime for Embedded {
 
         let mut guard = cell.lock(wait)?;
         let node = addressed(&mut guard, to)?;
-        let read = self.with_clocks(node, |node| node.get(key, promote, visit));
+        let read = self.with_clocks(
+            node,
+            #[inline(always)]
+            |node| node.get(key, promote, visit),
+        );
         cell.node.end_read(guard);
         Ok(read)
     }

@@ -8,7 +8,7 @@ pub mod embedded;
 pub mod simulated;
 mod timeline;
 
-use crate::node::{Node, Visit};
+use crate::node::{Node, Visitor};
 use crate::protocol::recency::UseTime;
 use crate::protocol::version_vector::Incarnation;
 use crate::protocol::{Peer, Reply, Request};
@@ -75,7 +75,14 @@ pub trait Runtime: Send + Sync {
     ///
     /// # Errors
     /// [`ReadError`] when there is no answer.
-    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Result<Read, ReadError>;
+    fn read(
+        &self,
+        to: Peer,
+        key: Key<'_>,
+        promote: bool,
+        wait: Wait,
+        visit: &mut (impl Visitor + ?Sized),
+    ) -> Result<Read, ReadError>;
 
     /// Runs `visit` with exclusive access to a node; `wait` says whether to wait for a busy one. The node is locked
     /// meanwhile, so `visit` must be short.

@@ -22,7 +22,7 @@ use dcc_core::model::version::Timestamp;
 use dcc_core::model::write::Write;
 use dcc_embedded::cluster::get::ReadResult;
 use dcc_embedded::cluster::{Cluster, Progress};
-use dcc_embedded::node::{Node, Visit};
+use dcc_embedded::node::{Node, Visitor};
 use dcc_embedded::protocol::version_vector::Incarnation;
 use dcc_embedded::protocol::{Peer, Reply, Request};
 use dcc_embedded::runtime::{ReadError, Runtime, SendError, Wait};
@@ -81,7 +81,14 @@ impl Runtime for Interleaved {
         reply
     }
 
-    fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Result<Read, ReadError> {
+    fn read(
+        &self,
+        to: Peer,
+        key: Key<'_>,
+        promote: bool,
+        wait: Wait,
+        visit: &mut (impl Visitor + ?Sized),
+    ) -> Result<Read, ReadError> {
         Ok(node_of(&mut self.lock(to, wait)?).get(key, promote, visit))
     }
 

@@ -30,11 +30,31 @@ use dcc_remote::engine::Servers;
 /// A key: a `str` that UTF-8 can encode, at most 64 KiB of it.
 #[inline]
 pub(crate) fn key<'a>(key: &'a Bound<'_, PyAny>) -> PyResult<Key<'a>> {
-    let Ok(text) = key.cast::<PyString>() else {
-        return Err(wrong_type("key", "str", key));
+    key_bytes(key).map(Key::stored)
+}
+
+/// The checked bytes of a [`key`]. They stay in registers, while copying a `Key` out of a result stalls the processor.
+#[inline(always)]
+pub(crate) fn key_bytes<'a>(key: &'a Bound<'_, PyAny>) -> PyResult<&'a [u8]> {
+    // In the stable ABI, only the test for a subclass is a call.
+    let text = match key.cast_exact::<PyString>() {
+        Ok(text) => text,
+        Err(_) => key.cast::<PyString>().map_err(|_| wrong_type("key", "str", key))?,
     };
-    let text = text.to_str().map_err(|error| unencodable_key(key, error))?;
-    Key::new(text.as_bytes()).map_err(raise)
+
+    match text.to_str() {
+        Ok(text) if text.len() <= KEY_BYTES_MAX => Ok(text.as_bytes()),
+        Ok(text) => Err(key_too_large(text.len())),
+        Err(error) => Err(unencodable_key(key, error)),
+    }
+}
+
+#[cold]
+fn key_too_large(bytes: usize) -> PyErr {
+    raise(Error::KeyTooLarge {
+        bytes,
+        bytes_max: KEY_BYTES_MAX,
+    })
 }
 
 /// Python's error for a key that UTF-8 cannot encode, extended by what happened to the cache.
@@ -51,20 +71,8 @@ fn unencodable_key(key: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
 
 /// A key's text, to be hashed later.
 pub(crate) fn text_of_key(key: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyString>> {
-    let text = key
-        .cast_into::<PyString>()
-        .map_err(|error| wrong_type("key", "str", &error.into_inner()))?;
-    match text
-        .to_str()
-        .map_err(|error| unencodable_key(text.as_any(), error))?
-        .len()
-    {
-        ..=KEY_BYTES_MAX => Ok(text),
-        bytes => Err(raise(Error::KeyTooLarge {
-            bytes,
-            bytes_max: KEY_BYTES_MAX,
-        })),
-    }
+    key_bytes(&key)?;
+    Ok(key.cast_into()?)
 }
 
 /// A timestamp: a non-negative `int` up to 2**63-1.

@@ -10,6 +10,7 @@ use crate::errors::raise;
 use crate::handle::Cache;
 use crate::hit::lookup::{Lookup, Options, Reader};
 use crate::runtime::requests;
+use dcc_core::model::key::Key;
 use dcc_core::model::known::Read;
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_embedded::cluster::get::ReadResult;
@@ -55,7 +56,7 @@ impl Cache {
         };
 
         reader.get(
-            convert::key(key)?,
+            Key::stored(convert::key_bytes(key)?),
             options,
             #[inline(always)]
             |found| reader.entry(found?, default),
@@ -77,7 +78,7 @@ impl Cache {
         let reader = Reader::new(py, self)?;
 
         reader.get(
-            convert::key(key)?,
+            Key::stored(convert::key_bytes(key)?),
             options,
             #[inline(always)]
             |found| match found? {

@@ -420,48 +420,46 @@ pub(crate) fn hit<'py>(
 /// Reads a plain value: `None` when it is not one, which is no error.
 #[inline]
 pub(super) fn decode_atom<'py>(py: Python<'py>, bytes: &[u8]) -> Option<Bound<'py, PyAny>> {
-    let (&op::STOP, body) = bytes.split_last()? else {
+    let body = if bytes.starts_with(&op::PROTO_5) {
+        &bytes[op::PROTO_5.len()..]
+    } else {
+        bytes
+    };
+    let [opcode, ref rest @ .., op::STOP] = *body else {
         return None;
     };
 
-    let body = body.strip_prefix(&op::PROTO_5).unwrap_or(body);
-    let (&opcode, rest) = body.split_first()?;
-    match (opcode, rest.len()) {
-        (op::SHORT_BINUNICODE | op::SHORT_BINBYTES, 2..) => {
-            let text = string_payload(&rest[1..], usize::from(rest[0]))?;
-            if opcode == op::SHORT_BINBYTES {
-                bytes_object(py, text)
-            } else {
-                text_object(py, text)
-            }
+    match opcode {
+        op::SHORT_BINUNICODE => text_object(py, string_payload::<1>(rest)?),
+        op::SHORT_BINBYTES => bytes_object(py, string_payload::<1>(rest)?),
+        op::BINUNICODE => text_object(py, string_payload::<4>(rest)?),
+        op::BINBYTES => bytes_object(py, string_payload::<4>(rest)?),
+        op::BININT1 | op::BININT2 | op::BININT => int_object(py, small_int(opcode, rest)?),
+        op::LONG1 => int_object(py, parse_long(length_prefixed::<1>(rest)?)?),
+        op::BINFLOAT => float_object(py, f64::from_be_bytes(rest.try_into().ok()?)),
+        op::NONE if rest.is_empty() => Some(py.None().into_bound(py)),
+        op::NEWTRUE | op::NEWFALSE if rest.is_empty() => {
+            Some(PyBool::new(py, opcode == op::NEWTRUE).to_owned().into_any())
         }
-        (op::BINUNICODE | op::BINBYTES, 5..) => {
-            let (len, rest) = rest.split_first_chunk::<4>()?;
-            let text = string_payload(rest, u32::from_le_bytes(*len) as usize)?;
-            if opcode == op::BINBYTES {
-                bytes_object(py, text)
-            } else {
-                text_object(py, text)
-            }
-        }
-        (op::BININT1 | op::BININT2 | op::BININT, _) => small_int(opcode, rest).and_then(|int| int_object(py, int)),
-        (op::LONG1, 1..) if rest.len() == 1 + usize::from(rest[0]) => {
-            parse_long(&rest[1..]).and_then(|int| int_object(py, int))
-        }
-        (op::BINFLOAT, 8) => float_object(py, f64::from_be_bytes(rest.try_into().ok()?)),
-        (op::NONE, 0) => Some(py.None().into_bound(py)),
-        (op::NEWTRUE | op::NEWFALSE, 0) => Some(PyBool::new(py, opcode == op::NEWTRUE).to_owned().into_any()),
         _ => None,
     }
 }
 
-/// The payload of a pickle that is a single string: `len` bytes, followed by `MEMOIZE`.
+/// The payload of a pickle that is a single string, which `MEMOIZE` follows.
 #[inline]
-fn string_payload(rest: &[u8], len: usize) -> Option<&[u8]> {
-    match rest.split_last() {
-        Some((&op::MEMOIZE, text)) if text.len() == len => Some(text),
+fn string_payload<const LEN_BYTES: usize>(rest: &[u8]) -> Option<&[u8]> {
+    match rest {
+        [string @ .., op::MEMOIZE] => length_prefixed::<LEN_BYTES>(string),
         _ => None,
     }
+}
+
+/// The bytes after a little-endian length, if there are exactly that many.
+#[inline]
+fn length_prefixed<const LEN_BYTES: usize>(bytes: &[u8]) -> Option<&[u8]> {
+    let (prefix, payload) = bytes.split_first_chunk::<LEN_BYTES>()?;
+    let len = prefix.iter().rfold(0, |len, &byte| len << u8::BITS | usize::from(byte));
+    (payload.len() == len).then_some(payload)
 }
 
 static LOADS: Once<Py<PyAny>> = Once::new();

@@ -163,11 +163,16 @@ impl Format {
 
     /// Decodes a string, bytes or number that is stored as it is. It runs no Python code, so a node may be locked.
     #[inline(always)]
-    pub(crate) fn take_atom(&self, py: Python<'_>, codec: &ValueCodec, stored: Value<'_>) -> Option<Py<PyAny>> {
+    pub(crate) fn take_atom<'py>(
+        &self,
+        py: Python<'py>,
+        codec: &ValueCodec,
+        stored: Value<'_>,
+    ) -> Option<Bound<'py, PyAny>> {
         if self.has_serializer() || !codec.is_raw(stored.form()) {
             return None;
         }
-        decode_atom(py, stored.bytes()).map(Bound::unbind)
+        decode_atom(py, stored.bytes())
     }
 
     /// Whether a value is stored as it is and its last opcode shows that it is mutable, as for a dict, a list or an

@@ -22,7 +22,7 @@ pub(crate) enum Copying {
 }
 
 /// Python bytes of these parts, copied without the GIL if they are large.
-#[inline]
+#[inline(always)]
 pub(crate) fn bytes_of<'py>(py: Python<'py>, parts: &[&[u8]], copying: Copying) -> PyResult<Bound<'py, PyBytes>> {
     let len: usize = parts.iter().map(|part| part.len()).sum();
     // Safety: the object is fresh and not shared, so it may be filled with or without the GIL. The parts add up to its

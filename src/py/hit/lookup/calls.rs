@@ -50,7 +50,7 @@ impl<'py> Reader<'_, 'py> {
 
         let mut lifetime = Lifetime::NONE;
         let mut changed = None;
-        let compare = &mut |read: Read, borrowed: BorrowedValue<'_>| {
+        let compare = |read: Read, borrowed: BorrowedValue<'_>| {
             let Some(version) = read.known.version() else { return };
             lifetime = version.lifetime;
             changed = (!entry.has_value(version, borrowed.value())).then(|| FetchedValue::keep(read, borrowed));
@@ -108,9 +108,7 @@ impl<'py> Reader<'_, 'py> {
 
     #[inline(never)]
     fn get_by_key(&self, call: &Call<'_, 'py>, write_key: WriteKey<'_>, options: Options) -> PyResult<Lookup<'py>> {
-        self.with_key(write_key, |key| {
-            self.lookup(Target { key, call: Some(call) }, options, |found| found)
-        })
+        self.with_key(write_key, |key| self.lookup(key, Some(call), options, |found| found))
     }
 
     /// Builds the key for a lookup.

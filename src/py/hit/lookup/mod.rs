@@ -26,13 +26,13 @@ use dcc_core::model::known::Read;
 use dcc_core::model::lifetime::Lifetime;
 use dcc_core::model::version::Timestamp;
 use dcc_core::store::Store;
-use dcc_core::store::Visit;
 use dcc_core::store::tags::{all_stamps_match, stale_value_removal};
 use dcc_core::system::block_on::block_on;
 use dcc_core::telemetry::counters::{self, Counters};
 use dcc_core::values::borrowed::BorrowedValue;
 use dcc_core::values::borrowed::entry;
 use dcc_embedded::cluster::get::ReadResult;
+use dcc_embedded::node::Visitor;
 use dcc_embedded::runtime::{Runtime, Wait};
 use dcc_remote::near::NearLookup;
 
@@ -91,19 +91,24 @@ struct Target<'a, 'py> {
 }
 
 /// What a read has taken from a node.
-struct Taken {
+struct Taken<'py> {
+    /// A decoded string, bytes or number. If there is one, it is newer than `pending`.
+    atom: Option<Bound<'py, PyAny>>,
+    pending: Option<Pending>,
+    lifetime: Lifetime,
+}
+
+/// A value whose tags are checked, and which is decoded, after its node is unlocked.
+struct Pending {
     fetched: FetchedValue,
     /// An object here is the value itself, even with a serializer.
     hot: Option<(FetchedValue, SharedStamps)>,
-    lifetime: Lifetime,
     source: Source,
 }
 
-/// Where in [`Taken`] the value is.
+/// Where in [`Pending`] the value is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
-    /// In `fetched`, and decoded already.
-    Atom,
     /// In `fetched`.
     Stored,
     /// In `fetched`, and it should become a hot value.
@@ -122,7 +127,7 @@ pub(crate) struct Reader<'c, 'py> {
 }
 
 impl<'c, 'py> Reader<'c, 'py> {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn new(py: Python<'py>, cache: &'c Cache) -> PyResult<Self> {
         Ok(Self {
             py,
@@ -156,59 +161,92 @@ impl<'c, 'py> Reader<'c, 'py> {
 
     /// Reads a key without waiting, which counts as a use. [`ReadResult::Busy`] also means that the servers must be asked.
     #[inline(always)]
-    pub(crate) fn read(&self, key: Key<'_>, quorum: Option<Quorum>, visit: Visit<'_>) -> ReadResult {
+    pub(crate) fn read(&self, key: Key<'_>, quorum: Option<Quorum>, mut visit: impl Visitor) -> ReadResult {
         match self.engine {
             Engine::Nodes(cluster) => cluster.read_as_of(key, true, quorum, Wait::Never, || self.now(), visit),
             Engine::Servers(_) if quorum.is_some() => ReadResult::Busy,
-            Engine::Servers(servers) => match self.read_near(servers, key, visit) {
-                NearLookup::Hit(timestamp) => ReadResult::Hit(timestamp),
-                NearLookup::Miss(_) => ReadResult::Miss,
-                NearLookup::Unknown | NearLookup::Busy => ReadResult::Busy,
-            },
+            Engine::Servers(servers) => {
+                match self.read_near(servers, key, &mut move |read, borrowed| visit(read, borrowed)) {
+                    NearLookup::Hit(timestamp) => ReadResult::Hit(timestamp),
+                    NearLookup::Miss(_) => ReadResult::Miss,
+                    NearLookup::Unknown | NearLookup::Busy => ReadResult::Busy,
+                }
+            }
         }
     }
 
-    /// Looks a key up. Its value becomes hot under the target's call, if there is one. The errors are those of `Cache.get`.
+    /// Looks a key up. Its value becomes hot under the call, if there is one. The errors are those of `Cache.get`.
     #[inline(always)]
-    fn lookup<R>(&self, target: Target<'_, 'py>, options: Options, then: impl Then<'py, R>) -> R {
-        let key = target.key;
+    fn lookup<R>(&self, key: Key<'_>, call: Option<&Call<'_, 'py>>, options: Options, then: impl Then<'py, R>) -> R {
         let mut taken = Taken {
-            fetched: FetchedValue::Nothing,
-            hot: None,
+            atom: None,
+            pending: None,
             lifetime: Lifetime::NONE,
-            source: Source::Stored,
         };
 
-        let take =
-            &mut |read, borrowed: BorrowedValue<'_>| self.take(target, options.shares, read, borrowed, &mut taken);
-        let answer = self.read(key, options.quorum, take);
+        let shares = options.shares;
+        let into = &mut taken;
+        let answer = self.read(
+            key,
+            options.quorum,
+            #[inline(always)]
+            move |read: Read, borrowed: BorrowedValue<'_>| {
+                self.take(Target { key, call }, shares, read, borrowed, into)
+            },
+        );
 
-        let Taken {
-            fetched,
-            hot,
-            lifetime,
-            source,
-        } = taken;
-
-        let found = match (answer, source, fetched, hot) {
-            (ReadResult::Hit(timestamp), Source::Atom, FetchedValue::Object(object), _)
-            | (ReadResult::Hit(timestamp), Source::Hot, _, Some((FetchedValue::Object(object), None)))
-                if !options.needs_function_tag =>
+        let lifetime = taken.lifetime;
+        if let ReadResult::Hit(timestamp) = answer
+            && !options.needs_function_tag
+        {
+            if let Some(atom) = taken.atom {
+                return then(Ok(Lookup::Hit(atom, timestamp, lifetime)));
+            }
+            if let Some(Pending {
+                source: Source::Hot,
+                hot: Some((FetchedValue::Object(object), None)),
+                ..
+            }) = taken.pending
             {
                 return then(Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime)));
             }
-            (ReadResult::Miss, ..) => return then(Ok(Lookup::Miss)),
-            (ReadResult::Hit(timestamp), Source::Hot, _, Some((hot, stamps))) => {
-                self.finish_hot(key, timestamp, lifetime, hot, stamps, options)
-            }
-            (ReadResult::Hit(timestamp), _, fetched, _) => {
-                self.finish_stored(target, timestamp, lifetime, fetched, source == Source::Warm, options)
-            }
-            (ReadResult::Busy, ..) if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
-            (ReadResult::Busy, ..) => self.lookup_waiting(key, options.quorum),
-            (answer, ..) => answer.found().map(|_| Lookup::Miss).map_err(raise),
+        }
+
+        if matches!(answer, ReadResult::Miss) {
+            return then(Ok(Lookup::Miss));
+        }
+        then(self.finish(Target { key, call }, answer, taken, options))
+    }
+
+    /// Completes a lookup whose read gave neither an object nor a miss.
+    #[inline(never)]
+    fn finish(
+        &self,
+        target: Target<'_, 'py>,
+        answer: ReadResult,
+        taken: Taken<'py>,
+        options: Options,
+    ) -> PyResult<Lookup<'py>> {
+        let key = target.key;
+        let lifetime = taken.lifetime;
+
+        let found = match (answer, taken.pending) {
+            (ReadResult::Hit(timestamp), Some(pending)) if taken.atom.is_none() => match pending.hot {
+                Some((hot, stamps)) if pending.source == Source::Hot => {
+                    self.finish_hot(key, timestamp, lifetime, hot, stamps, options)
+                }
+                _ => {
+                    let is_warm = pending.source == Source::Warm;
+                    self.finish_stored(target, timestamp, lifetime, pending.fetched, is_warm, options)
+                }
+            },
+            // The caller needs a function's tag, and an atom has no tags.
+            (ReadResult::Hit(_), _) => Ok(Lookup::Unknown),
+            (ReadResult::Busy, _) if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
+            (ReadResult::Busy, _) => self.lookup_waiting(key, options.quorum),
+            (answer, _) => answer.found().map(|_| Lookup::Miss).map_err(raise),
         };
-        then(self.or_from_servers(key, options, found))
+        self.or_from_servers(key, options, found)
     }
 
     #[inline(always)]
@@ -221,48 +259,66 @@ impl<'c, 'py> Reader<'c, 'py> {
 
     /// Takes a value under its node's lock. A read of several owners may call this again with a newer value.
     #[inline(always)]
-    fn take(&self, target: Target<'_, 'py>, shares: bool, read: Read, borrowed: BorrowedValue<'_>, taken: &mut Taken) {
+    fn take(
+        &self,
+        target: Target<'_, 'py>,
+        shares: bool,
+        read: Read,
+        borrowed: BorrowedValue<'_>,
+        taken: &mut Taken<'py>,
+    ) {
         let Some(version) = read.known.version() else { return };
-        let Target { key, call } = target;
         let Cache { format, codec, hot, .. } = self.cache;
-        taken.lifetime = version.lifetime;
-        let call_heat = call.map(|call| hot.record_call(call, version, borrowed.value(), shares));
+        let is_warm_call = target.call.is_some_and(|call| {
+            matches!(
+                hot.record_call(call, version, borrowed.value(), shares),
+                HotLookup::Warm
+            )
+        });
 
-        if let BorrowedValue::Locked(value) = &borrowed
-            && matches!(call_heat, None | Some(HotLookup::Cold))
-            && value.bytes().len() < HOT_FROM_BYTES
-            && let Some(object) = format.take_atom(self.py, codec, *value)
-        {
-            taken.fetched = FetchedValue::Object(object);
-            taken.source = Source::Atom;
+        taken.lifetime = version.lifetime;
+        taken.atom = match borrowed {
+            BorrowedValue::Locked(value) if !is_warm_call && value.bytes().len() < HOT_FROM_BYTES => {
+                format.take_atom(self.py, codec, value)
+            }
+            _ => None,
+        };
+        if taken.atom.is_some() {
             return;
         }
 
-        // A hot object stays in `taken.hot` until the lock is released, because dropping it could run Python code.
-        let heat = match call_heat {
+        let pending = taken.pending.get_or_insert_with(|| Pending {
+            fetched: FetchedValue::Nothing,
+            hot: None,
+            source: Source::Stored,
+        });
+
+        // A hot object stays in `pending.hot` until the lock is released, because dropping it could run Python code.
+        let heat = match target.call {
+            Some(_) if is_warm_call => HotLookup::Warm,
             None if !shares && format.is_plainly_mutable(codec, borrowed.value()) => HotLookup::Cold,
-            None if taken.hot.is_none() => hot.find(self.py, key, version, borrowed.value(), shares),
-            heat => heat.unwrap_or(HotLookup::Cold),
+            None if pending.hot.is_none() => hot.find(self.py, target.key, version, borrowed.value(), shares),
+            _ => HotLookup::Cold,
         };
 
         match heat {
             HotLookup::Hot(fetched, stamps) => {
-                taken.hot = Some((fetched, stamps));
-                taken.source = Source::Hot;
+                pending.hot = Some((fetched, stamps));
+                pending.source = Source::Hot;
             }
             HotLookup::Warm => {
-                taken.fetched = FetchedValue::keep(read, borrowed);
-                taken.source = Source::Warm;
+                pending.fetched = FetchedValue::keep(read, borrowed);
+                pending.source = Source::Warm;
             }
             HotLookup::Cold => {
-                taken.fetched = format.take(self.py, codec, read, borrowed);
-                taken.source = Source::Stored;
+                pending.fetched = format.take(self.py, codec, read, borrowed);
+                pending.source = Source::Stored;
             }
         }
     }
 
     /// Checks the tags of a hot value, and decodes it unless it is an object.
-    #[inline(never)]
+    #[inline]
     fn finish_hot(
         &self,
         key: Key<'_>,
@@ -406,7 +462,7 @@ impl<'c, 'py> Reader<'c, 'py> {
     #[inline(always)]
     pub(crate) fn get<R>(&self, key: Key<'_>, options: Options, then: impl Then<'py, R>) -> R {
         let _timer = self.timer(options.asks_servers);
-        self.lookup(Target { key, call: None }, options, then)
+        self.lookup(key, None, options, then)
     }
 
     /// Times a sample of the gets. On servers, a caller that does not ask them has not made the whole call.

@@ -70,7 +70,7 @@ impl Reader<'_, '_> {
             return cluster.key_generation(hash, None);
         }
 
-        match (self.read(generation_key, None, &mut |_, _| {}), self.engine) {
+        match (self.read(generation_key, None, |_, _| {}), self.engine) {
             (ReadResult::Hit(timestamp), _) => Some(timestamp),
             (ReadResult::Busy, Engine::Nodes(_)) => {
                 let store = self.engine.store();
