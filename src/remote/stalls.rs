@@ -1,6 +1,7 @@
 //! What a framework backend needs to wait out a stall. `contrib/_stalls.py` has the rules.
 
 use super::backend::Backend;
+use super::backend::fresh::Requests;
 use super::engine::Servers;
 use super::transport::Availability;
 use dcc_core::model::key::Key;
@@ -9,7 +10,7 @@ impl Servers {
     /// From now on, a write that cannot be repeated waits for its reply through a stall, on a connection of its own.
     pub fn wait_for_first_replies(&self) {
         for transport in self.backend().transports() {
-            transport.wait_for_first_replies();
+            transport.wait_for_first_replies(|| !Requests::call_fails_fast());
         }
     }
 

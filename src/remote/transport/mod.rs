@@ -79,7 +79,7 @@ pub struct RespTransport {
     /// A simulated outage, for users' tests.
     is_cut_off: AtomicBool,
     /// See [`RespTransport::wait_for_first_replies`].
-    waits_for_first_replies: AtomicBool,
+    waits_for_first_replies: OnceLock<fn() -> bool>,
     /// The scripts' digests, which are the same on every server. Known after the first handshake.
     scripts: OnceLock<Vec<String>>,
     /// The servers enforce hash slots, so each put is a script call of its own.
@@ -103,7 +103,7 @@ impl RespTransport {
             peers: Peers::new(given, Settings { scripts, ..settings }),
             barriers: Barriers::new(timeout),
             is_cut_off: AtomicBool::new(false),
-            waits_for_first_replies: AtomicBool::new(false),
+            waits_for_first_replies: OnceLock::new(),
             scripts: OnceLock::new(),
             is_single_key: AtomicBool::new(false),
             is_proxy: AtomicBool::new(false),

@@ -9,15 +9,15 @@ use std::time::Duration;
 use super::RespTransport;
 use super::peers::BatchKind;
 use super::silence::{Availability, STALL_MAX, needs_first_reply};
-use crate::backend::fresh::Requests;
 use crate::protocol::request::Request;
 use crate::protocol::transport::{ServerBatch, Transport, TransportError};
 use dcc_core::model::ids::NodeId;
 
 impl RespTransport {
-    /// From now on, a write that cannot be repeated waits for its reply through a stall.
-    pub(crate) fn wait_for_first_replies(&self) {
-        self.waits_for_first_replies.store(true, Ordering::Relaxed);
+    /// From now on, a write that cannot be repeated waits for its reply through a stall, if `call_waits` says so
+    /// during its call.
+    pub(crate) fn wait_for_first_replies(&self, call_waits: fn() -> bool) {
+        _ = self.waits_for_first_replies.set(call_waits);
     }
 
     /// Whether the last read or heartbeat of any server has timed out. Takes no lock.
@@ -50,7 +50,7 @@ impl RespTransport {
             let peer = self.peers.get(batch.server);
             peer.is_none_or(|peer| peer.silence.availability(self.now_us()) == Availability::Outage)
         };
-        let may_wait = self.waits_for_first_replies.load(Ordering::Relaxed) && !Requests::call_fails_fast();
+        let may_wait = self.waits_for_first_replies.get().is_some_and(|waits| waits());
         if may_wait && batch.requests.iter().any(needs_first_reply) && !has_outage() {
             BatchKind::WaitingWrite
         } else {
