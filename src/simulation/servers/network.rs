@@ -102,7 +102,7 @@ pub(super) struct Connection {
 pub(super) struct Message {
     pub(super) client: usize,
     pub(super) connection: Connection,
-    sent_us: u64,
+    pub(super) sent_us: u64,
     /// The round trip, and the batch's index in it.
     reply_to: (u64, usize),
     pub(super) requests: Vec<Request<'static>>,

@@ -8,7 +8,7 @@ use super::oracle::Oracle;
 use crate::Violation;
 use crate::servers::call::{Change, GENERATION_KEY, PendingChange, Span};
 use crate::servers::model::Server;
-use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport};
+use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, TIMEOUT_US};
 use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
@@ -38,6 +38,11 @@ impl ServerSet for Nodes {
     }
 
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
+        let now_us = network.events.now_us();
+        if now_us > message.sent_us + TIMEOUT_US {
+            network.oracle.get_mut().record_late_arrival(&message.requests, now_us);
+        }
+
         let clock_us = network.clock_us();
         let server = &mut network.nodes.all[message.connection.node];
         let answer = |request| server.answer(request, clock_us);

@@ -15,6 +15,7 @@ use crate::servers::model::Server;
 use crate::servers::network;
 use dcc_core::model::version::Version;
 use dcc_remote::protocol::record::{Header, Record};
+use dcc_remote::protocol::request::Request;
 
 type Network = network::Network<Nodes>;
 
@@ -62,6 +63,8 @@ pub(super) struct Oracle {
     late_fills: BTreeMap<Vec<u8>, (u64, Vec<usize>)>,
     /// For the number of each fill, the newest version of its key when it began.
     before_fill: BTreeMap<u64, Option<Version>>,
+    /// When a write of this key and version last reached a server after its timeout.
+    late_arrivals_us: BTreeMap<(Vec<u8>, Version), u64>,
     /// Until when a server was full and evicted.
     pub(super) evicting_us: BTreeMap<usize, u64>,
     /// When the membership record last changed.
@@ -99,13 +102,18 @@ impl Oracle {
 
     /// A fill is about to store its value. It is late if all these owners accepted a write that began during its
     /// computation. A write below `before`, the key's newest version at the start, is outdated itself: a repair may
-    /// restore that version. After an eviction, a repair may also restore it from a joining or leaving server.
+    /// restore that version. After an eviction, a repair may also restore it from a joining or leaving server,
+    /// or from one that it has reached only after its timeout.
     pub(super) fn end_computation(&mut self, network: &Network, fill: &PendingChange, key: &[u8], owners: &[usize]) {
         let before = self.before_fill.remove(&fill.number).flatten();
+        let arrived_us = before.and_then(|before| self.late_arrivals_us.get(&(key.to_vec(), before)).copied());
+        let may_be_undone = |write: &AcknowledgedWrite| {
+            (write.has_older_copy || arrived_us > write.began_us) && evicted(network, key) >= Some(write.version)
+        };
         let is_during = |write: &&AcknowledgedWrite| {
             write.began_us > Some(fill.began_us)
                 && Some(write.version) >= before
-                && !(write.has_older_copy && evicted(network, key) >= Some(write.version))
+                && !may_be_undone(write)
                 && owners.iter().all(|owner| write.holders.contains(owner))
         };
         if let Some(write) = self.writes_of(key).rfind(is_during) {
@@ -173,6 +181,16 @@ impl Oracle {
     pub(super) fn record_failure(&mut self, key: &[u8], version: Version) {
         let newest = self.failed.entry(key.to_vec()).or_default();
         *newest = Some(version).max(*newest);
+    }
+
+    /// Records that these requests have reached a server after their timeout.
+    pub(super) fn record_late_arrival(&mut self, requests: &[Request<'_>], at_us: u64) {
+        for request in requests {
+            if let Request::Put(put) = request {
+                self.late_arrivals_us
+                    .insert((put.key.to_vec(), put.record.header.version), at_us);
+            }
+        }
     }
 
     /// Records that a server lost data from before this time.
