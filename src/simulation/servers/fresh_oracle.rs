@@ -23,6 +23,9 @@ pub(super) fn push_delay_us(keys: &[Vec<u8>]) -> u64 {
 /// Clients have the new slot map this long after a migration, and know of a change this long after it.
 const NOTICE_US: u64 = 2_000_000;
 
+/// To a server whose clock is further behind, a put's timestamp is sent as if it were the user's.
+const SLOW_CLOCK_US: u64 = 2_500_000;
+
 /// When the migrations and evictions that concern a key last ended. `u64::MAX` during a migration.
 #[derive(Clone, Copy, Default)]
 pub(super) struct FreshLimits {
@@ -36,6 +39,8 @@ pub(super) struct FreshLimits {
     pub(super) clear_evicted_us: Option<u64>,
     /// The key's shard has too few slots to hold a clear record.
     pub(super) lacks_metadata_key: bool,
+    /// How far the servers' clocks differ.
+    pub(super) skew_us: u64,
 }
 
 impl FreshLimits {
@@ -113,7 +118,17 @@ impl FreshOracle {
         let is_fresh = changes().any(|record| record.applied_us >= latest.began_us && is_shown(&record.started));
         let is_cleared = found.is_none() && changes().any(|record| limits.may_clear(record, latest));
 
-        (!is_fresh && !is_cleared).then(|| Violation {
+        // On a slow server, a put that does not know of a clear counts as cleared until its second round trip.
+        let is_running_after_clear = |put: &ChangeRecord| {
+            let mut clears = changes().filter(|record| record.started.change == Change::Clear);
+            put.started.change == Change::Put
+                && put.applied_us >= request.began_us
+                && clears.any(|clear| is_recent(Some(clear.applied_us), put.started.began_us))
+        };
+        let is_being_replaced =
+            found.is_none() && limits.skew_us > SLOW_CLOCK_US && changes().any(is_running_after_clear);
+
+        (!is_fresh && !is_cleared && !is_being_replaced).then(|| Violation {
             invariant: "S6",
             at_us: request.ended_us,
             what: format!(

@@ -281,6 +281,11 @@ fn clear_may_remove_a_later_put_on_a_shard_without_a_metadata_key() {
 }
 
 #[test]
+fn overwrite_just_after_a_clear_may_miss_briefly_on_a_shard_with_a_slow_clock() {
+    assert_full_seeds_pass(&[90_097_533]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed, Full);

@@ -225,6 +225,7 @@ impl Oracle {
             cluster_us: last_us(u64::MAX),
             clear_evicted_us: self.losses.last_clear_record_eviction_us(),
             lacks_metadata_key: self.lacks_metadata_key(key),
+            skew_us: self.skew_us,
         }
     }
 
