@@ -80,6 +80,11 @@ pub(super) trait CallObserver: ServerSet {
         false
     }
 
+    /// The version that a row inside an outer result stands for. Computing the row again does not invalidate that result.
+    fn version_after_refills(_network: &Network<Self>, _key: &[u8], version: Version) -> Version {
+        version
+    }
+
     /// The events that limit what a fresh request sees of a key.
     fn fresh_limits(_network: &Network<Self>, _key: &[u8]) -> FreshLimits {
         FreshLimits::default()

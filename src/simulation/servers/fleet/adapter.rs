@@ -12,6 +12,7 @@ use crate::servers::network::{Message, Network, ServerSet, SimulatedTransport, T
 use crate::servers::process::{CallObserver, ChangeResult, Process, ReadResult};
 use dcc_core::model::hash::KeyHash;
 use dcc_core::model::key::Key;
+use dcc_core::model::version::Version;
 use dcc_remote::fleet::Fleet;
 use dcc_remote::protocol::request::Response;
 use dcc_remote::protocol::transport::TransportError;
@@ -107,6 +108,10 @@ impl CallObserver for Nodes {
         let network = process.network.borrow();
         let mut oracle = network.oracle.borrow_mut();
         oracle.check_hit(&network, span, key.bytes(), &owners, *version, value);
+    }
+
+    fn version_after_refills(network: &Network<Self>, key: &[u8], version: Version) -> Version {
+        network.oracle.borrow().version_after_refills(key, version)
     }
 
     fn is_undisturbed(network: &Network<Self>) -> bool {

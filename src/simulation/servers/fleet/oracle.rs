@@ -211,6 +211,14 @@ impl Oracle {
             .unwrap_or_default()
     }
 
+    /// The last fill that follows `version` with no put or remove in between, or else `version`.
+    pub(super) fn version_after_refills(&self, key: &[u8], version: Version) -> Version {
+        let versions = self.writes_of(key).map(|write| write.version);
+        let newer: BTreeSet<_> = versions.filter(|&other| other > version).collect();
+        let refills = newer.into_iter().take_while(|other| other.lifetime.is_result());
+        refills.last().unwrap_or(version)
+    }
+
     fn has_kept(&self, server: usize, since_us: u64) -> bool {
         self.lost_us.get(&server).is_none_or(|&lost_us| lost_us < since_us)
     }
