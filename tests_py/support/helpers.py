@@ -65,7 +65,7 @@ def hold_gil(seconds: float) -> None:
 def functions_called(call: Callable[[], object]) -> list[str]:
     """The name of each Python function that a call runs, in a program without greenlets."""
     # Once another test has imported one of these, each round trip asks it for a hub.
-    hidden = {name: sys.modules.pop(name) for name in ("gevent", "eventlet") if name in sys.modules}
+    hidden = {name: sys.modules.pop(name) for name in sys.modules.keys() & {"gevent", "eventlet"}}
 
     called: list[str] = []
     gc.disable()
