@@ -55,6 +55,23 @@ def test_each_alias_keeps_its_inherit_option(start_server, order):
         assert backend.get("page") == (None if inherits else 3)
 
 
+@pytest.mark.parametrize("is_inner_cached", [False, True])
+@pytest.mark.parametrize("is_outer_first", [False, True])
+def test_result_depends_on_a_result_of_another_alias(start_server, is_outer_first, is_inner_cached):
+    server = start_server()
+    first = alias(server, timeout=TIMEOUT_SECONDS, inherit=is_outer_first)
+    second = alias(server, timeout=TIMEOUT_SECONDS, inherit=not is_outer_first)
+    outer, inner = (first, second) if is_outer_first else (second, first)
+    if is_inner_cached:
+        inner.get_or_set("price", lambda: 3)
+
+    outer.get_or_set("page", lambda: inner.get_or_set("price", lambda: 3))
+    assert outer.get("page") == 3
+
+    inner.delete("price")
+    assert outer.get("page") is None
+
+
 def test_client_stays_open_while_any_of_its_objects_is_left():
     owner = distributed_consistent_cache.Cache()
     kept = _ServerOps.alias_of(owner)

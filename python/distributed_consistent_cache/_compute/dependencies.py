@@ -55,6 +55,8 @@ _current: Final[contextvars.ContextVar[Dependencies | _MissPlaceholder | None]] 
 )
 
 _WITHOUT_INHERITANCE: Final[weakref.WeakSet[Cache[Any]]] = weakref.WeakSet()
+# For each alias, the cache whose client it shares.
+_OWNERS: Final[weakref.WeakKeyDictionary[Cache[Any], Cache[Any]]] = weakref.WeakKeyDictionary()
 
 
 class _Hit(NamedTuple):
@@ -81,10 +83,23 @@ def disable_inheritance(cache: Cache[Any]) -> None:
     _WITHOUT_INHERITANCE.add(cache)
 
 
+def share_dependencies(alias: Cache[Any], owner: Cache[Any]) -> None:
+    """Let a result depend on results from either of two objects for one cache."""
+    _OWNERS[alias] = owner
+
+    # Each object counts only its own computations, so from now on its hits always look for one.
+    for cache in (alias, owner):
+        _DependencyOps.count_recording(cache, 1, _current.get)
+
+
+def _is_same_cache(cache: Cache[Any], other: Cache[Any] | None) -> bool:
+    return cache is other or (other is not None and _OWNERS.get(cache, cache) is _OWNERS.get(other, other))
+
+
 def running(cache: Cache[Any]) -> Dependencies | None:
     """Return the dependencies of the innermost computation on this cache that the caller is part of."""
     found = _innermost()
-    while found is not None and found._cache is not cache:
+    while found is not None and not _is_same_cache(cache, found._cache):
         found = found._outer
     return found
 

@@ -16,7 +16,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from .. import AsyncCache, Cache, _core
-from .._compute.dependencies import disable_inheritance
+from .._compute.dependencies import disable_inheritance, share_dependencies
 from .._compute.singleflight import counting
 from .._core import CacheError, SerializationError, ValueTooLargeError, _CacheInfo, _StallOps
 from .._green import holding
@@ -189,7 +189,10 @@ class Shared:
 
     def _create(self) -> Cache[Any]:
         if self._owner is not None:
-            return _core._ServerOps.alias_of(self._owner.cache())
+            owner = self._owner.cache()
+            alias = _core._ServerOps.alias_of(owner)
+            share_dependencies(alias, owner)
+            return alias
 
         location = self._location
         options = dict(self._options)
