@@ -136,7 +136,7 @@ def test_explain_describes_the_near_cache_entry(connect: Connect) -> None:
         lambda: (
             cache.get("key") == (1, 1)
             and str(cache.explain("key").near).startswith("has the value, at most ")
-            and str(cache.explain("key").near).endswith(" s ago, and a get returns it")
+            and str(cache.explain("key").near).endswith(" s behind the servers, and a get returns it")
         )
     )
     assert "near cache: has the value" in str(cache.explain("key"))

@@ -160,7 +160,7 @@ def test_copy_takes_all_tenants_and_leaves_other_data_alone(start, start_server)
     server.ask("LPUSH", ":1:queue", "task")
     server.ask("SET", b":1:\xff", "1")
     assert old("cache.set('a', 1, version=7), cache.lock('import').acquire()") == [True, True]
-    assert during(MIGRATE).startswith("default: copied 1 keys")
+    assert during(MIGRATE).startswith("default: copied 1 key")
     assert new("cache.get('a', version=7), list(cache.cache)") == [1, ["tenant-7/a"]]
     assert server.ask("EXISTS", ":1:queue", "tenant-1/import", b":1:\xff") == 3
 

@@ -12,6 +12,16 @@ import pytest
 from distributed_consistent_cache import Cache, NodeStats, Stats
 
 DECLARED = Path(__file__).parents[2] / "src" / "core" / "telemetry" / "counters" / "declared.rs"
+# The counters that the printed table calls by another name.
+LABELS = {
+    "unanswered": "quorum failures",
+    "puts_refused": "puts rejected",
+    "removes_refused": "removes rejected",
+    "stale_answers": "stale hits",
+    "fills_lost": "results not stored",
+    "sets_lost": "stale sets rejected",
+    "fixes": "reverse repairs",
+}
 
 
 class Counter(NamedTuple):
@@ -51,7 +61,7 @@ def test_every_report_includes_the_counter(counter: Counter) -> None:
     assert f'{family}_total{{node="1"}} 0\n' in metrics
     # Of bytes there is a table of their own.
     if not counter.name.endswith("_bytes"):
-        assert all(word in str(stats) for word in counter.name.split("_"))
+        assert all(word in str(stats) for word in LABELS.get(counter.name, counter.name).replace("_", " ").split())
 
 
 def test_python_lists_every_miss_reason() -> None:

@@ -6,7 +6,7 @@ from django.conf import settings
 from django.core.cache import caches
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from ....._text import escape_text
+from ....._text import escape_text, pluralize
 from ..._migration import Migration, switch, switch_back
 
 
@@ -40,6 +40,6 @@ class Command(BaseCommand):
             ) from error
 
         for alias in entries:
-            status = f"copied {copied[alias]} keys" if alias in copied else "already switched"
+            status = f"copied {pluralize(copied[alias], 'key')}" if alias in copied else "already switched"
             self.stdout.write(f"{alias}: {status}")
         self.stdout.write("The new caches are in use. Change BACKEND to end in Cache, and remove FROM.")
