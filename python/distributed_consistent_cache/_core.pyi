@@ -3560,7 +3560,8 @@ class Violation:
     @property
     def invariant(self) -> str:
         """The invariant: "I1" to "I21" for nodes, "F1" to "F7" for a fleet,
-        "D1" to "D8" for a deployment, or "a panic". See src/simulation/README.md.
+        "D1" to "D8" for a deployment, or "a panic". See
+        src/simulation/README.md.
         """
     @property
     def at_seconds(self) -> float:

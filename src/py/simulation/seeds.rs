@@ -266,7 +266,8 @@ pub(crate) struct Violation {
     /// The seed of the failing run.
     seed: u64,
     /// The invariant: "I1" to "I21" for nodes, "F1" to "F7" for a fleet,
-    /// "D1" to "D8" for a deployment, or "a panic". See src/simulation/README.md.
+    /// "D1" to "D8" for a deployment, or "a panic". See
+    /// src/simulation/README.md.
     invariant: &'static str,
     /// When it was seen, in seconds of virtual time.
     at_seconds: f64,
