@@ -10,6 +10,8 @@ from support.helpers import wait_until
 
 # Enough for a read that does not wait for its barrier to come first.
 DELAY_SECONDS = 0.004
+# Two tries fill the near cache. The background audit of its hits then falls into a third to half of them.
+_COST_TRIES = 25
 _CALL = re.compile(rb"\*\d+\r\n\$\d+\r\n(M?GET|GETRANGE|EVALSHA|SET)\r\n")
 _PORT = re.compile(rb"(?<=[:\n])\d{5}(?=\r\n)")
 
@@ -62,7 +64,7 @@ class LateLinks(contextlib.ExitStack):
     def cost(self, request):
         """The calls and the PINGs of a request: the least of several tries, because background work sends some too."""
         costs = []
-        for _ in range(5):
+        for _ in range(_COST_TRIES):
             self.calls.clear()
             self.pings.clear()
             request()
