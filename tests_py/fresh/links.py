@@ -13,6 +13,7 @@ DELAY_SECONDS = 0.004
 # Two tries fill the near cache. The background audit of its hits then falls into a third to half of them.
 _COST_TRIES = 25
 _CALL = re.compile(rb"\*\d+\r\n\$\d+\r\n(M?GET|GETRANGE|EVALSHA|SET)\r\n")
+_COMMAND_START = re.compile(rb"(?=\*\d+\r\n\$)")
 _PORT = re.compile(rb"(?<=[:\n])\d{5}(?=\r\n)")
 
 
@@ -23,8 +24,8 @@ class _LateProxy(Proxy):
         super().__init__(port, latency=latency)
 
     def forward(self, piece):
-        # Heartbeats name the membership record.
-        if _CALL.search(piece) and b"~ring" not in piece:
+        # Heartbeats name the membership record. One piece may hold both a heartbeat and a call.
+        if any(_CALL.match(command) and b"~ring" not in command for command in _COMMAND_START.split(piece)):
             self._links.calls.append(piece)
         if b"PING" in piece:
             self._links.pings.append(piece)
