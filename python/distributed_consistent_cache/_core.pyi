@@ -976,6 +976,9 @@ class _StallOps:
     def wait_for_first_replies(cache: Cache[Any]) -> None:
         """Makes writes that cannot be repeated wait for their reply through a stall."""
     @staticmethod
+    def wait_only_if(cache: Cache[Any], variable: ContextVar[bool]) -> None:
+        """Limits `wait_for_first_replies` to the calls during which this variable is true."""
+    @staticmethod
     def failed_reads(cache: Cache[Any]) -> int:
         """The number of reads so far that have missed because no trusted server answered."""
     @staticmethod

@@ -21,6 +21,7 @@ use crate::runtime::native::WithoutGil;
 use crate::runtime::once::{Once, intern};
 use crate::runtime::process::{self, Background};
 use crate::runtime::refcounts::ForeignCalls;
+use crate::runtime::unwinding;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::key::Key;
 use dcc_core::model::version::Timestamp;
@@ -139,8 +140,10 @@ pub(crate) struct Cache {
     pub(crate) local_nodes: Once<Py<PyAny>>,
     /// For an alias: the cache that owns the engine, the hot values and the background work.
     pub(crate) owner: Option<Py<Self>>,
-    /// Its writes do not wait out a stall.
-    pub(crate) fails_fast: AtomicBool,
+    /// Its writes wait out a stall, unless `call_waits` is set.
+    pub(crate) waits: AtomicBool,
+    /// If only some of its framework backends wait: the method `get` of the `ContextVar` that marks their calls.
+    pub(crate) call_waits: Once<Py<PyAny>>,
 }
 
 /// The parts of a cache that one call needs, checked to be usable in this process.
@@ -205,7 +208,8 @@ impl Cache {
             foreign_calls: ForeignCalls::new(),
             local_nodes: Once::new(),
             owner: None,
-            fails_fast: AtomicBool::new(true),
+            waits: AtomicBool::new(false),
+            call_waits: Once::new(),
         })
     }
 
@@ -234,14 +238,20 @@ impl Cache {
             foreign_calls: ForeignCalls::new(),
             local_nodes,
             owner: Some(owner.clone().unbind()),
-            fails_fast: AtomicBool::new(true),
+            waits: AtomicBool::new(false),
+            call_waits: Once::new(),
         })
     }
 
-    /// Whether its writes do not wait out a stall.
+    /// Whether the caller's writes do not wait out a stall. It runs no Python code.
     #[inline]
-    pub(crate) fn fails_fast(&self) -> bool {
-        self.fails_fast.load(Ordering::Relaxed)
+    pub(crate) fn fails_fast(&self, py: Python<'_>) -> bool {
+        let Some(call_waits) = self.call_waits.get() else {
+            return !self.waits.load(Ordering::Relaxed);
+        };
+
+        let waits = unwinding::call(call_waits.bind(py), None).and_then(|waits| waits.extract());
+        !waits.unwrap_or(false)
     }
 
     /// The engine. The first call after a fork restarts the background work.

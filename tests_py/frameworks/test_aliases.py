@@ -1,6 +1,7 @@
 """Backends on one server share a client, and each keeps its own options."""
 
 import asyncio
+import contextvars
 import gc
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ from django.conf import settings
 import distributed_consistent_cache
 from distributed_consistent_cache._core import _ServerOps
 from distributed_consistent_cache.contrib import cachelib
-from distributed_consistent_cache.contrib.django import Cache
+from distributed_consistent_cache.contrib.django import Cache, track_transactions
 from support.connecting import TIMEOUT_SECONDS
 
 
@@ -42,6 +43,47 @@ def test_aliases_share_one_client(start_server):
 
     first.cache.close()
     assert all(cache.closed for cache in caches)
+
+
+@pytest.fixture(params=[False, True], ids=["waiting first", "ignoring first"])
+def two_aliases(request, start_server):
+    """Two aliases that differ only in IGNORE_EXCEPTIONS."""
+    server = start_server()
+    return alias(server, IGNORE_EXCEPTIONS=request.param), alias(server, IGNORE_EXCEPTIONS=not request.param)
+
+
+def test_aliases_that_differ_in_ignore_exceptions_share_their_objects(two_aliases):
+    first, second = two_aliases
+
+    assert first.cache is second.cache
+    assert first.failures is second.failures
+
+
+def test_track_transactions_covers_the_other_alias(two_aliases):
+    first, second = two_aliases
+    untracked_class = type(second.cache)
+
+    track_transactions(first)
+    assert type(second.cache) is not untracked_class
+
+
+def test_miss_guards_a_set_through_the_other_alias(two_aliases):
+    first, second = two_aliases
+    assert first.get("price") is None
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(contextvars.Context().run, first.delete, "price").result()
+
+    second.set("price", "stale")
+    assert second.get("price") is None
+
+
+def test_cachelib_and_requests_cache_share_their_cache(start_server):
+    pytest.importorskip("requests_cache")
+    from distributed_consistent_cache.contrib import requests_cache
+
+    url = start_server().url
+    assert cachelib.Cache(url, decode="plain").cache is requests_cache.Cache(url).cache
 
 
 @pytest.mark.parametrize("order", [(True, False), (False, True)])
@@ -113,3 +155,36 @@ def test_only_the_alias_that_ignores_exceptions_gives_up_in_a_stall(start_server
 
     assert error is None or isinstance(error, distributed_consistent_cache.CacheError)
     assert count.result() == 8
+
+
+WAITING_WRITES = {
+    "add": lambda backend: backend.add("new", 1),
+    "aincr": lambda backend: asyncio.run(backend.aincr("count")) == 8,
+    "delete_many": lambda backend: backend.delete_many(["count"]) == 1,
+    "adelete_many": lambda backend: asyncio.run(backend.adelete_many(["count"])) == 1,
+    "lock": lambda backend: backend.lock("lock").acquire(blocking=False),
+}
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("write", WAITING_WRITES.values(), ids=WAITING_WRITES)
+def test_alias_waits_in_a_stall_on_a_cache_that_an_ignoring_alias_has_opened(start_server, write):
+    server = start_server()
+    asyncio.run(alias(server, IGNORE_EXCEPTIONS=True).aset("count", 7))
+    waiting = alias(server)
+
+    server.ask("CLIENT", "PAUSE", 2_000, "WRITE")
+    assert write(waiting)
+
+
+@pytest.mark.timing
+def test_ignoring_alias_gives_up_in_a_stall_after_a_waiting_call_of_its_thread(start_server):
+    server = start_server()
+    waiting = alias(server)
+    waiting.set("count", 7)
+    ignoring = alias(server, IGNORE_EXCEPTIONS=True)
+    waiting.incr("count")
+    waiting.touch("count")
+
+    server.ask("CLIENT", "PAUSE", 3_000, "WRITE")
+    assert not ignoring.add("lock", 1)

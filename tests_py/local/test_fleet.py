@@ -273,7 +273,8 @@ def test_options_for_nodes_apply_only_with_nodes_in_the_url(in_django, query, op
     url = f"local://shop?timeout={TIMEOUT_SECONDS}&{query}"
     if in_django:
         settings = pytest.importorskip("distributed_consistent_cache.contrib.django._settings")
-        cache = settings.shared_cache(url, {name.upper(): value for name, value in options.items()}).cache()
+        shared, _ = settings.shared_cache(url, {name.upper(): value for name, value in options.items()})
+        cache = shared.cache()
     else:
         cache = Cache.from_url(url, **options)
 

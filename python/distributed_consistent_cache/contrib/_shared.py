@@ -21,7 +21,7 @@ from .._compute.singleflight import counting
 from .._core import CacheError, SerializationError, ValueTooLargeError, _CacheInfo, _StallOps
 from .._green import holding
 from .._options import check_encoding, is_local_url, local_name, trim
-from ._stalls import Stalls
+from ._stalls import CALL_WAITS, Stalls
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -97,14 +97,10 @@ class Shared:
     _lock: ClassVar = threading.Lock()
 
     @classmethod
-    def of(cls, location: str | Iterable[str], options: Mapping[str, Any], *, waits: bool = False) -> Shared:
-        """Return the instance for these arguments, creating it on first use.
-
-        waits: calls on stored values wait out a stall, unless the user has set a timeout.
-        """
+    def of(cls, location: str | Iterable[str], options: Mapping[str, Any]) -> Shared:
+        """Return the instance for these arguments, creating it on first use."""
         location = location if isinstance(location, str) else list(location)
         options = dict(options)
-        waits = waits and kind_of(location) != "process" and not _has_timeout(location, options)
         # Backends share their cache unless this option makes a difference.
         if not check_flag("fresh_requests", options.pop("fresh_requests", True)) and kind_of(location) != "process":
             options["fresh_requests"] = False
@@ -113,18 +109,16 @@ class Shared:
         with cls._lock:
             similar = [shared for shared in cls._all if shared._has_cache_for(location, options)]
             for shared in similar:
-                if shared._location == location and shared._inherits == inherits and shared.stalls.waits == waits:
+                if shared._location == location and shared._inherits == inherits:
                     return shared
 
-            shared = cls(location, options, waits=waits, inherits=inherits)
+            shared = cls(location, options, inherits=inherits)
             shared._owner = similar[0] if similar else None
             cls._all.append(shared)
             return shared
 
-    def __init__(
-        self, location: str | list[str], options: dict[str, Any], *, waits: bool = False, inherits: bool = True
-    ) -> None:
-        self.stalls = Stalls(waits=waits)
+    def __init__(self, location: str | list[str], options: dict[str, Any], *, inherits: bool = True) -> None:
+        self._stalls_by_waits: dict[bool, Stalls] = {}
         self._inherits = inherits
         # An earlier instance for the same cache. This one uses its connections and its near cache.
         self._owner: Shared | None = None
@@ -140,6 +134,31 @@ class Shared:
         self._next_log_at: dict[str, float] = {}
         # The number of failed calls, by error type.
         self.failures: Counter[str] = Counter()
+
+    def add_backend(self, *, waits: bool) -> Stalls:
+        """Register a backend that uses this cache, and return how it treats a stall.
+
+        waits: its calls on stored values wait out a stall, unless the user has set a timeout.
+        """
+        waits = waits and self.is_multiprocess and not _has_timeout(self._location, self._options)
+
+        with self._lock:
+            if waits not in self._stalls_by_waits:
+                self._stalls_by_waits[waits] = Stalls(waits=waits)
+                if self.open_cache is not None:
+                    self._configure_waiting(self.open_cache)
+            return self._stalls_by_waits[waits]
+
+    def _configure_waiting(self, cache: Cache[Any]) -> None:
+        """Tell the native module which writes wait out a stall. The caller holds `_lock`."""
+        waiting = self._stalls_by_waits.get(True)
+        if waiting is None:
+            return
+
+        if False in self._stalls_by_waits:
+            waiting.marks_calls = True
+            _StallOps.wait_only_if(cache, CALL_WAITS)
+        _StallOps.wait_for_first_replies(cache)
 
     def _has_cache_for(self, location: str | list[str], options: Mapping[str, Any]) -> bool:
         # Django gives even one URL as a list, and other backends as text.
@@ -181,10 +200,10 @@ class Shared:
 
                 if not self._inherits:
                     disable_inheritance(cache)
-                if self.stalls.waits:
-                    _StallOps.wait_for_first_replies(cache)
                 _core._GuardOps.shorten_tombstones(cache)
-                self.open_cache = cache
+                with self._lock:
+                    self._configure_waiting(cache)
+                    self.open_cache = cache
             return self.open_cache
 
     def _create(self) -> Cache[Any]:

@@ -5,6 +5,7 @@
 2. A miss is checked again only if some read of this process has failed meanwhile, so it usually costs nothing more.
 3. A `set` after a failed read of its key may rest on that false miss. It is not sent to an unreachable server, because
    the journal would retry it over the true value.
+4. Backends that wait can share a cache with backends that do not. The native module then waits only in marked calls.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import time
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from .. import _recent
@@ -37,6 +39,29 @@ _REACTION_US: Final = 2_000_000
 # `_recent` keeps failed reads as the misses of this namespace, so that they end with their request.
 _FAILED: Final = ("\0failed",)
 
+# True during a marked call: see `Stalls.marks_calls`.
+CALL_WAITS: Final = ContextVar("dcc_call_waits", default=False)
+
+
+def call_marked(function: Callable[..., _Result], *args: Any) -> _Result:
+    """Call a function whose writes wait out a stall."""
+    token = CALL_WAITS.set(True)
+    try:
+        return function(*args)
+    finally:
+        CALL_WAITS.reset(token)
+
+
+async def await_marked(function: Callable[..., Awaitable[_Result]], *args: Any) -> _Result:
+    """Call and await a function whose writes wait out a stall."""
+    token = CALL_WAITS.set(True)
+    try:
+        return await function(*args)
+    finally:
+        # The garbage collector closes an abandoned task in another context.
+        with contextlib.suppress(ValueError):
+            CALL_WAITS.reset(token)
+
 
 class Failure(NamedTuple):
     """The first try of a call, which the backend has made by itself."""
@@ -46,10 +71,12 @@ class Failure(NamedTuple):
 
 
 class Stalls:
-    """What all calls of one cache share. waits: whether calls on stored values wait out a stall."""
+    """What the backends of one cache share if they agree on `waits`: whether their calls wait out a stall."""
 
     def __init__(self, *, waits: bool) -> None:
         self.waits = waits
+        # Whether these backends wait, and others on the same cache do not.
+        self.marks_calls = False
         # At most the cache's count of failed reads. A hit pays less for this copy than for a native call.
         self.failed_reads = 0
         # Whether any caller has been given a false miss.
@@ -111,7 +138,7 @@ class Wait:
                 if first_failure is not None:
                     self._started_at = first_failure.started_at
                     raise first_failure.error
-                return await attempt()
+                return await (await_marked(attempt) if self.stalls.marks_calls else attempt())
             except retry_on:
                 if not await self.pause():
                     raise

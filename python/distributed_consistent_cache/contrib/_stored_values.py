@@ -51,6 +51,7 @@ class StoredValues:
     """The values of a cache, or of one namespace.
 
     raises: a failed call raises instead of falling back. page_prefixes: how the framework's own keys for pages begin.
+    waits: see `Shared.add_backend`.
     """
 
     def __init__(
@@ -58,12 +59,13 @@ class StoredValues:
         shared: Shared,
         namespace: str | None = None,
         *,
+        waits: bool = True,
         guards_sets: bool = False,
         raises: bool = False,
         page_prefixes: tuple[str, ...] = (),
     ) -> None:
         self._shared = shared
-        self._stalls = shared.stalls
+        self._stalls = shared.add_backend(waits=waits)
         self._namespace = namespace
         self._names = (namespace,) if namespace else ()
         self._guards_sets = guards_sets

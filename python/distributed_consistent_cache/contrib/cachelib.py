@@ -66,11 +66,12 @@ class Cache(BaseCache):
         options = parse_options(options)
         self._guards_sets = check_flag("guard_sets", options.pop("guard_sets", guard_sets))
         ignores_exceptions = options.pop("ignore_exceptions", None)
-        self._shared = Shared.of(location, options, waits=not ignores_exceptions)
+        self._shared = Shared.of(location, options)
         FLASK_REQUESTS.add(self._shared)
         self._values = StoredValues(
             self._shared,
             key_prefix or None,
+            waits=not ignores_exceptions,
             guards_sets=self._guards_sets,
             raises=ignores_exceptions is not None and not ignores_exceptions,
             page_prefixes=_PAGE_PREFIXES,

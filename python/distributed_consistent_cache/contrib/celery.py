@@ -131,6 +131,7 @@ class Backend(KeyValueStoreBackend):
                 options.setdefault("credentials", credentials_of(provider))
 
         self._shared = Shared.of(location, options)
+        self._shared.add_backend(waits=False)
 
     @property
     def cache(self) -> _core.Cache[Any]:

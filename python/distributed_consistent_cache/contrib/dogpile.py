@@ -56,7 +56,7 @@ class Backend(CacheBackend):
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         options = parse_options(arguments)
         self._lock_timeout = options.pop("lock_timeout", 10)
-        self._shared = Shared.of(options.pop("location", ""), options, waits=True)
+        self._shared = Shared.of(options.pop("location", ""), options)
         self._values = StoredValues(self._shared)
         self.failures = self._shared.failures
 

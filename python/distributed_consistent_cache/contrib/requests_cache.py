@@ -37,6 +37,7 @@ class Cache(BaseCache):
         super().__init__(cache_name)
         # Responses are plain data, so never run a pickle, regardless of who wrote it.
         self._shared = shared = Shared.of(location, {"decode": "plain", **parse_options(options)})
+        shared.add_backend(waits=False)
         self.failures = shared.failures
         self.responses = Storage(shared, f"{cache_name}:responses")
         self.redirects = Storage(shared, f"{cache_name}:redirects")

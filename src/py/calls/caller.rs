@@ -92,7 +92,7 @@ impl<'a, 'py> Caller<'a, 'py> {
             timer,
         } = self;
         let py = cache.py();
-        let fails_fast = cache.get().fails_fast();
+        let fails_fast = cache.get().fails_fast(py);
         let Some(executor) = executor else {
             let run = || {
                 Requests::set_call_fails_fast(fails_fast);

@@ -110,7 +110,7 @@ impl<'a, 'py> Put<'a, 'py> {
 
         // A caller that waits lends its key and value. A task's put may outlive them, and so takes copies.
         let (Engine::Servers(servers), Some(_)) = (handle.engine, executor) else {
-            let fails_fast = cache.get().fails_fast();
+            let fails_fast = cache.get().fails_fast(py);
             let written = wait_for(py, || match handle.engine {
                 Engine::Nodes(cluster) => {
                     nodes::put_blocking(&**cluster, handle.codec, stamp.put(key, value), &[], quorum)

@@ -124,7 +124,10 @@ impl CacheOps {
         let removes = Removes::begin(engine, keys, timestamp)?;
         match executor {
             Some(executor) => batches::remove_next(cache, executor, removes, quorum),
-            None => remove_many(cache.py(), engine, removes, quorum, cache.get().fails_fast())?.into_py_any(cache.py()),
+            None => {
+                let py = cache.py();
+                remove_many(py, engine, removes, quorum, cache.get().fails_fast(py))?.into_py_any(py)
+            }
         }
     }
 }

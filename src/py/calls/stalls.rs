@@ -6,6 +6,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 
 use crate::handle::Cache;
+use crate::runtime::once::intern;
 use dcc_remote::transport::Availability;
 
 /// What the client knows about silent servers. A cache without servers has no stalls.
@@ -19,8 +20,16 @@ impl StallOps {
     fn wait_for_first_replies(cache: &Cache) -> PyResult<()> {
         if let Some(servers) = cache.engine()?.servers() {
             servers.wait_for_first_replies();
-            cache.fails_fast.store(false, Ordering::Relaxed);
+            cache.waits.store(true, Ordering::Relaxed);
         }
+        Ok(())
+    }
+
+    /// Limits `wait_for_first_replies` to the calls during which this variable is true.
+    #[staticmethod]
+    fn wait_only_if(cache: &Cache, variable: &Bound<'_, PyAny>) -> PyResult<()> {
+        let get = variable.getattr(intern!(variable.py(), "get"))?;
+        cache.call_waits.get_or_init(|| get.unbind());
         Ok(())
     }
 

@@ -65,8 +65,7 @@ class Cache(_GetOrSet, _RedisExtensions):
 
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(with_parsed_timeout(params))
-        self._shared = shared_cache(location, params.get("OPTIONS", {}))
-        self._stalls = self._shared.stalls
+        self._shared, self._stalls = shared_cache(location, params.get("OPTIONS", {}))
         self._is_strict = is_strict_entry(location, params)
         wrap_session_engine()
 

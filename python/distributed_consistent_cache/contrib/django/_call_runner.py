@@ -15,7 +15,7 @@ from ... import _core
 from ..._compute.sync_driver import run_sync
 from ..._core import CacheError, SerializationError, ValueTooLargeError
 from .._shared import TTL_MAX_SECONDS, as_ttl
-from .._stalls import Failure, Stalls
+from .._stalls import Failure, Stalls, await_marked, call_marked
 from . import _direct as direct
 from . import _guarded as guarded
 from . import _operations as operations
@@ -124,7 +124,10 @@ class _CallRunner(BaseCache):
         if type(cache := self._shared.open_cache) is _core.Cache and not self._stalls.holds_write(cache, args[0]):
             started_at = time.monotonic()
             try:
-                result = write.blocking(cache, self._guards_sets, *args)
+                if self._stalls.marks_calls:
+                    result = call_marked(write.blocking, cache, self._guards_sets, *args)
+                else:
+                    result = write.blocking(cache, self._guards_sets, *args)
             except ValueTooLargeError:
                 # The operation of a put removes the old value.
                 pass
@@ -149,7 +152,10 @@ class _CallRunner(BaseCache):
             started_at = time.monotonic()
             try:
                 request = async_cache._drivers.current().call
-                result = await write.awaited(request, async_cache.cache, self._guards_sets, *args)
+                if self._stalls.marks_calls:
+                    result = await await_marked(write.awaited, request, async_cache.cache, self._guards_sets, *args)
+                else:
+                    result = await write.awaited(request, async_cache.cache, self._guards_sets, *args)
             except SynchronousOnlyOperation:
                 # Pickling a queryset queries the database.
                 return await sync_to_async(self._write, thread_sensitive=True)(write, key, *args)

@@ -81,7 +81,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         head, _, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
         full_pattern = self._full_pattern(search, version, self.key_prefix)
 
-        for batch in scan(self._shared, full_pattern, is_strict=self._is_strict):
+        for batch in scan(self._shared, self._stalls, full_pattern, is_strict=self._is_strict):
             for key in self._run(Call(operations.present, (batch,), ())):
                 yield reverse(key) if reverse else key.removeprefix(head).removesuffix(tail)
 
@@ -94,7 +94,7 @@ class _RedisExtensions(_FullKeys, _CallRunner):
         def delete(keys: list[str]) -> Any:
             return self._run(Call(self._operations.delete_many, (keys,), 0))
 
-        return delete_matching(self._shared, full_pattern, delete, is_strict=self._is_strict)
+        return delete_matching(self._shared, self._stalls, full_pattern, delete, is_strict=self._is_strict)
 
     def _full_pattern(self, pattern: str, version: int | None, prefix: str) -> str:
         """Return the glob pattern for full keys."""

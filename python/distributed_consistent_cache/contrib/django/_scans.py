@@ -10,7 +10,7 @@ from ..._compute.sync_driver import SyncDriver, run_sync
 from ..._core import CacheError, _CacheInfo, _ScanOps, _StallOps
 from ..._transactions.state import open_for, repeat_at_end
 from ..._transactions.view import deferred_keys
-from .._stalls import Wait
+from .._stalls import Stalls, Wait
 from ._patterns import compile_pattern, server_pattern
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _BATCH_KEYS: Final = 500
 
 
-def scan(shared: Shared, pattern: str, *, is_strict: bool) -> Iterator[list[str]]:
+def scan(shared: Shared, stalls: Stalls, pattern: str, *, is_strict: bool) -> Iterator[list[str]]:
     """Yield batches of the full keys that match. If the cache fails, it raises if `is_strict`, or ends early."""
     matches = compile_pattern(pattern).fullmatch
     try:
@@ -33,9 +33,9 @@ def scan(shared: Shared, pattern: str, *, is_strict: bool) -> Iterator[list[str]
         yield from _batches(filter(matches, deferred))
 
         is_on_servers = _CacheInfo.is_on_servers(cache)
-        candidates = _matching(shared, pattern) if is_on_servers else cache
+        candidates = _matching(shared, stalls, pattern) if is_on_servers else cache
         for batch in _batches(key for key in candidates if matches(key) and key not in deferred):
-            if live := _live(shared, batch) if is_on_servers else batch:
+            if live := _live(shared, stalls, batch) if is_on_servers else batch:
                 yield live
     except CacheError as error:
         shared.record_failure(error)
@@ -43,10 +43,10 @@ def scan(shared: Shared, pattern: str, *, is_strict: bool) -> Iterator[list[str]
             raise
 
 
-def _matching(shared: Shared, pattern: str) -> list[str]:
+def _matching(shared: Shared, stalls: Stalls, pattern: str) -> list[str]:
     """Scan the servers, and wait out a stall."""
     cache = shared.cache()
-    wait = Wait(SyncDriver(cache), shared.stalls)
+    wait = Wait(SyncDriver(cache), stalls)
 
     while True:
         try:
@@ -56,12 +56,12 @@ def _matching(shared: Shared, pattern: str) -> list[str]:
                 raise
 
 
-def _live(shared: Shared, keys: list[str]) -> list[str]:
+def _live(shared: Shared, stalls: Stalls, keys: list[str]) -> list[str]:
     """Return the keys that may have a value: all of them if a server has not answered."""
     cache = shared.cache()
     failed_reads = _StallOps.failed_reads(cache)
     live = _ScanOps.live(cache, keys)
-    return keys if shared.stalls.is_miss_in_doubt(cache, failed_reads) else live
+    return keys if stalls.is_miss_in_doubt(cache, failed_reads) else live
 
 
 def _batches(keys: Iterator[str]) -> Iterator[list[str]]:
@@ -69,7 +69,9 @@ def _batches(keys: Iterator[str]) -> Iterator[list[str]]:
         yield batch
 
 
-def delete_matching(shared: Shared, pattern: str, delete: Callable[[list[str]], int], *, is_strict: bool) -> int:
+def delete_matching(
+    shared: Shared, stalls: Stalls, pattern: str, delete: Callable[[list[str]], int], *, is_strict: bool
+) -> int:
     """Delete the keys that match, and return their number.
 
     The scan is repeated when a tracked transaction commits: until then, other workers store values from the old rows.
@@ -80,7 +82,7 @@ def delete_matching(shared: Shared, pattern: str, delete: Callable[[list[str]], 
         return delete(outdated) if outdated else 0
 
     async def delete_again(driver: Driver) -> None:
-        await driver.in_thread(lambda: sum(map(delete_outdated, scan(shared, pattern, is_strict=is_strict))))
+        await driver.in_thread(lambda: sum(map(delete_outdated, scan(shared, stalls, pattern, is_strict=is_strict))))
 
     # The scan reports a cache that cannot be opened.
     with contextlib.suppress(CacheError):
@@ -88,4 +90,4 @@ def delete_matching(shared: Shared, pattern: str, delete: Callable[[list[str]], 
         all_changes = [transaction.changes_of(cache) for transaction in open_for(cache)]
         repeat_at_end(cache, (delete_matching, pattern), delete_again, only_if_written=True)
 
-    return sum(map(delete, scan(shared, pattern, is_strict=is_strict)))
+    return sum(map(delete, scan(shared, stalls, pattern, is_strict=is_strict)))

@@ -30,6 +30,8 @@ from ._transactions import track_cache
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from .._stalls import Stalls
+
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
 _DJANGO_TIMEOUT_SECONDS: Final = 300
 _SERVER_OPTIONS: Final = inspect.signature(Cache.connect).parameters.keys() - {"urls"}
@@ -41,7 +43,7 @@ _OPTIONS: Final[dict[Kind, set[str]]] = {
 _ALL_OPTIONS: Final = set[str]().union(*_OPTIONS.values())
 
 # Django creates a backend for each thread and each ASGI request, so the result for each entry is kept.
-_resolved: list[tuple[object, Shared]] = []
+_resolved: list[tuple[object, tuple[Shared, Stalls]]] = []
 _lock: Final = threading.RLock()
 
 
@@ -61,25 +63,25 @@ class TrackedShared(Shared):
         return cache
 
 
-def shared_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> Shared:
-    """Return the cache for LOCATION and OPTIONS. Raises ImproperlyConfigured if they are invalid."""
+def shared_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> tuple[Shared, Stalls]:
+    """Return the cache of an entry and how the entry treats a stall. Raises ImproperlyConfigured if it is invalid."""
     location = location if isinstance(location, str) else list(location or ())
     secrets = _secrets() if kind_of(location) == "servers" else None
     entry = (location, dict(options), secrets)
 
     with _lock:
-        for known, shared in _resolved:
+        for known, resolved in _resolved:
             if known == entry:
-                return shared
+                return resolved
 
         name = _name_of(location, options)
         try:
-            shared = _resolve(location, options, name)
+            resolved = _resolve(location, options, name)
         except (ValueError, TypeError, ImportError) as error:
             raise SettingsError(f"{name} is invalid: {error}") from error
 
-        _resolved.append((entry, shared))
-        return shared
+        _resolved.append((entry, resolved))
+        return resolved
 
 
 def guards_sets(options: Mapping[str, Any]) -> bool:
@@ -132,7 +134,7 @@ def _name_of(location: str | list[str], options: Mapping[str, Any]) -> str:
     return "an entry of CACHES"
 
 
-def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: str) -> Shared:
+def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: str) -> tuple[Shared, Stalls]:
     kind = kind_of(location)
     urls = []
     if kind == "servers":
@@ -163,8 +165,7 @@ def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: st
         _check_local(str(location), options)
 
     shared_class = Shared if lag_us is None else TrackedShared
-    waits = not raw_options.get("ignore_exceptions")
-    shared = shared_class.of(location, options | {"fresh_requests": fresh_requests, "inherit": inherit}, waits=waits)
+    shared = shared_class.of(location, options | {"fresh_requests": fresh_requests, "inherit": inherit})
     if isinstance(shared, TrackedShared) and lag_us:
         shared.lag_us = max(shared.lag_us, lag_us)
     if kind == "process":
@@ -172,7 +173,7 @@ def _resolve(location: str | list[str], raw_options: Mapping[str, Any], name: st
 
     for warning in translation.warnings:
         _LOG.warning("%s: %s", name, warning)
-    return shared
+    return shared, shared.add_backend(waits=not raw_options.get("ignore_exceptions"))
 
 
 def _tracking_lag_us(option: object) -> int | None:

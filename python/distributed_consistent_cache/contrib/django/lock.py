@@ -21,7 +21,7 @@ from ..._compute.sync_driver import run_sync
 from ..._text import quoted
 from .._misses import UNREACHABLE
 from .._shared import as_ttl
-from .._stalls import Failure, Stalls, Wait
+from .._stalls import Failure, Stalls, Wait, await_marked
 from ._operations import MISS, Blocking, Entry, read
 from ._outages import WaitingCache
 
@@ -188,7 +188,7 @@ class Lock:
         cache = self._waiting_cache()
         attempt = functools.partial(cache.compare_and_remove, self.name, timestamp)
         try:
-            return run_sync(attempt())
+            return run_sync(await_marked(attempt) if self._stalls.marks_calls else attempt())
         except UNREACHABLE as error:
             # Either try may be the one that removes it.
             run_sync(cache.wait.run(attempt, first_failure=Failure(time.monotonic(), error)))
