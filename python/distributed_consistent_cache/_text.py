@@ -8,7 +8,7 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from ._core import mask_tokens
+from ._core import ServerStatus, mask_tokens
 
 # The width of a standard terminal.
 WIDTH: Final = 80
@@ -128,6 +128,12 @@ def duration(seconds: float) -> str:
 def pluralize(count: int, noun: str) -> str:
     """Format a count with its noun: `1 key`, `2,000 keys`."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def server_fields(server: ServerStatus) -> dict[str, Any]:
+    """Return a server's status for JSON output, with times in seconds and sizes in bytes."""
+    names = "id address url state trouble round_trip version bytes_used bytes_max policy evictions missed advice"
+    return {name: getattr(server, name) for name in names.split()}
 
 
 def about_server(name: str, problem: str) -> str:

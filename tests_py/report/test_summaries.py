@@ -110,6 +110,29 @@ def test_invalidations_are_not_taken_for_other_causes(server, connect, report):
     assert causes == {"namespace users": half, "tagged:*": half, "absent:*": {"never_stored": 20}}
 
 
+@pytest.mark.parametrize("near", ["1MiB", None])
+def test_repeated_misses_of_one_absent_key_are_reported_as_never_stored(near, server, connect, report):
+    cache = connect(server.url, report_interval=120, near=near)
+    for _ in range(60):
+        cache.get("absent:1")
+    close(server, cache)
+
+    assert report(server.url)["misses_by_cause"] == {"never_stored": 60}
+
+
+@pytest.mark.parametrize(("keys", "is_finding"), [(1, False), (60, True)])
+def test_misses_before_the_first_write_are_a_finding_only_for_many_keys(keys, is_finding, server, connect, report):
+    cache = connect(server.url, report_interval=120)
+    rows = [f"row:{number % keys}" for number in range(60)]
+    for row in rows:
+        cache.get(row)
+    cache.put_many(dict.fromkeys(rows, 1))
+    close(server, cache)
+
+    kinds = [finding["kind"] for finding in report(server.url)["findings"]]
+    assert ("keys_not_reused" in kinds) == is_finding
+
+
 @pytest.mark.timing
 def test_summary_expires_is_no_entry_and_is_not_repeated_while_idle(server, connect):
     cache = connect(server.url, staleness=0.1)

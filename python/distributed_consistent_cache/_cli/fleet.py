@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError, ServerStatus, _core
 from .._options import is_local_url, local_name, trim
-from .._text import duration, escape_strings, pluralize, print_error, quoted, size, tables, wrapped
+from .._text import duration, escape_strings, pluralize, print_error, quoted, server_fields, size, tables, wrapped
 from .progress import Progress
 
 # The result of an action, and the function that formats it as text. Its `is_healthy` field decides the exit code.
@@ -150,15 +150,13 @@ def _report(arguments: argparse.Namespace, result: dict[str, Any], format_text: 
 
 
 def _status(_: argparse.Namespace, cache: Cache[Any]) -> Said:
-    servers = [as_json(server) for server in cache.servers()]
+    servers = [server_fields(server) for server in cache.servers()]
     is_healthy = all(server["state"] == "live" for server in servers)
     return {"well": is_healthy, "replicas": cache.replicas, "servers": servers}, status_text
 
 
-def as_json(server: ServerStatus) -> dict[str, Any]:
-    """Return a server's status as plain types, with times in seconds and sizes in bytes."""
-    names = "id address url state trouble round_trip version bytes_used bytes_max policy evictions missed advice"
-    return {name: getattr(server, name) for name in names.split()}
+# The released name.
+as_json = server_fields
 
 
 def status_text(said: dict[str, Any]) -> str:
@@ -248,7 +246,7 @@ HOW_TO_MEND: Final = "`dccache fleet repair` updates the replicas, if their serv
 
 def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     report = _with_progress(arguments, lambda progress: _core.repair_servers(cache, progress=progress))
-    servers = [as_json(server) for server in cache.servers()]
+    servers = [server_fields(server) for server in cache.servers()]
     result = {"well": report.converged, "replicas": cache.replicas, "servers": servers}
     return result, lambda result: f"{ENDS[result['well']]}\n\n{status_text(result)}"
 

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeAlias
 
 from .. import _core
 from .._core import Cache, ServerStatus
+from .._text import server_fields
 from .causes import Causes, explain
 from .findings import findings, is_full
 from .summary import Group, GroupName, NearScope, Summary, parse
@@ -95,9 +96,7 @@ def _server_row(status: ServerStatus, info: str) -> dict[str, Any]:
     replicas = fields.get("connected_slaves", "")
     is_valid_count = replicas.isascii() and replicas.isdigit() and len(replicas) < 10
 
-    names = "id address url state trouble version bytes_used bytes_max policy evictions missed advice"
-    row = {name: getattr(status, name) for name in names.split()}
-    return row | {"replicas": int(replicas) if is_valid_count else None}
+    return server_fields(status) | {"replicas": int(replicas) if is_valid_count else None}
 
 
 def _hidden_totals(cache: Cache[Any], survey: "_core._Survey", servers: list[dict[str, Any]]) -> dict[str, Any] | None:
@@ -244,6 +243,7 @@ def _group_row(
         **_sum([totals]),
         "invalidated_by": dict(invalidated_by.most_common(_TOP_KEYS)),
         "missed_keys": list({group.missed: None for _, group in reversed(process_groups) if group.missed})[:4],
+        "new_keys": min(causes.new_keys, misses.get("new_key", 0)),
         "timings": {
             cause: causes.timings[cause]._asdict() for cause in ("evicted", "expired") if cause in causes.timings
         },

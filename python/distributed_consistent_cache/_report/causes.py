@@ -14,6 +14,9 @@ from .summary import MISS, REMOVE, Event, Trace, TracedKey
 # The clocks of processes, and the order in which they see replies, differ by less than this.
 _TOLERANCE_MS: Final = 20
 
+# The number of different hashes that a traced key can have.
+_HASHES: Final = 1 << 32
+
 
 class _Miss(NamedTuple):
     cause: str
@@ -37,6 +40,8 @@ class Causes(NamedTuple):
     # The shares add up to 1. Empty if no miss was traced.
     shares: dict[str, float]
     timings: dict[str, Timing]
+    # About how many different keys of the whole group missed because they were new.
+    new_keys: int
 
 
 def explain(traces: Iterable[tuple[bytes, Trace]], clears_ms: Iterable[int]) -> Causes:
@@ -57,7 +62,9 @@ def explain(traces: Iterable[tuple[bytes, Trace]], clears_ms: Iterable[int]) -> 
                 by_key[key].append(traced)
 
     clears = sorted(clears_ms)
-    explained = {key: misses for key, traced in by_key.items() if (misses := list(_explain_key(traced, clears)))}
+    explained = {
+        key: misses for key, traced in by_key.items() if (misses := list(_explain_key(traced, weights[key], clears)))
+    }
     if any(weights[key] for key in explained):
         # The others were missed only before the time that the report covers.
         explained = {key: misses[-weights[key] :] for key, misses in explained.items() if weights[key]}
@@ -71,11 +78,16 @@ def explain(traces: Iterable[tuple[bytes, Trace]], clears_ms: Iterable[int]) -> 
 
     total = sum(amounts.values())
     shares = {cause: amount / total for cause, amount in amounts.items()}
-    return Causes(shares, {cause: _timing(misses) for cause, misses in by_cause.items()})
+    timings = {cause: _timing(misses) for cause, misses in by_cause.items()}
+    traced_new_keys = sum(misses[0].cause == "new_key" for misses in explained.values())
+    return Causes(shares, timings, new_keys=traced_new_keys * _HASHES // (threshold + 1))
 
 
-def _explain_key(traced: list[TracedKey], clears_ms: list[int]) -> Iterator[_Miss]:
-    """Explain the misses of one key, oldest first. Those whose previous write may be unknown are left out."""
+def _explain_key(traced: list[TracedKey], miss_count: int, clears_ms: list[int]) -> Iterator[_Miss]:
+    """Explain the misses of one key, oldest first. Those whose previous write may be unknown are left out.
+
+    `miss_count` includes the misses that a near cache answered, which have no events.
+    """
     events = sorted(event for history in traced for event in history.events)
     writes = [event for event in events if event.code != MISS]
     misses = [event for event in events if event.code == MISS]
@@ -87,7 +99,7 @@ def _explain_key(traced: list[TracedKey], clears_ms: list[int]) -> Iterator[_Mis
         while earlier_writes < len(writes) and writes[earlier_writes].time_ms < miss.time_ms - _TOLERANCE_MS:
             earlier_writes += 1
         if not writes:
-            yield _Miss("never_stored" if len(misses) > 1 else "new_key")
+            yield _Miss("never_stored" if max(len(misses), miss_count) > 1 else "new_key")
         elif earlier_writes == 0:
             if complete_ms is None:
                 yield _Miss("new_key")

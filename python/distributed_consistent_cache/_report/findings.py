@@ -15,6 +15,8 @@ _FINDINGS_MAX: Final = 20
 
 # Fewer misses than this are no evidence.
 _MISSES_MIN: Final = 8
+# Many misses of fewer new keys are a cold start: those keys are reused.
+_NEW_KEYS_MIN: Final = 8
 # The share of a group's calls from which a cause is a finding. Every cache has some misses of each kind.
 _SHARES_MIN: Final = {"new_key": 0.5, "expired": 0.2, "never_stored": 0.3, "invalidated": 0.3}
 _SHARE_OF_TIME_KEYS_MIN: Final = 0.02
@@ -79,6 +81,9 @@ def _group_findings(group: Mapping[str, Any], now: float) -> Iterator[_Finding]:
         examples = group["missed_keys"]
         keys_with_time = [key for key in examples if _contains_time(key, now)] if cause == "new_key" else []
         has_time = 2 * len(keys_with_time) > len(examples)
+        if cause == "new_key" and not has_time and group["new_keys"] < _NEW_KEYS_MIN:
+            continue
+
         share_min = _SHARE_OF_TIME_KEYS_MIN if has_time else _SHARES_MIN.get(cause)
         if share_min is not None and misses >= max(_MISSES_MIN, share_min * calls):
             kind, text, action = _describe("time_in_key" if has_time else cause, group, keys_with_time or examples)

@@ -65,7 +65,7 @@ def facts(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
 
     return [
         ("Hit rate", percent(report["hits"], calls) if calls else "-", hit_sources),
-        ("Calls", f"{calls:,}", f"{report['misses']:,} misses"),
+        ("Calls", f"{calls:,}", f"{report['misses']:,} missed"),
         ("Compute time saved", duration(report["saved_seconds"]), f"{duration(report['compute_seconds'])} spent"),
         (
             "Maximum staleness",

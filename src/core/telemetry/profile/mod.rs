@@ -22,6 +22,9 @@ use sampler::Sampler;
 pub use tally::KeysSummary;
 use tally::Tally;
 
+/// The misses whose cause the trace decides. A key that is being computed looks expired, so that is one of them.
+const TRACED_MISSES: [Miss; 2] = [Miss::NeverSeen, Miss::Expired];
+
 #[derive(Default)]
 struct State {
     names: Names,
@@ -115,7 +118,12 @@ impl Profile {
         let weight = sampler.take(calls);
 
         self.record(&mut state, key, |tally, group| {
-            tally.group(group).add(name, weight);
+            let group_tally = tally.group(group);
+            group_tally.add(name, weight);
+            if TRACED_MISSES.iter().any(|reason| reason.name() == name) {
+                group_tally.trace.repeat_miss(group.key_id, weight);
+            }
+
             tally.record_reads(key.bytes(), key.hash().0, weight);
             tally.record_size(key.bytes(), key.hash().0, bytes as u64);
         });
@@ -128,8 +136,7 @@ impl Profile {
             let group_tally = tally.group(group);
             group_tally.add(reason.name(), 1);
 
-            // A key that is being computed looks expired, so the trace decides that too.
-            if matches!(reason, Miss::NeverSeen | Miss::Expired) {
+            if TRACED_MISSES.contains(&reason) {
                 group_tally.set_missed(key.bytes());
                 group_tally.trace.record(group.key_id, || trace::Event {
                     at_ms: now_ms(),

@@ -67,10 +67,14 @@ impl Default for Trace {
     }
 }
 
+const fn hash_of(key_id: u64) -> u32 {
+    (key_id >> 16) as u32
+}
+
 impl Trace {
     /// Records an event if the key is followed. Only then is `event` called.
     pub(super) fn record(&mut self, key_id: u64, event: impl FnOnce() -> Event) {
-        let hash = (key_id >> 16) as u32;
+        let hash = hash_of(key_id);
         if hash > self.threshold {
             return;
         }
@@ -88,6 +92,14 @@ impl Trace {
             && let Some((highest, _)) = self.keys.pop_last()
         {
             self.threshold = highest - 1;
+        }
+    }
+
+    /// Counts misses that the near cache answered. They repeat a recorded miss, and as events they would push out the
+    /// write that explains it.
+    pub(super) fn repeat_miss(&mut self, key_id: u64, count: u64) {
+        if let Some(history) = self.keys.get_mut(&hash_of(key_id)) {
+            history.misses += count;
         }
     }
 
