@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, Server
-from support import servers
+from support import servers, topologies
 from support.outside import CHROMIUM, needs
 
 pytestmark = [needs("browser"), pytest.mark.slow]
@@ -335,6 +335,18 @@ def test_light_and_dark_mode_are_readable(scheme: str, cache: Cache, server: Ser
     (red, *_) = page.evaluate("getComputedStyle(document.body).backgroundColor.match(/\\d+/g).map(Number)")
     assert (red < 64) == (scheme == "dark")
     assert page.evaluate(CONTRAST) == []
+
+
+def test_a_failed_shard_is_listed_before_advice_that_all_shards_share(open_page: Any) -> None:
+    with topologies.Cluster() as cluster, Cache.connect(cluster.url, timeout=5, unsigned=True) as cache:
+        page = open_page(cache.serve())
+        wait_for_text(page, "#troubles", "Servers 0, 1, 2: ")
+
+        cluster.primaries[2].kill()
+
+        wait_for_text(page, "#troubles li:first-child", " is down: ")
+        assert page.locator("#troubles").text_content().count("maxmemory-clients") == 1
+        leave(page)
 
 
 def test_servers_are_shown_with_their_problems(open_page: Any) -> None:
