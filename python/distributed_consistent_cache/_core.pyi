@@ -2498,13 +2498,13 @@ class NodeStatus:
         """Live entries, including expired ones that still use memory."""
     @property
     def bytes_used(self) -> int:
-        """Bytes used by keys, values, bookkeeping, markers and version vectors."""
+        """Bytes used by keys, values and all metadata, such as tombstones."""
     @property
     def bytes_max(self) -> int:
         """The capacity in bytes."""
     @property
     def markers(self) -> int:
-        """Markers: the versions kept for removed or evicted keys."""
+        """Tombstones of removed keys, and ghost entries of evicted keys."""
     @property
     def marker_bytes(self) -> int:
         """Bytes of evicted entries."""
@@ -2544,12 +2544,12 @@ class Gauges:
         """Average replicas per key. It equals `replicas` when none is missing."""
     @property
     def unstable_markers(self) -> int:
-        """Markers that must be kept, because an owner may not have seen their
-        write.
+        """Tombstones and ghosts that must be kept, because an owner may not have
+        seen their write.
         """
     @property
     def unseen_writes(self) -> int:
-        """Entries and markers that not every live owner has seen."""
+        """Entries, tombstones and ghosts that not every live owner has seen."""
     @property
     def oldest_unseen(self) -> int | None:
         """The lowest timestamp among the unseen writes, or None."""
@@ -2732,10 +2732,10 @@ class NodeStats:
         """Expired replicas whose memory was freed. They do not count as evictions."""
     @property
     def repairs(self) -> int:
-        """Entries and markers updated by gossip."""
+        """Entries, tombstones and ghosts updated by gossip."""
     @property
     def fixes(self) -> int:
-        """Entries and markers updated in reply to an older version."""
+        """Entries, tombstones and ghosts updated in reply to an older version."""
     @property
     def lock_waits(self) -> int:
         """Times that a call waited for a node's lock."""
@@ -2746,7 +2746,7 @@ class NodeStats:
         """
     @property
     def markers(self) -> int:
-        """Markers: the versions kept for removed or evicted keys."""
+        """Tombstones of removed keys, and ghost entries of evicted keys."""
     @property
     def bytes_used(self) -> int:
         """Bytes used now."""
@@ -2764,7 +2764,8 @@ class NodeStats:
     @property
     def bytes_by_kind(self) -> dict[str, int]:
         """Bytes used for values, keys, overhead (slots, tables, rounding),
-        markers and clocks: they add up to bytes_used.
+        markers (tombstones and ghosts) and clocks (version vectors): they
+        add up to bytes_used.
         """
     @property
     def hit_rate(self) -> float:
@@ -2844,10 +2845,10 @@ class Stats:
         """Expired replicas whose memory was freed. They do not count as evictions."""
     @property
     def repairs(self) -> int:
-        """Entries and markers updated by gossip."""
+        """Entries, tombstones and ghosts updated by gossip."""
     @property
     def fixes(self) -> int:
-        """Entries and markers updated in reply to an older version."""
+        """Entries, tombstones and ghosts updated in reply to an older version."""
     @property
     def lock_waits(self) -> int:
         """Times that a call waited for a node's lock."""
@@ -2858,7 +2859,7 @@ class Stats:
         """
     @property
     def markers(self) -> int:
-        """Markers: the versions kept for removed or evicted keys."""
+        """Tombstones of removed keys, and ghost entries of evicted keys."""
     @property
     def bytes_used(self) -> int:
         """Bytes used now."""
@@ -2876,7 +2877,8 @@ class Stats:
     @property
     def bytes_by_kind(self) -> dict[str, int]:
         """Bytes used for values, keys, overhead (slots, tables, rounding),
-        markers and clocks: they add up to bytes_used.
+        markers (tombstones and ghosts) and clocks (version vectors): they
+        add up to bytes_used.
         """
     @property
     def hit_rate(self) -> float:
@@ -2894,7 +2896,7 @@ class Stats:
         """Gossip rounds."""
     @property
     def gossip_items(self) -> int:
-        """Entries and markers transferred by gossip."""
+        """Entries, tombstones and ghosts transferred by gossip."""
     @property
     def gossip_bytes(self) -> int:
         """Bytes transferred by gossip."""
@@ -2913,7 +2915,7 @@ class Stats:
         """
     @property
     def unseen_writes(self) -> int:
-        """Entries and markers that not every live owner has seen."""
+        """Entries, tombstones and ghosts that not every live owner has seen."""
     @property
     def oldest_unseen(self) -> int | None:
         """The lowest timestamp among the unseen writes, or None."""
@@ -3211,7 +3213,7 @@ class SyncReport:
         """
     @property
     def items(self) -> int:
-        """Entries and markers that were sent."""
+        """Entries, tombstones and ghosts that were sent."""
     @property
     def bytes(self) -> int:
         """Bytes that were sent."""
@@ -3492,7 +3494,7 @@ def simulate_fleet(
 
     first_seed, seeds, progress: see `simulate`.
 
-    Returns a SimulationReport. Servers keep no markers of evicted keys and do
+    Returns a SimulationReport. Servers keep no record of evicted keys and do
     not gossip, so `markers_lost`, `late_keys` and `expired` are 0, and `rounds`
     shows that one repair was enough. Raises ValueError or TypeError for a bad
     argument.
@@ -3613,7 +3615,7 @@ class SimulationReport:
         """Expired entries whose memory was freed."""
     @property
     def markers_lost(self) -> int:
-        """Markers that had to be dropped before every owner had seen them."""
+        """Tombstones and ghosts dropped before every owner had seen them."""
     @property
     def late_keys(self) -> int:
         """Keys with a late write that counted as new, because every reachable node
@@ -3680,7 +3682,7 @@ class ScenarioReport:
         """Expired entries whose memory was freed."""
     @property
     def markers_lost(self) -> int:
-        """Markers that had to be dropped before every owner had seen them."""
+        """Tombstones and ghosts dropped before every owner had seen them."""
     @property
     def late_keys(self) -> int:
         """Keys with a late write that counted as new, because every reachable node

@@ -133,6 +133,16 @@ fn entry_points<'a>(targets: &'a [Target], given: &'a [Endpoint]) -> Result<Entr
     })
 }
 
+/// Replaces a normalized address in an error with the URL in the caller's scheme.
+fn with_given_url(mut error: Error, given: &[Endpoint]) -> Error {
+    if let Error::Invalid { value, .. } = &mut error
+        && let Some(endpoint) = given.iter().find(|endpoint| endpoint.to_string() == *value)
+    {
+        *value = endpoint.url();
+    }
+    error
+}
+
 /// Both backends for these targets. Neither is connected yet.
 fn backends(
     targets: &[Target],
@@ -160,7 +170,8 @@ fn backends(
         .chain(given.is_empty().then_some(template))
         .map(Endpoint::to_string)
         .collect();
-    let topology = Topology::first(&addresses, replicas, tombstone_ms)?;
+    let topology =
+        Topology::first(&addresses, replicas, tombstone_ms).map_err(|error| with_given_url(error, &given))?;
 
     let attempt = ATTEMPT_MIN.max(options.timeout.saturating_mul(4));
     let connect_timeout = options.connect_timeout.map_or(attempt, |limit| limit.min(attempt));

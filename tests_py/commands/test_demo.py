@@ -125,7 +125,7 @@ def test_the_demo_works_on_a_whole_library(demo: subprocess.CompletedProcess[str
 
 def test_the_demo_ends_with_a_table_of_the_nodes(demo: subprocess.CompletedProcess[str]) -> None:
     table = demo.stdout.partition("\nThe nodes\n")[2].splitlines()
-    assert table[0].split() == ["node", "state", "entries", "used", "capacity", "full", "markers", "evictions"]
+    assert table[0].split() == ["node", "state", "entries", "used", "capacity", "full", "evictions"]
     assert [line.split()[:2] for line in table[2:7]] == [[str(node), "live"] for node in range(5)]
 
 

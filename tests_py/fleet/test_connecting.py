@@ -146,6 +146,14 @@ def test_a_wrong_argument_is_named_before_anything_is_connected(
         Cache.connect(**given)
 
 
+@pytest.mark.parametrize("scheme", ["redis", "valkey"])
+def test_a_duplicate_url_is_named_with_its_own_scheme(scheme: str) -> None:
+    url = f"{scheme}://127.0.0.1:{servers.free_port()}"
+
+    with pytest.raises(ValueError, match=f"{url}, but must be listed only once"):
+        Cache.connect([url, url], unsigned=True)
+
+
 def test_the_first_client_of_a_fleet_sets_the_ttl_of_tombstones(connect: Connect) -> None:
     urls = [server.url for server in servers.three()]
     with (

@@ -40,7 +40,7 @@ def test_list_shows_running_servers_with_escaped_names() -> None:
         assert all(len(line) <= 80 for line in done.stdout.splitlines())
         assert len(json.loads(run("list", "--json").stdout)["servers"]) == 2
         status = run("status", "shop").stdout
-        assert status.startswith("name  caches ")
+        assert status.startswith("name  clients ")
         assert "unix:///" in status
 
 

@@ -318,7 +318,7 @@ def test_command_starts_shows_and_stops_a_fleet(arguments):
     run_worker(PLAIN_URL, "cache.fail_node(0); cache.fail_node(1, lose_memory=False)")
     status = dccache("local", "status", "shop")
     assert status.returncode == 3
-    assert all(word in status.stdout for word in ("1/3", "failed", "unreachable"))
+    assert all(word in status.stdout for word in ("1/3", "live", "down (fail_node)", "unreachable"))
     assert dccache("fleet", "status", "--server", "local://shop").returncode == 3
 
     wait_until(lambda: dccache("local", "stop", "shop").returncode == 0)

@@ -325,7 +325,7 @@ def _assigned(body: Iterable[ast.stmt]) -> list[str]:
 
 def nodes_table(nodes: Iterable[NodeStatus]) -> str:
     """Return a table with the state and memory use of each node."""
-    headers = ["node", "state", "entries", "used", "capacity", "full", "markers", "evictions"]
+    headers = ["node", "state", "entries", "used", "capacity", "full", "evictions"]
     rows = [
         [
             str(node.id),
@@ -334,7 +334,6 @@ def nodes_table(nodes: Iterable[NodeStatus]) -> str:
             _text.size(node.bytes_used),
             _text.size(node.bytes_max),
             _text.percent(node.bytes_used, node.bytes_max),
-            f"{node.markers:,}",
             f"{node.evictions:,}",
         ]
         for node in nodes

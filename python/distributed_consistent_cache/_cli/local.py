@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError
-from .._core import _label
 from .._options import local_name
 from .._text import duration, escape_strings, print_error, size, tables
 
@@ -34,6 +33,9 @@ EXIT_NOT_SO: Final = 3
 
 # How long `stop` waits for users that are just closing.
 SECONDS_TO_END: Final = 0.25
+
+# JSON keeps the released states. The table uses the terms of `dccache fleet status`.
+_STATE_LABELS: Final = {"up": "live", "down": "down", "failed": "down (fail_node)", "cut off": "unreachable"}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -144,7 +146,7 @@ def list_text(servers: list[dict[str, Any]]) -> str:
     if not servers:
         return "No Cache.local server is running for this user."
 
-    headers = ["name", "caches", "used", "limit", "evicted", "uptime", "kept running", "nodes"]
+    headers = ["name", "clients", "used", "limit", "evicted", "uptime", "kept running", "nodes"]
     rows = [
         [
             server["name"],
@@ -180,7 +182,7 @@ def _status_text(cache: dict[str, Any]) -> str:
     if [node["state"] for node in cache["nodes"]] == ["up"]:
         return "\n".join([*lines, cache["url"]])
 
-    rows = [[str(node["id"]), _label(node["state"]), str(node["pid"] or "-")] for node in cache["nodes"]]
+    rows = [[str(node["id"]), _STATE_LABELS[node["state"]], str(node["pid"] or "-")] for node in cache["nodes"]]
     nodes = tables(["node", "state", "pid"], rows, left=2)
     return "\n".join([*lines, f"replicas: {cache['replicas']}", *cache["url"].split(","), "", nodes])
 

@@ -3,7 +3,7 @@
 //! Invariant: attributes, JSON and metrics keep the released names.
 
 /// The released names that are not standard terms, each with its label.
-pub const LABELS: [(&str, &str); 14] = [
+pub const LABELS: [(&str, &str); 16] = [
     // States of nodes and servers. The first two are also miss reasons.
     ("behind", "lagging"),
     ("cold", "needs resync"),
@@ -16,6 +16,9 @@ pub const LABELS: [(&str, &str); 14] = [
     ("not_synced", "lagging"),
     // The state of a key on one replica.
     ("nothing", "absent"),
+    // Kinds of memory.
+    ("markers", "tombstones and ghosts"),
+    ("clocks", "version vectors"),
     // Counters.
     ("unanswered", "quorum failures"),
     ("stale_answers", "stale hits"),

@@ -30,7 +30,7 @@ pub(crate) struct ScenarioReport {
     evictions: u64,
     /// Expired entries whose memory was freed.
     expired: u64,
-    /// Markers that had to be dropped before every owner had seen them.
+    /// Tombstones and ghosts dropped before every owner had seen them.
     markers_lost: u64,
     /// Keys with a late write that counted as new, because every reachable node
     /// had dropped the newer version.

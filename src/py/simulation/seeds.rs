@@ -64,7 +64,7 @@ pub(crate) fn simulate(
 ///
 /// first_seed, seeds, progress: see `simulate`.
 ///
-/// Returns a SimulationReport. Servers keep no markers of evicted keys and do
+/// Returns a SimulationReport. Servers keep no record of evicted keys and do
 /// not gossip, so `markers_lost`, `late_keys` and `expired` are 0, and `rounds`
 /// shows that one repair was enough. Raises ValueError or TypeError for a bad
 /// argument.
@@ -326,7 +326,7 @@ pub(crate) struct SimulationReport {
     evictions: u64,
     /// Expired entries whose memory was freed.
     expired: u64,
-    /// Markers that had to be dropped before every owner had seen them.
+    /// Tombstones and ghosts dropped before every owner had seen them.
     markers_lost: u64,
     /// Keys with a late write that counted as new, because every reachable node
     /// had dropped the newer version.

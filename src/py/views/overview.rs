@@ -118,7 +118,7 @@ fn content_rows(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
         rows.retain(|row| !["tombstones and ghosts", "unsynced partitions"].contains(&&*row[0]));
     } else {
         let kinds = MEMORY_KINDS.iter().zip(contents.bytes_by_kind());
-        rows.extend(kinds.map(|(kind, bytes)| row(&format!("    {kind}"), size(bytes))));
+        rows.extend(kinds.map(|(kind, bytes)| row(&format!("    {}", label(kind)), size(bytes))));
     }
 
     rows.push(row("  utilization", percent(contents.bytes_used, contents.bytes_max)));

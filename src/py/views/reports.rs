@@ -19,11 +19,11 @@ pub(crate) struct NodeStatus {
     state: &'static str,
     /// Live entries, including expired ones that still use memory.
     entries: u64,
-    /// Bytes used by keys, values, bookkeeping, markers and version vectors.
+    /// Bytes used by keys, values and all metadata, such as tombstones.
     bytes_used: u64,
     /// The capacity in bytes.
     bytes_max: u64,
-    /// Markers: the versions kept for removed or evicted keys.
+    /// Tombstones of removed keys, and ghost entries of evicted keys.
     markers: u64,
     /// Bytes of evicted entries.
     marker_bytes: u64,
@@ -278,7 +278,7 @@ pub(crate) struct SyncReport {
     /// Rounds run. In each, every live node reconciles with one other
     /// (`gossip`) or with all (`sync`).
     rounds: u64,
-    /// Entries and markers that were sent.
+    /// Entries, tombstones and ghosts that were sent.
     items: u64,
     /// Bytes that were sent.
     bytes: u64,
@@ -339,10 +339,10 @@ pub(crate) struct Gauges {
     /// Average replicas of the keys in use: a sample of the most recently used
     /// third. None without keys, or if the servers report no idle times.
     copies_in_use: Option<f64>,
-    /// Markers that must be kept, because an owner may not have seen their
-    /// write.
+    /// Tombstones and ghosts that must be kept, because an owner may not have
+    /// seen their write.
     unstable_markers: u64,
-    /// Entries and markers that not every live owner has seen.
+    /// Entries, tombstones and ghosts that not every live owner has seen.
     unseen_writes: u64,
     /// The lowest timestamp among the unseen writes, or None.
     oldest_unseen: Option<u64>,

@@ -132,7 +132,7 @@ macro_rules! methods {
                 self.contents().entries
             }
 
-            /// Markers: the versions kept for removed or evicted keys.
+            /// Tombstones of removed keys, and ghost entries of evicted keys.
             #[getter]
             fn markers(&self) -> u64 {
                 self.contents().markers
@@ -151,7 +151,8 @@ macro_rules! methods {
             }
 
             /// Bytes used for values, keys, overhead (slots, tables, rounding),
-            /// markers and clocks: they add up to bytes_used.
+            /// markers (tombstones and ghosts) and clocks (version vectors): they
+            /// add up to bytes_used.
             #[getter]
             fn bytes_by_kind<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
                 counts_dict(py, MEMORY_KINDS.into_iter().zip(self.contents().bytes_by_kind()))
@@ -323,7 +324,7 @@ each_counter! { methods! { Stats {
         self.report.gossip_rounds
     }
 
-    /// Entries and markers transferred by gossip.
+    /// Entries, tombstones and ghosts transferred by gossip.
     #[getter]
     fn gossip_items(&self) -> u64 {
         self.report.gossip_items
@@ -355,7 +356,7 @@ each_counter! { methods! { Stats {
         self.gauges.in_use.mean()
     }
 
-    /// Entries and markers that not every live owner has seen.
+    /// Entries, tombstones and ghosts that not every live owner has seen.
     #[getter]
     fn unseen_writes(&self) -> u64 {
         self.gauges.unseen_writes

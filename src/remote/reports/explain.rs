@@ -155,7 +155,7 @@ const fn describe_miss(miss: Miss) -> &'static str {
     match miss {
         Miss::Removed => "the key was removed",
         Miss::Expired => "its TTL has expired",
-        Miss::ServerDown | Miss::OwnerDown => "all of its replicas are on servers that are down",
+        Miss::ServerDown | Miss::OwnerDown => "every server that it can be read from is down",
         Miss::Cold => "the reachable servers lost their data, and need a resync",
         Miss::Behind | Miss::NotSynced => "the reachable servers missed writes, and have not caught up yet",
         Miss::Superseded => "only servers that may have missed writes have a value",

@@ -64,9 +64,9 @@ macro_rules! each_counter {
                 evicted_bytes: "Bytes of evicted entries",
                 /// Expired replicas whose memory was freed. They do not count as evictions.
                 expired: "Expired entries whose memory was freed",
-                /// Entries and markers updated by gossip.
+                /// Entries, tombstones and ghosts updated by gossip.
                 repairs: "Replicas repaired by gossip",
-                /// Entries and markers updated in reply to an older version.
+                /// Entries, tombstones and ghosts updated in reply to an older version.
                 fixes: "Replicas repaired after their node sent an outdated version",
             }
 
