@@ -89,6 +89,8 @@ def test_the_tables_of_options_have_each_option_with_its_default() -> None:
     defaults = {name: re.findall(r"`(.*?)`", cell.replace('"', "'")) for name, cell in rows}
     signatures = [inspect.signature(call).parameters.values() for call in (Cache, Cache.connect, Cache.local)]
     options = [option for signature in signatures for option in signature if option.default is not option.empty]
+    # `from_url` applies this one itself.
+    assert defaults.pop("bypass") == ["False"]
     assert defaults.keys() == {option.name for option in options}
     assert [option for option in options if repr(option.default) not in defaults[option.name]] == []
 
@@ -115,6 +117,29 @@ def test_the_django_settings_work(name: str, url: str) -> None:
     settings = block(name, "python")
     assert '"LOCATION": "redis://localhost:6379"' in settings
     run(settings.replace("redis://localhost:6379", url) + USE_DJANGO, {})
+
+
+CHECK_DJANGO = """
+import django
+from django.conf import settings
+from django.core.management import call_command
+settings.configure(SECRET_KEY="of tests", **{name: value for name, value in globals().items() if name.isupper()})
+django.setup()
+call_command("check", fail_level="WARNING")
+from django.core.cache import caches
+for cache in caches.all():
+    cache.set("a", 1)
+    assert cache.get("a") == 1
+"""
+
+
+@outside.needs("server")
+@outside.needs("django_redis")
+@pytest.mark.parametrize("name", ["migrate", "transactions"])
+def test_the_django_settings_with_two_aliases_work(name: str, url: str) -> None:
+    settings = page(name).rpartition("# settings.py\n")[2].partition("```")[0]
+    assert settings.count("redis://localhost:6379") == 2
+    run(settings.replace("redis://localhost:6379", url) + CHECK_DJANGO, {})
 
 
 USE_FASTAPI = """

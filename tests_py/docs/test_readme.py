@@ -142,7 +142,8 @@ def test_a_page_for_users_has_examples(page: Path) -> None:
     assert any(block.page == page for block in BLOCKS)
 
 
-# The pages with blocks other than Python, and the tests that run those. CI runs the README's `make` commands itself.
+# The pages with blocks other than Python, and the tests that run those. For `make` and `pip`, see
+# test_build_commands.py.
 OTHER_BLOCK_TESTS = {
     "building": "docs/test_how_to.py",
     "commands": "docs/test_how_to.py",
