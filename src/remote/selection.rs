@@ -326,13 +326,13 @@ impl Backend for SelectedBackend {
         self.deployment.read_and_touch(keys, key, lifetime).await
     }
 
-    async fn read_and_write<'a>(
+    fn read_and_write<'a>(
         &self,
         keys: &[Key<'a>],
         writes: &[Write<'a>],
         options: &'a WriteOptions,
-    ) -> (Reads, Vec<Result<WriteOutcome, Error>>) {
-        self.deployment.read_and_write(keys, writes, options).await
+    ) -> impl Future<Output = (Reads, Vec<Result<WriteOutcome, Error>>)> {
+        self.deployment.read_and_write(keys, writes, options)
     }
 
     async fn increment(

@@ -20,7 +20,7 @@ use std::ops::Range;
 use crate::model::hash::digest;
 
 /// The shortest token: 64 bits in hex.
-const TOKEN_BYTES_MIN: usize = 16;
+pub(crate) const TOKEN_BYTES_MIN: usize = 16;
 
 /// This many bytes of a token are in pieces that look random. Its other pieces may look like words by chance.
 const RANDOM_BYTES_MIN: usize = 8;

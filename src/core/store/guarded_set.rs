@@ -36,6 +36,12 @@ const ROUNDS_MAX: u32 = 4;
 
 const RECORD_PREFIX: &str = "dcc:gone:";
 
+/// A record's name has so many bytes of its key's fingerprint, in hexadecimal.
+const FINGERPRINT_BYTES: usize = 12;
+
+/// The length of a record's name, with what an engine adds.
+const RECORD_NAME_BYTES_MAX: usize = 38;
+
 /// Why a key is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deletion {
@@ -48,8 +54,16 @@ pub enum Deletion {
 /// The name of a key's delete record, before an engine adds what keeps the two together.
 pub fn record_name(key: Key<'_>, deletion: Deletion) -> Vec<u8> {
     let KeyFingerprint(fingerprint) = KeyFingerprint::of(key.bytes());
-    let kind = if deletion == Deletion::Release { 'r' } else { 'i' };
-    format!("{RECORD_PREFIX}{kind}{:024x}", fingerprint >> 32).into_bytes()
+    let kind = if deletion == Deletion::Release { b'r' } else { b'i' };
+    let hex_digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
+
+    let mut name = Vec::with_capacity(RECORD_NAME_BYTES_MAX);
+    name.extend_from_slice(RECORD_PREFIX.as_bytes());
+    name.push(kind);
+    for byte in &fingerprint.to_be_bytes()[..FINGERPRINT_BYTES] {
+        name.extend([hex_digit(byte >> 4), hex_digit(byte & 0xF)]);
+    }
+    name
 }
 
 /// Whether a key is the name of a delete record. Those are left out of statistics.

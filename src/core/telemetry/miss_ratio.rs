@@ -19,7 +19,6 @@
 //! Invariant: a call that is not sampled, and whose key is not watched, decrements one number and tests one bit. The
 //! sample's memory is bounded, no call waits for it, and it holds only hashes, no keys or values.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -28,6 +27,7 @@ use crate::system::stripes::{STRIPES, Striped, stripe};
 
 use crate::model::hash::KeyHash;
 use crate::telemetry::counters::ON;
+use crate::telemetry::number_map::NumberMap;
 
 /// One use in this many is watched. The first rate is high, for a quick first estimate.
 const WARM_UP_INTERVAL: u32 = 16;
@@ -191,7 +191,7 @@ struct Tracker {
     countdowns: [u32; STRIPES],
     sample_count: u64,
     /// By the bit of the key.
-    watched: HashMap<usize, WatchedUse>,
+    watched: NumberMap<usize, WatchedUse>,
     /// The factor by which the sampling rate has been lowered.
     thinning: u64,
     /// The weighted histogram of reuse times.
@@ -208,7 +208,7 @@ impl Default for Tracker {
             now: 0,
             countdowns: [WARM_UP_INTERVAL; STRIPES],
             sample_count: 0,
-            watched: HashMap::new(),
+            watched: NumberMap::default(),
             thinning: 1,
             reuse_weights: vec![0.0; STEPS * 64],
             idle_bytes: vec![0.0; STEPS * 64],
@@ -459,7 +459,7 @@ mod tests {
         let curve = run(&sampler, keys.iter().copied());
 
         for capacity in [100, 500, 2_000, 8_000] {
-            let mut used = HashMap::new();
+            let mut used = std::collections::HashMap::new();
             let mut by_use = std::collections::BTreeMap::new();
             let mut hits = 0;
             for (now, key) in keys.iter().enumerate() {

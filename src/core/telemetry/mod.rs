@@ -12,6 +12,7 @@ pub mod events;
 pub mod gauges;
 pub mod miss_ratio;
 pub mod near;
+mod number_map;
 pub mod profile;
 pub mod servers;
 pub mod stats;

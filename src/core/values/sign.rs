@@ -18,6 +18,9 @@ use crate::values::layout::{COUNTER, SIGNATURE_BYTES, SIGNED};
 /// The domain separator, which distinguishes these keys from others derived from the same secret.
 const CONTEXT: &str = "distributed-consistent-cache 2026-11 signatures of values";
 
+/// Up to this length, joining the signed fields costs less than hashing them one by one.
+const JOINED_BYTES_MAX: usize = 256;
+
 /// The estimated time to sign: BLAKE3 hashes 1 to 2 bytes per nanosecond, and takes at least 200 ns.
 pub(super) const fn sign_ns(bytes: usize) -> u64 {
     200 + bytes as u64 * 7 / 10
@@ -78,19 +81,38 @@ fn sign(key: &[u8; 32], signed: &SignedFields<'_>) -> [u8; SIGNATURE_BYTES] {
 }
 
 fn keyed_hash(key: &[u8; 32], signed: &SignedFields<'_>) -> [u8; SIGNATURE_BYTES] {
-    let mut hasher = blake3::Hasher::new_keyed(key);
-    hasher.update(&(signed.key.len() as u32).to_le_bytes());
-    hasher.update(signed.key);
-    hasher.update(&signed.version.timestamp.get().to_le_bytes());
-    hasher.update(&[matches!(signed.version.kind(), Kind::Remove).into(), signed.flag]);
-    if let Some(dictionary) = signed.dictionary {
-        hasher.update(dictionary);
-    }
-    hasher.update(signed.body);
+    let parts: [&[u8]; 6] = [
+        &(signed.key.len() as u32).to_le_bytes(),
+        signed.key,
+        &signed.version.timestamp.get().to_le_bytes(),
+        &[matches!(signed.version.kind(), Kind::Remove).into(), signed.flag],
+        signed.dictionary.map_or(&[], |hash| hash),
+        signed.body,
+    ];
 
     let mut signature = [0; SIGNATURE_BYTES];
-    signature.copy_from_slice(&hasher.finalize().as_bytes()[..SIGNATURE_BYTES]);
+    signature.copy_from_slice(&hash_parts(key, parts).as_bytes()[..SIGNATURE_BYTES]);
     signature
+}
+
+/// The hash of the concatenated parts.
+#[inline]
+fn hash_parts(key: &[u8; 32], parts: [&[u8]; 6]) -> blake3::Hash {
+    if parts.iter().map(|part| part.len()).sum::<usize>() > JOINED_BYTES_MAX {
+        let mut hasher = blake3::Hasher::new_keyed(key);
+        for part in parts {
+            hasher.update(part);
+        }
+        return hasher.finalize();
+    }
+
+    let mut joined = [0; JOINED_BYTES_MAX];
+    let mut len = 0;
+    for part in parts {
+        joined[len..len + part.len()].copy_from_slice(part);
+        len += part.len();
+    }
+    blake3::keyed_hash(key, &joined[..len])
 }
 
 /// Compares in constant time.

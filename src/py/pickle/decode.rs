@@ -399,7 +399,7 @@ fn to_pickle_bytes<'py>(py: Python<'py>, value: Value<'_>, copying: Copying) -> 
 }
 
 /// The answer to a read that found something: `(value, timestamp)`.
-#[inline]
+#[inline(always)]
 pub(crate) fn hit<'py>(
     py: Python<'py>,
     value: Bound<'py, PyAny>,
@@ -418,7 +418,7 @@ pub(crate) fn hit<'py>(
 }
 
 /// Reads a plain value: `None` when it is not one, which is no error.
-#[inline]
+#[inline(always)]
 pub(super) fn decode_atom<'py>(py: Python<'py>, bytes: &[u8]) -> Option<Bound<'py, PyAny>> {
     let body = if bytes.starts_with(&op::PROTO_5) {
         &bytes[op::PROTO_5.len()..]

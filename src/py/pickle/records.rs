@@ -196,7 +196,9 @@ impl Writer {
         }
 
         let header = text_header_for(text.len(), is_bytes)?;
-        self.body.extend_from_slice(header.bytes());
+        for &byte in header.bytes() {
+            self.body.push(byte);
+        }
         self.body.extend_from_slice(text);
         self.memoize(object)
     }

@@ -5,6 +5,8 @@
 //! an unusual value. Nothing has changed then, and the caller, which can decode values, reads the key and writes on a
 //! condition.
 
+use std::pin::pin;
+
 use super::put::VALUE_BYTES_MAX;
 use super::{Client, single};
 use crate::backend::leases::Renewal;
@@ -234,12 +236,14 @@ impl<B: Backend> Client<B> {
         };
 
         let mut reads = Vec::new();
-        let send = async {
-            let written;
-            (reads, written) = self.backend.read_and_write(to_read, &writes, &options).await;
-            written
+        let written = {
+            let send = pin!(async {
+                let written;
+                (reads, written) = self.backend.read_and_write(to_read, &writes, &options).await;
+                written
+            });
+            self.write_through(&writes, &options, send).await
         };
-        let written = self.write_through(&writes, &options, || send).await;
 
         let mut applied = Vec::with_capacity(keys.len());
         for (write, written) in writes.iter().zip(written).skip(records.len()) {
@@ -277,7 +281,7 @@ impl<B: Backend> Client<B> {
             let put = put.only(Condition::IfAbsent);
 
             let mut edited = None;
-            let send = async {
+            let mut send = async || {
                 let result = backend.increment(&put, creates.is_some(), verified, quorum).await;
                 let outcome = result.map(|result| {
                     edited = result;
@@ -299,7 +303,7 @@ impl<B: Backend> Client<B> {
                 is_increment: true,
                 ..WriteOptions::default()
             };
-            let written = single(self.write_through(&[put], &options, || send).await);
+            let written = single(self.write_through(&[put], &options, pin!(send())).await);
             let is_rejected = written.as_ref().is_ok_and(|written| !written.newest);
             if !is_rejected {
                 self.count_write(&put, written.clone())?;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::Client;
 use crate::backend::{Backend, WriteOptions};
-use crate::protocol::slot::{Slot, slot_of, tag_for};
+use crate::protocol::slot::suffix_for;
 use crate::recovery::invalidation::Invalidation;
 use dcc_core::model::error::Error;
 use dcc_core::model::key::Key;
@@ -15,18 +15,6 @@ use dcc_core::store::Outcome;
 use dcc_core::store::guarded_set::{
     Deletion, GuardedStore, Versions, is_delete_record, is_recent, record_name, record_writes,
 };
-
-/// Four characters that flip these bits of a name's slot, if they replace four zeros at its end. Every release must
-/// choose the same ones.
-fn suffix_for(difference: Slot) -> Option<[u8; 4]> {
-    // A CRC is linear, so the last two bytes can select any slot. The two before them vary until all are plain text.
-    let mut pairs = (b'a'..=b'z').flat_map(|first| (b'a'..=b'z').map(move |second| [first, second]));
-    pairs.find_map(|[first, second]| {
-        let [_, high, low, _] = tag_for(difference ^ slot_of(&[&[first, second, 0, 0]]));
-        let is_plain = [high, low].iter().all(|byte| (b'!'..b'{').contains(byte));
-        is_plain.then_some([first, second, high, low])
-    })
-}
 
 impl<B: Backend> GuardedStore for Client<B> {
     fn clock(&self) -> Timestamp {

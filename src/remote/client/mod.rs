@@ -26,7 +26,7 @@ mod remove;
 mod tick;
 mod validate_reads;
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -220,8 +220,10 @@ impl<B: Backend> Client<B> {
         self.backend.ready().await?;
 
         let mut dependents = PendingDependents::default();
-        let send = self.backend.write_and_find_dependents(writes, options, &mut dependents);
-        let outcomes = self.write_through(writes, options, || send).await;
+        let outcomes = {
+            let send = pin!(self.backend.write_and_find_dependents(writes, options, &mut dependents));
+            self.write_through(writes, options, send).await
+        };
 
         self.remove_generation_keys(&dependents.generation_keys).await;
         if !dependents.replaced_results.is_empty() {
@@ -236,11 +238,12 @@ impl<B: Backend> Client<B> {
     }
 
     /// Runs `send`, which applies these writes, and keeps the journal and the near cache in step with its results.
-    pub(super) async fn write_through<Sent: Future<Output = Vec<Result<WriteOutcome, Error>>>>(
+    /// It is pinned by the caller, because each move would copy several kilobytes.
+    pub(super) async fn write_through(
         &self,
         writes: &[Write<'_>],
         options: &WriteOptions,
-        send: impl FnOnce() -> Sent,
+        send: Pin<&mut impl Future<Output = Vec<Result<WriteOutcome, Error>>>>,
     ) -> Vec<Result<WriteOutcome, Error>> {
         self.send_due_touches();
 
@@ -254,7 +257,7 @@ impl<B: Backend> Client<B> {
         }
 
         let losses = shared.journal.losses();
-        let mut outcomes = send().await;
+        let mut outcomes = send.await;
 
         for (write, outcome) in writes.iter().zip(&mut outcomes) {
             if write.only.is_conditional()

@@ -279,13 +279,13 @@ impl<T: Transport> Backend for Deployment<T> {
         self.touch_after_reads(keys, key, lifetime).await
     }
 
-    async fn read_and_write<'a>(
+    fn read_and_write<'a>(
         &self,
         keys: &[Key<'a>],
         writes: &[Write<'a>],
         options: &'a WriteOptions,
-    ) -> (Reads, Vec<Result<WriteOutcome, Error>>) {
-        self.write_after_reads(keys, writes, options).await
+    ) -> impl Future<Output = (Reads, Vec<Result<WriteOutcome, Error>>)> {
+        self.write_after_reads(keys, writes, options)
     }
 
     async fn increment(

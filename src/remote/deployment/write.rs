@@ -6,8 +6,6 @@
 
 use std::borrow::Cow;
 
-use smallvec::SmallVec;
-
 use super::Deployment;
 use super::layout::Layout;
 use super::put_request::PutRound;
@@ -138,7 +136,7 @@ impl<T: Transport> Deployment<T> {
         options: &'a WriteOptions,
     ) -> (Vec<Result<ReadOutcome, Error>>, Vec<Result<WriteOutcome, Error>>) {
         let now_ms = self.now_ms();
-        let mut batch = SmallVec::<[PendingWrite<'_>; 1]>::with_capacity(writes.len());
+        let mut batch = Vec::with_capacity(writes.len());
         for (index, &write) in writes.iter().enumerate() {
             batch.push(self.begin_write(write, options.guards.get(index), now_ms));
         }

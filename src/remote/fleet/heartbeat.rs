@@ -30,10 +30,10 @@ impl<T: Transport> Fleet<T> {
         self.shared.check_open()?;
         let since_us = self.transport.now_us().saturating_sub(self.view().refreshed_us);
         if since_us > HEARTBEAT_AGE_MAX_MS * 1000 {
-            self.heartbeat().await;
+            Box::pin(self.heartbeat()).await;
             // The membership record named servers that have not had a heartbeat yet.
             if self.view().refreshed_us == 0 {
-                self.heartbeat().await;
+                Box::pin(self.heartbeat()).await;
             }
         }
         Ok(())

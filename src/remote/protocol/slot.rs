@@ -58,18 +58,53 @@ pub(crate) fn plain_tag_for(slot: Slot) -> [u8; 4] {
     tag_without(slot, b"{}\n\0")
 }
 
-fn tag_without(slot: Slot, avoided: &[u8]) -> [u8; 4] {
-    // The CRC of two bytes can be inverted by running it backwards. Four CRC values give each slot, and one of them
-    // always avoids these few bytes.
-    let undo = |crc: u16, _| {
-        if crc & 1 == 0 {
+/// Four characters that flip these bits of a name's slot, if they replace four zeros at its end. Every release must
+/// choose the same ones.
+pub(crate) fn suffix_for(difference: Slot) -> Option<[u8; 4]> {
+    // A CRC is linear, so the last two bytes can select any slot. The two before them vary until all are plain text.
+    let mut pairs = (b'a'..=b'z').flat_map(|first| (b'a'..=b'z').map(move |second| [first, second]));
+    pairs.find_map(|[first, second]| {
+        let [_, high, low, _] = tag_for(difference ^ (crc(0, &[first, second, 0, 0]) % SLOTS));
+        let is_plain = [high, low].iter().all(|byte| (b'!'..b'{').contains(byte));
+        is_plain.then_some([first, second, high, low])
+    })
+}
+
+/// The two bytes that have this CRC, found by running it backwards.
+const fn invert(mut crc: u16) -> u16 {
+    let mut bit = 0;
+    while bit < 16 {
+        crc = if crc & 1 == 0 {
             crc >> 1
         } else {
             (crc ^ POLYNOMIAL) >> 1 | 0x8000
-        }
+        };
+        bit += 1;
+    }
+    crc
+}
+
+/// [`invert`] for each value of a CRC's high byte, and of its low byte. A CRC is linear, so the two combine by XOR.
+static INVERSES: [[u16; 256]; 2] = {
+    let mut tables = [[0; 256]; 2];
+    let mut byte = 0;
+    while byte < 256 {
+        tables[0][byte] = invert((byte as u16) << 8);
+        tables[1][byte] = invert(byte as u16);
+        byte += 1;
+    }
+    tables
+};
+
+#[inline]
+fn tag_without(slot: Slot, avoided: &[u8]) -> [u8; 4] {
+    let bytes_with = |crc: u16| {
+        let [high, low] = crc.to_be_bytes();
+        (INVERSES[0][usize::from(high)] ^ INVERSES[1][usize::from(low)]).to_be_bytes()
     };
 
-    let mut tags = (0..4).map(|high| (0..16).fold(slot + high * SLOTS, undo).to_be_bytes());
+    // Four CRC values give each slot, and one of them always avoids these few bytes.
+    let mut tags = (0..4).map(|high| bytes_with(slot + high * SLOTS));
     let [first, second] = tags
         .find(|tag| !tag.iter().any(|byte| avoided.contains(byte)))
         .unwrap_or_default();

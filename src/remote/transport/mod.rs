@@ -35,8 +35,6 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use smallvec::SmallVec;
-
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{Member, MemberId};
 use super::protocol::script::texts;
@@ -206,7 +204,8 @@ impl Transport for RespTransport {
             deadline.max(grace_end.min(deadline + self.timeout))
         };
 
-        let mut exchanges = SmallVec::<[Exchange; 2]>::with_capacity(batches.len());
+        // On the heap, because every layer above copies this future.
+        let mut exchanges = Vec::with_capacity(batches.len());
         for batch in &batches {
             // The time that one server took to connect, or to accept a long message, is not taken from the others.
             if !exchanges.is_empty() {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from django.core.cache.backends.base import MEMCACHE_MAX_KEY_LENGTH, BaseCache, default_key_func
 
@@ -21,7 +21,9 @@ class _FullKeys(BaseCache):
 
     def _key_start(self, version: int | None) -> str | None:
         """Return what `make_key` puts before a key, or None if the site makes or validates keys in its own way."""
-        if self.key_func is not default_key_func or self._has_own_keys or "make_key" in self.__dict__:
+        # A look at `self.__dict__` would make CPython load all attributes of this object more slowly.
+        is_patched = getattr(self.make_key, "__func__", None) is not _MAKE_KEY
+        if is_patched or self.key_func is not default_key_func or self._has_own_keys:
             return None
         return f"{self.key_prefix}:{self.version if version is None else version}:"
 
@@ -51,6 +53,9 @@ class _FullKeys(BaseCache):
                 return {start + key: key for key in keys}
 
         return {self.make_and_validate_key(key, version=version): key for key in keys}
+
+
+_MAKE_KEY: Final = _FullKeys.make_key
 
 
 def _has_plain_characters(key: str) -> bool:

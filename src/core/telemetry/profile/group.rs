@@ -184,6 +184,10 @@ fn is_id(word: &[u8]) -> bool {
 /// Replaces each id and each random token with a star, so that `user:7` and `user:8` are one group.
 fn without_ids(name: &[u8]) -> Text {
     let mut name = Text::from_slice(parsed_part(name));
+    if name.len() < tokens::TOKEN_BYTES_MIN && !name.iter().any(u8::is_ascii_digit) {
+        return name;
+    }
+
     for token in tokens::find(&name).into_iter().rev() {
         name[token.start] = b'*';
         name.drain(token.start + 1..token.end);
@@ -213,7 +217,7 @@ fn prefix_of(key: &[u8]) -> Text {
         }
 
         if is_id(segment) && !segment.contains(&b'.') || segment[0].is_ascii_digit() {
-            prefix.extend_from_slice(b"*:");
+            prefix.extend(*b"*:");
             follows_id = true;
         } else if follows_id {
             follows_id = false;

@@ -3,12 +3,13 @@
 //! Invariant: both are bounded, whatever the keys are.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use super::group::{Group, Label};
 use super::trace::{self, Trace, TraceSummary};
 use crate::model::hash::digest;
 use crate::model::tokens;
+use crate::telemetry::number_map::NumberMap;
 
 /// The most groups that are counted, and how many of them may be mere key prefixes. The rest are counted as one.
 const GROUPS_MAX: usize = 512;
@@ -100,8 +101,8 @@ impl TopKey {
 
 #[derive(Default)]
 pub(super) struct Tally {
-    groups: HashMap<u64, GroupTally>,
-    hot: HashMap<u64, TopKey>,
+    groups: NumberMap<u64, GroupTally>,
+    hot: NumberMap<u64, TopKey>,
     largest: Vec<TopKey>,
 }
 
