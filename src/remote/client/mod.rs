@@ -154,6 +154,7 @@ impl<B: Backend> Client<B> {
         self.note_server_hits(keys, &outcomes);
 
         if let Some(near) = near {
+            near.note_server_read(keys.len());
             let elapsed_us = self.backend.now_us().saturating_sub(sent_us);
             let now_ms = self.backend.now_ms();
             for ((&key, token), outcome) in keys.iter().zip(tokens).zip(&outcomes) {

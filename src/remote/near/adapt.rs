@@ -51,6 +51,12 @@ impl Near {
         self.payoff.note_push(keys);
     }
 
+    /// Records a read of this many keys from the servers.
+    #[inline]
+    pub(crate) fn note_server_read(&self, keys: usize) {
+        self.payoff.note_server_read(keys);
+    }
+
     /// Records how long a read from the servers has taken.
     #[inline]
     pub(crate) fn note_round_trip(&self, elapsed_us: u64) {

@@ -17,6 +17,9 @@ use dcc_core::system::lock::{Mutex, RawLock, raw};
 /// A push of many keys counts once for each this many: the message costs far more than a key in it.
 const KEYS_PER_PUSH: usize = 32;
 
+/// A read of many keys counts once for each this many, which cost as much as a round trip.
+const KEYS_PER_READ: usize = 8;
+
 /// The size of the table of the last reads outside the scope. Keys that share a slot hide some lost hits.
 const SLOTS: usize = 4096;
 
@@ -46,6 +49,8 @@ pub(super) struct Payoff {
     /// By key hash: the last key that was read outside the scope, mixed with its version.
     last_read: Box<[AtomicU32]>,
     lost_hits: AtomicU64,
+    /// The reads from servers in this window.
+    server_reads: AtomicU64,
     /// The fastest read from a server in this window, or `u64::MAX`.
     round_trip_us: AtomicU64,
 }
@@ -59,6 +64,7 @@ impl Payoff {
             pushes: AtomicU64::new(0),
             last_read: (0..SLOTS).map(|_| AtomicU32::new(0)).collect(),
             lost_hits: AtomicU64::new(0),
+            server_reads: AtomicU64::new(0),
             round_trip_us: AtomicU64::new(u64::MAX),
         }
     }
@@ -98,6 +104,12 @@ impl Payoff {
     }
 
     #[inline]
+    pub(super) fn note_server_read(&self, keys: usize) {
+        self.server_reads
+            .fetch_add(keys.div_ceil(KEYS_PER_READ) as u64, Relaxed);
+    }
+
+    #[inline]
     pub(super) fn note_round_trip(&self, elapsed_us: u64) {
         if elapsed_us < self.round_trip_us.load(Relaxed) {
             self.round_trip_us.store(elapsed_us, Relaxed);
@@ -128,6 +140,7 @@ impl Payoff {
         let window = Window {
             hit_worth: state.prices.hit_worth(),
             hits: hits.saturating_sub(state.hits_before),
+            server_reads: self.server_reads.load(Relaxed),
             pushes: pushes.saturating_sub(state.pushes_before),
             hit_keys: &state.hit_keys,
             pushed_keys: &state.pushed_keys,
@@ -163,6 +176,7 @@ impl Payoff {
         state.hits_before = hits;
         state.pushes_before = self.pushes();
 
+        self.server_reads.store(0, Relaxed);
         self.round_trip_us.store(u64::MAX, Relaxed);
         self.ticket_limit.store(u64::MAX, Relaxed);
     }

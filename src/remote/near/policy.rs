@@ -18,7 +18,7 @@ use super::scope::{Scope, most_pushed};
 /// A prefix must gain this share of a window's pushes: the server compares each written key with it.
 const PREFIX_COST: f64 = 0.0025;
 
-/// A wider scope starts without the new keys, so hits count this many times in its first windows.
+/// A wider scope starts without the new keys, so hits count up to this many times in its first windows.
 const WARM_UP: [f64; 2] = [4.0, 2.0];
 
 /// The wait and the lost hits before a new try double at most this often.
@@ -50,9 +50,20 @@ pub(super) struct Window<'s> {
     /// How many pushes one hit pays for.
     pub(super) hit_worth: f64,
     pub(super) hits: u64,
+    pub(super) server_reads: u64,
     pub(super) pushes: u64,
     pub(super) hit_keys: &'s Sampler,
     pub(super) pushed_keys: &'s Sampler,
+}
+
+impl Window<'_> {
+    /// How many times its hits count, after this many earlier windows. A warm cache has at most one hit for each read.
+    fn warm_up_factor(&self, earlier_windows: usize) -> f64 {
+        let reads_per_hit = 1.0 + self.server_reads as f64 / self.hits.max(1) as f64;
+        WARM_UP
+            .get(earlier_windows)
+            .map_or(1.0, |factor| factor.min(reads_per_hit))
+    }
 }
 
 /// The result of a review.
@@ -151,7 +162,7 @@ impl Policy {
         self.window_began_us = Some(now_us);
         self.burst = LargestBurst::default();
 
-        let hit_worth = window.hit_worth * WARM_UP.get(self.windows).unwrap_or(&1.0);
+        let hit_worth = window.hit_worth * window.warm_up_factor(self.windows);
         let hits = window
             .hit_keys
             .weighted(window.hits)
@@ -211,6 +222,7 @@ mod tests {
         now_us: u64,
         lost_hits: u64,
         random: u64,
+        server_reads: u64,
     }
 
     impl Process {
@@ -225,6 +237,7 @@ mod tests {
                 now_us: 0,
                 lost_hits: 0,
                 random: 0,
+                server_reads: 1000,
             }
         }
 
@@ -241,6 +254,7 @@ mod tests {
             let window = Window {
                 hit_worth: 2.0,
                 hits: hits.1,
+                server_reads: self.server_reads,
                 pushes: pushes.1,
                 hit_keys,
                 pushed_keys,
@@ -296,6 +310,18 @@ mod tests {
                 .count()
         };
         assert_eq!([50, 150, 300, 500].map(windows_kept), [0, 1, 2, 10]);
+    }
+
+    #[test]
+    fn cache_gets_no_time_to_warm_up_if_all_its_reads_would_not_pay() {
+        let is_kept = |server_reads| {
+            let mut process = Process {
+                server_reads,
+                ..Process::new()
+            };
+            process.after(2, ("k", 150), ("k", 1000)).is_all()
+        };
+        assert_eq!([100, 400].map(is_kept), [false, true]);
     }
 
     #[test]
