@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | heartbeat | every second | every second, at the same moment as a group of other clients |
 //! | a listener's `PING` | twice a second | every 20 s |
-//! | routine checks: the write probe, the audit, a fleet's repair lease | every 1 to 3 s | every 20 s |
+//! | routine checks: memory, the write probe, the audit, a fleet's repair lease | every 1 to 3 s | every 20 s |
 //!
 //! Without `PING`s the near cache stops serving after `staleness`, but keeps its entries and applies invalidations. The
 //! next call goes to the server and sends the `PING`s, whose replies make the entries valid again. It does not wait for

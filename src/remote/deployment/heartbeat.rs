@@ -24,7 +24,7 @@ use dcc_core::system::warn_once::warn_once;
 /// reveals the primaries, and they are asked in turn.
 const ROUNDS_MAX: usize = 5;
 
-/// How often an idle client, or any client of a cluster, asks for a primary's memory: the longest of its answers.
+/// How often an active client of a cluster asks for a primary's memory: the longest of its answers.
 const RARE_MEMORY_US: u64 = 10_000_000;
 
 impl<T: Transport> Deployment<T> {
@@ -200,7 +200,9 @@ impl<T: Transport> Deployment<T> {
         sent_us: u64,
     ) -> Vec<Request<'static>> {
         // Memory changes slowly, and an idle client should cost the server little.
-        let wants_memory = if layout.is_cluster || self.shared.activity.is_idle() && primary.state == State::Live {
+        let wants_memory = if self.shared.activity.is_idle() && primary.state == State::Live {
+            !self.shared.activity.skips_checks()
+        } else if layout.is_cluster {
             sent_us / RARE_MEMORY_US != primary.asked_us / RARE_MEMORY_US || primary.link == 0
         } else {
             round.is_multiple_of(2) || primary.state != State::Live
