@@ -27,6 +27,7 @@ from comparison import (
     mixed,
     report,
     whole_requests,
+    writes,
 )
 from comparison.rows import Result, Rows, measure_matching
 from comparison.setup import PREVIOUS_RELEASE, Setup
@@ -54,6 +55,7 @@ SECTIONS: Final = {
     "requests": Section([whole_requests.rows]),
     "mixed": Section([mixed.rows]),
     "calls": Section([django_backends.rows]),
+    "writes": Section([writes.rows]),
     "in-process": Section(
         [in_process.get_rows, in_process.peer_rows, memoization.rows],
         ["1 node", "3 nodes", *tables.IN_PROCESS.values(), *tables.MEMOIZED.values()],

@@ -34,6 +34,7 @@ from comparison import (
     summaries,
     threads,
     whole_requests,
+    writes,
 )
 from comparison.rows import Result, measure_matching
 from comparison.setup import Setup
@@ -45,6 +46,7 @@ SUITES: Final = {
         mixed.rows,
         crowd.rows,
         django_backends.rows,
+        writes.rows,
         in_process.get_rows,
         memoization.rows,
         round_trips.rows,

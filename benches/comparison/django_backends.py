@@ -2,8 +2,7 @@
 
 Each backend has its default options, so this one signs its values and has a near cache. There are two exceptions. For a
 hot key, django-cachex also runs with tracking. Rows that read from the server turn the near cache off.
-Each side of each row has its own key prefix, so that no side receives the invalidations of another. For the server's
-CPU time, each has its own server, because one client's tracking makes all writes dearer.
+Each side of each row has its own key prefix, so that no side receives the invalidations of another.
 """
 
 import asyncio
@@ -15,10 +14,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
-from distributed_consistent_cache._cli import loopback
-
 from .rows import THIS, Row, Rows, Sides, Target, Turn, ratio_max, timed
-from .setup import Setup, cpu_seconds, new_server
+from .setup import Setup
 from .values import PAGE, RECORD
 
 VCACHE: Final = "django-vcache"
@@ -38,8 +35,6 @@ CLASSES: Final = {
 MANY: Final = {f"many:{number}": RECORD for number in range(100)}
 TASKS: Final = 200
 REQUESTS_PER_TASK: Final = 2
-# Enough that the INFO around them hardly counts.
-BATCHES_PER_CPU_TURN: Final = {"set": 3, "set_many": 20}
 
 _numbers = itertools.count()
 
@@ -83,10 +78,6 @@ def rows(setup: Setup) -> Rows:
     with asyncio.Runner() as runner:
         yield row(f"Django mixed request, {TASKS} tasks", partial(_mixed_request, runner), ratio_max(1.0), VCACHE)
 
-    names = [THIS, *setup.installed(REDIS)]
-    for method in ("set", "set_many"):
-        yield Row(f"Django `{method}`, server CPU per key", partial(_cpu_sides, names, method), ratio_max(1.6, REDIS))
-
 
 def new_keys(count: int) -> list[str]:
     """Return keys that have never been used."""
@@ -111,7 +102,7 @@ def sides(turn: Callable[[Any], Turn], peers: set[str], url: str, *, client_side
         backends[THIS].cache.close()
 
 
-def open_backend(name: str, url: str, *, prefix: str, client_side: bool = True) -> Any:
+def open_backend(name: str, url: str, *, prefix: str, client_side: bool = True, is_adaptive: bool = True) -> Any:
     """Return a backend, by its name in `CLASSES`."""
     settings = importlib.import_module("django.conf").settings
     if not settings.configured:
@@ -119,6 +110,8 @@ def open_backend(name: str, url: str, *, prefix: str, client_side: bool = True) 
     parameters: dict[str, Any] = {"KEY_PREFIX": prefix}
     if name == THIS:
         parameters = {"OPTIONS": {"prefix": f"{prefix}:", **({} if client_side else {"near": None})}}
+        if not is_adaptive:
+            parameters["OPTIONS"]["near_adaptive"] = False
     elif name == TRACKING:
         parameters["OPTIONS"] = {"tracking": True}
     module, _, backend = CLASSES[name].rpartition(".")
@@ -147,32 +140,3 @@ def _mixed_request(runner: asyncio.Runner, cache: Any) -> Turn:
         return (time.perf_counter() - began) / (TASKS * REQUESTS_PER_TASK) * 1e6
 
     return lambda: runner.run(turn())
-
-
-@contextlib.contextmanager
-def _cpu_sides(names: list[str], method: str) -> Iterator[Sides]:
-    with contextlib.ExitStack() as stack:
-        servers = {name: stack.enter_context(new_server()) for name in names}
-        backends = {name: open_backend(name, servers[name].url, prefix="cpu") for name in names}
-        stack.callback(backends[THIS].cache.close)
-
-        # A site reads too, so a near cache listens for invalidations.
-        assert all(cache.get("absent") is None for cache in backends.values())
-        yield {name: partial(_server_cpu, servers[name], backends[name], method) for name in names}
-
-        assert all(cache.get_many(list(MANY)) == MANY for cache in backends.values())
-        assert not backends[THIS].failures, f"calls failed: {backends[THIS].failures}"
-
-
-def _server_cpu(server: loopback.Server, cache: Any, method: str) -> float:
-    """Microseconds of the server's user and system time per key written."""
-    batches = BATCHES_PER_CPU_TURN[method]
-    before = cpu_seconds(server)
-
-    for _ in range(batches):
-        if method == "set_many":
-            cache.set_many(MANY)
-        else:
-            for key, value in MANY.items():
-                cache.set(key, value)
-    return (cpu_seconds(server) - before) / (batches * len(MANY)) * 1e6

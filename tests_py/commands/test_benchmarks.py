@@ -29,7 +29,7 @@ def table(*arguments):
 @outside.needs("server")
 @outside.needs("django_redis")
 def test_only_the_selected_rows_are_measured():
-    words = ["95 % reads, 1 process", "rare writes", "hot key", "CPU per key", "f(1)", "trips: Django `set`"]
+    words = ["95 % reads, 1 process", "rare writes", "hot key", "`delete`, listening", "f(1)", "trips: Django `set`"]
     rows = table("peers", *words)
 
     assert [row[0].removeprefix("| ") for row in rows] == [
@@ -38,8 +38,8 @@ def test_only_the_selected_rows_are_measured():
         "100 clients, hot reads and rare writes: percent near hits, first seconds",
         "100 clients, hot reads and rare writes: percent near hits, settled",
         "Django `get`, hot key",
-        "Django `set`, server CPU per key",
-        "Django `set_many`, server CPU per key",
+        "cost of `delete`, listening: time",
+        "cost of `delete`, listening: server CPU",
         "memoized `f(1)`",
         "round trips: Django `set`",
     ]
