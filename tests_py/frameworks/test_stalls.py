@@ -152,6 +152,44 @@ def test_calls_in_a_stall_have_their_usual_results(topology, fault, seconds):
     assert {key: outcome for key, outcome in found.items() if outcome != expected[key]} == {}
 
 
+@pytest.mark.timing
+@pytest.mark.parametrize("topology", ["fleet"], indirect=True)
+@pytest.mark.parametrize("fault", [stalled, writes_paused])
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("is_counter", [False, True], ids=["number", "counter"])
+def test_increment_counts_once_if_the_whole_fleet_stalls(topology, fault, replicas, is_counter):
+    url, servers = topology
+    cache = django_backend(url, near=None, replicas=replicas)
+    keys = [f"key-{number}" for number in range(12)]
+    for key in keys:
+        assert cache.add(key, 7)
+        if is_counter:
+            assert cache.incr(key, 0) == 7
+
+    with ThreadPoolExecutor(len(keys)) as pool, fault(servers):
+        sums = [pool.submit(cache.incr, key) for key in keys]
+        time.sleep(2)
+
+    assert [call.exception() or call.result() for call in sums] == [8] * len(keys)
+    assert cache.get_many(keys) == dict.fromkeys(keys, 8)
+
+
+@pytest.mark.parametrize("topology", ["fleet"], indirect=True)
+def test_only_replica_of_a_counter_survives_a_new_connection(topology):
+    url, servers = topology
+    cache = django_backend(url, near=None, replicas=1, timeout=10)
+    assert cache.add("key", 7)
+    assert cache.incr("key") == 8
+
+    for total in (9, 10, 11):
+        for server in servers:
+            server.ask("CLIENT", "KILL", "TYPE", "normal")
+        # The client checks a connection before use only if it has been idle.
+        time.sleep(0.05)
+
+        assert cache.incr("key") == total
+
+
 @pytest.mark.slow
 def test_dogpile_reads_its_value_in_a_stall(start_server):
     server = start_server()

@@ -16,10 +16,15 @@ use crate::protocol::transport::Transport;
 use dcc_core::model::config::Quorum;
 use dcc_core::model::error::Error;
 use dcc_core::model::hash::KeyFingerprint;
+use dcc_core::model::ids::NodeId;
 use dcc_core::model::key::Key;
 use dcc_core::model::node_set::NodeSet;
 use dcc_core::model::value::Value;
 use dcc_core::model::write::Write;
+
+/// How long an increment waits for a heartbeat of its server. After a stall, reconnecting takes up to a quarter of this.
+const RECONNECT_WAIT_US: u64 = 1_000_000;
+const RECONNECT_STEP_MS: u64 = 20;
 
 impl<T: Transport> Fleet<T> {
     /// Asks every owner that is up for the header of each key.
@@ -118,11 +123,13 @@ impl<T: Transport> Fleet<T> {
             return Ok(None);
         };
 
-        if reply.state != State::Live {
-            // The server has restarted, so its counter may be old. The sum must not outrank the other replicas.
-            let mut undo = FanOut::default();
-            undo.add(coordinator, 0, Request::DeleteUpTo(Cow::Borrowed(key.bytes()), *header));
-            self.execute(undo).await;
+        if reply.state != State::Live && !Box::pin(self.is_still_coordinator(coordinator, key)).await {
+            // It has restarted or missed writes, so its counter may be old. The sum must not outrank the other replicas.
+            if edited.is_done {
+                let mut undo = FanOut::default();
+                undo.add(coordinator, 0, Request::DeleteUpTo(Cow::Borrowed(key.bytes()), *header));
+                self.execute(undo).await;
+            }
             return Ok(None);
         }
 
@@ -143,6 +150,20 @@ impl<T: Transport> Fleet<T> {
             }
         }
         Ok(Some(edited))
+    }
+
+    /// Whether a server that has answered after a stall, or on a new connection, is in sync and still decides for a key.
+    async fn is_still_coordinator(&self, server: NodeId, key: Key<'_>) -> bool {
+        let deadline_us = self.now_us() + RECONNECT_WAIT_US;
+        self.heartbeat().await;
+
+        while self.view().state(server) <= State::Unheard && self.now_us() < deadline_us {
+            self.shared.request_heartbeat();
+            self.transport.sleep(RECONNECT_STEP_MS).await;
+        }
+
+        let view = self.view();
+        view.state(server) == State::Live && view.coordinator(view.owners(key.hash())) == Some(server)
     }
 
     /// Takes or releases each key's lease on its first owner that is up. A guard covers every owner that is up, because
