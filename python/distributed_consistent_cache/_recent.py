@@ -31,6 +31,8 @@ _AGE_MAX_US: Final = 60_000_000
 _MISSES_MAX: Final = 10_000
 # Most of these are not locks, but keys that are never deleted.
 _LOCKS_MAX: Final = 1_000
+# From this ratio on, it is faster to look up each miss in a batch than each key among the misses.
+_BATCH_KEYS_PER_MISS: Final = 8
 
 
 class LostCounter(NamedTuple):
@@ -120,6 +122,11 @@ def note_reads(cache: Cache[Any], names: Names, keys: Collection[str], found: Co
 
 def _find_misses(cache: Cache[Any], names: Names, keys: Iterable[Any]) -> dict[str, _Miss]:
     if (records := _records.get()) is None or not records.misses:
+        return {}
+
+    # A large batch usually has none of the caller's few misses.
+    is_large_batch = type(keys) is dict and len(keys) > _BATCH_KEYS_PER_MISS * len(records.misses)
+    if is_large_batch and not any(key in keys for _, _, key in _copy(records.misses)):
         return {}
 
     cache_id = id(cache)
