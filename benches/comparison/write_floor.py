@@ -1,7 +1,7 @@
 """The floor of each Django write: the commands that this cache needs for it, without any other work.
 
-The scripts compare nothing. The requests are encoded before the clock starts, and go through a bare socket. So no
-client and no script that keeps the protocol can be faster. A batch needs a server with MSETEX.
+The scripts compare nothing. The requests are encoded before the clock starts, and go through a bare socket.
+A batch needs a server with MSETEX.
 """
 
 import contextlib

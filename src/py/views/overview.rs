@@ -64,9 +64,9 @@ fn call_rows(report: &Statistics) -> Vec<Vec<String>> {
 
     rows.extend([
         row("puts", number(activity.puts)),
-        row("  rejected as older", number(activity.puts_refused)),
+        row("  rejected", number(activity.puts_refused)),
         row("removes", number(activity.removes)),
-        row("  rejected as older", number(activity.removes_refused)),
+        row("  rejected", number(activity.removes_refused)),
     ]);
     let others = Activity::COUNTERS
         .iter()
