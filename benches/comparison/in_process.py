@@ -10,7 +10,9 @@ import importlib.util
 import os
 import pickle
 import random
+import struct
 import threading
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
@@ -21,6 +23,7 @@ from .rows import THIS, Row, Rows, Sides, Turn, ratio_max, timed
 from .setup import Setup, new_folder
 from .values import PROTOCOL, SIGNING_KEY, names, record
 
+DICT: Final = "`dict` and pickle"
 KEYS: Final = 1_000
 # Nothing is evicted, so every side answers every get.
 ROOMY: Final = "64MiB"
@@ -47,8 +50,8 @@ def get_rows(_setup: Setup) -> Rows:
     layouts: dict[str, Callable[[], Cache[Any]]] = {"1 node": partial(Cache, 1, 1, ROOMY), "3 nodes": replicated}
     for layout, open_cache in layouts.items():
         for kind in ("int", "100 `bytes`"):
-            sides = partial(_against_dict, "get", kind, open_cache)
-            yield Row(f"in-process `get`, {layout}, {kind}", sides, ratio_max(0.7))
+            sides = partial(_with_floor, kind, open_cache)
+            yield Row(f"in-process `get`, {layout}, {kind}", sides, ratio_max(0.7, DICT))
 
 
 def peer_rows(setup: Setup) -> Rows:
@@ -97,8 +100,19 @@ def _turn(store: object, statements: dict[str, str], call: str, kind: str) -> Tu
 @contextlib.contextmanager
 def _against_dict(call: str, kind: str, open_cache: Callable[[], Cache[Any]] = replicated) -> Iterator[Sides]:
     with open_cache() as cache:
-        yield {THIS: _turn(cache, OURS, call, kind), "`dict` and pickle": _turn({}, PICKLES, call, kind)}
+        yield {THIS: _turn(cache, OURS, call, kind), DICT: _turn({}, PICKLES, call, kind)}
         assert call == "miss" or all(cache.get(key)[0] == value for key, value in _pairs(kind))
+
+
+@contextlib.contextmanager
+def _with_floor(kind: str, open_cache: Callable[[], Cache[Any]]) -> Iterator[Sides]:
+    """The floor is a dict lookup, and a call of C code that only creates the value, a timestamp and their tuple."""
+    layout = struct.Struct("qq" if kind == "int" else "100sq")
+    timestamp = time.time_ns() // 1000
+    store = {key: partial(layout.unpack, layout.pack(value, timestamp)) for key, value in _pairs(kind)}
+
+    with _against_dict("get", kind, open_cache) as sides:
+        yield {**sides, "floor": _turn(store, {"get": "store[key]()", "put": "pass"}, "get", kind)}
 
 
 @contextlib.contextmanager

@@ -23,6 +23,7 @@ FLOOR: Final = "floor"
 LISTENING: Final = "listening"
 SETTLED: Final = "settled"
 FULL: Final = "settled, full server"
+STATES: Final = (LISTENING, SETTLED, FULL)
 SETTLE_SECONDS: Final = 6
 MEASURED_SECONDS: Final = 3
 SERVER_CPU_RATIO_MAX: Final = 1.6
@@ -55,7 +56,7 @@ def rows(setup: Setup) -> Rows:
 
     for write in WRITES:
         names = [THIS, *setup.installed(REDIS, write.peer)]
-        for state in (LISTENING, SETTLED, FULL):
+        for state in STATES:
             yield Experiment(f"cost of {write.name}, {state}", partial(_measure, write, state, names, setup.scale))
 
 
@@ -91,12 +92,11 @@ class _Side:
 @contextlib.contextmanager
 def _backend_side(name: str, state: str) -> Iterator[_Side]:
     with new_server() as server:
-        if state == FULL:
-            server.command(f'EVAL "{FILL_SCRIPT}" 0')
-            server.command(f"CONFIG SET maxmemory {server.info('used_memory')}")
-
         cache = open_backend(name, server.url, prefix="cost", is_adaptive=state != LISTENING)
         with cache.cache if name == THIS else contextlib.nullcontext():
+            if state == FULL:
+                server.command(f'EVAL "{FILL_SCRIPT}" 0')
+                server.command(f"CONFIG SET maxmemory {server.info('used_memory')}")
             yield _Side(server, cache)
 
         assert name != THIS or not cache.failures, f"calls failed: {cache.failures}"

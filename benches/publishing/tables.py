@@ -8,6 +8,7 @@ from comparison.django_backends import PEERS, REDIS
 from comparison.report import format_figure
 from comparison.rows import THIS
 from comparison.whole_requests import FIRST_SECONDS, SHAPES
+from comparison.writes import FLOOR, STATES, WRITES
 from server_costs import LISTENERS
 
 from .saved import Figures, Saved
@@ -49,6 +50,7 @@ def rewrite(page: str, saved: Saved) -> str:
         "conditions": f"Measured with {', '.join(saved.conditions)}.",
         "requests": _requests(figures),
         "calls": _table("µs", sides_of(CALLS), [THIS, *PEERS]),
+        "writes": _writes(figures),
         "in-process": _table("µs", sides_of(IN_PROCESS), figures[IN_PROCESS["`put` dict"]]),
         "memoized": _table("memoized, µs", sides_of(MEMOIZED)),
         "servers": _table("load", sides_of(SERVERS), [THIS, "redis-py", "valkey-glide"]),
@@ -88,6 +90,20 @@ def _requests(figures: Figures) -> str:
     }
     rows = {shape.name: {header: ratio(shape.name, label) for header, label in columns.items()} for shape in SHAPES}
     return _table(f"latency relative to {REDIS}", rows)
+
+
+def _writes(figures: Figures) -> str:
+    def ratio(row: str) -> str:
+        sides = figures[row]
+        floor = f" ({sides[FLOOR] / sides[REDIS]:.2f})" if FLOOR in sides else ""
+        return f"{sides[THIS] / sides[REDIS]:.2f}{floor}"
+
+    rows = {
+        f"{write.name}, {cost}": {state: ratio(f"cost of {write.name}, {state}: {cost}") for state in STATES}
+        for cost in ("time", "server CPU")
+        for write in WRITES
+    }
+    return _table(f"relative to {REDIS}", rows)
 
 
 def _idle(figures: Figures) -> str:
