@@ -5,6 +5,7 @@
 Each client writes and reads some keys, and then makes no call, or one every few seconds. The clients start one after
 another, so their timers differ, as those of processes do. The server's own counters give its CPU time and its memory.
 With `--baseline`, clients of another build run at the same time on servers of their own, so both meet the same noise.
+Two cores cannot run 1,000 Cluster clients of both builds: pass `--clients 400` there.
 All connections use loopback TCP, where the sender also pays for the receiver's side of the network stack.
 """
 
@@ -31,9 +32,8 @@ from distributed_consistent_cache._local import program
 from distributed_consistent_cache._text import table
 
 PROJECTED_CLIENTS: Final = 10_000
-CLIENTS_PER_PROCESS: Final = 250
-# With one prefix for all, the writes of the start would cause half a million pushes.
-CLIENTS_PER_PREFIX: Final = 50
+# With many more, each heartbeat gets slow: an update of shared state visits every thread of its process.
+CLIENTS_PER_PROCESS: Final = 50
 # Long enough for the last client to become idle and to publish its summary.
 SETTLE_SECONDS: Final = 12.0
 
@@ -65,9 +65,10 @@ def run_clients(case: Case, urls: list[str], count: int) -> None:
     parent = os.getppid()
 
     caches = []
-    for number in range(count):
+    for _ in range(count):
         time.sleep(-time.monotonic() % (1 / count))
-        cache: Cache[Any] = Cache.connect(urls, prefix=f"{os.getpid()}:{number // CLIENTS_PER_PREFIX}:", **options)
+        # With one prefix for all processes, the writes of the start would cause half a million pushes.
+        cache: Cache[Any] = Cache.connect(urls, prefix=f"{os.getpid()}:", **options)
         cache.put_many({f"user:{part}": part for part in range(8)})
         cache.get("user:0")
         caches.append(cache)
