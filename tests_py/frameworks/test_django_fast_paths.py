@@ -1,6 +1,8 @@
 """The direct calls of the Django backend pickle and unpickle a value once, also where they hand over."""
 
 import asyncio
+import copy
+import functools
 import os
 import uuid
 
@@ -96,3 +98,15 @@ def test_failing_lazy_object_is_evaluated_once(call):
         call("get_or_set", "key", lambda: rows)
 
     assert RUNS["query"] == 1
+
+
+@pytest.mark.parametrize("is_method", [False, True])
+def test_make_key_that_is_assigned_to_an_instance_is_used(backend, is_method):
+    other = copy.copy(backend)
+    other.key_prefix = "other"
+    backend.make_key = other.make_key if is_method else functools.partial(other.make_key)
+
+    backend.set("one", 1)
+    backend.set_many({"two": 2})
+
+    assert other.get_many(["one", "two"]) == {"one": 1, "two": 2}

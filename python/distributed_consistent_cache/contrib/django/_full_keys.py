@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django.core.cache.backends.base import MEMCACHE_MAX_KEY_LENGTH, BaseCache, default_key_func
 
@@ -22,7 +22,8 @@ class _FullKeys(BaseCache):
     def _key_start(self, version: int | None) -> str | None:
         """Return what `make_key` puts before a key, or None if the site makes or validates keys in its own way."""
         # A look at `self.__dict__` would make CPython load all attributes of this object more slowly.
-        is_patched = getattr(self.make_key, "__func__", None) is not _MAKE_KEY
+        make_key: Any = self.make_key
+        is_patched = getattr(make_key, "__func__", None) is not _MAKE_KEY or make_key.__self__ is not self
         if is_patched or self.key_func is not default_key_func or self._has_own_keys:
             return None
         return f"{self.key_prefix}:{self.version if version is None else version}:"
