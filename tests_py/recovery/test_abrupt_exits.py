@@ -43,7 +43,10 @@ HOSTS = {
 import os, redis, rq
 queue = rq.Queue(connection=redis.from_url(os.environ["QUEUE_URL"]))
 queue.enqueue("job.change")
-rq.Worker([queue], connection=queue.connection).work(burst=True)
+worker = rq.Worker([queue], connection=queue.connection)
+# Its thread for remote commands can miss the request to stop, and then delays the exit by a minute.
+worker.subscribe = lambda: None
+worker.work(burst=True)
 """,
 }
 
