@@ -16,7 +16,7 @@ from distributed_consistent_cache._cli import loopback
 from .django_backends import MANY, REDIS, VCACHE, new_keys, open_backend
 from .rows import ROUNDS_MIN, THIS, Experiment, Result, Rows, compared, interleaved, ratio_max, seconds_of
 from .setup import Setup, cpu_seconds, new_server
-from .values import RECORD
+from .values import RECORD, record
 from .write_floor import Floor, floor_on, listener_on
 
 FLOOR: Final = "floor"
@@ -27,6 +27,7 @@ STATES: Final = (LISTENING, SETTLED, FULL)
 SETTLE_SECONDS: Final = 6
 MEASURED_SECONDS: Final = 3
 SERVER_CPU_RATIO_MAX: Final = 1.6
+OLD_RECORD: Final = record(54321)
 FILL_SCRIPT: Final = "for n = 1, 100000 do redis.call('SET', 'old:' .. n, string.rep('x', 200)) end return 0"
 
 
@@ -38,14 +39,32 @@ class Write:
     call: Callable[[Any, str], object]
     peer: str
     time_ratio_max: float
+    # Whether a backend shows the effect of the calls on these keys.
+    is_applied: Callable[[Any, list[str]], bool]
     calls_per_turn: int = 100
 
 
+def _are_stored(cache: Any, keys: list[str]) -> bool:
+    return bool(cache.get_many(keys) == dict.fromkeys(keys, RECORD))
+
+
+def _are_counted(cache: Any, keys: list[str]) -> bool:
+    return bool(cache.get("counter") == len(keys))
+
+
+def _are_deleted(cache: Any, keys: list[str]) -> bool:
+    return not cache.get_many(keys)
+
+
+def _is_batch_stored(cache: Any, _keys: list[str]) -> bool:
+    return _are_stored(cache, list(MANY))
+
+
 WRITES: Final = (
-    Write("`set`", lambda cache, key: cache.set(key, RECORD), REDIS, 0.95),
-    Write("`incr`", lambda cache, _: cache.incr("counter"), REDIS, 0.95),
-    Write("`delete`", lambda cache, key: cache.delete(key), REDIS, 1.0),
-    Write("`set_many`", lambda cache, _: cache.set_many(MANY), VCACHE, 1.5, calls_per_turn=10),
+    Write("`set`", lambda cache, key: cache.set(key, RECORD), REDIS, 0.95, _are_stored),
+    Write("`incr`", lambda cache, _: cache.incr("counter"), REDIS, 0.95, _are_counted),
+    Write("`delete`", lambda cache, key: cache.delete(key), REDIS, 1.0, _are_deleted),
+    Write("`set_many`", lambda cache, _: cache.set_many(MANY), VCACHE, 1.5, _is_batch_stored, calls_per_turn=10),
 )
 
 
@@ -68,16 +87,18 @@ class _Side:
         self.cache = cache
         self.after_turn = after_turn
         self.server_us: list[float] = []
+        self.last_keys: list[str] = []
 
     def turn(self, write: Write) -> float:
         keys = new_keys(write.calls_per_turn)
-        self._prepare(lambda: self.cache.set_many({"counter": 0} | dict.fromkeys(keys, RECORD)))()
+        self._prepare(lambda: self.cache.set_many({"counter": 0} | dict.fromkeys(keys, OLD_RECORD)))()
         run = self._prepare(lambda: [write.call(self.cache, key) for key in keys])
 
         before = cpu_seconds(self.server)
         seconds = seconds_of(run)
         self.server_us.append((cpu_seconds(self.server) - before) / len(keys) * 1e6)
 
+        self.last_keys = keys
         self.after_turn()
         return seconds / len(keys) * 1e6
 
@@ -124,6 +145,10 @@ def _measure(write: Write, state: str, names: list[str], scale: float) -> Iterat
         turns = {name: partial(side.turn, write) for name, side in sides.items()}
         interleaved(turns, 1, 0 if state == LISTENING else SETTLE_SECONDS * scale)
         times = interleaved(turns, ROUNDS_MIN, MEASURED_SECONDS * scale)
+
+        for name in names:
+            # A full server may have evicted any key.
+            assert state == FULL or write.is_applied(sides[name].cache, sides[name].last_keys), f"{name} lost writes"
 
     time_us = {name: statistics.median(figures) for name, figures in times.items()}
     server_us = {name: statistics.median(side.server_us[-len(times[name]) :]) for name, side in sides.items()}
