@@ -16,7 +16,7 @@ from distributed_consistent_cache._cli import loopback
 from .django_backends import MANY, REDIS, VCACHE, new_keys, open_backend
 from .rows import ROUNDS_MIN, THIS, Experiment, Result, Rows, compared, interleaved, ratio_max, seconds_of
 from .setup import Setup, cpu_seconds, new_server
-from .values import RECORD, record
+from .values import RECORD
 from .write_floor import Floor, floor_on, listener_on
 
 FLOOR: Final = "floor"
@@ -27,7 +27,7 @@ STATES: Final = (LISTENING, SETTLED, FULL)
 SETTLE_SECONDS: Final = 6
 MEASURED_SECONDS: Final = 3
 SERVER_CPU_RATIO_MAX: Final = 1.6
-OLD_RECORD: Final = record(54321)
+OLD_RECORD: Final = RECORD | {"a": 0}
 FILL_SCRIPT: Final = "for n = 1, 100000 do redis.call('SET', 'old:' .. n, string.rep('x', 200)) end return 0"
 
 
