@@ -56,7 +56,7 @@ develop: $(VENV)/dev-tools ## install the package into .venv as editable; run it
 test-full: | tools ## the slow deterministic tests, on the release wheel: browser, foreign suites, other Pythons
 	@$(STAGE) --begin
 	@$(MAKE) $(IN_PARALLEL) dist/.built lint-rust cross-check target/free-threaded/installed $(VENV)/uwsgi \
-	  target/released/1fe3eda/installed
+	  target/released/69f5621/installed
 	@$(MAKE) --no-print-directory $(VENV)/installed
 	@$(RUN_TESTS) slow lowest-versions newest-python free-threaded
 	@$(STAGE) --report
@@ -78,7 +78,7 @@ lint: lint-python clippy lint-rust ## formatting, lints and types only
 cross-check: | tools ## type-check the extension for macOS and Windows
 	@tools/cross-check aarch64-apple-darwin x86_64-pc-windows-msvc
 
-bench: dist/.built target/released/1fe3eda/installed ## compare the speed with the fastest Python peers; BENCH=--quick for a short run
+bench: dist/.built target/released/69f5621/installed ## compare the speed with the fastest Python peers; BENCH=--quick for a short run
 	@$(WITH_SERVER) tools/bench peers $(BENCH)
 bench-docs: dist/.built ## measure the speed figures of docs/performance.md, and redraw its tables and charts
 	@$(WITH_SERVER) tools/bench docs $(BENCH)
